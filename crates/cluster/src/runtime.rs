@@ -1,5 +1,9 @@
-//! The async runtime on which Raft runs. It is tokio, except where tokio draws random numbers that
-//! cannot be seeded. So a simulation runs the same code as the program, and can repeat a run.
+//! The async runtime that openraft runs on.
+//!
+//! The simulation must run the same code as the binary, and reproduce a run from its seed. This
+//! runtime is therefore tokio, except for the two parts whose randomness cannot be seeded: the RNG
+//! and the watch channel.
+
 #![allow(deprecated, reason = "tokio's runtime goes by a name that openraft wants to drop")]
 
 pub(crate) mod blocking;
@@ -22,18 +26,17 @@ std::thread_local! {
     static SEEDS: Cell<Option<fn() -> u64>> = const { Cell::new(None) };
 }
 
-/// Makes the nodes on this thread depend on nothing but their inputs. Raft takes its random numbers
-/// from `seeds`, and work that may block runs in place.
+/// Makes the nodes on the current thread depend only on their inputs, for the simulation.
+/// openraft's RNGs are seeded from `seeds`, and blocking work runs inline.
 pub fn make_deterministic(seeds: fn() -> u64) {
     SEEDS.set(Some(seeds));
 }
 
-/// Whether [`make_deterministic`] was called on this thread.
 pub(crate) fn is_deterministic() -> bool {
     SEEDS.get().is_some()
 }
 
-/// Tokio, with random numbers that can be seeded.
+/// The tokio runtime, with a seedable RNG and a deterministic watch channel.
 pub struct Runtime(TokioRuntime);
 
 type Seeded = DeterministicRng<TokioRuntime>;

@@ -1,26 +1,35 @@
-//! This node as a [shareholder]: it answers checks from memory, and flushes their units to the log.
-//! [`tollkeeper_engine::shares`] has the terms, the rules and the proof.
+//! Lets this node allow checks from its quota shares, and replicates the charges afterwards.
 //!
-//! The frontends use the node's [shares] under a [`ShareTerms`], and each of their threads notes what
-//! it admits in a journal. Each flush charges the journals' units in the log, renews the lease, and
-//! confirms closings. A *recall* makes a group of commands wait until all shareholders have
-//! confirmed a closing.
+//! Replicating a check before responding costs a Raft round trip. If nodes simply decided from
+//! their own tables, they would over-admit, because no node sees the others' unreplicated charges.
+//! Instead, the log allots each [share holder] a small [share] of every counter, and leaves
+//! capacity for all shares. [`tollkeeper_engine::shares`] has the rules and the proof. This module
+//! is the node's side of the protocol:
 //!
-//! Times of type `u64` are nanoseconds by `Clocks::since_boot`.
+//! - Frontend threads admit checks under the current [`ShareTerms`]. Each thread records the
+//!   admitted units in a *journal*.
+//! - A *flush* charges the journals' units through the log. It also renews the share holder's
+//!   lease, and confirms suspensions.
+//! - A *suspension* stops the use of a counter's shares. A command batch that needs the exact count
+//!   waits until all share holders have confirmed the suspension.
 //!
-//! - A frontend's thread allows a check by the mandate. Or it submits a group, after a flush if its
-//!   counters have unflushed units.
-//! - The state machine, after each entry, frees flushed units, renews the mandate, confirms
-//!   closings.
-//! - The task in `node/shares.rs` joins, flushes in time, and writes off other shareholders.
+//! # Threads
 //!
-//! The last two run on the thread that keeps up heartbeats. A frontend's thread can lose its
-//! processor while it has its journal or the shareholder locked, and a busy machine gives it back
-//! only after an election timeout. So they look at these locks first, and if one is taken, they do
-//! their part on another thread.
+//! - Frontend threads allow checks, or submit batches. A batch whose counters have unflushed units
+//!   is preceded by a flush.
+//! - After an entry, the state machine releases flushed units, renews the terms and confirms
+//!   suspensions.
+//! - The task in `node/shares.rs` joins, flushes on schedule and writes off other share holders.
 //!
-//! [shareholder]: tollkeeper_engine::shares::ShareHolder
-//! [shares]: tollkeeper_engine::shares::Share
+//! The state machine and the task run on the thread that sends heartbeats, which must not block. A
+//! frontend thread can be preempted while it holds its journal or the share holder's lock, and on a
+//! busy machine that can last longer than an election timeout. The state machine and the task
+//! therefore test these locks first, and move their work to another thread if a lock is held.
+//!
+//! Times of type `u64` are nanoseconds on [`Clocks::since_boot`].
+//!
+//! [share holder]: tollkeeper_engine::shares::QuotaShareHolder
+//! [share]: tollkeeper_engine::shares::Share
 
 mod lease_period;
 
@@ -47,52 +56,52 @@ use crate::timing::tuning::Tuning;
 
 use lease_period::{LeasePeriod, Submitter};
 
-/// While there are urgent units, the shareholder flushes this often, in nanoseconds.
+/// The flush interval while a journal has urgent units.
 const FLUSH_NANOS: u64 = 10_000_000;
 
-/// How often it flushes other units. A flush costs a sync at each node, so it waits for more units.
+/// The flush interval otherwise. A flush costs an fsync on every node, so it pays to collect more
+/// units first.
 const LAZY_FLUSH_NANOS: u64 = FLUSH_DELAY_MAX.get() - 2 * FLUSH_NANOS;
 
-/// The period of flushes while there is nothing to flush.
+/// The flush interval while there is nothing to flush.
 const NEVER: u64 = u64::MAX;
-/// The id in a step that concerns all shareholders, and so names none.
+/// The placeholder id for a step that concerns all share holders.
 pub(crate) const NO_SHARE_HOLDER: ShareHolderId = ShareHolderId(0);
 
 type BatchResult = Result<AppliedBatch, SubmitError>;
 
-/// This node's part in answers from memory.
+/// This node's share holder, which decides checks for limits with `answer = "memory"`.
 pub struct LocalShareHolder {
     host: Arc<dyn Host>,
     proposals: Arc<Proposals>,
     clocks: Arc<dyn Clocks>,
     timing: Timing,
-    /// The admitted units that the table does not contain yet. Made when the node first joins.
+    /// Admitted units that are not in the table yet. Allocated when the node first joins.
     pending_units: OnceLock<PendingUnits>,
-    /// `None` while no check may be answered from memory.
+    /// `None` while no check may be allowed from a share.
     terms: ArcSwapOption<LeasedTerms>,
-    /// The shortest period of flushes that the task has been told to keep.
+    /// The shortest flush interval requested since the last scheduled flush, or `NEVER`.
     flush_nanos: AtomicU64,
     /// Wakes the task in `node/shares.rs`.
     pub(crate) wake: Notify,
     state: Mutex<ShareHolderState>,
-    /// How many groups have waited for shareholders.
+    /// How many batches have had to wait for share holders to flush.
     pub flush_waits: AtomicU64,
 }
 
-/// A mandate, and the conditions under which it is valid.
+/// Share terms, and the lease that limits how long they may be used.
 struct LeasedTerms {
     terms: ShareTerms,
-    /// The version of the policy in force.
+    /// The policy version that the terms are valid for.
     policy: u64,
-    /// When the lease ends, by [`Clocks::since_boot`].
     expires_at: u64,
-    /// The latest time that the leader's clock can show at `ends_at`. The lease counts from the
-    /// sending of a flush, and the leader has stamped that flush later.
+    /// An upper bound on the leader's clock at `expires_at`. The bound holds because the lease
+    /// counts from when a flush was sent, and the leader timestamped that flush later.
     leader_time_at_expiry: Timestamp,
 }
 
 impl LeasedTerms {
-    /// The latest time that the leader's clock can show now, or `None` if the lease has ended.
+    /// Returns an upper bound on the leader's clock now, or `None` if the lease has expired.
     #[inline]
     fn latest_time(&self, since_boot: u64) -> Option<Timestamp> {
         let left = self.expires_at.saturating_sub(since_boot);
@@ -107,24 +116,25 @@ struct ShareHolderState {
     lease_period: Option<LeasePeriod>,
     /// The version of the policy in force.
     policy: u64,
-    /// The shares of that policy's limits.
+    /// The shares that the policy's limits call for.
     shares: Arc<[Share]>,
-    /// Whether the cluster had a [`Bound`](tollkeeper_engine::shares::Bound) when `shares` were
-    /// made.
+    /// Whether the cluster had a [`ShareBound`](tollkeeper_engine::shares::ShareBound) when
+    /// `shares` was computed.
     is_bounded: bool,
-    /// When the next flush is due, if there may be units for it.
+    /// When the next flush is due. `None` if no units are expected.
     flush_at: Option<u64>,
     waiting: Vec<WaitingBatch>,
     is_stopping: bool,
-    /// Whether the task sleeps until it is woken.
+    /// Whether the task has nothing to flush and no share holder to watch, so that it must be woken
+    /// when that changes.
     is_idle: bool,
 }
 
-/// A group that is submitted once the shareholders have flushed.
+/// A batch that is held back until the share holders have flushed.
 struct WaitingBatch {
-    /// The number of the closing that all shareholders must confirm.
+    /// The number of the suspension that all share holders must confirm.
     suspension: u64,
-    /// When the group is submitted even without that, by [`Clocks::since_boot`].
+    /// When to submit the batch even without the confirmations.
     until: u64,
     batch: CommandBatch,
     policy: u64,
@@ -132,7 +142,7 @@ struct WaitingBatch {
     reply: oneshot::Sender<BatchResult>,
 }
 
-/// A number for each thread, which picks its journal.
+/// Returns a number that is unique to the calling thread, and selects its journal.
 fn thread_index() -> usize {
     static THREADS: AtomicUsize = AtomicUsize::new(0);
     thread_local!(static NUMBER: usize = THREADS.fetch_add(1, Ordering::Relaxed));
@@ -164,13 +174,12 @@ impl LocalShareHolder {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether no other thread is stuck with a lock that the task needs.
+    /// Returns whether the locks that the task needs are free at the moment.
     pub(crate) fn is_uncontended(&self) -> bool {
         self.pending_units.get().is_none_or(PendingUnits::is_uncontended)
             && self.state.try_lock().is_ok()
     }
 
-    /// The lease of a node with these settings.
     pub fn lease_for(timing: Timing, tuning: &Tuning) -> Lease {
         Lease(Nanos::new(timing.scale(tuning.lease).as_nanos() as u64))
     }
@@ -187,7 +196,7 @@ impl LocalShareHolder {
         }
     }
 
-    /// Begins to load what [`LocalShareHolder::try_allow`] will read besides the counters.
+    /// Prefetches the memory that [`Self::try_allow`] will read, other than the counters.
     #[inline]
     pub fn prefetch(&self, charges: &[Charge], pinned: &Pinned<'_>) {
         if let Some(pending_units) = self.pending_units.get() {
@@ -197,7 +206,8 @@ impl LocalShareHolder {
         }
     }
 
-    /// Allows a check that was resolved by this version of the policy. `None`: it must use the log.
+    /// Tries to allow a check from this node's shares. `policy` is the policy version that the
+    /// check was resolved under. Returns `None` if the check must go through the log.
     pub fn try_allow(
         &self,
         charges: &[Charge],
@@ -205,7 +215,7 @@ impl LocalShareHolder {
         now: Now,
         readings: &mut Vec<Reading>,
     ) -> Option<Decision> {
-        // The journal must be locked before the mandate is loaded, see `ShareTerms::admit`.
+        // The journal must be locked before the terms are loaded. See `ShareTerms::admit`.
         let mut journal = self.pending_units.get()?.journal(thread_index());
         let leased = self.terms.load();
         let leased = leased.as_ref().filter(|leased| leased.policy == policy)?;
@@ -216,11 +226,12 @@ impl LocalShareHolder {
             leased.terms.admit(charges, &mut journal, &table.pin(), now, latest, readings)?;
 
         let period = if journal.is_urgent() { FLUSH_NANOS } else { LAZY_FLUSH_NANOS };
-        // Relaxed: the journal's lock orders this with the flush that resets the period.
+        // Relaxed is enough: the journal's lock orders this with the flush in `tick` that resets
+        // the interval.
         if self.flush_nanos.load(Ordering::Relaxed) > period
             && self.flush_nanos.fetch_min(period, Ordering::Relaxed) > period
         {
-            // The task may take this thread's processor, and it needs the journal.
+            // Unlock first: the woken task needs the journal, and may preempt this thread.
             drop(journal);
             self.wake.notify_one();
         }
@@ -231,7 +242,8 @@ impl LocalShareHolder {
         leased.latest_time(self.clocks.since_boot()).is_some()
     }
 
-    /// The units that this node has admitted on a counter, and that its table does not contain yet.
+    /// Returns the units that this node has admitted on the counter of `charge`, and that are not
+    /// in its table yet.
     pub fn unflushed(&self, charge: &Charge) -> u64 {
         let units =
             self.pending_units.get().map_or(0, |pending_units| pending_units.units(charge.key));
@@ -248,7 +260,7 @@ impl LocalShareHolder {
         share.map_or(0, |share| share.units.min(units))
     }
 
-    /// Whether this node answers from memory now.
+    /// Returns whether this node holds a valid lease and at least one share.
     pub fn is_active(&self) -> bool {
         self.terms
             .load()
@@ -256,8 +268,11 @@ impl LocalShareHolder {
             .is_some_and(|leased| self.is_lease_valid(leased) && !leased.terms.shares.is_empty())
     }
 
-    /// Like [`Proposals::submit`]. If the group has waited for a `recall`, it is submitted once
-    /// that is over. What this node has admitted on its counters goes to the log before it.
+    /// Submits a batch like [`Proposals::submit`], after flushing any units that this node has
+    /// admitted on the batch's counters.
+    ///
+    /// With a `flush_wait`, the batch is held back until all share holders have confirmed the
+    /// suspension, or until the wait or the deadline runs out.
     pub fn submit(
         &self,
         batch: &CommandBatch,
@@ -281,7 +296,7 @@ impl LocalShareHolder {
         let (reply, answer) = oneshot::channel();
         let mut state = self.lock();
         if state.waiting.len() >= PENDING_MAX {
-            // This cannot fail, because the receiver `answer` is still here.
+            // Cannot fail, because the receiver is still in scope.
             let _ = reply.send(Err(SubmitError::Overloaded));
             return answer;
         }
@@ -297,7 +312,7 @@ impl LocalShareHolder {
         answer
     }
 
-    /// Submits the groups whose wait is over. `applied` is the time of the last applied entry.
+    /// Submits the batches whose wait is over. `applied` is the time of the last applied entry.
     fn submit_waiting(&self, state: &mut ShareHolderState, applied: Now) {
         if state.waiting.is_empty() {
             return;
@@ -319,7 +334,7 @@ impl LocalShareHolder {
         }
     }
 
-    /// Submits a step that is not one of the numbered commands of a lease period.
+    /// Submits a step that is outside the numbered command sequence of a lease period.
     pub fn submit_step(
         &self,
         holder: ShareHolderId,
@@ -333,8 +348,8 @@ impl LocalShareHolder {
         )
     }
 
-    /// Waits until each shareholder has flushed what it admitted so far and has applied the log up
-    /// to here, or has lost its lease. Without a majority it gives up.
+    /// Waits until every share holder has either applied the log up to this point and flushed what
+    /// it has admitted, or lost its lease. Gives up if there is no quorum.
     pub async fn wait_for_all_flushes(&self) {
         while !self.host.state().share_registry().holders().is_empty() {
             match self.submit_step(NO_SHARE_HOLDER, ShareHolderStep::RequestFlush).await {
@@ -343,7 +358,7 @@ impl LocalShareHolder {
                     if let [Outcome::AwaitingFlush(flush_wait)] = applied.outcomes.list[..] =>
                 {
                     let policy = self.host.policy_version();
-                    // Only the wait matters: an empty group has no outcome.
+                    // The empty batch is submitted only for its wait, and has no outcome.
                     let _ =
                         self.submit(&CommandBatch::default(), policy, None, Some(flush_wait)).await;
                     return;
@@ -353,24 +368,26 @@ impl LocalShareHolder {
         }
     }
 
-    /// Notes that this node has applied an entry with this time, or a snapshot. Returns `false` if
-    /// it would have to wait for another thread. Then [`LocalShareHolder::record_applied`] must
-    /// follow before the next entry.
+    /// Updates the share holder after this node has applied an entry or a snapshot with the time
+    /// `applied`.
+    ///
+    /// Returns `false` if that would block on another thread. The caller must then call
+    /// [`Self::record_applied`] before it applies the next entry.
     pub(crate) fn try_record_applied(&self, applied: Now) -> bool {
         let seems_contended = (self.proposals.tuning().simulate_contention)(applied);
         let may_collect = |pending: &PendingUnits| !seems_contended && pending.is_uncontended();
         self.state.try_lock().is_ok_and(|mut state| self.catch_up(&mut state, applied, may_collect))
     }
 
-    /// Like [`LocalShareHolder::try_record_applied`], but waits for other threads.
+    /// The blocking version of [`Self::try_record_applied`].
     pub(crate) fn record_applied(&self, applied: Now) {
         self.catch_up(&mut self.lock(), applied, |_| true);
     }
 
-    /// Adapts the shares, the mandate and the waiting groups to the entry that was just applied.
+    /// Updates the shares, the terms and the waiting batches for the entry that was just applied.
     ///
-    /// Returns `false` if it needs the journals and may not collect them. A second call does the
-    /// rest.
+    /// Returns `false` if the journals must be drained and `may_collect` forbids that. A second
+    /// call finishes the work.
     fn catch_up(
         &self,
         state: &mut ShareHolderState,
@@ -410,8 +427,8 @@ impl LocalShareHolder {
         is_done
     }
 
-    /// Brings the lease period and the mandate up to the registry. Returns `false` if it must empty
-    /// the journals and `may_collect` forbids that. The caller must then call it again.
+    /// Updates the lease period and the terms from the replicated share registry. The result is as
+    /// for [`Self::catch_up`].
     fn sync_with_registry(
         &self,
         state: &mut ShareHolderState,
@@ -428,8 +445,8 @@ impl LocalShareHolder {
         let last_sequence = share_holder.map(|share_holder| share_holder.last_sequence);
         let stamped_at =
             share_holder.map_or(applied_at.time, |share_holder| share_holder.flushed_at);
-        // A shareholder's first command joins, and one for each share follows. After those, the
-        // registry shows which shares were allotted.
+        // The first command is the join, followed by one command per share. Once those are applied,
+        // the registry shows which shares were allotted.
         if let Some(share_holder) = share_holder
             .filter(|share_holder| share_holder.last_sequence > lease_period.shares.len() as u64)
         {
@@ -446,7 +463,7 @@ impl LocalShareHolder {
         let is_unlisted = last_sequence.is_none();
         let must_leave = state.is_stopping || is_dismissed || needs_restart;
         if is_unlisted || must_leave {
-            // The mandate ends first, so that nothing is admitted after the journals were emptied.
+            // Revoke the terms first, so that nothing is admitted after the journals are drained.
             self.terms.store(None);
             if !may_collect() {
                 return false;
@@ -481,7 +498,7 @@ impl LocalShareHolder {
         true
     }
 
-    /// Whether this node is no shareholder, and could get a share.
+    /// Returns whether this node is not a share holder, but could acquire a share.
     pub(crate) fn wants_to_join(&self) -> bool {
         let state = self.lock();
         state.lease_period.is_none()
@@ -489,8 +506,8 @@ impl LocalShareHolder {
             && self.is_any_share_left(state.shares.iter())
     }
 
-    /// Ends the lease period if a share that it was refused can be had now. The next one asks for
-    /// it.
+    /// Schedules a restart of the lease period if a share that was refused has become available.
+    /// The next lease period requests the share again.
     pub(crate) fn retry_refused_shares(&self) {
         if let Some(lease_period) = &mut self.lock().lease_period {
             lease_period.needs_restart |= self.is_any_share_left(lease_period.refused());
@@ -503,12 +520,12 @@ impl LocalShareHolder {
         shares.any(|share| registry.has_share_available(share.limit, bound))
     }
 
-    /// The shareholder that this node is, or is about to be.
+    /// Returns this node's share holder id, even if its join is not applied yet.
     pub fn id(&self) -> Option<ShareHolderId> {
         self.lock().lease_period.as_ref().map(|lease_period| lease_period.id)
     }
 
-    /// Begins a lease period under this id, unless the node stops.
+    /// Begins a lease period under `id`, unless the node is shutting down.
     pub(crate) fn join(&self, id: ShareHolderId) {
         self.pending_units.get_or_init(PendingUnits::default);
         let node = self.proposals.node();
@@ -524,7 +541,7 @@ impl LocalShareHolder {
         }
     }
 
-    /// Stops answering from memory, and sends the last flush.
+    /// Stops allowing checks from shares, and sends the final flush.
     pub(crate) fn stop(&self) {
         let mut state = self.lock();
         state.is_stopping = true;
@@ -536,8 +553,10 @@ impl LocalShareHolder {
         }
     }
 
-    /// Does what is due. Returns how long until it must be called again, unless the task is woken.
-    /// That is at most `every` while there are shares or shareholders.
+    /// Submits the flushes, lease renewals and waiting batches that are due.
+    ///
+    /// Returns the delay until the next call, or `None` to sleep until `wake` is notified. The
+    /// delay is at most `every` while there are shares or share holders.
     pub(crate) fn tick(&self, every: Duration) -> Option<Duration> {
         let mut state = self.lock();
         let submitter = self.submitter();
@@ -545,9 +564,8 @@ impl LocalShareHolder {
         let applied = self.proposals.applied();
         self.submit_waiting(state, applied.now);
 
-        // All shareholders flush at multiples of a period in cluster time, so that they can share
-        // an entry. If the next multiple is less than a tenth of a period away, they take the one
-        // after it.
+        // All share holders flush at multiples of the period in cluster time, so that their flushes
+        // can share a log entry. A multiple that is less than a tenth of a period away is skipped.
         let cluster_time = applied.now_at(self.clocks.raw()).unwrap_or_default().time;
         let offset = cluster_time.as_nanos().wrapping_sub(submitter.now);
         let next_after = |at: u64, period: u64| {
@@ -562,8 +580,8 @@ impl LocalShareHolder {
             if state.flush_at.take_if(|at| *at <= submitter.now).is_some() {
                 self.flush_nanos.store(NEVER, Ordering::Relaxed);
                 if lease_period.flush_units(pending_units, submitter) {
-                    // More units are likely to follow. The next flush is planned now, so that the
-                    // threads that admit them need not wake this task.
+                    // More units are likely to follow. Schedule the next flush now, so that the
+                    // admitting threads need not wake this task.
                     self.flush_nanos.fetch_min(LAZY_FLUSH_NANOS, Ordering::Relaxed);
                 }
             }

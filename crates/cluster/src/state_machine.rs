@@ -1,15 +1,15 @@
-//! Raft's state machine. Applies the entries of the log to this node's state, and answers the
-//! callers whose [proposals] are in them. Also takes snapshots and restores them.
+//! The Raft state machine, which applies committed entries to this node's state and completes the
+//! [proposals] in them. It also takes and installs snapshots.
 //!
-//! A *slice* is the work that this task does before it lets other tasks have the thread. It is
-//! measured in bytes of entries.
+//! Every node must reach the same state, even during a rolling upgrade. Each entry therefore names
+//! the [apply version](crate::versions) whose semantics it is applied with. The apply version also
+//! determines whether the state has a [`ShareBound`] for its [share holders].
 //!
-//! Each entry names the [rules] by which it is applied, so that nodes of different releases reach
-//! the same state. The rules also say whether the state has a [`ShareBound`] for its [shareholders].
+//! The state machine runs on the thread that sends heartbeats. It moves slow work to other threads,
+//! and yields after each *slice* of work, which is measured in bytes of entries.
 //!
 //! [proposals]: crate::Proposals
-//! [rules]: crate::versions
-//! [shareholders]: tollkeeper_engine::shares::Shareholder
+//! [share holders]: tollkeeper_engine::shares::QuotaShareHolder
 
 mod hashing;
 
@@ -65,12 +65,12 @@ use crate::wire;
 use share_holder_feed::ShareHolderFeed;
 use snapshots::{NO_SNAPSHOT, RestoredMeta, SnapshotWriter, restore};
 
-/// How often a node that must set the clock looks whether its snapshot is finished.
+/// How often to retry the table copy for a `SetClock` entry while a snapshot is being written.
 const COPY_RETRY: Duration = Duration::from_millis(100);
-/// A whole step of expiries counts as this many bytes of a slice.
+/// How many bytes of a slice a full round of expiry counts as.
 const EXPIRY_BYTES: usize = 16 << 10;
 
-/// The state machine of one node.
+/// The Raft state machine of one node.
 pub struct StateMachine {
     host: Arc<dyn Host>,
     proposals: Arc<Proposals>,
@@ -80,26 +80,25 @@ pub struct StateMachine {
     removed: Arc<RemovedNodes>,
     share_holder: ShareHolderFeed,
     early_replies: Option<Arc<EarlyReplies>>,
-    /// Has the data of the entries that Raft applies. `None` while a log is replayed.
+    /// The source of entry payloads, which openraft does not pass to `apply`. `None` in a replay.
     log: Option<LogStore>,
-    /// How many requests of Redis clients in the present entry have come through followers.
+    /// How many Redis requests in the current entry were forwarded by followers.
     forwarded_redis_requests: u64,
-    /// The snapshot from which the node starts.
     start_snapshot: Option<(SnapshotMeta, SnapshotFile)>,
     applied: Option<LogId>,
     membership: Membership,
-    /// The bound on shares that the state has.
+    /// The share bound that was last set on the state.
     bound: Option<ShareBound>,
     now: Now,
-    /// The table for the next entry, which sets the clock.
+    /// The table copy that `run_slow_part` has prepared for the upcoming `SetClock` entry.
     next_table: Option<Box<Table>>,
     hashing: Option<HashTask>,
-    /// The bytes that were applied since other tasks last had the thread.
+    /// The bytes applied since this task last yielded.
     slice_bytes: usize,
     scratch: Scratch,
 }
 
-/// Buffers that save allocations for each entry and group.
+/// Buffers that are reused across entries and batches, to avoid allocation.
 #[derive(Default)]
 struct Scratch {
     members: Vec<NodeId>,
@@ -108,7 +107,8 @@ struct Scratch {
 }
 
 impl StateMachine {
-    /// A state machine that has applied nothing.
+    /// Creates a state machine that has applied nothing, and resets the state to the semantics of
+    /// the first apply version.
     pub fn new(
         host: Arc<dyn Host>,
         proposals: Arc<Proposals>,
@@ -145,8 +145,8 @@ impl StateMachine {
         }
     }
 
-    /// Prepares the state machine for a running node, which starts from `start_snapshot`. The
-    /// shareholder is told of each entry that may concern it.
+    /// Configures the state machine for a running node, which starts from `start_snapshot`.
+    /// `share_holder` is notified of every entry that may concern it.
     pub(crate) fn for_node(
         self,
         share_holder: Arc<LocalShareHolder>,
@@ -161,31 +161,30 @@ impl StateMachine {
         }
     }
 
-    /// Lets it read the data of entries from a log that [defers it](LogStore::with_deferred_data).
+    /// Makes `apply` load entry payloads from `log`. See [`LogStore::with_deferred_data`].
     pub(crate) fn with_log(self, log: LogStore) -> Self {
         Self { log: Some(log), ..self }
     }
 
-    /// The last applied entry.
     pub(crate) fn applied(&self) -> Option<LogId> {
         self.applied
     }
 
-    /// The time of the last applied entry that has one.
+    /// Returns the time of the last applied entry that has a timestamp.
     pub(crate) fn now(&self) -> Now {
         self.now
     }
 
-    /// The members, as of the last applied entry.
     pub(crate) fn membership(&self) -> &Membership {
         &self.membership
     }
 
-    /// Applies the next entry. In a replay it never waits.
+    /// Applies the next entry. In a replay, the future is always ready at once.
     ///
     /// # Errors
-    /// Another version wrote the entry. The node cannot go on, because it would differ from nodes
-    /// that know what the entry means.
+    ///
+    /// Fails if the entry has a version that this release does not support. The node must then
+    /// stop, or it would diverge from the nodes that understand the entry.
     pub(crate) async fn apply_entry(&mut self, entry: LogEntry) -> io::Result<()> {
         debug_assert!(
             !self.share_holder.is_behind(),
@@ -215,16 +214,17 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Gives the state a bound on shares for the present voters, or none.
+    /// Sets the state's share bound from the current number of voters, or clears the bound.
     fn set_bound(&mut self, is_bounded: bool) {
-        // While the voters change, there are two sets of them.
+        // A joint configuration has two voter sets. Use the smaller.
         let voters =
             self.membership.membership().get_joint_config().iter().map(BTreeSet::len).min();
         self.bound = is_bounded.then(|| ShareBound { voters: voters.unwrap_or(1) });
         self.host.state().set_share_bound(self.bound);
     }
 
-    /// Remembers the nodes that are not members any more.
+    /// Adds the members that are missing from `next` to the removed nodes, and drops any removed
+    /// node that is a member again.
     fn record_removed(&self, next: &wire::Members) {
         let before = self.membership.membership().nodes().map(|(node, _)| *node);
         self.removed.send_if_modified(|removed| {
@@ -238,10 +238,8 @@ impl StateMachine {
         });
     }
 
-    /// Replaces the state by a snapshot of this node.
-    ///
-    /// # Errors
-    /// The snapshot cannot be read or used.
+    /// Replaces the state with the local snapshot `number`. Fails if the snapshot cannot be read or
+    /// used.
     pub(crate) fn restore_snapshot(&mut self, meta: &SnapshotMeta, number: u64) -> io::Result<()> {
         let restored = restore(&self.storage, &*self.host, number)?;
         self.on_snapshot_restored(meta, restored);
@@ -252,11 +250,11 @@ impl StateMachine {
         let RestoredMeta { now, removed, format } = restored;
         self.now = now;
 
-        // Each entry sets these flags. Until the next one, they tell a leader that the members were
-        // upgraded.
+        // Every entry sets these flags from its apply version. Until the next entry, derive them
+        // from the snapshot's format, so that a leader knows that the members were upgraded. Format
+        // 4 implies `UNITS_APPLY_VERSION` (buckets keep their used units when a quota changes),
+        // format 6 `BILLING_APPLY_VERSION`, and format 7 `HOLDS_APPLY_VERSION`.
         let table = self.host.state().table();
-        // Format 4 shows that `UNITS_APPLY_VERSION` have begun: buckets keep their used units when a quota
-        // changes. Format 6 shows `BILLING_APPLY_VERSION`, and format 7 `HOLDS_APPLY_VERSION`.
         table.set_keeps_units(format >= Some(Format::Four.number()) || table.has_loaded_rates());
         if format >= Some(Format::Six.number()) {
             self.host.state().totals().disable_legacy_rules();
@@ -278,7 +276,8 @@ impl StateMachine {
         self.share_holder.notify(self.now);
     }
 
-    /// Tells the totals who the members are. `before` is the second of the previous entry.
+    /// Passes the current members to the usage totals. `before` is the time of the previous entry,
+    /// in Unix seconds.
     fn sync_members(&mut self, before: u32) {
         let totals = self.host.state().totals();
         if totals.is_in_use() {
@@ -298,7 +297,8 @@ impl StateMachine {
         }
     }
 
-    /// Makes the state count by the rules of the next entry. Returns whether the bound has changed.
+    /// Switches the state to the semantics of apply version `rules`. Returns whether the share
+    /// bound has changed.
     fn activate_apply_version(&mut self, rules: u8) -> bool {
         let state = self.host.state();
         let has_wall_time_steps = rules >= WALL_TIME_STEPS_APPLY_VERSION;
@@ -322,8 +322,10 @@ impl StateMachine {
         has_changed
     }
 
-    /// Applies an entry that a leader made, and returns its time. Skips what is malformed. All
-    /// nodes have the same bytes, so they all skip the same, also when they start again.
+    /// Applies an entry that a leader proposed, and returns its time.
+    ///
+    /// A malformed entry is skipped, and gives `None`. This is deterministic: every node sees the
+    /// same bytes, also after a restart.
     async fn apply_data(&mut self, log_id: LogId, bytes: Bytes) -> io::Result<Option<Now>> {
         let data = match EntryData::decode(bytes) {
             Ok(data) => data,
@@ -338,7 +340,8 @@ impl StateMachine {
         };
 
         let before = to_epoch_secs(self.now.calendar());
-        // Leaders stamp rising times. If one did not, time would still not go back.
+        // Leaders assign increasing timestamps, but time must not move backwards even if one fails
+        // to.
         self.now = self.now.advanced_to(data.now);
         let now = self.now;
         let host = Arc::clone(&self.host);
@@ -346,8 +349,8 @@ impl StateMachine {
         let concerns_share_holder = self.activate_apply_version(data.apply_version)
             || state.has_outstanding_shares()
             || !matches!(data.action, Action::Batches(_));
-        // The table for another clock has been copied already, so that entry must change no
-        // counter.
+        // A `SetClock` entry must not change any counter, because the table has already been
+        // copied.
         if !matches!(data.action, Action::SetClock(_)) {
             self.expire(now);
         }
@@ -378,7 +381,8 @@ impl StateMachine {
         Ok(Some(self.now))
     }
 
-    /// Makes an operator's change, unless it needs newer rules than the `rules` of its entry.
+    /// Applies an operator's change, unless it needs a newer apply version than `rules`, the
+    /// version of its entry.
     fn apply_change(&self, log_id: LogId, id: &ProposalId, change: &[u8], rules: u8) {
         let policy_before = self.host.policy_version();
         let outcome = if self.host.required_apply_version(change) > rules {
@@ -387,7 +391,7 @@ impl StateMachine {
             self.host.apply_change(change, self.now)
         };
 
-        // An announced policy is not in force yet.
+        // A policy that is only announced is not in force yet.
         let is_applied = match outcome {
             Ok(ChangeResult::Policy(_)) => self.host.policy_version() != policy_before,
             Ok(ChangeResult::Batch(ref results)) => !results.is_empty(),
@@ -404,21 +408,23 @@ impl StateMachine {
         self.proposals.complete_change(id, outcome);
     }
 
-    /// Hashes the state at this entry, so that the nodes can compare theirs.
+    /// Starts hashing the state as of this entry, so that nodes can detect divergence.
     fn hash_state(&mut self, log_id: LogId) {
-        // There is no hash while a snapshot is written. That is not a difference.
+        // No hash can be taken while a snapshot is being written. A missing hash does not count as
+        // divergence.
         let Some(hash) = self.host.state().begin_hash(self.now) else { return };
         let stats = Arc::clone(&self.stats);
         let record_checksum = move |hash| stats.report.record_checksum(log_id.index, hash);
 
-        // A replay needs the hash before its next entry.
+        // A replay needs the hash before it applies the next entry.
         if self.is_replay() {
             return record_checksum(hash.finish(|| true));
         }
         self.hashing = Some(HashTask::start(hash, record_checksum));
     }
 
-    /// Ends what is due at the time of an entry. If much is, further entries must follow.
+    /// Expires what is due at `now`. The work per entry is bounded, so this requests another entry
+    /// if more is due.
     fn expire(&mut self, now: Now) {
         if self.host.state().expire(&mut DecisionClock::at(now)) {
             self.slice_bytes += EXPIRY_BYTES;
@@ -427,7 +433,7 @@ impl StateMachine {
         }
     }
 
-    /// Whether it applies the log of a node that is down.
+    /// Returns whether this state machine is replaying the log of a stopped node.
     fn is_replay(&self) -> bool {
         self.share_holder.is_absent()
     }
@@ -436,8 +442,8 @@ impl StateMachine {
         self.slice_bytes > self.proposals.tuning().slice_bytes_max && !self.is_replay()
     }
 
-    /// Counts `bytes` that are about to be applied. It first yields to other tasks if this one has
-    /// used up its slice.
+    /// Yields to other tasks if the slice is used up, then counts `bytes` that are about to be
+    /// applied.
     async fn yield_if_due(&mut self, bytes: usize) {
         if self.is_slice_over() {
             tokio::task::yield_now().await;
@@ -446,12 +452,12 @@ impl StateMachine {
         self.slice_bytes += bytes;
     }
 
-    /// Does the slow part of an entry on another thread, so that Raft goes on meanwhile.
+    /// Does the expensive preparation for an entry on another thread, so that Raft keeps running.
     async fn run_slow_part(&mut self, index: u64, data: EntryData) -> io::Result<()> {
         match data.action {
             Action::Change { change, .. } => {
                 if let Some(slow_part) = self.host.prepare(&change) {
-                    // If the node runs out of memory now, this line says at which entry.
+                    // If the node runs out of memory here, this log line identifies the entry.
                     logging::info!(entry = index, "loading the policy of a log entry");
                     run_blocking(slow_part).await?;
                 }
@@ -469,7 +475,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// The work of copying the table for the wall time `to`. It fails while a snapshot is written.
+    /// Returns a closure that copies the table for the wall time `to`. The closure returns `None`
+    /// while a snapshot is being written.
     fn copy_table(&self, now: Now, to: UtcTime) -> impl FnOnce() -> Option<Table> + use<> {
         let host = Arc::clone(&self.host);
         move || host.state().table_for_clock(now, to)
@@ -527,8 +534,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Some(self.get_snapshot_builder().await)
     }
 
-    /// Fixes the state that the snapshot will have. Raft calls this between two entries, so the
-    /// snapshot is exact at one index.
+    /// Captures the state for a snapshot. openraft calls this between two entries, so the snapshot
+    /// is exact at one log index.
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
         if let Some(hash_task) = self.hashing.take() {
             hash_task.cancel().await;
@@ -546,7 +553,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             removed: self.removed.borrow().clone(),
         };
 
-        // Its format lets the snapshot show that these rules have begun, whatever else is in it.
+        // The format records the active apply version, even if the contents would fit an older
+        // format.
         let format = match active_version(&*self.host) {
             HOLDS_APPLY_VERSION.. => Format::Seven,
             BILLING_APPLY_VERSION => Format::Six,
@@ -590,9 +598,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(run_blocking(read).await?.map(|(number, meta)| match meta {
             Ok(meta) => Snapshot { meta, snapshot: SnapshotFile { number } },
             Err(error) => {
-                // Raft would stop with an error, although the state is in memory. It cannot send
-                // `NO_SNAPSHOT`, so it tries again, and by then `node/damage.rs` has written a new
-                // snapshot.
+                // Returning the error would stop Raft, although the state in memory is intact.
+                // `NO_SNAPSHOT` cannot be sent, so openraft retries, and by then `node/damage.rs`
+                // has written a new snapshot.
                 self.stats.files.damage.send_replace(Some(DamagedFile {
                     snapshot: Some(number),
                     description: error.to_string(),

@@ -1,7 +1,7 @@
-//! What the tasks of a node measure and tell each other. Metrics, status and alarms read it.
+//! Measurements and flags that a node's tasks share, and that feed its metrics, status and alarms.
 //!
-//! `slow_commits`, `late_log` and `reach` are the pure rules by which `latency` judges its
-//! measurements.
+//! `latency` collects latency measurements. `slow_commits`, `late_log` and `quorum_rtt` decide from
+//! them when to raise an alarm, and do no I/O.
 
 pub(crate) mod counts;
 
@@ -35,21 +35,20 @@ use files::FileEvents;
 use latency::Latency;
 use report::SelfReport;
 
-/// What all tasks of a node can see. One may see what another wrote a moment late, which is
+/// The statistics of one node. A task may see another task's update slightly late, which is
 /// harmless.
 #[derive(Default)]
 pub struct NodeStats {
-    /// Counts since the start.
+    /// Counters since the process started.
     pub counts: NodeCounts,
     pub(crate) latency: Latency,
     pub(crate) due: DueEntries,
     pub(crate) report: SelfReport,
     pub(crate) files: FileEvents,
-    /// What the nodes reported about their wall clocks.
+    /// The nodes' reports of their system clocks.
     majority_clock: Mutex<MajorityClock>,
-    /// The peer that knows that this node must not go on, and why.
+    /// Set when a peer knows that this node must stop: that peer's id, and the reason.
     pub(crate) fault: watch::Sender<Option<(NodeId, MemberFault)>>,
-    /// Limits the log lines about proposals that cannot be performed.
     pub(crate) malformed_log_throttle: LogThrottle,
 }
 
@@ -58,7 +57,7 @@ impl NodeStats {
         Self { latency: Latency::new(tuning), ..Self::default() }
     }
 
-    /// Counts an entry of this node that was applied this many nanoseconds after it was proposed.
+    /// Records that an entry from this node was applied `nanos` after it was proposed.
     pub(crate) fn record_commit(&self, nanos: u64) {
         self.counts.commits.record(nanos);
         self.latency.batch_delay().record(nanos);
@@ -69,17 +68,17 @@ impl NodeStats {
     }
 }
 
-/// Lets one log line through each second, so that whoever causes such lines cannot fill the disk.
+/// A throttle that allows one log message per second, so that a flood of errors cannot fill the
+/// disk.
 #[derive(Debug, Default)]
 pub(crate) struct LogThrottle(AtomicU64);
 
 impl LogThrottle {
-    /// Whether to write a line now.
+    /// Returns whether the caller may log now. Of several concurrent callers, at most one succeeds.
     pub(crate) fn try_acquire(&self) -> bool {
         let now = SystemClock::raw();
         let last = self.0.load(Ordering::Relaxed);
         let is_due = last == 0 || now.saturating_sub(last) >= SECOND;
-        // Only one thread wins the exchange, and writes.
         is_due && self.0.compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed).is_ok()
     }
 }

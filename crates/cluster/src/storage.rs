@@ -1,5 +1,7 @@
-//! What a node keeps on disk: its log and its snapshots. [`tollkeeper_disk`] owns the files, and
-//! these modules connect them to Raft, to the host and to the transport.
+//! A node's persistent state: its Raft log and its snapshots.
+//!
+//! [`tollkeeper_disk`] owns the files. These modules connect the files to Raft, the host and the
+//! peer transport.
 
 pub(crate) mod log_store;
 

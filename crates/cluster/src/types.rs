@@ -1,5 +1,5 @@
-//! The types that this crate gives to openraft, and short names for openraft's own types. No other
-//! crate sees openraft.
+//! The types that openraft is instantiated with, and aliases for openraft's own types. No other
+//! shipped crate depends on openraft.
 
 use core::fmt;
 use core::time::Duration;
@@ -10,33 +10,30 @@ use serde::{Deserialize, Serialize};
 
 use crate::runtime::Runtime;
 
-/// This node was asked for something that only the leader can do.
+/// The error for a request that only the leader can serve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotLeader {
-    /// This other node leads.
     #[error("this node does not lead; ask node {0}")]
     OtherLeader(NodeId),
-    /// This node knows no leader.
     #[error("no leader with a majority can be reached, so nothing can be changed")]
     NoLeader,
 }
 
-/// The number of a node in its cluster. A number is never used again, even after the node is
-/// removed.
+/// A Raft node id. An id is never reused, even after its node is removed.
 pub type NodeId = u64;
 
-/// All seats are below this. A node that replaces itself adds it to its number, so the nodes on
-/// seat 3 are 3, 10000000003, 20000000003 and so on.
+/// The exclusive upper bound on stable node ids. A node that replaces itself adds this to its Raft
+/// node id, so the nodes with the stable id 3 are 3, 10000000003, 20000000003 and so on.
 pub const STABLE_NODE_ID_MODULUS: NodeId = 10_000_000_000;
 
-/// The *seat* of a node: its `--node-id`, and what its certificate names. It stays when the node
-/// gets a new number in Raft.
+/// Returns a node's *stable node id*: its `--node-id`, which its certificate also names. The stable
+/// id stays the same when the node gets a new Raft node id.
 pub const fn stable_node_id(node: NodeId) -> NodeId {
     node % STABLE_NODE_ID_MODULUS
 }
 
 openraft::declare_raft_types!(
-    /// Our types, for openraft.
+    /// The type configuration for openraft.
     pub TypeConfig:
         D = EncodedEntry,
         R = ApplyResponse,
@@ -45,46 +42,45 @@ openraft::declare_raft_types!(
         AsyncRuntime = Runtime,
 );
 
-/// The data of a log entry, encoded by `entry`. Clones share the bytes.
+/// The payload of a log entry, as encoded by `formats::entry`. Clones share the bytes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncodedEntry(pub Bytes);
 
-/// What the state machine returns to Raft for an applied entry: nothing. The node that proposed a
-/// request answers its caller itself.
+/// The state machine's response to openraft. It is empty because the node that proposed a request
+/// replies to the caller itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApplyResponse;
 
-/// How to reach a node.
+/// The addresses of a cluster member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its address for peers, `HOST:PORT`.
+    /// The address for peers, as `HOST:PORT`.
     pub peer: String,
-    /// Its address for clients of the binary protocol; empty if unknown.
+    /// The address for clients of the binary protocol. Empty if unknown.
     pub clients: String,
 }
 
-/// The nodes that were removed from the cluster, and are not members again.
+/// The nodes that were removed from the cluster and have not become members again.
 pub type RemovedNodes = tokio::sync::watch::Sender<BTreeSet<NodeId>>;
 
-/// The most removed nodes that are remembered. One more replaces the one with the lowest number.
+/// The maximum number of removed nodes to remember. Beyond this, the lowest id is evicted.
 pub const REMOVED_NODES_MAX: usize = 10_000;
 
-/// The position of an entry in the log: term, leader and index.
+/// The position of a log entry: term, leader and index.
 pub type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
-/// A leader, as log entries name it: term and node.
+/// The term and node id of a leader.
 pub type LeaderId = openraft::type_config::alias::CommittedLeaderIdOf<TypeConfig>;
-/// The term and the node for which a node has voted, and whether a majority has done so.
+/// The term and candidate that a node has voted for, and whether a quorum has granted that vote.
 pub type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
-/// The members, and the entry that made them so.
+/// A membership, with the id of the log entry that established it.
 pub type Membership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
-/// What Raft needs to know about a snapshot.
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
-/// A snapshot file, with what Raft needs to know about it.
+/// A snapshot file with its Raft metadata.
 pub type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotFile>;
-/// A log entry with its position.
 pub type LogEntry = openraft::type_config::alias::EntryOf<TypeConfig>;
 
-/// How long ago a majority last answered this leader, by Raft's clock; `None` if it never did.
+/// Returns the time since a quorum last acknowledged this leader, on openraft's clock. `None` if no
+/// quorum ever has.
 pub(crate) fn since_quorum_ack<SM>(
     leader: &openraft::raft::Leader<TypeConfig, SM>,
 ) -> Option<Duration>
@@ -95,10 +91,10 @@ where
     leader.last_quorum_acked().map(|acked| acked.elapsed())
 }
 
-/// A complete and verified snapshot file of this node.
+/// A complete and verified local snapshot file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotFile {
-    /// Its number in the data directory.
+    /// The snapshot's number in the data directory.
     pub number: u64,
 }
 
@@ -126,18 +122,16 @@ impl fmt::Display for Member {
     }
 }
 
-/// A member as a status or a report lists it.
+/// A member, as listed in a status or a report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedMember {
-    /// Its number in Raft.
     pub node: NodeId,
-    /// The address at which its peers reach it.
+    /// The member's address for peers.
     pub peer: String,
-    /// Whether it has a vote.
     pub is_voter: bool,
 }
 
-/// All voters and learners, by their numbers.
+/// Returns all voters and learners, sorted by node id.
 pub(crate) fn list_members(members: &Membership) -> Vec<ListedMember> {
     let members = members.membership();
     let mut list = Vec::new();
@@ -148,13 +142,13 @@ pub(crate) fn list_members(members: &Membership) -> Vec<ListedMember> {
     list
 }
 
-/// What keeps a member from taking part.
+/// A condition that prevents a member from participating in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberFault {
-    /// It waits to join, with an empty data directory.
+    /// The member has an empty data directory, and is waiting to join.
     Empty,
-    /// It has less of the log than it once had.
+    /// The member has less of the log than it once had.
     Regressed,
-    /// A second process has its number, and has connected from this address.
+    /// A second process with the member's id has connected from this address.
     Duplicate(String),
 }

@@ -1,15 +1,16 @@
-//! Decides which [rules] all members know, and so what may go into the log.
+//! Keeps the leader from proposing an entry that some member cannot apply, during a rolling
+//! upgrade.
 //!
-//! A member that is connected has told its version. One that is not may have gone back to an older
-//! release meanwhile, unless the log forbids that. It does so once all members are connected and
-//! know [`UNITS_APPLY_VERSION`] or later ones: these rules *begin*, and every later entry has them. Every
-//! snapshot shows them too. From then on each member counts as knowing them, also while it is down,
-//! and the transport refuses nodes that do not.
+//! A connected member has announced the newest [apply version](crate::versions) that it supports.
+//! Remembering that is not enough, because a member that is down may have been downgraded since. So
+//! the log records the upgrade. Once all members are connected and support a version from
+//! [`UNITS_APPLY_VERSION`] on, that version becomes *active*: every later entry carries it, and
+//! every snapshot shows it. From then on each member is assumed to support the version, even while
+//! it is down, and the transport rejects nodes that do not.
 //!
-//! For example, while two members know rules 8 and one knows rules 7, entries have rules 7. Once
-//! the third is upgraded and all are connected, the next entry begins rules 8.
-//!
-//! [rules]: crate::versions
+//! For example, while two members support version 8 and one supports version 7, entries have
+//! version 7. Once the third member is upgraded and all are connected, the next entry activates
+//! version 8.
 
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -25,13 +26,13 @@ use crate::host::Host;
 use crate::peer::Links;
 use crate::types::{NodeId, TypeConfig};
 
-/// A member that keeps the cluster from using newer rules.
+/// A member that prevents the cluster from using a newer apply version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OutdatedMember {
-    /// The member is connected, and has told its version.
+    /// The member is connected, and has announced an older version.
     #[error("node {0} runs an older version, which does not know this change; upgrade it first")]
     Connected(NodeId),
-    /// The log does not show that it was upgraded.
+    /// The member is not connected, and the log does not show that it was upgraded.
     #[error(
         "node {0} is not connected, and may run an older version, which does not know this change; \
          start it first, or remove it from the cluster"
@@ -39,7 +40,8 @@ pub enum OutdatedMember {
     Absent(NodeId),
 }
 
-/// The rules that have begun as of the last applied entry, or the first rules if none have.
+/// Returns the apply version that is active as of the last applied entry, or the first version if
+/// none has been activated.
 pub fn active_version(host: &dyn Host) -> u8 {
     let state = host.state();
     let has_wall_time_steps = !state.wall_time_steps().all().is_empty();
@@ -56,7 +58,7 @@ pub fn active_version(host: &dyn Host) -> u8 {
     }
 }
 
-/// What one node can tell about the rules of all members.
+/// One node's view of the apply versions that the members support.
 pub(crate) struct VersionGate<'a, SM: RaftStateMachine<TypeConfig>> {
     raft: &'a Raft<TypeConfig, SM>,
     links: &'a dyn Links,
@@ -72,7 +74,7 @@ impl<'a, SM: RaftStateMachine<TypeConfig>> VersionGate<'a, SM> {
         Self { raft, links, active: active_version(host) }
     }
 
-    /// Checks that every member surely knows these rules.
+    /// Checks that every member is guaranteed to support the apply version `rules`.
     pub(crate) fn require(&self, rules: u8) -> Result<(), OutdatedMember> {
         if rules <= self.active {
             return Ok(());
@@ -85,8 +87,8 @@ impl<'a, SM: RaftStateMachine<TypeConfig>> VersionGate<'a, SM> {
         }
     }
 
-    /// The rules that the next entry has at least. If they are above those that have begun, it
-    /// begins them.
+    /// Returns the minimum apply version for the next entry. If that is above the active version,
+    /// the entry activates it.
     pub(crate) fn min_for_entry(&self) -> u8 {
         let are_known = |rules: &u8| self.require(*rules).is_ok();
         [
@@ -100,12 +102,13 @@ impl<'a, SM: RaftStateMachine<TypeConfig>> VersionGate<'a, SM> {
         .unwrap_or(FIRST_APPLY_VERSION)
     }
 
-    /// The rules for an entry with these groups. Groups that a member cannot read are marked, and
-    /// all nodes skip them.
+    /// Returns the apply version for an entry with these batches. Batches that some member cannot
+    /// decode are marked `TOO_NEW`, so that all nodes skip them.
     ///
-    /// Here a member that is down counts as it was last seen, and as new if it never was. A request
-    /// needs newer rules only by a policy that all members knew, and an older leader may have let
-    /// the log forget that.
+    /// This is more lenient than [`Self::require`]: a member that is down counts with the version
+    /// it was last seen with, or as up to date if it was never seen. A request can need a newer
+    /// version only under a policy that all members supported, and an older leader may have failed
+    /// to keep that fact in the log.
     pub(crate) fn for_batches(&self, batches: &mut [ProposedBatch]) -> u8 {
         for batch in batches.iter_mut() {
             let needed = batch.required_version();
@@ -120,9 +123,10 @@ impl<'a, SM: RaftStateMachine<TypeConfig>> VersionGate<'a, SM> {
         batches.iter().map(ProposedBatch::required_version).max().unwrap_or(FIRST_APPLY_VERSION)
     }
 
-    /// Finds a member whose rules satisfy `is_meant`. A member counts with the rules that it knew
-    /// when this node last saw it, or with later ones that have begun. `is_meant` gets `None` for a
-    /// member that this node has never seen.
+    /// Finds a member whose apply version satisfies `predicate`.
+    ///
+    /// A member's version is the one it was last seen with, or the active version if that is newer.
+    /// `predicate` gets `None` for a member that this node has never seen.
     pub(crate) fn find_member_by_version(
         &self,
         predicate: impl Fn(Option<u8>) -> bool,
@@ -131,7 +135,8 @@ impl<'a, SM: RaftStateMachine<TypeConfig>> VersionGate<'a, SM> {
         self.find_member(|node| predicate(rules_of(node)))
     }
 
-    /// The rules that a member knows even if the log has begun none.
+    /// Returns the apply version that `node` is guaranteed to support, regardless of the active
+    /// version.
     fn guaranteed_version(&self, node: NodeId) -> u8 {
         match self.links.last_apply_version(node) {
             Some(rules) if self.links.is_reachable(node) => rules,

@@ -1,8 +1,7 @@
-//! Runs work that may block, such as disk access, outside the event loop.
+//! Moves blocking work, such as disk I/O, off the event loop.
 //!
-//! Only [repeatable threads], which must behave the same for the same seed, do the work in place.
-//!
-//! [repeatable threads]: crate::runtime::make_deterministic
+//! On a [deterministic](crate::runtime::make_deterministic) thread the work runs inline instead,
+//! because other threads could make two runs with the same seed differ.
 
 use std::io;
 
@@ -10,8 +9,7 @@ use tollkeeper_platform::priority::Priority;
 
 use crate::runtime::is_deterministic;
 
-/// Runs `work` on a thread for blocking work and returns its result. A repeatable thread runs it in
-/// place: with other threads, two runs with the same seed could differ.
+/// Runs `work` on tokio's blocking pool. Fails if `work` panics or is cancelled.
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
@@ -21,12 +19,13 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
 }
 
-/// Does blocking work that grows with the state, at a priority that gives way to checks.
+/// Runs `work` at a lower priority than checks, and blocks until it is done. Use this for work that
+/// is proportional to the size of the state.
 pub(crate) fn at_low_priority<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> T {
     if is_deterministic() { work() } else { Priority::Low.run(name, work) }
 }
 
-/// Like [`spawn_blocking`], on the thread for long scripts.
+/// Starts `work` on the thread for long-running Redis scripts, without waiting for it.
 pub(crate) fn spawn_slow(work: impl FnOnce() + Send + 'static) {
     if is_deterministic() {
         return work();
@@ -34,7 +33,7 @@ pub(crate) fn spawn_slow(work: impl FnOnce() + Send + 'static) {
     tollkeeper_redis::slow_thread::spawn(work);
 }
 
-/// Like [`run_blocking`], for work that nobody waits for.
+/// Starts `work` on tokio's blocking pool, without waiting for it.
 pub(crate) fn spawn_blocking(work: impl FnOnce() + Send + 'static) {
     if is_deterministic() {
         return work();

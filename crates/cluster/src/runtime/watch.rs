@@ -1,8 +1,10 @@
-//! A watch channel for Raft. It wakes its receivers in the order in which they first waited.
-//! Tokio's wakes them in random order, so a simulation could not repeat a run.
+//! A deterministic watch channel for openraft.
 //!
-//! Raft begins and gives up about a hundred waits for each entry. So a receiver stays on the list
-//! between its waits, and each of them only sets a flag.
+//! Tokio's watch channel wakes receivers in random order, which would make simulation runs
+//! irreproducible. This channel wakes receivers in the order in which they first waited.
+//!
+//! openraft starts and cancels about a hundred waits per log entry. To make that cheap, a receiver
+//! stays registered between waits, and each wait only sets a flag.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -12,28 +14,25 @@ use std::task::{Poll, Waker};
 use openraft::async_runtime::watch::{self, RecvError, SendError, WatchReceiver, WatchSender};
 use openraft::{OptionalSend, OptionalSync};
 
-/// The channel type, for openraft.
 pub struct Watch;
 
 struct Shared<T> {
     value: RwLock<T>,
-    /// How often the value was changed.
+    /// The number of changes so far. Incremented only while `value` is write-locked.
     version: AtomicU64,
     senders: AtomicUsize,
     receivers: AtomicUsize,
-    /// One for each receiver that has waited.
+    /// One listener for each receiver that has ever waited, in order of registration.
     listeners: Mutex<Vec<Arc<Listener>>>,
 }
 
-/// The task in which a receiver has last waited.
+/// The waker of the task in which a receiver last waited.
 struct Listener {
     waker: Waker,
-    /// SeqCst, like `version` and `senders`: either the sender sees the flag, or the receiver the
-    /// change.
     is_waiting: AtomicBool,
 }
 
-/// Ends a wait when its future is dropped.
+/// A guard that marks the receiver as no longer waiting when a `changed` future is dropped.
 struct WaitGuard<'r, T>(&'r mut Receiver<T>);
 
 impl<T> Drop for WaitGuard<'_, T> {
@@ -44,13 +43,11 @@ impl<T> Drop for WaitGuard<'_, T> {
     }
 }
 
-/// Sets the value.
 pub struct Sender<T>(Arc<Shared<T>>);
 
-/// Reads the value, and waits for changes.
 pub struct Receiver<T> {
     shared: Arc<Shared<T>>,
-    /// The version of the value that this receiver has seen.
+    /// The last version that this receiver has observed.
     seen: u64,
     listener: Option<Arc<Listener>>,
 }
@@ -71,6 +68,9 @@ impl<T> Shared<T> {
 
     fn wake_all(&self) {
         for listener in self.listeners().iter() {
+            // Pairs with the `SeqCst` store in `poll_changed`. `version` and `senders` are also
+            // updated and polled with `SeqCst`, so either this swap sees the flag or the receiver
+            // sees the update.
             if listener.is_waiting.swap(false, Ordering::SeqCst) {
                 listener.waker.wake_by_ref();
             }
@@ -80,7 +80,7 @@ impl<T> Shared<T> {
 
 impl<T> Receiver<T> {
     fn poll_changed(&mut self, waker: &Waker) -> Poll<Result<(), RecvError>> {
-        // It waits before it looks, so it misses no change.
+        // Register before checking the version, so that no change is missed.
         match &self.listener {
             Some(listener) if listener.waker.will_wake(waker) => {
                 listener.is_waiting.store(true, Ordering::SeqCst)
@@ -88,7 +88,8 @@ impl<T> Receiver<T> {
             _ => self.listen(waker),
         }
 
-        // The last value comes before the end of the channel.
+        // Load `senders` before `version`, so that the last value is delivered before the channel
+        // is reported as closed.
         let is_closed = self.shared.senders.load(Ordering::SeqCst) == 0;
         let version = self.shared.version.load(Ordering::SeqCst);
         if core::mem::replace(&mut self.seen, version) != version {
@@ -204,7 +205,7 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<Watch, T> for Receiver<T> {
 
     fn borrow_and_update(&mut self) -> RwLockReadGuard<'_, T> {
         let value = self.shared.read();
-        // The value changes only under the lock that is held here, so the version belongs to it.
+        // The read lock excludes senders, so this version belongs to `value`.
         self.seen = self.shared.version.load(Ordering::Acquire);
         value
     }

@@ -1,13 +1,15 @@
-//! The commands of one [shareholder](super), from its joining to its leaving. They are numbered,
-//! and kept until this node has applied them. If one of them fails, all are sent again under the
-//! same numbers.
+//! The commands that a [share holder](super) sends to the log during one *lease period*, which
+//! lasts from joining to leaving.
 //!
-//! A shareholder first joins, asks for each [`Share`], and sends an empty flush: with two shares,
-//! these are the commands 1 to 4. Once they are applied, its lease begins. Each further flush
-//! renews the lease, and confirms closings. In the end the shareholder leaves, or it is written
-//! off. [`ShareHolderStep`] explains each command.
+//! The commands have sequence numbers, and are kept until this node has applied them. If one fails,
+//! all unapplied commands are resent with the same numbers.
 //!
-//! All times here are nanoseconds by `Clocks::since_boot`.
+//! A share holder first joins, requests each [`Share`] and sends an empty flush. With two shares,
+//! these are commands 1 to 4. The lease begins once they are applied. Each later flush renews the
+//! lease and confirms suspensions. Finally the share holder leaves, or is written off.
+//! [`ShareHolderStep`] describes each command.
+//!
+//! Times are nanoseconds on `Clocks::since_boot`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,79 +29,73 @@ use tollkeeper_engine::time::Nanos;
 
 use crate::proposals::Proposals;
 
-/// The most commands and charges in one group. Such a group stays below the limit on a group's
-/// bytes.
+/// A new command batch is started at this many commands plus charges, which keeps each batch below
+/// the size limit for a proposal.
 const COMMANDS_AND_CHARGES_MAX: usize = 2048;
 
-/// While this many batches are unapplied, units stay in the journals. Once the journals are full,
-/// checks use the log.
+/// Backpressure: while this many flushes are unapplied, units stay in the journals. Once the
+/// journals are full, checks go through the log.
 const UNAPPLIED_MAX: usize = 1024;
 
-/// How often to look whether unapplied commands must be sent again, in nanoseconds.
+/// How often to check whether unapplied commands must be resent.
 const RESEND_NANOS: u64 = 50_000_000;
 
-/// A flush that takes longer than this is late. The time scales with the election timeout.
+/// A flush that takes longer than this is late. Scaled with the election timeout.
 const LATE_AFTER: Duration = Duration::from_millis(200);
 
-/// Closings are numbered from 1, so a flush with this number confirms none.
+/// Suspensions are numbered from 1, so a flush with this number confirms none.
 const NO_SUSPENSION: u64 = 0;
 
-/// What it takes to submit commands to the log.
+/// The context for submitting commands to the log.
 #[derive(Clone, Copy)]
 pub(super) struct Submitter<'a> {
     pub(super) proposals: &'a Proposals,
     /// The version of the policy in force.
     pub(super) policy: u64,
-    /// Nanoseconds since the machine started.
     pub(super) now: u64,
 }
 
-/// The time in which this node is a shareholder under one id.
+/// This node's state as a share holder under one id.
 pub(super) struct LeasePeriod {
     pub(super) id: ShareHolderId,
-    /// The shares that the shareholder has asked for.
+    /// The requested shares.
     pub(super) shares: Arc<[Share]>,
-    /// The shares that the log has allotted, once that is known. They are sorted by limit, as the
-    /// engine's `ShareHolder::shares` returns them.
+    /// The shares that the log has allotted, or `None` until that is known. Sorted by limit, as the
+    /// engine's `QuotaShareHolder::shares` returns them.
     pub(super) allotted: Option<Arc<[Share]>>,
-    /// Whether it should make way for a new lease period, which asks for its shares again.
+    /// Whether to end this lease period, so that a new one requests the shares again.
     pub(super) needs_restart: bool,
-    /// The number of the last command.
     last_sequence: u64,
-    /// The last closing that the shareholder has confirmed.
     confirmed_suspension: u64,
     unapplied: VecDeque<FlushBatch>,
-    /// The round trip of the last applied batch. `None` until the joining is applied.
+    /// The round trip of the last applied flush. `None` until the join is applied.
     applied: Option<RoundTrip>,
     is_leaving: bool,
-    /// When it last sent units, or else began.
+    /// When units were last flushed, or else when the lease period began.
     used_at: u64,
 }
 
-/// The way of a batch through the log.
+/// The time from first sending a flush until this node applied it.
 #[derive(Clone, Copy)]
 struct RoundTrip {
-    /// When the batch was first sent.
     sent_at: u64,
-    /// Nanoseconds from then until this node applied it.
     elapsed_nanos: u64,
 }
 
-/// Commands that were made together.
+/// The commands of one flush, which are sent and resent together.
 struct FlushBatch {
     batches: Vec<CommandBatch>,
-    /// The number of the last command.
     last_sequence: u64,
     admitted: PendingCharges,
     sent_at: u64,
-    /// Tells that the last group has been performed, or never will be.
+    /// The result of the last command batch. `None` once that is known to have been accepted.
     reply: Option<oneshot::Receiver<Result<AppliedBatch, SubmitError>>>,
 }
 
 impl FlushBatch {
     fn send(&mut self, submitter: Submitter<'_>) {
-        // The log ignores a shareholder's command that is out of order. So if the last group takes
-        // effect, all earlier ones have, and only its answer is kept.
+        // The state machine ignores a share holder's command that is out of sequence. If the last
+        // batch takes effect, all earlier ones have too, so only the last reply is kept.
         for batch in &self.batches {
             self.reply = Some(submitter.proposals.submit(batch, submitter.policy, None));
         }
@@ -107,7 +103,7 @@ impl FlushBatch {
 }
 
 impl LeasePeriod {
-    /// Sends the step `join`, the shares and a first flush.
+    /// Sends the `join` step, a request for each share, and a first flush.
     pub(super) fn begin(
         id: ShareHolderId,
         join: ShareHolderStep,
@@ -138,7 +134,7 @@ impl LeasePeriod {
         lease_period
     }
 
-    /// Sends some steps, then the admissions, and a last step.
+    /// Sends the steps in `first`, then the pending charges, then `last`.
     fn send(
         &mut self,
         first: &[ShareHolderStep],
@@ -154,7 +150,8 @@ impl LeasePeriod {
         for step in first {
             self.push_step(&mut batches, *step, &[]);
         }
-        // Only the last step confirms a closing: the log may have other commands in between.
+        // Only `last` may confirm a suspension, because the log can interleave other commands with
+        // these chunks.
         for charges in pending_charges.charges.chunks(CHARGES_MAX) {
             self.push_step(
                 &mut batches,
@@ -175,8 +172,8 @@ impl LeasePeriod {
         self.unapplied.push_back(batch);
     }
 
-    /// Gives a step the next number, and appends it to the last group, or to a new one if that is
-    /// full.
+    /// Gives `step` the next sequence number and appends it to the last batch, or to a new batch if
+    /// the last is full. `charges` must have at most `CHARGES_MAX` elements.
     fn push_step(
         &mut self,
         batches: &mut Vec<CommandBatch>,
@@ -192,7 +189,6 @@ impl LeasePeriod {
         self.last_sequence += 1;
         let holder = self.id;
         let sequence = self.last_sequence;
-        // The caller passes at most `CHARGES_MAX` charges.
         let command =
             Command::ShareHolder { charges: charges.len() as u16, holder, sequence, step };
         let operands = Operands { charges, ..Operands::default() };
@@ -205,7 +201,7 @@ impl LeasePeriod {
         !self.is_leaving && self.unapplied.len() < UNAPPLIED_MAX
     }
 
-    /// Flushes the units in the journals. Returns whether there were any.
+    /// Flushes the units in the journals. Returns whether anything was sent.
     pub(super) fn flush_units(&mut self, pending: &PendingUnits, submitter: Submitter<'_>) -> bool {
         if !self.may_flush() {
             return false;
@@ -224,12 +220,12 @@ impl LeasePeriod {
         true
     }
 
-    /// Whether the shareholder has yet to confirm this closing, and can do so now.
+    /// Returns whether `suspension` is still unconfirmed, and can be confirmed now.
     pub(super) fn must_confirm(&self, suspension: u64) -> bool {
         suspension > self.confirmed_suspension && self.may_flush()
     }
 
-    /// Confirms the closings up to this one.
+    /// Flushes the journals, and confirms all suspensions up to `suspension`.
     pub(super) fn confirm(
         &mut self,
         suspension: u64,
@@ -246,8 +242,10 @@ impl LeasePeriod {
         );
     }
 
-    /// How often the lease is renewed. An idle shareholder renews it less often, but only if the
-    /// log is quick. Otherwise the lease could end before its renewal is applied.
+    /// Returns how often to renew the lease.
+    ///
+    /// An idle share holder renews less often, but only while commits are fast. Otherwise the lease
+    /// could expire before its renewal is applied.
     pub(super) fn renewal_interval(&self, lease: Lease, now: u64) -> Nanos {
         let is_idle = now >= self.used_at + lease.idle_after().get();
         let is_log_quick = self.round_trip_nanos() < lease.renewal_interval().get() / 4;
@@ -258,8 +256,10 @@ impl LeasePeriod {
         }
     }
 
-    /// Sends lost commands again, or renews the lease by a flush if one is due. `next_after` maps
-    /// the time of one flush to that of the next. Returns when to call this again.
+    /// Resends failed commands, or sends a flush to renew the lease if that is due. Returns when to
+    /// call this again.
+    ///
+    /// `next_after` maps the time of one flush to the time of the next.
     pub(super) fn renew(
         &mut self,
         next_after: impl Fn(u64) -> u64,
@@ -280,9 +280,10 @@ impl LeasePeriod {
         next_after(submitter.now)
     }
 
-    /// Sends the last flush. Nothing may be admitted any more. It does nothing before the joining
-    /// is applied: the node could then not tell a shareholder that has left from one that never
-    /// joined.
+    /// Sends the final flush. The caller must have stopped admitting checks.
+    ///
+    /// Does nothing until the join is applied, because the node could otherwise not tell a share
+    /// holder that has left from one that never joined.
     pub(super) fn leave(&mut self, pending: &PendingUnits, submitter: Submitter<'_>) {
         if self.applied.is_some() && !self.is_leaving {
             self.is_leaving = true;
@@ -290,7 +291,7 @@ impl LeasePeriod {
         }
     }
 
-    /// The shares that the shareholder has asked for, and the log has not allotted.
+    /// Returns the requested shares that the log did not allot.
     pub(super) fn refused(&self) -> impl Iterator<Item = &Share> {
         let allotted =
             self.allotted.as_deref().filter(|allotted| allotted.len() < self.shares.len());
@@ -306,8 +307,11 @@ impl LeasePeriod {
         self.is_leaving
     }
 
-    /// Frees the units of the commands up to `number`, which the table now contains. `number` is 0
-    /// if the log does not list this shareholder: it has not joined yet, or is gone.
+    /// Releases the units of the commands up to sequence number `number`, which are now in the
+    /// table.
+    ///
+    /// `number` is 0 if the registry does not list this share holder, because it has not joined yet
+    /// or is gone.
     pub(super) fn record_applied(
         &mut self,
         number: u64,
@@ -337,13 +341,13 @@ impl LeasePeriod {
         }
     }
 
-    /// Sends all unapplied batches again if the oldest one has failed.
+    /// Resends all unapplied flushes if the oldest one has failed.
     fn resend_if_failed(&mut self, submitter: Submitter<'_>) {
         let Some(first) = self.unapplied.front_mut() else { return };
         match first.reply.as_mut().map(oneshot::Receiver::try_recv) {
             None | Some(Err(TryRecvError::Empty)) => {}
-            // `Accepted` says that the batch's last command took effect. The state machine is
-            // about to call `note_applied`, which removes the batch.
+            // The last command took effect. The state machine is about to call `record_applied`,
+            // which removes the flush.
             Some(Ok(Ok(applied))) if applied.outcomes.list.last() == Some(&Outcome::Accepted) => {
                 first.reply = None;
             }
@@ -355,7 +359,7 @@ impl LeasePeriod {
         }
     }
 
-    /// Frees all units, because the shareholder has left or is written off.
+    /// Releases all pending units, once the share holder has left or been written off.
     pub(super) fn end(self, pending: &PendingUnits) {
         for batch in &self.unapplied {
             pending.release(&batch.admitted);
@@ -363,13 +367,12 @@ impl LeasePeriod {
         pending.release(&pending.drain());
     }
 
-    /// When the last applied flush was sent. The lease counts from there. `None` if the shareholder
-    /// has not joined yet.
+    /// Returns when the last applied flush was sent, which is when the lease counts from. `None`
+    /// until the join is applied.
     pub(super) fn flushed_at(&self) -> Option<u64> {
         self.applied.map(|round_trip| round_trip.sent_at)
     }
 
-    /// How long the last applied flush took, in nanoseconds.
     pub(super) fn round_trip_nanos(&self) -> u64 {
         self.applied.map_or(0, |round_trip| round_trip.elapsed_nanos)
     }

@@ -1,4 +1,4 @@
-//! Performs the groups of commands in an entry, and answers their callers.
+//! Applies the command batches of one log entry, and completes this node's proposals among them.
 
 use std::sync::Arc;
 
@@ -13,12 +13,12 @@ use crate::types::LogId;
 
 use super::StateMachine;
 
-/// Callers are answered together, so that their threads wake once. But no answer waits for groups
-/// of more than this many bytes, which take some tens of microseconds.
+/// Replies are delivered together, so that the callers' threads wake only once. A reply is held
+/// back for at most this many bytes of batches, which take tens of microseconds to apply.
 const RESPOND_AFTER_BYTES: usize = 8 << 10;
 
 impl StateMachine {
-    /// Performs the groups of an entry in order, and answers those whose callers wait at this node.
+    /// Applies the batches in order, and replies to those whose callers are waiting on this node.
     pub(super) async fn apply_batches(&mut self, log_id: LogId, batches: Vec<ProposedBatch>) {
         let host = Arc::clone(&self.host);
         let now = self.now;
@@ -81,7 +81,7 @@ impl StateMachine {
         self.stats.counts.record_applied_commands(position.into());
     }
 
-    /// Gives callers their answers, in the order of the log.
+    /// Delivers the replies that were held back, in log order.
     fn complete_all(&self, answers: &mut Vec<(ProposalId, Result<AppliedBatch, SubmitError>)>) {
         for (id, answer) in answers.drain(..) {
             self.proposals.complete_batch(&id, answer);
@@ -89,7 +89,7 @@ impl StateMachine {
     }
 }
 
-/// Tells the host which counters a group has set or cleared.
+/// Tells the host which counters `batch` has set or cleared.
 #[inline]
 fn record_counters_set(host: &dyn Host, batch: &CommandBatch) {
     if !batch.commands.iter().any(|command| matches!(command, Command::Amend { .. })) {

@@ -1,5 +1,6 @@
-//! Hashes the state on another thread, while entries are applied. The table serves one hash or one
-//! snapshot at a time, and a hash gives way.
+//! Hashes the state on another thread, so that a checksum entry does not delay later entries.
+//!
+//! The table supports only one hash or snapshot at a time, and a snapshot takes precedence.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,17 +10,19 @@ use tollkeeper_engine::state::PendingHash;
 
 use crate::runtime::blocking::{at_low_priority, spawn_blocking};
 
-/// A hash that another thread takes, or has taken.
+/// A handle to a running or finished hash. Dropping the handle abandons the hash.
 pub(crate) struct HashTask {
-    /// Cleared to make the other thread give up. No other data depends on it, so relaxed ordering
-    /// is enough.
+    /// Cleared to abandon the hash. Relaxed ordering is enough: no other data is published through
+    /// this flag.
     keep_running: Arc<AtomicBool>,
-    /// Nothing is sent here. The other thread drops the sender once it no longer needs the table.
+    /// Never receives a value. The hashing thread drops the sender once it no longer needs the
+    /// table.
     table_released: oneshot::Receiver<()>,
 }
 
 impl HashTask {
-    /// Finishes a hash, and passes the result to `note`.
+    /// Finishes `hash` in the background, and passes the result to `on_hash`. The result is `None`
+    /// if the hash was abandoned.
     pub(crate) fn start(
         hash: PendingHash,
         on_hash: impl FnOnce(Option<u64>) + Send + 'static,
@@ -35,10 +38,9 @@ impl HashTask {
         hash_task
     }
 
-    /// Returns once the table is free. The hash is given up if it still needs the table.
+    /// Abandons the hash if it still needs the table, and waits until the table is released.
     pub(crate) async fn cancel(self) {
         self.keep_running.store(false, Ordering::Relaxed);
-        // Nothing is ever sent.
         let _ = self.table_released.await;
     }
 }

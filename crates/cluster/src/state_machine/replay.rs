@@ -1,5 +1,5 @@
-//! Replays the log of a node that is down, with the same state machine that nodes run. Does not
-//! change the log.
+//! Replays the log of a stopped node, through the same state machine that a running node uses. The
+//! log is not modified.
 
 use std::io;
 use std::sync::Arc;
@@ -20,86 +20,82 @@ use crate::timing::Timing;
 use crate::timing::tuning::Tuning;
 use crate::types::{self, ListedMember, LogEntry, NodeId, list_members};
 
-/// A report lists at most this many terms and hashes, the last ones.
+/// A report lists at most this many terms and hashes, and keeps the most recent.
 const LIST_MAX: usize = 1000;
 
-/// What to replay.
+/// The input to [`replay`].
 pub struct ReplayInput {
-    /// The node whose log it is.
+    /// The node that wrote the log.
     pub node: NodeId,
-    /// Its snapshots. If the first entries are purged, the replay starts from a snapshot.
+    /// The node's snapshots. If the start of the log is purged, the replay begins from a snapshot.
     pub storage: SharedStorage,
-    /// Its log.
     pub log: ReadOnlyLog,
-    /// The state to which the log is applied. It must be empty. Its audit receives each group.
+    /// The host to apply the log to, whose state must be empty. Its audit hook receives every
+    /// batch.
     pub host: Arc<dyn Host>,
-    /// The last entry to apply. `None` means the last one that the node noted as committed.
+    /// The index of the last entry to apply. `None` means the last entry that the node recorded as
+    /// committed.
     pub to: Option<u64>,
 }
 
-/// What a replay found.
+/// The result of a replay.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplayReport {
-    /// The snapshot from which it started: its number, and the index of the last entry in it.
+    /// The number and last log index of the snapshot that the replay began from, if any.
     pub from: Option<(u64, u64)>,
-    /// The last entry that was applied.
+    /// The index of the last applied entry.
     pub to: Option<u64>,
-    /// How many later entries there are, which were not applied.
+    /// How many entries follow the last applied one.
     pub not_applied: u64,
-    /// How many entries of each kind were applied.
     pub kinds: EntryCounts,
     /// The terms of the applied entries.
     pub terms: Vec<Term>,
-    /// The members after the last entry.
+    /// The members after the last applied entry.
     pub members: Vec<ListedMember>,
-    /// The hash of the table at each index at which all nodes hashed theirs.
+    /// The log index and state hash at each checksum entry.
     pub hashes: Vec<(u64, u64)>,
-    /// The hash of the table after the last entry.
+    /// The state hash after the last applied entry.
     pub hash: u64,
-    /// The time of the last entry.
+    /// The time of the last applied entry.
     pub now: Now,
 }
 
-/// Numbers of entries, by kind.
+/// The number of applied entries of each kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntryCounts {
-    /// Raft's own entries, which are empty.
+    /// Empty entries that openraft appends itself.
     pub blank: u64,
-    /// Changes of the membership.
     pub membership: u64,
-    /// The first entry of each leader.
+    /// Entries that only concern time: fences, such as the first entry of each leader, and changes
+    /// of the window offset or the clock.
     pub fence: u64,
-    /// Entries with requests.
+    /// Entries with command batches, and malformed entries.
     pub batches: u64,
-    /// Changes of the policy, of overrides, of identities, and of counters set by an operator.
+    /// Operator changes, such as to the policy, overrides, identities or counters.
     pub change: u64,
-    /// Entries at which all nodes hash their tables.
     pub checksum: u64,
 }
 
-/// A term, with its leader and its applied entries.
+/// A Raft term, with the indices of its first and last applied entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Term {
-    /// The number of the term.
     pub term: u64,
-    /// The leader.
     pub leader: NodeId,
-    /// The index of the first entry.
     pub first: u64,
-    /// The index of the last entry.
     pub last: u64,
 }
 
 /// Replays a log.
 ///
 /// # Errors
-/// The remaining entries begin after the last snapshot, a snapshot cannot be read, or an entry
-/// cannot be applied.
+///
+/// Fails if no snapshot covers the purged entries, a snapshot cannot be read, or an entry cannot be
+/// applied.
 pub fn replay(input: ReplayInput) -> io::Result<ReplayReport> {
     let ReplayInput { node, storage, log, host, to } = input;
     let clocks = Arc::new(SystemClocks);
     let stats: Arc<NodeStats> = Arc::default();
-    // No caller waits for these proposals.
+    // The state machine needs this, but no caller waits for a proposal during a replay.
     let proposals =
         Arc::new(Proposals::new(node, 0, clocks.clone(), Timing::DEFAULT, Tuning::DEFAULT));
     let mut machine = StateMachine::new(
@@ -143,15 +139,17 @@ pub fn replay(input: ReplayInput) -> io::Result<ReplayReport> {
     Ok(replayed)
 }
 
-/// If the log lacks the first entries, restores the oldest snapshot that covers them. Returns the
-/// snapshot's number and the index of its last entry, or `None` if none was restored.
+/// Restores the oldest snapshot that covers the purged entries, if the log does not start at the
+/// beginning.
+///
+/// Returns the snapshot's number and last log index, or `None` if no snapshot was restored.
 fn restore_snapshot(
     machine: &mut StateMachine,
     storage: &SharedStorage,
     log: &ReadOnlyLog,
 ) -> io::Result<Option<(u64, u64)>> {
-    // A node that begins with a snapshot has an empty log for a moment, before it records the
-    // purge.
+    // An empty log may still need a snapshot: a node that begins from one has an empty log until it
+    // records the purge.
     if log.purged().is_none() && log.last().is_some() {
         return Ok(None);
     }
@@ -190,7 +188,7 @@ impl ReplayReport {
             EntryPayload::Membership(_) => &mut self.kinds.membership,
             EntryPayload::Normal(types::EncodedEntry(bytes)) => {
                 let data = EntryData::decode(bytes);
-                // A malformed entry is skipped. Most entries have groups.
+                // A malformed entry counts as `batches`, the most common kind.
                 match data.map(|data| data.action) {
                     Ok(Action::Batches(_)) | Err(_) => &mut self.kinds.batches,
                     Ok(Action::Fence | Action::WindowOffset(_) | Action::SetClock(_)) => {
@@ -206,7 +204,7 @@ impl ReplayReport {
     }
 }
 
-/// Appends to a list of at most [`LIST_MAX`] elements, and drops the oldest one if it is full.
+/// Appends `element`, and drops the oldest element if the list already has [`LIST_MAX`].
 fn push_bounded<T>(list: &mut Vec<T>, element: T) {
     if list.len() == LIST_MAX {
         list.remove(0);

@@ -1,7 +1,7 @@
-//! Tells this node's shareholder of applied entries, without ever blocking Raft's thread.
+//! Notifies the [`LocalShareHolder`] of applied entries without blocking Raft's thread.
 //!
-//! The [`LocalShareHolder`] lets this node answer from memory. If it cannot take note of an entry
-//! at once, the feed remembers that it is behind, and later waits for it on another thread.
+//! If a notification would block, the feed records that the share holder is behind, and repeats the
+//! notification on another thread before the next entry is applied.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tollkeeper_engine::time::Now;
 use crate::runtime::blocking::run_blocking;
 use crate::share_holder::LocalShareHolder;
 
-/// The shareholder that follows a state machine. The default has none, as in a replay.
+/// The state machine's handle to the share holder. The default has no share holder, as in a replay.
 #[derive(Default)]
 pub(super) struct ShareHolderFeed {
     share_holder: Option<Arc<LocalShareHolder>>,
@@ -27,19 +27,19 @@ impl ShareHolderFeed {
         self.share_holder.is_none()
     }
 
-    /// Whether the shareholder could not take note of the last entry without waiting.
     pub(super) fn is_behind(&self) -> bool {
         self.is_behind
     }
 
-    /// Tells it of the last entry. If that would block, [`Self::catch_up`] does it later.
+    /// Notifies the share holder of the last applied entry, or leaves that to [`Self::catch_up`] if
+    /// it would block.
     pub(super) fn notify(&mut self, now: Now) {
         if let Some(share_holder) = &self.share_holder {
             self.is_behind = !share_holder.try_record_applied(now);
         }
     }
 
-    /// Waits until it has taken note of the last entry. Raft goes on meanwhile.
+    /// Waits until the share holder has seen the last applied entry. Raft keeps running meanwhile.
     pub(super) async fn catch_up(&mut self, now: Now) -> io::Result<()> {
         if core::mem::take(&mut self.is_behind)
             && let Some(share_holder) = self.share_holder.clone()

@@ -1,5 +1,5 @@
-//! Writes and loads the snapshots of a state machine. Both take long, so a running node does them
-//! on another thread.
+//! Writes and restores the state machine's snapshots. Both are slow, so a running node does them on
+//! another thread.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,20 +19,20 @@ use crate::storage::capture::LoadedSnapshot;
 use crate::storage::shared::{SharedStorage, lock};
 use crate::types::{NodeId, Snapshot, SnapshotFile, SnapshotMeta, TypeConfig};
 
-/// The released name by which operators filter these log lines.
+/// Operators filter on this released name, so it must not follow the module path.
 const LOG_TARGET: &str = "tollkeeper::cluster::state_machine";
 
-/// Stands for a snapshot that could not be read or written. No file has this number.
+/// A placeholder for a snapshot that could not be read or written. No file has this number.
 pub(super) const NO_SNAPSHOT: SnapshotFile = SnapshotFile { number: 0 };
 
-/// What a state machine needs of the snapshot that has replaced its state.
+/// The parts of a restored snapshot that the state machine itself keeps.
 pub(super) struct RestoredMeta {
     pub(super) now: Now,
     pub(super) removed: BTreeSet<NodeId>,
     pub(super) format: Option<u32>,
 }
 
-/// Loads a snapshot of this node completely, and then replaces the state by it.
+/// Loads the local snapshot `number` completely, and only then replaces the state with it.
 pub(super) fn restore(
     storage: &SharedStorage,
     host: &dyn Host,
@@ -52,7 +52,7 @@ pub(super) fn restore(
     })
 }
 
-/// Writes a snapshot whose state is fixed.
+/// A captured state that is ready to be written as a snapshot.
 pub struct SnapshotWriter {
     pub(super) pending: Option<io::Result<PendingSnapshot>>,
     pub(super) meta: SnapshotMeta,
@@ -78,8 +78,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotWriter {
                 Ok(Snapshot { meta: self.meta.clone(), snapshot: SnapshotFile { number } })
             }
             Err(error) => {
-                // Raft would stop with an error, although this node is healthy: its log still has
-                // everything. An empty meta tells Raft that nothing is new.
+                // Returning the error would stop Raft, although the node is healthy and its log is
+                // complete. Empty metadata tells openraft that there is no new snapshot.
                 logging::error!(
                     target: LOG_TARGET,
                     %error,

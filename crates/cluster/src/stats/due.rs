@@ -1,26 +1,25 @@
-//! Entries that other tasks of a node ask its batcher to make.
+//! Flags through which a node's other tasks ask its batcher to propose an entry.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The entries that this node should write if it leads, even without requests.
+/// The entries that this node should propose if it is the leader, even without requests.
 #[derive(Default)]
 pub(crate) struct DueEntries {
-    /// Whether an operator waits for this node to set the cluster's clock.
+    /// An operator is waiting for this node to set the cluster's clock.
     pub(crate) clock_repair: AtomicBool,
     checksum: AtomicBool,
-    /// Whether the leader should write an entry only so that time goes on.
+    /// A fence is due: an entry that carries only a timestamp and an apply version.
     pub(crate) fence: AtomicBool,
-    /// Whether the state has more to expire, which takes further entries of any kind.
+    /// The state has more to expire. An entry of any kind continues the expiry.
     pub(crate) expiry: AtomicBool,
 }
 
 impl DueEntries {
-    /// Makes the next entry a checksum, if this node leads.
+    /// Makes the next entry a checksum entry, if this node is the leader.
     pub(crate) fn request_checksum(&self) {
         self.checksum.store(true, Ordering::Release);
     }
 
-    /// Whether a checksum was requested since the last call.
     pub(crate) fn take_checksum_request(&self) -> bool {
         self.checksum.swap(false, Ordering::AcqRel)
     }

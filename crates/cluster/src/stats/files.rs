@@ -1,4 +1,4 @@
-//! What a node knows about its files: its last snapshot, and damage that it has found.
+//! Tracks snapshot results and damaged files, and derives alarms from them.
 
 use std::io;
 use std::sync::Arc;
@@ -11,25 +11,25 @@ use crate::host::Clocks;
 
 use super::NodeStats;
 
-/// For how long the alarm stays after the last damage was found, in nanoseconds.
+/// How long the damage alarm stays raised after damage was last found.
 const ALARM_NANOS: u64 = 3600 * SECOND;
 
-/// For how long a leader tries again to read a damaged entry. Then Raft gets the error, and the
-/// node ends.
+/// How long a leader retries reading a damaged entry. After that, Raft gets the error and the node
+/// exits.
 const DAMAGE_NANOS_MAX: u64 = 60 * SECOND;
 
-/// News about files. Tasks subscribe to it.
+/// Watch channels for events that concern this node's files.
 #[derive(Default)]
 pub(crate) struct FileEvents {
-    /// The last snapshot that this node has written, or why it could not.
+    /// The result of this node's last attempt to write a snapshot.
     pub(crate) local_snapshot: watch::Sender<Option<Result<LocalSnapshot, Arc<io::Error>>>>,
-    /// The last file of this node that was found damaged.
+    /// The file that was most recently found damaged.
     pub(crate) damage: watch::Sender<Option<DamagedFile>>,
 }
 
 impl FileEvents {
-    /// The alarm about a damaged file. It stays after the file is mended, because the disk may be
-    /// failing.
+    /// Returns the alarm message for a damaged file. The alarm outlasts the repair, because the
+    /// disk may be failing.
     pub(crate) fn damage_alarm(&self, clocks: &dyn Clocks) -> Option<String> {
         let DamagedFile { description, found_at, .. } = self.damage.borrow().clone()?;
         (clocks.raw().saturating_sub(found_at) < ALARM_NANOS).then(|| {
@@ -39,36 +39,36 @@ impl FileEvents {
         })
     }
 
-    /// The alarm about a snapshot that could not be written.
+    /// Returns the alarm message if the last snapshot could not be written.
     pub(crate) fn snapshot_alarm(&self) -> Option<String> {
         let error = self.local_snapshot.borrow().clone()?.err()?;
         Some(format!("the last snapshot failed, so the log cannot shrink: {error}"))
     }
 }
 
-/// A file that was damaged after it had been written.
+/// A file that was corrupted after it had been written.
 #[derive(Clone, Debug)]
 pub(crate) struct DamagedFile {
-    /// Its number if it is a snapshot. Otherwise it is part of the log.
+    /// The snapshot's number, or `None` if the file is a log segment.
     pub(crate) snapshot: Option<u64>,
-    /// Its path, and what is wrong.
+    /// The file's path, and what is wrong with it.
     pub(crate) description: String,
-    /// When that was found, by the raw clock.
+    /// A reading of [`Clocks::raw`].
     pub(crate) found_at: u64,
 }
 
 /// A snapshot that this node has written.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalSnapshot {
-    /// Its number in the data directory.
+    /// The snapshot's number in the data directory.
     pub number: u64,
-    /// The index of the last log entry in it.
+    /// The index of the last log entry that the snapshot covers.
     pub index: u64,
-    /// What is in it.
+    /// The size of the snapshot's contents.
     pub totals: SnapshotCounts,
 }
 
-/// Raises the alarm about a damaged entry that a leader reads for a follower.
+/// A reporter for damaged entries that a leader finds while it reads the log for a follower.
 #[derive(Clone)]
 pub(crate) struct DamageReporter {
     stats: Arc<NodeStats>,
@@ -76,12 +76,12 @@ pub(crate) struct DamageReporter {
     failing: Option<FailingRead>,
 }
 
-/// A read of the log that has failed at each attempt.
+/// A log read that has failed on every attempt so far.
 #[derive(Clone, Copy)]
 struct FailingRead {
-    /// The index of the first entry to be read.
+    /// The index at which the read starts.
     index: u64,
-    /// The [raw time](Clocks::raw) of the first failure.
+    /// The time of the first failure, on [`Clocks::raw`].
     since: u64,
 }
 
@@ -90,8 +90,8 @@ impl DamageReporter {
         Self { stats, clocks, failing: None }
     }
 
-    /// Reports that a read from `index` on has found damage. Returns whether the node may still
-    /// mend it.
+    /// Reports that a read starting at `index` has found damage. Returns whether to keep retrying,
+    /// because the node may still repair the damage.
     pub(crate) fn report(&mut self, index: u64, description: String) -> bool {
         let found_at = self.clocks.raw();
         self.stats.files.damage.send_replace(Some(DamagedFile {

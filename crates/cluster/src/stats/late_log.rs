@@ -1,13 +1,14 @@
-//! Finds out that the log works, but takes longer than callers wait for it, and why. Pure.
+//! Detects that the log is making progress, but more slowly than callers can wait, and diagnoses
+//! why. No I/O.
 //!
-//! A *miss* is a request that was answered without the log, because its caller could not wait. A
-//! second is *late* if it has misses, and the log took longer than those callers could wait. Both
-//! times are averages. `slow_commits.rs` has the rule by which such seconds raise an alarm.
+//! A *miss* is a request that was decided without the log because its caller could not wait. A
+//! second is *late* if it has misses, and the average commit latency exceeds the average timeout of
+//! those callers. `slow_commits.rs` decides when late seconds raise the alarm.
 //!
-//! The time of the log does not tell distance from overload or a slow disk. The round trip of a
-//! request for a node's status does, because it waits neither for the log nor for a disk. A busy
-//! machine delays it too, but unevenly. So the *distance* is the shortest recent round trip, and
-//! it rises early only if round trips are steady.
+//! Commit latency alone cannot distinguish network distance from overload or a slow disk. The round
+//! trip of a status request can, because it involves neither the log nor a disk. A busy machine
+//! also delays status requests, but unevenly. The *distance* is therefore the shortest recent round
+//! trip. It stays low for a long time, unless the longer round trips are steady.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -17,28 +18,32 @@ use std::time::Duration;
 use crate::stats::slow_commits::{SlowCommits, Verdict};
 use crate::types::NodeId;
 
-/// The alarm has the medians of this many late seconds.
+/// The alarm reports medians over this many late seconds.
 const SAMPLES_MAX: usize = 5;
 
-/// Callers that cannot wait may be rare. So this many seconds without a miss prove nothing.
+/// Callers with short timeouts may be rare, so up to this many slow seconds without a miss are
+/// inconclusive.
 const SECONDS_WITHOUT_MISS_MAX: u32 = 5;
 
-/// A follower's proposal needs up to four round trips. Distance does not explain more than these.
+/// Distance explains a commit latency of at most this many round trips. A follower's proposal needs
+/// up to four.
 const ROUND_TRIPS_MAX: u32 = 6;
 
-/// Nodes with a shorter round trip are not far apart.
+/// A shorter round trip is never blamed for the latency.
 const FAR_MIN: Duration = Duration::from_millis(2);
 
-/// The distance is the shortest of at most this many round trips, one for each second.
+/// The distance is the minimum of at most this many round trips, one per second.
 const DISTANCE_SECONDS_MAX: usize = 600;
 
 /// Round trips are steady if this many in a row differ by at most an eighth.
 const STEADY_SECONDS: usize = 5;
 
-/// The average of some times, which any thread can add to.
+/// An average of durations that any thread can add to.
+///
+/// Relaxed ordering is enough: a sample whose duration and count fall into different seconds barely
+/// changes either average.
 #[derive(Debug, Default)]
 pub(crate) struct Average {
-    // Relaxed: a time that is split between two seconds hardly changes their averages.
     nanos: AtomicU64,
     count: AtomicU64,
 }
@@ -49,25 +54,25 @@ impl Average {
         self.count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The average since the last call. `None`: nothing was added.
+    /// Returns the average since the last call, or `None` if nothing was added.
     pub(crate) fn take_average(&self) -> Option<Duration> {
         let count = self.count.swap(0, Ordering::Relaxed);
         self.nanos.swap(0, Ordering::Relaxed).checked_div(count).map(Duration::from_nanos)
     }
 }
 
-/// How late the log is. Its text names the cause and the remedy.
+/// The measurements behind the alarm. The `Display` output names the cause and the remedy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LateLogReport {
-    /// How long the log takes for this node's requests.
+    /// The commit latency of this node's requests.
     pub log_latency: Duration,
-    /// How long the callers that miss it can wait for it.
+    /// How long the callers that missed the log were able to wait.
     pub caller_timeout: Duration,
     round_trip: Duration,
 }
 
 impl LateLogReport {
-    /// Whether the distance between the nodes explains the time of the log.
+    /// Returns whether the distance between the nodes explains the latency.
     pub(crate) fn is_from_distance(&self) -> bool {
         self.round_trip >= FAR_MIN.max(self.log_latency / ROUND_TRIPS_MAX)
     }
@@ -89,9 +94,9 @@ impl fmt::Display for LateLogReport {
             );
         }
 
-        // The log may take twice as long once all checks go to it, and gets three quarters of a
-        // timeout. A client gives each node a third of its own. For example, if the log takes 40
-        // ms, the advice is 150 ms for a gateway and 450 ms for a client.
+        // The latency may double once all checks go through the log, and the log gets three
+        // quarters of a timeout. A client gives each node a third of its own timeout. So for a
+        // latency of 40 ms, the advice is 150 ms for a gateway and 450 ms for a client.
         let timeout = (3 * log_latency).next_multiple_of(50);
         write!(
             out,
@@ -108,25 +113,26 @@ fn millis(time: Duration) -> u128 {
     (time.as_micros() + 500) / 1000
 }
 
-/// What a node with a leader has seen in one second.
+/// One second's measurements on a node that has a leader.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LatencySample {
-    /// `None`: no proposal of this node was applied.
+    /// `None` if none of this node's proposals was applied.
     pub(crate) log_latency: Option<Duration>,
-    /// `None`: there was no miss.
+    /// `None` if there was no miss.
     pub(crate) caller_timeout: Option<Duration>,
     /// See [`needed_round_trip`].
     pub(crate) round_trip: Duration,
 }
 
-/// Whether the log has lately been later than its callers.
+/// The state of the alarm for a commit latency that exceeds the callers' timeouts.
 #[derive(Debug, Default)]
 pub(crate) struct LateLog {
     seconds: SlowCommits,
     samples: VecDeque<LateLogReport>,
-    /// The newest comes first.
+    /// Newest first.
     round_trips: VecDeque<Duration>,
-    /// The wait of misses after which no proposal was applied yet.
+    /// The callers' timeout from a second that had misses but no applied proposal. It is carried
+    /// over to the next second.
     unmatched_wait: Option<Duration>,
     seconds_without_miss: u32,
 }
@@ -140,7 +146,7 @@ impl LateLog {
         self.seconds.record_verdict(verdict);
     }
 
-    /// Ends the alarm, because the node says that it has no leader instead.
+    /// Clears the alarm, because the node reports the missing leader instead.
     pub(crate) fn record_no_leader(&mut self) {
         *self = Self { round_trips: core::mem::take(&mut self.round_trips), ..Self::default() };
     }
@@ -157,18 +163,17 @@ impl LateLog {
         self.round_trips.iter().copied().min().unwrap_or_default()
     }
 
-    /// The longest wait for the log that the distance explains.
+    /// Returns the longest commit latency that the distance explains.
     pub(crate) fn expected_network_wait(&self) -> Duration {
         ROUND_TRIPS_MAX * self.distance()
     }
 
-    /// Whether a second is late.
     fn classify(&mut self, second: LatencySample) -> Verdict {
         let earlier_wait = self.unmatched_wait.take();
         let caller_timeout = second.caller_timeout.or(earlier_wait);
         let Some(log_latency) = second.log_latency else {
             self.unmatched_wait = second.caller_timeout;
-            // A log that applies nothing has stalled, and the node says that instead.
+            // A log that applies nothing has stalled, which the node reports separately.
             return if earlier_wait.is_some() { Verdict::Normal } else { Verdict::Unknown };
         };
 
@@ -196,12 +201,13 @@ impl LateLog {
         Verdict::Slow
     }
 
-    /// `None`: no alarm is due.
+    /// Returns `None` unless the alarm is raised.
     pub(crate) fn report(&self) -> Option<LateLogReport> {
         self.seconds.is_raised().then(|| LateLogReport {
             log_latency: self.median(|sample| sample.log_latency),
             caller_timeout: self.median(|sample| sample.caller_timeout),
-            // The distance may have changed in the first or the last of these seconds.
+            // Use the maximum, because the distance may have changed in the first or the last of
+            // these seconds.
             round_trip: self
                 .samples
                 .iter()
@@ -218,8 +224,10 @@ impl LateLog {
     }
 }
 
-/// The round trip within which this node reaches the leader and a majority. `round_trips` has the
-/// nodes that it reaches, and zero for itself. Zero: it has reached no other.
+/// Returns the round trip within which this node reaches both the leader and a majority, or zero if
+/// it has reached no other node.
+///
+/// `round_trips` has an entry for each reachable node, and zero for this node.
 pub(crate) fn needed_round_trip(
     round_trips: &BTreeMap<NodeId, Duration>,
     voters: &[NodeId],

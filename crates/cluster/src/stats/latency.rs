@@ -1,4 +1,4 @@
-//! How long the log and the other nodes take, as this node sees it.
+//! A node's measurements of commit and network latency.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,19 +13,16 @@ use crate::timing::batch_delay::BatchDelay;
 use crate::timing::tuning::Tuning;
 use crate::types::NodeId;
 
-/// The measurements behind the pace of entries, and behind the alarms about a slow log.
+/// The measurements behind the batch delay and the latency alarms.
 #[derive(Default)]
 pub(crate) struct Latency {
-    /// How quick this node's entries have been.
     batch_delay: Mutex<BatchDelay>,
-    /// Whether this node's entries or proposals have lately been slow.
     slow_commits: Mutex<SlowCommits>,
-    /// Whether the log has lately been later than this node's callers.
     late_log: Mutex<LateLog>,
     quorum_rtt: Mutex<QuorumRttAlarm>,
-    /// How long the callers could wait that were answered without the log.
+    /// The timeouts of callers whose requests were decided without the log.
     pub(crate) missed_waits: Average,
-    /// How long the other nodes took to tell their status, in this round.
+    /// The round trip of the status request to each peer, in the current polling round.
     round_trips: Mutex<BTreeMap<NodeId, Duration>>,
 }
 
@@ -54,15 +51,15 @@ impl Latency {
         self.slow_commits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes how long a request for a node's status took. After a timeout, the node is at least
-    /// that far away.
+    /// Records how long a status request to `node` took. A timeout counts too, because it is a
+    /// lower bound on the round trip.
     pub(crate) fn record_round_trip(&self, node: NodeId, nanos: u64, error: Option<&io::Error>) {
         if error.is_none_or(|error| error.kind() == io::ErrorKind::TimedOut) {
             self.round_trips().insert(node, Duration::from_nanos(nanos));
         }
     }
 
-    /// From how long on a wait for the log counts as slow.
+    /// Returns the commit latency from which a proposal counts as slow.
     pub(crate) fn slow_threshold(&self, timing: Timing) -> Duration {
         slow_threshold(timing, self.late_log().expected_network_wait())
     }

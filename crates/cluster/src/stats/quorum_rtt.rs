@@ -1,15 +1,15 @@
-//! Finds out that a majority is too far away for the election timeout. Votes then come too late, so
-//! the cluster may never get a leader, or no next one. Pure.
+//! Detects that the round trip to a quorum is too long for the election timeout. Votes then arrive
+//! too late, so the cluster may fail to elect its first or its next leader. No I/O.
 
 use std::time::Duration;
 
 use crate::stats::slow_commits::{SlowCommits, Verdict};
 use crate::timing::Timing;
 
-/// An election timeout should be this many round trips. With fewer than two, the alarm is raised.
+/// The recommended election timeout, in round trips. The alarm is raised at two or fewer.
 const ROUND_TRIPS_ADVISED: u32 = 3;
 
-/// The state of the alarm `election_timeout`.
+/// The state of the `election_timeout` alarm.
 #[derive(Debug, Default)]
 pub(crate) struct QuorumRttAlarm {
     seconds: SlowCommits,
@@ -18,7 +18,7 @@ pub(crate) struct QuorumRttAlarm {
 }
 
 impl QuorumRttAlarm {
-    /// Notes the round trip to a majority. It is zero if no majority was reached.
+    /// Records one second's round trip to a quorum, which is zero if no quorum was reached.
     pub(crate) fn record_second(&mut self, round_trip: Duration, timing: Timing) {
         let is_too_long = round_trip >= timing.election / 2;
         self.seconds.record_verdict(if is_too_long { Verdict::Slow } else { Verdict::Normal });

@@ -1,53 +1,54 @@
-//! Tells a log that stays slow from one that has stalled once. Pure.
+//! Distinguishes persistently slow commits from a single stall. No I/O.
 //!
-//! A second is *slow* if a [proposal] has waited for `slow_wait` or longer in it.
-//!
-//! [proposal]: crate::Proposals
+//! A second is *slow* if a [proposal](crate::Proposals) waited at least `slow_threshold` in it. The
+//! alarm depends on the last eight conclusive seconds, with hysteresis so that it does not flap.
 
 use std::time::Duration;
 
 use crate::timing::Timing;
 
-/// No shorter wait is slow. Gateways mostly give up after 250 ms.
+/// A shorter wait is never slow. Most gateways time out after 250 ms.
 const SLOW_MIN: Duration = Duration::from_millis(200);
 
-/// Of the last eight seconds with proposals, this many slow ones raise the alarm.
+/// The alarm is raised when this many of the last eight conclusive seconds are slow.
 const RAISE_AT: u32 = 5;
 
-/// The alarm ends when only this many of those seconds are slow.
+/// The alarm clears when at most this many of those eight seconds are slow.
 const CLEAR_AT: u32 = 2;
 
-/// The alarm also ends after this many seconds without a slow proposal.
+/// The alarm also clears after this many seconds without a slow proposal.
 const QUIET_SECONDS_MAX: u32 = 60;
 
-/// From this wait on, a proposal is slow. An operator who raises the election timeout expects
-/// longer waits. `by_distance` is the longest wait that the distance between the nodes explains.
+/// Returns the wait from which a proposal is slow.
+///
+/// An operator who raises the election timeout expects longer waits. `by_distance` is the longest
+/// wait that the distance between the nodes explains.
 pub(crate) fn slow_threshold(timing: Timing, by_distance: Duration) -> Duration {
     SLOW_MIN.max(timing.election / 3).max(by_distance)
 }
 
-/// What one second has shown about the log.
+/// The classification of one second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// It counts towards the alarm.
     Slow,
-    /// It counts against the alarm.
     Normal,
-    /// It proves nothing, for example because there was no proposal.
+    /// The second counts neither for nor against the alarm, for example because there was no
+    /// proposal.
     Unknown,
 }
 
-/// The state of the alarm `slow_commits`.
+/// The state of the `slow_commits` alarm. The other latency alarms reuse this type for its
+/// hysteresis.
 #[derive(Debug, Default)]
 pub(crate) struct SlowCommits {
-    /// A bit for each of the last seconds with proposals, set if one of them was slow.
+    /// One bit for each of the last eight conclusive seconds, set if the second was slow.
     seconds: u8,
     quiet_seconds: u32,
     is_raised: bool,
 }
 
 impl SlowCommits {
-    /// Notes the longest wait of a second. `None`: there was no proposal.
+    /// Records the longest wait in one second. `longest` is `None` if there was no proposal.
     pub(crate) fn record_second(&mut self, longest: Option<Duration>, slow_wait: Duration) {
         self.record_verdict(match longest {
             Some(wait) if wait >= slow_wait => Verdict::Slow,
@@ -56,7 +57,6 @@ impl SlowCommits {
         });
     }
 
-    /// Notes whether a second was slow.
     pub(crate) fn record_verdict(&mut self, verdict: Verdict) {
         let is_slow = verdict == Verdict::Slow;
         if verdict != Verdict::Unknown {

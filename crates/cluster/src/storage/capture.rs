@@ -1,7 +1,7 @@
-//! Captures a host's state and records for a snapshot, and restores them. Single nodes, Raft,
-//! backups and recovery all do it here.
+//! Captures a host's state and records for a snapshot, and restores them. Standalone nodes, Raft,
+//! backups and recovery all use this module.
 //!
-//! To *capture* is to fix what a snapshot will contain. The file is written afterwards.
+//! A *capture* fixes the contents of a snapshot. The file is written afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,7 +15,7 @@ use crate::host::{Host, LoadedRecords, SavedRecords};
 use crate::storage::section::{ClusterSection, decode_cluster_section, encode_cluster_section};
 use crate::types::{LeaderId, LogId, Member, Membership, NodeId, SnapshotMeta};
 
-/// When a snapshot is taken, and where in the log.
+/// The time and log position at which a snapshot is taken.
 pub struct SnapshotPoint {
     pub(crate) now: Now,
     pub(crate) wall: UtcTime,
@@ -25,7 +25,8 @@ pub struct SnapshotPoint {
 }
 
 impl SnapshotPoint {
-    /// For a node that runs alone, whose counters include the operator changes up to `last_change`.
+    /// Returns the point for a standalone node whose counters reflect the operator changes up to
+    /// `last_change`.
     pub fn standalone(now: Now, wall: UtcTime, last_change: u64) -> Self {
         Self {
             now,
@@ -36,11 +37,12 @@ impl SnapshotPoint {
         }
     }
 
-    /// Makes it the first snapshot of a cluster with a single node. It takes the place of the log
-    /// entry with which other clusters begin.
+    /// Turns this into the point of the first snapshot of a one-node cluster. That snapshot
+    /// replaces the membership entry with which a cluster normally begins.
     ///
     /// # Errors
-    /// openraft refuses the membership.
+    ///
+    /// Fails if openraft rejects the membership.
     pub fn for_new_cluster(self, node: NodeId, peer: String) -> io::Result<Self> {
         let last_log_id = Some(LogId { leader_id: LeaderId { term: 0, node_id: node }, index: 0 });
         let member = Member { peer, clients: String::new() };
@@ -50,12 +52,14 @@ impl SnapshotPoint {
     }
 }
 
-/// Captures all that a snapshot has. `point` is called just before, and may return a lock that is
-/// held until the state is captured: see
-/// [`State::capture`](tollkeeper_engine::state::State::capture).
+/// Captures everything that goes into a snapshot.
+///
+/// `point` is called just before the capture, and may return a lock guard that is held until the
+/// state is captured. See [`State::capture`](tollkeeper_engine::state::State::capture).
 ///
 /// # Errors
-/// Another snapshot is being written.
+///
+/// Fails if another snapshot is being written.
 pub fn capture<L>(
     host: &dyn Host,
     point: impl FnOnce() -> (SnapshotPoint, L),
@@ -64,38 +68,40 @@ pub fn capture<L>(
     let (mut state, SnapshotPoint { now, wall, applied, meta, removed }) =
         captured.ok_or_else(|| io::Error::other("another snapshot is being written"))?;
 
-    // A single node may not have noted the last step of its clock yet.
+    // A standalone node may not have recorded the last step of its clock yet.
     state.saved.wall_time_steps.observe(now, Nanos::ZERO);
 
-    // Read after the state, so that every counter in it has a name.
+    // Save the records after the state, so that every captured counter's limit has a name.
     let SavedRecords { policy: policy_version, limits, bytes } = host.save_records();
     let cluster =
         bytes.with_prefix(encode_cluster_section(&meta, &removed, now.window_offset, &[]));
     Ok(PendingSnapshot { state, now, wall, applied, policy_version, limits, cluster })
 }
 
-/// A snapshot that is loaded completely, and not in force yet.
+/// A snapshot that is fully loaded, but has not replaced the host's state yet.
 pub struct LoadedSnapshot {
     contents: StateContents,
     records: LoadedRecords,
     pub(crate) meta: SnapshotMeta,
     pub(crate) removed: BTreeSet<NodeId>,
-    /// The number of the format with which it is marked. No member runs a release of an earlier
-    /// one.
+    /// The format number that the snapshot is marked with. No member runs a release that predates
+    /// this format.
     pub(crate) format: Option<u32>,
     now: Now,
 }
 
 impl LoadedSnapshot {
-    /// Loads a snapshot for `host`.
+    /// Loads a snapshot for `host`, without changing the host's state.
     ///
     /// # Errors
-    /// The snapshot is damaged.
+    ///
+    /// Fails if the snapshot is damaged.
     pub fn load(verified: &VerifiedSnapshot, host: &dyn Host) -> io::Result<Self> {
         let header = verified.outline().header;
         let ClusterSection { meta, removed, window_offset, records } =
             decode_cluster_section(verified.cluster_section())?;
-        // A limit has the same number on all nodes, for as long as the cluster exists.
+        // Limit ids need no translation: a limit has the same id on all nodes for the lifetime of
+        // the cluster.
         let loaded = verified.load(host.state(), |limit| Some(limit.id));
         let (contents, _) = loaded.map_err(|damage| io::Error::other(damage.to_string()))?;
         let records = host.load_records(records).map_err(io::Error::other)?;
@@ -105,10 +111,11 @@ impl LoadedSnapshot {
         Ok(Self { contents, records, meta, removed, format, now })
     }
 
-    /// Replaces the state and the records of `host`. Returns the time of the snapshot.
+    /// Replaces the state and the records of `host`, and returns the snapshot's time.
     ///
     /// # Errors
-    /// The records cannot be used. The host cannot go on then.
+    ///
+    /// Fails if the records are unusable. The host cannot continue after that.
     pub fn restore(self, host: &dyn Host) -> io::Result<Now> {
         host.set_time(self.now);
         host.restore_records(self.records, self.now).map_err(io::Error::other)?;

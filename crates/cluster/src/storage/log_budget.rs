@@ -1,9 +1,9 @@
-//! How large the log may grow, so that it keeps its budget and leaves space on the disk for the
-//! next snapshot.
+//! Limits the growth of the Raft log, so that it stays within its budget and leaves disk space for
+//! the next snapshot.
 //!
-//! The *budget* is the most bytes that the operator allows the log's files, its *segments*. The
-//! log's *room* is the size that the disk allows. For example, with 100 MiB free, a log of 50 MiB
-//! and a next snapshot of 30 MiB, the room is 100 + 50 - 30 - 4 (`SPARE_BYTES`) = 116 MiB.
+//! The *budget* is the maximum total size of the log's segment files, which the operator sets. The
+//! *capacity* is the size that the disk allows. For example, with 100 MiB free, a log of 50 MiB and
+//! an expected snapshot of 30 MiB, the capacity is 100 + 50 - 30 - 4 (`SPARE_BYTES`) = 116 MiB.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,100 +11,103 @@ use std::time::Duration;
 
 use tollkeeper_disk::log::{Log, LogSize};
 
-/// Headroom on the disk for small files, and for counters that are created before the next
-/// snapshot.
+/// Disk headroom for small files, and for counters that are created before the next snapshot.
 const SPARE_BYTES: u64 = 4 << 20;
 
-/// A log counts as stuck once it has been full for this long. Until then, requests are only
+/// The log counts as stuck once it has been full for this long. Until then, requests are only
 /// delayed.
 const STUCK_AFTER: Duration = Duration::from_secs(2);
 
-/// A log that will soon need a segment looks at the disk again once it has grown by this much. A
-/// busy log fills a small segment between two measurements, and a failed write would end the node.
+/// When a new segment is imminent, free space is measured again each time the log has grown by this
+/// much. A busy log can fill a small segment between two periodic measurements, and a failed write
+/// would stop the node.
 const UNMEASURED_BYTES_MAX: u64 = 64 << 10;
 
-/// How large the log may grow.
+/// The limits on the size of the log.
 pub struct LogBudget {
-    /// The most bytes of its files. `None` keeps all entries, so that they can be replayed.
+    /// The maximum total size of the segments. `None` keeps all entries, so that they can be
+    /// replayed.
     pub bytes_max: Option<u64>,
-    /// Returns the bytes that are left on the disk, if the file system reports them.
+    /// Returns the free disk space, or `None` if the file system does not report it.
     pub free_bytes: Box<dyn Fn() -> Option<u64> + Send + Sync>,
 }
 
-/// How a node uses its disk. All numbers are bytes.
+/// A node's disk usage, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
-    /// The files of the log.
+    /// The total size of the log's segments.
     pub log: u64,
-    /// The budget for those files; `None` if the log keeps all entries.
+    /// The log's budget. `None` if the log keeps all entries.
     pub log_max: Option<u64>,
-    /// What is left on the disk.
+    /// The free disk space, if known.
     pub free: Option<u64>,
-    /// About how large the next snapshot will be.
+    /// The estimated size of the next snapshot.
     pub snapshot: u64,
-    /// Whether the log has been full for some seconds.
+    /// Whether the log has been full for at least `STUCK_AFTER`.
     pub is_stuck: bool,
-    /// Whether an operator should free space on the disk.
+    /// Whether an operator should free disk space.
     pub is_low: bool,
 }
 
 impl DiskUsage {
-    /// How large the log can be, if the next snapshot is to fit beside it.
+    /// Returns the maximum size of the log that leaves space for the next snapshot.
     pub(crate) fn log_capacity(&self) -> u64 {
         let free = self.free.unwrap_or(u64::MAX);
         free.saturating_add(self.log).saturating_sub(self.snapshot + SPARE_BYTES)
     }
 
-    /// Whether a file fits on the disk, and leaves room for small ones.
+    /// Returns whether a file of this size fits on the disk, with headroom for small files.
     pub(crate) fn has_capacity_for_file(&self, bytes: u64) -> bool {
         self.free.is_none_or(|free| free.saturating_sub(bytes) > SPARE_BYTES / 2)
     }
 
-    /// Whether both the budget and the disk allow the growth of a log of this size.
+    /// Returns whether both the budget and the disk allow the log to grow by `size.growth`.
     fn allows(&self, size: LogSize) -> bool {
         let bytes = size.bytes + size.growth;
-        // Segments from a run with a larger budget can be deleted only once there are newer ones.
+        // The budget cannot block the first few segments: oversized segments from an earlier,
+        // larger budget can only be deleted once newer segments exist.
         let is_in_budget = size.segments <= 2 || self.log_max.is_none_or(|max| bytes <= max);
         size.growth == 0 || is_in_budget && bytes <= self.log_capacity()
     }
 
-    /// How much should be free: enough for the log to reach its budget, and for two snapshots. A
-    /// log without a budget should be able to double.
+    /// Returns how much space should be free: enough for the log to reach its budget, plus two
+    /// snapshots. A log without a budget should be able to double.
     pub fn free_min(&self) -> u64 {
         let growth = self.log_max.map_or(self.log, |max| max.saturating_sub(self.log));
         growth + 2 * (self.snapshot + SPARE_BYTES)
     }
 
-    /// Sets `is_low`. One of the two snapshots of [`DiskUsage::free_min`] may be on the disk already,
-    /// because it is being written. So `is_low` is set only if the other one does not fit, and
-    /// stays set until both fit.
+    /// Computes `is_low`, with hysteresis.
+    ///
+    /// One of the two snapshots in [`Self::free_min`] may already be on the disk, because it is
+    /// being written. So the flag is set only if the other snapshot does not fit, and then stays
+    /// set until both fit.
     fn with_low_flag(self, before: Self) -> Self {
         let written = if before.is_low { 0 } else { self.snapshot };
         Self { is_low: self.free.is_some_and(|free| free < self.free_min() - written), ..self }
     }
 }
 
-/// Says whether the log may grow.
+/// The source of backpressure from the log and its disk.
 pub(crate) trait LogCapacity: Send + Sync {
-    /// Whether the log can take an entry with requests after it has grown by `bytes`.
+    /// Returns whether the log can still accept an entry with requests after growing by `bytes`.
     fn has_capacity_for(&self, bytes: usize) -> bool;
 
-    /// The most bytes of one entry. It must fit into a segment.
+    /// Returns the maximum size of an entry, which must fit in one segment.
     fn entry_bytes_max(&self) -> usize;
 
-    /// The index of its last entry, or 0.
+    /// Returns the index of the last entry, or 0 if there has been none.
     fn last_index(&self) -> u64;
 
     /// See [`Log::is_stalling`].
     fn is_disk_stalling(&self) -> bool;
 }
 
-/// A log with its budget.
 pub(crate) struct BudgetedLog {
     pub(crate) log: Arc<Log>,
     budget: LogBudget,
     last_measured: Mutex<DiskUsage>,
-    /// The [`LogSize::unused`] at which the log's growth last caused a look at the disk.
+    /// The value of [`LogSize::unused`] when growth last triggered a measurement.
     unused_at_last_check: AtomicU64,
 }
 
@@ -120,8 +123,10 @@ impl BudgetedLog {
         new
     }
 
-    /// Measures the log and the disk, and keeps the result. `snapshot` is the expected size of the
-    /// next snapshot, and `full_for` how long the log has been full.
+    /// Measures the log and the disk, and caches the result.
+    ///
+    /// `snapshot` is the expected size of the next snapshot, and `full_for` is how long the log has
+    /// been full.
     pub(crate) fn measure(&self, snapshot: u64, full_for: Duration) -> DiskUsage {
         let measured = DiskUsage {
             log: self.log.size(0).bytes,
@@ -136,9 +141,8 @@ impl BudgetedLog {
         measured
     }
 
-    /// Renews what is known of the disk, if the log has grown much since the last look.
     fn remeasure_if_grown(&self, size: LogSize) {
-        // Relaxed: a look too many does no harm.
+        // Relaxed is enough: a redundant measurement is harmless.
         if self.unused_at_last_check.load(Ordering::Relaxed).abs_diff(size.unused)
             < UNMEASURED_BYTES_MAX
         {
@@ -151,7 +155,7 @@ impl BudgetedLog {
         *known = DiskUsage { log: size.bytes, free, ..*known };
     }
 
-    /// Whether the disk is too full for the log to grow, whatever its budget.
+    /// Returns whether the disk is too full for the log to grow, regardless of the budget.
     pub(crate) fn is_disk_full(&self) -> bool {
         !DiskUsage { log_max: None, ..self.disk_usage() }.allows(self.log.size(0))
     }

@@ -1,10 +1,9 @@
-//! Connects openraft to the log on disk, [`tollkeeper_disk::log`]: it translates between openraft's
-//! types and those of the log.
+//! Implements openraft's log storage traits on top of [`tollkeeper_disk::log`].
 //!
-//! openraft collects the entries that it will apply by their number, whatever their size. So it
-//! gets them without their data, and the state machine reads that in parts, with
-//! [`LogStore::load_data`]. Only `limited_get_log_entries` returns data, and openraft replicates
-//! nothing else.
+//! openraft collects the entries to apply by count, regardless of their size, which could take too
+//! much memory. It therefore gets those entries without their payloads, and the state machine loads
+//! the payloads in bounded chunks with [`LogStore::load_data`]. Only `limited_get_log_entries`
+//! returns payloads to openraft, which uses no other method for replication.
 
 use core::fmt::Debug;
 use core::ops::{Bound, RangeBounds};
@@ -23,15 +22,15 @@ use crate::runtime::blocking::run_blocking;
 use crate::stats::files::DamageReporter;
 use crate::types::{EncodedEntry, LeaderId, LogEntry, LogId, TypeConfig, Vote};
 
-/// The most bytes of entries that are read at once. A single longer entry is read whole.
+/// The maximum size of one read. A single larger entry is still read in full.
 pub(crate) const READ_BYTES_MAX: usize = 2 << 20;
 
-/// The kinds of entries, as the log stores them. `wire` uses the same numbers.
+// The entry kinds as stored on disk. `wire` uses the same numbers.
 const BLANK: u8 = 0;
 pub(crate) const NORMAL: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
-/// A node's log, as openraft wants it. All clones share one log.
+/// A node's log, adapted to openraft. All clones share the same log.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     log: Arc<Log>,
@@ -41,26 +40,31 @@ pub(crate) struct LogStore {
 }
 
 impl LogStore {
-    /// Wraps a log. `proposals` hear when entries arrive.
+    /// Wraps `log`. `proposals` is notified when entries are received and written.
     pub(crate) fn new(log: Arc<Log>, proposals: Arc<Proposals>) -> Self {
         Self { log, proposals, damage: None, defers_data: false }
     }
 
-    /// The same log, which survives a damaged entry that it reads for a follower.
+    /// Makes the store report a damaged entry that it reads for a follower, instead of failing at
+    /// once.
     pub(crate) fn with_damage_reporter(self, damage: DamageReporter) -> Self {
         Self { damage: Some(damage), ..self }
     }
 
-    /// The same log, for a state machine that calls [`LogStore::load_data`].
+    /// Makes the store omit the payloads of entries to apply. The state machine must then call
+    /// [`Self::load_data`].
     pub(crate) fn with_deferred_data(self) -> Self {
         Self { defers_data: true, ..self }
     }
 
-    /// Returns an entry with its data. It may read the next `following` entries into `ahead`, so
-    /// these must be committed, and be asked for next.
+    /// Returns the entry `id` with its payload.
+    ///
+    /// May read up to `following` more entries into `ahead`. Those entries must be committed, and
+    /// the caller must request them next.
     ///
     /// # Errors
-    /// The log cannot be read, or does not have this entry.
+    ///
+    /// Fails if the log cannot be read, or does not contain the entry.
     pub(crate) async fn load_data(
         &self,
         id: LogId,
@@ -75,7 +79,6 @@ impl LogStore {
         entry.ok_or_else(|| io::Error::other(format!("the log lacks the committed entry {id}")))
     }
 
-    /// Runs work on the log that may wait for the disk.
     async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Log) -> T + Send + 'static,
@@ -84,8 +87,8 @@ impl LogStore {
         run_blocking(move || work(&log)).await
     }
 
-    /// Reads the entries from index `from` to before `to`, as many as fit into `bytes_max`. Returns
-    /// at least one entry if there is any.
+    /// Reads as many of the entries `from..to` as fit in `bytes_max`, but at least one if there is
+    /// any.
     async fn read_bounded(
         &self,
         from: u64,
@@ -100,7 +103,7 @@ impl LogStore {
         entries?.into_iter().map(from_disk).collect()
     }
 
-    /// Reads entries in parts, as the stream is polled.
+    /// Returns a stream that reads the entries `from..to` lazily, in bounded chunks.
     fn read_stream(
         &self,
         from: u64,
@@ -148,8 +151,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
         end: u64,
     ) -> Result<Vec<LogEntry>, io::Error> {
         let read = self.read_bounded(start, end, READ_BYTES_MAX).await;
-        // An error would end Raft, although the state is in memory. Without entries it tries again,
-        // and meanwhile `node/damage.rs` puts a snapshot in their place.
+        // Returning the error would stop Raft, although the state in memory is intact. An empty
+        // result makes openraft retry, and meanwhile `node/damage.rs` replaces the entries with a
+        // snapshot.
         if let Err(error) = &read
             && let Some(damage) = &mut self.damage
             && error.kind() == io::ErrorKind::InvalidData
@@ -194,7 +198,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             is_committed: vote.committed,
         };
         let on_written: log::WriteCallback = Box::new(move |outcome| {
-            // The caller may no longer wait.
+            // The caller may have stopped waiting.
             let _ = sender.send(outcome);
         });
 
@@ -234,7 +238,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
         let proposals = Arc::clone(&self.proposals);
         let on_written: log::WriteCallback = Box::new(move |outcome| {
-            // A later batch may have told openraft already. It then ignores this one.
+            // If a later write has already been reported, openraft ignores this notification.
             callback.io_completed(outcome);
             proposals.record_written();
         });
@@ -256,7 +260,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-/// The first index of a range, and the one after its last.
+/// Converts `range` to a half-open range.
 fn indices(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(from) => *from,
@@ -286,7 +290,6 @@ fn to_vote(vote: log::Vote) -> Vote {
     Vote { leader_id, committed: vote.is_committed }
 }
 
-/// Translates an entry of openraft for the log.
 fn to_disk(entry: LogEntry) -> io::Result<log::Entry> {
     let (kind, payload) = match entry.payload {
         EntryPayload::Blank => (BLANK, bytes::Bytes::new()),
@@ -296,7 +299,6 @@ fn to_disk(entry: LogEntry) -> io::Result<log::Entry> {
     Ok(log::Entry { position: to_position(&entry.log_id), kind, payload })
 }
 
-/// Translates an entry of the log for openraft.
 pub(crate) fn from_disk(entry: log::Entry) -> io::Result<LogEntry> {
     let payload = match entry.kind {
         BLANK => EntryPayload::Blank,

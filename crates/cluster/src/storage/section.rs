@@ -1,12 +1,20 @@
-//! The section of a snapshot that only `cluster` reads. Every snapshot has it, so each can be
-//! restored as a cluster or as a single node.
+//! Encodes and decodes the cluster section of a snapshot, which only this crate reads.
 //!
-//! The *meta* is what Raft knows of a snapshot: its last entry and the members.
+//! Standalone nodes write the section too, so that any snapshot can be restored as either a cluster
+//! or a standalone node. Integers are little-endian.
 //!
-//! The section also saves the [lead], if there is one: how far windows are ahead of wall time after
-//! the clocks were set back.
+//! ```text
+//! u32    length of the metadata, with the two flags below in its top bits
+//! bytes  Raft's snapshot metadata: the last log id and the membership
+//! if HAS_REMOVED_NODES:
+//!   u32  number of removed nodes, followed by a u64 id for each
+//! if HAS_WINDOW_OFFSET:
+//!   u32  seconds
+//!   u32  calendar_paused_at
+//! bytes  the host's records
+//! ```
 //!
-//! [lead]: tollkeeper_engine::time::WindowOffset
+//! The [`WindowOffset`] is how far windows run ahead of wall time after the clocks were set back.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,21 +25,18 @@ use tollkeeper_engine::time::WindowOffset;
 use crate::formats::wire;
 use crate::types::{NodeId, SnapshotMeta};
 
-/// Set in the length of the meta if removed nodes follow it. No meta is that long.
+/// A flag in the length word. The metadata is never long enough to need the top two bits.
 const HAS_REMOVED_NODES: u32 = 1 << 31;
 
-/// Set in the length of the meta if a lead follows.
 const HAS_WINDOW_OFFSET: u32 = 1 << 30;
 
-/// Encodes the section of a snapshot that only clusters read: the length of the meta, the meta, the
-/// removed nodes and the lead if there are any, then the bytes of the host.
 pub(crate) fn encode_cluster_section(
     meta: &SnapshotMeta,
     removed: &BTreeSet<NodeId>,
     window_offset: WindowOffset,
     records: &[u8],
 ) -> Vec<u8> {
-    // Raft's proposals bound the size of a membership, so this cannot fail.
+    // Cannot fail, because the size limit on proposals also bounds the size of a membership.
     let meta = wire::encode_snapshot_meta(meta).unwrap_or_default();
 
     let mut out = Vec::with_capacity(4 + meta.len() + records.len());
@@ -59,13 +64,12 @@ pub(crate) fn encode_cluster_section(
     out
 }
 
-/// A decoded section.
 #[derive(Debug, PartialEq)]
 pub(crate) struct ClusterSection<'a> {
     pub(crate) meta: SnapshotMeta,
     pub(crate) removed: BTreeSet<NodeId>,
     pub(crate) window_offset: WindowOffset,
-    /// What operators have set, in bytes that only the host understands.
+    /// The operators' records, in an encoding that only the host understands.
     pub(crate) records: &'a [u8],
 }
 
@@ -95,7 +99,8 @@ pub(crate) fn decode_cluster_section(bytes: &[u8]) -> io::Result<ClusterSection<
     Ok(ClusterSection { meta, removed, window_offset, records })
 }
 
-/// The lead in a snapshot's cluster section. Old snapshots of single nodes have no such section.
+/// Returns the window offset in a snapshot's cluster section, or no offset if the section cannot be
+/// decoded. Old standalone snapshots have no cluster section.
 pub fn saved_window_offset(section: &[u8]) -> WindowOffset {
     decode_cluster_section(section).map_or(WindowOffset::NONE, |section| section.window_offset)
 }

@@ -1,7 +1,8 @@
-//! Connects a node's snapshots on disk to the transport, which sends and receives them.
+//! Chooses the snapshot that a node starts from, and connects the snapshot files to the peer
+//! transport, which sends and receives them.
 //!
-//! A snapshot *covers* the entries whose effects it
-//! contains, and the log may then *purge* them, that is, delete them.
+//! A snapshot *covers* the entries whose effects it contains. Only covered entries may be purged
+//! from the log.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -18,21 +19,24 @@ use crate::storage::log_budget::BudgetedLog;
 use crate::storage::shared::{SharedStorage, lock, snapshot_meta};
 use crate::types::{NodeId, Snapshot, SnapshotFile, SnapshotMeta};
 
-/// The released name by which operators filter these log lines.
+/// Operators filter on this released name, so it must not follow the module path.
 const LOG_TARGET: &str = "tollkeeper::cluster::snapshots";
 
-/// The snapshots of a node.
+/// The transport's access to this node's snapshot files.
 pub(crate) struct DiskSnapshotStore {
     pub(crate) storage: SharedStorage,
     pub(crate) host: Arc<dyn Host>,
     pub(crate) log: Arc<BudgetedLog>,
 }
 
-/// Finds the snapshot from which a node starts. If the last one cannot be used, an earlier one does
-/// as well, provided that the log has all entries since. The later ones are then set aside.
+/// Finds the snapshot to start from.
+///
+/// If the latest snapshot is unusable, falls back to an earlier one, provided that the log has all
+/// entries since. The unusable snapshots are then quarantined.
 ///
 /// # Errors
-/// The snapshots and the log together lack entries that the node has had.
+///
+/// Fails if the snapshots and the log together lack entries that the node once had.
 pub(crate) fn startup_snapshot(
     storage: &SharedStorage,
     log: &Log,
@@ -70,10 +74,9 @@ pub(crate) fn startup_snapshot(
     Ok(first)
 }
 
-/// The bytes of a snapshot that is being sent.
 struct OutgoingFile(Bytes);
 
-/// A snapshot that is being received. If it is dropped before its end, its file is forgotten.
+/// A snapshot that is being received. Dropping it before `finish` discards the temporary file.
 struct IncomingFile {
     storage: SharedStorage,
     host: Arc<dyn Host>,
@@ -82,7 +85,7 @@ struct IncomingFile {
     file: Option<Box<dyn File>>,
 }
 
-/// Why a node does not keep a snapshot that it has received whole.
+/// The reason for rejecting a fully received snapshot.
 #[derive(Debug, thiserror::Error)]
 enum UnusableSnapshot {
     #[error(
@@ -157,14 +160,14 @@ impl IncomingSnapshot for IncomingFile {
         }
 
         let index = self.meta.last_log_id.map_or(0, |log_id| log_id.index);
-        // If the node could not use the snapshot, it would end when it installs it, and at each
-        // start.
+        // Check the snapshot before keeping it. An unusable one would stop the node on
+        // installation, and again on every startup.
         let mut storage = lock(&self.storage);
         let kept = storage.finish_receive(self.number, index, |verified| self.check(verified));
         let number = kept.map_err(|error| io::Error::other(error.to_string()))?;
 
-        // A later snapshot stays the last one. Under the announced meta, Raft would apply some of
-        // its entries a second time.
+        // If the node already has a later snapshot, `number` refers to that one, so read the
+        // metadata from the file. With the announced metadata, Raft would apply some entries twice.
         Ok(Snapshot { meta: snapshot_meta(&storage, number)?, snapshot: SnapshotFile { number } })
     }
 }

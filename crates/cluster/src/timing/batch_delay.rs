@@ -1,34 +1,38 @@
-//! When [proposals] should wait for others, to share an entry with them. Pure.
+//! Decides when [proposals] should wait, so that more of them share a log entry. No I/O.
 //!
-//! An entry costs the nodes as much as some dozens of checks. So while the cluster is quick,
-//! proposals wait until the entry before them is applied, and then share the next one. That takes
-//! less time than the entries that it saves. Where an entry needs long, as between regions, they do
-//! not wait.
+//! An entry costs the cluster as much as several dozen checks, so one entry per proposal would
+//! limit throughput. A fixed delay would instead add latency when there is nothing to batch. Two
+//! adaptive mechanisms are used:
 //!
-//! If all connections of the clients' pools are busy, each answer brings a new request at once.
-//! Some connections then always wait for the entry of the others, and each request takes two
-//! entries' time. It is quicker and cheaper to wait until those that were just answered are back:
-//! see [`AdaptiveLinger`].
+//! - [`BatchDelay`]: while commits are fast, proposals wait until the entry in flight is applied,
+//!   and then share the next entry. The wait costs less time than the saved entries would. If
+//!   commits are slow, as between regions, proposals do not wait.
+//! - [`AdaptiveLinger`]: if all connections in the clients' pools are busy, each reply triggers a
+//!   new request at once. Some connections then always wait behind the entry of the others, so each
+//!   request takes two commits. It is faster and cheaper for the leader to *linger* until the
+//!   callers that it has just replied to are back.
 //!
-//! For example, an entry answers 32 proposals while 4 others wait. The leader does not count on a
-//! sixteenth of the 32, so it waits until it has 4 + 30 proposals, but for at most 2 ms.
+//! For example, suppose that an entry completes 32 proposals while 4 others are waiting. The leader
+//! allows for a sixteenth of the 32 callers not returning, so it lingers until it has 4 + 30
+//! proposals, but for at most 2 ms.
 //!
-//! A parameter `raw` is the present [raw time], the nanoseconds of this node's monotonic clock.
+//! A parameter named `raw` is the current [raw time], in nanoseconds on this node's monotonic
+//! clock.
 //!
 //! [proposals]: crate::Proposals
 //! [raw time]: crate::Clocks::raw
 
 use crate::timing::tuning::Tuning;
 
-/// Proposals with this many bytes together are worth an entry of their own, so they never wait.
+/// Proposals of this total size justify an entry of their own, so they are never delayed.
 const FULL_ENTRY_BYTES: usize = 8 << 10;
 
-/// The times that recent entries took, in nanoseconds.
+/// Recent commit latencies, in nanoseconds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BatchDelay {
     fast_nanos_max: u64,
-    /// The shortest recent time. An average would not do: it grows with the load, so a busy cluster
-    /// would look slow, and be given more entries.
+    /// The shortest recent latency. An average would grow with load, so a busy cluster would look
+    /// slow and be given even more entries.
     shortest: u64,
     longest: Option<u64>,
 }
@@ -44,72 +48,73 @@ impl BatchDelay {
         Self { fast_nanos_max: tuning.fast_nanos_max, shortest: 0, longest: None }
     }
 
-    /// Notes the time of an entry. An earlier, shorter one is forgotten within some hundred
+    /// Records the commit latency of an entry. An earlier minimum decays within a few hundred
     /// entries.
     pub(crate) fn record(&mut self, nanos: u64) {
         self.shortest = nanos.min(self.shortest + self.fast_nanos_max / 256);
         self.longest = self.longest.max(Some(nanos));
     }
 
-    /// The longest time since the last call. `None`: there was no entry.
+    /// Returns the longest latency since the last call, or `None` if there was no entry.
     pub(crate) fn take_longest(&mut self) -> Option<u64> {
         self.longest.take()
     }
 
-    /// Whether proposals with this many bytes should wait for the entry that is on its way.
+    /// Returns whether proposals with a total size of `bytes` should wait for the entry in flight.
     pub(crate) fn should_delay(self, bytes: usize) -> bool {
         self.shortest < self.fast_nanos_max && bytes < FULL_ENTRY_BYTES
     }
 }
 
-/// The longest wait for the callers that an entry has answered, in nanoseconds.
+/// The longest that a leader waits for callers to return.
 pub(crate) const LINGER_NANOS_MAX: u64 = 2_000_000;
 
-/// How many entries in a row a leader delays to find out whether that pays.
+/// How many entries in a row a leader delays to find out whether lingering helps.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// The fewest entries that pass between a failure and the next try. Each failure doubles the pause.
+/// The minimum number of entries between a failure and the next attempt. Each failure doubles the
+/// backoff, up to `BACKOFF_MAX`.
 const BACKOFF_MIN: u32 = 4;
 
-/// The pause does not grow beyond this many entries.
 const BACKOFF_MAX: u32 = 1024;
 
-/// Whether nearly all callers were in the entry that was just applied. Then callers cannot ask more
-/// often than they are answered.
+/// Returns whether nearly all callers were in the entry that was just applied. If so, the request
+/// rate is limited by the rate of replies.
 pub(crate) fn were_all_in_entry(waiting: usize, answered: usize) -> bool {
     waiting <= answered / 8
 }
 
-/// A wait for the callers that an entry has just answered, so that their next proposals share an
+/// A wait for the callers that an entry has just replied to, so that their next proposals share an
 /// entry too.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CallerWait {
-    /// The wait ends once there are this many proposals.
+    /// The wait ends once this many proposals are queued.
     pub(crate) wanted: usize,
-    /// The raw time at which it ends at the latest.
+    /// The deadline, in raw time.
     pub(crate) until: u64,
 }
 
-/// A leader's wait for the callers that the last entry has answered.
+/// The leader's state for deciding whether to linger.
 ///
-/// That pays only if no other requests come meanwhile. The leader finds out by trying. If requests
-/// arrive at their own rate, it soon tries so rarely that few of them notice.
+/// Lingering helps only if no other requests arrive meanwhile, which the leader finds out by
+/// trying. Under open-loop load the attempts fail, and exponential backoff soon makes them so rare
+/// that few requests are affected.
 #[derive(Debug)]
 pub(crate) struct AdaptiveLinger {
     callers_min: usize,
     wait: Option<CallerWait>,
-    /// Whether the callers came back in time at the last wait.
+    /// Whether the callers returned in time during the last wait.
     callers_returned: bool,
-    /// Waits in a row that did not pay.
+    /// Consecutive waits that did not help.
     failed_attempts: u32,
-    /// The length of the last pause, in entries.
+    /// The length of the last backoff, in entries.
     backoff: u32,
     /// How many more entries pass without a wait.
     backoff_remaining: u32,
 }
 
 impl AdaptiveLinger {
-    /// A gathering that does not wait for fewer callers than `callers_min`.
+    /// Creates a state that never lingers for fewer than `callers_min` callers.
     pub(crate) fn new(callers_min: usize) -> Self {
         Self {
             callers_min,
@@ -121,7 +126,8 @@ impl AdaptiveLinger {
         }
     }
 
-    /// Notes that an entry has answered some proposals, while others are waiting.
+    /// Records that an entry has completed `answered` proposals while `waiting` others are queued,
+    /// and starts a wait if one is worth trying.
     pub(crate) fn begin(&mut self, waiting: usize, answered: usize, raw: u64) {
         if self.backoff_remaining > 0 || waiting + answered < self.callers_min {
             self.backoff_remaining = self.backoff_remaining.saturating_sub(1);
@@ -142,8 +148,8 @@ impl AdaptiveLinger {
         }
     }
 
-    /// Whether the `waiting` proposals should wait for more. `is_short` says that they have few
-    /// bytes.
+    /// Returns whether the `waiting` proposals should keep waiting for more. `is_short` says that
+    /// their total size is small.
     pub(crate) fn should_wait(&mut self, waiting: usize, is_short: bool, raw: u64) -> bool {
         let Some(wait) = self.wait else { return false };
         if waiting >= wait.wanted {
@@ -155,7 +161,7 @@ impl AdaptiveLinger {
         self.wait.is_some()
     }
 
-    /// The raw time at which the wait ends.
+    /// Returns the deadline of the current wait, in raw time.
     pub(crate) fn until(&self) -> Option<u64> {
         self.wait.map(|wait| wait.until)
     }

@@ -1,4 +1,5 @@
-//! Runs openraft's own test suite for logs on real files. Also tests that long reads come in parts.
+//! Runs openraft's storage test suite on real files, and tests chunked reads and the detection of a
+//! full disk.
 
 use std::io;
 use std::path::PathBuf;
