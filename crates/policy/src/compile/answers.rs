@@ -1,4 +1,4 @@
-//! Tests the key `answer`: which limits get a share, and what is said of the others.
+//! Tests of `answer = "memory"` and `delay`: which limits get a quota share, and of what size.
 
 use crate::testing::{IdRegistry, Policy, SEED, Source, compile_text};
 use crate::{AnswerFrom, Context, Request, Scratch, diff};
@@ -13,7 +13,6 @@ fn policy(api: &str, limits: &str) -> Policy {
     compile_text(&text(api, limits))
 }
 
-/// The message and the help of each error.
 fn errors(api: &str, limits: &str) -> Vec<String> {
     let source = Source { name: "p.toml", text: &text(api, limits) };
     let errors = Policy::compile(&[source], &SEED).unwrap_err();
@@ -25,7 +24,7 @@ fn errors(api: &str, limits: &str) -> Vec<String> {
         .collect()
 }
 
-/// The units of each window's share, or 0.
+/// Returns the size of each window's share, or 0 for a window without one.
 fn units(policy: &Policy) -> Vec<u64> {
     policy.api_limits().map(|(_, limit)| limit.share.map_or(0, |share| share.units)).collect()
 }

@@ -1,28 +1,9 @@
-//! Compiles the attributes of requests and the conditions that test them, and validates their use.
+//! Compiles conditions (`on`, `except`, `when` and `unless`), and checks how an API uses attributes
+//! and its `envoy` settings.
 //!
-//! # Declarations
-//!
-//! Compiles the table `attribute`, which declares where a value comes from and how it is compared.
-//!
-//! A declaration can give values a *normal form*, such as lower case. Texts of the policy get the
-//! same form, so a condition on the host `Shop.Example.` matches `shop.example`.
-//!
-//! # Conditions
-//!
-//! Compiles `on`, `except`, `when` and `unless`.
-//!
-//! # Trust
-//!
-//! Refuses a policy that lets customers choose their own tier, account or quota.
-//!
-//! If `tier` comes from a header, anybody can send `pro` in it. So the policy must declare that the
-//! gateway verifies the header.
-//!
-//! Earlier releases accept a tier or a table's entry from a query or a cookie, so those still load.
-//!
-//! # Envoy
-//!
-//! Checks `envoy` of an API against its limits and rules.
+//! The `attribute` table declares where a value comes from and how it is compared. A declaration
+//! can imply a *normal form*, such as lower case. Values in the policy are normalized like those in
+//! requests, so a condition on the host `Shop.Example.` matches `shop.example`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -56,7 +37,6 @@ impl<'a> Compiler<'a> {
         self.text.attributes.iter().find(|known| known.name.value == name)
     }
 
-    /// Whether the normal form of an attribute's values has lost their case.
     pub(super) fn case_of(&self, name: &str) -> Case {
         match self.declaration(name) {
             Some(known) if known.ignores_case || known.origin == Some(Origin::Host) => {
@@ -66,7 +46,7 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// The slots of a handle whose attributes are compared with ranges.
+    /// Returns the slots whose attributes are compared with numeric ranges.
     pub(super) fn range_slots(&self, slots: &[AttributeSlot]) -> Box<[u16]> {
         let range_attributes =
             (0..).zip(slots).filter(|(_, slot)| self.range_attributes.contains(&*slot.name));
@@ -77,7 +57,8 @@ impl<'a> Compiler<'a> {
         self.declaration(name).is_some_and(|known| matches!(known.origin, Some(Origin::Claim(_))))
     }
 
-    /// A value of a condition, or a key of a table, in the normal form of its attribute.
+    /// Normalizes a value in the policy in the same way as a request's value of `attribute`, so
+    /// that the two can be compared. Reports a host that no request can have.
     pub(super) fn normalize_text(&mut self, attribute: &str, text: &Text) -> String {
         let Some(declared) = self.declaration(attribute) else { return text.value.clone() };
         if declared.origin != Some(Origin::Host) {
@@ -101,7 +82,7 @@ impl<'a> Compiler<'a> {
         host
     }
 
-    /// Reports declarations that cannot have the effect that they seem to have.
+    /// Warns about declared attributes that nothing reads, and checks the tier names.
     pub(super) fn check_attributes(&mut self) {
         let text = self.text;
         for AttributeText { name, .. } in &text.attributes {
@@ -136,7 +117,7 @@ impl<'a> Compiler<'a> {
         self.check_tier_names();
     }
 
-    /// Reports tiers whose names are not in the normal form of the attribute `tier`.
+    /// Reports tiers that cannot match because the `tier` attribute is normalized.
     fn check_tier_names(&mut self) {
         let text = self.text;
         let Some(declared) = self.declaration(TIER) else { return };
@@ -150,8 +131,8 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Reports attributes of accounts that no operator could record, and defaults that cannot be
-    /// used.
+    /// Checks the attributes with `account = true`, whose values operators record for each account.
+    /// Other attributes must identify the account, and any default must be usable.
     pub(super) fn check_account_attributes(&mut self) {
         let text = self.text;
         for AttributeText { name, default, .. } in
@@ -174,7 +155,8 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Reports the default of an attribute if a limit cannot use it, or has another.
+    /// Checks that every limit can use `default` for the attribute `name`, and that no `scale` has
+    /// a different default.
     fn check_default(&mut self, name: &str, default: &Text) {
         if let Some(index) = self.attributes.iter().position(|known| known == name) {
             let mut limits = self.limits.iter().map(|compiled| &compiled.limit);
@@ -196,13 +178,11 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Whether the attribute with this index in the API is recorded for accounts.
     pub(super) fn is_account_attribute(&self, index: u16) -> bool {
         let name = self.attributes.get(usize::from(index));
         name.and_then(|name| self.declaration(name)).is_some_and(|known| known.is_account_attribute)
     }
 
-    /// The attributes of accounts among the slots of a handle.
     pub(super) fn account_attributes(&self, slots: &[AttributeSlot]) -> Box<[AccountAttribute]> {
         let found = (0..).zip(slots).filter_map(|(slot, AttributeSlot { name, .. })| {
             let declared = self.declaration(name).filter(|known| known.is_account_attribute)?;
@@ -217,11 +197,11 @@ impl<'a> Compiler<'a> {
         found.collect()
     }
 
-    /// Adds a slot for each part of a request that carries an attribute in `slots`, such as
-    /// `@cookie` for an attribute from a cookie.
+    /// Appends a slot for each *carrier*: a part of the request from which an attribute in `slots`
+    /// is extracted, such as `@cookie`.
     ///
-    /// Returns the declaration for each of the earlier slots. The result is empty if none of them
-    /// is declared or compared with a range.
+    /// Returns the declaration of each slot that existed before, or an empty list if no slot is
+    /// declared or compared with a range.
     pub(super) fn add_carrier_slots(
         &self,
         slots: &mut Vec<AttributeSlot>,
@@ -249,7 +229,7 @@ impl<'a> Compiler<'a> {
 }
 
 impl<'a> Compiler<'a> {
-    /// Compiles a list of entries. A request matches it if it matches any of them.
+    /// Compiles a list such as `on` or `except`. The result matches if any entry does.
     pub(super) fn read_matches(&mut self, list: &[MatchText]) -> Matcher {
         let mut sets: Vec<RouteSetId> = Vec::new();
         let mut routes = Vec::new();
@@ -279,6 +259,8 @@ impl<'a> Compiler<'a> {
         Matcher { sets: BitSet::new(sets), conditions: conditions.into() }
     }
 
+    /// Compiles a table whose keys must all match. A key without comparisons was written as
+    /// `false`, and matches if the attribute is absent.
     fn read_condition(&mut self, all: &[(Text, Vec<Comparison>)]) -> Condition {
         let mut clauses = Vec::new();
         for (key, comparisons) in all {
@@ -333,6 +315,8 @@ impl<'a> Compiler<'a> {
         Condition { clauses: clauses.into() }
     }
 
+    /// Compiles a condition on the method. A condition that matches GET also matches HEAD, so that
+    /// HEAD cannot evade a limit.
     fn method_clause(&mut self, values: &[&Text], patterns: &[Pattern]) -> Clause {
         let names_head = values.iter().any(|value| value.value == "HEAD")
             || patterns.iter().any(Pattern::is_regex_for_head);
@@ -340,7 +324,6 @@ impl<'a> Compiler<'a> {
             self.routes.record_head_method();
         }
 
-        // What fits `GET` fits `HEAD`, too.
         let mut methods = patterns.to_vec();
         if methods.iter().any(|method| method.matches(b"GET")) {
             methods.push(Pattern::from_text("HEAD"));
@@ -405,13 +388,15 @@ impl<'a> Compiler<'a> {
         compiled.ok()
     }
 
-    /// Whether the values of an attribute are addresses, so that their spelling does not count.
+    /// Returns whether the values of `attribute` are compared as IP addresses, regardless of
+    /// spelling.
     pub(super) fn is_address(&self, attribute: &str) -> bool {
         attribute == IP && self.text.envoy.keys == DescriptorKeys::Special
     }
 
-    /// The number of a limit that a condition names. Such a limit must not name others itself. So
-    /// there are no circles, and to ask one limit is enough.
+    /// Resolves a name in a `limit = ...` condition to a limit number. The named limit must not
+    /// have such a condition itself, so there are no cycles and evaluation goes only one level
+    /// deep.
     fn limit_named(&mut self, name: &Text) -> Option<u16> {
         let known = &self.limit_texts;
         match known.binary_search_by(|limit| limit.name.value.cmp(&name.value)) {
@@ -422,7 +407,7 @@ impl<'a> Compiler<'a> {
                 let help = "name those limits here, too";
                 self.errors.push_with_help(ErrorCode::Misplaced, name.span, message, help);
             }
-            // The limit may be one that could not be read.
+            // The name may belong to a limit that failed to parse.
             Err(_) if self.text.incomplete || self.errors.is_full() => {}
             Err(_) => {
                 let names = known.iter().map(|limit| limit.name.value.as_str());
@@ -483,6 +468,11 @@ impl<'a> Compiler<'a> {
 }
 
 impl Compiler<'_> {
+    /// Reports attributes with which customers could choose their own quota, tier or account.
+    ///
+    /// Anyone can send `pro` in a tier header, so the policy must declare that the gateway verifies
+    /// the header. A tier or table entry chosen by a query parameter or cookie is still accepted,
+    /// because earlier releases accepted it.
     pub(super) fn check_trust(&mut self) {
         let text = self.text;
         for attribute in text.attributes.iter().filter(|attribute| !attribute.is_verified) {
@@ -512,7 +502,8 @@ impl Compiler<'_> {
     }
 }
 
-/// Whether an attribute chooses among a limit's quotas, or moves its windows and so renews one.
+/// Returns whether `attribute` selects the limit's quota, or its time zone or anchor. Moving a
+/// window renews the quota.
 fn chooses_quota(attribute: &str, limit: &LimitText) -> bool {
     let mut calendar = limit.tz.iter().chain(&limit.anchor);
     has_table_by(&limit.quotas, attribute)
@@ -523,7 +514,8 @@ impl Compiler<'_> {
     pub(super) fn check_envoy(&mut self) {
         let Some(span) = self.text.envoy.span else { return };
         self.check_replaces();
-        // Plain keys give a request no route or tier, so a limit that needs one would never apply.
+        // With plain keys a request has no route or tier, so a limit that needs one would never
+        // apply.
         if self.text.envoy.keys == DescriptorKeys::Plain && self.reads_special_keys() {
             let message = "with plain keys, a descriptor has no route, method, path or tier";
             let help = "the keys `method`, `path` and `tier` are the attributes `method_`, `path_` \
@@ -532,6 +524,7 @@ impl Compiler<'_> {
         }
     }
 
+    /// Returns whether the API needs a request's route, method, path or tier.
     fn reads_special_keys(&self) -> bool {
         let mut rules = self.rule_scopes.iter().flat_map(RuleScope::matchers);
         let reads_route =
@@ -541,6 +534,8 @@ impl Compiler<'_> {
             || self.limits.iter().any(|compiled| !compiled.needs.is_empty())
     }
 
+    /// Checks that each name in `envoy.replaces` is a limit or a rule's code, and does not replace
+    /// itself.
     fn check_replaces(&mut self) {
         let text = self.text;
         let limits = text.limits.iter().map(|limit| &limit.name);
@@ -553,7 +548,7 @@ impl Compiler<'_> {
                 self.errors.push(ErrorCode::Misplaced, itself.span, message);
             }
             for name in replaced.iter().chain([name]) {
-                // The limit may be one that could not be read.
+                // If the API is incomplete, the name may belong to a limit that failed to parse.
                 if known.contains(&*name.value) || text.incomplete || self.errors.is_full() {
                     continue;
                 }

@@ -1,22 +1,10 @@
-//! Compiles the billing features of a policy: chains of limits, prepaid balances, and weighted sums
-//! of meters.
+//! Compiles and checks fallback chains, prepaid balances and meters that are weighted sums.
 //!
-//! # Chains
+//! A [chain](tollkeeper_engine::chain) is a sequence of limits connected by `otherwise`, and a
+//! *link* is one of its limits. Chains that the engine could not enforce exactly are rejected.
 //!
-//! Compiles `otherwise`, and refuses the [chains](tollkeeper_engine::chain) that the engine could
-//! not keep exact.
-//!
-//! # Balances
-//!
-//! What the keys of balances derive from. Stored balances depend on these words, so they never
-//! change.
-//!
-//! # Sums
-//!
-//! Compiles the weights of a meter that is a sum.
-//!
-//! If `tokens` is the sum of `input` with weight 1 and `output` with weight 4, then 100 of input
-//! and 10 of output cost 140 tokens.
+//! A sum combines meters, its *summands*. If `tokens` is `input` with weight 1 plus `output` with
+//! weight 4, then an input of 100 and an output of 10 cost 140 tokens.
 
 use tollkeeper_engine::chain::LINKS_MAX;
 use tollkeeper_engine::charge::ChargeOn;
@@ -37,12 +25,11 @@ use crate::text::keywords::Mode;
 use super::Compiler;
 use super::budget::ENTRY_STEPS;
 
-/// Where `otherwise` puts a limit.
 #[derive(Clone, Copy, Default)]
 pub(super) struct ChainMembership {
-    /// The number of the limit that it names in `otherwise`.
+    /// The number of the next limit in the chain.
     pub(super) otherwise: Option<u16>,
-    /// Whether another limit names it.
+    /// Whether another limit names this one in `otherwise`.
     pub(super) is_fallback: bool,
 }
 
@@ -53,7 +40,7 @@ impl ChainMembership {
 }
 
 impl Compiler<'_> {
-    /// Finds the role of each limit.
+    /// Resolves each `otherwise` into `self.roles`, and checks the resulting chains.
     pub(super) fn read_chains(&mut self) {
         let texts = self.limit_texts.clone();
         self.roles = vec![ChainMembership::default(); texts.len()];
@@ -66,7 +53,7 @@ impl Compiler<'_> {
                     self.roles[next].is_fallback = true;
                     self.check_links_agree(text, texts[next]);
                 }
-                // The limit may be one that could not be read.
+                // The name may belong to a limit that failed to parse.
                 Err(_) if self.text.incomplete || self.errors.is_full() => {}
                 Err(_) => {
                     let names = texts.iter().map(|other| other.name.value.as_str());
@@ -85,12 +72,14 @@ impl Compiler<'_> {
         }
     }
 
-    /// The limits after this one in its chain. In a circle it ends once there are too many.
+    /// Returns the limits that follow limit `number` in its chain. Stops after `LINKS_MAX`, so it
+    /// terminates on a cycle.
     fn fallbacks(&self, number: u16) -> Vec<u16> {
         let next = |number: &u16| self.roles.get(usize::from(*number))?.otherwise;
         core::iter::successors(next(&number), next).take(LINKS_MAX.into()).collect()
     }
 
+    /// Reports a cycle, or a chain that is too long, starting at limit `number`.
     fn check_chain_length(&mut self, number: u16, texts: &[&LimitText]) {
         let later = self.fallbacks(number);
         let text = texts[usize::from(number)];
@@ -99,7 +88,7 @@ impl Compiler<'_> {
         };
 
         let circle_at = later.iter().position(|other| *other == number);
-        // A circle is shown with this limit at both ends: `a, then b, then a`.
+        // Show a cycle with this limit at both ends: `a, then b, then a`.
         let shown_max = circle_at.map_or(usize::MAX, |position| position + 2);
         let links = [number].into_iter().chain(later).take(shown_max);
         let names: Vec<&str> = links.map(|link| &*texts[usize::from(link)].name.value).collect();
@@ -110,7 +99,6 @@ impl Compiler<'_> {
         self.errors.push(code, name.span, format!("{description}: {}", names.join(", then ")));
     }
 
-    /// Reports settings that a link cannot have.
     fn check_link(&mut self, text: &LimitText) {
         let Some(reason) = unchainable_reason(text) else { return };
 
@@ -119,7 +107,6 @@ impl Compiler<'_> {
         self.errors.push_with_help(ErrorCode::Misplaced, text.name.span, message, help);
     }
 
-    /// Reports settings in which two links must agree.
     fn check_links_agree(&mut self, text: &LimitText, next: &LimitText) {
         let meters =
             [text, next].map(|link| link.meter.as_ref().map_or(REQUESTS, |name| &name.value));
@@ -141,7 +128,7 @@ impl Compiler<'_> {
         }
     }
 
-    /// Reports two chains that reach the same link, unless no request can be for both.
+    /// Reports two chains that can apply to the same request and reach the same limit.
     pub(super) fn check_shared_links(&mut self) {
         let limits = self.limits.iter().map(|compiled| &compiled.limit);
         let mut first_links: Vec<Limit> = limits
@@ -178,7 +165,8 @@ impl Compiler<'_> {
         }
     }
 
-    /// Whether it is certain that no request is for both limits.
+    /// Returns `true` if no request can match both limits. The test is conservative: `false` means
+    /// only that there is no proof.
     fn are_disjoint(&mut self, one: &Limit, other: &Limit) -> bool {
         let ones = match_cases(one.scope.on.as_ref());
         let others = match_cases(other.scope.on.as_ref());
@@ -194,7 +182,7 @@ impl Compiler<'_> {
         })
     }
 
-    /// Whether no request meets both clauses.
+    /// Returns `true` if no request can satisfy both clauses.
     fn are_contradictory(&mut self, one: &Clause, other: &Clause) -> bool {
         match (one, other) {
             (Clause::Routes(ones), Clause::Routes(others)) => ones.ids().all(|set| {
@@ -211,7 +199,7 @@ impl Compiler<'_> {
         }
     }
 
-    /// Whether `except` has all requests of one of the [`match_cases`] of the limit with this number.
+    /// Returns `true` if `except` matches every request that reaches limit `number` through `case`.
     fn excludes_case(&mut self, except: &Matcher, case: &[Clause], number: u16) -> bool {
         for clause in case {
             if let Clause::Routes(sets) = clause
@@ -229,7 +217,6 @@ impl Compiler<'_> {
     }
 }
 
-/// What keeps a limit from being part of a chain.
 fn unchainable_reason(text: &LimitText) -> Option<&'static str> {
     let is_booked_later = text.payment.is_split && text.charge.is_charged_after_serving();
 
@@ -246,12 +233,12 @@ fn unchainable_reason(text: &LimitText) -> Option<&'static str> {
     })
 }
 
-/// Whether no value matches a pattern of each list.
 fn patterns_are_disjoint(ones: &[Pattern], others: &[Pattern]) -> bool {
     ones.iter().all(|one| others.iter().all(|other| one.is_disjoint(other)))
 }
 
-/// The ways in which a request can fit `on`. Each has clauses that must all match.
+/// Returns `on` in disjunctive normal form: a request matches if it satisfies all clauses of one
+/// case.
 fn match_cases(on: Option<&Matcher>) -> Vec<Vec<Clause>> {
     let Some(on) = on else { return vec![Vec::new()] };
     let by_route = (!on.sets.is_empty()).then(|| vec![Clause::Routes(on.sets.clone())]);
@@ -259,8 +246,11 @@ fn match_cases(on: Option<&Matcher>) -> Vec<Vec<Clause>> {
 }
 
 impl Compiler<'_> {
-    /// What a balance has in place of a window's identity: its first name, its meter, and the
-    /// normal form of each attribute in `per`. Another form would give a customer another key.
+    /// Returns the text that replaces the window identity in a prepaid limit's keys: the limit's
+    /// original name, its meter, and the normal form of each part of `per`. A different normal form
+    /// would give a customer a different key.
+    ///
+    /// Stored balances depend on this text, so its format must never change.
     pub(super) fn balance_identity(&self, text: &LimitText) -> String {
         let meter = text.meter.as_ref().map_or(REQUESTS, |meter| &meter.value);
         let mut words = vec![text.key_name(), meter];
@@ -278,8 +268,8 @@ impl Compiler<'_> {
 }
 
 impl Compiler<'_> {
-    /// The summands of a limit's meter: none unless it is a sum, and `None` after an error. Their
-    /// field `meter` stays 0 until a handle numbers its meters.
+    /// Compiles the summands of the limit's meter. Returns an empty list if the meter is not a sum,
+    /// and `None` after an error. Each summand's `meter` is 0 until a handle numbers its meters.
     pub(super) fn read_summands(&mut self, text: &LimitText) -> Option<Vec<Summand>> {
         let Some(sum) = text.meter.as_ref().filter(|_| !text.summands.is_empty()) else {
             return Some(Vec::new());
@@ -292,7 +282,7 @@ impl Compiler<'_> {
             return None;
         }
 
-        // A request may also give an amount of the sum itself, which counts unchanged.
+        // A request may also give an amount of the sum itself, which has weight 1.
         let weights = Values::Constant(Weight::ONE);
         let mut summands = vec![Summand { name: sum.value.as_str().into(), meter: 0, weights }];
         for part in &*text.summands {

@@ -1,10 +1,11 @@
-//! The budget of a policy: how many steps compiling it may take.
+//! Bounds the time and memory that compiling a policy takes.
 //!
-//! A few lines can ask for a lot. For instance, every class gets a copy of each limit that may
-//! apply to it. So the compiler counts such work before it begins, and refuses a policy that needs
-//! too much. The number of steps depends only on the text, so all nodes of a cluster agree.
+//! A short policy can be expensive, because routes are compared in pairs and limits are copied for
+//! each class. The compiler therefore counts such work in *steps*, and rejects a policy that needs
+//! too many. A step stands for about 10 bytes of memory, or 0.1 µs in an unoptimized build.
 //!
-//! Work that grows only as fast as the text is not counted: the length of the text limits it.
+//! The count depends only on the text, so all nodes of a cluster agree on it. Work that is linear
+//! in the text is not counted, because the text has a maximum length.
 
 use crate::maxima::STEPS_MAX;
 use crate::text::code::ErrorCode;
@@ -13,53 +14,49 @@ use crate::text::error::{Errors, Span};
 /// Steps for one value of a limit, or one part of a condition.
 pub(super) const ENTRY_STEPS: usize = 10;
 
-/// Steps for one class or route that tells the counters of a limit apart.
+/// Steps for each class or route that a limit's `per` distinguishes.
 pub(super) const KEY_STEPS: usize = 50;
 
-/// Steps for one node in the tree of an API's routes.
+/// Steps for one node of the router.
 pub(super) const NODE_STEPS: usize = 40;
 
-/// Steps for one limit of a handle.
+/// Steps for one copy of a limit in a handle.
 pub(super) const LIMIT_STEPS: usize = 100;
 
-/// Steps for one prepared charge of a handle.
+/// Steps for one prepared charge.
 pub(super) const CHARGE_STEPS: usize = 15;
 
-/// Steps for one regular expression, beside one for each byte of its automaton.
+/// Steps for a regular expression, in addition to one for each byte of its automaton.
 pub(super) const REGEX_STEPS: usize = 5000;
 
-/// The memory that a step takes at most, with what the allocator needs besides.
+/// An upper bound on the memory per step, including allocator overhead.
 const STEP_BYTES: u64 = 12;
 
-/// Counts the steps of compiling a policy. A step stands for about 10 bytes of memory, or a tenth
-/// of a microsecond in a build without optimization.
 #[derive(Default)]
 pub(super) struct Budget {
-    /// The steps so far.
     pub(super) steps: u64,
-    /// The steps of the search for unreachable limits. They are counted separately, because earlier
-    /// versions do not take them, and all nodes must refuse the same policies.
+    /// Steps spent looking for unreachable limits. They do not count towards the maximum, because
+    /// earlier releases do not take them and all nodes must reject the same policies.
     pub(super) reachability_steps: u64,
-    /// The location in the text that exceeded the maximum, and help on how to need fewer steps.
+    /// The place and help text of the `try_consume` call that exhausted the budget.
     exceeded_at: Option<(Span, String)>,
-    /// The memory that the policy may take, if that allows fewer steps than any policy may have.
+    /// The memory limit, if it is stricter than `STEPS_MAX`.
     bytes_max: Option<u64>,
 }
 
 impl Budget {
-    /// A budget for a policy that may take so much memory.
     pub(super) fn with_bytes_max(bytes_max: u64) -> Self {
         let bytes_max = Some(bytes_max).filter(|bytes| bytes / STEP_BYTES < STEPS_MAX);
         Self { bytes_max, ..Self::default() }
     }
 
-    /// Whether the policy needs too many steps, so that the compiler must stop.
     pub(super) fn is_exhausted(&self) -> bool {
         self.steps > self.bytes_max.map_or(STEPS_MAX, |bytes| bytes / STEP_BYTES)
     }
 
-    /// Counts steps before they are taken. Returns `false` if they are too many. `help` says how to
-    /// need fewer.
+    /// Adds `steps`, and returns `false` if the budget is exhausted. Call it before doing the work.
+    /// If this call exhausts the budget, the error points at `span`, and `help` says how to need
+    /// fewer steps.
     pub(super) fn try_consume(
         &mut self,
         steps: usize,
@@ -74,8 +71,9 @@ impl Budget {
         !self.is_exhausted()
     }
 
-    /// Reports that compiling stopped at the API with this name and location.
+    /// Reports that compilation stopped at `api`, which is defined at `span`.
     pub(super) fn report_exhausted(self, api: &str, span: Span, errors: &mut Errors) {
+        // Route comparisons add to `steps` directly, so they leave no `exceeded_at`.
         let (span, help) = self.exceeded_at.unwrap_or_else(|| {
             let help = format!(
                 "comparing the routes of API `{api}` takes most of them, because many have `:name` \

@@ -1,18 +1,20 @@
-//! Finds the parts of keys that name a customer. Customers are shown only counters with such a
-//! part.
+//! Infers which parts of a limit's key identify a customer.
 //!
-//! `per = ["user"]` and `per = ["region"]` have the same form, so the policy's words must tell them
-//! apart. An attribute names a customer in these cases, and in no other:
+//! Customers may be shown only their own counters. But `per = ["user"]` and `per = ["region"]` have
+//! the same form, so the two must be told apart by names and declarations. An attribute identifies
+//! a customer in exactly these cases:
 //!
-//! | the attribute | if |
+//! | attribute | condition |
 //! | --- | --- |
-//! | one of `subject.account`, the bearer token, or one of [`CUSTOMER_WORDS`] or [`CREDENTIAL_WORDS`] | always |
-//! | one of [`LIKELY_CREDENTIAL_WORDS`] | always, but it is a guess if `subject.account` lists only others |
-//! | one of [`GROUP_WORDS`] | the API has no other customers than groups, and each key with a credential or a group has it |
-//! | any other | the API has none of the above, and the key has all attributes that it counts by |
+//! | in `subject.account`, [`CUSTOMER_WORDS`] or [`CREDENTIAL_WORDS`], or the bearer token | always |
+//! | in [`LIKELY_CREDENTIAL_WORDS`] | always, but only as a guess if `subject.account` lists other attributes instead |
+//! | in [`GROUP_WORDS`] | groups are the API's only customers, and every key with a credential or group includes the attribute |
+//! | any other | the API has none of the above, and the key includes every attribute that the API counts by |
 //!
-//! Many customers share a host, a network and an attribute of accounts, whatever these are called.
-//! They also share one of [`SHARED_WORDS`], unless `subject.account` lists it.
+//! Networks and account attributes count as shared by many customers, whatever their names. So does
+//! a host, unless it is the only entry of `subject.account`, and a name in [`SHARED_WORDS`], unless
+//! `subject.account` lists it. The first row applies to `ip` only if it is the only entry of
+//! `subject.account`.
 
 use std::collections::BTreeSet;
 
@@ -23,21 +25,21 @@ use crate::text::attribute::{AttributeText, Origin};
 use crate::text::document::{ApiText, LimitText};
 use crate::text::tree::Text;
 
-/// Usual words for a customer.
+/// Names of attributes that identify a customer.
 const CUSTOMER_WORDS: [&str; 9] =
     ["account", "caller", "clientid", "customer", "email", "member", "sub", "user", "username"];
 
-/// Usual words for a secret that only one customer has.
+/// Names of secrets that only one customer has.
 const CREDENTIAL_WORDS: [&str; 5] = ["accesstoken", "apikey", "session", "sid", "xapikey"];
 
-/// Usual words for such a secret, and also for other things: the key of an object, or a coin.
+/// Names that often mean a credential, but can also mean an object's key or a coin.
 const LIKELY_CREDENTIAL_WORDS: [&str; 2] = ["key", "token"];
 
-/// Usual words for a customer that has several credentials, and also for a pool that customers
+/// Names that can mean either one customer with several credentials, or a pool that customers
 /// share.
 const GROUP_WORDS: [&str; 4] = ["org", "organization", "team", "tenant"];
 
-/// Usual words for something that many customers have in common.
+/// Names of attributes whose values many customers share.
 const SHARED_WORDS: [&str; 14] = [
     "backend",
     "country",
@@ -55,17 +57,17 @@ const SHARED_WORDS: [&str; 14] = [
     "zone",
 ];
 
-/// Entries of `per` that describe the request or the plan.
+/// Built-in words of `per`, which never identify a customer.
 const NOT_ATTRIBUTES: [&str; 6] = ["class", "endpoint", "method", "path", "route", "tier"];
 
-/// One customer usually has all IPv6 addresses with so many equal bits.
+/// The length of the IPv6 prefix that one customer typically has.
 const CUSTOMER_IPV6_BITS: u8 = 64;
 
-/// The attributes by which an API tells its customers apart.
+/// The attributes that identify a customer in one API.
 pub(super) enum CustomerAttributes<'a> {
-    /// Each of `names` names a customer. For those in `guessed`, the policy gives reason for doubt.
+    /// Any one of `names` identifies a customer. `guessed` is the uncertain subset.
     Any { names: BTreeSet<&'a str>, guessed: BTreeSet<&'a str> },
-    /// Nothing says which of these does, so only all of them together are sure to.
+    /// No attribute was recognized, so a customer is assumed to be the combination of all these.
     All(BTreeSet<&'a str>),
 }
 
@@ -98,7 +100,7 @@ impl<'a> CustomerAttributes<'a> {
         }
 
         // With the keys `[org, api_key]` and `[org]`, the organization is a customer. With
-        // `[api_key]` and `[org]` it may be a pool that customers share.
+        // `[api_key]` and `[org]`, it may be a shared pool.
         let mut groups_in_every_key = groups.clone();
         for key in &keys {
             if !key.is_disjoint(&callers) || !key.is_disjoint(&groups) {
@@ -108,14 +110,15 @@ impl<'a> CustomerAttributes<'a> {
         Self::Any { names: &callers | &groups_in_every_key, guessed }
     }
 
-    /// Whether no part of a limit's key is sure to name a customer.
+    /// Returns whether no part of the limit's key is certain to identify a customer.
     pub(super) fn is_guess(&self, limit: &LimitText) -> bool {
         let Self::Any { names, guessed } = self else { return true };
         let mut attributes = limit.per.iter().filter_map(attribute_of);
         !attributes.any(|name| names.contains(name) && !guessed.contains(name))
     }
 
-    /// The positions of the parts that name a customer. `per` is the compiled key of `limit`.
+    /// Returns the positions in `per`, the compiled key of `limit`, that identify the customer. The
+    /// list is empty if customers may share the counter.
     pub(super) fn customer_parts(&self, limit: &LimitText, per: &[KeyPart]) -> Box<[usize]> {
         let (Self::Any { names, .. } | Self::All(names)) = self;
         let mut positions = Vec::new();
@@ -135,18 +138,19 @@ impl<'a> CustomerAttributes<'a> {
     }
 }
 
-/// The attributes in a key, except those that customers are known to share.
+/// Returns the attributes in the limit's key, except those declared to be shared.
 fn attributes_in_key<'a>(api: &ApiText, limit: &'a LimitText) -> BTreeSet<&'a str> {
     limit.per.iter().filter_map(attribute_of).filter(|name| !is_shared(api, name)).collect()
 }
 
+/// Returns whether the attribute's declaration implies that several customers have the same value.
 fn is_shared(api: &ApiText, name: &str) -> bool {
     let Some(declared) = declaration(api, name) else { return false };
     let is_host = declared.origin == Some(Origin::Host);
     declared.is_account_attribute || (is_host && !is_only_identity(api, name))
 }
 
-/// The attribute whose value is in an entry of `per`: `ip` for `ip/64`.
+/// Returns the attribute whose value a part of `per` counts by, such as `ip` for `ip/64`.
 fn attribute_of(part: &Text) -> Option<&str> {
     let name = match part.value.split_once('/') {
         Some((_, ENTRY_SUFFIX)) => return None,
@@ -156,12 +160,13 @@ fn attribute_of(part: &Text) -> Option<&str> {
     (!name.starts_with(':') && !NOT_ATTRIBUTES.contains(&name)).then_some(name)
 }
 
+/// Returns whether `part` is an address prefix that covers more than one customer.
 fn is_network(part: &KeyPart) -> bool {
     matches!(part, KeyPart::Address { bits, .. } if bits.v4 < IPV4_BITS || bits.v6 < CUSTOMER_IPV6_BITS)
 }
 
 fn identifies_caller(api: &ApiText, name: &str) -> bool {
-    // Beside another identity, requests from one address may belong to several accounts.
+    // If there is another identity, requests from one address may belong to several accounts.
     if name == "ip" {
         return is_only_identity(api, name);
     }
@@ -177,8 +182,8 @@ fn is_only_identity(api: &ApiText, name: &str) -> bool {
     matches!(&api.identities[..], [only] if only.value == name)
 }
 
-/// Whether an attribute, or its parameter, cookie or claim, is called by one of these words. Case,
-/// separators and `id` at the end make no difference.
+/// Returns whether `words` has the attribute's name, or the name of the query parameter, cookie or
+/// claim that it comes from. Ignores case, separators and a trailing `id`.
 fn has_name_in(api: &ApiText, name: &str, words: &[&str]) -> bool {
     let source = match declaration(api, name).and_then(|declared| declared.origin.as_ref()) {
         Some(Origin::Query(source) | Origin::Cookie(source) | Origin::Claim(source)) => &**source,

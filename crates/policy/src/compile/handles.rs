@@ -1,11 +1,10 @@
-//! Builds the [`Handle`]s of an API: one for the API itself, and one for each class of routes.
+//! Builds the [`Handle`]s of an API: one for the whole API, and one for each route class.
 //!
-//! A handle has only the limits and attributes that its requests can need. If a limit has
-//! `on = "write"` and no route of the class `read` is in `write`, the handle of `read` lacks that
-//! limit, and the attributes that only it reads. So each handle numbers its own [`Slots`] and
-//! [`Meters`], and gets copies of the limits with these numbers.
-//!
-//! All handles of an API share its [`Router`], its tables and its replies.
+//! A handle has only the limits that can apply to its requests, and the attributes that it reads.
+//! If a limit has `on = "write"` and no route of the class `read` overlaps `write`, the handle for
+//! `read` omits that limit. Each handle therefore numbers its own [`Slots`] and [`Meters`], and has
+//! copies of the limits that use those numbers. The [`Router`], value tables and reply templates
+//! are shared.
 
 use std::sync::Arc;
 
@@ -47,18 +46,17 @@ use crate::text::table_reader::report_if_too_many;
 use super::budget::{CHARGE_STEPS, ENTRY_STEPS, LIMIT_STEPS, NODE_STEPS};
 use super::{ApiLimit, Compiler, TIER};
 
-/// What a limit, or all rules of an API, need to know about the route of a request.
+/// What a limit, or an API's rules, must know about a request's route.
 pub(super) struct RouteNeeds {
-    /// Route sets that they name.
+    /// The route sets that are referenced.
     sets: BitSet,
-    /// Whether they read the method or the path themselves.
+    /// Whether the method or path is read directly.
     reads_path: bool,
-    /// The number of their conditions and tables. Each handle has a copy, which costs budget.
+    /// The number of conditions and tables. Each handle's copy counts against the budget.
     entries: usize,
 }
 
 impl RouteNeeds {
-    /// What a limit needs.
     pub(super) fn for_limit(limit: &Limit) -> Self {
         let matchers = Self::for_matchers(limit.matchers());
         let tables = limit.capacity.quotas.sets().chain(limit.pricing.costs.sets());
@@ -77,7 +75,6 @@ impl RouteNeeds {
         }
     }
 
-    /// Whether the route makes no difference.
     pub(super) fn is_empty(&self) -> bool {
         self.sets.is_empty() && !self.reads_path
     }
@@ -91,35 +88,33 @@ impl RouteNeeds {
     }
 }
 
-/// A class, and how its routes relate to all route sets of the API, as bits.
 struct Class {
     set: RouteSetId,
-    /// The sets that have requests in common with it.
+    /// A bit set of the route sets that match some request of the class.
     overlapping: Vec<u64>,
-    /// The sets that contain all of its requests.
+    /// A bit set of the route sets that match every request of the class.
     containing: Vec<u64>,
 }
 
-/// What all handles of an API have in common.
 struct SharedHandleParts {
     router: Arc<Router>,
     reply: Arc<ReplyTemplates>,
-    /// Attributes that replies or the log show.
+    /// The attributes that appear in replies or logs, sorted.
     shown_attributes: Vec<u16>,
     rules: RouteNeeds,
 }
 
-/// What is known about the route of a request if its class is known.
+/// What a handle's class implies about the route of its requests.
 struct KnownRoutes {
-    /// Route sets that contain the whole class.
+    /// The route sets that the handle reads and that every request matches.
     sets: BitSet,
-    /// Whether nothing else about the route matters, so that the handle needs no router.
+    /// Whether `sets` answers every question about the route, so that no router is needed.
     is_complete: bool,
 }
 
 impl Compiler<'_> {
-    /// Builds the handle of the API, and then those of its classes. The caller gives them their
-    /// numbers. There are none if that takes too many steps.
+    /// Returns the API's handle followed by those of its classes, or nothing if the budget is
+    /// exhausted. The caller numbers the handles. Consumes `self.limits` and `self.routes`.
     pub(super) fn build_handles(&mut self, reply: ReplyTemplates) -> Vec<Handle> {
         let steps = &mut self.budget.steps;
         let classes: Vec<Class> = (0..self.classes.len() as RouteSetId)
@@ -162,8 +157,8 @@ impl Compiler<'_> {
         handles
     }
 
-    /// Counts the steps for building handles with these limits, the API's own first. Returns
-    /// `false` if they are too many.
+    /// Charges the budget for building the handles, and returns `false` if it is exhausted.
+    /// `limits` has one list for each handle, starting with the API's own.
     fn try_consume_handle_steps(&mut self, limits: &[Vec<&ApiLimit>], rules: &RouteNeeds) -> bool {
         let name = &self.text.name.value;
         let span = self.text.name.span;
@@ -196,7 +191,7 @@ impl Compiler<'_> {
         })
     }
 
-    /// Builds the handle of a class, or of the API itself, with these of the API's limits.
+    /// Builds the handle of `class`, or of the whole API if `class` is `None`.
     fn build_handle(
         &mut self,
         class: Option<&Class>,
@@ -274,7 +269,7 @@ impl Compiler<'_> {
         handle
     }
 
-    /// Reports if a handle needs more attributes, meters or charges than a check can have.
+    /// Reports a handle that needs more attributes, meters or charges than a check can have.
     fn check_handle_size(
         &mut self,
         limits: &[&ApiLimit],
@@ -282,7 +277,7 @@ impl Compiler<'_> {
         slots: &[AttributeSlot],
         meters: &[Box<str>],
     ) {
-        // Only limits that apply to every request. How many others apply depends on the request.
+        // Count only the limits that always apply. How many others apply depends on the request.
         let always_matches =
             |on: &Matcher| known.is_complete && on.sets.intersects(known.sets.words());
         let at_once = deciding_limits(limits)
@@ -301,7 +296,6 @@ impl Compiler<'_> {
         attribute_slots.get(usize::from(index)).copied().flatten()
     }
 
-    /// The conditions of all rules, with the slots of a handle instead of the API's attributes.
     fn rule_scopes_with_slots(
         &self,
         slot_of: impl Fn(u16) -> Option<u16> + Copy,
@@ -316,7 +310,8 @@ impl Compiler<'_> {
         scopes.into()
     }
 
-    /// Where a handle finds the account of a request, if it needs one and the API has identities.
+    /// Returns the slots for looking up a request's account, or `None` if the handle needs no
+    /// account or the API has no identities.
     fn account_slots(
         &self,
         slots: &[AttributeSlot],
@@ -347,7 +342,8 @@ impl Compiler<'_> {
         })
     }
 
-    /// Whether a rule, or a condition or table of one of these limits, reads a slot.
+    /// Returns whether a rule, condition or table reads `slot`. `limits` must already be remapped
+    /// to the handle's slots.
     fn selects_by(
         &self,
         slot: u16,
@@ -360,7 +356,8 @@ impl Compiler<'_> {
             || limits.iter().any(|limit| selecting_attributes(limit).contains(&slot))
     }
 
-    /// The slots of a handle with these limits, and for each attribute of the API its slot.
+    /// Returns the handle's slots, and the slot of each of the API's attributes (`None` if the
+    /// handle does not read it).
     fn build_slots(
         &self,
         needs_router: bool,
@@ -431,7 +428,6 @@ impl Compiler<'_> {
         (slots, attribute_slots)
     }
 
-    /// Whether a request on these limits must bring an attribute of the API.
     fn requirement(&self, index: u16, name: &str, limits: &[&ApiLimit]) -> Requirement {
         let has_default = name == TIER && self.tiers.default.is_some();
         let mut strict = limits.iter().filter(|compiled| compiled.requires_attributes());
@@ -449,18 +445,16 @@ impl Compiler<'_> {
     }
 }
 
-/// Whether a limit has no charge without the attribute that has this index and name.
+/// Returns whether the limit cannot be resolved without this attribute.
 fn needs_attribute(limit: &Limit, index: u16, name: &str) -> bool {
     limit.keys.parts.iter().any(|part| part.slot() == Some(index))
         || limit.capacity.calendar.as_ref().is_some_and(|calendar| calendar.reads(index))
         || (name == TIER && needs_tier(limit))
 }
 
-/// The limits that may apply to requests of a class.
+/// Returns the limits that can apply to a request of `class`.
 fn limits_of_class<'a>(all: &'a [ApiLimit], class: &Class) -> Vec<&'a ApiLimit> {
-    // A condition may name other limits, but those cannot name any themselves. So two passes are
-    // enough: the first finds the limits that apply on their own, the second adds those that depend
-    // on them.
+    // Two passes suffice, because a limit named in a `limit = ...` condition cannot name others.
     let named = all.iter().filter(|compiled| may_apply(compiled, class, &[]));
     let named = BitSet::new(named.map(|compiled| compiled.limit.number));
 
@@ -468,8 +462,8 @@ fn limits_of_class<'a>(all: &'a [ApiLimit], class: &Class) -> Vec<&'a ApiLimit> 
     drop_unreachable_fallbacks(applying.collect())
 }
 
-/// Whether a limit may apply to requests of a class. `named` has the numbers of those limits that
-/// do, and that others may name.
+/// Returns `false` if the limit applies to no request of `class`. `named` is a bit set of the
+/// limits that are already known to be able to apply.
 fn may_apply(compiled: &ApiLimit, class: &Class, named: &[u64]) -> bool {
     let Scope { on, except, .. } = &compiled.limit.scope;
     if except.sets.intersects(&class.containing) {
@@ -484,8 +478,8 @@ fn may_apply(compiled: &ApiLimit, class: &Class, named: &[u64]) -> bool {
         })
 }
 
-/// Leaves out the fallbacks that none of these limits names in `otherwise`. Of a chain a, b, c
-/// without a, the first pass removes b, and the second removes c.
+/// Removes the fallback limits that no remaining limit falls back on. Each pass removes one link:
+/// if a chain a, b, c lacks a, the first pass removes b and the second removes c.
 fn drop_unreachable_fallbacks(mut limits: Vec<&ApiLimit>) -> Vec<&ApiLimit> {
     for _ in 1..LINKS_MAX {
         let named =
@@ -497,10 +491,10 @@ fn drop_unreachable_fallbacks(mut limits: Vec<&ApiLimit>) -> Vec<&ApiLimit> {
     limits
 }
 
-/// Finds out what the class tells about the route, for all conditions, tables and keys.
+/// Determines what `class` implies for the routes in conditions, tables and keys.
 ///
-/// Take the class `/orders/*`. All its requests match a limit on `/*`, so that needs no router.
-/// Only some match a limit on `/orders/new`, so that does.
+/// Every request of the class `/orders/*` matches a limit on `/*`, so that limit needs no router.
+/// Only some match a limit on `/orders/new`, so that limit does.
 fn known_routes(class: Option<&Class>, limits: &[&ApiLimit], rules: &RouteNeeds) -> KnownRoutes {
     let Some(class) = class else {
         return KnownRoutes { sets: BitSet::default(), is_complete: false };
@@ -523,7 +517,7 @@ fn known_routes(class: Option<&Class>, limits: &[&ApiLimit], rules: &RouteNeeds)
     KnownRoutes { sets: BitSet::from_words(sets), is_complete }
 }
 
-/// Copies limits of the API for a handle, with its slots, its meters and its key groups.
+/// Copies `limits`, translating attributes, meters and key groups to the handle's indexes.
 fn copy_limits_for_handle(
     limits: &[&ApiLimit],
     limits_of_api: usize,
@@ -554,7 +548,7 @@ fn copy_limits_for_handle(
     copies
 }
 
-/// For each limit of the API, its index among the limits of a handle.
+/// Maps the index of each limit in the API to its index in the handle.
 fn limit_indexes(limits: &[&ApiLimit], limits_of_api: usize) -> Box<[Option<u16>]> {
     let mut indexes = vec![None; limits_of_api];
     for (index, compiled) in limits.iter().enumerate() {
@@ -576,16 +570,17 @@ fn unavailable_reply(limits: &[&ApiLimit], reply: &ReplyTemplates) -> Unavailabl
     }
 }
 
-/// The status of a denial without a decision: the one that all limits agree on, or else 429.
+/// Returns the status for denials made without a decision: the one that all enforced limits share,
+/// or else 429.
 fn denial_status(limits: &[&ApiLimit]) -> u16 {
     let mut statuses = deciding_limits(limits).map(|limit| limit.status);
-    // Without a decision there is no body that says what is wrong, so 200 would mislead.
+    // Such a denial has no body to explain it, so 200 would look like a success.
     let status = statuses.next().filter(|first| *first != STATUS_OK);
     let status = status.filter(|first| statuses.all(|other| other == *first));
     status.unwrap_or(STATUS_TOO_MANY_REQUESTS)
 }
 
-/// The names and values of the headers that are the same in every denial.
+/// Returns the headers that have the same value in every denial.
 fn denial_headers(reply: &ReplyTemplates) -> Box<[(Box<str>, Box<str>)]> {
     let headers = reply.headers.iter();
     headers
@@ -593,7 +588,7 @@ fn denial_headers(reply: &ReplyTemplates) -> Box<[(Box<str>, Box<str>)]> {
         .collect()
 }
 
-/// The shortcut for a class whose checks need nothing but one limit.
+/// Returns the data for the single-limit fast path, if the handle qualifies.
 fn single_limit(handle: &Handle) -> Option<SingleLimit> {
     let is_plain = handle.class.is_some()
         && handle.routing.router.is_none()
@@ -609,16 +604,17 @@ fn single_limit(handle: &Handle) -> Option<SingleLimit> {
         .filter(|single| handle.slots.logged.is_empty() || identifies_customer(handle, single.slot))
 }
 
-/// Whether one value is enough to name a customer. A check on a single limit keeps no other.
+/// Returns whether the value in `slot` is enough to describe the customer. The single-limit fast
+/// path keeps no other value.
 fn identifies_customer(handle: &Handle, slot: u16) -> bool {
-    // An offender is listed with its tier, and totals take their names from a whole request.
+    // Offenders are listed with their tier, and totals are named from the whole request.
     *handle.slots.logged == [slot]
         && handle.account.is_none()
         && handle.slot("tier").is_none()
         && !handle.limits.has_totals()
 }
 
-/// Attributes that select the limit, its quota or its window.
+/// Returns the attributes that the limit's tables, conditions and calendar read.
 fn selecting_attributes(limit: &Limit) -> Vec<u16> {
     let mut found: Vec<u16> =
         limit.capacity.quotas.attributes().chain(limit.pricing.attributes()).collect();
@@ -639,7 +635,7 @@ fn needs_tier(limit: &Limit) -> bool {
     limit.capacity.quotas.needs_tier() || limit.pricing.costs.needs_tier()
 }
 
-/// A copy of a limit, with the slots of a handle in place of the API's attributes.
+/// Copies `limit`, replacing the API's attribute indexes with the handle's slots.
 fn with_slots(limit: &Limit, slot_of: impl Fn(u16) -> Option<u16> + Copy) -> Limit {
     let mut moved = limit.clone();
     for part in &mut moved.keys.parts {
@@ -675,7 +671,7 @@ fn with_slots(limit: &Limit, slot_of: impl Fn(u16) -> Option<u16> + Copy) -> Lim
     moved
 }
 
-/// Removes conditions that are known to match all requests of the handle, or none.
+/// Removes an `on` that always matches and an `except` that never does. `known` must be complete.
 fn drop_known_conditions(limit: &mut Limit, known: &BitSet) {
     if limit.scope.on.as_ref().is_some_and(|on| on.sets.intersects(known.words())) {
         limit.scope.on = None;
@@ -687,7 +683,7 @@ fn drop_known_conditions(limit: &mut Limit, known: &BitSet) {
     }
 }
 
-/// The meters that these limits charge: first `requests`, then the others by name.
+/// Returns the meters of `limits`: `requests` first, then the others by name.
 fn meters(limits: &[&ApiLimit]) -> Vec<Box<str>> {
     let mut meters: Vec<&str> = limits.iter().map(|compiled| compiled.meter.as_str()).collect();
     meters.extend(
@@ -698,7 +694,8 @@ fn meters(limits: &[&ApiLimit]) -> Vec<Box<str>> {
     meters.into_iter().map(Box::from).collect()
 }
 
-/// Computes [`Handle::layout`].
+/// Computes [`Handle::layout`], a hash of everything that gives meaning to positions in the
+/// handle's requests and responses.
 fn layout_hash(handle: &Handle) -> u64 {
     let mut hash = Fingerprint::new();
     hash.update(handle.api.as_bytes()).update(handle.class.as_deref().unwrap_or("").as_bytes());
@@ -710,8 +707,8 @@ fn layout_hash(handle: &Handle) -> u64 {
         hash.update(&[u8::from(slot.requirement == Requirement::Required)]);
     }
 
-    // A waiting request has had its values read by these declarations, so they are part of the
-    // layout too.
+    // The values of a pending request were extracted with these declarations, so the declarations
+    // are part of the layout.
     for attribute in handle.slots.declared.iter().flatten() {
         hash.update(attribute.to_string().as_bytes());
     }

@@ -1,19 +1,11 @@
-//! Compiles limits. Each window of a limit becomes a limit of its own.
+//! Compiles a limit: its windows, calendar and key.
 //!
-//! For example, `calendar = "100/day, 2000/month"` becomes two [`Limit`]s with the same name and
-//! `number`, and different ids. Conditions, keys and costs are compiled once for both.
+//! Each window becomes a separate [`Limit`]. For example, `calendar = "100/day, 2000/month"`
+//! becomes two with the same name and `number` but different ids. Conditions, keys and costs are
+//! compiled once for both.
 //!
-//! # Windows
-//!
-//! Compiles the windows of a limit: their quotas, their place in the calendar, and what identifies
-//! their counters.
-//!
-//! `calendar = "100/day, 2000/month"` has two windows. An [`Anchor`] says where a calendar window
-//! begins: with `anchor = 28`, a month runs from one 28th to the next.
-//!
-//! # Keys
-//!
-//! Compiles `per`: each of its entries, such as `user` or `ip/64`, becomes one [`KeyPart`].
+//! An [`Anchor`] sets where a calendar window begins: with `anchor = 28`, a month runs from one
+//! 28th to the next. Each entry of `per`, such as `user` or `ip/64`, becomes one [`KeyPart`].
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -69,13 +61,12 @@ use super::routes::RouteSetMention;
 use super::values::ResolvedTree;
 use super::{ApiLimit, Compiler, TIER};
 
-/// The time zone of calendar windows if the policy names none.
 const ZONE_DEFAULT: &str = "UTC";
 
-/// Begins a setting that the request brings: `attr.NAME`.
+/// Marks a `tz` or `anchor` that is read from an attribute.
 pub(super) const ATTRIBUTE_PREFIX: &str = "attr.";
 
-/// What is compiled once for all windows of a limit. [`Limit`] explains the fields.
+/// The compiled parts that all windows of a limit have in common. See also the fields of [`Limit`].
 struct SharedWindowParts<'a> {
     text: &'a LimitText,
     number: u16,
@@ -85,20 +76,22 @@ struct SharedWindowParts<'a> {
     clears: Option<Matcher>,
     summands: Vec<Summand>,
     per: Box<[KeyPart]>,
+    /// The index of the first limit with the same key parts. Such limits share one hash of the
+    /// values.
     key_group: u16,
     role: ChainMembership,
+    /// Which entries of the quota table are `block`. `None` without `otherwise`.
     blocks: Option<Values<bool>>,
     costs: Values<u64>,
     scale: Option<Scale>,
     tier_slot: u16,
     answer: AnswerFrom,
-    /// The periods of its calendar windows.
     periods: Vec<Period>,
     anchor: Option<Box<str>>,
 }
 
 impl SharedWindowParts<'_> {
-    /// The share of a window, if the limit's settings let nodes answer from memory.
+    /// Returns the window's quota share, or `None` if the window is decided through the log.
     fn share(&self, id: LimitId, window: &LimitWindow) -> Option<Share> {
         let may_share = self.answer == AnswerFrom::Memory
             && self.text.charge == ChargeOn::Allow
@@ -112,7 +105,7 @@ impl SharedWindowParts<'_> {
 
     fn pricing(&self) -> Pricing {
         Pricing {
-            // Each handle numbers its own meters.
+            // Assigned when the limit is copied into a handle.
             meter: 0,
             summands: self.summands.as_slice().into(),
             counts_requests: self.text.meter.as_ref().is_none_or(|meter| meter.value == REQUESTS),
@@ -140,7 +133,7 @@ impl SharedWindowParts<'_> {
 }
 
 impl Compiler<'_> {
-    /// Compiles the limit with this position in [`Compiler::limit_texts`].
+    /// Compiles `self.limit_texts[number]`, and adds its windows to `self.limits` and `policy`.
     pub(super) fn read_limit(
         &mut self,
         number: usize,
@@ -199,15 +192,13 @@ impl Compiler<'_> {
         self.add_windows(&common, windows, attributes, policy);
     }
 
-    /// If the limit has a table by tier, adds `tier` to the attributes of the API and returns its
-    /// index. Otherwise returns 0.
+    /// Returns the index of the tier attribute, or 0 if the limit has no table by tier.
     fn intern_tier(&mut self, text: &LimitText) -> u16 {
         let has_table = text.quotas.branches().iter().any(|branch| branch.by == Selector::Tier)
             || text.costs.branches().iter().any(|branch| branch.by == Selector::Tier);
         if has_table { self.intern_attribute(TIER) } else { 0 }
     }
 
-    /// Adds each window to the policy and to the API, as a limit of its own.
     fn add_windows(
         &mut self,
         common: &SharedWindowParts<'_>,
@@ -327,7 +318,7 @@ impl Compiler<'_> {
         }
     }
 
-    /// The space of a window's keys. If one of its inputs changes, the counters start anew.
+    /// Derives the namespace of the limit's counter keys. Changing any input resets the counters.
     fn key_space(&self, text: &LimitText, identity: &str) -> LimitSpace {
         let api = self.text.name.value.as_str();
         let fixed = ["policy", api, text.key_name(), identity, text.kind.name()];
@@ -335,8 +326,8 @@ impl Compiler<'_> {
         LimitSpace::derive(self.seed, fixed.into_iter().chain(names).map(str::as_bytes))
     }
 
-    /// Reports a limit that itself has `answer = "memory"`, if one of its windows cannot answer so.
-    /// `first_window` is a position in [`Compiler::limits`].
+    /// Reports a limit that has `answer = "memory"` itself, if one of its windows cannot have a
+    /// quota share. `first_window` is an index into `self.limits`.
     fn check_answer(&mut self, text: &LimitText, first_window: usize) {
         let Some((AnswerFrom::Memory, span)) = text.answer else { return };
         let mut windows = self.limits[first_window..].iter().map(|compiled| &compiled.limit);
@@ -351,7 +342,7 @@ impl Compiler<'_> {
         self.errors.push_with_help(ErrorCode::Misplaced, span, message, help);
     }
 
-    /// Reports a limit that no request can reach.
+    /// Reports a limit whose `except` excludes all of its `on`.
     fn check_reachable(&mut self, text: &LimitText, on: Option<&Matcher>, except: &Matcher) {
         let Some(on) = on.filter(|on| !on.is_empty() && !except.sets.is_empty()) else { return };
         let routes = &self.routes;
@@ -371,13 +362,15 @@ impl Compiler<'_> {
         if on.conditions.is_empty() && on.sets.ids().all(is_class) {
             self.errors.push_with_help(code, span, message, help);
         } else {
-            // Only a warning, because servers run with such policies and must start again.
+            // Only a warning, because servers already run such policies and must be able to
+            // restart.
             self.errors.warn(code, span, message, help);
         }
     }
 
-    /// Reports a limit without units, and a cost that never fits, since the limit would deny such
-    /// requests for ever. In a chain another link may pay, and a report is never refused.
+    /// Reports a limit whose quotas are all 0, and a cost that can never fit, because such requests
+    /// would always be denied. Chains are exempt because another link may pay. So are costs charged
+    /// after serving, because a report is never refused.
     fn check_units(
         &mut self,
         text: &LimitText,
@@ -412,15 +405,15 @@ impl Compiler<'_> {
     }
 }
 
-/// One window of a limit, with its quota for each request.
 pub(super) struct LimitWindow {
     pub(super) kind: WindowKind,
     pub(super) name: String,
+    /// `None` for a table entry that does not have this window.
     pub(super) quotas: Values<Option<Quota>>,
 }
 
 impl Compiler<'_> {
-    /// Splits the quotas by window. `None` if that would exceed the budget.
+    /// Splits `quotas` by window. Returns `None` if the budget is exhausted.
     fn read_windows(
         &mut self,
         text: &LimitText,
@@ -443,13 +436,13 @@ impl Compiler<'_> {
         Some(limit_windows(text, quotas, kinds))
     }
 
-    /// The limit's anchor, if it is valid for one of the windows.
+    /// Returns the limit's `anchor`, or `None` if it has none or it is invalid for `periods`.
     pub(super) fn read_anchor(&mut self, text: &LimitText, periods: &[Period]) -> Option<Box<str>> {
         let anchor = text.anchor.as_ref()?;
         let value = anchor.value.as_str();
 
         if let Some(name) = value.strip_prefix(ATTRIBUTE_PREFIX) {
-            // One date suits months, quarters and years.
+            // One date can anchor months, quarters and years together, but not days or weeks.
             let has_short_period =
                 periods.iter().any(|period| matches!(period, Period::Day | Period::Week));
             if periods.len() > 1 && has_short_period {
@@ -493,7 +486,7 @@ impl Compiler<'_> {
         Some(value.into())
     }
 
-    /// How a window follows the calendar. `None` if it does not, or after an error.
+    /// Returns `None` if `kind` is not a calendar period or the time zone is unknown.
     pub(super) fn read_calendar(
         &mut self,
         text: &LimitText,
@@ -530,7 +523,6 @@ impl Compiler<'_> {
         })
     }
 
-    /// The time zone with this name, or the attribute that has it.
     fn read_zone(&mut self, text: &LimitText, name: &str) -> Option<Setting<Zone>> {
         const ABBREVIATION_BYTES_MAX: usize = 4;
         const HELP: &str = "zones are called as in \"America/New_York\" and \"UTC\"; \"attr.NAME\" \
@@ -545,7 +537,7 @@ impl Compiler<'_> {
             return Some(Setting::Fixed(zone));
         }
 
-        // One letter makes another abbreviation: `PST` is not a misspelt `EST`.
+        // Suggest nothing for abbreviations: `PST` is not a misspelling of `EST`.
         let similar = did_you_mean(name, Zone::names().iter().map(String::as_str))
             .filter(|_| name.len() > ABBREVIATION_BYTES_MAX);
         let help = similar.unwrap_or_else(|| HELP.to_owned());
@@ -562,7 +554,8 @@ fn period_of(kind: WindowKind) -> Option<Period> {
     Period::from_number(number.into())
 }
 
-/// All windows that any value of a limit names, the shortest first, with their names.
+/// Returns every window that occurs in `quotas` with its name, shortest first, or one unnamed
+/// window if there is none.
 fn window_kinds(quotas: &ResolvedTree<QuotaText>) -> BTreeMap<WindowKind, String> {
     let mut kinds = BTreeMap::new();
     for leaf in quotas.leaves() {
@@ -590,7 +583,6 @@ fn limit_windows(
     windows
 }
 
-/// What one value of a limit allows in a window. `None` if it leaves the window out.
 fn quota_in_window(text: &LimitText, value: &QuotaText, kind: WindowKind) -> Option<Quota> {
     match value {
         QuotaText::Unlimited => Some(text.quota_context.unlimited(kind)),
@@ -601,12 +593,10 @@ fn quota_in_window(text: &LimitText, value: &QuotaText, kind: WindowKind) -> Opt
     }
 }
 
-/// What tells the counters of this window from others. It is part of the key, so counters start
-/// anew when it changes.
+/// Returns the text that identifies a window in counter keys. Changing it resets existing counters.
 ///
-/// The quota is not part of it: a new quota keeps the usage. Length, alignment, zone and anchor
-/// are. The name and the order of windows are not, so a limit may get a second window and keep the
-/// first.
+/// It covers the length, alignment, time zone and anchor. It omits the quota, so a new quota keeps
+/// the usage. It also omits the names and order of windows, so adding a window keeps the others.
 pub(super) fn window_identity(text: &LimitText, kind: WindowKind, periods: &[Period]) -> String {
     match kind {
         WindowKind::None => String::new(),
@@ -628,11 +618,11 @@ pub(super) fn window_identity(text: &LimitText, kind: WindowKind, periods: &[Per
     }
 }
 
-/// The anchor in the identity of the window of `period`, in a limit with the windows of `periods`.
+/// Returns the anchor's part of the identity of the `period` window, in a limit with `periods`.
 ///
-/// Stored counters of days, weeks and months have a number, a weekday or an attribute as it was
-/// written, even if it does not suit their period. So these stay, and a time or a date becomes the
-/// number that means the same, if there is one.
+/// The keys of stored day, week and month counters include a number, weekday or attribute exactly
+/// as written, even if it does not apply to their period. Those anchors are therefore left
+/// unchanged. A time or date becomes the equivalent number, if there is one.
 fn anchor_identity(text: &str, period: Period, periods: &[Period]) -> String {
     let is_time_or_date = periods.iter().any(|period| {
         matches!(Anchor::parse(*period, text), Some(Anchor::Minute(..) | Anchor::Date(..)))
@@ -650,9 +640,9 @@ fn anchor_identity(text: &str, period: Period, periods: &[Period]) -> String {
         return String::new();
     }
 
-    // The anchor is for another window. In a limit with days and months, `may 28` must give the day
-    // the same identity as `28` does. But `may 13` must not give it that of `13`, which would also
-    // make days begin at 13:00.
+    // The anchor belongs to another window. In a limit with days and months, `may 28` must give the
+    // day the same identity as `28`. But `may 13` must differ from `13`, which would also make days
+    // begin at 13:00.
     let mut spellings = periods
         .iter()
         .filter_map(|other| Some(Anchor::parse(*other, text)?.canonical_text(*other)));
@@ -679,7 +669,7 @@ impl Compiler<'_> {
         parts.into()
     }
 
-    /// Compiles an address with its first bits, such as `ip/64`.
+    /// Compiles a key part such as `ip/64`.
     fn read_network_part(&mut self, part: &Text, name: &str, bits: &str) -> Option<KeyPart> {
         if bits == "32" {
             let message = format!("`{name}/32` counts all IPv6 addresses of a provider as one");
@@ -693,7 +683,6 @@ impl Compiler<'_> {
         Some(KeyPart::Address { slot: self.intern_attribute(name), bits: bits.ok()? })
     }
 
-    /// Compiles an entry of `per` that has no `/`.
     fn read_key_part(&mut self, part: &Text, text: &LimitText) -> Option<KeyPart> {
         let name = part.value.as_str();
 
@@ -739,7 +728,8 @@ impl Compiler<'_> {
         })
     }
 
-    /// Compiles `NAME/entry` in `per`, by the tables of the quota, or else by those of the cost.
+    /// Compiles `NAME/entry`, under which all values that select the same table entry share a
+    /// counter. Uses the quota's tables by `NAME`, or else the cost's.
     fn read_entry_part(
         &mut self,
         part: &Text,
@@ -768,7 +758,7 @@ impl Compiler<'_> {
         Some(KeyPart::Entry(Box::new(Entries { slot, names: names.flatten(&mut Clone::clone) })))
     }
 
-    /// The classes or routes that get a counter each, the narrowest first.
+    /// Orders the classes or routes that each get a counter, narrowest first.
     fn sets_with_counters(
         &mut self,
         part: &Text,
@@ -791,7 +781,6 @@ impl Compiler<'_> {
         Some(named.collect())
     }
 
-    /// Orders the classes or routes in a limit's key.
     fn narrowest_first(
         &mut self,
         sets: &[(RouteSetId, String)],
@@ -817,7 +806,7 @@ impl Compiler<'_> {
         Some(self.routes.narrowest_first(&sets, &mut self.budget.steps, self.errors))
     }
 
-    /// Compiles a segment of the path, such as `:id`.
+    /// Compiles `:segment`, which must be a parameter of every route of the limit.
     fn read_segment_part(
         &mut self,
         part: &Text,
@@ -850,7 +839,8 @@ impl Compiler<'_> {
         Some(KeyPart::Segment(order.into_iter().map(|index| segments[index].clone()).collect()))
     }
 
-    /// The classes that a limit names, or all classes if it names none.
+    /// Returns the classes that the limit names in `on` or its quota tables, or all classes if it
+    /// names none.
     fn classes_of(&mut self, text: &LimitText) -> Vec<(RouteSetId, String)> {
         let mut names: Vec<&str> = Vec::new();
         for entry in text.on.iter().flatten() {
@@ -879,8 +869,8 @@ impl Compiler<'_> {
             .collect()
     }
 
-    /// The routes that a limit names, also those of classes that it names. If it names neither, the
-    /// routes of all classes.
+    /// Returns a set for each route that the limit names, directly or through a class. If it names
+    /// none, uses the routes of all classes.
     fn routes_of(&mut self, text: &LimitText) -> Vec<(RouteSetId, String)> {
         let mut routes: Vec<Route> = Vec::new();
         for entry in text.on.iter().flatten() {
@@ -918,7 +908,6 @@ impl Compiler<'_> {
     }
 }
 
-/// Whether a limit names a class, in `on` or in a table of its quotas.
 fn references_class(text: &LimitText) -> bool {
     let in_condition = text.on.iter().flatten().any(|entry| match entry {
         MatchText::Class(_) => true,
@@ -928,11 +917,12 @@ fn references_class(text: &LimitText) -> bool {
     in_condition || text.quotas.branches().iter().any(|table| table.by == Selector::Class)
 }
 
-/// Reads how many bits of an address count: `64` for IPv6, or `24/56` for IPv4 and IPv6.
+/// Parses the prefix lengths after `name/`: `64` for IPv6 only, or `24/56` for IPv4 and IPv6.
 fn key_bits(name: &str, text: &str) -> Result<KeyBits, TextProblem> {
     let bits: Vec<Option<u8>> = text.split('/').map(|bits| bits.parse().ok()).collect();
     match *bits {
-        // So few bits are meant for IPv4. With IPv6 they would join the customers of a provider.
+        // Such a short prefix must be meant for IPv4. For IPv6 it would merge all customers of a
+        // provider.
         [Some(v4 @ 1..=31)] => Err(TextProblem::new(format!(
             "`{name}/{v4}` does not say how many bits of an IPv6 address count"
         ))
@@ -958,6 +948,7 @@ pub(super) fn has_table_by<T>(tree: &ValueTree<T>, attribute: &str) -> bool {
     })
 }
 
+/// Returns the values that a condition lists for `key`.
 fn condition_values<'t>(
     all: &'t [(Text, Vec<Comparison>)],
     key: &str,

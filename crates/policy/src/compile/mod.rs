@@ -1,19 +1,16 @@
-//! Compiles the parsed [`Document`] of a policy into the tables that requests use.
+//! Compiles a parsed policy into the form that the runtime evaluates.
 //!
-//! The result has a [`Handle`](crate::Handle) for each API and for each of its classes of routes.
-//! An API `shop` with the classes `read` and `write` gets three, and each has only the limits that
-//! its requests can meet.
+//! A policy refers to everything by name, but a check must not look up names or allocate. The
+//! compiler therefore resolves names to indexes, and builds a [`Handle`](crate::Handle) for each
+//! API and each of its route classes. An API with the classes `read` and `write` gets three
+//! handles, each with only the limits that can apply to its requests. Within a handle,
+//! `per = ["user"]` becomes a position in the request's values, called a [slot](crate::Slots).
 //!
-//! Names become numbers here. In one handle, `per = ["user"]` may become "the value at position 2
-//! of the request". Such a position is a [slot](crate::Slots).
+//! The compiler also finds errors that involve several settings, such as a tier without a quota or
+//! two overlapping routes. It continues after an error, to report as many as possible at once.
 //!
-//! The compiler also finds errors that take more than one line to see, such as a tier without a
-//! value, or two routes that overlap.
-//!
-//! # Language versions
-//!
-//! Finds the version of the policy language that an API needs.
-//! [`Policy::language`](crate::Policy::language) lists what each version adds.
+//! Finally, it computes the *language version*: the oldest version of the policy language that can
+//! express the policy. [`Policy::language`] lists what each version adds.
 
 mod attributes;
 mod billing;
@@ -58,18 +55,21 @@ use handles::RouteNeeds;
 use routes::RouteSets;
 
 impl Policy {
-    /// Compiles all `sources` into one policy. Keys are derived from `seed`.
+    /// Compiles `sources` into one policy. Counter keys are derived from `seed`.
     ///
     /// # Errors
-    /// All errors in the sources.
+    ///
+    /// Returns the errors found in all sources.
     pub fn compile(sources: &[Source<'_>], seed: &Seed) -> Result<Self, LoadErrors> {
         Self::compile_within(sources, seed, u64::MAX)
     }
 
-    /// Like [`Policy::compile`], but gives up before the policy takes more than about `bytes_max`.
+    /// Compiles like [`Self::compile`], within a memory budget.
     ///
     /// # Errors
-    /// Also if it would.
+    ///
+    /// Also fails if the policy would need more than about `bytes_max` bytes, before allocating
+    /// them.
     pub fn compile_within(
         sources: &[Source<'_>],
         seed: &Seed,
@@ -106,7 +106,7 @@ impl Policy {
         Ok(policy)
     }
 
-    /// Compiles APIs. It sorts them by name, so that the order in the text does not matter.
+    /// Compiles `apis` in name order, so that their order in the sources does not matter.
     fn add_apis(
         &mut self,
         apis: &mut [ApiText],
@@ -130,9 +130,9 @@ impl Policy {
             }
         }
 
-        // `language` is the oldest version of the policy language that can express the policy. So
-        // far it covers the compiled tables. Readers have noted in `errors` the syntax that older
-        // versions refuse, and some settings show only in the parsed text.
+        // So far `self.language` covers only the compiled tables. The parser has recorded in
+        // `errors` any syntax that older versions reject, and some settings are visible only in the
+        // text.
         let needed_by_syntax = errors.language_min;
         let needed_by_texts = apis.iter().map(required_language).fold(needed_by_syntax, u8::max);
         self.language = self.language.max(needed_by_texts);
@@ -150,15 +150,16 @@ impl Policy {
         }
     }
 
-    /// The present name of the limit with the setting `was = "OLD_NAME"`. Only a prepaid limit can
-    /// have that setting, by which its balances survive a renaming.
+    /// Returns the current name of the prepaid limit whose `was` setting is `old_name`. That
+    /// setting lets balances survive a rename.
     pub fn renamed_balance(&self, api: &str, old_name: &str) -> Option<&str> {
         let api = self.texts.iter().find(|text| text.name.value == api)?;
         let limit = api.limits.iter().find(|limit| limit.key_name() == old_name)?;
         Some(limit.name.value.as_str()).filter(|name| *name != old_name)
     }
 
-    /// The version of a policy with these texts: a hash that is the same on every machine.
+    /// Returns the version of a policy with these source texts: a hash that is the same on every
+    /// machine.
     pub fn version_of<'a>(texts: impl IntoIterator<Item = &'a str>) -> u64 {
         let mut fingerprint = Fingerprint::new();
         for text in texts {
@@ -183,70 +184,70 @@ fn parse_sources(sources: &[Source<'_>], errors: &mut Errors) -> Document {
     all
 }
 
-/// Compiles one API. Its methods are in the files of this folder.
+/// The state for compiling one API. Its methods are spread over the submodules.
 struct Compiler<'a> {
     text: &'a ApiText,
     seed: &'a Seed,
     budget: &'a mut Budget,
     errors: &'a mut Errors,
-    /// Names of the classes, sorted. The index of a class is also the number of its route set.
+    /// Class names, sorted. A class's index is also the id of its route set.
     classes: Vec<&'a str>,
     routes: RouteSets,
     tiers: ApiTiers,
     rules: Arc<[Rule]>,
-    /// For each rule, the requests that it is for.
+    /// The conditions of each rule in `rules`.
     rule_scopes: Vec<RuleScope>,
-    /// The limits of the text, sorted by name.
+    /// Sorted by name. The index of a limit in this list is its `number`.
     limit_texts: Vec<&'a LimitText>,
-    /// For each of these, whether its conditions name other limits.
+    /// Indexed by limit number.
     references_other_limits: Vec<bool>,
-    /// The role of each of these in chains.
+    /// Indexed by limit number.
     roles: Vec<ChainMembership>,
+    /// One entry for each window of each limit compiled so far.
     limits: Vec<ApiLimit>,
-    /// Names of all attributes that the API uses. Until handles are built, an attribute is an
-    /// index into this list.
+    /// The attributes that the API reads. Compiled limits and rules hold indexes into this list,
+    /// which each handle remaps to its own slots.
     attributes: Vec<String>,
-    /// Whether a condition asks that an attribute is absent.
+    /// Whether any condition has the form `attribute = false`.
     tests_absence: bool,
-    /// The names of the attributes that are compared with ranges.
+    /// The attributes that are compared with numeric ranges.
     range_attributes: BTreeSet<String>,
 }
 
 #[derive(Default)]
 struct ApiTiers {
     list: Arc<[Tier]>,
-    /// Index of the tier of a request that names none.
+    /// The tier of a request that names none.
     default: Option<u16>,
-    /// For each tier, whether a rule denies it the whole API.
+    /// For each tier, whether a rule denies all its requests. Such a tier needs no quota.
     is_denied: Vec<bool>,
 }
 
-/// A limit of the API, with attributes by their index in [`Compiler::attributes`]. Each handle gets
-/// a copy with its own slots.
+/// One window of a limit, before it is copied into handles. Attributes are indexes into
+/// `Compiler::attributes`, and key groups are indexes into `Compiler::limits`.
 struct ApiLimit {
-    /// Its `key_group` is the index of the first limit of the API with the same `per`.
     limit: Limit,
-    /// Its position in [`Compiler::limits`].
+    /// The position in `Compiler::limits`.
     index: usize,
     meter: String,
     needs: RouteNeeds,
 }
 
 impl ApiLimit {
+    /// Returns whether the limit can deny a request.
     fn decides(&self) -> bool {
         self.limit.mode == Mode::Enforce
     }
 
-    /// Whether it denies requests that lack one of its attributes.
+    /// Returns whether the limit denies a request that lacks one of its attributes.
     fn requires_attributes(&self) -> bool {
         self.decides() && !self.limit.scope.skip_missing && !self.limit.chain.is_fallback
     }
 }
 
-/// The attribute that names the customer's tier.
 const TIER: &str = "tier";
 
-/// The index in metrics that a rule has until [`RuleMetricIds`](crate::RuleMetricIds) assigns one.
+/// A rule's metric id until [`RuleMetricIds`](crate::RuleMetricIds) assigns one.
 const UNASSIGNED_METRIC_ID: u16 = 0;
 
 impl<'a> Compiler<'a> {
@@ -276,12 +277,14 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Adds the limits and handles of the API to `policy`. The order of the passes matters:
+    /// Adds the API's limits and handles to `policy`.
     ///
-    /// - Conditions name tiers, classes and limits by number, so these are numbered first.
-    /// - A limit needs its position in a chain, so chains are read before limits.
-    /// - `check_attributes` warns of attributes that nothing reads, so it follows the reply.
-    /// - Handles come last, because they take the limits and routes out of the compiler.
+    /// The order of the passes matters:
+    ///
+    /// - Tiers, classes and limits are numbered first, because conditions refer to them by number.
+    /// - Chains precede limits, because a compiled limit includes its position in a chain.
+    /// - `check_attributes` follows the reply, because a template may be an attribute's only use.
+    /// - Handles come last, because building them moves the limits and routes out of `self`.
     fn compile(mut self, policy: &mut Policy) {
         let text = self.text;
         if policy.handles.len() + text.classes.len() >= HANDLES_MAX {
@@ -309,8 +312,8 @@ impl<'a> Compiler<'a> {
 
         policy.language = policy.language.max(self.required_language(&reply));
         for mut handle in self.build_handles(reply) {
-            // Handles count from 1. `IdRegistry::assign` may renumber them, so that each keeps the
-            // number that it had under the previous policy.
+            // Handle numbers start at 1. `IdRegistry::assign` may change them, so that each handle
+            // keeps its number from the previous policy.
             handle.number = policy.handles.len() as u32 + 1;
             policy.handles.push(handle);
         }
@@ -330,7 +333,7 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Gives an index to each attribute in `subject.account` and `log_attrs`.
+    /// Interns the attributes in `subject.account` and `log_attrs`.
     fn intern_listed_attributes(&mut self) {
         let text = self.text;
         for name in text.identities.iter().chain(&text.log_attributes) {
@@ -388,7 +391,7 @@ impl<'a> Compiler<'a> {
         self.rules = rules.into();
     }
 
-    /// Notes the tiers to which a rule denies the whole API. Tables of values may leave them out.
+    /// Marks the tiers that a deny rule's `when` matches with no further condition.
     fn record_denied_tiers(&mut self, when: &[MatchText]) {
         for entry in when {
             let MatchText::All(all) = entry else { continue };
@@ -407,7 +410,8 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Compiles all limits. Returns `false` if there are too many to go on.
+    /// Compiles the API's limits. Returns `false` if a maximum was exceeded and compilation of the
+    /// API must stop.
     fn read_limits(&mut self, policy: &mut Policy) -> bool {
         let text = self.text;
         let attributes = CustomerAttributes::for_api(text);
@@ -430,8 +434,8 @@ impl<'a> Compiler<'a> {
         fits
     }
 
-    /// The index of an attribute in [`Compiler::attributes`], to which it is added if it is new. If
-    /// there is no room, this reports an error and returns 0, so that compiling can go on.
+    /// Returns the index of the attribute `name`, adding it if it is new. If there are too many
+    /// attributes, reports an error and returns 0 so that compilation can continue.
     fn intern_attribute(&mut self, name: &str) -> u16 {
         if let Some(known) = self.attributes.iter().position(|known| known == name) {
             return known as u16;
@@ -448,7 +452,7 @@ impl<'a> Compiler<'a> {
     }
 }
 
-/// Whether a condition of a limit names other limits.
+/// Returns whether the limit's `on` or `except` has a `limit = ...` condition.
 fn references_limits(limit: &LimitText) -> bool {
     let mut entries = limit.on.iter().flatten().chain(&limit.except);
     entries.any(|entry| match entry {
@@ -458,7 +462,7 @@ fn references_limits(limit: &LimitText) -> bool {
 }
 
 impl Compiler<'_> {
-    /// The version that the compiled limits, routes and replies need.
+    /// Returns the language version that the API's compiled limits, routes and reply need.
     fn required_language(&self, reply: &ReplyTemplates) -> u8 {
         let limits = &self.text.limits;
         let notifies = limits.iter().any(|limit| !limit.notify.is_empty());
@@ -488,7 +492,7 @@ impl Compiler<'_> {
     }
 }
 
-/// The version that the keys and names in an API's text need.
+/// Returns the language version that is evident from the API's text alone.
 fn required_language(api: &ApiText) -> u8 {
     if api.limits.iter().any(needs_language_8) {
         8
@@ -509,7 +513,8 @@ fn needs_language_3(limit: &LimitText) -> bool {
     limit.unsettled.is_some() || limit.charge == ChargeOn::Retroactive
 }
 
-/// Whether an API has `envoy`, or a name that is reserved up to version 3 of the language.
+/// Returns whether the API has an `envoy` table, or uses a name that was reserved up to language
+/// version 3.
 fn needs_language_4(api: &ApiText) -> bool {
     api.envoy.span.is_some()
         || text::api::is_reserved(&api.name.value)

@@ -1,4 +1,4 @@
-//! Compiles overrides: names of limits and keys become numbers and hashes of the policy in force.
+//! Resolves an override, as an operator writes it, to the limits and counter keys of a policy.
 
 mod error;
 mod keys;
@@ -17,28 +17,25 @@ use crate::text::quota::QuotaText;
 pub use error::OverrideError;
 use keys::{HashedKey, hashed_keys};
 
-/// An override as an operator writes it.
+/// An override whose names and quota are still text.
 #[derive(Clone, Copy, Debug)]
 pub struct OverrideText<'a> {
-    /// Name of the API.
     pub api: &'a str,
-    /// Name of a limit, or of one of its windows, such as `plan.hour`. `*` is every limit of the
-    /// API.
+    /// A limit, `LIMIT.WINDOW`, or `*` for all limits of the API.
     pub limit: &'a str,
-    /// The key: a value for each entry of the limit's `per`. Entries whose values the policy lists,
-    /// such as `route`, may be left out. Or only the hash of a subject. `None` is every key.
+    /// A value for each part of the limit's `per`, or only the hash of a subject. Parts whose
+    /// values the policy lists, such as `route`, may be omitted. `None` means all keys.
     pub key: Option<&'a [(&'a str, &'a [u8])]>,
-    /// The new quota, written as in a policy.
+    /// The new quota, in policy syntax.
     pub quota: Option<&'a str>,
-    /// The new mode.
     pub mode: Option<Mode>,
-    /// When the override ends by itself.
+    /// When the override expires.
     pub until: Option<UtcTime>,
 }
 
 #[cfg(any(test, fuzzing, feature = "testing"))]
 impl crate::Overrides {
-    /// Adds an override without a record. Returns the number of its targets.
+    /// Sets an override without storing a record of it. Returns the number of its targets.
     pub(crate) fn add(
         &mut self,
         policy: &Policy,
@@ -53,7 +50,7 @@ impl crate::Overrides {
 }
 
 impl OverrideText<'_> {
-    /// Compiles the override into one [`OverrideTarget`] for each window and key.
+    /// Returns one target for each window and key that the override changes.
     pub(crate) fn targets(&self, policy: &Policy) -> Result<Vec<OverrideTarget>, OverrideError> {
         let Some(handle) = policy.find_handle(self.api, None) else {
             let help = did_you_mean(self.api, policy.apis()).unwrap_or_default();
@@ -105,8 +102,8 @@ impl OverrideText<'_> {
         if targets.is_empty() { Err(OverrideError::NoChange) } else { Ok(targets) }
     }
 
-    /// The targets of an override of every limit of an API. It must be for all keys and without
-    /// numbers, since limits differ in both.
+    /// Returns the targets of an override of `*`. It cannot have a key or a numeric quota, because
+    /// limits differ in both.
     fn targets_for_all_limits(
         &self,
         policy: &Policy,
@@ -118,7 +115,7 @@ impl OverrideText<'_> {
             return Err(OverrideError::NotForAllLimits);
         }
 
-        // A limit that is off stays off. It can only be turned on by its own name.
+        // A limit that is off can be turned on only by name.
         let on = handle.limits.iter().filter(|limit| limit.mode != Mode::Off);
         let mut names: Vec<&str> = on.map(|limit| &*limit.name).collect();
         names.dedup();
@@ -127,7 +124,7 @@ impl OverrideText<'_> {
 
         let mut targets = Vec::new();
         for limit in names {
-            // A prepaid balance gets its units only from grants, so it cannot be made unlimited.
+            // A prepaid balance gets units only from grants, so it cannot be made unlimited.
             let skips_quota = self.quota == Some("unlimited") && balances.contains(&limit);
             if skips_quota && self.mode.is_none() {
                 continue;
@@ -139,13 +136,12 @@ impl OverrideText<'_> {
     }
 }
 
-/// Stands for every limit of an API.
 const ALL_LIMITS: &str = "*";
 
-/// Quotas that every limit can have.
 const QUOTAS_FOR_ALL_LIMITS: [&str; 2] = ["unlimited", "block"];
 
-/// The new quota for each window of a limit. `None` for windows that the text does not name.
+/// Parses `text` into a quota for each window in `limits`, with `None` for windows that it does not
+/// mention.
 fn quotas(limits: &[&Limit], text: Option<&str>) -> Result<Vec<Option<Quota>>, OverrideError> {
     let Some((text, first)) = text.zip(limits.first()) else {
         return Ok(vec![None; limits.len()]);

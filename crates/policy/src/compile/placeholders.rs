@@ -1,4 +1,4 @@
-//! Looks up the names in a placeholder, such as `{plan.day.remaining}`.
+//! Resolves the placeholders in templates, such as `{binding.remaining}`.
 
 use tollkeeper_engine::quota::Kind;
 
@@ -8,41 +8,39 @@ use crate::text::error::{TextProblem, did_you_mean, suggest_or_list};
 use crate::text::field::{Field, TimeFormat};
 use crate::text::table_reader::is_name;
 
-/// A limit of the API, as templates name it.
+/// One window of a limit, as templates refer to it.
 pub(crate) struct NamedLimit<'a> {
     pub(crate) name: &'a str,
-    /// Empty if the kind has no windows.
+    /// Empty if the limit's kind has no windows.
     pub(crate) window: &'a str,
     pub(crate) kind: Kind,
 }
 
-/// The names that placeholders may use.
+/// The names that an API's templates can use.
 pub(crate) struct PlaceholderScope<'a> {
     pub(crate) limits: &'a [NamedLimit<'a>],
-    /// The roles in `from`. Their indexes are those in
-    /// [`ReplyTemplates::sources`](crate::runtime::reply::ReplyTemplates::sources).
+    /// The role of each entry of `headers.from`, or `None` for the entry without one. Indexed like
+    /// `ReplyTemplates::sources`.
     pub(crate) roles: &'a [Option<&'a str>],
-    /// Attributes of the API. A template adds those that nothing else uses.
+    /// The API's attributes. Resolving `{attr.NAME}` adds to the list.
     pub(crate) attributes: &'a mut Vec<String>,
-    /// Whether a limit could not be read. Then an unknown name is no error, since it may be that
-    /// limit's.
+    /// Whether a limit failed to parse. An unknown name may then be that limit's, and is not
+    /// reported.
     pub(crate) incomplete: bool,
-    /// Names of the policy's texts.
+    /// The names for `{text.NAME}`. Empty while the texts are compiled, so texts cannot nest.
     pub(crate) texts: &'a [String],
-    /// Whether the API has tiers.
     pub(crate) has_tiers: bool,
-    /// Whether some limit has `otherwise`.
+    /// Whether any limit is in a chain or is prepaid, so that `{payer}` has a meaning.
     pub(crate) has_chains: bool,
 }
 
 impl PlaceholderScope<'_> {
-    /// Whether a limit has this name.
     pub(crate) fn has_limit(&self, name: &str) -> bool {
         self.limits.iter().any(|limit| limit.name == name)
     }
 }
 
-/// What the words of a placeholder stand for.
+/// Resolves the text between a placeholder's braces.
 pub(super) fn resolve(
     inner: &str,
     scope: &mut PlaceholderScope<'_>,
@@ -107,8 +105,8 @@ fn resolve_text(name: &str, scope: &PlaceholderScope<'_>) -> Result<Placeholder,
     Err(TextProblem::new(format!("unknown text `{name}`")).with_help(help))
 }
 
-/// What `binding` and `from` have. The policy does not say which limit they are, so they also have
-/// a name.
+/// Resolves a field of a limit that is chosen per request, such as `binding`. Such a limit also
+/// offers `name` and `window`.
 fn resolve_quantity(name: &str) -> Result<Quantity, TextProblem> {
     match name {
         "name" => Ok(Quantity::Name),
@@ -117,7 +115,6 @@ fn resolve_quantity(name: &str) -> Result<Quantity, TextProblem> {
     }
 }
 
-/// A field of the limit with this index.
 fn resolve_limit_field(
     limit: u16,
     name: &str,
@@ -134,8 +131,8 @@ fn resolve_limit_field(
     Ok(Placeholder::Limit(ShownLimit::Limit(limit), Quantity::Field(field)))
 }
 
-/// Why a placeholder never has a value. The release of format 2 loaded these, so they are not
-/// errors.
+/// Returns why the placeholder is always empty, if its limit's kind lacks the field. This is only a
+/// warning, because the release with format 2 accepted such placeholders.
 pub(super) fn empty_reason(
     placeholder: Placeholder,
     scope: &PlaceholderScope<'_>,
@@ -146,7 +143,6 @@ pub(super) fn empty_reason(
     field.unsupported_reason(scope.limits.get(usize::from(limit))?.kind)
 }
 
-/// The limit that `from` picks, or the one for this role.
 fn resolve_from(
     role: Option<&str>,
     scope: &PlaceholderScope<'_>,
@@ -167,6 +163,7 @@ fn resolve_from(
     Err(TextProblem::new(format!("there is no `{}`", written(&role))).with_help(help))
 }
 
+/// Parses a field name. `more` lists further names to suggest in the error.
 fn resolve_field<const N: usize>(
     name: &str,
     more: [&'static str; N],
@@ -200,8 +197,8 @@ fn resolve_attribute(
     Ok(Placeholder::Attribute(index as u16))
 }
 
-/// The limit that a name in a template or in `from` means: `LIMIT`, `LIMIT.WINDOW`, or `WINDOW` if
-/// only one limit has such a window.
+/// Returns the limit's index in `scope.limits`. Without `window`, `name` may also be a window that
+/// only one limit has.
 pub(crate) fn resolve_limit(
     name: &str,
     window: Option<&str>,

@@ -1,4 +1,4 @@
-//! Compiles the templates of replies: headers, texts and bodies.
+//! Compiles an API's response headers, texts and denial bodies, and checks them against its limits.
 
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::quota::Kind;
@@ -24,10 +24,10 @@ use crate::text::value_tree::DEFAULT_KEY;
 use super::placeholders::{NamedLimit, PlaceholderScope, resolve_limit};
 use super::{ApiLimit, Compiler, TIER};
 
-/// Headers that every denial has, unless the policy says otherwise.
+/// The headers that denials have by default.
 const DENIAL_HEADERS: [&str; 2] = ["Retry-After", "Cache-Control"];
 
-/// The key of a text for requests that would never pass, however long the client waits.
+/// The key of the text for denials that waiting cannot resolve.
 const NEVER: &str = "never";
 
 impl Compiler<'_> {
@@ -61,7 +61,6 @@ impl Compiler<'_> {
                 || self.text.limits.iter().any(|limit| limit.is_payment()),
         };
         let errors = &mut *self.errors;
-        // A text cannot contain other texts, so their names are added later.
         let texts: Vec<DenialTemplates> = text
             .texts
             .iter()
@@ -98,7 +97,7 @@ impl Compiler<'_> {
         let content_type = headers.iter().position(ReplyHeader::is_content_type);
         let reply = ReplyTemplates { headers, sources, texts, bodies, body_type, content_type };
 
-        // What an error left out would look like a mistake of its own.
+        // After an error the reply is incomplete, and these checks would report spurious problems.
         if errors.len() == 0 {
             self.check_reply(&reply);
         }
@@ -108,7 +107,7 @@ impl Compiler<'_> {
         reply
     }
 
-    /// Reports settings that have no effect or that mislead, and warns of texts with gaps.
+    /// Reports settings that are ineffective or misleading.
     fn check_reply(&mut self, reply: &ReplyTemplates) {
         self.check_from(reply);
         self.check_warned();
@@ -122,7 +121,7 @@ impl Compiler<'_> {
         self.check_content_type();
     }
 
-    /// Reports each `from` that no template shows.
+    /// Reports entries of `headers.from` that no template uses.
     fn check_from(&mut self, reply: &ReplyTemplates) {
         let text = self.text;
         for (index, from) in text.headers.from.iter().enumerate() {
@@ -146,7 +145,7 @@ impl Compiler<'_> {
         }
     }
 
-    /// Reports `warn` without `headers.warned`, and the reverse.
+    /// Checks that `warn` and `headers.warned` are used together.
     fn check_warned(&mut self) {
         let text = self.text;
         let warning = text.limits.iter().find(|limit| limit.warn.is_some());
@@ -165,7 +164,7 @@ impl Compiler<'_> {
         }
     }
 
-    /// Reports denials that have status 200 and no body.
+    /// Reports denials with status 200 and no body, which clients would take for a success.
     fn check_denials_with_success(&mut self, reply: &ReplyTemplates) {
         let text = self.text;
         let mut names = Vec::new();
@@ -188,7 +187,7 @@ impl Compiler<'_> {
         }
     }
 
-    /// Warns of a type that would also be sent with the bodies of the application.
+    /// Warns about a `Content-Type` that would also be sent with the application's own responses.
     fn check_content_type(&mut self) {
         let headers = &self.text.headers;
         for HeaderText { name, value } in headers.always.iter().chain(&headers.warned) {
@@ -201,10 +200,10 @@ impl Compiler<'_> {
         }
     }
 
-    /// Warns of texts such as "retry after {retry_after} s" for denials that have no such time.
+    /// Warns about templates in which `{retry_after}` can be empty. An unquoted placeholder in JSON
+    /// is exempt, because it becomes `null`.
     fn check_waits(&mut self, texts: &TextsByDenial, templates: &DenialTemplates) {
         for (index, ((_, text), template)) in texts.iter().zip(&templates.templates).enumerate() {
-            // A number outside quotes becomes `null`, which is correct.
             let has_gap = template.placeholders().any(|(placeholder, placement)| {
                 matches!(placeholder, Placeholder::RetryAfter(_))
                     && placement != Placement::JsonBare
@@ -219,8 +218,8 @@ impl Compiler<'_> {
         }
     }
 
-    /// A denial that uses the template with this index and has no time to wait, in words, and the
-    /// help for it.
+    /// Finds a denial that uses template `index` but has no retry time. Returns its description and
+    /// a help text.
     fn denial_without_wait(
         &self,
         templates: &DenialTemplates,
@@ -254,7 +253,8 @@ impl Compiler<'_> {
     }
 }
 
-/// The value that the policy gives a header. `None` leaves the header out.
+/// Compiles a header's value. `false` omits the header, which must then exist in `headers` or be a
+/// default.
 fn header_value(
     text: &HeaderText,
     headers: &[ReplyHeader],
@@ -276,7 +276,6 @@ fn header_value(
     HeaderSetting::Omit
 }
 
-/// What templates know about each limit of an API.
 fn named_limits(limits: &[ApiLimit]) -> Vec<NamedLimit<'_>> {
     limits
         .iter()
@@ -288,7 +287,7 @@ fn named_limits(limits: &[ApiLimit]) -> Vec<NamedLimit<'_>> {
         .collect()
 }
 
-/// Adds the headers that the policy spells out. They take precedence over those of the preset.
+/// Adds the headers that the policy defines. They take precedence over the preset's.
 fn add_custom_headers(
     text: &HeadersText,
     headers: &mut Vec<ReplyHeader>,
@@ -309,7 +308,7 @@ fn add_custom_headers(
     }
 }
 
-/// Adds [`DENIAL_HEADERS`], unless the policy says something else about them.
+/// Adds each of [`DENIAL_HEADERS`], unless the policy sets or omits it.
 fn add_denial_headers(headers: &mut Vec<ReplyHeader>) {
     let retry_after = Template::header_value(Placeholder::RetryAfter(TimeFormat::Seconds));
     let no_store = Template::header_text("no-store");
@@ -321,7 +320,7 @@ fn add_denial_headers(headers: &mut Vec<ReplyHeader>) {
     }
 }
 
-/// The limits of `from`, or of one of its roles.
+/// Resolves one entry of `headers.from`.
 fn limit_candidates(
     from: &FromText,
     scope: &PlaceholderScope<'_>,
@@ -330,7 +329,7 @@ fn limit_candidates(
     let mut limits = Vec::new();
     for text in &from.limits {
         let windows = scope.limits.iter().enumerate().filter(|(_, limit)| {
-            // If one of several is picked, all windows of a limit may take part.
+            // When the binding limit is picked, a limit's name stands for all its windows.
             from.pick == Pick::Binding && limit.name == text.value
         });
         let before = limits.len();
@@ -341,13 +340,14 @@ fn limit_candidates(
     }
 
     if from.pick == Pick::Binding {
-        // Ties go to the first name.
+        // Break ties by name.
         limits.cold_sort();
     }
     LimitCandidates { pick: from.pick, limits }
 }
 
-/// The headers of a preset. Limits that it picks by their windows are added to `sources`.
+/// Returns the preset's headers, except those for a role or window that the API lacks. Limits that
+/// the preset selects by window are added to `sources`.
 fn preset_headers(
     text: &HeadersText,
     scope: &PlaceholderScope<'_>,
@@ -380,7 +380,8 @@ fn preset_headers(
     headers
 }
 
-/// The limits in `from` that have this window. If `from` leaves the choice open, all that have it.
+/// Returns the limits in `from` that have this window. If `from` is empty or includes the binding
+/// limit, all limits are considered.
 fn limits_with_window(
     window: &str,
     from: &[ShownLimit],
@@ -400,7 +401,6 @@ fn limits_with_window(
     limits
 }
 
-/// Compiles one piece of a preset's header.
 fn preset_part(preset_part: &PresetPart, shown: ShownLimit, text: &HeadersText) -> TemplatePart {
     let quantity = match *preset_part {
         PresetPart::Text(literal) => return TemplatePart::Literal(literal.to_owned()),
@@ -423,11 +423,7 @@ fn intern_candidates(sources: &mut Vec<LimitCandidates>, limits: Vec<ShownLimit>
     }) as u16
 }
 
-/// Compiles texts by what denies. For a limit, the most specific text is taken: that of its window,
-/// of the limit, of any window with that name, and last the one for all.
-///
-/// The text for requests that would never pass comes before these. But a cap denies no others, so
-/// its own text comes first.
+/// Compiles a table of texts with `read`, and chooses the text for each limit and rule.
 fn denial_templates(
     text: &TextsByDenial,
     codes: &[&str],
@@ -450,7 +446,7 @@ fn denial_templates(
         }
     }
 
-    // If a limit is called `never`, the key is that limit's.
+    // If a limit is named `never`, the key refers to that limit.
     if !scope.has_limit(NEVER) {
         keys.never = keys.find(NEVER);
     }
@@ -464,14 +460,11 @@ fn denial_templates(
     }
 }
 
-/// Finds the index of the template for a denial.
+/// The keys of a table of texts, in the order of their templates.
 #[derive(Default)]
 struct DenialKeys<'a> {
-    /// The key of each template.
     keys: Vec<&'a str>,
-    /// The template for requests that would never pass.
     never: Option<u16>,
-    /// The template for all that has none of its own.
     default: Option<u16>,
 }
 
@@ -480,6 +473,8 @@ impl DenialKeys<'_> {
         self.keys.iter().position(|known| *known == key).map(|index| index as u16)
     }
 
+    /// Returns the most specific text: `LIMIT.WINDOW`, the limit, the window, `never` for a cap,
+    /// then `*`.
     fn for_limit(&self, NamedLimit { name, window, kind }: &NamedLimit<'_>) -> Option<u16> {
         let specific = if window.is_empty() {
             self.find(name)
@@ -491,6 +486,8 @@ impl DenialKeys<'_> {
         specific.or(never).or(self.default)
     }
 
+    /// Returns the text for a request whose cost can never fit the limit. `never` takes precedence
+    /// over the limit's own text, except for a cap, which denies only such requests.
     fn for_never(&self, limit: &NamedLimit<'_>) -> Option<u16> {
         let never = if limit.kind == Kind::Cap { None } else { self.never };
         never.or_else(|| self.for_limit(limit))
@@ -536,7 +533,6 @@ fn check_key(key: &Text, codes: &[&str], scope: &PlaceholderScope<'_>, errors: &
     );
 }
 
-/// The header with this name. It is added if it is new.
 fn find_or_add_header<'h>(headers: &'h mut Vec<ReplyHeader>, name: &str) -> &'h mut ReplyHeader {
     let known = headers.iter().position(|header| header.name.eq_ignore_ascii_case(name));
     let index = known.unwrap_or_else(|| {
@@ -546,7 +542,7 @@ fn find_or_add_header<'h>(headers: &'h mut Vec<ReplyHeader>, name: &str) -> &'h 
     &mut headers[index]
 }
 
-/// Reads an entry of `from`: `binding`, `LIMIT` or `LIMIT.WINDOW`.
+/// Resolves `binding`, `LIMIT` or `LIMIT.WINDOW`.
 fn shown_limit(
     text: &Text,
     scope: &PlaceholderScope<'_>,

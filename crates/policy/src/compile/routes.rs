@@ -1,9 +1,11 @@
-//! Collects the route sets of an API, and compares them.
+//! Collects an API's routes into sets, and compares the sets.
 //!
-//! A route set is a class, a list of routes in a limit or rule, or a single route.
+//! A *route set* is a class, a list of routes in a limit or rule, or a single route. All sets share
+//! one router, which finds every set that a request matches. Where a table must choose among
+//! several matching sets, the narrowest wins.
 //!
-//! Comparing routes can take long. So each function that does it adds its work to `spent_steps`,
-//! which counts against the policy's [`Budget`](super::budget::Budget).
+//! Comparing routes can be slow, so each function that does so adds its work to `spent_steps`, for
+//! the [`Budget`](super::budget::Budget).
 
 use std::collections::HashMap;
 
@@ -15,35 +17,32 @@ use crate::text::document::RouteText;
 use crate::text::error::{Errors, Span};
 use crate::text::route::Route;
 
-/// All route sets of an API.
 #[derive(Default)]
 pub(super) struct RouteSets {
-    /// The routes of each set. Classes come first.
+    /// Indexed by `RouteSetId`. Classes come first.
     sets: Vec<Vec<Route>>,
-    /// Finds the sets of a request, and of a route.
     router: Router,
-    /// The sets that have only one route, by its text.
+    /// The sets that have exactly one route, by the route's text.
     single_route_sets: HashMap<String, RouteSetId>,
-    /// Routes in all sets. An empty set counts as one.
+    /// The number of routes, where an empty list counts as one.
     count: usize,
-    /// Whether [`Self::narrowest_first`] had to order two routes by their paths alone. Such a
-    /// policy needs a later version of the language.
+    /// Whether two sets were ordered by their paths alone, which needs language version 2.
     pub(super) are_ordered_by_path: bool,
 }
 
-/// One mention of a route set in a table or a key, with its place and name for error messages.
+/// A route set, with the name and place to use in errors.
 pub(super) struct RouteSetMention {
     pub(super) set: RouteSetId,
     pub(super) span: Span,
     pub(super) name: String,
 }
 
-/// Which of two overlapping route sets lies within the other.
+/// Which of two overlapping sets is contained in the other.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Narrower {
     First,
     Second,
-    /// Each lies within the other, so they match the same requests.
+    /// Each contains the other, so they match the same requests.
     Both,
     Neither,
 }
@@ -64,7 +63,7 @@ impl Narrower {
 }
 
 impl RouteSets {
-    /// Whether there are more routes than allowed. The error is reported already.
+    /// Returns whether there are too many routes. If so, the error has already been reported.
     pub(super) fn is_full(&self) -> bool {
         self.count > ROUTES_MAX
     }
@@ -73,7 +72,7 @@ impl RouteSets {
         &self.router
     }
 
-    /// Notes that a condition names `HEAD`.
+    /// Makes the router distinguish HEAD from GET, because a condition names HEAD.
     pub(super) fn record_head_method(&mut self) {
         self.router.distinguishes_head = true;
     }
@@ -86,8 +85,8 @@ impl RouteSets {
         self.sets.get(usize::from(set)).map_or(&[], Vec::as_slice)
     }
 
-    /// Adds a list of routes. No two of them may match the same request, except that `HEAD` may
-    /// stand beside `GET`.
+    /// Adds a set, and reports routes in it that overlap, other than HEAD with GET. If there are
+    /// too many routes, returns 0.
     pub(super) fn add_list<'t>(
         &mut self,
         list: impl IntoIterator<Item = &'t RouteText>,
@@ -100,7 +99,7 @@ impl RouteSets {
             return 0;
         }
 
-        // `count` limits the number of sets, too, so the index fits.
+        // `count` also bounds the number of sets, so the cast cannot truncate.
         let set = self.sets.len() as RouteSetId;
         let mut overlapping = vec![0; usize::from(set / 64) + 1];
         for (index, second) in list.iter().enumerate() {
@@ -132,7 +131,8 @@ impl RouteSets {
         set
     }
 
-    /// The set of this one route. It is added if it is new.
+    /// Returns the set that has only `route`, adding it if necessary. If there are too many routes,
+    /// returns 0.
     pub(super) fn intern_route(
         &mut self,
         route: &Route,
@@ -153,7 +153,6 @@ impl RouteSets {
         set
     }
 
-    /// Counts the routes of a new set. Returns `false` if there are too many.
     fn try_count_routes(&mut self, routes: usize, span: Option<Span>, errors: &mut Errors) -> bool {
         let was_full = self.is_full();
         self.count += routes.max(1);
@@ -168,7 +167,7 @@ impl RouteSets {
         !self.is_full()
     }
 
-    /// The sets that have requests in common with this one, as bits.
+    /// Returns a bit set of the sets that have a request in common with `set`.
     pub(super) fn overlapping(&self, set: RouteSetId, spent_steps: &mut u64) -> Vec<u64> {
         let mut found = vec![0; self.router.words()];
         for route in self.routes_of(set) {
@@ -177,7 +176,7 @@ impl RouteSets {
         found
     }
 
-    /// The sets that contain all requests of this one, as bits. The set itself is among them.
+    /// Returns a bit set of the sets that cover every route of `set`, including `set` itself.
     pub(super) fn containing(&self, set: RouteSetId, spent_steps: &mut u64) -> Vec<u64> {
         let mut all = vec![u64::MAX; self.router.words()];
         for route in self.routes_of(set) {
@@ -190,7 +189,7 @@ impl RouteSets {
         all
     }
 
-    /// Whether `others` contain each route of these sets.
+    /// Returns whether each route of `sets` is covered by a route of `others`.
     pub(super) fn are_within(&self, sets: &BitSet, others: &BitSet, spent_steps: &mut u64) -> bool {
         let mut found = vec![0; self.router.words()];
         sets.ids().flat_map(|set| self.routes_of(set)).all(|route| {
@@ -200,11 +199,11 @@ impl RouteSets {
         })
     }
 
-    /// Orders `sets` so that the first one that matches a request is the narrowest, and returns
-    /// their indexes. For example, `GET /a/b` comes before `/a/*`.
+    /// Returns the indexes of `sets`, ordered so that the first set to match a request is the
+    /// narrowest. For example, `GET /a/b` comes before `/a/*`.
     ///
-    /// It is an error if two sets overlap and [neither is narrower](Self::narrower_of), as with
-    /// `/a/:x` and `/:y/b`. For the request `/a/b`, it would be unclear which counts.
+    /// Reports sets that are equal, or that overlap with neither being narrower: `/a/:x` and
+    /// `/:y/b` are ambiguous for `/a/b`.
     pub(super) fn narrowest_first(
         &mut self,
         sets: &[RouteSetMention],
@@ -221,8 +220,7 @@ impl RouteSets {
         order
     }
 
-    /// Compares each set with the earlier ones that it overlaps. Returns, for each index in `sets`,
-    /// the indexes of the narrower sets, which must come before it.
+    /// Returns, for each of `sets`, the indexes of the narrower sets.
     fn compare_pairs(
         &mut self,
         sets: &[RouteSetMention],
@@ -231,7 +229,7 @@ impl RouteSets {
     ) -> Vec<Vec<u16>> {
         let mut narrower: Vec<Vec<u16>> = vec![Vec::new(); sets.len()];
         let mut earlier_indexes: HashMap<RouteSetId, usize> = HashMap::new();
-        // The keys of `earlier_indexes` as bits, which filter 64 sets at a time.
+        // The keys of `earlier_indexes` as a bit set, to filter 64 sets at a time.
         let mut earlier_bits = vec![0; self.router.words()];
         let mut containing_cache = HashMap::new();
 
@@ -258,7 +256,6 @@ impl RouteSets {
         narrower
     }
 
-    /// Reports two sets that overlap, although neither is narrower.
     fn report_overlap(
         &self,
         earlier: &RouteSetMention,
@@ -274,13 +271,12 @@ impl RouteSets {
         errors.push_with_help(ErrorCode::Overlap, later.span, message, help);
     }
 
-    /// Which of two overlapping sets counts as narrower. The first test that applies decides:
+    /// Compares two overlapping sets. The first of these tests that applies decides which is
+    /// narrower:
     ///
-    /// 1. All its requests are in the other set: `GET /a/b` is narrower than `/a/*`.
-    /// 2. It alone is only for the method `HEAD`: `HEAD *` is narrower than `GET /a/b`.
+    /// 1. The other set contains all its requests: `GET /a/b` is narrower than `/a/*`.
+    /// 2. It alone is restricted to HEAD: `HEAD *` is narrower than `GET /a/b`.
     /// 3. Its path is narrower: `/a/b` is narrower than `GET /a/:id`.
-    ///
-    /// `containing_cache` remembers the results of [`Self::containing`] for the next call.
     fn narrower_of(
         &mut self,
         first: RouteSetId,
@@ -310,12 +306,11 @@ impl RouteSets {
         by_path
     }
 
-    /// Whether a set has only routes for `HEAD`.
     fn has_only_head_method(&self, set: RouteSetId) -> bool {
         self.routes_of(set).iter().all(Route::is_head)
     }
 
-    /// Whether both sets are single routes, and the path of the first is narrower than the other's.
+    /// Returns whether both sets are single routes, and the path of `inner` is strictly narrower.
     fn is_path_within(&self, inner: RouteSetId, outer: RouteSetId) -> bool {
         let [inner] = self.routes_of(inner) else { return false };
         let [outer] = self.routes_of(outer) else {
@@ -324,15 +319,15 @@ impl RouteSets {
         outer.covers_path(inner) && !inner.covers_path(outer)
     }
 
-    /// A request that is in both sets.
+    /// Returns an example of a request that both sets match.
     fn common_request(&self, set: RouteSetId, other: RouteSetId) -> Option<String> {
         let others = self.routes_of(other);
         self.routes_of(set).iter().find_map(|a| others.iter().find_map(|b| a.overlap(b)))
     }
 }
 
-/// Appends the index of a set to `order`, after those of all narrower sets. They make no circle,
-/// because each is narrower than the next.
+/// Appends `index` to `order`, after all narrower sets. This is a depth-first topological sort of
+/// `narrower`, which has no cycles.
 fn push_after_narrower(
     index: usize,
     narrower: &[Vec<u16>],
@@ -353,7 +348,7 @@ fn report_same_requests(earlier: &RouteSetMention, later: &RouteSetMention, erro
     errors.push(ErrorCode::Overlap, later.span, message);
 }
 
-/// Reports two routes of one list that match the same request.
+/// Reports two routes of one list that overlap.
 fn check_pair(first: &RouteText, second: &RouteText, errors: &mut Errors) {
     if first.route.is_get_beside_head(&second.route)
         || second.route.is_get_beside_head(&first.route)

@@ -1,5 +1,4 @@
-//! Tests what policies mean: conditions, tables, keys, costs and replies. The policies contain the
-//! tests.
+//! Tests of what the policy language means, mostly written as policies with `[[test]]` steps.
 
 mod calendar;
 mod head;
@@ -7,7 +6,6 @@ mod head;
 use crate::test_runner::report::render_report;
 use crate::testing::compile_text;
 
-/// Runs the tests of a policy. All must pass.
 fn assert_passes(text: &str) {
     let report = compile_text(text).run_tests();
     assert!(report.failed() == 0 && report.passed() > 0, "{}", render_report(&report));
@@ -129,8 +127,8 @@ steps = [
     );
 }
 
-/// `docs/reference/policy.md` recommends these conditions for servers that read paths in another
-/// way.
+/// Covers the conditions that `docs/reference/policy.md` recommends for servers that parse paths
+/// differently.
 #[test]
 fn a_policy_can_name_paths_that_only_some_servers_read_alike() {
     assert_passes(
@@ -273,7 +271,7 @@ steps = [
     );
 }
 
-/// What the reference says about checks that cost nothing, shadow mode, and tables with 0.
+/// Covers what the reference says about zero-cost checks, shadow mode and quotas of 0.
 #[test]
 fn what_costs_nothing_passes_until_there_is_debt_and_zero_units_deny_the_rest() {
     assert_passes(
@@ -452,7 +450,7 @@ fn absence_free_requests_and_entries_are_checked_and_need_language_5() {
     }
 }
 
-/// Once, such a table was an error: neither route contains the other.
+/// Regression test: such a table was rejected, because neither route contains the other.
 #[test]
 fn the_route_with_the_narrower_path_counts_whatever_the_methods() {
     assert_passes(
@@ -471,8 +469,8 @@ steps = [
     );
 }
 
-/// Once, the first name won. So a file that was too large for two limits was answered 429, as if
-/// waiting could help.
+/// Regression test: the first limit by name was reported, so a file that was too large for two
+/// limits got a 429, as if waiting could help.
 #[test]
 fn a_request_that_never_passes_hears_what_to_change() {
     assert_passes(
@@ -492,7 +490,7 @@ steps = [
     );
 }
 
-/// `from` takes the first limit that applies, and one that is unlimited applies.
+/// `from` picks the first limit that applies, even if it is unlimited.
 #[test]
 fn an_unlimited_limit_that_comes_first_leaves_the_headers_out() {
     assert_passes(
@@ -516,7 +514,7 @@ steps = [
     );
 }
 
-/// The order of limits in the file, and by name, makes no difference.
+/// The result does not depend on the order of limits, in the file or by name.
 #[test]
 fn a_limit_may_be_for_the_requests_of_others() {
     assert_passes(

@@ -1,6 +1,7 @@
-//! Reads templates: header values, texts and JSON bodies with placeholders.
+//! Parses and checks the templates of headers, texts and bodies.
 //!
-//! Every error in a template is found here. `runtime/template.rs` writes them.
+//! Every template error is found here, so rendering cannot fail. Each `compile_*` function returns
+//! `None` if it reported an error.
 
 use core::ops::Range;
 
@@ -15,14 +16,15 @@ use crate::text::warnings;
 
 use super::placeholders::{PlaceholderScope, empty_reason, resolve};
 
-/// Length of the longest value that is not an attribute: a time, or a name.
+/// An upper bound on the length of a rendered number, time or name.
 const VALUE_PART_BYTES_MAX: usize = NAME_BYTES_MAX;
 
-/// The longest escape that one byte of a value may become.
+/// The longest JSON escape of one byte, as in `\u001f`.
 const ESCAPE_BYTES_MAX: usize = 6;
 
 impl Template {
-    /// Reads a text that headers and bodies may show. Its value is cut to [`TEXT_BYTES_MAX`] bytes.
+    /// Compiles a named text, which headers and bodies can include. Its rendered value is truncated
+    /// to [`TEXT_BYTES_MAX`] bytes.
     pub(crate) fn compile_text(
         text: &Text,
         scope: &mut PlaceholderScope<'_>,
@@ -36,7 +38,6 @@ impl Template {
         (errors.len() == before).then_some(template)
     }
 
-    /// Reads the value of a header.
     pub(crate) fn compile_header(
         text: &Text,
         scope: &mut PlaceholderScope<'_>,
@@ -66,7 +67,6 @@ impl Template {
         (errors.len() == before).then_some(template)
     }
 
-    /// Reads a body that is plain text.
     pub(crate) fn compile_plain_body(
         text: &Text,
         scope: &mut PlaceholderScope<'_>,
@@ -78,7 +78,7 @@ impl Template {
         (errors.len() == before).then_some(template)
     }
 
-    /// Reads a body. It must be JSON whatever values its placeholders have.
+    /// Compiles a body that must be valid JSON whatever values its placeholders have.
     pub(crate) fn compile_json_body(
         text: &Text,
         scope: &mut PlaceholderScope<'_>,
@@ -102,6 +102,7 @@ impl Template {
         (errors.len() == before).then_some(template)
     }
 
+    /// Splits `text` into literals and placeholders. `placement` takes a placeholder's byte offset.
     fn read(
         text: &Text,
         placement: impl Fn(usize) -> Placement,
@@ -156,7 +157,6 @@ impl Template {
     }
 }
 
-/// Reads what stands between the braces of a placeholder.
 fn read_placeholder(
     inner: &str,
     placement: Placement,
@@ -189,7 +189,7 @@ fn read_placeholder(
     Some(TemplatePart::Value { placeholder, placement })
 }
 
-/// The most that a part of a body can write.
+/// Returns an upper bound on the rendered length of `part`.
 fn bytes_max(part: &TemplatePart) -> usize {
     match part {
         TemplatePart::Literal(literal) => literal.len(),
@@ -201,7 +201,6 @@ fn bytes_max(part: &TemplatePart) -> usize {
     }
 }
 
-/// Reports a length that is above its maximum, and returns whether it is.
 fn report_if_too_long(
     label: &str,
     bytes: usize,
@@ -218,11 +217,12 @@ fn report_if_too_long(
 
 struct PlaceholderText<'t> {
     range: Range<usize>,
-    /// `None` if there is no `}`.
+    /// The text between the braces, or `None` if the closing brace is missing.
     inner: Option<&'t str>,
 }
 
-/// Finds every `{` with a letter after it, up to its `}`.
+/// Finds the placeholders in `text`. Only a `{` followed by a letter opens one, so JSON's braces
+/// need no escaping.
 fn placeholders(text: &str) -> impl Iterator<Item = PlaceholderText<'_>> {
     let mut from = 0;
     core::iter::from_fn(move || {
@@ -246,7 +246,7 @@ fn placeholders(text: &str) -> impl Iterator<Item = PlaceholderText<'_>> {
     })
 }
 
-/// Finds placeholders as other languages write them, each with its name: `{{name}}`, `{{ name }}`.
+/// Finds placeholders in the `{{ name }}` syntax of other template languages.
 fn foreign_placeholders(text: &str) -> impl Iterator<Item = (Range<usize>, &str)> {
     text.match_indices("{{").filter_map(|(start, _)| {
         let inner = text[start + 2..].trim_start_matches(' ');
@@ -262,7 +262,7 @@ fn is_name_byte(byte: &u8) -> bool {
     byte.is_ascii_alphanumeric() || b"_.-".contains(byte)
 }
 
-/// For each byte of a JSON text whether it is in a string.
+/// Returns, for each byte, whether it is inside a JSON string.
 fn in_string_mask(text: &str) -> Vec<bool> {
     let mut within = false;
     let mut escaped = false;
@@ -280,13 +280,14 @@ fn in_string_mask(text: &str) -> Vec<bool> {
     of_bytes
 }
 
-/// Whether nothing but JSON's punctuation and spaces touches this range of a text.
+/// Returns whether `range` is delimited like a whole JSON value.
 fn is_standalone(text: &[u8], range: &Range<usize>) -> bool {
     let neighbours = [text[..range.start].last(), text.get(range.end)];
     neighbours.into_iter().flatten().all(|byte| b" \t\r\n:,[]{}".contains(byte))
 }
 
-/// Parses the body as JSON, with a valid value of the same length in place of each placeholder.
+/// Checks that the body is valid JSON. Placeholders are replaced with filler of the same length, so
+/// that error positions match the source.
 fn check_json(text: &Text, within: &[bool], errors: &mut Errors) {
     let mut filled = text.value.clone().into_bytes();
     for found in placeholders(&text.value) {

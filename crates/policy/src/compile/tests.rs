@@ -1,4 +1,4 @@
-//! Tests which policies compile, and which errors the others have.
+//! Tests of the compiler's output, its errors and its step budget.
 
 use proptest::prelude::*;
 use tollkeeper_engine::charge::{Charge, LimitId};

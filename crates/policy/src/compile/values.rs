@@ -1,15 +1,12 @@
-//! Compiles tables of values, so that a request finds its value in a few steps.
+//! Compiles nested tables of quotas, costs and weights for fast lookup, and a limit's `scale`.
 //!
-//! Take `fixed.tier = { free = "5/min", pro = "60/min" }`. First its [`ValueTree`] becomes a
-//! [`ResolvedTree`], in which the tiers are 0 and 1. That is then flattened to [`Values`]: one
+//! Take `fixed.tier = { free = "5/min", pro = "60/min" }`. Its [`ValueTree`] first becomes a
+//! [`ResolvedTree`], in which the tiers are 0 and 1. That tree is flattened into [`Values`]: one
 //! [`Choice`] by tier, which points into a list of two quotas.
 //!
-//! # Scaling
-//!
-//! Compiles the `scale` of a limit.
-//!
-//! With `scale = { by = "seats", default = 1, max = 500 }`, a quota of 100 a day becomes 300 a day
-//! for a request with `seats=3`.
+//! A scale multiplies the quota by an attribute. With
+//! `scale = { by = "seats", default = 1, max = 500 }`, a quota of 100 a day becomes 300 for a
+//! request with `seats=3`.
 
 use core::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -38,7 +35,8 @@ use crate::text::{attribute_value, lookalikes, table_reader};
 use super::routes::RouteSetMention;
 use super::{Compiler, TIER};
 
-/// A tree of values in which names are numbers.
+/// A tree of values whose tiers, routes and attributes are resolved to indexes. `default` is the
+/// entry `"*"`.
 pub(super) enum ResolvedTree<T> {
     Leaf(T),
     Tier {
@@ -46,27 +44,29 @@ pub(super) enum ResolvedTree<T> {
         default: Option<Box<ResolvedTree<T>>>,
     },
     Routes {
+        /// Narrowest first.
         entries: Vec<(RouteSetId, ResolvedTree<T>)>,
         default: Option<Box<ResolvedTree<T>>>,
     },
     Attribute {
         attribute: u16,
         keys: KeyForm,
+        /// Sorted by key.
         entries: Vec<(Vec<u8>, ResolvedTree<T>)>,
         default: Option<Box<ResolvedTree<T>>>,
     },
 }
 
-/// What the keys of a table by an attribute are.
+/// How the keys of a table are compared with an attribute's value.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeyForm {
     Text,
     Address,
-    /// Ranges of numbers, and words such as `all`.
+    /// Numeric ranges, and words such as `all`.
     Range,
 }
 
-/// What the tables around a table choose by.
+/// What the enclosing tables already select by. A nested table must not select by it again.
 #[derive(Clone, Default)]
 struct OuterTables {
     tier: bool,
@@ -74,7 +74,7 @@ struct OuterTables {
 }
 
 impl<'a> Compiler<'a> {
-    /// Looks up the names in a tree. `what` is what error messages call it.
+    /// Resolves `tree`. `label` names the tree in errors.
     pub(super) fn read_tree<T: Clone>(
         &mut self,
         tree: &ValueTree<T>,
@@ -108,7 +108,6 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Reads the entry `"*"` of a table.
     fn read_default_entry<T: Clone>(
         &mut self,
         table: &ValueTable<T>,
@@ -144,7 +143,7 @@ impl<'a> Compiler<'a> {
             entries.extend(tier.zip(value));
         }
 
-        // An entry with an error may be the one that seems to be missing.
+        // An entry that failed to resolve may be the one that seems to be missing.
         let has_read_all = entries.len() == table.entries.len();
         if default.is_none() && has_read_all {
             self.check_tier_gaps(&entries, table.selector_key.span, label);
@@ -152,7 +151,7 @@ impl<'a> Compiler<'a> {
         Some(ResolvedTree::Tier { entries, default })
     }
 
-    /// Reports each tier that has no entry in a table, unless a rule denies it the API.
+    /// Reports each tier that has no entry and is not denied by a rule.
     fn check_tier_gaps<T>(&mut self, entries: &[(u16, T)], span: Span, label: &str) {
         for (index, tier) in self.tiers.list.iter().enumerate() {
             let has_entry = entries.iter().any(|(known, _)| *known == index as u16);
@@ -269,7 +268,8 @@ impl<'a> Compiler<'a> {
         Some(ResolvedTree::Attribute { attribute, keys, entries, default })
     }
 
-    /// Notes a table by ranges. Reports keys that are neither a range nor a word, and overlaps.
+    /// Records that the attribute is compared with ranges. Reports keys that are neither a range
+    /// nor a word, overlapping ranges, and a table without any range.
     fn read_ranges<T>(&mut self, table: &ValueTable<T>) {
         const HELP: &str =
             "write `\"1..100\"`, `\"101..\"` or `\"7\"`; both ends belong to a range";
@@ -309,7 +309,7 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Reports a key that fits no value of the attribute.
+    /// Reports a key that cannot match as its author intended.
     fn check_attribute_key(&mut self, attribute: &str, key: &Text) {
         let text = key.value.as_str();
         let problem = if let Err(problem) = attribute_value::check(attribute, text) {
@@ -337,7 +337,6 @@ impl<'a> Compiler<'a> {
 }
 
 impl<T> ResolvedTree<T> {
-    /// All values.
     pub(super) fn leaves(&self) -> Vec<&T> {
         let (below, default): (Vec<&Self>, _) = match self {
             Self::Leaf(value) => return vec![value],
@@ -352,9 +351,9 @@ impl<T> ResolvedTree<T> {
         below.into_iter().chain(default.as_deref()).flat_map(Self::leaves).collect()
     }
 
-    /// The same tables, but each value is replaced by the key that leads to it in a table by the
-    /// attribute `by`: `{ "haiku-*" = 5 }` becomes `{ "haiku-*" = "haiku-*" }`. A value that is
-    /// under no such key becomes `name`.
+    /// Returns a tree of the same shape, in which each leaf is its key in the enclosing table by
+    /// attribute `by`: `{ "haiku-*" = 5 }` becomes `{ "haiku-*" = "haiku-*" }`. Leaves under no
+    /// such key become `name`.
     pub(super) fn entry_names(&self, by: u16, name: &Arc<[u8]>) -> ResolvedTree<Arc<[u8]>> {
         let below = |tree: &Self| tree.entry_names(by, name);
         let rest = |default: &Option<Box<Self>>| default.as_deref().map(below).map(Box::new);
@@ -388,7 +387,6 @@ impl<T> ResolvedTree<T> {
         }
     }
 
-    /// Flattens the tree. `convert` converts each value.
     pub(super) fn flatten<U>(&self, convert: &mut impl FnMut(&T) -> U) -> Values<U> {
         if let Self::Leaf(value) = self {
             return Values::Constant(convert(value));
@@ -404,9 +402,8 @@ impl<T> ResolvedTree<T> {
     }
 }
 
-/// The lists of a [`Values::Conditional`] while they grow.
 struct ValuesBuilder<U> {
-    /// `None` keeps the place of a choice while those below it are added.
+    /// `None` reserves a node's index while its children are added.
     choices: Vec<Option<Choice>>,
     values: Vec<U>,
 }
@@ -418,7 +415,7 @@ impl<U> ValuesBuilder<U> {
             return NextNode::Value((self.values.len() - 1) as u16);
         }
 
-        // A choice has a lower index than those that it leads to, so a lookup cannot loop.
+        // A choice has a lower index than its children, so a lookup cannot loop.
         let index = self.choices.len();
         self.choices.push(None);
 
@@ -428,7 +425,7 @@ impl<U> ValuesBuilder<U> {
                 let tiers =
                     subtrees.iter().map(|(tier, _)| usize::from(*tier) + 1).max().unwrap_or(0);
                 let rest = rest.as_ref().map(|tree| self.add(tree, convert));
-                // A tier without a value here is denied by a rule before any limit is looked at.
+                // A tier without a value is denied by a rule before any limit is evaluated.
                 let mut of_tiers = vec![rest.unwrap_or(NextNode::NoValue); tiers];
                 for (tier, tree) in subtrees {
                     of_tiers[usize::from(*tier)] = self.add(tree, convert);
@@ -456,7 +453,7 @@ impl<U> ValuesBuilder<U> {
     }
 }
 
-/// Sorts the entries of a table into whole values, beginnings and ranges.
+/// Splits a table's entries into exact values, prefixes (longest first) and ranges.
 fn choice_by_attribute(
     slot: u16,
     keys: KeyForm,
@@ -530,9 +527,8 @@ impl Compiler<'_> {
 }
 
 impl<T> ResolvedTree<T> {
-    /// Wraps the quotas in a table by the attribute of their scale, whose only entry is `*`. This
-    /// changes no quota. But code that asks which attributes a quota depends on now finds this one,
-    /// and no shortcut takes the quota for a constant.
+    /// Wraps the tree in an empty table by the scale's attribute, so that the quota is not treated
+    /// as constant and the attribute gets a slot.
     pub(super) fn with_scale_dependency(self, scale: Option<Scale>) -> Self {
         let Some(Scale { slot: attribute, .. }) = scale else { return self };
         let default = Some(Box::new(self));

@@ -1,7 +1,8 @@
-//! Finds the keys that an override is for, from the attributes that an operator has written.
+//! Converts the attribute values that an override names into hashes of counter keys.
 //!
-//! Values get the normal form that they have in requests. One override may mean several keys: for
-//! a limit with `per = ["account", "route"]`, `account=a1` means one key for each of its routes.
+//! The values must be normalized exactly as a request's are, or the override would never match. One
+//! override can select several keys: with `per = ["account", "route"]`, `account=a1` selects one
+//! for each route of the limit.
 
 use core::cmp::Reverse;
 
@@ -19,14 +20,14 @@ use crate::runtime::subject::{HASH, parse_hash};
 
 use super::error::OverrideError;
 
-/// One key of an override.
 pub(super) struct HashedKey {
     pub(super) hash: ValuesHash,
-    /// Which of its values stands for a whole network, if one does.
+    /// The key part that stands for all addresses of a network, if any.
     pub(super) network: Option<NetworkPart>,
 }
 
-/// Every key that an operator means by these attributes and values, or by a [`HASH`] alone.
+/// Returns every key of `limit` that `key` selects. `key` has attributes and values, or only a
+/// [`HASH`].
 pub(super) fn hashed_keys(
     handle: &Handle,
     limit: &Limit,
@@ -41,13 +42,11 @@ pub(super) fn hashed_keys(
     Ok(keys.map(|key| HashedKey { hash: key.hash(limit), network: key.network }).collect())
 }
 
-/// The bytes that a key has for one entry of `per`.
 type Value = Vec<u8>;
 
-/// The values of one key.
 struct KeyValues {
+    /// One value for each part of `per`.
     values: Vec<Value>,
-    /// The one of them that stands for a network.
     network: Option<NetworkPart>,
 }
 
@@ -58,16 +57,15 @@ impl KeyValues {
     }
 }
 
-/// A network that an override has in place of an address.
 struct GivenNetwork {
     network: IpNetwork,
-    /// Its position in `per`.
+    /// The index in the limit's `per`.
     position: usize,
-    /// Its position in the override's key.
+    /// The index in the override's key.
     key_position: usize,
 }
 
-/// The first part of a limit's key for which an override gives a network.
+/// Returns the first part of `per` for which `key` gives a network, such as `10.0.0.0/8`.
 fn find_network(limit: &Limit, key: &[(&str, &[u8])]) -> Option<GivenNetwork> {
     let mut parts = limit.keys.parts.iter().zip(&limit.keys.names).enumerate();
     parts.find_map(|(position, (part, name))| {
@@ -78,8 +76,9 @@ fn find_network(limit: &Limit, key: &[(&str, &[u8])]) -> Option<GivenNetwork> {
     })
 }
 
-/// Every key that the override is for. A network stands for its addresses. It stands for its own
-/// text too, which a gateway may send as the value.
+/// Returns the values of every key that `key` selects. A network matches its addresses. Unless the
+/// key part is an address prefix, it also matches its own text, which a gateway may send as the
+/// value.
 fn override_keys(
     handle: &Handle,
     limit: &Limit,
@@ -102,7 +101,7 @@ fn override_keys(
         all = literal_keys(handle, limit, key)?;
     }
 
-    // An address stands in for the network while the other values are found.
+    // Substitute an address for the network while the other parts are resolved.
     let mut key = key.to_vec();
     let stand_in = network.address.to_string();
     key[key_position].1 = stand_in.as_bytes();
@@ -125,7 +124,7 @@ fn literal_keys(
     Ok(all.map(|values| KeyValues { values, network: None }).collect())
 }
 
-/// The values of every key that has these attributes.
+/// Returns the Cartesian product of the values of all key parts.
 fn key_values(
     handle: &Handle,
     limit: &Limit,
@@ -165,8 +164,8 @@ fn key_values(
     Ok(all)
 }
 
-/// The values that an override means for one entry of `per`: the given one in its normal form, or
-/// else all that the policy lists.
+/// Returns the normalized value of one key part. A class, route or entry that is not given expands
+/// to all its values.
 fn values_of_part(
     handle: &Handle,
     limit: &Limit,
@@ -195,7 +194,7 @@ fn values_of_part(
         (KeyPart::Path, Some(value)) => vec![normalize(value, &mut Vec::new()).to_vec()],
         (_, Some(value)) => {
             let normal = handle.slots.normalize_value(name, value).into_owned();
-            // Only hosts can lack a normal form.
+            // Only a host can fail to normalize.
             if handle
                 .slots
                 .declaration(name)
@@ -220,8 +219,8 @@ fn values_of_part(
     Ok(values)
 }
 
-/// The given entry of a table, or else all entries. It takes only their names, so that an override
-/// never moves to another entry with the policy.
+/// Returns the given table entry, or all entries. Only an entry's exact name is accepted, so that a
+/// policy change cannot move an override to another entry.
 fn entry_names(
     entries: &Entries,
     attribute: &str,
@@ -239,7 +238,7 @@ fn entry_names(
     }
 }
 
-/// The endpoint of a request that is written as `GET /users/7`.
+/// Returns the endpoint of a request written as `METHOD /path`.
 fn endpoint_of(handle: &Handle, request: &[u8]) -> Vec<u8> {
     let space = request.iter().position(|byte| *byte == b' ').unwrap_or(0);
     let (method, path) = request.split_at(space);

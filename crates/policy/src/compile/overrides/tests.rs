@@ -1,4 +1,4 @@
-//! Tests which counters an override changes, and which overrides are refused.
+//! Tests of how overrides and identities affect the charges of a request.
 
 use tollkeeper_engine::charge::{Charge, Effect};
 use tollkeeper_engine::decision::Retry;

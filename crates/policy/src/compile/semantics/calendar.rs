@@ -1,4 +1,4 @@
-//! Tests quarters, years and their anchors in policies.
+//! Tests of calendar periods and anchors, and of the counter identities that they produce.
 
 use crate::test_runner::report::render_report;
 use crate::testing::{compile_text, errors_of};
@@ -7,7 +7,7 @@ fn text(limit: &str) -> String {
     format!("schema = 1\n[api.a.limit]\nl = {{ {limit} }}\n")
 }
 
-/// Runs steps against a limit, from the last second of 5 April 2023 in London.
+/// Runs `steps` against `limit`, starting in the last second of 5 April 2023 in London.
 fn assert_passes(limit: &str, more: &str, steps: &str) {
     let test = format!("[[test]]\napi = 'a'\nstart = '2023-04-05T22:59:59Z'\nsteps = [{steps}]");
     let report = compile_text(&format!("{}{more}\n{test}", text(limit))).run_tests();
@@ -80,7 +80,7 @@ fn a_number_is_no_anchor_of_a_year() {
     );
 }
 
-/// What identifies the counters of each window, without the zone.
+/// Returns the identity of each window, without the time zone.
 fn identities(quota: &str, anchor: &str) -> String {
     let policy = compile_text(&text(&format!("calendar = '{quota}', anchor = '{anchor}'")));
     let limits = policy.find_handle("a", None).unwrap().limits().iter();
@@ -113,7 +113,7 @@ fn the_spelling_of_a_time_or_date_does_not_identify_counters() {
         ("1/day, 2/week", "13|13:00", "day 13, week 13"),
         ("1/day, 2/week", "9:05|09:05", "day 9:05, week"),
         ("1/day, 2/month", "28|may 28", "day 28, month 28"),
-        // The number alone would move both windows.
+        // The bare number `13` would anchor both windows.
         ("1/day, 2/month", "13:00", "day 13, month"),
         ("1/day, 2/month", "may 13", "day, month 13"),
         ("1/day, 2/year", "may 28", "day, year 05-28"),

@@ -1,9 +1,9 @@
-//! Tests what it means when a policy names `HEAD`.
+//! Tests that HEAD counts as GET, and is distinguished from GET only if the API names HEAD.
 
 use crate::test_runner::report::render_report;
 use crate::testing::{OverrideText, compile_text, errors_of};
 
-/// Runs steps against an API, and returns the version of the language that it needs.
+/// Runs `steps` against `api`, and returns the policy's language version.
 fn assert_passes(api: &str, steps: &str) -> u8 {
     let policy = compile_text(&format!(
         "schema = 1\n[api.a]\n{api}\n[[test]]\napi = 'a'\nsteps = [{steps}]"
