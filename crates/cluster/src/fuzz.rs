@@ -1,5 +1,7 @@
-//! Fuzz target for everything that nodes send each other, and for log entries. Whatever decodes
-//! must encode to the same, and every node must be able to apply it.
+//! Fuzzes the decoders for peer messages and log entries.
+//!
+//! No input may cause a panic, decoded values must survive a round trip, and the engine must be
+//! able to apply any batch that decodes.
 
 use bytes::{Bytes, BytesMut};
 use openraft::EntryPayload;
@@ -15,10 +17,10 @@ use crate::formats::entry::{Action, EntryData, decode_batch, encode_batch, refus
 use crate::formats::versions::apply_version_for_change;
 use crate::formats::wire::{self, FrameKind};
 
-/// Groups with more charges are decoded, but not performed.
+/// Batches with more charges are decoded but not applied, to keep each run short.
 const CHARGES_MAX: usize = 20_000;
 
-/// The first byte says what the rest is.
+/// Runs the decoder that the first byte of `input` selects on the remaining bytes.
 pub(crate) fn peers(input: &[u8]) {
     let Some((&kind, rest)) = input.split_first() else { return };
     let bytes = Bytes::copy_from_slice(rest);
@@ -31,7 +33,7 @@ pub(crate) fn peers(input: &[u8]) {
     }
 }
 
-/// A stream of frames. Corrects their checksums first.
+/// Decodes a stream of frames, after fixing their checksums so that the input reaches the bodies.
 fn frames(stream: &[u8]) {
     let (mut bytes, mut at) = (stream.to_vec(), 0);
     while let Some(length) =
@@ -49,7 +51,7 @@ fn frames(stream: &[u8]) {
     }
 }
 
-/// The body of a frame, decoded by every function there is.
+/// Decodes `bytes` as the body of every kind of frame.
 fn body(bytes: &Bytes) {
     if let Ok((sequence, request)) = wire::read_append(bytes) {
         let (before, entries) = (request.prev_log_id, &request.entries);
@@ -108,8 +110,8 @@ fn data(bytes: Bytes) {
     }
 }
 
-/// Checks that the change in a log entry round-trips. The target `changes` applies operator
-/// changes, and the target `policy` compiles policies.
+/// Checks only that a change survives a round trip. The `changes` target applies operator changes,
+/// and the `policy` target compiles policies.
 fn change(bytes: &[u8]) {
     let rules = apply_version_for_change(bytes);
     let Ok(change) = Change::decode(bytes) else { return };
@@ -133,7 +135,6 @@ fn batch(bytes: Bytes, refused: &[(u32, Refusal)]) {
     assert_eq!(again.commands, found.commands);
     assert_eq!(again.steps, found.steps);
     assert_eq!(format!("{:?}", again.charges), format!("{:?}", found.charges));
-    // A longer group only takes longer.
     if found.charges.len() > CHARGES_MAX {
         return;
     }

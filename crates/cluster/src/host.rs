@@ -1,5 +1,9 @@
-//! What a cluster needs from its *host*, the program around it: the state to which the log is
-//! applied, and the clocks. `node` implements the state; a simulation implements both.
+//! The interfaces through which the cluster uses the rest of the process.
+//!
+//! The *host* is the application that the cluster replicates. It owns the engine's [`State`] and
+//! the *records*: the policy, overrides, identities and principals. A *change* is an encoded update
+//! to the records. The `node` crate implements [`Host`], and the simulator implements both [`Host`]
+//! and [`Clocks`].
 
 use core::pin::Pin;
 
@@ -15,79 +19,72 @@ use tollkeeper_policy::ChangeResult;
 
 use crate::formats::entry::ProposalId;
 
-/// The replicated state, and the operators' records: policy, overrides, identities and principals.
-/// Only the log changes them, so they are equal on all nodes that have applied it up to the same
-/// index.
+/// The application that a node replicates.
+///
+/// Only the log may modify the state and the records, so they are identical on all nodes at the
+/// same applied index.
 pub trait Host: Send + Sync + 'static {
-    /// The counters and all else that the commands in the log change.
     fn state(&self) -> &State;
 
-    /// The version of the policy in force, together with its numbers. A group that was resolved by
-    /// another version is not performed, but answered as stale.
+    /// Returns the version of the current policy and its id assignments. A batch that was resolved
+    /// under another version is rejected as stale.
     fn policy_version(&self) -> u64;
 
-    /// The shares of the limits that the policy in force answers from memory, in the order of their
-    /// numbers.
+    /// Returns the quota shares of the limits with `answer = "memory"`, in order of limit id.
     fn shares(&self) -> Vec<Share>;
 
-    /// The name of a limit of the policy in force, with its API: `shop.search`.
+    /// Returns the qualified name of a limit in the current policy, such as `shop.search`.
     fn limit_name(&self, _: LimitId) -> Option<String> {
         None
     }
 
-    /// Sets the time of the cluster: that of the entry or snapshot that is applied.
+    /// Sets the host's clock to the time of the entry or snapshot that is being applied.
     fn set_time(&self, now: Now);
 
-    /// Notes that the log has set or cleared these counters, which ends what this node has counted
-    /// by itself.
+    /// Reports that the log has set or reset these counters, so that the host can clear the
+    /// corresponding local fallback counters.
     fn record_counters_set(&self, charges: &[Charge]);
 
-    /// The slow part of a change, if it has one, such as compiling a policy. A running node does it
-    /// on a thread for blocking work, and then calls [`Host::apply_change`], which is quicker for it.
+    /// Returns the slow part of applying a change, if any, such as compiling a policy.
+    ///
+    /// A running node calls the closure on a blocking thread first, so that [`Host::apply_change`]
+    /// is fast.
     fn prepare(&self, _change: &Bytes) -> Option<Box<dyn FnOnce() + Send>> {
         None
     }
 
-    /// The number of the rules that a change needs, see `docs/internals/formats/cluster.md`. Nodes
-    /// with older rules do not know the change.
+    /// Returns the lowest apply version that supports `change`. See
+    /// `docs/internals/formats/cluster.md`.
     fn required_apply_version(&self, change: &[u8]) -> u8;
 
-    /// Makes a change of the policy, of overrides or of identities. It must come to the same on
-    /// every node. The node that proposed the change passes the result on to the caller.
+    /// Applies a committed change. The result must be the same on every node, and an error must
+    /// leave everything unmodified.
     ///
-    /// # Errors
-    /// What is wrong with the change, for people. Nothing has changed then.
+    /// The node that proposed the change returns the result to its caller.
     fn apply_change(&self, change: &[u8], now: Now) -> Result<ChangeResult, ChangeRefusal>;
 
-    /// Checks that a change can be read. The leader does so before it puts the change into the log.
-    ///
-    /// # Errors
-    /// What is wrong with the bytes, for people.
+    /// Checks that `change` can be decoded. The leader calls this before it proposes a change.
     fn check_change(&self, change: &[u8]) -> Result<(), ChangeRefusal>;
 
-    /// The records, for a snapshot. It must be quick: their bytes are made when they are written.
+    /// Captures the records for a snapshot. This must be fast, so serialization is deferred until
+    /// the snapshot is written.
     fn save_records(&self) -> SavedRecords;
 
-    /// Reads the records of a snapshot, which may take long. Changes nothing yet.
-    ///
-    /// # Errors
-    /// Why they cannot be used, for people.
+    /// Decodes the records of a snapshot without installing them. This may be slow.
     fn load_records(&self, bytes: &[u8]) -> Result<LoadedRecords, RestoreError>;
 
-    /// Replaces the records by those that this host has loaded.
-    ///
-    /// # Errors
-    /// Why they cannot be used, for people. The node cannot continue then.
+    /// Replaces the current records with the result of [`Host::load_records`]. An error is fatal to
+    /// the node.
     fn restore_records(&self, records: LoadedRecords, now: Now) -> Result<(), RestoreError>;
 
-    /// Answers what the host of another node asks by [`query_hosts`](crate::query_hosts). It changes
-    /// nothing, and must be quick. `None`: the peer request is unknown.
+    /// Handles a request that another node sent with [`crate::query_hosts`]. Must be fast and
+    /// read-only. Returns `None` for an unknown request.
     fn handle_request(&self, _request: &[u8]) -> Option<Bytes> {
         None
     }
 
-    /// Begins to answer a peer request from `ask_hosts` that is too slow for `answer`. `None`:
-    /// `answer` handles the request.
+    /// Starts handling a request that is too slow for [`Host::handle_request`]. Returns `None` to
+    /// leave the request to that method.
     fn handle_request_async(
         &self,
         _request: &[u8],
@@ -95,19 +92,19 @@ pub trait Host: Send + Sync + 'static {
         None
     }
 
-    /// Receives the outcome of every group that is applied. Only set while a log is replayed.
+    /// Returns an observer of applied batches. There is one only while a log is being replayed.
     fn audit(&self) -> Option<&dyn Audit> {
         None
     }
 }
 
-/// Why a change was not made.
+/// The reason why the host rejected a change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeRefusal {
-    /// The change is invalid, or does not fit the present records.
+    /// The change is invalid, or conflicts with the current records.
     #[error(transparent)]
     Invalid(HostReason),
-    /// The change needs newer rules than its log entry has.
+    /// The change needs a higher apply version than that of its log entry.
     #[error("a node runs an older version that does not know this change; upgrade all nodes first")]
     OutdatedNode,
     /// The host cannot decode the change.
@@ -115,79 +112,79 @@ pub enum ChangeRefusal {
     Unreadable(HostReason),
 }
 
-/// Why the records of a snapshot cannot be used.
+/// An error in loading or restoring the records of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
-    /// The host cannot load the records.
+    /// The host cannot decode the records.
     #[error(transparent)]
     Unreadable(HostReason),
-    /// The host has loaded the records, but cannot put them in force.
+    /// The host decoded the records, but cannot install them.
     #[error(transparent)]
     Invalid(HostReason),
-    /// The [`LoadedRecords`] have a type that this host does not know.
+    /// The [`LoadedRecords`] are not of this host's type.
     #[error("another host has loaded the records")]
     OtherHost,
 }
 
-/// What a host says about a change or about records. Only the host understands their bytes, so the
-/// cluster passes its words on to the operator.
+/// An error message from the host. Changes and records are opaque to the cluster, which passes the
+/// message on to the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct HostReason(String);
 
 impl HostReason {
-    /// Keeps the message of one of the host's own errors.
     pub fn new(error: impl core::fmt::Display) -> Self {
         Self(error.to_string())
     }
 }
 
-/// Receives the outcome of every group that is applied, whichever node proposed it.
+/// An observer of every applied batch, whichever node proposed it.
 pub trait Audit: Send + Sync {
-    /// A group was performed.
     fn on_batch_applied(&self, id: &ProposalId, batch: &CommandBatch, applied: &AppliedBatch);
 
-    /// An entry or a snapshot with this time was applied.
+    /// Reports the time of an applied entry or snapshot.
     fn on_time_advanced(&self, _now: Now) {}
 }
 
-/// What a snapshot has of the operators' records.
+/// The host's part of a snapshot.
 pub struct SavedRecords {
-    /// The version of the policy in force.
+    /// The version of the current policy.
     pub policy: u64,
-    /// The names of all limits that ever had a number. A later policy may bring one back.
+    /// Every limit that was ever assigned an id, because a later policy may restore a removed
+    /// limit.
     pub limits: Vec<LimitName>,
-    /// The records, as bytes that only the host understands.
+    /// The serialized records, which are opaque to the cluster.
     pub bytes: LazyChunks,
 }
 
-/// The records of a snapshot, in a form that only the host understands.
+/// Decoded records, in a type that only the host knows.
 pub type LoadedRecords = Box<dyn core::any::Any + Send>;
 
-/// The clocks of a node: those of the operating system, or simulated ones.
+/// A node's clocks, either real or simulated.
 pub trait Clocks: Send + Sync + 'static {
-    /// Reads the clocks. The raw one drives cluster time, so setting the wall clock does not move
-    /// it.
+    /// Reads the raw and the system clock. Cluster time advances by the raw clock, so setting the
+    /// system clock does not affect it.
     fn read(&self) -> ClockReading;
 
-    /// The *raw* time: a reading of this node's monotonic clock, in nanoseconds. Unlike cluster
-    /// time, it means nothing at another node.
+    /// Returns the *raw* time: this node's monotonic clock, in nanoseconds. Unlike cluster time,
+    /// raw time is meaningless on other nodes.
     fn raw(&self) -> u64 {
         self.read().raw
     }
 
-    /// Nanoseconds by a clock that goes on while the machine is suspended. Leases end by it.
+    /// Returns the nanoseconds since boot, including time spent suspended. Leases expire by this
+    /// clock.
     fn since_boot(&self) -> u64 {
         self.read().raw
     }
 
-    /// The cluster time at which a new cluster begins. Only the simulation begins late.
+    /// Returns the cluster time at which a new cluster starts. Only the simulator overrides this.
     fn initial_time(&self) -> Timestamp {
         Timestamp::default()
     }
 }
 
-/// The clocks of the operating system.
+/// The operating system's clocks.
 pub struct SystemClocks;
 
 impl Clocks for SystemClocks {

@@ -1,91 +1,96 @@
-//! A Raft cluster: nodes that decide as one. Only this crate knows openraft.
+//! Replicates the rate limiter's state across a Raft cluster, so that all nodes enforce the same
+//! counters. No other shipped crate uses openraft.
 //!
-//! | module | job |
+//! | module | purpose |
 //! | --- | --- |
-//! | [`runtime`], [`types`] | what openraft runs on |
-//! | `timing` | how long a node waits, and when it wakes |
-//! | `formats` | the bytes of an [`entry`] and on the [`wire`], and the [`versions`] of both |
-//! | `host` | what this crate needs from the program around it, its [`Host`] |
-//! | `vitals` | what the tasks of a node measure and tell each other |
-//! | `common_rules` | which rules all members know |
-//! | `proposals` | keeps this node's [`Proposals`] until they have an outcome |
-//! | `batcher` | forwards them to the leader, and there puts them into entries |
-//! | [`peer`] | connects the nodes |
-//! | `storage` | keeps the log and the snapshots |
-//! | `state_machine` | applies entries, also those of a node that is down |
-//! | `shareholder`, `early` | two ways to answer without waiting for the log |
-//! | `node` | puts the parts together, and runs their regular work |
-//! | `membership` | adds, replaces and removes nodes |
-//! | [`legacy`] | what only old releases need |
+//! | [`runtime`], [`types`] | openraft's async runtime and type configuration |
+//! | `timing` | timeouts and timers |
+//! | `formats` | the [`entry`] and [`wire`] formats, and their [`versions`] |
+//! | `host` | the interface to the replicated application, the [`Host`] |
+//! | `stats` | measurements and flags that a node's tasks share |
+//! | `version_gate` | the apply version that all members support |
+//! | `proposals` | this node's pending [`Proposals`] |
+//! | `batcher` | forwarding proposals, and batching them into entries on the leader |
+//! | [`peer`] | the transport between nodes |
+//! | `storage` | the log and the snapshots |
+//! | `state_machine` | applying entries, on a running node or in an offline replay |
+//! | `share_holder`, `early` | responding without waiting for the log |
+//! | `node` | startup and background tasks |
+//! | `membership` | adding, replacing and removing nodes |
+//! | [`legacy`] | compatibility with older releases |
 //!
-//! How one request goes through this crate:
+//! # The path of a request
 //!
-//! 1. **Received.** The node that a client asks keeps the request as part of a *proposal*, which
-//!    has an id (`proposals`). One proposal has all requests of one read of the client's socket,
-//!    or the checks of several clients (`proposals::coalescing`).
-//! 2. **To the leader.** A follower forwards the proposal to the leader (`batcher`, `peer`).
-//! 3. **Into an entry.** The leader puts all waiting proposals into one log entry (`formats`),
-//!    stamps the time on it, and proposes it to Raft.
-//! 4. **To all nodes.** Raft sends the entry to every node (`peer`), which writes it to its log
-//!    (`storage`). The entry is committed once a majority has written it.
-//! 5. **Applied.** Every node performs the requests on its own table, at the stamped time
-//!    (`state_machine`). So all tables stay equal.
-//! 6. **Back.** The node that the client asked finds the id in the entry, and answers the client
-//!    with the outcome on its own table. Nothing travels back from the leader.
+//! 1. **Propose.** The node that receives the request, the *origin*, stores it in a *proposal* with
+//!    a unique id (`proposals`). A proposal holds all requests from one socket read, or the checks
+//!    of several clients (`proposals::coalescing`).
+//! 2. **Forward.** A follower forwards the proposal to the leader (`batcher`, `peer`).
+//! 3. **Batch.** The leader puts all queued proposals into one log entry (`formats`), assigns a
+//!    timestamp, and submits the entry to Raft.
+//! 4. **Replicate.** Raft sends the entry to every node (`peer`), which appends it to its log
+//!    (`storage`). The entry is committed once a quorum has written it.
+//! 5. **Apply.** Every node applies the requests to its own table at the entry's timestamp
+//!    (`state_machine`), so all tables stay identical.
+//! 6. **Respond.** The origin finds its proposal id in the entry, and responds with the outcome
+//!    from its own table. The leader sends no response.
 //!
-//! **If the leader dies meanwhile**, the node that the client asked still has the proposal, but
-//! does not know whether it is in the log. It finds out when it applies the first entry of the new
-//! leader, because no entry of an older term can follow. If it has not seen the proposal by then,
-//! the proposal is lost and nothing was charged, so the node forwards it to the new leader.
+//! Most of the cost is per entry, not per request. `timing::batch_delay` decides when proposals
+//! wait to share an entry, and `peer::outbox` when a follower receives several entries at once.
+//! `timing::tick` limits how often an idle node wakes.
 //!
-//! **If the client asked the leader itself**, its connection breaks, and it cannot know whether it
-//! was charged. If its request had an id, it can send it again to any node, and is charged once.
+//! A limit with `answer = "memory"` bypasses these steps while it is far from its quota
+//! (`share_holder`). With `--redis-reply early`, the leader responds to its own Redis clients
+//! before step 3 (`early`).
 //!
-//! **No client waits forever.** If no leader takes the proposal within 0.3 s, there is no quorum,
-//! and nothing was charged. If a leader took it, but its entry does not arrive within 3 s, the
-//! outcome is unknown. In both cases `when_unavailable` answers: by default the node decides by
-//! itself. Once it has waited for 1 s, it does so at once (`proposals::progress`). These times grow
-//! with the election timeout (`timing`).
+//! # Failures
 //!
-//! An entry costs much more than a request in it. `timing::batch_delay` says when proposals wait to share
-//! one, and `peer::outbox` when a follower gets several at once. `timing::tick` keeps an idle node
-//! from waking often.
+//! **If the leader fails**, the origin does not know whether its proposal is in the log. It finds
+//! out when it applies the new leader's first entry, because no entry from an earlier term can
+//! follow. A proposal that has not appeared by then was lost and charged nothing, so the origin
+//! forwards it to the new leader.
 //!
-//! A limit with `answer = "memory"` skips all of this while it is far from its quota: see
-//! `shareholder`. With `--redis-reply early`, the leader answers its own Redis clients before step
-//! 3: see `early`.
+//! **If the failed leader was the origin**, the client loses its connection and cannot tell whether
+//! it was charged. A request with an idempotency key can be retried on any node, and is charged
+//! once.
 //!
-//! The crate `sim` tests all of it on a simulated network, clock and disk.
-//! `docs/operating/cluster.md` says how to run a cluster, and `docs/internals/formats/cluster.md`
-//! how entries are laid out.
+//! **Every wait is bounded.** If no leader accepts a proposal within 0.3 s, there is no quorum and
+//! nothing was charged. If an accepted proposal's entry does not arrive within 3 s, the outcome is
+//! unknown. In both cases `when_unavailable` applies, which defaults to local fallback. Once a node
+//! has waited for 1 s, it falls back immediately (`proposals::progress`). These timeouts grow with
+//! the election timeout (`timing`).
 //!
-//! # What openraft leaves to us
+//! The `sim` crate tests all of this on a simulated network, clock and disk. See
+//! `docs/operating/cluster.md` for running a cluster, and `docs/internals/formats/cluster.md` for
+//! the layout of entries.
 //!
-//! - **It trusts what its peers say.** `peer::claims` checks votes and entries first. A follower
-//!   takes only commits of the sender's own term.
-//! - **It answers heartbeats while its disk is dead.** `peer::server` falls silent after about a
-//!   second without a sync of the log, so the node counts as away.
-//! - **It waits for every answer, even in a stream that it has given up.** Each request has a time
-//!   limit in `peer::append_stream`.
-//! - **It refuses to change the members until a new leader has committed an entry.** `membership`
-//!   waits for that entry.
-//! - **It can send hints with a conflict, and name the leader that transferred to a candidate.**
-//!   Our frames have neither, so that all releases understand them. The leader searches for the end
-//!   of a follower's log, and `wire` works out the transfer from the terms.
-//! - **It stops replicating to a follower that has lost its log.** `peer::incarnations` tells that node,
-//!   which must be replaced.
+//! # Working with openraft
 //!
-//! Releases up to 0.3.0 have an alpha version of openraft, and may be peers during an upgrade. As a
-//! leader, such a peer can pass on the commit of its successor, which the follower ignores. It can
-//! also send entries with a gap. The follower then hangs up, and the leader begins again.
+//! - **openraft trusts its peers.** `peer::validation` checks votes and entries first. A follower
+//!   accepts only commits from the sender's own term.
+//! - **openraft acknowledges heartbeats even if the disk has failed.** `peer::server` stops
+//!   responding after about a second without a log sync, so that the node counts as unavailable.
+//! - **openraft waits for every response, even on an abandoned stream.** `peer::append_stream`
+//!   gives each request a timeout.
+//! - **openraft rejects membership changes until a new leader has committed an entry.**
+//!   `membership` waits for that entry.
+//! - **openraft can send conflict hints, and name the leader that transferred to a candidate.** Our
+//!   frames carry neither, for compatibility with all releases. The leader searches for the end of
+//!   a follower's log instead, and `wire` infers a transfer from the terms.
+//! - **openraft stops replicating to a follower that has lost its log.** `peer::incarnations`
+//!   notifies that node, which must be replaced.
+//!
+//! Releases up to 0.3.0 use an alpha version of openraft, and may be peers during an upgrade. Such
+//! a leader can relay its successor's commit, which the follower ignores. It can also send entries
+//! with a gap, in which case the follower disconnects and the leader starts over.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
-// Fuzz builds include the helpers of unit tests, but use only some of them.
+// Fuzz builds compile the unit tests' helpers, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 
-/// `tokio::select!`, which polls its branches in random order, so that none starves. Tokio's random
-/// numbers cannot be seeded, so a [repeatable](runtime::make_deterministic) thread polls them in the
-/// order of the source.
+/// Like `tokio::select!`, but polls the branches in source order on a
+/// [deterministic](runtime::make_deterministic) thread.
+///
+/// Tokio polls in random order to prevent starvation, and its RNG cannot be seeded.
 macro_rules! select {
     ($($branches:tt)*) => {
         if $crate::runtime::is_deterministic() {

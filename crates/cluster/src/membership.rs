@@ -1,11 +1,11 @@
-//! Changes that operators make: adding and removing nodes, and transferring the leadership.
+//! Adds, replaces and removes the members of a cluster, and transfers leadership.
 //!
-//! A new node is first a *learner*, which gets the log but has no vote.
+//! A new node joins as a learner, and becomes a voter only once it has caught up, so that commits
+//! never wait for it to copy the state.
 //!
-//! Nodes keep their [seats], the values of `--node-id`, when they get new numbers in Raft. A
-//! learner that becomes a voter replaces the voter on its seat, if there is one.
-//!
-//! [seats]: crate::stable_node_id
+//! A node's [stable node id](crate::stable_node_id), the value of `--node-id`, stays the same when
+//! the node gets a new Raft node id. A promoted learner replaces the voter with the same stable
+//! node id, if there is one.
 
 pub(crate) mod transfer;
 
@@ -21,56 +21,43 @@ use tollkeeper_platform::logging;
 use crate::node::{APPEND_ENTRIES_MAX, ClusterNode};
 use crate::types::{Member, NodeId, NotLeader, TypeConfig, stable_node_id};
 
-/// A learner gets a vote once it lacks at most this many entries, which fit one AppendEntries
-/// request. With a vote it counts for the majority, and the others would have to wait for what it
-/// lacks.
+/// A learner may be promoted once it is at most this many entries behind, which is what fits in one
+/// `AppendEntries` request. A voter with a larger lag could delay commits.
 pub const CAUGHT_UP_ENTRIES: u64 = APPEND_ENTRIES_MAX;
-/// Whether Raft keeps a voter that is removed as a learner.
+/// openraft's `retain` argument. A removed voter leaves the cluster instead of becoming a learner.
 pub(crate) const KEEPS_REMOVED_VOTERS: bool = false;
 
-/// How far a node that was added has caught up.
+/// The result of an attempt to promote a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CatchUpStatus {
-    /// It is a voter.
     Voter,
-    /// It is a learner: it gets the log and has no vote.
     Learner {
-        /// How many entries it has yet to apply; `None` if it does not answer.
+        /// How many entries the learner has yet to apply. `None` if it did not respond.
         lag: Option<u64>,
     },
 }
 
-/// Why the members were not changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// Only the leader changes the members.
     #[error(transparent)]
     NotLeader(#[from] NotLeader),
-    /// The node that should get a vote is not a learner.
+    /// The node to promote is not a learner.
     #[error("node {0} is not a member of the cluster; add it first")]
     NotAdded(NodeId),
-    /// The node that should be removed is neither a voter nor a learner.
     #[error("node {node} is not a member; the voters are {voters:?}")]
     NotMember {
-        /// The node that the operator named.
         node: NodeId,
-        /// The present voters.
         voters: Vec<NodeId>,
     },
-    /// A cluster needs at least one voter.
     #[error("node {0} is the only voter, so it cannot be removed")]
     OnlyVoter(NodeId),
-    /// Raft refused the change, or has stopped.
+    /// Raft rejected the change, or has stopped.
     #[error(transparent)]
     Raft(Box<RaftError<TypeConfig, ClientWriteError<TypeConfig>>>),
 }
 
 impl ClusterNode {
-    /// Adds a node as a learner, without waiting until it has caught up. Does nothing if it is a
-    /// learner already.
-    ///
-    /// # Errors
-    /// See [`MembershipError`].
+    /// Adds `node` as a learner, without waiting for it to catch up. Idempotent.
     pub async fn add_learner(&self, node: NodeId, member: Member) -> Result<(), MembershipError> {
         self.await_first_commit().await;
         let awaits_catch_up = false;
@@ -78,11 +65,10 @@ impl ClusterNode {
         added.map(drop).map_err(|error| self.map_raft_error(error))
     }
 
-    /// Gives a learner a vote, if by its own status it lacks at most [`CAUGHT_UP_ENTRIES`] entries.
-    /// Else returns how many it lacks. A voter on the same seat is removed in the same change.
+    /// Makes the learner `node` a voter if it reports a lag of at most [`CAUGHT_UP_ENTRIES`], and
+    /// otherwise returns the lag. Idempotent.
     ///
-    /// # Errors
-    /// See [`MembershipError`].
+    /// The same membership change removes any voter with the same stable node id.
     pub async fn promote(&self, node: NodeId) -> Result<CatchUpStatus, MembershipError> {
         let _changing = self.membership_lock.lock().await;
         self.ensure_leader()?;
@@ -96,8 +82,7 @@ impl ClusterNode {
         let status = self.fetch_status(node).await;
         let applied = self.proposals.applied().log_id.map_or(0, |log_id| log_id.index);
         let lag = status.map(|status| applied.saturating_sub(status.applied));
-        // In a young cluster, a node that has applied nothing lacks few entries too. It must begin
-        // first.
+        // In a new cluster, even a node that has applied nothing has a small lag.
         let has_begun = status.is_some_and(|status| status.applied > 0);
         if !has_begun || lag.is_none_or(|lag| lag > CAUGHT_UP_ENTRIES) {
             return Ok(CatchUpStatus::Learner { lag });
@@ -117,10 +102,7 @@ impl ClusterNode {
         Ok(CatchUpStatus::Voter)
     }
 
-    /// Removes a voter or a learner.
-    ///
-    /// # Errors
-    /// See [`MembershipError`].
+    /// Removes a voter or a learner, after giving it time to release its quota shares.
     pub async fn remove(&self, node: NodeId) -> Result<(), MembershipError> {
         let voters: Vec<NodeId> = self.raft.voter_ids().collect();
         let change = if self.learner(node).is_some() {
@@ -143,17 +125,16 @@ impl ClusterNode {
         changed.map(drop).map_err(|error| self.map_raft_error(error))
     }
 
-    /// Whether a node has a vote.
     pub fn is_voter(&self, node: NodeId) -> bool {
         self.raft.voter_ids().any(|voter| voter == node)
     }
 
-    /// Whether a node was removed. The others refuse its connections.
+    /// Returns whether `node` is a former member. Members refuse connections from such nodes.
     pub fn was_removed(&self, node: NodeId) -> bool {
         self.peers.local().removed.borrow().contains(&node)
     }
 
-    /// How to reach a node, if it is a learner.
+    /// Returns the addresses of `node` if it is a learner.
     pub fn learner(&self, node: NodeId) -> Option<Member> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -162,16 +143,15 @@ impl ClusterNode {
         membership.get_node(&node).filter(|_| !votes).cloned()
     }
 
-    /// Fails unless this node leads.
-    ///
-    /// # Errors
-    /// The error names the leader.
+    /// Fails unless this node is the leader. The error names the leader, if there is one.
     pub fn ensure_leader(&self) -> Result<(), NotLeader> {
         if self.leader() == Some(self.proposals.node()) { Ok(()) } else { Err(self.not_leader()) }
     }
 
-    /// Raft refuses to change the members until a new leader has committed an entry. This waits for
-    /// that, so that a command right after an election works. If the time runs out, Raft says why.
+    /// Waits until this leader has committed an entry in its own term. Raft rejects membership
+    /// changes until then, which would fail a command issued just after an election.
+    ///
+    /// A timeout is ignored, because the change that follows then fails with Raft's own error.
     pub(crate) async fn await_first_commit(&self) {
         let is_over = |metrics: &RaftMetrics<TypeConfig>| {
             let committed_by = metrics.cluster_committed.map(|log_id| log_id.leader_id);
@@ -181,7 +161,6 @@ impl ClusterNode {
         let _ = wait.metrics(is_over, "the leader has committed an entry").await;
     }
 
-    /// Tells the operator which node to ask instead.
     fn not_leader(&self) -> NotLeader {
         match self.leader().filter(|leader| *leader != self.proposals.node()) {
             Some(leader) => NotLeader::OtherLeader(leader),

@@ -1,13 +1,14 @@
-//! A running node of a cluster. `start` puts its parts together, and spawns the batcher and these
-//! tasks:
+//! A running member of a cluster: the Raft instance and the background tasks around it.
 //!
-//! | task | what it does |
+//! `start` assembles the node, and spawns the batcher and these tasks:
+//!
+//! | task | purpose |
 //! | --- | --- |
 //! | `heartbeats` | sends the leader's heartbeats |
 //! | `compaction` | keeps the log within its budget |
-//! | `damage` | finds and mends damaged files |
-//! | `shares` | joins the shareholders, flushes in time, and writes off others |
-//! | `monitor` | asks the members for their status, compares `checksums`, and raises `alarms` |
+//! | `damage` | finds and repairs corrupt files |
+//! | `shares` | acquires and flushes quota shares, and writes off failed holders |
+//! | `monitor` | polls the members' status, compares `checksums` and raises `alarms` |
 
 mod start;
 
@@ -80,56 +81,45 @@ pub use status::NodeStatus;
 pub(crate) use alarms::NO_QUORUM_ADVICE;
 pub(crate) use status::{INVITATION, STATUS_REQUEST};
 
-/// The most entries in one AppendEntries request.
+/// The maximum number of entries in one `AppendEntries` request.
 pub(crate) const APPEND_ENTRIES_MAX: u64 = 64;
 
-/// The Raft instance of a node.
 pub(crate) type NodeRaft = Raft<TypeConfig, StateMachine>;
 
-/// Why a node could not begin a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    /// Raft did not accept the first members.
     #[error(transparent)]
     Refused(Box<RaftError<TypeConfig, InitializeError<TypeConfig>>>),
-    /// Raft has stopped.
     #[error(transparent)]
     Stopped(#[from] Box<Fatal<TypeConfig>>),
 }
 
-/// A running node.
+/// A running member of a cluster.
 pub struct ClusterNode {
-    /// Its Raft instance.
     pub raft: NodeRaft,
-    /// The proposals of this node that wait for their outcome.
     pub proposals: Arc<Proposals>,
-    /// Its part in answers from memory.
     pub share_holder: Arc<LocalShareHolder>,
-    /// Its part in early replies, if it gives them.
+    /// `None` unless early replies are enabled.
     pub early_replies: Option<Arc<EarlyReplies>>,
-    /// What its tasks measure and tell each other.
     pub stats: Arc<NodeStats>,
-    /// Its connections to the other nodes.
     pub peers: Peers,
-    /// How long it waits for other nodes.
     pub timing: Timing,
     pub(crate) log: Arc<BudgetedLog>,
     host: Arc<dyn Host>,
     clocks: Arc<dyn Clocks>,
+    /// The responses to the last round of status requests.
     peer_statuses: Mutex<BTreeMap<NodeId, NodeStatus>>,
     inbox: Arc<Inbox>,
     links: Arc<PeerLinks>,
-    /// Nodes that are being added. They get a link although they are not members yet.
+    /// Nodes whose connections stay open although they are not members yet.
     joining: Mutex<BTreeSet<NodeId>>,
-    /// Locked while a node gets a number or a vote, because operators and `seats` both give them.
+    /// Serializes promotions and the assignment of Raft node ids, which both operators and
+    /// `self_replacement` can start.
     pub(crate) membership_lock: tokio::sync::Mutex<()>,
 }
 
 impl ClusterNode {
-    /// Begins a cluster with these members. Does nothing if the cluster has begun.
-    ///
-    /// # Errors
-    /// Why Raft refuses.
+    /// Forms a new cluster of `members`. Does nothing if Raft is already initialized.
     pub async fn initialize(
         &self,
         members: BTreeMap<NodeId, Member>,
@@ -143,7 +133,8 @@ impl ClusterNode {
             .map_err(|error| BootstrapError::Refused(Box::new(error)))
     }
 
-    /// Runs `work`, and keeps a link to `node` meanwhile although it is not a member yet.
+    /// Runs `work`, and keeps the monitor from closing the connection to the non-member `node`
+    /// meanwhile.
     pub async fn while_joining<T>(&self, node: NodeId, work: impl Future<Output = T>) -> T {
         let joining = || self.joining.lock().unwrap_or_else(PoisonError::into_inner);
         joining().insert(node);
@@ -152,33 +143,28 @@ impl ClusterNode {
         result
     }
 
-    /// Checks that all members know a change. Those that run an older version may not.
-    ///
-    /// # Errors
-    /// Which node must be upgraded or started first.
+    /// Fails if some member may be unable to apply `change`.
     pub fn check_change_supported(&self, change: &[u8]) -> Result<(), OutdatedMember> {
         self.require_apply_version(self.host.required_apply_version(change))
     }
 
-    /// Checks that all members know these rules.
-    ///
-    /// # Errors
-    /// A member that may not know them.
+    /// Fails if some member may not support the apply version `rules`.
     pub fn require_apply_version(&self, rules: u8) -> Result<(), OutdatedMember> {
         VersionGate::new(&self.raft, &*self.links, &*self.host).require(rules)
     }
 
-    /// Whether the log has said that all members know how to charge local answers afterwards.
+    /// Returns whether the log has established that all members can apply deferred charges from
+    /// local fallback.
     pub fn supports_deferred_charges(&self) -> bool {
         active_version(&*self.host) >= WALL_TIME_STEPS_APPLY_VERSION
     }
 
-    /// How long a caller waits at most for a group that a leader has taken.
+    /// Returns the maximum wait for the outcome of a batch that a leader has accepted.
     pub fn proposal_timeout(&self) -> Duration {
         self.timing.proposal_timeout()
     }
 
-    /// Each member, with whether it is this node or connected to it.
+    /// Returns whether each member is reachable from this node. This node counts as reachable.
     pub fn connectivity(&self) -> BTreeMap<NodeId, bool> {
         let metrics = self.raft.metrics();
         let members = Arc::clone(&metrics.borrow_watched().membership_config);
@@ -189,7 +175,8 @@ impl ClusterNode {
             .collect()
     }
 
-    /// The number of a member's present run, if it is this node or has answered it lately.
+    /// Returns the current incarnation of `node`, or `None` for a peer that has not responded
+    /// recently.
     pub fn incarnation_of(&self, node: NodeId) -> Option<u64> {
         if node == self.proposals.node() {
             return Some(self.proposals.incarnation());
@@ -197,20 +184,21 @@ impl ClusterNode {
         self.peer_statuses().get(&node).map(|status| status.incarnation)
     }
 
-    /// Whether this node knows that it was removed.
+    /// Returns whether this node has learned that it was removed from the cluster.
     pub fn is_removed(&self) -> bool {
         self.peers.local().removal_confirmed_by.borrow().is_some()
             || self.was_removed(self.proposals.node())
     }
 
-    /// Finds a member whose rules satisfy `is_meant`. A member counts with the rules that it knew
-    /// when this node last saw it, unless the log shows later ones. `is_meant` gets `None` for a
-    /// member that this node has never seen.
+    /// Returns a member whose apply version matches `predicate`.
+    ///
+    /// A member's version is the one that it last advertised, or the log's active version if that
+    /// is higher. The version is `None` if this node has never seen the member.
     pub fn find_member_by_version(&self, predicate: impl Fn(Option<u8>) -> bool) -> Option<NodeId> {
         VersionGate::new(&self.raft, &*self.links, &*self.host).find_member_by_version(predicate)
     }
 
-    /// Asks another node for its status. Returns `None` if it does not answer.
+    /// Requests the status of `node`. Returns `None` without a timely, valid response.
     pub(crate) async fn fetch_status(&self, node: NodeId) -> Option<NodeStatus> {
         let requested_at = self.clocks.raw();
         let answer = self.peers.request(node, Bytes::from_static(FULL_STATUS_REQUEST)).await;
@@ -233,56 +221,55 @@ impl ClusterNode {
                 now.map(|now| legacy::status::clock_report(status.ahead_nanos, now, raw));
         }
 
-        // If this process stood still meanwhile, the answer is old.
+        // The response is stale if this process was paused during the request.
         let took = Duration::from_nanos(raw.saturating_sub(requested_at));
         (took < 2 * self.timing.request_timeout()).then_some(status)
     }
 
-    /// The status of this node.
     pub fn status(&self) -> NodeStatus {
         NodeStatus::collect(&self.proposals, &self.stats, &*self.host, &*self.clocks)
     }
 
-    /// The status of each other node that answered the last peer request.
+    /// Returns the statuses of the peers that responded in the monitor's last round.
     pub fn peer_statuses(&self) -> BTreeMap<NodeId, NodeStatus> {
         self.peer_statuses.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Waits until Raft has stopped, and returns why. Raft stops by itself at the first error of
-    /// the log or of the state machine. The node is of no use then.
+    /// Waits until Raft stops, and returns the reason. Raft stops at the first error from the log
+    /// or the state machine, and the node is unusable from then on.
     pub async fn wait_stopped(&self) -> String {
-        // Votes change rarely, and their channel closes when Raft's task ends.
+        // Votes rarely change, and this channel closes when the Raft task exits.
         let mut changes = self.raft.watch_vote_progress();
         while changes.changed().await.is_ok() {}
         let state = self.raft.metrics().borrow_watched().running_state.clone();
         state.map_or_else(|error| error.to_string(), |()| "its task ended".to_owned())
     }
 
-    /// Waits until a peer knows that this node has lost entries, or is a clone. Returns that peer,
-    /// and the flaw. The node must stop then.
+    /// Waits until a peer reports that this node has lost entries or is a duplicate. Returns that
+    /// peer and the fault. The caller must then stop the node.
     pub async fn wait_for_fault(&self) -> (NodeId, MemberFault) {
         let mut faults = self.stats.fault.subscribe();
         loop {
             if let Some(fault) = faults.borrow_and_update().clone() {
                 return fault;
             }
-            // The sender lives as long as this node.
+            // This cannot fail, because `self` owns the sender.
             let _ = faults.changed().await;
         }
     }
 
-    /// Waits until a leader refuses this node because it was removed. Returns that leader.
+    /// Waits until a leader rejects this node because it was removed, and returns that leader.
     pub async fn wait_removed(&self) -> NodeId {
         let mut confirmed_by = self.peers.local().removal_confirmed_by.subscribe();
-        // The sender lives as long as this node.
+        // This cannot fail, because `self` owns the sender.
         confirmed_by.wait_for(Option::is_some).await.ok().and_then(|peer| *peer).unwrap_or_default()
     }
 
-    /// Stops Raft, and closes the log.
+    /// Stops Raft and closes the log.
     pub async fn stop(&self) {
         self.proposals.stop();
         let _ = self.raft.shutdown().await;
-        // The log has reported its error already.
+        // The log has already reported any error.
         let _ = self.log.log.close();
     }
 }

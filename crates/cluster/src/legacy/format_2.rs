@@ -1,5 +1,6 @@
-//! Converts what a cluster stored in data format 2: entries of the log, and its section of a
-//! snapshot. Pure, so all nodes get the same bytes, as Raft needs.
+//! Upgrades log entries and the cluster section of snapshots from data format 2.
+//!
+//! The conversion is deterministic, because Raft requires identical entries on all nodes. No I/O.
 
 use std::io;
 
@@ -16,8 +17,9 @@ use crate::formats::template::TEMPLATE_BYTES;
 use crate::storage::log_store::NORMAL;
 use crate::storage::section::{ClusterSection, decode_cluster_section, encode_cluster_section};
 
-/// Converts the groups of an entry. Then `host` sees what the entry does, and converts a change.
-/// A malformed entry or group stays as it is, and all nodes skip it.
+/// Converts the command batches in `entry`, and then calls `host`, which may convert a change.
+///
+/// A malformed entry or batch is left as it is, and every node skips it.
 pub fn upgrade_entry(entry: Entry, host: impl FnOnce(&mut Action)) -> Entry {
     if entry.kind != NORMAL {
         return entry;
@@ -35,10 +37,7 @@ pub fn upgrade_entry(entry: Entry, host: impl FnOnce(&mut Action)) -> Entry {
     Entry { payload: data.encode(), ..entry }
 }
 
-/// Converts the cluster's section of a snapshot. `host` converts the bytes of the host.
-///
-/// # Errors
-/// The section is malformed.
+/// Converts the cluster section of a snapshot. The `host` callback converts the records.
 pub fn upgrade_section(
     section: &[u8],
     host: impl FnOnce(&[u8]) -> io::Result<Vec<u8>>,
@@ -50,18 +49,12 @@ pub fn upgrade_section(
     Ok(encode_cluster_section(&meta, &removed, window_offset, &host(records)?))
 }
 
-/// The bytes of the host in the cluster's section of a snapshot.
-///
-/// # Errors
-/// The section is malformed.
+/// Returns the host's records from the cluster section of a snapshot.
 pub fn host_bytes(section: &[u8]) -> io::Result<&[u8]> {
     decode_cluster_section(section).map(|section| section.records)
 }
 
-/// Converts a group of data format 2, in which the opening of a session has no owner.
-///
-/// # Errors
-/// See [`Malformed`].
+/// Adds the owner field, which format 2 lacks, to each command in a batch that opens a session.
 fn add_owners(mut old: Bytes) -> Result<Bytes, Malformed> {
     let mut new = BytesMut::with_capacity(old.len());
 
@@ -92,7 +85,7 @@ fn add_owners(mut old: Bytes) -> Result<Bytes, Malformed> {
     if old.is_empty() { Ok(new.freeze()) } else { Err(Malformed::TrailingBytes(old.len())) }
 }
 
-/// Moves `count` bytes from the front of `old` to the end of `new`, and returns them.
+/// Moves `count` bytes from `old` to `new`, and returns those bytes.
 fn copy(old: &mut Bytes, new: &mut BytesMut, count: usize) -> Result<Bytes, Malformed> {
     let bytes = split_bytes(old, count)?;
     new.put_slice(&bytes);

@@ -1,4 +1,4 @@
-//! What only the logs, the snapshots and the nodes of old releases need.
+//! Compatibility with data and peers from older releases.
 
 pub mod format_2;
 

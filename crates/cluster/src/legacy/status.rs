@@ -1,9 +1,10 @@
-//! The short status of old nodes, which has no readings of their clocks. Pure.
+//! Support for peers whose status has no clock report.
 
 use tollkeeper_engine::time::Now;
 use tollkeeper_platform::clock::ClockReport;
 
-/// Works out a node's clock from how far it is ahead of cluster time, which is `now`.
+/// Reconstructs a peer's clock report from how far its system clock is ahead of the cluster time
+/// `now`.
 pub(crate) fn clock_report(ahead_nanos: u64, now: Now, raw: u64) -> ClockReport {
     let system = now.time.as_nanos().saturating_add(ahead_nanos);
     ClockReport { system, extrapolated: None, raw }

@@ -1,18 +1,19 @@
-//! Self-replacement: the leader brings back a node that has lost its data, under a new number.
+//! Automatic replacement of members that have lost their data (`--self-replace`).
 //!
-//! Raft trusts that a number keeps its votes and entries. So an empty node gets the next number of
-//! its [seat](stable_node_id), in four steps:
+//! Raft assumes that a node never forgets its votes or its log, so a node with an empty disk cannot
+//! safely rejoin under its old Raft node id. The leader instead assigns it the next Raft node id
+//! for its [stable node id](stable_node_id):
 //!
-//! 1. The leader takes a *ticket* from the empty node, which voids all earlier tickets.
-//! 2. It commits the new number as a learner, in place of any other learner on that seat.
-//! 3. It sends the node the number with the ticket.
-//! 4. Once the node has caught up, one change gives it the vote of the seat's old number.
+//! 1. The leader requests a *ticket* from the empty node, which invalidates all earlier tickets.
+//! 2. The leader commits the new id as a learner, and removes any other learner with the same
+//!    stable node id.
+//! 3. The leader sends the new id and the ticket to the node.
+//! 4. Once the node has caught up, one membership change promotes it and removes the old voter.
 //!
-//! Step 2 fails if the members have changed since before step 1. So no number is committed twice,
-//! only one process can take it, and a [learner] that is dropped can no longer be taken. After a
-//! crash at any step, a leader begins again with another number, or goes on with step 4.
-//!
-//! [learner]: crate::CatchUpStatus::Learner
+//! Step 2 fails if the membership has changed since before step 1. As a result, no id is committed
+//! twice, only one process can adopt an id, and the id of a removed learner can no longer be
+//! adopted. After a crash at any step, a leader either starts over with another id or continues
+//! with step 4.
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -32,37 +33,32 @@ use crate::types::{
     LogId, Member, MemberFault, Membership, NodeId, STABLE_NODE_ID_MODULUS, stable_node_id,
 };
 
-/// The released name by which operators filter these log lines.
+/// Operators filter logs by this released name, so it must not change.
 const LOG_TARGET: &str = "tollkeeper::cluster::seats";
 
-/// How often the leader looks at the seats.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why a seat has no new node yet.
+/// The reason why an empty node has not been replaced.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplacementError {
-    /// This node does not lead, or another change of the members has not ended.
+    /// This node is not the leader, or another membership change is in progress.
     #[error("only a leader whose last change of the members is committed can give out a number")]
     MembershipUnstable,
-    /// A member would refuse the certificate of the seat for another number.
+    /// The member might reject the node's certificate once the node has a new Raft node id.
     #[error("node {0} may run an older version, which knows no seats; upgrade it first")]
     OutdatedMember(NodeId),
-    /// The node gave no ticket.
     #[error("no empty node with --self-replace answers at {0}")]
     NoTicket(String),
-    /// The node did not confirm its number. It may have taken it.
+    /// The node did not confirm its new id, but may have adopted it.
     #[error("the node at {0} has not confirmed its number")]
     Unconfirmed(String),
-    /// The change of the members was refused.
     #[error(transparent)]
     Refused(MembershipError),
 }
 
 impl ClusterNode {
-    /// Makes the empty node on a seat a learner, and returns its new number.
-    ///
-    /// # Errors
-    /// See [`ReplacementError`]. It is safe to try again.
+    /// Adds the empty node at `member` as a learner, and returns its new Raft node id. Safe to
+    /// retry after any error.
     pub async fn replace_empty_node(
         &self,
         stable_id: NodeId,
@@ -84,7 +80,7 @@ impl ClusterNode {
 
         let node = replacer.next_node_id(stable_id);
         let address = member.peer.clone();
-        // The first peer request also waits for its connection.
+        // The first request also has to wait for the connection.
         let within = 2 * self.timing.handshake_timeout();
         let steps = async {
             let no_ticket = || ReplacementError::NoTicket(address.clone());
@@ -113,7 +109,7 @@ impl ClusterNode {
     }
 }
 
-/// The seats as a leader has found them at one moment.
+/// A leader's view of a committed membership, on which its changes are conditional.
 struct Replacer<'a> {
     leader: &'a ClusterNode,
     members: Membership,
@@ -121,8 +117,8 @@ struct Replacer<'a> {
 }
 
 impl<'a> Replacer<'a> {
-    /// The seats, if this node leads and has applied the entry of its members. Then it also knows
-    /// all that were removed.
+    /// Returns `None` unless this node is the leader and has applied the latest membership entry.
+    /// Only then is its set of removed nodes complete.
     fn if_stable(leader: &'a ClusterNode, identity: InstanceIdentity) -> Option<Self> {
         leader.ensure_leader().ok()?;
         let members = Membership::clone(&leader.raft.metrics().borrow_watched().membership_config);
@@ -130,11 +126,12 @@ impl<'a> Replacer<'a> {
         is_applied.then_some(Self { leader, members, identity })
     }
 
-    /// Does what is due on each seat. `before` is the log entry that had the members at the
-    /// leader's last look.
+    /// Advances every pending replacement by one step. `before` is the log id of the membership at
+    /// the previous call.
     async fn reconcile_all(&self, before: Option<LogId>) -> Result<(), ReplacementError> {
         if self.members.get_joint_config().len() > 1 {
-            // A change of the voters has two entries. A leader may die between them.
+            // Joint consensus takes two entries, and a leader may fail between them. Complete the
+            // change if it is still pending since the previous call.
             let second_entry = ChangeMembers::AddVoterIds([].into());
             let is_left_over = before == *self.members.log_id();
             return if is_left_over { self.change_membership(second_entry).await } else { Ok(()) };
@@ -151,7 +148,8 @@ impl<'a> Replacer<'a> {
         result
     }
 
-    /// Does the next step for a member that has the highest number on its seat, if one is due.
+    /// Performs the next replacement step for `node`, if any. `node` must be the newest member with
+    /// its stable node id.
     async fn reconcile_node(&self, node: NodeId) -> Result<(), ReplacementError> {
         let Some(member) = self.members.get_node(&node) else { return Ok(()) };
         let stable_id = stable_node_id(node);
@@ -169,8 +167,8 @@ impl<'a> Replacer<'a> {
             return self.leader.promote(node).await.map(drop).map_err(ReplacementError::Refused);
         }
 
-        // The seat's old node may be back with its data, for example if its volume was only not
-        // mounted. If it answers now, the silent learner that was to replace it is removed.
+        // The learner is unresponsive. The old voter may be back with its data, for example if its
+        // volume was merely unmounted. In that case, abandon the replacement.
         match self.members.voter_ids().find(|voter| stable_node_id(*voter) == stable_id) {
             Some(old) if self.leader.fetch_status(old).await.is_some() => {
                 self.change_membership(ChangeMembers::RemoveNodes([node].into())).await
@@ -179,7 +177,8 @@ impl<'a> Replacer<'a> {
         }
     }
 
-    /// A number on this seat that is above those of all members and all removed nodes.
+    /// Returns a Raft node id for `stable_id` that is higher than any that a current or removed
+    /// member has used for it.
     fn next_node_id(&self, stable_id: NodeId) -> NodeId {
         let removed = self.leader.peers.local().removed.borrow();
         let used = self.members.nodes().map(|(node, _)| *node).chain(removed.iter().copied());
@@ -195,7 +194,7 @@ impl<'a> Replacer<'a> {
         next
     }
 
-    /// Changes the members, unless they have changed meanwhile.
+    /// Commits `change`, unless the membership has changed since `self` was created.
     async fn change_membership(
         &self,
         change: ChangeMembers<NodeId, Member>,
@@ -211,7 +210,7 @@ impl<'a> Replacer<'a> {
     }
 }
 
-/// Replaces empty nodes whenever this node leads, until it is dropped.
+/// Replaces empty members whenever this node is the leader. Returns once the node is dropped.
 pub async fn run_self_replacement(running: Weak<ClusterNode>, identity: InstanceIdentity) {
     let Some(peers) = running.upgrade().map(|node| node.peers.clone()) else { return };
     peers.local().reuses_stable_node_ids.store(true, Ordering::Relaxed);

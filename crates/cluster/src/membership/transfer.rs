@@ -1,4 +1,4 @@
-//! Transfers the leadership to another voter.
+//! Leadership transfer, which changes the leader without waiting for an election timeout.
 
 use std::time::Duration;
 
@@ -9,37 +9,29 @@ use openraft::errors::Fatal;
 use crate::node::ClusterNode;
 use crate::types::{NodeId, NotLeader, TypeConfig};
 
-/// Why the leadership was not transferred.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
-    /// This node has no leadership to transfer.
     #[error(transparent)]
     NotLeader(#[from] NotLeader),
-    /// The node that the operator named is not a voter.
     #[error("node {0} has no vote, so it cannot lead")]
     NotVoter(NodeId),
     /// This node is the only voter.
     #[error("there is no other node to lead")]
     NoSuccessor,
-    /// No other node leads yet. The successor may still take over.
+    /// No other node is the leader yet. The successor may still take over.
     #[error("node {to} has not taken over within {} ms", within.as_millis())]
     TimedOut {
-        /// The successor.
         to: NodeId,
-        /// How long this node has waited.
         within: Duration,
     },
-    /// Raft has stopped.
     #[error(transparent)]
     Stopped(#[from] Box<Fatal<TypeConfig>>),
 }
 
 impl ClusterNode {
-    /// Transfers the leadership to a voter: to `to`, or to the one that is best prepared. Returns
-    /// the new leader once it leads.
+    /// Transfers leadership to the voter `to`, or to the best successor if `to` is `None`.
     ///
-    /// # Errors
-    /// See [`TransferError`].
+    /// Waits for the new leader and returns it. It may not be the node that was chosen.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
         self.ensure_leader()?;
         let this_node = self.proposals.node();
@@ -62,8 +54,10 @@ impl ClusterNode {
         leader.ok_or(TransferError::TimedOut { to, within: self.timing.transfer() })
     }
 
-    /// A successor does not wait for this leader's lease, and may take over even after a transfer
-    /// has timed out. So early replies end for the whole term.
+    /// Stops early replies for the rest of this term, and waits for the outstanding ones to commit.
+    ///
+    /// Early replies cannot resume after a failed transfer. The successor does not wait for this
+    /// leader's lease, and may take over even after the transfer has timed out.
     pub(super) async fn drain_early_replies(&self) {
         if let Some(early_replies) = &self.early_replies {
             let term = self.raft.metrics().borrow_watched().current_term;
@@ -71,14 +65,14 @@ impl ClusterNode {
         }
     }
 
-    /// The voter that can take over soonest: it answers, and has most of the log.
+    /// Returns the voter with the longest log, preferring voters that report that they can lead.
     fn successor(&self) -> Option<NodeId> {
         let statuses = self.peer_statuses();
         let metrics = self.raft.metrics().borrow_watched().clone();
         let logs = metrics.replication.iter().flatten();
         let others = logs.filter(|(node, _)| **node != metrics.id && self.is_voter(**node));
         let best = others.max_by_key(|(node, matched)| {
-            // A node without a status has `None`, which ranks lowest.
+            // A node that did not respond has `None`, which ranks lowest.
             let can_lead = statuses.get(node).map(|status| status.can_lead);
             let last_index = matched.as_ref().map(|log_id| log_id.index);
             (can_lead, last_index)

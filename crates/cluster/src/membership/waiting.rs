@@ -1,11 +1,12 @@
-//! Connects a node with an empty data directory to other nodes. It has no Raft, so it never votes.
-//! It waits for an invitation, or for a new number on its [seat] (`seats.rs`). `states` decides
-//! what each message does, and this file reads and writes their bytes.
+//! Runs a node that has an empty data directory until it joins or creates a cluster.
 //!
-//! A *ticket* is a number that an empty node hands to a leader. The node takes a new number only
-//! together with its latest ticket. To *found* a cluster is to create it by `cluster init`.
+//! An empty node cannot tell a first start from a lost disk, so it must not vote. A *waiting* node
+//! runs no Raft instance. It waits to be invited, to be assigned a new Raft node id (see
+//! `self_replacement`), or to *bootstrap* a cluster with `cluster init`. This module encodes and
+//! decodes the messages, and `states` decides their effect.
 //!
-//! [seat]: crate::stable_node_id
+//! A *ticket* is a number that a waiting node issues to a leader. The node accepts a new Raft node
+//! id only together with its latest ticket.
 
 mod states;
 
@@ -33,58 +34,57 @@ use states::{EmptyNode, Message, Origin, Outcome};
 
 pub use states::{Invitation, Refusal};
 
-/// The released name by which operators filter these log lines.
+/// Operators filter logs by this released name, so it must not change.
 const LOG_TARGET: &str = "tollkeeper::cluster::waiting";
 
-/// The peer request for a ticket. The answer has 8 bytes.
+/// The first byte of a request for a ticket. The response is a little-endian `u64`.
 const TICKET_REQUEST: u8 = 4;
 
-/// First byte of an invitation under a new number. The ticket, the number and the cluster's id and
-/// seed follow.
+/// The first byte of an invitation to join under a new Raft node id. It is followed by the ticket,
+/// the node id, and the cluster's id and seed.
 const REPLACEMENT_INVITATION: u8 = 5;
 
-/// The answer to an invitation that the node follows.
+/// The response to an accepted invitation.
 pub(crate) const ACCEPTED: &[u8] = b"ok";
 
-/// A node that is about to wait.
+/// The settings of a waiting node.
 pub struct JoinConfig {
-    /// The number with which it was started.
     pub stable_node_id: NodeId,
-    /// The name of its cluster.
+    /// The name of the cluster.
     pub name: String,
-    /// A random number from which its tickets count. `None`: it takes no new number.
+    /// A random initial value for the ticket counter. With `None`, the node never accepts a new
+    /// Raft node id.
     pub first_ticket: Option<u64>,
-    /// The clocks by which a cluster's claim on the node ends.
+    /// Used to expire a cluster's claim on the node.
     pub clocks: Arc<dyn Clocks>,
 }
 
-/// A node that waits.
+/// A node that is waiting to join a cluster.
 pub struct WaitingNode {
-    /// Its transport, which must [serve](WaitingNode::serve).
+    /// The transport. The caller must run it with [`WaitingNode::serve`].
     pub peers: Peers,
-    /// What the node has heard from peers and operators so far.
     pub state: Arc<WaitingState>,
-    /// Resolves when it joins the cluster of another node.
+    /// Resolves when the node should join another node's cluster.
     pub invitation: oneshot::Receiver<Invitation>,
 }
 
-/// The state of a node that waits, which its peers and its operator share.
+/// The state of a waiting node, shared by the peer listener and the admin API.
 pub struct WaitingState {
     stable_node_id: NodeId,
     accepts_new_id: bool,
     clocks: Arc<dyn Clocks>,
     node: Mutex<EmptyNode>,
     join: Mutex<Option<oneshot::Sender<Invitation>>>,
-    /// Why it takes no part, once a peer has taken it for a member.
+    /// The error to report to operators, once a peer has treated this empty node as a member.
     pub problem: Arc<OnceLock<String>>,
 }
 
-/// A `cluster init` that runs at this node. If this is dropped before its end, the node is empty
-/// again.
+/// A guard for a running `cluster init`. The node refuses invitations meanwhile. Dropping the guard
+/// without finishing makes the node available again.
 pub struct ClusterBootstrap<'s>(&'s WaitingState);
 
 impl WaitingNode {
-    /// Answers the requests of peers until the future is dropped. It is boxed so that only this
+    /// Responds to peer requests until the future is dropped. The future is boxed so that only this
     /// crate compiles the server.
     pub fn serve(peers: Peers, listener: Box<dyn Listen>) -> BoxFuture<'static, ()> {
         Box::pin(async move { peers.serve_peer_requests::<StateMachine>(listener).await })
@@ -92,10 +92,7 @@ impl WaitingNode {
 }
 
 impl JoinConfig {
-    /// Makes the transport on which the node waits.
-    ///
-    /// # Errors
-    /// The cluster's name is too long.
+    /// Creates the waiting node and its transport. Fails if the cluster name is too long.
     pub fn into_waiting(self, net: Arc<dyn Net>, timing: Timing) -> io::Result<WaitingNode> {
         let Self { stable_node_id, name, first_ticket, clocks } = self;
         let mut local = LocalNode::new(stable_node_id, NO_CLUSTER, name)?;
@@ -116,8 +113,11 @@ impl JoinConfig {
     }
 }
 
-/// Invites these nodes, all at the same time. Returns for each whether it accepts, or why not. A
-/// node saves nothing until [`confirm`], or another peer request for a member, reaches it.
+/// Invites `nodes` to the cluster `identity` concurrently, and returns a result for each node, in
+/// order.
+///
+/// An invited node persists nothing until it receives [`confirm`] or another request that is only
+/// sent to members.
 pub async fn invite(
     peers: &Peers,
     nodes: &[NodeId],
@@ -135,28 +135,25 @@ async fn invite_one(peers: &Peers, node: NodeId, identity: InstanceIdentity) -> 
     }
 }
 
-/// Tells nodes that were invited that they are members now. If this is lost, the next request for
-/// their status does the same.
+/// Tells invited nodes that they are now members. If the message is lost, the next periodic status
+/// request has the same effect.
 pub async fn confirm(peers: &Peers, nodes: &[NodeId]) {
     let request = Bytes::from_static(&[STATUS_REQUEST]);
     join_all(nodes.iter().map(|node| peers.request(*node, request.clone()))).await;
 }
 
-/// Takes a ticket from the waiting node that answers as `node`.
 pub(crate) async fn request_ticket(peers: &Peers, node: NodeId, within: Duration) -> Option<u64> {
     let answer =
         peers.request_with_timeout(node, Bytes::from_static(&[TICKET_REQUEST]), Some(within)).await;
     answer.ok()?.try_get_u64_le().ok()
 }
 
-/// The peer request that gives a number to the node whose last ticket this is.
 pub(crate) fn encode_replacement(ticket: u64, node: NodeId, identity: InstanceIdentity) -> Bytes {
     let ticket = ticket.to_le_bytes();
     let node = node.to_le_bytes();
     [&[REPLACEMENT_INVITATION][..], &ticket, &node, &identity.encode()].concat().into()
 }
 
-/// Reads a peer request. Returns `None` if it is malformed.
 fn read_message(request: &[u8]) -> Option<Message> {
     let (&kind, mut rest) = request.split_first()?;
     Some(match kind {
@@ -173,16 +170,12 @@ fn read_message(request: &[u8]) -> Option<Message> {
 }
 
 impl WaitingState {
-    /// Begins a `cluster init` at this node.
-    ///
-    /// # Errors
-    /// Why the node creates no cluster now.
     pub fn begin_bootstrap(&self) -> Result<ClusterBootstrap<'_>, Refusal> {
         self.lock().begin_bootstrap(self.now())?;
         Ok(ClusterBootstrap(self))
     }
 
-    /// From now on, the node neither joins nor creates a cluster.
+    /// Refuses all further invitations and bootstrap attempts.
     pub fn close(&self) {
         self.lock().close();
     }
@@ -195,7 +188,6 @@ impl WaitingState {
         self.node.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Says, once, that a peer takes this node for a member.
     fn report_data_loss(&self, peer: NodeId) {
         let node = self.stable_node_id;
         self.problem.get_or_init(|| {
@@ -217,26 +209,20 @@ impl WaitingState {
         logging::info!(target: LOG_TARGET, peer, node = invitation.node, "joins a cluster");
         let join = self.join.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(join) = join {
-            // Nobody listens if the node is stopping.
+            // The receiver is gone if the node is shutting down.
             let _ = join.send(invitation);
         }
     }
 }
 
 impl ClusterBootstrap<'_> {
-    /// Checks that the node may go on.
-    ///
-    /// # Errors
-    /// A peer has taken it for a member meanwhile, or it stops.
+    /// Fails if a peer has since treated this node as a member, or if the node is shutting down.
     pub fn check(&self) -> Result<(), Refusal> {
         self.0.lock().ensure_bootstrapping()
     }
 
-    /// Creates the cluster with `save`, unless the node may no longer. No message is handled
-    /// meanwhile.
-    ///
-    /// # Errors
-    /// Those of [`ClusterBootstrap::check`] and of `save`.
+    /// Calls `save` to persist the new cluster, unless [`ClusterBootstrap::check`] would fail. No
+    /// message is handled while `save` runs.
     pub fn finish<E: From<Refusal>>(
         self,
         cluster: [u8; 16],
@@ -280,7 +266,8 @@ impl peer::PeerHandler for WaitingState {
                 Bytes::from_static(ACCEPTED)
             }
             (_, Ok(Outcome::Ticket(ticket))) => Bytes::copy_from_slice(&ticket.to_le_bytes()),
-            // The other askers would take a text for a ticket, or for a status.
+            // Only an invitation is refused with text. Other callers would parse the text as a
+            // ticket or a status.
             (Message::Invite(_), Err(refusal)) => refusal.to_string().into(),
             _ => Bytes::new(),
         }

@@ -1,13 +1,7 @@
-//! Alarms: what an operator must act on. The log, `cluster status` and the metrics all take them
-//! from here, and `docs/operating/troubleshooting.md` has a row for each.
+//! Alarms: conditions that need an operator, each with a message that says what to do.
 //!
-//! The monitor asks for them in each [round]. Among their causes are the [flaws] of peers,
-//! [write-offs], and the lack of [early replies].
-//!
-//! [flaws]: crate::MemberFault
-//! [round]: super::monitor
-//! [write-offs]: tollkeeper_engine::shares
-//! [early replies]: crate::early_replies
+//! The monitor evaluates the alarms in each round. The server log, `cluster status` and the metrics
+//! all use these definitions, and `docs/operating/troubleshooting.md` has a row for each alarm.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -27,14 +21,13 @@ use crate::types::{MemberFault, NodeId};
 
 use super::ClusterNode;
 
-/// What to do if no leader can replace a node.
+/// Appended to the advice to replace a node, in case there is no leader to do it.
 pub(crate) const NO_QUORUM_ADVICE: &str = "That needs a majority of the nodes, with their \
     data. If most have lost it for good, stop all nodes, and run `tollkeeper cluster recover` at \
     one that has its data";
 
 impl ClusterNode {
-    /// Returns the name of each alarm. A raised alarm also has a text that says what is wrong and
-    /// what to do.
+    /// Returns the name of every alarm, with a message if the alarm is raised.
     pub fn alarms(&self) -> [(&'static str, Option<String>); 13] {
         let disk = self.disk_usage();
         let diverged = self.stats.counts.diverged.load(Ordering::Relaxed).then(|| {
@@ -74,7 +67,7 @@ impl ClusterNode {
         ]
     }
 
-    /// Why Redis clients get no early replies, although this node was told to give them.
+    /// Explains why Redis clients get no early replies, although they are enabled on this node.
     fn early_reply_alarm(&self) -> Option<String> {
         let early_replies = self.early_replies.as_ref()?;
         let lacks_flag = |leader: &NodeId| {
@@ -90,11 +83,11 @@ impl ClusterNode {
         }
     }
 
-    /// Notes how long this node has waited for the log. Call it in each round.
+    /// Records the longest wait for the log since the last call. Call it once per monitor round.
     pub(super) fn record_waits(&self) {
         let commit = self.stats.latency.batch_delay().take_longest();
         let longest = commit.max(self.proposals.take_longest_wait());
-        // Without a leader nothing is committed, and the node says that instead.
+        // Nothing commits without a leader, and that condition is reported separately.
         let longest = longest.filter(|_| self.leader().is_some());
         let slow_wait = self.stats.latency.slow_threshold(self.timing);
         self.stats
@@ -103,23 +96,23 @@ impl ClusterNode {
             .record_second(longest.map(Duration::from_nanos), slow_wait);
     }
 
-    /// How late the log is, if it keeps taking longer than this node's callers wait.
+    /// Returns a report if commit latency persistently exceeds the timeouts of this node's callers.
     pub fn late_log(&self) -> Option<LateLogReport> {
         self.stats.latency.late_log().report()
     }
 
-    /// Notes a request that the log has not decided `within` the time that its caller could wait.
+    /// Records that the log did not decide a request within its caller's timeout, `within`.
     pub fn record_deadline_miss(&self, within: Nanos) {
         self.stats.latency.missed_waits.add(within.get());
     }
 
-    /// Compares the time of the log with that of its callers. Call it in each round, after the
-    /// other nodes were asked for their status.
+    /// Compares commit latency with the callers' timeouts. Call it once per monitor round, after
+    /// the status requests that measure the round trips.
     pub(super) fn update_late_log(&self, voters: &[NodeId]) {
         let log_latency = self.proposals.applied_waits.take_average();
         let caller_timeout = self.stats.latency.missed_waits.take_average();
         let mut round_trips = core::mem::take(&mut *self.stats.latency.round_trips());
-        // A node that is gone lets requests time out too, but loses its link.
+        // Requests to a failed node also time out. Unlike a distant node, it has no link.
         round_trips.retain(|node, _| self.links.is_up(*node));
         let this_node = self.proposals.node();
         round_trips.insert(this_node, Duration::ZERO);
@@ -138,7 +131,7 @@ impl ClusterNode {
         });
     }
 
-    /// The members that have lost their data, or have a clone.
+    /// Returns the current members that have lost data or have a duplicate process.
     fn faulty_members(&self) -> impl Iterator<Item = FaultyMember> {
         let members = self.raft_status().members;
         let flawed =
@@ -146,7 +139,6 @@ impl ClusterNode {
         flawed.filter(move |flawed| members.iter().any(|member| member.node == flawed.node))
     }
 
-    /// The alarm about a member that has lost all or part of its data.
     fn data_loss_alarm(&self, FaultyMember { node, fault }: FaultyMember) -> Option<String> {
         let description = match fault {
             MemberFault::Empty => "has an empty data directory",
@@ -173,7 +165,6 @@ struct FaultyMember {
     fault: MemberFault,
 }
 
-/// The alarm about a second process with a member's number.
 fn duplicate_alarm(FaultyMember { node, fault }: FaultyMember) -> Option<String> {
     let MemberFault::Duplicate(address) = fault else { return None };
     Some(format!(
@@ -202,7 +193,7 @@ fn log_full_alarm(disk: &DiskUsage) -> Option<String> {
     })
 }
 
-/// The alarm about limits whose write-offs keep nodes from answering from memory.
+/// Reports limits with so many write-offs that some nodes are refused a quota share.
 fn write_off_alarm(host: &dyn Host, now: Now) -> Option<String> {
     let state = host.state();
     let bound = state.outstanding_shares().bound()?;
@@ -227,13 +218,14 @@ fn write_off_alarm(host: &dyn Host, now: Now) -> Option<String> {
     ))
 }
 
-/// The alarm about a cluster whose wall time is far from the clocks of a majority.
+/// Reports that the cluster's wall time is far from the clocks of a majority.
 fn clock_alarm(now: Now, correction: ClockCorrection) -> Option<String> {
     let cluster_wall = now.aligned().as_nanos();
     let direction = if cluster_wall > correction.target { "ahead of" } else { "behind" };
     let effect = if now.calendar() > now.utc { ", so calendar windows stand still" } else { "" };
 
-    // No alarm while this node catches up: its own time is old, but the cluster's may be right.
+    // A pending step raises no alarm. This node's time is stale while it catches up, but the
+    // cluster's time may be correct.
     let is_off = cluster_wall.abs_diff(correction.target) > WINDOW_OFFSET_NANOS_MIN
         && correction.step_to.is_none();
     is_off.then(|| {

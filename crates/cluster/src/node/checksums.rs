@@ -1,28 +1,29 @@
-//! When the nodes hash their tables. [`super::monitor`] compares the hashes.
+//! Schedules the checksum entries with which nodes detect diverged state. The monitor compares the
+//! hashes.
 //!
-//! A larger state is hashed less often: every 30 rounds of status requests below a million keys,
-//! every 90 with two million, and every 600 from 19 million on.
+//! A larger state is hashed less often: every 30 monitor rounds below a million keys, every 90 at
+//! two million, and every 600 from 19 million.
 
 use tollkeeper_engine::state::State;
 
 use super::ClusterNode;
 
-/// After this many rounds of status requests, the leader has all nodes hash their tables.
+/// The minimum number of monitor rounds between checksums. A round takes about a second.
 pub(super) const ROUNDS_PER_CHECKSUM: u64 = 30;
 
-/// For each so many keys of the state, the leader leaves out one hash, but at most 19 in a row.
+/// Between two checksums, the leader skips one for each multiple of this many keys, up to
+/// [`SKIPPED_HASHES_MAX`].
 const KEYS_PER_SKIPPED_HASH: u64 = 1_000_000;
 
 const SKIPPED_HASHES_MAX: u64 = 19;
 
-/// So many bytes of totals take about as long to hash as one key.
+/// This many bytes of usage totals take about as long to hash as one key.
 const TOTALS_BYTES_PER_KEY: u64 = 256;
 
-/// Nodes of 0.4.0 apply no entry while they hash. So a larger state is not hashed until they are
-/// gone.
+/// The largest state that is hashed until all nodes are upgraded. Release 0.4.0 stops applying
+/// entries while it hashes.
 const CHECKSUM_KEYS_MAX: u64 = 200_000;
 
-/// The state is too large to be hashed.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the state has {0} counters and keys, but at most {CHECKSUM_KEYS_MAX} are hashed until all nodes are upgraded"
@@ -30,10 +31,8 @@ const CHECKSUM_KEYS_MAX: u64 = 200_000;
 pub struct TooLargeToHash(u64);
 
 impl ClusterNode {
-    /// If this node leads, its next entry makes all nodes hash their tables.
-    ///
-    /// # Errors
-    /// See [`TooLargeToHash`].
+    /// Requests a checksum. If this node is the leader, its next entry makes every node hash its
+    /// state.
     pub fn request_hash(&self) -> Result<(), TooLargeToHash> {
         let size = self.host.state().size();
         if size > CHECKSUM_KEYS_MAX && !self.host.state().are_holds_enabled() {
@@ -46,7 +45,6 @@ impl ClusterNode {
     }
 }
 
-/// After how many rounds a state of this size is hashed.
 pub(super) fn rounds_per_checksum(state: &State) -> u64 {
     let keys = state.size() + state.totals().bytes() / TOTALS_BYTES_PER_KEY;
     ROUNDS_PER_CHECKSUM * (1 + SKIPPED_HASHES_MAX.min(keys / KEYS_PER_SKIPPED_HASH))

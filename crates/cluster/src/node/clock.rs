@@ -1,12 +1,8 @@
-//! The wall time of the cluster, as operators see it and repair it.
+//! Compares the cluster's wall time with the clocks of a majority, and repairs it on request.
 //!
-//! A *correction* says which wall time the clocks of a majority show.
-//!
-//! For example, the machines' clocks were an hour fast and are set back. Windows cannot go back
-//! with them, so they are now an hour ahead: that is the [lead]. An operator ends it with
-//! [`ClusterNode::repair_clock`].
-//!
-//! [lead]: tollkeeper_engine::time::WindowOffset
+//! Suppose that the system clocks were an hour fast, and are then corrected. Rate-limit windows
+//! cannot move backwards, so they keep a [window offset](tollkeeper_engine::time::WindowOffset) of
+//! an hour. An operator removes the offset with [`ClusterNode::repair_clock`].
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -22,48 +18,45 @@ use crate::version_gate::OutdatedMember;
 
 use super::ClusterNode;
 
-/// How long a repair may take, besides the time in which this node copies its table.
+/// The timeout for a repair. Time that this node spends copying its table does not count.
 const REPAIR_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// How often to look whether a repair is done.
+/// How often to check whether a repair has finished.
 const REPAIR_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Why the wall time of the cluster was not repaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClockRepairError {
-    /// Only the leader sets the clock.
     #[error(transparent)]
     NotLeader(#[from] NotLeader),
-    /// The leader cannot tell which time is right.
+    /// The leader cannot determine the correct time.
     #[error("the nodes that answer do not agree on the time; set their clocks first")]
     NoAgreement,
-    /// A member may not know the entry that sets the clock.
+    /// A member may not support the entry that sets the clock.
     #[error(transparent)]
     OutdatedMember(#[from] OutdatedMember),
-    /// The clock was still wrong at the end of the wait.
     #[error("the clock was not set in time; run the command again")]
     TimedOut,
 }
 
 impl ClusterNode {
-    /// The time by this node's log, and what the clocks of a majority say about it.
+    /// Returns the time according to this node's log, and the correction that a majority's clocks
+    /// call for. `None` if either is unknown.
     pub(super) fn clock(&self) -> Option<(Now, ClockCorrection)> {
         let raw = self.clocks.raw();
         let now = self.proposals.applied().now_at(raw)?;
         Some((now, self.stats.majority_clock().correction(now, raw)?))
     }
 
-    /// By how many seconds windows are ahead of the clocks of a majority, if one answers.
+    /// Returns how far windows are ahead of a majority's clocks, or `None` unless a majority has
+    /// reported.
     pub fn window_offset_seconds(&self) -> Option<f64> {
         let (now, correction) = self.clock()?;
         Some((i128::from(now.aligned().as_nanos()) - i128::from(correction.target)) as f64 / 1e9)
     }
 
-    /// Sets wall time to the clocks of a majority. Windows that then lie in the future become the
-    /// current ones, and keep their usage.
+    /// Sets the cluster's wall time to that of a majority's clocks, and waits for the result.
     ///
-    /// # Errors
-    /// See [`ClockRepairError`].
+    /// Windows that would then be in the future become the current windows, and keep their usage.
     pub async fn repair_clock(&self) -> Result<(), ClockRepairError> {
         self.ensure_leader()?;
         let Some((now, _)) = self.clock().filter(|(_, correction)| correction.is_certain) else {
@@ -83,6 +76,7 @@ impl ClusterNode {
             sleep(REPAIR_INTERVAL).await;
             let before = core::mem::replace(&mut applied, self.proposals.applied().log_id);
             let last = self.raft.metrics().borrow_watched().last_log_index;
+            // An entry that stays unapplied is taken to mean that the table is being copied.
             let is_copying = before == applied && last > applied.map(|id| id.index);
             if !(is_copying && self.is_in_contact()) {
                 waited += REPAIR_INTERVAL;
@@ -93,7 +87,6 @@ impl ClusterNode {
         if self.is_clock_in_sync() { Ok(()) } else { Err(ClockRepairError::TimedOut) }
     }
 
-    /// Whether wall time is within a second of the clocks of a majority.
     fn is_clock_in_sync(&self) -> bool {
         self.clock().is_some_and(|(now, correction)| {
             now.aligned().as_nanos().abs_diff(correction.target) < SECOND

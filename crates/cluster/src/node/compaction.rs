@@ -1,18 +1,17 @@
-//! Keeps the log within its [budget], and leaves space on the disk for the next snapshot.
+//! Keeps the log within its [budget](crate::LogBudget), and leaves disk space for the next
+//! snapshot.
 //!
-//! - When the log has grown by a step since the last snapshot, the node takes a snapshot.
-//! - When there is a new snapshot, the node deletes the entries that the previous snapshot covers;
-//!   a node that was away for a moment still finds the newer ones.
-//! - When the log reaches three quarters of its allowed size, the node deletes all entries that the
-//!   last snapshot covers.
-//! - When the disk is short of space, the node keeps only its last snapshot.
-//! - When the log is full, the node appends no requests until a snapshot lets it shrink, and [hands
-//!   over](super::handover) if it leads.
+//! - The node takes a snapshot whenever the log has grown by one *step*, normally `STEP_BYTES`.
+//! - After a snapshot, the node purges only the entries that the previous snapshot covers, so that
+//!   a briefly absent follower can still catch up from the log.
+//! - At three quarters of the allowed log size, the node purges all entries that the newest
+//!   snapshot covers.
+//! - If disk space is low, the node keeps only the newest snapshot.
+//! - If the log is full, the node appends no requests until a snapshot allows a purge. A leader
+//!   also transfers leadership (see `handover`).
 //!
-//! A *step* is usually `STEP_BYTES`. Asking Raft for a purge or a snapshot fails only if Raft has
-//! stopped. `ClusterNode::wait_stopped` reports that, so the error is ignored here.
-//!
-//! [budget]: crate::LogBudget
+//! Triggering a purge or a snapshot fails only if Raft has stopped. `ClusterNode::wait_stopped`
+//! reports that, so such errors are ignored here.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -28,44 +27,40 @@ use crate::timing::tick::Tick;
 use super::handover::Handover;
 use super::{ClusterNode, LocalSnapshotError};
 
-/// How often a node measures its log and its disk. While the log is idle, each slow tick is
-/// enough.
+/// How often the log and the disk are measured. An idle log is measured only on the slow tick.
 const MEASURE_INTERVAL: Duration = Tick::FAST;
 
-/// A log that grows by no more entries between two measurements counts as idle. Shareholders
-/// renew their leases also without requests.
+/// The log is idle if it grows by at most this many entries between measurements. Share holders
+/// renew their leases even without traffic.
 const IDLE_ENTRIES_MAX: u64 = 2;
 
-/// How much the log grows between two snapshots. A node replays this much in less than a second. If
-/// a snapshot is larger, the step grows to its size, so that snapshots write no more than the log
-/// does. But a step is never more than a quarter of the log's allowed or actual size, whichever is
-/// larger.
+/// How much the log grows between snapshots. Replaying this much takes less than a second.
+///
+/// If a snapshot is larger, its size is used instead, so that snapshots write no more than the log
+/// does. The step is capped at a quarter of the log's allowed or actual size, whichever is larger.
 const STEP_BYTES: u64 = 64 << 20;
 
-/// The size of a usual counter in a snapshot.
+/// The size of a typical counter in a snapshot.
 const COUNTER_BYTES: u64 = 32;
 
-/// The pause after a snapshot that could not be written.
+/// The delay before retrying a failed snapshot.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(5);
 
-/// How long an operator waits for the log to shrink. A leader keeps entries that it is sending.
+/// How long [`ClusterNode::compact`] waits for the purge. A leader retains entries that it is still
+/// replicating.
 const PURGE_TIME_MAX: Duration = Duration::from_secs(3);
 
 impl ClusterNode {
-    /// How this node uses its disk.
     pub fn disk_usage(&self) -> DiskUsage {
         self.log.disk_usage()
     }
 
-    /// About how many bytes of the log this node would replay after a restart.
+    /// Returns approximately how much of the log this node would replay after a restart.
     pub fn bytes_to_replay(&self) -> u64 {
         self.log.log.bytes_from(self.raft_status().snapshot.unwrap_or_default())
     }
 
-    /// Takes a snapshot, and deletes the entries that it covers. This needs no majority.
-    ///
-    /// # Errors
-    /// The snapshot could not be written.
+    /// Takes a snapshot, and purges the entries that it covers. Does not need a quorum.
     pub async fn compact(&self) -> Result<(), LocalSnapshotError> {
         let index = self.snapshot_at(self.status().applied).await?.index;
         let purge = async {
@@ -73,16 +68,17 @@ impl ClusterNode {
                 let _ = self.raft.trigger().purge_log(index).await;
                 sleep(MEASURE_INTERVAL).await;
             }
-            // Files are removed once the purge is on disk, and counted at the next measurement.
+            // Files are deleted once the purge is durable, and `disk_usage` reflects that after the
+            // next measurement.
             sleep(Tick::SLOW + 2 * MEASURE_INTERVAL).await;
         };
-        // The snapshot is written, so a purge that takes longer is no failure.
+        // The snapshot has been written, so a slow purge is not an error.
         let _ = timeout(PURGE_TIME_MAX, purge).await;
         Ok(())
     }
 }
 
-/// The indices of the last entries in a node's two newest snapshots.
+/// The log indexes of the two newest snapshots.
 #[derive(Default)]
 struct RecentSnapshots {
     last: Option<u64>,
@@ -98,13 +94,13 @@ impl RecentSnapshots {
     }
 }
 
-/// Takes snapshots and deletes entries until the node is dropped.
+/// Takes snapshots and purges the log until the node is dropped.
 pub(super) async fn run_compaction(node: Weak<ClusterNode>, storage: SharedStorage, tick: Tick) {
     let Some(mut written) = node.upgrade().map(|node| node.stats.files.local_snapshot.subscribe())
     else {
         return;
     };
-    // The bytes of the last snapshot besides its usual counters: sliding windows, sessions, the
+    // The size of the last snapshot beyond its typical counters: sliding windows, sessions and the
     // policy.
     let mut other_bytes = 0;
     let mut snapshots = RecentSnapshots::default();
@@ -161,15 +157,16 @@ pub(super) async fn run_compaction(node: Weak<ClusterNode>, storage: SharedStora
         let has_new_entries = Some(raft.applied) > last;
         let may_write = || disk.has_capacity_for_file(disk.snapshot) && pause.is_zero();
         if is_due && has_new_entries && may_write() {
-            // Raft ignores this while it writes a snapshot.
+            // Raft ignores the trigger if it is already writing a snapshot.
             let _ = node.trigger_snapshot().await;
         }
     }
 }
 
-/// Removes all snapshots but the last, unless the directory is in use.
+/// Deletes all snapshots except the newest. Does nothing if the storage is locked.
 async fn drop_older_snapshots(storage: SharedStorage) {
-    // A snapshot that is being written has the lock, and a handover must not wait for it.
+    // A snapshot holds the lock while it is being written, and waiting for it would delay a
+    // handover.
     let _ =
         run_blocking(move || storage.try_lock().map(|mut storage| storage.retain_latest(1)).ok())
             .await;

@@ -1,10 +1,7 @@
-//! Verifies the node's snapshots and its log now and then, before a restart or a follower needs
-//! them. The state is in memory, so a new snapshot takes the place of whatever is damaged.
+//! Scrubs the snapshots and the log, to find corruption before a restart or a follower needs the
+//! data.
 //!
-//! That replacement is a *mend*. A *purged* entry is deleted from the log, but its bytes stay until
-//! its whole [segment] is removed.
-//!
-//! [segment]: tollkeeper_disk::log
+//! The full state is in memory, so a new snapshot can replace any damaged file.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,17 +17,17 @@ use crate::storage::shared::{SharedStorage, lock};
 
 use super::ClusterNode;
 
-/// The shortest pause between two rounds.
+/// The minimum pause between two scrubs.
 const SCRUB_INTERVAL_MIN: Duration = Duration::from_secs(30);
 
-/// The pause is at least this many times as long as the last round took. So verifying takes a
-/// bounded part of the time, however large the files are.
+/// The pause is at least this multiple of the last scrub's duration, which bounds the overhead
+/// however large the files are.
 const SCRUB_INTERVAL_FACTOR: u32 = 200;
 
-/// The pause after a mend. If the disk damages each new snapshot too, it is not kept busy.
+/// The pause after a repair, so that a disk that corrupts every new snapshot is not kept busy.
 const REPAIR_BACKOFF: Duration = Duration::from_secs(5);
 
-/// Looks for damaged files, and mends those that it or another task finds, until the node is
+/// Scrubs periodically, and repairs the damage that this or any other task finds, until the node is
 /// dropped.
 pub(super) async fn run_scrubber(node: Weak<ClusterNode>, storage: SharedStorage) {
     let Some(mut damages) = node.upgrade().map(|node| node.stats.files.damage.subscribe()) else {
@@ -52,26 +49,28 @@ pub(super) async fn run_scrubber(node: Weak<ClusterNode>, storage: SharedStorage
             }
             let took = Duration::from_nanos(node.clocks.raw().saturating_sub(found_at));
             pause = SCRUB_INTERVAL_MIN.max(took * SCRUB_INTERVAL_FACTOR);
-            // If damage was found, `damages` has changed, and the next iteration mends it.
+            // Any damage that was found has marked `damages` as changed, so the next iteration
+            // repairs it.
             continue;
         }
 
         let Some(damage) = damages.borrow_and_update().clone() else { continue };
         repair(&node, damage, &storage).await;
-        // Other tasks may have found the same damage while it was mended.
+        // Other tasks may have reported the same damage during the repair.
         damages.mark_unchanged();
         drop(node);
         sleep(REPAIR_BACKOFF).await;
     }
 }
 
-/// Returns the first damaged file. This blocks.
+/// Verifies the snapshots, newest first, and then the log. Returns the first damaged file. Blocks
+/// on I/O.
 fn find_damage(storage: &SharedStorage, log: &Log, found_at: u64) -> Option<DamagedFile> {
     let numbers = lock(storage).snapshot_numbers().to_vec();
     let mut pace = pacer();
     for number in numbers.into_iter().rev() {
         let verify = lock(storage).verifier(number);
-        // A newer snapshot may have taken its place meanwhile.
+        // A snapshot that was deleted in the meantime is not damaged.
         if let Err(error) = verify(&mut pace)
             && lock(storage).snapshot_numbers().contains(&number)
         {
@@ -88,7 +87,7 @@ fn find_damage(storage: &SharedStorage, log: &Log, found_at: u64) -> Option<Dama
     while next <= last {
         next = match log.verify_from(next) {
             Ok(next) => next?,
-            // The entry was purged meanwhile.
+            // The entry was purged in the meantime.
             Err(_) if log.first_index().is_none_or(|first| first > next) => break,
             Err(error) => {
                 return Some(DamagedFile {
@@ -103,33 +102,34 @@ fn find_damage(storage: &SharedStorage, log: &Log, found_at: u64) -> Option<Dama
     None
 }
 
-/// Writes a new snapshot, and removes the damaged one or the entries that it covers. A failure
-/// has an alarm of its own, and the next round finds the damage again.
+/// Writes a new snapshot, and then removes the damaged snapshot or log segments.
+///
+/// Errors are ignored: a failed snapshot has its own alarm, and the next scrub finds any remaining
+/// damage.
 async fn repair(node: &ClusterNode, damage: DamagedFile, storage: &SharedStorage) {
     let Some(number) = damage.snapshot else { return repair_log(node).await };
     if node.snapshot_at(node.status().applied).await.is_ok() {
         let storage = Arc::clone(storage);
-        // If the file stays, the next round finds it again.
         let _ = run_blocking(move || lock(&storage).remove(number)).await;
     }
 }
 
-/// Gets rid of all segments that the log has now. The next start would read their damage, even
-/// in an entry that is purged.
+/// Removes all current log segments. A purged entry stays on disk until its whole segment is
+/// deleted, and the next startup would read it.
 async fn repair_log(node: &ClusterNode) {
     let damaged_until = node.log.log.last().map(|last| last.index);
     if node.disk_usage().log_max.is_some() {
         node.log.log.request_rollover();
     }
 
-    // If compacting fails, the damage stays, and the next round finds it again.
     let _ = node.compact().await;
     if node.raft_status().purged < damaged_until && node.ensure_leader().is_ok() {
-        // A leader keeps the entries that a follower waits for, and cannot send this one.
+        // A leader retains entries that a follower still needs, but it cannot send the damaged
+        // entry.
         let error = node.transfer(None).await.err().map(|error| error.to_string());
         logging::warn!(error, "this node's log is damaged, and it transfers the leadership");
     }
 
-    // The segment may have got more entries before it ended.
+    // More entries may have been appended to the segment before the rollover.
     let _ = node.compact().await;
 }

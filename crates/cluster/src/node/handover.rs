@@ -1,5 +1,7 @@
-//! A leader whose log is full gives the leadership to a node whose log is not. Its heartbeats go
-//! on, so the others would never elect a new one by themselves.
+//! Transfers leadership away from a leader whose log stays full.
+//!
+//! Such a leader cannot serve requests but keeps sending heartbeats, so the followers would never
+//! start an election.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,23 +18,23 @@ use crate::types::NodeId;
 use super::ClusterNode;
 use super::status::NodeStatus;
 
-/// How long a full disk may keep the log from growing. A purge that is on its way takes less.
+/// How long to tolerate a full disk before handing over. A purge in progress finishes sooner.
 const PURGE_TIME: Duration = Tick::FAST.saturating_mul(3);
 
-/// The attempts of one node to hand over. There is one at a time.
+/// A node's attempts to hand over leadership. At most one runs at a time.
 #[derive(Default)]
 pub(super) struct Handover {
     attempt: Option<JoinHandle<()>>,
 }
 
 impl Handover {
-    /// Notes that the log has been full for this long, and hands over if waiting is no use.
+    /// Starts a handover if this node is the leader and its log has been full for too long.
     pub(super) fn on_log_full(&mut self, node: &Arc<ClusterNode>, full_for: Duration) {
         let has_snapshot_failed = matches!(*node.stats.files.local_snapshot.borrow(), Some(Err(_)));
         let wait_max = if has_snapshot_failed || node.log.is_disk_full() {
             PURGE_TIME
         } else {
-            // The log is at its budget, and a snapshot is about to let it shrink.
+            // The log has only reached its budget, and a snapshot will soon allow a purge.
             node.timing.stall_timeout(PURGE_TIME)
         };
 
@@ -43,9 +45,9 @@ impl Handover {
     }
 }
 
-/// Tries once to transfer the leadership. The pause at the end delays the next attempt.
+/// Makes one attempt to transfer leadership. The final sleep delays the next attempt.
 async fn hand_over(node: Arc<ClusterNode>) {
-    // The statuses of the last round may be a second old.
+    // Fetch new statuses, because the monitor's may be a second old.
     let others = node.raft.voter_ids().filter(|voter| *voter != node.proposals.node());
     let others: Vec<NodeId> = others.collect();
     let answers = join_all(others.iter().map(|other| node.fetch_status(*other))).await;
@@ -62,7 +64,7 @@ async fn hand_over(node: Arc<ClusterNode>) {
     sleep(Tick::SLOW).await;
 }
 
-/// Of the voters that could serve as the leader, the one that has applied most.
+/// Returns the most up-to-date voter among those that can lead.
 pub(super) fn successor(voters: &BTreeMap<NodeId, NodeStatus>) -> Option<NodeId> {
     let able = voters.iter().filter(|(_, status)| status.can_lead);
     able.max_by_key(|(_, status)| status.applied).map(|(node, _)| *node)

@@ -1,7 +1,4 @@
-//! Connects the batcher to the transport: forwarded proposals and [peer requests] come in,
-//! forwarded proposals go out.
-//!
-//! [peer requests]: crate::peer::Peers::request
+//! Connects the peer transport to the node: forwarded proposals, status requests and host requests.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -26,18 +23,20 @@ use crate::version_gate::active_version;
 
 use super::status::{INVITATION, NodeStatus, STATUS_REQUEST};
 
-/// First byte of a peer request for [`Host::handle_request`].
+/// The first byte of a request that is passed to [`Host::handle_request`].
 const HOST_REQUEST: u8 = 3;
 
-/// The most bytes of a node's proposals that wait, and of the entries that wait for its log. The
-/// leader's queue has the proposals of all nodes, so this follows the smallest member's memory.
+/// Returns the size limit for a node's pending proposals, and for the entries queued for its log.
+///
+/// The leader queues the proposals of all nodes, so the limit depends on the memory budget of the
+/// smallest member.
 pub(super) fn queue_bytes_max(host: &dyn Host) -> usize {
     let part = usize::try_from(host.state().budget().max() / 32).unwrap_or(usize::MAX);
     part.clamp(ENTRY_BYTES_MAX, PENDING_BYTES_MAX)
 }
 
-/// Asks the hosts of these nodes, all at the same time. A node has no answer if it is late, or does
-/// not know the peer request.
+/// Sends `request` to the hosts of `nodes` concurrently. The response is `None` for a node that
+/// times out or does not support the request.
 pub async fn query_hosts<A: DeserializeOwned>(
     peers: &Peers,
     nodes: Vec<NodeId>,
@@ -54,7 +53,6 @@ pub async fn query_hosts<A: DeserializeOwned>(
     nodes.into_iter().zip(answers).collect()
 }
 
-/// Handles what the peers of a running node send.
 pub(super) struct MessageHandler {
     pub(super) inbox: Arc<Inbox>,
     pub(super) proposals: Arc<Proposals>,
@@ -62,7 +60,7 @@ pub(super) struct MessageHandler {
     pub(super) host: Arc<dyn Host>,
     pub(super) clocks: Arc<dyn Clocks>,
     pub(super) log: Arc<dyn LogCapacity>,
-    /// The connection of the link to each node, if the link is up. Shared with [`PeerLinks`].
+    /// The id of the outgoing connection to each peer whose link is up. Shared with [`PeerLinks`].
     pub(super) connections: Arc<Mutex<HashMap<NodeId, u64>>>,
 }
 
@@ -80,7 +78,7 @@ impl peer::PeerHandler for MessageHandler {
                     return None;
                 }
 
-                // The link is not read until this future is done.
+                // Apply backpressure: the link is not read until this future completes.
                 let inbox = Arc::clone(&self.inbox);
                 Some(Box::pin(async move {
                     while !inbox.has_capacity() {
@@ -101,8 +99,8 @@ impl peer::PeerHandler for MessageHandler {
         if direction == LinkDirection::Out {
             let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
             connections.insert(peer, connection);
-            // The flag is set after the connection is stored, so a batcher that sees it sends over
-            // the new one.
+            // Set the flag after storing the connection, so that a batcher that sees the flag uses
+            // the new connection.
             self.inbox.record_reconnected();
             self.proposals.wake.notify_one();
         }
@@ -123,7 +121,7 @@ impl peer::PeerHandler for MessageHandler {
                 NodeStatus::collect(&self.proposals, &self.stats, &*self.host, &*self.clocks)
                     .encode(&request)
             }
-            // Only nodes of this cluster can ask, so this is an invitation that was repeated.
+            // Only nodes of this cluster can send requests, so this is a repeated invitation.
             Some(&INVITATION) => Bytes::from_static(b"ok"),
             Some(&HOST_REQUEST) => self.host.handle_request(&request[1..]).unwrap_or_default(),
             _ => Bytes::new(),
@@ -163,7 +161,7 @@ impl peer::PeerHandler for MessageHandler {
     }
 }
 
-/// The links to the other nodes, for the batcher.
+/// The batcher's view of the links to other nodes.
 pub(super) struct PeerLinks {
     pub(super) peers: Peers,
     pub(super) connections: Arc<Mutex<HashMap<NodeId, u64>>>,

@@ -1,21 +1,15 @@
-//! What a node checks again and again while it runs.
+//! The background task that monitors the health of this node and its peers.
 //!
-//! At each [slow tick], and more often while anything changes, it makes sure that it has a [link]
-//! to each member, and logs what has changed in the cluster. Every second it asks each member for
-//! its [status](NodeStatus), and uses the answers for four things:
+//! On every slow tick, and more often while conditions are changing, the monitor ensures that there
+//! is a link to each member, and logs changes in the cluster.
 //!
-//! - the wall clock of the cluster, which follows the clocks of a majority;
-//! - a leader whose clock runs fast, which gives up the leadership if a majority complains;
-//! - a leader that gets no requests from most nodes, which gives the leadership to a node that can;
-//! - a comparison of the tables, which must be equal at equal log index.
+//! About once a second, in a *round*, it also requests the [`NodeStatus`] of every other member. An
+//! idle follower skips every second round. The responses are used to:
 //!
-//! Asking all members once is a *round*. An idle follower skips every other one.
-//!
-//! A node does not ask other members on its own [seat], because they have its own address.
-//!
-//! [slow tick]: crate::timing::tick::Tick::SLOW
-//! [link]: crate::peer::link
-//! [seat]: crate::stable_node_id
+//! - keep the cluster's wall time in line with the clocks of a majority,
+//! - transfer leadership if a majority reports that the leader's clock runs fast,
+//! - transfer leadership if a majority cannot forward requests to the leader,
+//! - check that the tables are identical at the same log index.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -44,17 +38,17 @@ use super::messages::queue_bytes_max;
 use super::status::NodeStatus;
 use super::status_logger::StatusLogger;
 
-/// How often a node asks the others for their status.
+/// The time between rounds.
 const STATUS_INTERVAL: Duration = Tick::SLOW.saturating_mul(4);
 
-/// A leader hands over after it could not serve for this many rounds. Links take a moment to come
-/// up.
+/// A leader hands over once it has been unable to serve for this many consecutive rounds. One round
+/// is too few, because links take time to connect.
 const UNAVAILABLE_ROUNDS_MAX: u64 = 2;
 
 type Role = RaftServerMetrics<TypeConfig>;
 
-/// The changes of a node's vote, role, leader and members. Raft also reports each message of the
-/// leader, which is no reason to check anything.
+/// A watcher for changes in the node's vote, role, leader or membership. It filters out the updates
+/// that Raft publishes for every message from the leader.
 struct RoleChanges {
     reports: WatchReceiverOf<TypeConfig, Role>,
     seen: Option<Role>,
@@ -65,7 +59,7 @@ impl RoleChanges {
         Self { reports: node.raft.server_metrics(), seen: None }
     }
 
-    /// Waits for the next change. It fails once Raft has stopped.
+    /// Waits for the next change. Fails once Raft has stopped.
     async fn changed(&mut self) -> Result<(), RecvError> {
         loop {
             self.reports.changed().await?;
@@ -78,7 +72,7 @@ impl RoleChanges {
     }
 }
 
-/// Runs the checks until the node is dropped.
+/// Runs the monitor until the node is dropped.
 pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
     let Some(mut changes) = running.upgrade().map(|node| RoleChanges::new(&node)) else {
         return;
@@ -108,7 +102,7 @@ pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
         let metrics = running.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let voters: Vec<NodeId> = membership.voter_ids().collect();
-        // Another number on this node's seat has this node's address.
+        // A member with this node's stable node id also has this node's address.
         let is_other = |node: &NodeId| stable_node_id(*node) != stable_node_id(metrics.id);
         let others = membership.nodes().map(|(node, _)| *node).filter(is_other);
         let others: Vec<NodeId> = others.collect();
@@ -117,7 +111,7 @@ pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
         let next_round = tick.next(STATUS_INTERVAL);
         let is_between_rounds = core::mem::replace(&mut round_at, next_round) == next_round;
         if is_between_rounds {
-            // A node that has just started, or was cut off, needs the clocks before it can lead.
+            // After a restart or a partition, a leader needs clock reports before it can serve.
             if running.ensure_leader().is_ok() && running.clock().is_none() {
                 fetch_statuses(&running, &others, &voters).await;
             }
@@ -127,8 +121,8 @@ pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
         let applied = running.proposals.applied().log_id;
         let is_idle = is_calm && monitor.healthy_at == applied;
         monitor.healthy_at = None;
-        // Reports of clocks count for three seconds, so the round after a skipped one must be
-        // quick.
+        // Clock reports expire after three seconds, so a round may be skipped only if the next one
+        // will finish quickly.
         let is_round_quick = running.timing.request_timeout() < STATUS_INTERVAL / 2;
         if is_idle && is_round_quick && metrics.state == ServerState::Follower {
             continue;
@@ -137,21 +131,19 @@ pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
     }
 }
 
-/// What [`monitor`] remembers between its rounds of status requests.
 #[derive(Default)]
 struct Monitor {
     rounds: u64,
-    /// The rounds in a row in which this node has led, but could not serve.
+    /// Consecutive rounds in which this node was the leader but could not serve.
     unavailable_rounds: u64,
-    /// The last applied entry, if the last round has found nothing wrong. A follower that applies
-    /// nothing more skips the next round.
+    /// The last applied entry, if the previous round found no problems. A follower that has applied
+    /// nothing since skips the next round.
     healthy_at: Option<LogId>,
     watchdog: DriftWatchdog,
     logger: StatusLogger,
 }
 
 impl Monitor {
-    /// Asks the other members for their status, and acts on the answers.
     async fn run_round(
         &mut self,
         running: &ClusterNode,
@@ -199,8 +191,9 @@ impl Monitor {
 
         self.rounds += 1;
         if self.rounds.is_multiple_of(ROUNDS_PER_CHECKSUM) {
-            // Without requests, only a regular entry tells the sweepers that counters have expired.
-            // If the state is not hashed, a fence does it: an entry with only the time.
+            // Without traffic, only a periodic entry advances time so that the sweepers can reclaim
+            // expired counters. If there is no checksum entry, propose a fence, which carries only
+            // a timestamp.
             let is_due = self.rounds.is_multiple_of(rounds_per_checksum(running.host.state()));
             if !is_due || running.request_hash().is_err() {
                 running.stats.due.fence.store(true, Ordering::Relaxed);
@@ -210,8 +203,8 @@ impl Monitor {
     }
 }
 
-/// Returns why this leader cannot serve, and a node that can. `None` if it should go on leading.
-/// Nodes that do not answer do not count against it.
+/// Returns the reason why this leader cannot serve, and a successor that can. Returns `None` if the
+/// leader should stay. Unresponsive nodes do not count against the leader.
 fn better_leader(
     voters: &[NodeId],
     mut others: BTreeMap<NodeId, NodeStatus>,
@@ -224,15 +217,15 @@ fn better_leader(
     Some(("most nodes cannot send it requests", successor(&others)?))
 }
 
-/// Keeps a link to each other member, so that requests can go to any new leader at once. Drops
-/// the links to nodes that were removed.
+/// Opens and closes links to match the membership. Every node keeps a link to every member, so that
+/// it can forward to a new leader immediately.
 fn update_links(running: &ClusterNode) {
     let metrics = running.raft.metrics();
     let metrics = metrics.borrow_watched();
     let membership = metrics.membership_config.membership();
     for (node, member) in membership.nodes() {
         if *node != metrics.id {
-            // The transport has logged the error, and this is tried again.
+            // The transport has logged any error, and the next call retries.
             let _ = running.peers.add_peer(*node, member);
         }
     }
@@ -240,8 +233,8 @@ fn update_links(running: &ClusterNode) {
     *running.peers.local().members.lock().unwrap_or_else(PoisonError::into_inner) =
         membership.nodes().map(|(node, _)| *node).collect();
 
-    // A node that does not find itself among the members keeps its links: it may have been
-    // added and not have heard of it yet.
+    // A node that is missing from its own membership keeps all links. It may have been added
+    // without having learned of it yet.
     if membership.get_node(&metrics.id).is_some() {
         let joining = running.joining.lock().unwrap_or_else(PoisonError::into_inner);
         running
@@ -250,7 +243,7 @@ fn update_links(running: &ClusterNode) {
     }
 }
 
-/// Asks all other members for their status, and notes the clocks of the voters.
+/// Requests the status of `others`, and records the responses and the voters' clock reports.
 async fn fetch_statuses(
     running: &ClusterNode,
     others: &[NodeId],
@@ -272,7 +265,7 @@ async fn fetch_statuses(
     statuses
 }
 
-/// Notes what this node will report about itself.
+/// Updates the values that this node reports in its status.
 fn update_self_report(running: &ClusterNode, voters: &[NodeId]) {
     let is_linked = |node: &NodeId| *node == running.proposals.node() || running.links.is_up(*node);
     let has_links = voters.iter().copied().filter(is_linked).count() > voters.len() / 2;
@@ -286,8 +279,9 @@ fn update_self_report(running: &ClusterNode, voters: &[NodeId]) {
     running.stats.report.cannot_forward.store(cannot_forward, Ordering::Relaxed);
 
     let flushed = running.raft.watch_log_progress().get().and_then(|point| point.last_log_id);
-    // The last applied entry is durable if the disk has it. Ids compare by their leaders first, so
-    // a higher index of an earlier leader does not count: that entry may be about to be removed.
+    // The last applied entry is durable once it has been flushed. Log ids compare by leader first,
+    // so a higher flushed index from an earlier leader does not count. That entry may be about to
+    // be truncated.
     let durable = running.proposals.applied().log_id.filter(|applied| Some(*applied) <= flushed);
     running
         .stats
@@ -301,7 +295,7 @@ fn update_self_report(running: &ClusterNode, voters: &[NodeId]) {
     }
 }
 
-/// Gives up a term in which the log has refused effects that have had early replies.
+/// Transfers leadership if the log has rejected effects for which this leader sent early replies.
 async fn check_early_replies(running: &ClusterNode) {
     if running.early_replies.as_ref().is_some_and(|early_replies| early_replies.must_step_down())
         && running.ensure_leader().is_ok()
@@ -314,8 +308,8 @@ async fn check_early_replies(running: &ClusterNode) {
     }
 }
 
-/// Transfers the leadership if a majority finds that this leader's clock runs fast. Cluster
-/// time follows that clock, so all limits would refill too fast.
+/// Transfers leadership if a majority reports that this leader's clock runs fast. Cluster time
+/// follows that clock, so every limit would refill too quickly.
 async fn check_fast_clock_reports(
     running: &ClusterNode,
     metrics: &RaftMetrics<TypeConfig>,
@@ -349,7 +343,7 @@ async fn check_fast_clock_reports(
     }
 }
 
-/// Raises an alarm if this node and another one hashed different tables at the same log index.
+/// Raises the `diverged` alarm if two nodes have different hashes for the same log index.
 fn compare_tables(stats: &NodeStats, local: &NodeStatus, node: NodeId, peer: &NodeStatus) {
     let is_comparable = local.hashed_at > 0 && local.hashed_at == peer.hashed_at;
     if is_comparable && local.hash != peer.hash {

@@ -1,4 +1,5 @@
-//! Whether a node can decide requests: who leads, and whether its own table is up to date.
+//! Determines whether this node can get decisions from the log: whether there is a leader, and
+//! whether the local table is up to date.
 
 use std::time::Duration;
 
@@ -11,34 +12,31 @@ use crate::types::{NodeId, since_quorum_ack, stable_node_id};
 
 use super::{APPEND_ENTRIES_MAX, ClusterNode};
 
-/// Why a node cannot decide requests.
+/// The reason why a node cannot get decisions from the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotReady {
-    /// No snapshot has freed space in the log.
+    /// The log is full, and no snapshot has freed space.
     #[error("its log is full")]
     LogFull,
-    /// This node has not heard lately from a leader that has a majority.
+    /// This node has not recently heard from a leader that has a quorum.
     #[error("no leader with a majority can be reached")]
     NoLeader,
-    /// This node cannot forward its proposals.
+    /// This node cannot forward proposals to the leader.
     #[error("there is no connection to node {0}, which leads")]
     NoLink(NodeId),
-    /// This node's table is out of date.
     #[error("the node has yet to catch up with the leader")]
     CatchingUp,
-    /// The log commits too slowly, or not at all.
+    /// The log is committing too slowly, or not at all.
     #[error("its requests wait too long for the log: look at the disks")]
     SlowLog,
-    /// This node has replaced itself, and is still a learner.
+    /// This node is a replacement, and is still a learner.
     #[error("the node has a new number, and no vote yet")]
     NotVoter,
 }
 
 impl ClusterNode {
-    /// Checks whether requests that arrive here can be decided.
-    ///
-    /// # Errors
-    /// The first obstacle that it finds.
+    /// Checks whether the log can decide requests that arrive here. Returns the first problem
+    /// found.
     pub fn readiness(&self) -> Result<(), NotReady> {
         if self.disk_usage().is_stuck {
             return Err(NotReady::LogFull);
@@ -56,7 +54,7 @@ impl ClusterNode {
             return Err(NotReady::SlowLog);
         }
 
-        // Whoever restarts nodes one by one must not count on a node that has no vote yet.
+        // A rolling restart must not proceed while a replacement node cannot vote.
         let this_node = self.proposals.node();
         let has_new_number = this_node != stable_node_id(this_node);
         if has_new_number && !self.is_voter(this_node) {
@@ -65,13 +63,13 @@ impl ClusterNode {
         Ok(())
     }
 
-    /// Whether this node's table is up to date: less than an election timeout ago it heard from a
-    /// leader that has a majority, and it has applied nearly all that this leader has committed.
+    /// Returns whether the local table is up to date: this node has heard from a leader with a
+    /// quorum within the election timeout, and has applied nearly all committed entries.
     pub fn is_in_contact(&self) -> bool {
         self.was_in_contact(self.timing.election)
     }
 
-    /// Like [`ClusterNode::is_in_contact`], for the last `span`.
+    /// Like [`ClusterNode::is_in_contact`], with `span` in place of the election timeout.
     fn was_in_contact(&self, span: Duration) -> bool {
         let applied = self.proposals.applied();
         if let Ok(leader) = self.raft.as_leader() {
@@ -84,8 +82,8 @@ impl ClusterNode {
             return false;
         }
 
-        // A node that is catching up has an old table. Its own log does not show how old, because
-        // missed entries may not have arrived yet. The leader's commit index does.
+        // The local log does not show how far behind this node is, because missed entries may not
+        // have arrived yet. Use the leader's commit index as well.
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let known = metrics.last_log_index.unwrap_or_default().max(self.inbox.committed());
@@ -94,7 +92,7 @@ impl ClusterNode {
             && known.saturating_sub(index) <= APPEND_ENTRIES_MAX
     }
 
-    /// The leader, if it has a majority and this node hears from it.
+    /// Returns the leader, provided that it has a quorum and this node has recently heard from it.
     pub fn leader(&self) -> Option<NodeId> {
         self.leader_and_term().map(|(leader, _)| leader)
     }

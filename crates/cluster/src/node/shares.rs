@@ -1,9 +1,9 @@
-//! When this node becomes a [`QuotaShareHolder`] and stops being one, and when it writes off others.
+//! Manages this node's registration as a [`QuotaShareHolder`], and writes off holders that have
+//! failed.
 //!
-//! All nodes watch the [`ShareRegistry`] for shareholders that have fallen silent. A node that stops or
-//! is removed first gives up its shares, so that they do not count as spent.
-//!
-//! [`tollkeeper_engine::shares`] explains flushes, write-offs and their bound.
+//! Every node watches the [`ShareRegistry`] for unresponsive holders. A node releases its shares
+//! before it shuts down or is removed, so that they are not counted as spent. See
+//! [`tollkeeper_engine::shares`] for flushes, write-offs and the bound on write-offs.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -24,40 +24,38 @@ use crate::types::NodeId;
 
 use super::ClusterNode;
 
-/// The released name by which operators filter these log lines.
+/// Operators filter logs by this released name, so it must not change.
 const LOG_TARGET: &str = "tollkeeper::cluster::node::holding";
 
-/// In a cluster without a bound on write-offs, a node does not join while it has this many recent
-/// ones. So a node that crashes again and again uses up its customers' quotas more slowly.
+/// If the cluster has no bound on write-offs, a node with this many recent write-offs does not
+/// register again. This slows the rate at which a crash loop consumes customers' quotas.
 const WRITE_OFFS_MAX: usize = 2;
 
-/// How often a stopping node looks whether the shareholders have left.
+/// How often to check whether share holders have left.
 const LEAVE_INTERVAL: Duration = Duration::from_millis(2);
 
-/// What [`run_share_manager`] remembers between its looks at the registry.
 #[derive(Default)]
 struct ShareManager {
-    /// The random number of this run, from which its shareholder ids derive.
+    /// The random id of this process, from which its share holder ids are derived.
     incarnation: u64,
     silence: BTreeMap<ShareHolderId, IdleTime>,
-    /// When the task last looked at the registry, in nanoseconds since boot.
+    /// When the registry was last checked, in nanoseconds since boot.
     checked_at: u64,
-    /// How many write-offs the registry had counted at the last look.
+    /// The registry's count of write-offs at the last check.
     written_off: Option<u64>,
-    /// How often this run has joined. Each time needs a new shareholder id.
+    /// How often this incarnation has registered. Each registration needs a new share holder id.
     joins: u64,
 }
 
-/// For how long a shareholder has sent nothing.
+/// How long a share holder has been silent.
 struct IdleTime {
-    /// The number of its last command.
+    /// The sequence number of the holder's last command.
     last_sequence: u64,
-    /// For how long this node has had contact with a majority since that command.
+    /// The time since that command, counting only while this node was in contact with a quorum.
     nanos: u64,
 }
 
-/// Tends this node's shares until the node is dropped. `incarnation` is a random number of this
-/// run.
+/// Manages this node's quota shares until the node is dropped.
 pub(super) async fn run_share_manager(node: Weak<ClusterNode>, incarnation: u64) {
     let mut keeper = ShareManager { incarnation, ..ShareManager::default() };
     while let Some(node) = node.upgrade() {
@@ -65,7 +63,7 @@ pub(super) async fn run_share_manager(node: Weak<ClusterNode>, incarnation: u64)
         let tick = move || (keeper.tick(&node), keeper);
         let ticked =
             if share_holder.is_uncontended() { Ok(tick()) } else { run_blocking(tick).await };
-        // `run_blocking` fails only while the node stops.
+        // `run_blocking` fails only during shutdown.
         let Ok((next, returned)) = ticked else { return };
         keeper = returned;
         select! {
@@ -76,7 +74,8 @@ pub(super) async fn run_share_manager(node: Weak<ClusterNode>, incarnation: u64)
 }
 
 impl ShareManager {
-    /// Does what is due. Returns how long until it must be called again, unless the task is woken.
+    /// Does the periodic work. Returns the time until the next call, or `None` to wait for a
+    /// wakeup.
     fn tick(&mut self, running: &ClusterNode) -> Option<Duration> {
         let share_holder = &running.share_holder;
         let now = running.clocks.since_boot();
@@ -98,8 +97,11 @@ impl ShareManager {
         share_holder.tick(every)
     }
 
-    /// Writes off an earlier run of this node, and shareholders that are silent. This node has had
-    /// contact with a majority for the time that has `passed` since the last call.
+    /// Writes off earlier incarnations of this node, and holders that have been silent for too
+    /// long.
+    ///
+    /// This node must have been in contact with a quorum for the time that has `passed` since the
+    /// last call.
     fn write_off_others(&mut self, running: &ClusterNode, passed: Duration) {
         let own_id = running.share_holder.id();
         let members = running.raft_status().members;
@@ -117,7 +119,7 @@ impl ShareManager {
                     steps.push((*id, ShareHolderStep::WriteOffEnded));
                 }
             } else if silent_for >= share_holder.lease.write_off_after().get() {
-                // A suspended machine may wake up and still take its lease for valid.
+                // A suspended machine may resume and still consider its lease valid.
                 let may_be_suspended =
                     share_holder.may_idle && members.iter().any(|member| member.node == *node);
                 if !may_be_suspended {
@@ -130,8 +132,8 @@ impl ShareManager {
         log_write_offs(&registry, &mut self.written_off);
         drop(registry);
 
-        // No answer is needed: after a failure the shareholder is still in the registry, so the
-        // next call sends the step again.
+        // The result can be ignored. If a step fails, the holder stays in the registry and the next
+        // call retries.
         for (id, step) in steps {
             drop(running.share_holder.submit_step(id, step));
         }
@@ -139,11 +141,10 @@ impl ShareManager {
 }
 
 impl ClusterNode {
-    /// Gives up this node's shares, so that nothing is written off when it stops. If the
-    /// shareholders that remain are no majority, they could not do that later. So it makes them
-    /// leave too.
+    /// Releases this node's shares before a graceful shutdown, so that they are not written off.
     ///
-    /// It returns when that is done. Without a majority it never does.
+    /// If the remaining holders are a minority, they would have no quorum to release their own
+    /// shares later, so they are dismissed too. Never returns without a quorum.
     pub async fn release_shares(&self) {
         self.share_holder.stop();
         while self.share_holder.id().is_some() {
@@ -161,8 +162,8 @@ impl ClusterNode {
         }
     }
 
-    /// Makes a node give up its shares before it is removed. Afterwards it could not flush any
-    /// more. A node that does not do so in time is written off.
+    /// Makes `node` release its shares before it is removed, because it cannot flush afterwards. If
+    /// it does not do so in time, its shares are written off.
     pub(crate) async fn revoke_shares(&self, node: NodeId) {
         let share_holders = || self.host.state().share_registry().holders().to_vec();
         let has_shares = || share_holders().iter().any(|share_holder| share_holder.node == node);
@@ -194,7 +195,8 @@ impl ClusterNode {
     }
 }
 
-/// Logs the write-offs since the last call. `known` keeps their count. The first call logs none.
+/// Logs the write-offs since the last call, whose count is kept in `known`. The first call logs
+/// nothing.
 fn log_write_offs(registry: &ShareRegistry, known: &mut Option<u64>) {
     let written_off = registry.written_off();
     let Some(before) = known.replace(written_off) else { return };
@@ -210,7 +212,7 @@ fn log_write_offs(registry: &ShareRegistry, known: &mut Option<u64>) {
     }
 }
 
-/// Whether the registry would take this node as a new shareholder.
+/// Returns whether this node may register as a new share holder.
 fn may_join(running: &ClusterNode) -> bool {
     let now = running.proposals.applied().now_at(running.clocks.raw()).unwrap_or_default().time;
     let registry = running.host.state().share_registry();
@@ -226,7 +228,7 @@ fn may_join(running: &ClusterNode) -> bool {
         && !registry.is_dismissed(now)
 }
 
-/// How many of these voters have shares, and a link from this node.
+/// Counts the `voters` that hold shares and have a link from this node.
 fn connected_share_holders(running: &ClusterNode, voters: &[NodeId]) -> usize {
     let registry = running.host.state().share_registry();
     let nodes = registry.holders().iter().map(|share_holder| share_holder.node);

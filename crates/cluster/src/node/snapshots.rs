@@ -1,4 +1,4 @@
-//! Takes snapshots on demand. [`super::compaction`] decides when a node takes one by itself.
+//! Takes snapshots on demand. `compaction` schedules the automatic ones.
 
 use std::io;
 use std::sync::Arc;
@@ -16,28 +16,22 @@ use crate::types::TypeConfig;
 
 use super::ClusterNode;
 
-/// How often a node asks Raft for a snapshot until there is one.
+/// How often the trigger is repeated until a snapshot has been written.
 const SNAPSHOT_RETRY: Duration = Duration::from_millis(200);
 
-/// Why a node has not taken a snapshot.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LocalSnapshotError {
-    /// The node could not make sure that it has applied all acknowledged charges.
+    /// The node could not confirm that it has applied every acknowledged charge.
     #[error("{}", .0.describe())]
     Undecided(SubmitError),
-    /// The file could not be written.
     #[error(transparent)]
     Write(Arc<io::Error>),
-    /// Raft has stopped.
     #[error(transparent)]
     Stopped(Box<Fatal<TypeConfig>>),
 }
 
 impl ClusterNode {
-    /// Asks Raft for a snapshot, and does not wait until it is written.
-    ///
-    /// # Errors
-    /// Raft has stopped.
+    /// Starts a snapshot without waiting for it.
     pub async fn trigger_snapshot(&self) -> Result<(), LocalSnapshotError> {
         self.raft
             .trigger()
@@ -46,21 +40,19 @@ impl ClusterNode {
             .map_err(|error| LocalSnapshotError::Stopped(Box::new(error)))
     }
 
-    /// Writes a snapshot with every charge that any node has acknowledged before this call.
-    ///
-    /// # Errors
-    /// There is no majority, or the snapshot could not be written.
+    /// Writes a snapshot that includes every charge that any node acknowledged before the call.
+    /// Needs a quorum.
     pub async fn snapshot_now(&self) -> Result<LocalSnapshot, LocalSnapshotError> {
         self.share_holder.wait_for_all_flushes().await;
 
-        // Once this node has applied an empty group, it has applied all that came before.
+        // An empty batch acts as a barrier: once it is applied, so is everything before it.
         let index_min = loop {
             let version = self.host.policy_version();
             let result = self.proposals.submit(&CommandBatch::default(), version, None).await;
             match result.unwrap_or(Err(SubmitError::Stopping)) {
                 Ok(applied) => break applied.index,
                 Err(SubmitError::StalePolicy) => {}
-                // A slow disk delays the group. Another one does no harm.
+                // A slow disk may have delayed the batch, and submitting another is harmless.
                 Err(SubmitError::UnknownOutcome) if self.is_in_contact() => {}
                 Err(undecided) => return Err(LocalSnapshotError::Undecided(undecided)),
             }
@@ -68,14 +60,12 @@ impl ClusterNode {
         self.snapshot_at(index_min).await
     }
 
-    /// Writes a snapshot that covers the log at least up to `index_min`.
-    ///
-    /// # Errors
-    /// The snapshot could not be written.
+    /// Writes a snapshot at log index `index_min` or later.
     pub async fn snapshot_at(&self, index_min: u64) -> Result<LocalSnapshot, LocalSnapshotError> {
         let mut written = self.stats.files.local_snapshot.subscribe();
         loop {
-            // Raft ignores this while it writes a snapshot. That one may have begun too early.
+            // Raft ignores the trigger while it is writing a snapshot, and that snapshot may be too
+            // old.
             self.trigger_snapshot().await?;
             if !matches!(timeout(SNAPSHOT_RETRY, written.changed()).await, Ok(Ok(()))) {
                 continue;
@@ -88,7 +78,8 @@ impl ClusterNode {
         }
     }
 
-    /// Where this node would put the snapshots that it receives, if `home` were its directory.
+    /// Returns the store that this node would use for received snapshots if `storage` were its data
+    /// directory.
     pub fn snapshot_store(&self, storage: SharedStorage) -> impl SnapshotStore + use<> {
         DiskSnapshotStore { storage, host: Arc::clone(&self.host), log: Arc::clone(&self.log) }
     }

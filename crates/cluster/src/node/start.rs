@@ -1,5 +1,4 @@
-//! Starts a node. Puts its parts together: Raft, its log, the state machine, the transport and the
-//! batcher. Also has Raft's settings.
+//! Assembles a [`ClusterNode`], configures openraft and spawns the background tasks.
 
 use std::collections::HashMap;
 use std::io;
@@ -34,37 +33,29 @@ use super::monitor::monitor;
 use super::shares::run_share_manager;
 use super::{APPEND_ENTRIES_MAX, ClusterNode};
 
-/// The longest time for installing a snapshot, in milliseconds.
+/// The timeout for installing a snapshot.
 const INSTALL_MILLIS: u64 = 120_000;
 
-/// A node takes a snapshot after this many entries at the latest. `compaction` counts their bytes.
+/// The maximum number of entries between snapshots. `compaction` also triggers snapshots by size.
 const SNAPSHOT_ENTRIES: u64 = 100_000;
 
-/// The parts of which a node is made.
+/// Everything that is needed to start a [`ClusterNode`].
 pub struct NodeParts {
-    /// Who this node is.
     pub local: LocalNode,
-    /// The address on which it listens for peers.
+    /// The address on which to listen for peers.
     pub listen: String,
-    /// The data directory with its snapshots.
     pub storage: SharedStorage,
-    /// Its Raft log, which is open already.
+    /// The Raft log, already opened.
     pub log: Arc<tollkeeper_disk::log::Log>,
-    /// How large the log may grow.
     pub log_budget: LogBudget,
-    /// The state to which the log is applied.
     pub host: Arc<dyn Host>,
-    /// The clocks of its machine, or simulated ones.
     pub clocks: Arc<dyn Clocks>,
-    /// The network over which it reaches its peers.
     pub net: Arc<dyn Net>,
-    /// A random number that distinguishes this run of the node from earlier ones.
+    /// A random number that distinguishes this process from earlier ones of the same node.
     pub incarnation: u64,
-    /// How long it waits for other nodes.
     pub timing: Timing,
-    /// When it batches, yields and forgets.
     pub tuning: Tuning,
-    /// Whether it gives early replies while it leads.
+    /// Whether the node sends early replies while it is the leader.
     pub replies_early: bool,
 }
 
@@ -75,7 +66,7 @@ impl NodeParts {
         self.replies_early.then(|| Arc::new(EarlyReplies::new(host, clocks, Arc::clone(proposals))))
     }
 
-    /// Makes the node's state machine, and the shareholder that it tells of applied entries.
+    /// Creates the state machine, and the share holder that it notifies of applied entries.
     fn state_machine(
         &self,
         proposals: &Arc<Proposals>,
@@ -103,12 +94,13 @@ impl NodeParts {
 }
 
 impl ClusterNode {
-    /// Starts a node. All its tasks run on the tokio runtime of the caller.
+    /// Starts a node, with all of its tasks on the caller's tokio runtime.
     ///
     /// # Errors
-    /// Raft does not accept what is on disk, or the address is not free.
+    ///
+    /// Fails if Raft rejects the data on disk, or if the peer address cannot be bound.
     pub fn start(parts: NodeParts) -> BoxFuture<'static, io::Result<Arc<Self>>> {
-        // Without the box, each crate that awaits this would compile all of Raft.
+        // Without the box, every crate that awaits this future would compile all of Raft.
         Box::pin(Self::start_raft(parts))
     }
 
@@ -181,7 +173,6 @@ impl ClusterNode {
         Ok(running)
     }
 
-    /// Starts the batcher, and the tasks that do the node's regular work until it is dropped.
     fn spawn_tasks(self: &Arc<Self>, storage: SharedStorage, incarnation: u64) {
         let tick = self.peers.tick();
         let batcher = Batcher::new(
@@ -208,7 +199,7 @@ fn config(timing: Timing) -> Result<Config, openraft::ConfigError> {
     let millis = |wait: Duration| wait.as_millis() as u64;
     let config = Config {
         cluster_name: "tollkeeper".to_owned(),
-        // Only the time after which a heartbeat counts as late. `heartbeats` sends them.
+        // This serves only as the timeout for a heartbeat. The `heartbeats` task sends them.
         heartbeat_interval: millis(timing.heartbeat()),
         enable_tick: false,
         election_timeout_min: millis(timing.election),
@@ -216,11 +207,11 @@ fn config(timing: Timing) -> Result<Config, openraft::ConfigError> {
         install_snapshot_timeout: INSTALL_MILLIS,
         max_payload_entries: APPEND_ENTRIES_MAX,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_ENTRIES),
-        // Only `compaction` deletes entries. Raft's own rule knows nothing of `--keep-log`.
+        // Leave purging to `compaction`, because openraft's own rule would ignore `--keep-log`.
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // A restarted leader would stand for election at once, without a pre-vote. Its higher term
-        // could depose its successor.
+        // A restarted leader would otherwise campaign immediately, without a pre-vote, and its
+        // higher term could depose its successor.
         enable_leader_restore: Some(false),
         quorum_loss_probe_interval: Some(millis(timing.quorum_loss())),
         ..Config::default()

@@ -1,10 +1,4 @@
-//! What each node reports about itself. Nodes ask each other for it once a second.
-//!
-//! *Cluster time* is the time that leaders write into entries.
-//!
-//! A status that arrives is stamped with the [raw time] of its receiver.
-//!
-//! [raw time]: crate::Clocks::raw
+//! The status that nodes request from each other once a second, and its wire format.
 
 use std::sync::atomic::Ordering;
 
@@ -16,52 +10,52 @@ use crate::proposals::Proposals;
 use crate::stats::NodeStats;
 use crate::stats::report::Checksum;
 
-/// What a node reports about itself.
+/// A node's report about itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// By how much its wall clock is ahead of cluster time, in nanoseconds.
+    /// How far the node's system clock is ahead of cluster time, which is the time that leaders
+    /// write into entries.
     pub ahead_nanos: u64,
-    /// The index of the last entry that it applied.
+    /// The index of the last applied entry.
     pub applied: u64,
-    /// The log index at which it last hashed its table; 0 if it never did.
+    /// The log index at which `hash` was computed, or 0 if there is no hash yet.
     pub hashed_at: u64,
-    /// The hash of its table at `hashed_at`.
     pub hash: u64,
-    /// The number of counters in its table.
+    /// The number of counters in the node's table.
     pub keys: u64,
-    /// The leader's term, if this node finds that the leader's clock runs fast; otherwise 0.
+    /// The leader's term if the node has detected that the leader's clock runs fast, and
+    /// otherwise 0.
     pub fast_clock_term: u64,
-    /// The readings of its clocks. Older versions send neither these nor the following fields.
+    /// The node's clock readings. Older releases send neither this nor the following fields.
     pub clock: Option<ClockReport>,
-    /// Whether it could serve as the leader: it is connected to a majority, and its log can grow.
+    /// Whether the node is connected to a majority and has capacity in its log.
     pub can_lead: bool,
-    /// Whether it hears from a leader, but cannot send it requests.
+    /// Whether the node receives heartbeats from a leader, but cannot forward requests to it.
     pub cannot_forward: bool,
-    /// Whether it gives early replies while it leads.
+    /// Whether the node sends early replies while it is the leader.
     pub replies_early: bool,
-    /// A random number that it chose when it started. Older versions give 0 for this and for
-    /// `durable_index`.
+    /// A random number chosen at startup. 0 for older releases.
     pub incarnation: u64,
-    /// The index of a committed entry that it has on disk.
+    /// The index of a committed entry that the node has on disk. 0 for older releases.
     pub durable_index: u64,
 }
 
-/// First byte of the peer request that asks a node for its status.
+/// The first byte of a status request.
 pub(crate) const STATUS_REQUEST: u8 = 1;
 
-/// The whole request. Older versions send only the first byte, and take only the first six numbers.
+/// A request for all fields. Older releases send only the first byte, and accept only the first six
+/// words.
 pub(super) const FULL_STATUS_REQUEST: &[u8] = &[STATUS_REQUEST, 1];
 
-/// First byte of an invitation to join a cluster. The id and the seed of the cluster follow.
+/// The first byte of an invitation to join a cluster. It is followed by the cluster's id and seed.
 pub(crate) const INVITATION: u8 = 2;
 
-// The bits in the word of flags.
+// The bits of the flags word.
 const CAN_LEAD: u64 = 1;
 const CANNOT_FORWARD: u64 = 2;
 const REPLIES_EARLY: u64 = 4;
 
 impl NodeStatus {
-    /// This node's status now.
     pub(super) fn collect(
         proposals: &Proposals,
         stats: &NodeStats,
@@ -94,7 +88,7 @@ impl NodeStatus {
         }
     }
 
-    /// The answer to `request`.
+    /// Encodes the response to `request`, in the short or the full format.
     pub(super) fn encode(&self, request: &[u8]) -> Bytes {
         let mut out = BytesMut::new();
         let Self { ahead_nanos, applied, hashed_at, hash, keys, fast_clock_term, .. } = *self;
@@ -115,7 +109,8 @@ impl NodeStatus {
         out.freeze()
     }
 
-    /// Decodes an answer that has arrived at the raw time `raw`. Later versions may say more.
+    /// Decodes a status that was received at `raw` on this node's raw clock. Trailing bytes are
+    /// ignored, so that later releases can add fields.
     pub(super) fn decode(mut bytes: Bytes, raw: u64) -> Option<Self> {
         let mut next_word = || bytes.try_get_u64_le().ok();
         let mut status = Self {
@@ -128,7 +123,7 @@ impl NodeStatus {
             ..Self::default()
         };
 
-        // An older version sends none of the rest, or only its first words.
+        // Older releases omit some or all of the remaining words.
         let system = next_word();
         let extrapolated = next_word().filter(|at| *at > 0);
         status.clock = system.map(|system| ClockReport { system, extrapolated, raw });
@@ -143,7 +138,7 @@ impl NodeStatus {
         Some(status)
     }
 
-    /// By how many seconds the node's clock is ahead of another one's.
+    /// Returns how far this node's system clock is ahead of `other`'s, or 0 if either is unknown.
     pub fn seconds_ahead_of(&self, other: &Self) -> f64 {
         let offset = |clock: ClockReport| i128::from(clock.system) - i128::from(clock.raw);
         let nanos = self

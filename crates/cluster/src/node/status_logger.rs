@@ -1,7 +1,7 @@
-//! Writes a log line for operators whenever one of these changes: who leads, whether this node can
-//! decide requests, which nodes answer, and which alarms are raised.
+//! Logs each change of leader, readiness, peer responsiveness or alarms once, and ignores brief
+//! interruptions.
 //!
-//! All points in time here are nanoseconds by this node's monotonic clock, the *raw* clock.
+//! All times are nanoseconds on this node's raw monotonic clock.
 
 use std::collections::BTreeMap;
 
@@ -12,44 +12,41 @@ use crate::types::NodeId;
 
 use super::NotReady;
 
-/// A shorter outage is not logged. A usual election takes less time, and the line about the new
+/// Shorter outages are not logged. A typical election is faster than this, and logging the new
 /// leader is enough.
 const OUTAGE_NANOS_MIN: u64 = SECOND;
 
-/// A node is reported as silent once it has missed this many status requests in a row. A busy one
-/// may miss a single one.
+/// A peer is logged as unresponsive after this many consecutive missed status requests. A busy peer
+/// may miss one.
 const MISSED_MAX: u64 = 3;
 
-/// An alarm is over once it was not seen for this long. The delay keeps it from flapping, because
+/// How long an alarm must stay off before it is logged as over. This prevents flapping, because
 /// free space rises and falls with each snapshot.
 const ALARM_CLEAR_NANOS: u64 = 10 * SECOND;
 
-/// What was logged so far, so that only changes are logged.
 #[derive(Default)]
 pub(super) struct StatusLogger {
-    /// The last leader, and its term.
+    /// The last leader that was logged, and its term.
     leader: Option<(NodeId, u64)>,
     outage: Option<Outage>,
-    /// The nodes that have not answered the last status request.
+    /// The peers that missed the last status request.
     unresponsive: BTreeMap<NodeId, UnresponsivePeer>,
-    /// The alarms that are raised, and when each was seen last.
+    /// When each active alarm was last seen raised.
     alarms: BTreeMap<&'static str, u64>,
 }
 
-/// This node cannot decide requests.
+/// A period during which this node is not ready.
 struct Outage {
     since: u64,
     is_logged: bool,
 }
 
-/// Another node does not answer status requests.
 struct UnresponsivePeer {
     since: u64,
     missed: u64,
 }
 
 impl StatusLogger {
-    /// Notes who leads, and in which term.
     pub(super) fn record_leader(&mut self, this_node: NodeId, leader: Option<(NodeId, u64)>) {
         let Some((node, term)) = leader.filter(|_| leader != self.leader) else { return };
         self.leader = leader;
@@ -60,7 +57,6 @@ impl StatusLogger {
         }
     }
 
-    /// Notes whether this node can decide requests at `now`, by its raw clock.
     pub(super) fn record_readiness(&mut self, now: u64, readiness: Result<(), NotReady>) {
         let is_long = |outage: &Outage| now.saturating_sub(outage.since) >= OUTAGE_NANOS_MIN;
         match (readiness, &mut self.outage) {
@@ -85,7 +81,6 @@ impl StatusLogger {
         }
     }
 
-    /// Notes whether a node has answered a status request.
     pub(super) fn record_response(&mut self, now: u64, node: NodeId, has_answered: bool) {
         if !has_answered {
             let peer =
@@ -101,7 +96,6 @@ impl StatusLogger {
         }
     }
 
-    /// Notes whether an alarm is raised.
     pub(super) fn record_alarm(&mut self, now: u64, alarm: &'static str, text: Option<String>) {
         if let Some(text) = text {
             if self.alarms.insert(alarm, now).is_none() {
@@ -117,7 +111,6 @@ impl StatusLogger {
         }
     }
 
-    /// Forgets the nodes that were removed.
     pub(super) fn retain_members(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.unresponsive.retain(|node, _| is_member(*node));
     }

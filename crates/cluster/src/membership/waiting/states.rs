@@ -1,15 +1,11 @@
-//! The states of a node with an empty data directory, and what each command and each message of a
-//! peer does in each. Pure. `docs/internals/lifecycle.md` has this table, and the later states.
+//! The state machine of a node with an empty data directory. No I/O.
 //!
-//! Nothing here is on disk, so a restart leads back to `Empty`, and a command that fails leaves
-//! nothing behind. A cluster *claims* the node for [`CLAIM_TTL`] after it has invited it or has
-//! asked it as a member. Meanwhile no other cluster gets the node.
+//! Nothing here is persisted, so a restart returns to `Empty` and a failed command leaves nothing
+//! behind. `docs/internals/lifecycle.md` has the transition table, including the states after
+//! joining.
 //!
-//! Nodes keep their [seats], the values of `--node-id`, when they get new numbers in Raft. An empty
-//! node hands [tickets] to leaders, and takes a new number only together with its latest ticket.
-//!
-//! [seats]: crate::stable_node_id
-//! [tickets]: crate::membership::waiting
+//! A cluster *claims* the node for `CLAIM_TTL` by inviting it or treating it as a member. No other
+//! cluster can add the node during that time. The parent module defines tickets.
 
 use std::time::Duration;
 
@@ -17,81 +13,69 @@ use tollkeeper_disk::{InstanceIdentity, format_id};
 
 use crate::types::{NodeId, stable_node_id};
 
-/// For how long a message of a cluster keeps other clusters away. Members ask each other once a
-/// second.
+/// How long a message from one cluster reserves the node against other clusters. Members poll each
+/// other every second, which renews the claim.
 pub(super) const CLAIM_TTL: Duration = Duration::from_secs(5);
 
-/// The cluster that a node joins, and its number there.
+/// The cluster to join, and the Raft node id to use in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Invitation {
-    /// Its number.
     pub node: NodeId,
-    /// The id and the seed of the cluster.
     pub identity: InstanceIdentity,
 }
 
-/// Who has sent a message, and when.
+/// The sender of a message, and the time of receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Origin {
     pub(super) cluster: [u8; 16],
     pub(super) node: NodeId,
-    /// By this node's raw clock.
+    /// On this node's raw clock.
     pub(super) at: Duration,
 }
 
-/// What a peer sends to a node that waits.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Message {
-    /// `cluster init` or `cluster add` wants the node. The command may still fail.
+    /// An invitation from `cluster init` or `cluster add`. The command may still fail.
     Invite(InstanceIdentity),
-    /// A peer request that nodes only ask their members.
+    /// Any request that nodes send only to members of their cluster.
     MemberRequest,
-    /// A leader wants to give the node a new number.
+    /// A leader is about to assign this node a new Raft node id.
     TicketRequest,
-    /// The leader has committed the new number.
+    /// The leader has committed the new Raft node id.
     Replace { ticket: u64, invitation: Invitation },
 }
 
-/// What a message has led to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// The node agrees, and need not do anything yet.
+    /// The invitation is accepted, but there is nothing to do yet.
     Accepted,
-    /// The node must save this, and start as a member.
+    /// The node must persist the invitation and start as a member.
     Join(Invitation),
-    /// The only ticket that is valid now.
+    /// A new ticket, which invalidates all earlier ones.
     Ticket(u64),
-    /// The sender takes this node for a member, so the node has lost its data.
+    /// The sender considers this node a member, so the node must have lost its data.
     DataLost,
-    /// The message means nothing in this state.
     Ignored,
 }
 
-/// Why a node that waits does not take part in a cluster, or does not create one.
+/// The reason why a waiting node will not join or create a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// A peer has taken it for a member.
     #[error(
         "node {by} of the existing cluster {} knows it as a member that has lost its data. Only if \
          that cluster is gone for good, stop all its nodes, and start this node again",
         format_id(*.cluster)
     )]
     AlreadyMember {
-        /// The id of that cluster.
         cluster: [u8; 16],
-        /// The peer that has asked last.
         by: NodeId,
     },
-    /// It has just accepted an invitation.
     #[error("node {by} has just invited it to another cluster")]
     Invited {
-        /// The node that has invited it.
         by: NodeId,
     },
-    /// An operator creates a cluster at it.
     #[error("`cluster init` is running there; run it at only one node")]
     Bootstrapping,
-    /// It waits no longer.
     #[error("it has just joined another cluster, or it is stopping")]
     Done,
 }
@@ -99,26 +83,26 @@ pub enum Refusal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Empty,
-    /// It joins once that cluster asks it as a member.
+    /// The node joins as soon as the inviting cluster sends a [`Message::MemberRequest`].
     Invited {
         identity: InstanceIdentity,
         by: Origin,
     },
-    /// `cluster init` runs at this node.
+    /// `cluster init` is running on this node.
     Bootstrapping,
-    /// It has joined this cluster, or stops without one.
+    /// The node belongs to the cluster with this id, or with `None` was closed without joining one.
     Done(Option<[u8; 16]>),
 }
 
-/// What a node that waits knows.
+/// The state of a node that has no data yet.
 #[derive(Debug)]
 pub(super) struct EmptyNode {
     stable_node_id: NodeId,
     phase: Phase,
-    /// The last peer that has taken it for a member. Once there is one, the node is *lost*: it
-    /// creates no cluster until it starts again, even if that peer falls silent.
+    /// The last peer that treated this node as a member without having invited it. Once set, this
+    /// prevents bootstrapping until the node restarts, even after the claim has expired.
     claim: Option<Origin>,
-    /// The only ticket that is valid. `None`: the node takes no new number.
+    /// The only valid ticket. `None` if self-replacement is disabled.
     ticket: Option<u64>,
 }
 
@@ -127,7 +111,6 @@ impl EmptyNode {
         Self { stable_node_id, phase: Phase::Empty, claim: None, ticket: first_ticket }
     }
 
-    /// Handles a message of a peer.
     pub(super) fn handle(&mut self, from: Origin, message: Message) -> Result<Outcome, Refusal> {
         match (self.phase, message) {
             (Phase::Done(joined), Message::Invite(_)) if joined == Some(from.cluster) => {
@@ -170,7 +153,6 @@ impl EmptyNode {
         }
     }
 
-    /// `cluster init` begins at this node.
     pub(super) fn begin_bootstrap(&mut self, now: Duration) -> Result<(), Refusal> {
         self.ensure_unclaimed()?;
         match self.phase {
@@ -186,20 +168,19 @@ impl EmptyNode {
         }
     }
 
-    /// Checks that nothing has ended the `cluster init` that has begun.
     pub(super) fn ensure_bootstrapping(&self) -> Result<(), Refusal> {
         self.ensure_unclaimed()?;
         if self.phase == Phase::Bootstrapping { Ok(()) } else { Err(Refusal::Done) }
     }
 
-    /// `cluster init` has ended, with the id of the new cluster or without one.
+    /// Ends a bootstrap. `created` is the id of the new cluster, or `None` on failure.
     pub(super) fn end_bootstrap(&mut self, created: Option<[u8; 16]>) {
         if self.phase == Phase::Bootstrapping {
             self.phase = if created.is_some() { Phase::Done(created) } else { Phase::Empty };
         }
     }
 
-    /// The node waits no longer, because it stops or has found a restored backup.
+    /// Stops waiting, because the node is shutting down or has found a restored backup.
     pub(super) fn close(&mut self) {
         if !matches!(self.phase, Phase::Done(_)) {
             self.phase = Phase::Done(None);
@@ -216,7 +197,7 @@ impl EmptyNode {
         self.claim.map_or(Ok(()), |claim| Err(claim.to_refusal()))
     }
 
-    /// Checks that no other cluster than the sender's claims this node.
+    /// Fails if a cluster other than the sender's has recently invited or claimed this node.
     fn ensure_available_to(&self, from: Origin) -> Result<(), Refusal> {
         let is_duplicate =
             |sender: &Origin| sender.cluster != from.cluster && sender.is_claim_active(from.at);
