@@ -1,30 +1,28 @@
-//! Everything that survives a restart: snapshots of the table, operator changes, the identity of
-//! the instance, and the log of a cluster's node.
+//! Everything that survives a restart: snapshots, operator changes, the instance's identity and the
+//! Raft log.
 //!
-//! This module owns the file formats (`docs/internals/formats/disk.md` describes them by byte
-//! offset) and the order in which files are written, synced and renamed. It makes no decisions
-//! about requests and knows no frontend; `node` and `cluster` call it. Bytes from a disk never
-//! cause a panic, and no field is used before the checksum that covers it was compared.
+//! This crate owns the file formats, and the order in which files are written, synced and renamed.
+//! `docs/internals/formats/disk.md` specifies the formats by byte offset. The crate is used by
+//! `node` and `cluster`, and knows nothing about requests or frontends. Bytes from disk never cause
+//! a panic, and no field is used before its checksum has been verified.
 //!
 //! | term | meaning | file |
 //! | --- | --- | --- |
-//! | instance | one set of counters: a single node's, or a whole cluster's | `instance.rs` |
-//! | format | the version of the data, which decides which releases read it | `format.rs` |
-//! | snapshot | a file with the state at one moment | `snapshot.rs` |
+//! | instance | one set of counters, in a standalone node or a cluster | `instance.rs` |
+//! | format | the data version, which determines the releases that can read it | `format.rs` |
+//! | snapshot | a file with the state at one point in time | `snapshot.rs` |
 //! | section | a part of a snapshot, with records of one kind | `layout.rs` |
-//! | change | what an operator sets or removes, such as an override | `change_codec.rs` |
-//! | principal | a named caller and its rights | `change_codec.rs` |
-//! | segment | one file of a cluster node's log | `log/mod.rs` |
+//! | change | an operator's update, such as setting an override | `change_codec.rs` |
+//! | principal | a named caller and its permissions | `change_codec.rs` |
+//! | segment | one file of the Raft log | `log/mod.rs` |
 //!
-//! Read the files in the order in which they are declared below. `storage` is the interface to the
-//! file system, with two implementations: `files` for real files, and in tests `faulty`, a disk
-//! that loses, tears and refuses data.
+//! Modules are declared in reading order. [`Storage`] abstracts the file system: `files` implements
+//! it with real files, and `faulty` with a simulated disk that loses, tears and rejects writes.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
-// Fuzz builds include the helpers of unit tests, but use only some of them.
+// Fuzz builds compile all the unit test helpers, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
-// Mapping a file and asking for a lease need unsafe code. `files` and `removal` explain why it is
-// sound.
+// Needed for mmap in `files` and for file leases in `removal`.
 #![allow(unsafe_code)]
 
 mod storage;

@@ -1,5 +1,7 @@
-//! Which files of a data directory a node has written. It deletes and moves only those: operators
-//! and their tools keep files there too, also inside the node's folders.
+//! Identifies the files that a node writes in its data directory.
+//!
+//! Operators and their tools keep files there too, even in the node's subdirectories. A node must
+//! delete and move only its own files.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -11,14 +13,14 @@ use super::instance::FILE_NAME as INSTANCE;
 use super::relocate::{list_names, sync_directory};
 use super::storage::parse_file_number;
 
-/// The file that says to which cluster a directory belongs.
+/// The file that records which cluster a directory belongs to.
 pub const NODE_FILE: &str = "node";
 
-/// An empty file. A node has cleared this directory itself, so other files in it are no sign of a
-/// wrong `--data`.
+/// An empty file which shows that a node cleared this directory itself. Unrelated files then do not
+/// indicate a wrong `--data`.
 pub(super) const EMPTIED_MARKER: &str = "emptied";
 
-/// The files at the top of a data directory, besides snapshots.
+/// The top-level files, other than snapshots.
 const FILES: [&str; 9] = [
     INSTANCE,
     "changes",
@@ -26,13 +28,12 @@ const FILES: [&str; 9] = [
     "addresses",
     "budgets",
     "notices.jsonl",
-    // The files of arrears keep their released names.
+    // The files for deferred writes keep their released names.
     "debts",
     "debts-reserve",
     NODE_FILE,
 ];
 
-/// Their names while they are written.
 const TEMP_FILES: [&str; 8] = [
     "instance.tmp",
     "changes.tmp",
@@ -44,24 +45,21 @@ const TEMP_FILES: [&str; 8] = [
     "node.tmp",
 ];
 
-/// The folders of a data directory.
 const SUBDIRECTORIES: [&str; 2] = ["log", "history"];
 
-/// Stands for the data directory itself where the name of a folder is expected.
+/// The data directory itself, where a subdirectory name is expected.
 const ROOT_DIRECTORY: &str = "";
 
-/// Whether a node writes a file of this name at the top of its directory, and renames it once it is
-/// whole.
+/// Returns whether `name` is a top-level file that is renamed once it is complete.
 pub(super) fn is_temp_file(name: &str) -> bool {
     TEMP_FILES.contains(&name) || parse_file_number(name, ".tmp").is_some()
 }
 
-/// Whether a file of this name in the folder of the log is still being written.
 pub(super) fn is_log_temp_file(name: &str) -> bool {
     name == "mark.tmp" || parse_file_number(name, ".log.tmp").is_some()
 }
 
-/// Whether a file of this name at the top of a directory has a part of a node's state.
+/// Returns whether `name` is a top-level file that holds part of a node's state.
 pub(super) fn is_state_file(name: &str) -> bool {
     FILES.contains(&name)
         || parse_file_number(name, ".snap").is_some()
@@ -82,9 +80,10 @@ fn is_node_file(directory: &str, name: &str) -> bool {
     }
 }
 
-/// The paths of a node's files, relative to its directory, without the lock file of that directory.
-/// `instance` is the first, because no node starts from the others without it, and `node` is the
-/// last.
+/// Returns the node's files relative to `data`, except the top-level lock file.
+///
+/// `instance` comes first, because a node cannot start from the remaining files without it. `node`
+/// comes last.
 pub(super) fn list_node_files(data: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for directory in SUBDIRECTORIES.into_iter().chain([ROOT_DIRECTORY]) {
@@ -105,15 +104,12 @@ pub(super) fn list_node_files(data: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Whether a node has ever opened its log in this directory.
+/// Returns whether a node has ever opened a log in `data`.
 pub fn has_log(data: &Path) -> bool {
     data.join("log").join("mark").exists()
 }
 
-/// Deletes a node's files, and its folders if they are empty then.
-///
-/// # Errors
-/// The operating system's.
+/// Durably deletes the node's files, and its subdirectories if they are then empty.
 pub fn delete_node_files(data: &Path) -> io::Result<()> {
     for file in list_node_files(data)? {
         fs::remove_file(data.join(file))?;
@@ -121,11 +117,8 @@ pub fn delete_node_files(data: &Path) -> io::Result<()> {
     remove_empty_subdirectories(data)
 }
 
-/// Moves a node's files to the folder `to`, which it creates if need be. After a crash, it can go
-/// on.
-///
-/// # Errors
-/// The operating system's.
+/// Durably moves the node's files to `to`, which is created if necessary. Safe to repeat after a
+/// crash.
 pub fn move_node_files(data: &Path, to: &Path) -> io::Result<()> {
     create_directory(to)?;
     for file in list_node_files(data)? {
@@ -136,7 +129,7 @@ pub fn move_node_files(data: &Path, to: &Path) -> io::Result<()> {
         create_directory(new_directory)?;
 
         match fs::rename(&from, &target) {
-            // The log may have a disk of its own.
+            // The log may be on a separate disk.
             Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
                 fs::copy(&from, &target)?;
                 fs::File::open(&target)?.sync_all()?;
@@ -145,17 +138,14 @@ pub fn move_node_files(data: &Path, to: &Path) -> io::Result<()> {
             renamed => renamed?,
         }
 
-        // The order of the files must hold after a loss of power too.
+        // Sync after each file, so that the order of the moves also holds after a power failure.
         sync_directory(new_directory)?;
         sync_directory(old_directory)?;
     }
     remove_empty_subdirectories(data)
 }
 
-/// Notes that a node may begin again in this directory, although other files remain in it.
-///
-/// # Errors
-/// The operating system's.
+/// Marks `data` as emptied on purpose, so that a node may start there despite unrelated files.
 pub fn mark_emptied(data: &Path) -> io::Result<()> {
     fs::File::options().append(true).create(true).open(data.join(EMPTIED_MARKER))?;
     sync_directory(data)
@@ -163,7 +153,7 @@ pub fn mark_emptied(data: &Path) -> io::Result<()> {
 
 fn remove_empty_subdirectories(data: &Path) -> io::Result<()> {
     for directory in SUBDIRECTORIES.map(|directory| data.join(directory)) {
-        // This fails for one that is missing, or that has somebody else's files.
+        // Removal fails if the directory is missing or holds unrelated files.
         if fs::remove_dir(&directory).is_err() && directory.is_dir() {
             sync_directory(&directory)?;
         }

@@ -1,9 +1,7 @@
-//! Moves the files of a new data directory out of the subfolder in which they were prepared.
+//! Installs a new set of files in a data directory, from the subdirectory where they were staged.
 //!
-//! No node starts from a directory that has files but no `instance`. So `instance` is moved in
-//! last. After a power failure in between, no node can start with only a part of its state.
-//!
-//! The file `instance` has the id and the seed of the directory's counters (`instance.rs`).
+//! A node refuses to start from a directory that has files but no `instance` file. That file is
+//! therefore moved last, so that a power failure cannot let a node start with partial state.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -12,19 +10,17 @@ use std::{fs, io};
 use super::files::LOCK;
 use super::instance::FILE_NAME as INSTANCE;
 
-/// Name of the folder in which a new data directory is prepared.
 pub const STAGING_DIRECTORY: &str = "unfinished";
 
-/// Whether a directory belongs to an instance.
 pub fn has_instance(data: &Path) -> bool {
     data.join(INSTANCE).exists()
 }
 
-/// Removes what an interrupted attempt has left in [`STAGING_DIRECTORY`]. A folder of that name
-/// that has files, but no lock, is somebody else's.
+/// Removes what an interrupted attempt left in [`STAGING_DIRECTORY`].
 ///
 /// # Errors
-/// The operating system's, also if the folder is somebody else's.
+///
+/// Fails if that directory has files but no lock file, because a node then did not create it.
 pub fn remove_staging(data: &Path) -> io::Result<()> {
     let directory = data.join(STAGING_DIRECTORY);
     if !directory.exists() {
@@ -37,10 +33,7 @@ pub fn remove_staging(data: &Path) -> io::Result<()> {
     }
 }
 
-/// Moves a data directory that was prepared in [`STAGING_DIRECTORY`] to its place.
-///
-/// # Errors
-/// The operating system's.
+/// Moves the files in [`STAGING_DIRECTORY`] into `data`.
 pub fn install_staged(data: &Path) -> io::Result<()> {
     install_from(&data.join(STAGING_DIRECTORY), data)
 }
@@ -59,10 +52,7 @@ pub(super) fn list_names(directory: &Path) -> io::Result<Vec<OsString>> {
     fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.file_name())).collect()
 }
 
-/// Makes the names in a directory durable.
-///
-/// # Errors
-/// The operating system's.
+/// Makes the creation, renaming and removal of files in `directory` durable.
 pub fn sync_directory(directory: &Path) -> io::Result<()> {
     fs::File::open(directory)?.sync_all()
 }

@@ -1,9 +1,9 @@
-//! Removes files, and frees the space of large ones a little at a time.
+//! Deletes files, and frees the space of large files gradually.
 //!
-//! A file system that is mounted with `discard` tells the disk about each block that it frees, and
-//! all syncs on that disk wait meanwhile. For a few segments of the log, that takes longer than a
-//! gateway waits for an answer. So a large file loses its name at once, and a thread then shortens
-//! it in steps. If the process ends before that, the system frees the rest.
+//! A file system mounted with `discard` reports each freed block to the disk, and all syncs on that
+//! disk wait meanwhile. For a few log segments, that takes longer than a gateway's timeout. A large
+//! file is therefore unlinked but kept open, and a background thread truncates it in steps. If the
+//! process exits first, the kernel frees the rest.
 
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
@@ -13,29 +13,28 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// One step frees this much, which delays a sync by a few milliseconds.
+/// Freeing this much delays a sync by a few milliseconds.
 const STEP_BYTES: u64 = 2 << 20;
 
-/// The pause after a step. With it, space is freed several times as fast as a log can grow.
+/// Even with this pause after each step, space is freed several times faster than a log can grow.
 const STEP_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The most files that wait. Further ones are freed at once. Each waiting file takes a file
-/// descriptor. A cluster node has those to spare: it reserves two for each segment of the log's
-/// budget (`open_files.rs` in the crate `node`).
+/// The maximum number of pending files. Further files are freed immediately.
+///
+/// Each pending file holds a descriptor. A cluster node can spare them, because it reserves two for
+/// each segment in the log's budget (see `open_files.rs` in the `node` crate).
 const FILES_MAX: usize = 16;
 
-/// Files wait only while their disk has this many times their size free, so no write fails for
-/// them.
+/// Files stay pending only while their disk has this many times their size free, so that they never
+/// cause a write to fail.
 const CAPACITY_FACTOR: u64 = 8;
 
-/// The removed files whose space is not freed yet. While there are any, a thread shortens the
-/// first.
+/// Files waiting to be freed. A thread is running whenever the queue is not empty.
 static PENDING: Mutex<VecDeque<Arc<RemovedFile>>> = Mutex::new(VecDeque::new());
 
-/// A file without a name. Closing it frees all that is left of it.
+/// An unlinked file. Closing it frees its remaining blocks.
 struct RemovedFile {
     file: File,
-    /// Where its name was.
     directory: PathBuf,
 }
 
@@ -43,18 +42,19 @@ fn lock_pending() -> MutexGuard<'static, VecDeque<Arc<RemovedFile>>> {
     PENDING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Removes a file. Whoever has it open, or has another name for it, can still read all of it.
+/// Unlinks a file, and frees its blocks in the background if it is large. The file stays intact for
+/// anyone who has it open or has a hard link to it.
 pub(super) fn remove_file(directory: &Path, name: &str) -> io::Result<()> {
     let path = directory.join(name);
     let is_large = fs::symlink_metadata(&path)?.len() > STEP_BYTES;
     let opened = is_large.then(|| OpenOptions::new().write(true).open(&path));
     fs::remove_file(&path)?;
 
-    // A file that is small, or could not be opened, is left to the system to free at once.
+    // A file that is small or could not be opened is freed immediately.
     let Some(Ok(file)) = opened else { return Ok(()) };
     if file.metadata().is_ok_and(|metadata| metadata.nlink() == 0) && may_truncate(&file) {
         let mut waiting = lock_pending();
-        // The thread ends when no file waits, so the first file needs a new one.
+        // The thread exits when the queue is empty, so the first file needs a new thread.
         let has_thread = !waiting.is_empty() || start_thread().is_ok();
         if has_thread && waiting.len() < FILES_MAX {
             waiting.push_back(Arc::new(RemovedFile { file, directory: directory.to_owned() }));
@@ -68,7 +68,7 @@ fn start_thread() -> io::Result<()> {
     Ok(())
 }
 
-/// The bytes on this device that will be free in a moment.
+/// Returns the bytes on `device` that are about to be freed.
 pub(super) fn pending_bytes(device: u64) -> u64 {
     let waiting = lock_pending();
     let files = waiting.iter().filter_map(|removed| removed.file.metadata().ok());
@@ -78,7 +78,7 @@ pub(super) fn pending_bytes(device: u64) -> u64 {
 fn free_all() {
     let mut first = lock_pending().front().cloned();
     while let Some(removed) = first {
-        // After an error, the rest is freed at once.
+        // On an error, closing the file frees the rest.
         let _ = truncate_step(&removed);
         let mut waiting = lock_pending();
         waiting.pop_front();
@@ -86,8 +86,9 @@ fn free_all() {
     }
 }
 
+/// Truncates the file in steps, for as long as that is safe.
 fn truncate_step(removed: &RemovedFile) -> io::Result<()> {
-    // Otherwise a power failure could bring back the name, with only a part of the content.
+    // The unlink must be durable first, or a crash could bring back a truncated file.
     File::open(&removed.directory)?.sync_all()?;
     let mut left = removed.file.metadata()?.len();
     while left > 0 && may_truncate(&removed.file) {
@@ -102,7 +103,6 @@ fn may_truncate(file: &File) -> bool {
     has_capacity(file) && is_exclusively_open(file)
 }
 
-/// Whether the file's disk has so much free space that the file can wait, see [`CAPACITY_FACTOR`].
 fn has_capacity(file: &File) -> bool {
     let Ok(metadata) = file.metadata() else { return false };
     let Ok(disk) = rustix::fs::fstatvfs(file) else { return false };
@@ -111,17 +111,17 @@ fn has_capacity(file: &File) -> bool {
     disk.f_bavail.saturating_mul(disk.f_frsize) / CAPACITY_FACTOR >= bytes
 }
 
-/// Whether nobody else has this file open, in any process. Only in that case does Linux grant a
-/// write lease (`F_SETLEASE`), so this takes one and gives it back.
+/// Returns whether the file is open nowhere else, in any process. Only then does Linux grant a
+/// write lease, so this function takes a lease and releases it.
 #[cfg(target_os = "linux")]
 fn is_exclusively_open(file: &File) -> bool {
-    // Linux's number for the `fcntl` command that chooses the signal of a descriptor.
+    /// The `fcntl` command that selects the signal for a descriptor.
     const F_SETSIG: libc::c_int = 10;
     let descriptor = std::os::fd::AsRawFd::as_raw_fd(file);
-    // Safety: the descriptor is open, and these commands take a number and touch no memory.
+    // SAFETY: `file` keeps the descriptor open, and these commands take only an integer argument.
     let set = |command, value: libc::c_int| unsafe { libc::fcntl(descriptor, command, value) } == 0;
-    // If somebody opens the file during the lease, a signal comes. The usual one, `SIGIO`, would
-    // end the process, whereas `SIGURG` is ignored by default.
+    // Opening the file during the lease raises a signal in this process. The default, `SIGIO`,
+    // would terminate the process, whereas `SIGURG` is ignored by default.
     set(F_SETSIG, libc::SIGURG)
         && set(libc::F_SETLEASE, libc::F_WRLCK)
         && set(libc::F_SETLEASE, libc::F_UNLCK)

@@ -1,4 +1,5 @@
-//! Snapshots: files with the state at one moment. [`crate::layout`] has their bytes.
+//! Snapshots: files with the state at one point in time, written while the node is serving.
+//! `crate::layout` defines their encoding.
 
 mod section_writer;
 

@@ -1,5 +1,5 @@
-//! Tests of snapshots and of the data directory. A node that starts must never load a part of a
-//! snapshot, a damaged one, or one of another instance.
+//! Tests of snapshots and the data directory. A node must never load a snapshot that is incomplete,
+//! damaged or from another instance.
 
 mod changes;
 mod formats;

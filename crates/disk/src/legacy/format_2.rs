@@ -1,10 +1,13 @@
-//! Replaces the files of a data directory of format 2 by files of today's format.
+//! Upgrades a data directory from format 2.
 //!
-//! The new files are written to a folder inside the directory, and the old ones are not touched
-//! meanwhile. Then `instance` is moved to the folder for old files. That one rename decides: before
-//! it the old program still opens the directory, and the next attempt begins anew. After it no
-//! program opens the directory until [`finish_upgrade`] has moved the new `instance` in, last of
-//! all. Each start calls that function, and it goes on where the last one stopped.
+//! An upgrade replaces several files, and a crash must not leave a mix of formats. The converted
+//! files are therefore staged in a subdirectory, and moving the old `instance` file to
+//! [`BACKUP_DIRECTORY`] is the commit point.
+//!
+//! Before the commit point, the old release can still open the directory, and a new attempt starts
+//! from scratch. After it, no release can open the directory until the new `instance` file has been
+//! installed, which happens last. Every startup calls [`finish_upgrade`] to resume an interrupted
+//! upgrade.
 
 use std::fs;
 use std::io::{self, Write};
@@ -22,13 +25,13 @@ use crate::relocate::{install_from, list_names, sync_directory};
 use crate::snapshot::VerifiedSnapshot;
 use crate::storage::{Storage, parse_file_number};
 
-/// The folder in which the new files are written.
 const STAGING_DIRECTORY: &str = "upgrading";
 
-/// The folder that keeps the old files. With them, the old program can start again.
+/// The subdirectory that keeps the old files after an upgrade, so that a downgrade is possible.
 pub const BACKUP_DIRECTORY: &str = "format-2";
 
-/// An upgrade that has not changed any old file yet. If it is dropped, the new files are removed.
+/// An upgrade in progress, which holds the data directory's lock. Dropping it before
+/// [`Upgrade::commit`] discards the staged files.
 pub struct Upgrade {
     data_dir: PathBuf,
     old: Directory,
@@ -36,12 +39,10 @@ pub struct Upgrade {
     is_committed: bool,
 }
 
-/// How much was converted.
+/// The numbers of snapshots and change records that were converted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct UpgradedFiles {
-    /// Snapshots that were converted.
     pub snapshots: usize,
-    /// Operator changes that were converted.
     pub changes: usize,
 }
 
@@ -50,11 +51,7 @@ fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DiskE
 }
 
 impl Upgrade {
-    /// Locks the directory and makes the folder for the new files. Returns `None` if the directory
-    /// is not of format 2.
-    ///
-    /// # Errors
-    /// See [`DiskError`].
+    /// Locks `data` and creates the staging directory. Returns `None` if `data` is not in format 2.
     pub fn begin(data: &Path) -> Result<Option<Self>, DiskError> {
         if read_instance(data).is_none() {
             return Ok(None);
@@ -63,7 +60,7 @@ impl Upgrade {
     }
 
     fn begin_locked(data: &Path, old: Directory) -> Result<Option<Self>, DiskError> {
-        // Another process may have upgraded the directory before this one got the lock.
+        // Check again: another process may have upgraded the directory before we got the lock.
         let Some(identity) = read_legacy_identity(data)? else { return Ok(None) };
         let upgrade = Self { data_dir: data.to_owned(), old, identity, is_committed: false };
 
@@ -75,22 +72,21 @@ impl Upgrade {
         Ok(Some(upgrade))
     }
 
-    /// The identity of the instance. It stays the same.
+    /// Returns the instance's identity, which the upgrade preserves.
     pub fn identity(&self) -> InstanceIdentity {
         self.identity
     }
 
-    /// The folder with the new files. It is a data directory itself.
+    /// Returns the directory for the converted files, which is itself a valid data directory.
     pub fn staging_directory(&self) -> PathBuf {
         self.data_dir.join(STAGING_DIRECTORY)
     }
 
-    /// Converts the snapshots and the operator changes. `cluster` converts the cluster's section of
-    /// a snapshot.
+    /// Converts the snapshots and the change file into the staging directory. `cluster` converts a
+    /// snapshot's cluster section.
     ///
-    /// # Errors
-    /// See [`DiskError`]. A damaged snapshot is no error: it is copied as it is, so that the start
-    /// reports it if it needs it, and `--restore previous` can skip it.
+    /// A damaged snapshot is copied unchanged. Startup reports the damage if it needs that
+    /// snapshot, and `--restore previous` can skip it.
     pub fn convert(
         &self,
         cluster: impl Fn(&[u8]) -> io::Result<Vec<u8>>,
@@ -131,10 +127,8 @@ impl Upgrade {
         Ok(count)
     }
 
-    /// Puts the new files in place of the old ones. All of them must be synced.
-    ///
-    /// # Errors
-    /// See [`DiskError`]. The next start goes on.
+    /// Moves the old files to [`BACKUP_DIRECTORY`] and installs the staged files, which must all
+    /// have been synced. If this fails after the commit point, the next startup resumes it.
     pub fn commit(mut self) -> Result<(), DiskError> {
         let new = self.staging_directory();
         let old = self.data_dir.join(BACKUP_DIRECTORY);
@@ -156,13 +150,13 @@ impl Upgrade {
 impl Drop for Upgrade {
     fn drop(&mut self) {
         if !self.is_committed {
-            // If this fails, the next attempt removes the folder.
+            // If this fails, the next upgrade attempt cleans up.
             let _ = fs::remove_dir_all(self.staging_directory());
         }
     }
 }
 
-/// Writes one snapshot to the `new` directory, and counts it in `files` unless it is damaged.
+/// Writes the converted snapshot to `new`. A damaged snapshot is copied unchanged.
 fn convert_snapshot(
     new: &Directory,
     name: &str,
@@ -181,24 +175,21 @@ fn convert_snapshot(
     file.sync()
 }
 
-/// Finishes an upgrade that was interrupted after it was decided. Returns whether there was one.
-///
-/// # Errors
-/// See [`DiskError`].
+/// Completes an upgrade that was interrupted after its commit point. Returns whether there was one.
 pub fn finish_upgrade(data: &Path) -> Result<bool, DiskError> {
     if !is_interrupted(data) {
         return Ok(false);
     }
     let _lock = lock(data)?;
-    // Another process may have been at work until this one got the lock.
+    // Check again: another process may have finished the upgrade before we got the lock.
     if is_interrupted(data) {
         swap(data).map_err(io_error("finish the upgrade of", data))?;
     }
     Ok(true)
 }
 
-/// Upgrades the directory of a single node that runs already, because the disk was full at its
-/// start.
+/// Upgrades the directory of a running standalone node, which could not do so at startup because
+/// the disk was full.
 pub(crate) fn upgrade_while_running(data: &Path, directory: &Directory) -> io::Result<()> {
     directory.ensure_locked()?;
     if is_interrupted(data) {
@@ -214,12 +205,12 @@ pub(crate) fn upgrade_while_running(data: &Path, directory: &Directory) -> io::R
 
 fn upgrade_single_node(data: &Path, directory: &Directory) -> Result<(), DiskError> {
     let Some(upgrade) = Upgrade::begin_locked(data, directory.clone())? else { return Ok(()) };
-    // The snapshots of a single node have an empty section of the cluster.
+    // A standalone node's cluster section is empty, so it needs no conversion.
     upgrade.convert(|section| Ok(section.to_vec()))?;
     upgrade.commit()
 }
 
-/// The identity of the instance, if the directory is of format 2.
+/// Returns the identity in the instance file, or `None` unless that file is in format 2.
 pub(crate) fn read_legacy_identity(data: &Path) -> Result<Option<InstanceIdentity>, DiskError> {
     let Some(bytes) = read_instance(data) else { return Ok(None) };
     let path = data.join(INSTANCE).display().to_string();
@@ -228,8 +219,8 @@ pub(crate) fn read_legacy_identity(data: &Path) -> Result<Option<InstanceIdentit
         .map_err(|reason| DiskError::Identity { path, reason })
 }
 
-/// The file `instance`, if it is of format 2. Whoever opens the directory next reports why it
-/// cannot be read.
+/// Returns the instance file if it is in format 2. Read errors are ignored here, and reported when
+/// the directory is opened.
 fn read_instance(data: &Path) -> Option<Vec<u8>> {
     let bytes = fs::read(data.join(INSTANCE)).ok()?;
     (instance::unsupported_version(&bytes) == Some(instance::FORMAT_2)).then_some(bytes)
@@ -240,8 +231,10 @@ fn is_interrupted(data: &Path) -> bool {
     !has_instance("") && has_instance(STAGING_DIRECTORY) && has_instance(BACKUP_DIRECTORY)
 }
 
-/// Moves the old files out and the new ones in. As long as a new file is in its folder, a file of
-/// that name in the data directory is the old one. So this can be repeated after a crash.
+/// Backs up the old files and installs the staged files.
+///
+/// This is safe to repeat after a crash: while a file is still staged, a file with the same name in
+/// `data` must be the old one.
 fn swap(data: &Path) -> io::Result<()> {
     let new = data.join(STAGING_DIRECTORY);
     let old = data.join(BACKUP_DIRECTORY);

@@ -1,3 +1,3 @@
-//! What only the data directories of old releases need.
+//! Support for data directories that older releases wrote.
 
 pub(super) mod format_2;

@@ -1,4 +1,5 @@
-//! Writes a log anew, with converted entries. Votes and positions stay as they are.
+//! Copies a log while converting its entries, for format upgrades. Votes and positions are
+//! preserved.
 
 use std::convert::Infallible;
 use std::io;
@@ -13,10 +14,8 @@ use super::record::Entry;
 use super::settings::Settings;
 use super::{Log, files};
 
-/// Copies `old` to the empty directory that `open` opens, and syncs the copy.
-///
-/// # Errors
-/// See [`DiskError`].
+/// Copies `old` to the empty directory that `open` returns, passing each entry through `convert`,
+/// and syncs the copy.
 pub fn copy(
     old: &ReadOnlyLog,
     open: impl Fn() -> Result<Directory, DiskError>,
@@ -28,7 +27,7 @@ pub fn copy(
     let failed = |source| DiskError::Io { operation: "write", path: path.clone(), source };
     let (log, _) = Log::open(open()?, settings)?;
 
-    // `close` returns the error of a write, so the callbacks can ignore it.
+    // The callbacks can ignore write errors, because `close` reports them.
     if let Some(purged) = old.purged() {
         log.purge_to(purged);
     }
@@ -50,7 +49,7 @@ pub fn copy(
     drop(log);
 
     if old.tail_status() == TailStatus::MaybeLost {
-        // The copy lacks what the old log lacks, so its node must not vote either.
+        // The copy is missing whatever the original is missing, so the node still must not vote.
         let storage = open()?;
         let manifest = files::read_manifest(&storage, &[MANIFEST_NAME.to_owned()], &path, id)?;
         if let Some(manifest) = manifest {

@@ -1,9 +1,4 @@
-//! The files of a log's directory: lists them, reads them, and creates segments.
-//!
-//! The [mark] is a file beside the segments. It names the last segment and a synced record, so that
-//! their loss is noticed.
-//!
-//! [mark]: crate::log::layout::LogManifest
+//! Lists, reads and creates the files in a log directory.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,19 +15,19 @@ use super::layout::{
     segment_name,
 };
 
-/// An open segment. The writer and the readers share it.
+/// An open segment file, shared by the writer and readers.
 pub(super) struct Segment {
     pub(super) number: u64,
-    /// Checksum of the segment header. The checksums of the records continue from it.
+    /// Seeds the checksum of each record header in this segment.
     pub(super) header_checksum: u32,
     pub(super) bytes: u64,
     pub(super) file: Box<dyn File>,
 }
 
-/// The open segments of a log, by their numbers.
 pub(super) type Segments = BTreeMap<u64, Arc<Segment>>;
 
-/// Reads the file `mark`, if there is one.
+/// Reads the manifest and checks that it belongs to instance `id`. Returns `None` if it is not
+/// among `names`.
 pub(super) fn read_manifest(
     storage: &dyn Storage,
     names: &[String],
@@ -57,7 +52,7 @@ pub(super) fn read_manifest(
     }
 }
 
-/// The numbers of all segments, in order.
+/// Returns the numbers of the segments among `names`, in ascending order.
 pub(super) fn segment_numbers(names: &[String]) -> Vec<u64> {
     let numbers = names.iter().filter_map(|name| parse_file_number(name, SEGMENT_SUFFIX));
     let mut numbers: Vec<u64> = numbers.collect();
@@ -65,14 +60,13 @@ pub(super) fn segment_numbers(names: &[String]) -> Vec<u64> {
     numbers
 }
 
-/// Takes the segments after the last gap out of `numbers`, and returns them. They are the log. The
-/// others were purged, but a power failure has undone the removal of some of their files.
+/// Removes and returns the last consecutive run of the sorted `numbers`, which is the log. Segments
+/// before a gap were purged, but a power failure undid their deletion.
 pub(super) fn split_off_live_segments(numbers: &mut Vec<u64>) -> Vec<u64> {
     let gap = (1..numbers.len()).rev().find(|index| numbers[*index] != numbers[index - 1] + 1);
     numbers.split_off(gap.unwrap_or_default())
 }
 
-/// Reads these segments. Returns each with its number.
 pub(super) fn read_segments(
     storage: &dyn Storage,
     numbers: Vec<u64>,
@@ -88,8 +82,8 @@ pub(super) fn read_segments(
     Ok(segments)
 }
 
-/// Creates a segment and syncs it. The file gets its name last, so every segment has a complete
-/// header.
+/// Creates and syncs a preallocated segment. The file is renamed into place last, so every segment
+/// has a complete header.
 pub(super) fn create_segment(
     storage: &dyn Storage,
     header: &SegmentHeader,

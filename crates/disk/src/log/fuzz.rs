@@ -1,4 +1,4 @@
-//! Opens logs with arbitrary bytes in their segments.
+//! The fuzz target for log replay and recovery.
 
 use bytes::Bytes;
 use crc32c::{crc32c, crc32c_append};
@@ -12,15 +12,13 @@ use super::layout::{ALIGN, LogManifest, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTE
 use super::replay::replay;
 use super::{Entry, Position, SEGMENT_BYTES_MIN, Settings, open_without_thread};
 
-/// The most segments in one input.
 const SEGMENTS_MAX: usize = 4;
 
-/// Opens a log, adds an entry, and opens it again. Either the first start refuses the log, or the
-/// second start finds all entries.
+/// Opens the log in `input`, appends an entry, and reopens the log. Either the first open fails, or
+/// the second finds every entry.
 ///
-/// The input is a byte of flags and then segments, each after its length. Flags: 1 keeps the
-/// checksums as they are, 2 keeps the chained checksum in the segment headers, 8 leaves out the
-/// mark.
+/// The input is a flags byte followed by length-prefixed segments. Flag 1 leaves all checksums as
+/// they are, 2 leaves the chain checksums in segment headers, and 8 omits the manifest.
 pub(crate) fn log(input: &[u8]) {
     let Some((&flags, mut rest)) = input.split_first() else { return };
     let (mut segments, mut chain) = (Vec::new(), None);
@@ -51,8 +49,9 @@ pub(crate) fn log(input: &[u8]) {
     check_reopen(id, &segments, flags & 8 == 0);
 }
 
-/// Corrects all checksums, and clears the high bytes of the segment's size, because no disk has so
-/// much space. Returns the chained checksum.
+/// Recomputes the checksums of `segment`, so that mutated input gets past them, and returns the
+/// last chain checksum. Also clears the high bytes of the segment size, so that it can be
+/// allocated.
 fn fix_checksums(segment: &mut [u8], chain: Option<u32>) -> u32 {
     if let Some(chain) = chain {
         put(segment, 56, chain);
@@ -75,6 +74,7 @@ fn fix_checksums(segment: &mut [u8], chain: Option<u32>) -> u32 {
     chain
 }
 
+/// Checks that a log that opens also accepts an entry, and opens again with all its entries.
 fn check_reopen(id: [u8; 16], segments: &[(u64, Vec<u8>)], has_manifest: bool) {
     let disk = FaultyDisk::default();
     let write = |name: &str, bytes: &[u8]| {

@@ -1,30 +1,23 @@
-//! Finds entries: the recent ones are in memory, and a sparse index says where in the segments the
-//! older ones are.
+//! Finds entries by index: recent entries in a cache, and older entries through a sparse index of
+//! the segments.
 //!
-//! [Records] have *numbers*, which never go back. Entries have Raft's *indices*, which a truncation
-//! frees for other entries. A *point* of the sparse index maps an entry's index to the location of
-//! its record.
-//!
-//! Entries also leave at the front, when the node [purges] the oldest ones, which a snapshot has.
-//!
-//! [Records]: crate::log::record::Record
-//! [purges]: crate::log::state
+//! Records have *numbers*, which only increase. Entries have Raft *indices*, which are reused after
+//! a truncation. An [`IndexPoint`] maps an entry's index to the location of its record.
 
 use std::collections::VecDeque;
 
 use super::layout::RecordLocation;
 use super::record::Entry;
 
-/// The distance between two points of the index is about this many bytes. A reader scans the
-/// segment from the point before the entry.
+/// The distance between index points, and so roughly how far a read scans to find an entry.
 pub(super) const INDEX_STEP_BYTES: u64 = 64 << 10;
 
-/// Approximate size of an entry in memory without its payload.
+/// The estimated memory overhead of a cached entry.
 const ENTRY_BYTES: usize = 96;
 
-/// The last entries of the log, without a gap. All entries that are not written yet are among them.
+/// A cache of the newest entries, which includes every entry that is not yet written.
 pub(super) struct RecentEntries {
-    /// Entries with the numbers of their records.
+    /// Consecutive entries, each with its record number.
     entries: VecDeque<(u64, Entry)>,
     bytes: usize,
     bytes_max: usize,
@@ -35,14 +28,13 @@ impl RecentEntries {
         Self { entries: VecDeque::new(), bytes: 0, bytes_max }
     }
 
-    /// Adds an entry, which has this record number.
     pub(super) fn push(&mut self, record: u64, entry: Entry) {
         self.bytes += ENTRY_BYTES + entry.payload.len();
         self.entries.push_back((record, entry));
     }
 
-    /// Removes the oldest entries until the others fit into memory. Keeps all entries whose records
-    /// come after `last_written`.
+    /// Evicts the oldest entries while the cache is over its limit, but none after record
+    /// `last_written`.
     pub(super) fn evict(&mut self, last_written: u64) {
         while self.bytes > self.bytes_max
             && self.entries.front().is_some_and(|(record, _)| *record <= last_written)
@@ -52,7 +44,7 @@ impl RecentEntries {
         }
     }
 
-    /// Removes the entries from this index on.
+    /// Removes the entries from index `next` on.
     pub(super) fn truncate(&mut self, next: u64) {
         while self.entries.back().is_some_and(|(_, entry)| entry.position.index >= next) {
             let last = self.entries.pop_back();
@@ -60,7 +52,7 @@ impl RecentEntries {
         }
     }
 
-    /// Removes the entries up to this index.
+    /// Removes the entries up to and including `index`.
     pub(super) fn purge(&mut self, index: u64) {
         while self.entries.front().is_some_and(|(_, entry)| entry.position.index <= index) {
             let oldest = self.entries.pop_front();
@@ -68,17 +60,15 @@ impl RecentEntries {
         }
     }
 
-    /// Subtracts the size of a removed entry.
     fn subtract(&mut self, removed: Option<(u64, Entry)>) {
         self.bytes -= removed.map_or(0, |(_, entry)| ENTRY_BYTES + entry.payload.len());
     }
 
-    /// The index of the oldest entry.
     pub(super) fn first_index(&self) -> Option<u64> {
         self.entries.front().map(|(_, entry)| entry.position.index)
     }
 
-    /// The entries from this index on. Empty if the entry with this index is not in memory.
+    /// Iterates from entry `index`. Yields nothing if that entry is not cached.
     pub(super) fn iter_from(&self, index: u64) -> impl Iterator<Item = &Entry> {
         let skipped = self.first_index().and_then(|first| index.checked_sub(first));
         let skipped = skipped.map_or(usize::MAX, |skipped| skipped as usize);
@@ -86,28 +76,26 @@ impl RecentEntries {
     }
 }
 
-/// The index of an entry, and where its record is.
+/// The location of one entry on disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct IndexPoint {
     pub(super) index: u64,
     pub(super) location: RecordLocation,
 }
 
-/// The locations of some of the written entries: the first one of each segment, the first one after
-/// each truncation, and one every [`INDEX_STEP_BYTES`] in between. So a reader that starts at a
-/// point finds all entries up to the next point in order.
+/// The locations of some of the written entries: the first in each segment, the first after each
+/// truncation, and one every [`INDEX_STEP_BYTES`]. A scan from one point therefore finds all
+/// entries up to the next point, in order.
 #[derive(Default)]
 pub(super) struct SparseIndex {
     points: VecDeque<IndexPoint>,
-    /// Whether the next entry needs a point, because it does not follow the entries after the last
-    /// point.
+    /// Set after a truncation, so that no scan passes through truncated entries.
     needs_point: bool,
     /// The index after the last written entry.
     end: u64,
 }
 
 impl SparseIndex {
-    /// Adds an entry that was written.
     pub(super) fn push(&mut self, index: u64, location: RecordLocation) {
         let is_near = self.points.back().is_some_and(|last| {
             last.location.segment == location.segment
@@ -120,7 +108,7 @@ impl SparseIndex {
         }
     }
 
-    /// Removes the entries from this index on.
+    /// Removes the entries from index `next` on.
     pub(super) fn truncate(&mut self, next: u64) {
         while self.points.back().is_some_and(|point| point.index >= next) {
             self.points.pop_back();
@@ -129,27 +117,25 @@ impl SparseIndex {
         self.needs_point = true;
     }
 
-    /// Removes the entries up to `index`, if the log has later ones. This keeps the last point, so
-    /// a purge that empties the log must call `clear` instead.
+    /// Removes the points that only cover entries up to and including `index`. The last point is
+    /// always kept, so a purge that empties the log must call `clear` instead.
     pub(super) fn purge(&mut self, index: u64) {
         while self.points.get(1).is_some_and(|point| point.index <= index.saturating_add(1)) {
             self.points.pop_front();
         }
     }
 
-    /// Removes all entries.
     pub(super) fn clear(&mut self) {
         self.points.clear();
         self.needs_point = true;
     }
 
-    /// The index after the last written entry.
     pub(super) fn end(&self) -> u64 {
         self.end
     }
 
-    /// Returns the last point at or before `index`, and the log index of the next point, which is
-    /// `u64::MAX` if there is none.
+    /// Returns the last point at or before `index`, and the index of the next point, or `u64::MAX`
+    /// if there is none.
     pub(super) fn find(&self, index: u64) -> Option<(IndexPoint, u64)> {
         let after = self.points.partition_point(|point| point.index <= index);
         let point = self.points.get(after.checked_sub(1)?)?;

@@ -1,19 +1,18 @@
-//! The names and the bytes of the log's files: encodes and decodes them.
-//! `docs/internals/formats/disk.md` describes them by byte offset. Pure.
+//! File names and encodings of segments, records and the manifest. No I/O.
+//! `docs/internals/formats/disk.md` specifies them by byte offset.
 //!
-//! | on disk | here |
+//! | on disk | type |
 //! | --- | --- |
 //! | segment header | [`SegmentHeader`] |
-//! | record | [`Record`], and [`RecordHeader`] while it is being read |
-//! | file `mark` | [`LogManifest`] |
+//! | record | [`Record`], or [`RecordHeader`] while it is being read |
+//! | the file `mark` | [`LogManifest`] |
 //!
-//! A reader uses the length in a [record] header after it has compared the header's own checksum,
-//! and the rest of the record after it has compared the chained checksum.
+//! A record has two checksums:
 //!
-//! The *chain* is a checksum that each record continues from the one before. The *boot id* changes
-//! when the machine restarts, which may lose writes that were not synced.
-//!
-//! [record]: crate::log::record::Record
+//! - The *header checksum* is verified before the record's length is used. It is seeded with the
+//!   checksum of the segment header, so a record from another segment is never valid.
+//! - The *chain checksum* is verified before the rest of the record is used. It is seeded with the
+//!   previous record's chain checksum, so it also proves the order of the records.
 
 use bytes::Bytes;
 
@@ -22,131 +21,118 @@ use crate::encoding::{checksum_mismatch, put_u64s, u32_at, u64_at};
 use super::record::{Entry, Position, Record, Vote};
 use super::state::LogState;
 
-/// The first bytes of every segment. The line end in them shows whether a transfer changed line
-/// ends.
+/// The CRLF reveals a file transfer that converted line endings.
 const MAGIC: [u8; 8] = *b"TKLOGS\r\n";
 
-/// The first bytes of the mark.
 const MANIFEST_MAGIC: [u8; 8] = *b"TKMARK\r\n";
 
-/// The format version that this program writes, and the only one that it reads.
+/// The version of the log format. No other version can be read.
 pub const VERSION: u32 = 1;
 
-/// Bytes of a segment header.
 pub(super) const SEGMENT_HEADER_BYTES: usize = 160;
 
-/// Bytes of a record header.
 pub(super) const RECORD_HEADER_BYTES: usize = 56;
 
-/// Bytes of the mark.
 const MANIFEST_BYTES: usize = 72;
 
-/// The highest number of a segment or record in a header. No log gets there, and counting on from
-/// a number below it cannot overflow.
+/// The largest segment or record number in a header, so that incrementing cannot overflow.
 const NUMBER_MAX: u64 = u64::MAX >> 1;
 
-/// Records begin at multiples of this.
+/// Records start at multiples of this many bytes.
 pub(super) const ALIGN: usize = 8;
 
-/// Ending of the names of segments.
 pub(super) const SEGMENT_SUFFIX: &str = ".log";
 
-/// Name of the file that contains the [`LogManifest`].
 pub(super) const MANIFEST_NAME: &str = "mark";
 
-/// Ending of the names of unfinished files. A start removes them.
+/// The suffix of files that are still being written. Recovery removes them.
 pub(super) const TEMP_SUFFIX: &str = ".tmp";
 
-/// The name of a segment's file.
 pub(super) fn segment_name(number: u64) -> String {
     format!("{number:012}{SEGMENT_SUFFIX}")
 }
 
-/// The header of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
-    /// Id of the log's owner.
+    /// The instance id.
     pub(super) id: [u8; 16],
-    /// Number of the segment, from 1.
+    /// Segments are numbered from 1.
     pub(super) number: u64,
-    /// Number of the segment's first record. All records before it were synced before the segment
+    /// The number of the segment's first record. All earlier records were synced before the segment
     /// was created.
     pub(super) first_record: u64,
-    /// Bytes of the file.
+    /// The preallocated size of the segment.
     pub(super) bytes: u64,
-    /// Chained checksum of the record before the segment; 0 if there is none.
+    /// The chain checksum of the last record before this segment, or 0 if there is none.
     pub(super) chain: u32,
-    /// The state of the log before the segment.
+    /// The state before the first record, so that replay can start at any segment.
     pub(super) state: LogState,
 }
 
-/// Where a record is, and what the record must match.
+/// Where a record is, and what is needed to verify it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordLocation {
-    /// Number of the segment.
     pub(super) segment: u64,
-    /// Offset in the segment.
     pub(super) offset: u64,
-    /// Number of the record.
+    /// The record number.
     pub(super) record: u64,
-    /// Chained checksum of the record before.
+    /// The chain checksum of the previous record.
     pub(super) chain: u32,
 }
 
-/// The header of a record. Its own checksum is verified, the record's payload is not.
+/// A record header with a valid header checksum. The payload has not been verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordHeader {
-    /// Bytes of the payload.
     pub(super) payload_bytes: usize,
-    /// Number of the record. Records of a log are numbered from 1.
+    /// Records are numbered from 1, across segments.
     pub(super) number: u64,
-    /// All records up to this number were synced before this one was written.
+    /// The last record that had been synced when this record was written.
     pub(super) last_synced: u64,
-    /// Checksum of this record and all records before it.
+    /// The checksum of this record and all records before it.
     pub(super) chain: u32,
     kind: u8,
-    /// The kind of an entry. Otherwise 1 for a committed vote or a truncation that keeps an entry.
+    /// The kind of an entry. For other records, 1 marks a committed vote or a truncation that keeps
+    /// an entry.
     detail: u8,
-    /// Term, node and index, as far as the record has them. `Opened` has its salt first.
+    /// Term, node and index, where the record has them. `Opened` stores its salt in the first word.
     words: [u64; 3],
 }
 
-/// What the file `mark` says about the log. The node writes it when it opens the log, starts a
-/// segment, or closes the log. It names the last segment and a synced record, so that their loss is
-/// noticed.
+/// The contents of the file `mark`, which is written when the log is opened, starts a segment, or
+/// is closed. It names the last segment and a synced record, so that recovery can detect their
+/// loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LogManifest {
-    /// Id of the log's owner.
+    /// The instance id.
     pub(super) id: [u8; 16],
-    /// The kernel's boot id.
+    /// The kernel's boot id when the log was opened. A different id means a reboot, which may have
+    /// lost unsynced writes.
     pub(super) boot_id: [u8; 16],
-    /// Number of the last segment.
+    /// The number of the active segment.
     pub(super) segment: u64,
-    /// All records up to this number are synced.
+    /// Records up to this number are known to be synced.
     pub(super) last_synced: u64,
-    /// Whether the log is in use and acknowledges records before it syncs them.
+    /// True while the log is open with a durability other than `Always`.
     pub(super) acks_before_sync: bool,
-    /// Whether acknowledged records may ever have been lost. Once set, it stays set.
+    /// True once a recovery has reported [`TailStatus::MaybeLost`]. Never cleared.
     pub(super) may_have_lost_acks: bool,
 }
 
-/// Whether the log has every record that the node has acknowledged.
+/// Whether a recovered log has every record that it acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TailStatus {
-    /// No acknowledged record can be missing.
     Complete,
-    /// Perhaps not. Now or earlier, the machine restarted while the node acknowledged records
-    /// before it synced them. The node must neither vote nor lead under its number, because it does
-    /// not know what it has told others.
+    /// At some point the machine rebooted while the log was acknowledging records before syncing
+    /// them. The node may have forgotten what it told its peers, so it must not vote or lead under
+    /// its Raft node id.
     MaybeLost,
 }
 
-/// Why a segment header or a mark cannot be used.
+/// Why a segment header or manifest cannot be used.
 #[derive(Debug)]
 pub(super) enum HeaderError {
-    /// The bytes are not what was written.
     Damaged(String),
-    /// The bytes are intact, but have a version that this program does not know.
+    /// The file is intact, but has this unsupported version.
     Version(u32),
 }
 
@@ -157,29 +143,27 @@ const KIND_PURGE: u8 = 4;
 const KIND_COMMITTED: u8 = 5;
 const KIND_OPENED: u8 = 6;
 
-// The flags of a segment header say which parts of the log's state are set.
+// Segment header flags, which say which fields of the `LogState` are present.
 const HAS_VOTE: u32 = 1 << 0;
 const VOTE_IS_COMMITTED: u32 = 1 << 1;
 const HAS_LAST: u32 = 1 << 2;
 const HAS_PURGED: u32 = 1 << 3;
 const HAS_COMMITTED: u32 = 1 << 4;
 
-// The header of a record ends with the chain, and then its own checksum.
+// A record header ends with the chain checksum, followed by the header checksum.
 const CHAIN_OFFSET: usize = RECORD_HEADER_BYTES - 8;
 const HEADER_CHECKSUM_OFFSET: usize = RECORD_HEADER_BYTES - 4;
 
-/// A position in the order in which files have its fields.
 fn position_to_words(position: &Position) -> [u64; 3] {
     [position.term, position.node, position.index]
 }
 
-/// Bytes of a record with a payload of this length.
 const fn record_bytes(payload_bytes: usize) -> usize {
     RECORD_HEADER_BYTES + payload_bytes.next_multiple_of(ALIGN)
 }
 
 impl Record {
-    /// Bytes of the encoded record.
+    /// Returns the encoded size, including the header and padding.
     pub(super) fn bytes(&self) -> usize {
         record_bytes(self.payload().len())
     }
@@ -191,8 +175,8 @@ impl Record {
         }
     }
 
-    /// Adds the bytes of the record, and returns the chained checksum up to it. `header_checksum`
-    /// is that of the segment header.
+    /// Appends the record to `out`, and returns its chain checksum. `header_checksum` is the
+    /// checksum of the segment header.
     pub(super) fn encode(
         &self,
         out: &mut Vec<u8>,
@@ -230,8 +214,8 @@ impl Record {
 }
 
 impl RecordHeader {
-    /// Reads a header. Returns `None` if its checksum is wrong. `header_checksum` is that of the
-    /// segment header.
+    /// Returns `None` if `bytes` is too short or the checksum is wrong. `header_checksum` is the
+    /// checksum of the segment header.
     pub(super) fn decode(bytes: &[u8], header_checksum: u32) -> Option<Self> {
         let bytes = bytes.first_chunk::<RECORD_HEADER_BYTES>()?;
         let expected = crc32c::crc32c_append(header_checksum, &bytes[..HEADER_CHECKSUM_OFFSET]);
@@ -246,25 +230,24 @@ impl RecordHeader {
         })
     }
 
-    /// Bytes of the whole record.
+    /// Returns the size of the whole record, including the header and padding.
     pub(super) fn bytes(&self) -> usize {
         record_bytes(self.payload_bytes)
     }
 
-    /// Whether the record is intact and follows the record with the chained checksum `chain`.
-    /// `record` is the whole record, with this header.
+    /// Returns whether `record`, which includes this header, is intact and follows the record whose
+    /// chain checksum is `chain`.
     pub(super) fn is_chained(&self, record: &[u8], chain: u32) -> bool {
         let chain = crc32c::crc32c_append(chain, &record[..CHAIN_OFFSET]);
         crc32c::crc32c_append(chain, &record[RECORD_HEADER_BYTES..]) == self.chain
     }
 
-    /// The index of the entry, if the record is one.
     pub(super) fn entry_index(&self) -> Option<u64> {
         (self.kind == KIND_ENTRY).then_some(self.words[2])
     }
 
-    /// Decodes the whole record, which [`RecordHeader::is_chained`] has verified. Returns `None` if
-    /// no known version writes such a record.
+    /// Decodes `record`, which must have passed [`RecordHeader::is_chained`]. Returns `None` for an
+    /// unknown kind.
     pub(super) fn decode_record(&self, record: &[u8]) -> Option<Record> {
         let [term, node, index] = self.words;
         let position = Position { term, node, index };
@@ -286,8 +269,6 @@ impl RecordHeader {
 }
 
 impl SegmentHeader {
-    /// Encodes the header. The checksums of the records continue from the header's checksum, so a
-    /// record of another segment does not pass for one of this.
     pub(super) fn encode(&self) -> [u8; SEGMENT_HEADER_BYTES] {
         let LogState { vote, last, purged, committed, .. } = self.state;
         let flag = |bit: u32, is_set: bool| if is_set { bit } else { 0 };
@@ -315,10 +296,7 @@ impl SegmentHeader {
         out.try_into().expect("the fields fill the header exactly")
     }
 
-    /// Decodes a header. Also returns its checksum, from which those of the records continue.
-    ///
-    /// # Errors
-    /// See [`HeaderError`].
+    /// Returns the header and its checksum, which seeds the checksums of the record headers.
     pub(super) fn decode(bytes: &[u8]) -> Result<(Self, u32), HeaderError> {
         let Some(bytes) = bytes.first_chunk::<SEGMENT_HEADER_BYTES>() else {
             let found = bytes.len();
@@ -374,7 +352,7 @@ impl SegmentHeader {
 }
 
 impl LogManifest {
-    /// Whether the log may have lost acknowledged records. `boot` is the present boot id.
+    /// Returns the status of the log when it is opened during boot `boot`.
     pub(super) fn tail_status(&self, boot: [u8; 16]) -> TailStatus {
         let has_restarted = self.boot_id != boot;
         if self.may_have_lost_acks || (self.acks_before_sync && has_restarted) {
@@ -384,7 +362,6 @@ impl LogManifest {
         }
     }
 
-    /// Encodes the mark.
     pub(super) fn encode(&self) -> [u8; MANIFEST_BYTES] {
         let mut out = [0; MANIFEST_BYTES];
         out[..8].copy_from_slice(&MANIFEST_MAGIC);
@@ -399,10 +376,6 @@ impl LogManifest {
         out
     }
 
-    /// Decodes the mark.
-    ///
-    /// # Errors
-    /// See [`HeaderError`].
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
         let Ok(bytes) = <&[u8; MANIFEST_BYTES]>::try_from(bytes) else {
             let detail = format!("the file has {} bytes, expected {MANIFEST_BYTES}", bytes.len());
@@ -420,7 +393,7 @@ impl LogManifest {
     }
 }
 
-/// Checks the magic at the start, the version, and the checksum at the end. Returns the checksum.
+/// Checks the magic, checksum and version of a header or manifest, and returns the checksum.
 fn verify(bytes: &[u8], magic: [u8; 8], magic_text: &str) -> Result<u32, HeaderError> {
     if bytes[..8] != magic {
         let detail = format!("the file does not begin with `{magic_text}`");

@@ -1,34 +1,38 @@
-//! The Raft log of a node in a cluster: its votes, and the entries that the cluster agrees on.
+//! The Raft log on disk: a segmented write-ahead log for entries and votes.
 //!
-//! The log is a sequence of records in files of a fixed size, the segments. One writer writes them
-//! in batches, each with one write and one sync. Records that come meanwhile wait for the next
-//! batch. So when a record is synced, all records before it are synced too. After the first error
-//! the log writes nothing more, because nobody knows which bytes are on the disk. All callers get
-//! that error, and the process has to stop.
+//! Replicated decisions wait for the log, so one sync per entry would limit throughput. The log
+//! uses group commit instead. Callers queue records, and a single writer stores each *batch* of
+//! records with one write and one sync, while new records accumulate for the next batch. Records go
+//! into fixed-size files called *segments*.
 //!
-//! [`Log::open`] starts a thread that writes. On a quick disk, handing a batch to that thread and
-//! back costs more than the batch, so a caller can offer to write such batches:
-//! [`Log::enable_inline_writes`]. [`open_without_thread`] returns the [`Writer`] instead, so that the
-//! simulation and the tests decide when it writes.
+//! - Records become durable in order: if a record is synced, so are all earlier records.
+//! - The first I/O error is fatal, because the contents of the disk are then unknown. Nothing more
+//!   is written, every caller gets that error, and the process must stop.
 //!
-//! Read the files in this order. Each imports only from those above it:
+//! [`Log::open`] starts a writer thread. On a fast disk, the handoff to that thread and back costs
+//! more than the write, so a caller can opt in to *inline writes* on its own thread with
+//! [`Log::enable_inline_writes`]. [`open_without_thread`] returns the [`Writer`] instead, so that
+//! tests and the simulator control when writes happen.
 //!
-//! | file | what it has |
+//! The modules, in reading order. Each imports only from those above it, except that `copy` uses
+//! [`Log`].
+//!
+//! | module | contents |
 //! | --- | --- |
 //! | `record` | votes, entries, and the records that change the log |
-//! | `state` | the state of a log after its records: the vote, and which entries there are |
-//! | `layout` | names and bytes of the files, see `docs/internals/formats/disk.md` |
-//! | `replay` | reads segments, and tells an unfinished write from lost data |
-//! | `files` | lists, reads and creates the files |
-//! | `read_only` | a log that no node is using |
-//! | `settings` | how a log is opened, and the maxima |
-//! | `index` | recent entries in memory, and where older ones are |
-//! | `shared` | queue and index, shared by callers, readers and the writer |
-//! | `read` | reads entries of an open log |
-//! | `writer` | writes batches from the queue to the last segment |
-//! | `recovery` | opens a log and repairs its end |
-//! | `copy` | writes a log anew, with converted entries |
-//! | `mod` | [`Log`], which callers use |
+//! | `state` | the vote and the range of entries |
+//! | `layout` | file names and encodings, see `docs/internals/formats/disk.md` |
+//! | `replay` | parses segments, and distinguishes a torn tail from data loss |
+//! | `files` | lists, reads and creates files |
+//! | `read_only` | reads a log that is not in use |
+//! | `settings` | settings and size limits |
+//! | `index` | the cache of recent entries, and the index of older entries |
+//! | `shared` | the queue and other state behind the log's lock |
+//! | `speed` | tracks write latency |
+//! | `read` | reads entries from an open log |
+//! | `writer` | writes batches to the active segment |
+//! | `recovery` | opens a log and repairs its tail |
+//! | `copy` | rewrites a log with converted entries |
 
 mod record;
 
@@ -91,33 +95,31 @@ pub use settings::{
 pub use shared::WriteCallback;
 pub use writer::Writer;
 
-/// An open log. Readers never wait for a sync.
+/// A handle to an open log. Changes are queued for the [`Writer`], but are visible to readers
+/// immediately. Readers never wait for a sync.
 pub struct Log {
     shared: Arc<SharedLog>,
-    /// The directory, for messages.
+    /// The directory's name in error messages.
     path: String,
     payload_max: usize,
     segment_bytes: u64,
-    /// The thread that writes, if there is one.
     thread: Mutex<Option<JoinHandle<io::Result<()>>>>,
-    /// The writer of that thread.
+    /// Shared with the writer thread, for inline writes. `None` if there is no thread.
     writer: Option<Arc<Mutex<Writer>>>,
 }
 
-/// How much of the disk a log takes.
+/// The disk usage of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogSize {
-    /// How many segments it has.
     pub segments: usize,
-    /// Their bytes.
+    /// The total size of the segment files, including preallocated space.
     pub bytes: u64,
-    /// Bytes that will be left in the last one.
+    /// Bytes of the active segment that remain free after the queued and planned writes.
     pub unused: u64,
-    /// Bytes of the new segments that it will need.
+    /// Bytes of new segments that the queued and planned writes may need.
     pub growth: u64,
 }
 
-/// Why [`Log::append`] refuses entries.
 #[derive(Debug, thiserror::Error)]
 enum AppendError {
     #[error("entry {index} must have at most {max} bytes, but has {found}")]
@@ -127,11 +129,7 @@ enum AppendError {
 }
 
 impl Log {
-    /// Opens a log, or begins a new one in an empty directory, and starts the thread that writes
-    /// it.
-    ///
-    /// # Errors
-    /// See [`DiskError`].
+    /// Recovers the log in `storage`, or creates one, and starts the writer thread.
     pub fn open(
         storage: impl Storage,
         settings: Settings,
@@ -149,12 +147,11 @@ impl Log {
         Ok((log, recovery_report))
     }
 
-    /// Adds entries. The log calls `done` once they are durable, see [`Durability`]. Waits if the
-    /// queue is full.
+    /// Appends `entries`, and calls `callback` once they are as durable as [`Durability`] requires.
+    /// Blocks while the queue is full.
     ///
-    /// `done` may get an error. If its kind is `InvalidInput`, the log has added none of these
-    /// entries, because one of them is too long or is not the next one. After any other error the
-    /// log writes nothing more.
+    /// If an entry is too long or has the wrong index, no entries are appended and `callback` gets
+    /// an `InvalidInput` error. After any other error, the log writes nothing more.
     pub fn append(&self, entries: Vec<Entry>, callback: WriteCallback) {
         let mut shared = self.shared.lock_with_capacity();
         if shared.is_closed {
@@ -168,7 +165,7 @@ impl Log {
             shared.enqueue(QueueItem { record: None, rejection, callback: Some(callback) });
         } else {
             shared.log = state;
-            // The callback goes with the last entry, or alone if there are no entries.
+            // The callback is attached to the last entry, or queued alone if there are no entries.
             let mut callback = Some(callback);
             let count = entries.len();
             for (index, entry) in entries.into_iter().enumerate() {
@@ -189,7 +186,7 @@ impl Log {
         }
     }
 
-    /// Checks that the entries can be appended to a log with this state, and advances the state.
+    /// Checks that `entries` can be appended, and advances `state` past them.
     fn check_entries(&self, entries: &[Entry], state: &mut LogState) -> Result<(), AppendError> {
         let max = self.payload_max;
         for entry in entries {
@@ -202,26 +199,29 @@ impl Log {
         Ok(())
     }
 
-    /// From now on, [`Log::append`] may leave short batches to its caller, while the disk is quick.
-    /// The caller must ask [`Log::has_inline_batch`] before it waits for anything. If it does not,
-    /// the log's thread writes the batch within a second.
+    /// Lets [`Log::append`] leave small batches for its caller to write, while the disk is fast.
+    ///
+    /// The caller must then check [`Log::has_inline_batch`] before it blocks. Otherwise the batch
+    /// waits up to a second for the writer thread.
     pub fn enable_inline_writes(&self) {
         self.shared.lock().inline_writes_enabled = true;
     }
 
-    /// Whether a batch waits for [`Log::write_inline`].
+    /// Returns whether a batch is waiting for [`Log::write_inline`].
     pub fn has_inline_batch(&self) -> bool {
         self.shared.lock().has_inline_batch
     }
 
-    /// Whether the disk has lately stalled more than once.
+    /// Returns whether the disk has recently stalled more than once.
     pub fn is_stalling(&self) -> bool {
         self.shared.lock().is_stalling
     }
 
-    /// Writes the next batch on this thread, and returns what runs its remaining callbacks. The
-    /// caller must call that. Neither later batches nor [`Log::close`] wait for it. If the log's
-    /// thread is at work, it gets this batch too.
+    /// Writes the waiting batch on this thread, and returns a function that runs its callbacks. The
+    /// caller must call that function; neither later batches nor [`Log::close`] wait for it.
+    ///
+    /// Returns `None` if there are no callbacks left to run, for example because the writer thread
+    /// was busy and takes over the batch.
     #[must_use]
     pub fn write_inline(&self) -> Option<impl FnOnce() + use<>> {
         let writer = self.writer.as_ref().and_then(|writer| writer.try_lock().ok());
@@ -239,8 +239,8 @@ impl Log {
         written.map(|callbacks| || callbacks.run())
     }
 
-    /// Saves a vote. The log calls `done` once the vote and everything before it is durable, see
-    /// [`Durability`]. Waits if the queue is full.
+    /// Saves `vote`, and calls `callback` once the vote and all earlier records are as durable as
+    /// [`Durability`] requires. Blocks while the queue is full.
     pub fn save_vote(&self, vote: Vote, callback: WriteCallback) {
         let mut shared = self.shared.lock_with_capacity();
         if shared.is_closed {
@@ -255,14 +255,13 @@ impl Log {
         self.shared.notify_writer();
     }
 
-    /// Drops all entries after this index, or all entries if it is `None`. Purged entries stay
-    /// purged.
-    ///
-    /// Readers no longer get the dropped entries. Before the log acknowledges any later request,
-    /// the entries are gone from the disk too.
+    /// Removes the entries after `index`, or all entries if `index` is `None`. Purged entries stay
+    /// purged. The truncation is visible immediately, and is written before any later request is
+    /// acknowledged.
     ///
     /// # Errors
-    /// The entry with this index is purged, or cannot be read.
+    ///
+    /// Fails if entry `index` cannot be read, or precedes the last purged entry.
     pub fn truncate_after(&self, index: Option<u64>) -> io::Result<()> {
         let kept = match index {
             None => None,
@@ -284,9 +283,8 @@ impl Log {
         Ok(())
     }
 
-    /// Drops all entries up to this position, because a snapshot has them. If the log ends before
-    /// this position, its next entry is the one after it. Segments are removed once the purge is
-    /// synced.
+    /// Removes the entries up to and including `position`, which a snapshot must cover. If the log
+    /// ends earlier, it continues after `position`. Segments are deleted once the purge is synced.
     pub fn purge_to(&self, position: Position) {
         let mut shared = self.shared.lock();
         shared.log.purge(position);
@@ -297,52 +295,50 @@ impl Log {
         self.shared.notify_writer();
     }
 
-    /// Records that all entries up to this one are committed. A power failure may lose the record.
+    /// Records that the entries up to `position` are committed. The record is not synced, so a
+    /// power failure may lose it.
     pub fn save_committed(&self, position: Position) {
         let mut shared = self.shared.lock();
         shared.log.committed = Some(position);
-        // This does not wake the writer. It writes the record with the next batch.
+        // Do not wake the writer: the record can wait for the next batch.
         let record = Some(Record::Committed(position));
         shared.enqueue(QueueItem { record, rejection: None, callback: None });
     }
 
-    /// The last vote.
     pub fn vote(&self) -> Option<Vote> {
         self.shared.lock().log.vote
     }
 
-    /// The last entry that is recorded as committed.
     pub fn committed(&self) -> Option<Position> {
         self.shared.lock().log.committed
     }
 
-    /// The index of the first entry.
+    /// Returns `None` if the log has no entries.
     pub fn first_index(&self) -> Option<u64> {
         self.shared.lock().log.first_index()
     }
 
-    /// The last entry, or the last purged one if no later one is left.
+    /// Returns the position of the last entry, even if that entry has been purged.
     pub fn last(&self) -> Option<Position> {
         self.shared.lock().log.last
     }
 
-    /// The last purged entry.
     pub fn purged(&self) -> Option<Position> {
         self.shared.lock().log.purged
     }
 
-    /// The most bytes that the payload of an entry may have, so that it fits into a segment.
+    /// Returns the maximum size of an entry's payload, in bytes. An entry must fit in one segment.
     pub fn payload_max(&self) -> usize {
         self.payload_max
     }
 
-    /// Whether the queue has capacity, so that [`Log::append`] and [`Log::save_vote`] do not wait.
+    /// Returns whether [`Log::append`] and [`Log::save_vote`] would return without blocking.
     pub fn has_capacity(&self) -> bool {
         self.shared.lock().has_capacity()
     }
 
-    /// The size of the log, and how it grows by the records that wait and by `more` bytes. Half a
-    /// segment is added for entries that are about to be appended.
+    /// Returns the log's disk usage, assuming that the queued records and `more` bytes will be
+    /// written. `growth` allows another half segment for imminent appends.
     pub fn size(&self, more: u64) -> LogSize {
         let shared = self.shared.lock();
         let needed = shared.unwritten_bytes + more + self.segment_bytes / 2;
@@ -354,7 +350,7 @@ impl Log {
         }
     }
 
-    /// About how many bytes were written from the entry with this index on.
+    /// Estimates the bytes on disk from entry `index` to the end of the log.
     pub fn bytes_from(&self, index: u64) -> u64 {
         let shared = self.shared.lock();
         let index = index.max(shared.log.first_index().unwrap_or_default());
@@ -364,42 +360,40 @@ impl Log {
         bytes.saturating_sub(point.location.offset + shared.unused_bytes)
     }
 
-    /// Whether all entries from this index on can be read without reading a file.
+    /// Returns whether a read from `index` needs no disk I/O.
     pub fn is_in_memory(&self, index: u64) -> bool {
         let shared = self.shared.lock();
         shared.recent.first_index().is_none_or(|first| first <= index)
             || shared.log.first_index().is_none()
     }
 
-    /// Returns the entries with these indices, in order. It skips indices before the first entry.
-    /// It stops before the payloads have more than `bytes_max` bytes, but returns at least one
-    /// entry if there is any.
+    /// Returns the entries in `indices` in order, skipping indices before the first entry. The
+    /// payloads total at most `bytes_max` bytes, except that the first entry is always included.
     ///
     /// # Errors
-    /// The operating system's. If the kind is `InvalidData`, a file has changed since it was
-    /// written.
+    ///
+    /// Returns I/O errors, with kind `InvalidData` if a segment is corrupt.
     pub fn read(&self, indices: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
         read::read_entries(&self.shared, &self.path, indices, bytes_max)
     }
 
-    /// Verifies some entries from this index on in their file, even if they are in memory. Returns
-    /// the index at which to go on, or `None` if that entry is not written.
+    /// Verifies some entries on disk from `index` on, even if they are cached. Returns the index to
+    /// continue from, or `None` if entry `index` is not on disk.
     ///
     /// # Errors
+    ///
     /// See [`Log::read`].
     pub fn verify_from(&self, index: u64) -> io::Result<Option<u64>> {
         read::verify_from(&self.shared, &self.path, index)
     }
 
-    /// Lets the next batch begin a new segment, so that a purge can remove the present one.
+    /// Makes the writer start a new segment before its next batch, so that a purge can delete the
+    /// current segment.
     pub fn request_rollover(&self) {
         self.shared.lock().rollover_requested = true;
     }
 
-    /// Returns the position of the entry with this index. Also works for the last purged entry.
-    ///
-    /// # Errors
-    /// See [`Log::read`].
+    /// Returns the position of entry `index`, which may be the last purged entry.
     pub fn position(&self, index: u64) -> io::Result<Option<Position>> {
         if let Some(purged) = self.purged()
             && purged.index == index
@@ -410,10 +404,12 @@ impl Log {
         Ok(entries.first().map(|entry| entry.position))
     }
 
-    /// Writes and syncs the whole queue, and ends the thread. The log refuses all later requests.
+    /// Writes and syncs the queued records, and stops the writer thread. Later requests are
+    /// rejected.
     ///
     /// # Errors
-    /// The first error since the log was opened.
+    ///
+    /// Returns the first I/O error since the log was opened.
     pub fn close(&self) -> io::Result<()> {
         self.shared.lock().is_closing = true;
         self.shared.notify_writer();
@@ -428,15 +424,14 @@ impl Log {
 
 impl Drop for Log {
     fn drop(&mut self) {
-        // A caller that wants to know about errors has called `close` before.
+        // Callers that care about errors call `close` themselves.
         let _ = self.close();
     }
 }
 
-/// Opens a log without a thread. The caller must call the writer's methods.
+/// Like [`Log::open`], but the caller must drive the [`Writer`].
 ///
-/// # Errors
-/// See [`DiskError`]. A damaged log stays as it is, except that unfinished files are removed.
+/// If the log is damaged, nothing is modified except that temporary files are removed.
 pub fn open_without_thread(
     storage: impl Storage,
     settings: Settings,

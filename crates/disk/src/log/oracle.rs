@@ -1,5 +1,4 @@
-//! Compares our log with the crate `raft-log`: after the same steps, both must have the same
-//! content.
+//! A differential test of the log against the `raft-log` crate.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -39,7 +38,7 @@ fn id(position: Position) -> (u64, u64) {
     (position.term, position.index)
 }
 
-/// Performs a step on the other log. `before` and `after` are the model before and after it.
+/// Applies `op` to the reference log. `before` and `after` are the model's states around `op`.
 fn apply(other: &mut RaftLog<LogTypes>, op: &Op, before: &Model, after: &Model) -> io::Result<()> {
     match op {
         Op::Append(..) => {
@@ -98,7 +97,7 @@ proptest! {
         for (number, op) in ops.iter().enumerate() {
             let before = harness.current().clone();
             if let Op::Truncate(count) = op {
-                // The other log refuses to drop committed entries.
+                // `raft-log` refuses to truncate committed entries.
                 let kept = before.last().map_or(0, |last| last.index + 1).checked_sub(*count);
                 let committed = before.committed.map_or(0, |committed| committed.index + 1);
                 if *count > before.entries.len() as u64 || kept.is_none_or(|kept| kept < committed) {

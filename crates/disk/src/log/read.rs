@@ -1,8 +1,8 @@
-//! Reads entries of an open log. The recent ones are in memory; older ones are read from the
-//! segments and verified again.
+//! Reads entries from an open log. Recent entries come from the cache. Older entries are read from
+//! the segments, without holding the lock, and are verified again.
 //!
-//! Only some entries have an [`IndexPoint`], which says where they are. With points at the entries
-//! 100 and 180, reading entry 150 scans the segment from entry 100 on.
+//! A disk read starts at the preceding [`IndexPoint`]. With points at entries 100 and 180, reading
+//! entry 150 scans the segment from entry 100.
 
 use std::io;
 use std::ops::Range;
@@ -16,7 +16,6 @@ use super::layout::{RECORD_HEADER_BYTES, RecordHeader, segment_name};
 use super::record::{Entry, Record};
 use super::shared::SharedLog;
 
-/// The entries to return, up to a number of bytes.
 struct ReadBatch {
     entries: Vec<Entry>,
     bytes: usize,
@@ -24,7 +23,7 @@ struct ReadBatch {
 }
 
 impl ReadBatch {
-    /// Adds an entry if it fits, and returns whether it did. The first one always fits.
+    /// Adds `entry` if it fits. The first entry always fits.
     fn try_push(&mut self, entry: Entry) -> bool {
         self.bytes = self.bytes.saturating_add(entry.payload.len());
         let fits = self.entries.is_empty() || self.bytes <= self.bytes_max;
@@ -35,7 +34,7 @@ impl ReadBatch {
     }
 }
 
-/// See [`super::Log::read`].
+/// Implements `Log::read`.
 pub(super) fn read_entries(
     shared: &SharedLog,
     path: &str,
@@ -48,8 +47,8 @@ pub(super) fn read_entries(
         let state = shared.lock();
         let Some(first) = state.log.first_index() else { return Ok(batch.entries) };
         let Some(last) = state.log.last else { return Ok(batch.entries) };
+        // A concurrent purge removed the next entry. Stop, so that the result has no gap.
         if next < first && !batch.entries.is_empty() {
-            // The log was purged since the last round, so the rest is gone.
             return Ok(batch.entries);
         }
 
@@ -87,7 +86,7 @@ pub(super) fn read_entries(
     }
 }
 
-/// See [`super::Log::verify_from`].
+/// Implements `Log::verify_from`.
 pub(super) fn verify_from(shared: &SharedLog, path: &str, index: u64) -> io::Result<Option<u64>> {
     let state = shared.lock();
     let Some((point, next_point_index)) = state.index.find(index) else { return Ok(None) };
@@ -97,13 +96,13 @@ pub(super) fn verify_from(shared: &SharedLog, path: &str, index: u64) -> io::Res
 
     let Some(segment) = segment.filter(|_| index < until) else { return Ok(None) };
     let mut batch = ReadBatch { entries: Vec::new(), bytes: 0, bytes_max: 0 };
-    // This range is empty, so the scan verifies the records and keeps no entry.
+    // With an empty range, the scan verifies the records but collects no entries.
     read_from_segment(&segment, path, point, until..until, &mut batch)?;
     Ok(Some(until))
 }
 
-/// Scans a segment from an index point, and adds the entries with these indices to the batch.
-/// Returns `false` if the batch is full.
+/// Verifies the records from `point` to the end of `indices`, and adds the entries in `indices` to
+/// `batch`. Returns `false` if the batch is full.
 fn read_from_segment(
     segment: &Segment,
     path: &str,
@@ -143,16 +142,16 @@ fn read_from_segment(
     Ok(true)
 }
 
-/// A part of a file in memory, so that small records need no read of their own.
+/// A buffered range of a file, which saves a system call for each small record.
 struct ReadBuffer<'a> {
     file: &'a dyn File,
-    /// Offset of the buffer in the file.
+    /// The file offset of `bytes`.
     offset: u64,
     bytes: Vec<u8>,
 }
 
 impl ReadBuffer<'_> {
-    /// Returns this many bytes of the file from `offset` on, or `None` if the file ends before.
+    /// Returns `None` if the file ends before the range does.
     fn get(&mut self, offset: u64, length: usize) -> io::Result<Option<&[u8]>> {
         if !self.has_range(offset, length) {
             self.refill(offset, length.max(INDEX_STEP_BYTES as usize))?;
@@ -169,7 +168,6 @@ impl ReadBuffer<'_> {
         offset >= self.offset && offset - self.offset + length as u64 <= self.bytes.len() as u64
     }
 
-    /// Replaces the buffer by this range of the file, or by as much of it as the file has.
     fn refill(&mut self, offset: u64, length: usize) -> io::Result<()> {
         self.offset = offset;
         self.bytes.resize(length, 0);
@@ -188,7 +186,6 @@ impl ReadBuffer<'_> {
     }
 }
 
-/// The error for bytes of a segment that no longer match their checksum.
 fn damage_error(directory: &str, segment: &Segment, offset: u64, detail: &str) -> io::Error {
     let path = format!("{directory}/{}", segment_name(segment.number));
     let message =

@@ -1,10 +1,5 @@
-//! Reads a log that no node is using, for inspection and replay. It changes nothing, and repairs
-//! nothing that the next start would repair.
-//!
-//! The log may not begin with the cluster's first entry, because a node [purges] the oldest entries
-//! once a snapshot has them.
-//!
-//! [purges]: crate::log::state
+//! Reads a log that no node is using, for inspection and replay. The files are never repaired or
+//! otherwise changed.
 
 use std::collections::BTreeMap;
 
@@ -19,14 +14,15 @@ use super::record::{Entry, Position, Record, Vote};
 use super::replay::{ReplayedLog, TornTail, replay};
 use super::state::LogState;
 
-/// A log that was read completely. Its segments are in memory, or mapped.
+/// A verified, read-only view of a log, with all segments in memory or mapped. The oldest entries
+/// may have been purged.
 pub struct ReadOnlyLog {
     path: String,
     id: [u8; 16],
     manifest: Option<LogManifest>,
     segments: Vec<(u64, Bytes)>,
     state: LogState,
-    /// The entries that were not dropped: their indices, with the numbers of their records.
+    /// Maps the index of each live entry to its record number.
     entries: BTreeMap<u64, u64>,
     records: u64,
     bytes: u64,
@@ -35,11 +31,8 @@ pub struct ReadOnlyLog {
 }
 
 impl ReadOnlyLog {
-    /// Reads the log with this id. `path` names its directory in messages. `boot` is the kernel's
-    /// boot id, see [`crate::boot_id`].
-    ///
-    /// # Errors
-    /// See [`DiskError`]. A directory without a log is an error too.
+    /// Reads and verifies the log of instance `id`. Fails if the directory has no log. `path` is
+    /// for error messages, and `boot` is the current [`crate::boot_id`].
     pub fn read(
         storage: &dyn Storage,
         path: &str,
@@ -80,10 +73,7 @@ impl ReadOnlyLog {
         })
     }
 
-    /// Calls `each` with every entry of the log, in order. Stops at the first error.
-    ///
-    /// # Errors
-    /// The error that `each` returned.
+    /// Calls `each` with every live entry in order, until it returns an error.
     pub fn for_each<E>(&self, mut each: impl FnMut(Entry) -> Result<(), E>) -> Result<(), E> {
         let mut outcome = Ok(());
         let replayed =
@@ -98,53 +88,47 @@ impl ReadOnlyLog {
         outcome
     }
 
-    /// The last vote.
     pub fn vote(&self) -> Option<Vote> {
         self.state.vote
     }
 
-    /// The index of the first entry.
     pub fn first_index(&self) -> Option<u64> {
         self.state.first_index()
     }
 
-    /// The last entry, or the last purged one if no later one is left.
+    /// Returns the position of the last entry, even if that entry has been purged.
     pub fn last(&self) -> Option<Position> {
         self.state.last
     }
 
-    /// The last purged entry.
     pub fn purged(&self) -> Option<Position> {
         self.state.purged
     }
 
-    /// How far the log says that it is committed. Later entries may be committed too, because a
-    /// power failure may lose the record.
+    /// Returns the last recorded commit position. Later entries may be committed too, because a
+    /// power failure can lose the record.
     pub fn committed(&self) -> Option<Position> {
         self.state.committed
     }
 
-    /// The number of segments.
     pub fn segments(&self) -> usize {
         self.segments.len()
     }
 
-    /// The bytes of all segments.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The number of records that the log has ever had.
+    /// Returns the number of records ever written, including purged records.
     pub fn records(&self) -> u64 {
         self.records
     }
 
-    /// The unfinished end that the next start will cut off.
+    /// Returns the incomplete write that the next recovery will discard, if any.
     pub fn torn_tail(&self) -> Option<&TornTail> {
         self.torn_tail.as_ref()
     }
 
-    /// Whether the log has every record that the node has acknowledged.
     pub fn tail_status(&self) -> TailStatus {
         self.tail_status
     }

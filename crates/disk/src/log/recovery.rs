@@ -1,10 +1,5 @@
-//! Opens a log: reads it, cuts off an [unfinished end], and makes sure that the rest is synced.
-//!
-//! The [mark] is a file beside the segments. It names the last segment and a synced record, so that
-//! their loss is noticed. Recovery compares the segments with the old mark, and writes a new one.
-//!
-//! [unfinished end]: crate::log::replay
-//! [mark]: crate::log::layout::LogManifest
+//! Opens a log: replays the segments and checks them against the manifest, discards a torn tail,
+//! syncs the remaining records, and writes a new manifest.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,22 +22,19 @@ use super::shared::{SharedLog, SharedState};
 use super::state::LogState;
 use super::writer::{SealedSegment, Writer};
 
-/// What was found when the log was opened.
+/// The outcome of opening a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveryReport {
-    /// Number of records that the log has ever had, without those that were cut off.
+    /// The number of records ever written, including purged records but not torn tails.
     pub records: u64,
-    /// What was cut off, if anything. With `Durability::Always`, it was never acknowledged.
+    /// The incomplete write that was discarded, if any. With [`Durability::Always`], it was never
+    /// acknowledged.
     pub torn_tail: Option<TornTail>,
-    /// Whether the log has every record that the node has acknowledged.
     pub tail_status: TailStatus,
 }
 
-/// Opens a log and returns its writer. In an empty directory, a new log begins.
-///
-/// # Errors
-/// See [`DiskError`]. If the log is damaged, this removes unfinished files and changes nothing
-/// else.
+/// Opens the log, or creates one in an empty directory. If the log is damaged, nothing is modified
+/// except that temporary files are removed.
 pub(super) fn recover(
     storage: Box<dyn Storage>,
     settings: Settings,
@@ -80,7 +72,7 @@ pub(super) fn recover(
     let mut sizes: BTreeMap<u64, u64> =
         segments.iter().map(|(number, bytes)| (*number, bytes.len() as u64)).collect();
     sizes.insert(replayed.last_segment.number, replayed.last_segment.bytes);
-    // A file must not change while it is mapped.
+    // Unmap the segments before modifying them.
     drop(segments);
 
     let files = open_segments(&*storage, &replayed, &sizes, &path)?;
@@ -92,7 +84,7 @@ pub(super) fn recover(
         &active_name,
     ))?;
 
-    // The segments that are left in `numbers` were purged earlier.
+    // The remaining numbers are purged segments whose deletion was lost.
     for number in numbers {
         let name = segment_name(number);
         storage.remove(&name).map_err(io_error("remove", &path, &name))?;
@@ -111,7 +103,6 @@ pub(super) fn recover(
     Ok((writer, recovery_report))
 }
 
-/// [`DiskError::io`] for a file in the directory of the log.
 fn io_error(doing: &'static str, path: &str, name: &str) -> impl FnOnce(io::Error) -> DiskError {
     DiskError::io(doing, format!("{path}/{name}"))
 }
@@ -133,7 +124,6 @@ fn create_first_segment(storage: &dyn Storage, settings: &Settings) -> Result<()
     Ok(())
 }
 
-/// Opens the segments that were replayed. `sizes` has their bytes, by their numbers.
 fn open_segments(
     storage: &dyn Storage,
     replayed: &ReplayedLog,
@@ -150,8 +140,8 @@ fn open_segments(
     Ok(segments)
 }
 
-/// Cuts an unfinished end off the last segment, gives the file its whole size, and syncs it.
-/// `length` is its present size, and `unsynced` has the records that are not known to be synced.
+/// Discards a torn tail, restores the last segment's full size, and syncs it. `length` is the
+/// current file size, and `unsynced` holds the records that are not known to be synced.
 fn repair_tail(
     storage: &dyn Storage,
     file: &dyn File,
@@ -167,14 +157,14 @@ fn repair_tail(
         file.allocate(last_segment.bytes)?;
     }
 
-    // After a failed sync, the page cache may have data that the disk lacks, and still treat it as
-    // written. A sync alone would not write it again.
+    // After a failed fsync, the page cache may treat pages as clean although they never reached the
+    // disk. Another sync would skip them, so write them again.
     file.write_all_at(unsynced, *unsynced_from)?;
     file.sync()?;
     storage.sync_directory()
 }
 
-/// The writer that continues a log. All replayed records must be synced.
+/// Builds the writer that continues the log. All replayed records must have been synced.
 fn new_writer(
     storage: Box<dyn Storage>,
     settings: Settings,
@@ -222,19 +212,18 @@ fn new_writer(
     }
 }
 
-/// Notes in the file `mark` and in a record that the log is open.
+/// Writes the manifest and a [`Record::Opened`].
 fn write_opened(writer: &mut Writer, salt: u64) -> io::Result<()> {
     writer.write_manifest()?;
     writer.encode(&Record::Opened(salt))?;
     writer.flush()?;
 
-    // Callers number their records after this one.
+    // Queued records are numbered from after the `Opened` record.
     writer.shared.lock().next_record = writer.next.record;
     Ok(())
 }
 
-/// Adds a record that was read to the recent entries and the index. `state` is the state of the log
-/// after the record.
+/// Updates the cache and the index for a replayed record. `state` already includes the record.
 fn index_record(
     recent: &mut RecentEntries,
     index: &mut SparseIndex,

@@ -1,22 +1,20 @@
-//! Reads the segments of a log in order, and tells an unfinished write from lost data. Pure.
+//! Replays segments, and distinguishes a torn tail from data loss. No I/O.
 //!
-//! [Records] are numbered. Each one also has the number of the last record that was synced when it
-//! was written. The highest such number decides what a missing or damaged record means:
+//! A crash can leave the last records incomplete. Truncating at the first invalid record would
+//! handle that, but would also silently drop acknowledged entries after a corrupt one. Each record
+//! therefore stores the number of the last record that was synced when it was written. The highest
+//! such number determines what a missing or invalid record means:
 //!
-//! | number of the record | meaning | result |
+//! | record number | meaning | result |
 //! | --- | --- | --- |
-//! | above the last synced | its write did not finish, and nobody relies on it | it is cut off |
-//! | at or below it | acknowledged data is lost | the log is refused |
+//! | above the last synced | a torn write | the tail is discarded |
+//! | at or below it | durable data is lost | replay fails |
 //!
-//! For example, record 8 is unreadable. If record 9 says that records up to 7 were synced, both are
-//! cut off. If it says 8, the log is refused.
+//! For example, suppose that record 8 is unreadable. If record 9 says that records up to 7 were
+//! synced, both are discarded. If it says 8, replay fails.
 //!
-//! The [mark] has such a number too, and names a segment that must exist. The [chain] of checksums
-//! shows whether a record follows the one before it.
-//!
-//! [Records]: crate::log::record::Record
-//! [mark]: crate::log::layout::LogManifest
-//! [chain]: crate::log::layout
+//! The [`LogManifest`] also stores such a number, and names a segment that must exist. The chain
+//! checksum shows whether a record follows its predecessor.
 
 use core::ops::Deref;
 use std::collections::VecDeque;
@@ -30,59 +28,52 @@ use super::layout::{
 use super::record::Record;
 use super::state::LogState;
 
-/// The offset of a segment's number in its header.
+// Offsets of fields in the segment header and the record header.
 const SEGMENT_NUMBER_OFFSET: u64 = 32;
-/// The offset at which that header has the number of the first record.
 const FIRST_RECORD_OFFSET: u64 = 40;
-/// The offset of a record's number in the record's header.
 const RECORD_NUMBER_OFFSET: usize = 8;
 
-/// What the segments contain, and where the log continues.
+/// The result of a replay, and where the log continues.
 #[derive(Clone, Debug)]
 pub(super) struct ReplayedLog {
-    /// The state of the log after the last record.
     pub(super) state: LogState,
-    /// Header of the last segment.
     pub(super) last_segment: SegmentHeader,
-    /// Where the next record goes.
+    /// Where the next record will be written.
     pub(super) next: RecordLocation,
-    /// All records up to this number are known to be synced.
+    /// Records up to this number are known to be synced.
     #[cfg_attr(not(test), expect(dead_code, reason = "only tests read it"))]
     pub(super) last_synced: u64,
-    /// Offset in the last segment of the first record that is not known to be synced.
+    /// The offset in the last segment of the first record that is not known to be synced.
     pub(super) unsynced_from: u64,
-    /// The unfinished end at `next`, if there is one. It must be cut off.
+    /// The incomplete write at `next`, if any, which must be discarded before writing.
     pub(super) torn_tail: Option<TornTail>,
-    /// All segments, in order.
     pub(super) segments: Vec<ReplayedSegment>,
 }
 
-/// A segment that was read.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReplayedSegment {
     pub(super) number: u64,
     pub(super) header_checksum: u32,
-    /// The highest index of its entries, if it has any.
+    /// The highest index of any entry in the segment, including truncated entries.
     pub(super) highest_index: Option<u64>,
 }
 
-/// The end of a log that was being written when the power failed or the process ended. The next
-/// start cuts it off.
+/// An incomplete write at the end of the log, left by a crash or power failure. Recovery discards
+/// it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
-    /// The file.
     pub path: String,
-    /// Offset in the file at which the unfinished end begins.
+    /// The file offset at which the incomplete write starts.
     pub offset: u64,
-    /// What was found there.
     pub detail: String,
 }
 
-/// Reads the segments, which must be in order and without gaps. Calls `each` with every record, its
-/// location, and the state of the log after it.
+/// Verifies `segments`, which must be consecutive and in order. Calls `each` with every record, its
+/// location and the state after it.
 ///
 /// # Errors
-/// Synced data is missing or damaged, or the log has another owner or another version.
+///
+/// Fails if synced data is missing or corrupt, or if the log has another instance id or version.
 pub(super) fn replay<B: Deref<Target = [u8]>>(
     path: &str,
     id: [u8; 16],
@@ -144,14 +135,13 @@ pub(super) fn replay<B: Deref<Target = [u8]>>(
     })
 }
 
-/// How far a replay has come. [`ReplayedLog`] explains the fields that both have.
+/// A replay in progress. See [`ReplayedLog`] for the fields that both have.
 struct ReplayCursor<'a> {
-    /// The directory, for messages.
     path: &'a str,
     state: LogState,
     next: RecordLocation,
     last_synced: u64,
-    /// The records in the present segment that are not known to be synced.
+    /// The records of the current segment that are not known to be synced.
     unsynced: VecDeque<UnsyncedRecord>,
     torn_tail: Option<TornTail>,
 }
@@ -162,7 +152,7 @@ struct UnsyncedRecord {
 }
 
 impl ReplayCursor<'_> {
-    /// Moves to the first record of a segment, which must follow the last record that was read.
+    /// Moves to the first record of a segment, and checks that it follows the last replayed record.
     fn enter_segment(&mut self, header: &SegmentHeader) -> Result<(), DiskError> {
         if self.next.record != header.first_record || self.next.chain != header.chain {
             let before = self.next.record.saturating_sub(1);
@@ -170,7 +160,7 @@ impl ReplayCursor<'_> {
             return Err(damage_error(self.path, header.number, FIRST_RECORD_OFFSET, detail));
         }
 
-        // A segment is created only after all records before it are synced.
+        // A segment is created only after all earlier records are synced.
         self.last_synced = self.last_synced.max(header.first_record.saturating_sub(1));
         self.unsynced.clear();
         self.next.segment = header.number;
@@ -178,8 +168,8 @@ impl ReplayCursor<'_> {
         Ok(())
     }
 
-    /// Reads the records of the present segment. `end_record` is the first record of the following
-    /// one. The last segment has none, and ends where no valid record follows.
+    /// Replays one segment. `end_record` is the first record of the next segment. It is `None` for
+    /// the last segment, which ends at the first invalid record.
     fn read_segment(
         &mut self,
         bytes: &[u8],
@@ -217,8 +207,8 @@ impl ReplayCursor<'_> {
         Ok(ReplayedSegment { number: self.next.segment, header_checksum, highest_index })
     }
 
-    /// Decodes the next record and applies it to the state. Its checksums match, so a value that is
-    /// wrong here was already written wrong.
+    /// Decodes a record and applies it to the state. The checksums have been verified, so an error
+    /// here means that the record was already wrong when it was written.
     fn apply(&mut self, header: &RecordHeader, raw: &[u8]) -> Result<Record, DiskError> {
         let expected = self.next.record;
         if header.number != expected || header.last_synced >= header.number {
@@ -233,7 +223,6 @@ impl ReplayCursor<'_> {
         Ok(record)
     }
 
-    /// Moves past the record with this header, and learns from it which records were synced.
     fn advance(&mut self, header: &RecordHeader) {
         self.last_synced = self.last_synced.max(header.last_synced);
         self.unsynced.push_back(UnsyncedRecord { number: header.number, offset: self.next.offset });
@@ -246,7 +235,7 @@ impl ReplayCursor<'_> {
         self.next.offset += header.bytes() as u64;
     }
 
-    /// What must be cut off if the log ends here. Zeros can stay.
+    /// Returns `None` if only zeros follow, because those need no repair.
     fn to_torn_tail(&self, problem: InvalidRecord) -> Option<TornTail> {
         if problem == InvalidRecord::OnlyZeros {
             return None;
@@ -260,8 +249,8 @@ impl ReplayCursor<'_> {
     }
 }
 
-/// Checks that the entries from before the `first` segment are purged in the final `state`.
-/// Otherwise segments are missing.
+/// Checks that all entries before segment `first` are purged in the final `state`. Otherwise a
+/// segment is missing.
 fn check_start(path: &str, first: &SegmentHeader, state: &LogState) -> Result<(), DiskError> {
     let Some(needed) = first.state.last else { return Ok(()) };
     let detail = match state.purged {
@@ -274,7 +263,7 @@ fn check_start(path: &str, first: &SegmentHeader, state: &LogState) -> Result<()
     Err(missing_segment_error(path, first.number.saturating_sub(1), detail))
 }
 
-/// Reads and verifies the headers of all segments. Returns each with its checksum.
+/// Returns each segment's header and its checksum.
 fn read_headers<B: Deref<Target = [u8]>>(
     path: &str,
     id: [u8; 16],
@@ -308,10 +297,9 @@ fn read_headers<B: Deref<Target = [u8]>>(
     Ok(headers)
 }
 
-/// Why there is no valid record at an offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 enum InvalidRecord {
-    /// The rest of the segment is zeros, as at the end of a log.
+    /// The rest of the segment is zeros, which is the normal end of the log.
     #[error("there is nothing")]
     OnlyZeros,
     #[error("the segment ends in the middle of a record header")]
@@ -324,7 +312,6 @@ enum InvalidRecord {
     BrokenChain,
 }
 
-/// Returns the record at the start of these bytes, with its header.
 fn read_record(
     bytes: &[u8],
     header_checksum: u32,
@@ -349,11 +336,8 @@ fn read_record(
     Ok((header, record))
 }
 
-/// Checks that the unreadable record at `next`, in the last segment, was never synced. `rest` has
-/// the bytes from there on.
-///
-/// # Errors
-/// The record was synced, so acknowledged data is lost.
+/// Fails if the invalid record at `next` is known to have been synced. `rest` is the segment from
+/// that record on.
 fn check_tail(
     path: &str,
     rest: &[u8],
@@ -379,8 +363,8 @@ fn check_tail(
     Err(damage_error(path, next.segment, next.offset, detail))
 }
 
-/// Searches the bytes behind the damaged record `damaged` for intact record headers. Returns the
-/// one with the highest `last_synced`, and its offset.
+/// Scans `bytes` for intact headers of record `damaged` or later. Returns the header with the
+/// highest `last_synced`, and its offset.
 fn find_later_record(
     bytes: &[u8],
     header_checksum: u32,
@@ -406,8 +390,7 @@ fn find_later_record(
         .max_by_key(|(_, header)| header.last_synced)
 }
 
-/// Whether all bytes are zero. Each start asks this about most of a segment, so it compares whole
-/// blocks.
+/// Compares whole blocks for speed, because each startup checks most of a segment.
 fn is_zero(bytes: &[u8]) -> bool {
     static ZEROS: [u8; 4096] = [0; _];
     bytes.chunks(ZEROS.len()).all(|block| block == &ZEROS[..block.len()])

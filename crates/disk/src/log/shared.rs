@@ -1,11 +1,5 @@
-//! The state of an open log that its callers, its readers and its writer share, behind one lock.
-//! Callers put [records] into a queue, and the writer takes them out in batches.
-//!
-//! An *item* of the queue has a record, a callback, or both. Every item is *urgent* unless it only
-//! notes a commit. A batch is *left to the caller* if the thread that appended it is to write it
-//! (`Log::enable_inline_writes`).
-//!
-//! [records]: crate::log::record::Record
+//! The state that callers, readers and the writer share behind one lock. Callers add records to a
+//! queue, and the writer drains the queue in batches.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,20 +14,18 @@ use super::record::Record;
 use super::settings::{BATCH_BYTES_MAX, QUEUE_BYTES_MAX};
 use super::state::LogState;
 
-/// A longer batch is for the log's thread, so that its caller can do other work meanwhile.
+/// Larger batches go to the writer thread, so that the caller can do other work meanwhile.
 const INLINE_BYTES_MAX: usize = 32 << 10;
 
-/// The log calls this once a request is done, or with the error that prevents it.
+/// A callback that receives the outcome of a write.
 pub type WriteCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// One step of work for the writer.
+/// A record to write, a callback to run, or both.
 pub(super) struct QueueItem {
-    /// What to write, if anything.
     pub(super) record: Option<Record>,
-    /// Why the request was refused. A refusal goes through the queue too, so that it comes only
+    /// The error for an invalid request. It goes through the queue so that it is reported only
     /// after earlier items are written.
     pub(super) rejection: Option<io::Error>,
-    /// The callback, if the caller waits for this item.
     pub(super) callback: Option<WriteCallback>,
 }
 
@@ -42,13 +34,13 @@ impl QueueItem {
         self.record.as_ref().map_or(0, Record::bytes)
     }
 
-    /// Whether the writer should be woken for it.
+    /// Returns whether the item should wake the writer.
     fn is_urgent(&self) -> bool {
         !matches!(self.record, Some(Record::Committed(_)))
     }
 }
 
-/// The first error. It ends all writing, and every later caller gets a copy of it.
+/// A cloneable form of the log's first I/O error.
 #[derive(Clone, Debug)]
 pub(super) struct WriteFailure {
     kind: io::ErrorKind,
@@ -70,58 +62,48 @@ impl WriteFailure {
 }
 
 pub(super) struct SharedState {
-    /// The state that the log will have once the whole queue is written.
+    /// The state including queued records.
     pub(super) log: LogState,
-    /// The last entries, including those in the queue.
     pub(super) recent: RecentEntries,
-    /// Where the written entries are.
     pub(super) index: SparseIndex,
-    /// All segments, by number.
     pub(super) segments: Segments,
     queue: VecDeque<QueueItem>,
     queue_bytes: usize,
-    /// Bytes of the records in the queue and in the writer's batch.
+    /// Bytes that are queued or are being written.
     pub(super) unwritten_bytes: u64,
-    /// Bytes that are left in the last segment.
+    /// Free bytes in the active segment.
     pub(super) unused_bytes: u64,
-    /// Number of urgent items in the queue.
     urgent_count: usize,
-    /// The number that the next record in the queue gets.
+    /// The number that the next queued record will get.
     pub(super) next_record: u64,
+    /// The first I/O error. All later writes fail with it.
     pub(super) failure: Option<WriteFailure>,
-    /// Whether a thread writes the log. Without one, callers never wait for capacity in the queue.
     pub(super) has_thread: bool,
-    /// Until when small batches are left to the caller, in nanoseconds of `SystemClock::raw`. It is
-    /// 0 unless the disk is known to be quick, see `Writer::write_timed`.
+    /// Batches may be written inline until this reading of `SystemClock::raw`, in nanoseconds. It
+    /// is 0 unless the disk is known to be fast. Set by `Writer::write_timed`.
     pub(super) inline_until: u64,
-    /// See `DiskSpeed::is_stalling`.
     pub(super) is_stalling: bool,
-    /// Whether the caller writes the batches that are left to it.
     pub(super) inline_writes_enabled: bool,
-    /// Whether a batch is left to the caller now.
+    /// Whether the queue is waiting for `Log::write_inline` instead of the writer thread.
     pub(super) has_inline_batch: bool,
-    /// Whether the next batch begins a new segment.
     pub(super) rollover_requested: bool,
-    /// Whether the writer should write what is left, and then end.
+    /// Asks the writer to drain the queue and stop.
     pub(super) is_closing: bool,
-    /// Whether the log takes no more records.
+    /// Set once the log accepts no more records.
     pub(super) is_closed: bool,
 }
 
 pub(super) struct SharedLog {
     state: Mutex<SharedState>,
-    /// Wakes the writer when there is something to write.
     work_available: Condvar,
-    /// Wakes callers when there is capacity in the queue.
     capacity_available: Condvar,
 }
 
-/// Why the writer was woken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wakeup {
     /// There may be something to write.
     Work,
-    /// The log is closing, and nothing urgent is left in the queue.
+    /// The log is closing, and no urgent items remain.
     Closing,
 }
 
@@ -155,7 +137,7 @@ impl SharedState {
         }
     }
 
-    /// Adds an item to the queue. A closed log drops it.
+    /// Queues `item`, or drops it if the log is closed.
     pub(super) fn enqueue(&mut self, item: QueueItem) {
         if self.is_closed {
             return;
@@ -180,7 +162,8 @@ impl SharedState {
         self.queue_bytes <= QUEUE_BYTES_MAX || self.is_closed
     }
 
-    /// Leaves the queue to the caller, if it will be written quickly. Returns whether it does.
+    /// Marks the queue for an inline write if possible. On `false`, the caller must wake the
+    /// writer.
     pub(super) fn try_mark_inline(&mut self) -> bool {
         self.has_inline_batch = self.inline_writes_enabled
             && self.queue_bytes <= INLINE_BYTES_MAX
@@ -221,7 +204,7 @@ impl SharedLog {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for capacity in the queue, and locks.
+    /// Locks the state once the queue has capacity. Never waits if there is no writer thread.
     pub(super) fn lock_with_capacity(&self) -> MutexGuard<'_, SharedState> {
         let state = self.lock();
         self.capacity_available
@@ -237,7 +220,7 @@ impl SharedLog {
         self.capacity_available.notify_all();
     }
 
-    /// Waits until there is urgent work or the log is closing, but at most for `timeout`.
+    /// Waits for an urgent item, a request to close, or the timeout, which counts as work.
     pub(super) fn wait_for_work(&self, timeout: Duration) -> Wakeup {
         let is_idle = |state: &mut SharedState| state.urgent_count == 0 && !state.is_closing;
         let waited = self.work_available.wait_timeout_while(self.lock(), timeout, is_idle);

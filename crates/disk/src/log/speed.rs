@@ -1,29 +1,30 @@
-//! Judges a disk by the times of its batches. Pure. All times are nanoseconds of the raw clock.
+//! Tracks write latency, to decide whether batches may be written inline. No I/O. Times are
+//! nanoseconds on the raw monotonic clock.
 //!
-//! A batch is the records that the log writes together. For example, a disk that takes 0.1 ms for
-//! most batches is quick. If two batches take 6 ms each, it is not quick until 2 s after the first
-//! of them.
+//! For example, a disk that takes 0.1 ms for most batches is fast. If two batches take 6 ms each,
+//! the disk is not considered fast until 2 s after the first of them.
 
 use std::ops::Range;
 
-/// A quick disk takes less than this for a batch, on average.
+/// A disk is fast if the average batch takes less than this.
 const FAST_NANOS_MAX: u64 = 1_000_000;
 
-/// A batch that takes this long is a stall.
+/// A batch that takes at least this long is a stall.
 const STALL_NANOS: u64 = 5_000_000;
 
-/// For how long a stall counts against a disk.
+/// A disk is stalling if it has had two stalls within this time.
 const STALL_PENALTY_NANOS: u64 = 2_000_000_000;
 
 #[derive(Default)]
 pub(super) struct DiskSpeed {
-    /// A moving average, in which the newest batch counts for a sixteenth.
+    /// An exponential moving average, in which the newest batch has weight 1/16.
     batch_nanos: u64,
     last_stall_at: Option<u64>,
     previous_stall_at: Option<u64>,
 }
 
 impl DiskSpeed {
+    /// Records a batch by its start and end times.
     pub(super) fn record_batch(&mut self, batch: Range<u64>) {
         let nanos = batch.end.saturating_sub(batch.start);
         self.batch_nanos = (self.batch_nanos * 15 + nanos) / 16;
@@ -32,13 +33,13 @@ impl DiskSpeed {
         }
     }
 
-    /// Whether the disk has lately stalled twice, so that it will likely do so again.
+    /// Returns whether the disk has recently stalled twice, and so is likely to stall again.
     pub(super) fn is_stalling(&self, now: u64) -> bool {
         self.previous_stall_at.is_some_and(|at| now < at + STALL_PENALTY_NANOS)
     }
 
-    /// Whether Raft's thread may write by itself. It stalls with its disk then, although the other
-    /// nodes could commit.
+    /// Returns whether the Raft thread may write inline. A disk stall then blocks that thread, even
+    /// though the other nodes could commit.
     pub(super) fn is_fast(&self, now: u64) -> bool {
         self.batch_nanos < FAST_NANOS_MAX && !self.is_stalling(now)
     }

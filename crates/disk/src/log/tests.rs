@@ -1,5 +1,7 @@
-//! Tests of the log on a disk that fails. The log must never lose an acknowledged record, go back
-//! to an earlier vote, or change an entry. It must tell an unfinished write from lost data.
+//! Tests of the log against an in-memory model, with crashes, I/O errors and corruption.
+//!
+//! The log must never lose an acknowledged record, revert to an earlier vote, or alter an entry,
+//! and must distinguish a torn tail from data loss.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,14 +1,8 @@
-//! Writes the log. The writer takes a batch from the queue, writes it with one write, syncs it with
-//! one sync, and then runs the callbacks.
+//! Writes each batch of queued records with one write and one sync, and then runs its callbacks.
+//! Also creates segments, deletes purged segments, and maintains the manifest.
 //!
-//! To *flush* is to write the buffer to the file; only a *sync* makes it survive a power failure.
-//!
-//! The writer also removes segments after [purges], and replaces the [mark] when it begins a
-//! segment or closes the log. The [queue] says which batches are left to the caller.
-//!
-//! [purges]: crate::log::state
-//! [mark]: crate::log::layout::LogManifest
-//! [queue]: crate::log::shared
+//! To *flush* is to write the buffer to the file. Only a *sync* makes the data survive a power
+//! failure.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -29,71 +23,63 @@ use super::shared::{QueueItem, SharedLog, Wakeup, WriteFailure};
 use super::speed::DiskSpeed;
 use super::state::LogState;
 
-/// Records that nobody waits for are written after this time at the latest.
+/// The longest that the writer sleeps, and so the longest that a commit position stays queued.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 
-/// A batch is left to the caller only this soon after the one before, in nanoseconds. A rare batch
-/// is cheaper for the log's thread, because a caller that writes needs another thread to watch it.
+/// A batch is written inline only if it follows the previous batch within this time. Infrequent
+/// batches are cheaper on the writer thread, because an inline write needs a watchdog thread.
 const INLINE_GAP_NANOS_MAX: u64 = 5_000_000;
 
-/// Before a short batch is synced, the segment is filled with zeros up to the next multiple of
-/// this. The file system then has to record only once that these blocks are in use, and not at each
-/// sync.
+/// A small batch that will be synced is padded with zeros up to a multiple of this offset. The file
+/// system then records once that the blocks are in use, instead of on every sync.
 const ZERO_FILL_BYTES: u64 = 64 << 10;
 
-/// Writes a log. Its owner decides when: a thread, or a test step by step.
+/// The writing half of a log. It is driven by the writer thread, or step by step in tests.
 pub struct Writer {
     pub(super) storage: Box<dyn Storage>,
     pub(super) shared: Arc<SharedLog>,
     pub(super) durability: Durability,
     pub(super) segment_bytes: u64,
     pub(super) on_failure: Option<FailureCallback>,
-    /// The content of the file `mark`.
     pub(super) manifest: LogManifest,
-    /// The last segment, to which records are written.
+    /// The last segment, to which records are appended.
     pub(super) active: Arc<Segment>,
-    /// Bytes of the active segment.
     pub(super) active_bytes: u64,
-    /// Where the next record goes.
+    /// Where the next record will be written.
     pub(super) next: RecordLocation,
-    /// All records up to this number are synced.
+    /// Records up to this number are synced.
     pub(super) last_synced: u64,
-    /// The state of the log after the last encoded record.
+    /// The state after the last encoded record.
     pub(super) state: LogState,
-    /// The segments before the active one, the oldest first.
+    /// The segments before the active one, oldest first.
     pub(super) sealed: Vec<SealedSegment>,
-    /// The highest index of the entries in the active segment.
+    /// The highest entry index in the active segment.
     pub(super) highest_index: Option<u64>,
-    /// Encoded records that are not written yet.
+    /// Encoded records that are not yet written.
     pub(super) buffer: Vec<u8>,
-    /// What changes in the index once the buffer is written.
+    /// Changes to publish once `buffer` is written.
     pub(super) index_changes: Vec<IndexChange>,
-    /// The active segment was written up to here, with records or zeros.
+    /// The offset up to which the active segment has been padded with zeros.
     pub(super) filled_bytes: u64,
-    /// The time, in nanoseconds of `SystemClock::raw`, at which [`Durability::Interval`] needs the
-    /// next sync.
+    /// When [`Durability::Interval`] requires the next sync, in nanoseconds of `SystemClock::raw`.
     pub(super) sync_at: Option<u64>,
     pub(super) speed: DiskSpeed,
 }
 
-/// A segment that gets no more records.
 pub(super) struct SealedSegment {
     pub(super) number: u64,
-    /// The highest index of its entries, if it has any.
     pub(super) highest_index: Option<u64>,
 }
 
-/// A change to the index of written entries.
+/// A pending update to the sparse index. Each `LogState` is the state after the change.
 pub(super) enum IndexChange {
     Add(u64, RecordLocation),
-    /// The log was truncated. This is its state after that.
     Truncate(LogState),
-    /// The log was purged. This is its state after that.
     Purge(LogState),
 }
 
 impl Writer {
-    /// Writes batches until the log is closed.
+    /// Runs the writer thread until the log is closed.
     pub(super) fn run(writer: &Mutex<Self>) -> io::Result<()> {
         let lock = || writer.lock().unwrap_or_else(PoisonError::into_inner);
         let shared = Arc::clone(&lock().shared);
@@ -107,8 +93,7 @@ impl Writer {
         lock().close()
     }
 
-    /// Does the sync that [`Durability::Interval`] asks for if it is due, and plans the next one.
-    /// Returns how long the thread may sleep.
+    /// Performs or schedules the periodic sync, and returns how long the thread may sleep.
     fn sync_if_due(&mut self) -> Duration {
         if self.sync_at.is_some_and(|at| at <= SystemClock::raw()) {
             self.sync();
@@ -127,12 +112,13 @@ impl Writer {
         Duration::from_nanos(sync_at.saturating_sub(SystemClock::raw())).min(IDLE_MAX)
     }
 
-    /// Whether only the log's thread may write the next batch, because it must then plan a sync.
+    /// Returns whether the writer thread must write the next batch, in order to schedule its sync.
     pub(super) fn needs_thread(&self) -> bool {
         matches!(self.durability, Durability::Interval(_)) && self.sync_at.is_none()
     }
 
-    /// Writes the next batch, and notes by its time whether the next one can be left to the caller.
+    /// Writes one batch, and uses its duration to decide whether the next batch may be written
+    /// inline.
     pub(super) fn write_timed(&mut self, on_callbacks: impl FnOnce(Callbacks)) {
         let began = SystemClock::raw();
         self.write_batch_with(on_callbacks);
@@ -145,16 +131,14 @@ impl Writer {
             if self.speed.is_fast(ended) { ended + INLINE_GAP_NANOS_MAX } else { 0 };
     }
 
-    /// Writes the next batch, syncs it if a caller waits for that, and runs the callbacks.
-    ///
-    /// The callbacks of a batch run from the last to the first. After the first error the writer
-    /// writes nothing more, and all later callers get that error too.
+    /// Writes one batch, syncs it if required, and runs its callbacks from last to first. After an
+    /// I/O error nothing more is written, and all callbacks get that error.
     pub fn write_batch(&mut self) {
         self.write_batch_with(Callbacks::run);
     }
 
-    /// Like [`Writer::write_batch`], but hands the callbacks to `take`. If the batch has a purge,
-    /// it runs them itself.
+    /// Like [`Writer::write_batch`], but passes the callbacks to `on_callbacks`. If the batch
+    /// writes a purge, the callbacks are run here instead.
     fn write_batch_with(&mut self, on_callbacks: impl FnOnce(Callbacks)) {
         let mut items = Vec::new();
         let mut state = self.shared.lock();
@@ -179,20 +163,19 @@ impl Writer {
             return on_callbacks(Callbacks { items, outcome });
         }
 
-        // The callbacks run first, so that no caller waits while segments are removed.
+        // Run the callbacks first, so that no caller waits for segments to be deleted.
         Callbacks { items, outcome }.run();
         if let Err(error) = self.remove_purged_segments() {
             self.fail(&error);
         }
     }
 
-    /// The most bytes that the payload of an entry may have.
     pub(super) fn payload_max(&self) -> usize {
         let capacity = self.segment_bytes as usize - SEGMENT_HEADER_BYTES - RECORD_HEADER_BYTES;
         capacity.min(PAYLOAD_BYTES_MAX)
     }
 
-    /// Syncs everything that is written.
+    /// Syncs the written records, unless the log has failed.
     pub fn sync(&mut self) {
         let has_failed = self.shared.lock().failure.is_some();
         if !has_failed && let Err(error) = self.sync_active() {
@@ -204,11 +187,12 @@ impl Writer {
         self.last_synced + 1 < self.next.record
     }
 
-    /// Writes and syncs the whole queue, and notes in the file `mark` that the log was closed. The
-    /// log refuses all later requests.
+    /// Writes and syncs all queued records, and records a clean shutdown in the manifest. Later
+    /// requests are rejected.
     ///
     /// # Errors
-    /// The first error since the log was opened.
+    ///
+    /// Returns the first I/O error since the log was opened.
     pub fn close(&mut self) -> io::Result<()> {
         loop {
             self.write_batch();
@@ -234,12 +218,13 @@ impl Writer {
         marked
     }
 
-    /// The last vote that was written. After [`Writer::write_batch`] it is also acknowledged.
+    /// Returns the last vote written. Once [`Writer::write_batch`] returns, that vote has also been
+    /// acknowledged.
     pub fn vote(&self) -> Option<super::record::Vote> {
         self.state.vote
     }
 
-    /// Ends all writing. Only the first error is kept and reported.
+    /// Stops all writing. Only the first error is stored and reported.
     fn fail(&mut self, error: &io::Error) -> WriteFailure {
         let failure = WriteFailure::new(error);
         self.shared.lock().failure.get_or_insert_with(|| failure.clone());
@@ -249,12 +234,11 @@ impl Writer {
         failure
     }
 
-    /// Writes the records of a batch, and syncs them if necessary.
     fn write_items(&mut self, items: &[QueueItem]) -> io::Result<()> {
         let mut needs_sync = false;
         for item in items {
             needs_sync |= match &item.record {
-                // Segments may be removed only after the purge is synced.
+                // Segments may be deleted only once the purge is durable.
                 Some(Record::Purge(_)) => true,
                 _ => item.callback.is_some() && self.durability == Durability::Always,
             };
@@ -277,15 +261,15 @@ impl Writer {
         Ok(())
     }
 
-    /// Adds a record to the buffer. If the active segment is full, starts a new one first.
+    /// Adds `record` to the buffer, first starting a new segment if the record does not fit.
     pub(super) fn encode(&mut self, record: &Record) -> io::Result<()> {
         if self.next.offset + record.bytes() as u64 > self.active_bytes {
             self.roll_segment()?;
         }
 
         let location = self.next;
-        // This cannot fail, because the log has checked the record before it queued it. If it does
-        // fail, writing must end, since readers may already have seen the entry.
+        // The record was validated before it was queued, so this cannot fail. If it does, writing
+        // must stop, because readers may already have seen the entry.
         self.state.apply(record).map_err(io::Error::other)?;
         match record {
             Record::Entry(entry) => {
@@ -306,7 +290,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the buffer to the active segment, and updates the index for the readers.
+    /// Writes the buffer without syncing, and updates the index.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         if self.buffer.is_empty() {
             return Ok(());
@@ -314,7 +298,7 @@ impl Writer {
 
         let bytes = self.buffer.len() as u64;
         let offset = self.next.offset - bytes;
-        // Pad a short batch with zeros, see `ZERO_FILL_BYTES`.
+        // Pad small batches with zeros. See `ZERO_FILL_BYTES`.
         let reaches_new_blocks = self.next.offset > self.filled_bytes;
         let is_short = bytes < ZERO_FILL_BYTES / 4;
         if reaches_new_blocks && self.durability == Durability::Always && is_short {
@@ -353,7 +337,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Syncs the active segment, and continues in a new one.
+    /// Syncs and seals the active segment, and starts a new one.
     fn roll_segment(&mut self) -> io::Result<()> {
         self.flush()?;
         self.sync_active()?;
@@ -384,7 +368,6 @@ impl Writer {
         self.write_manifest()
     }
 
-    /// Writes the file `mark`, with the active segment and the last synced record.
     pub(super) fn write_manifest(&mut self) -> io::Result<()> {
         self.manifest.segment = self.active.number;
         self.manifest.last_synced = self.last_synced;
@@ -392,8 +375,8 @@ impl Writer {
         replace_file(&*self.storage, &unfinished, MANIFEST_NAME, &self.manifest.encode())
     }
 
-    /// Removes the segments at the start of the log whose entries are all purged. The purge must be
-    /// synced.
+    /// Deletes the oldest sealed segments, as long as all their entries are purged. The purge must
+    /// have been synced.
     fn remove_purged_segments(&mut self) -> io::Result<()> {
         debug_assert!(!self.has_unsynced(), "segments are removed only after the purge is synced");
 
@@ -410,15 +393,15 @@ impl Writer {
     }
 }
 
-/// The callbacks of a batch that is written, or has failed.
+/// The callbacks of a batch, with its outcome.
 pub(super) struct Callbacks {
     items: Vec<QueueItem>,
     outcome: Result<(), WriteFailure>,
 }
 
 impl Callbacks {
-    /// Runs the last one first. So a caller that tracks how far the log is synced learns the newest
-    /// position at once.
+    /// Runs the callbacks from last to first, so that a caller that tracks the durable position
+    /// sees the newest position immediately.
     pub(super) fn run(self) {
         for QueueItem { rejection, callback, .. } in self.items.into_iter().rev() {
             let Some(callback) = callback else { continue };

@@ -1,5 +1,4 @@
-//! Verifies a snapshot, and loads it into a [`State`]. Several threads do both, each one section at
-//! a time.
+//! Verifies a snapshot and loads it into a [`State`]. Sections are processed in parallel.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -25,10 +24,9 @@ use crate::layout::{
     SnapshotOutline, read_outline,
 };
 
-/// The most threads that verify or load a snapshot.
 const THREADS_MAX: usize = 8;
 
-/// A record cannot be loaded, although its checksum matches. The variant names its section.
+/// A record that cannot be decoded although its section's checksum is correct.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 enum BadRecord {
     #[error("the names of a limit are malformed")]
@@ -63,41 +61,33 @@ enum BadRecord {
     RedisKeys,
 }
 
-/// A snapshot of which every byte is verified.
+/// A snapshot whose structure and checksums have been verified.
 pub struct VerifiedSnapshot {
     bytes: Bytes,
     outline: SnapshotOutline,
 }
 
-/// How many counters were loaded from a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LoadCounts {
-    /// Counters and stakes of permits.
+    /// Counters, including permit entries.
     pub counters: u64,
-    /// How many of them belong to a limit that is not in the policy any more.
+    /// How many of `counters` belong to limits that no longer exist.
     pub orphaned: u64,
 }
 
 impl VerifiedSnapshot {
-    /// Verifies every byte of a snapshot.
-    ///
-    /// # Errors
-    /// The snapshot is damaged. This is usually the first damage in the file.
+    /// Verifies every byte of a snapshot. An error usually describes the first damage in the file.
     pub fn verify(bytes: Bytes) -> Result<Self, Damage> {
         let outline = read_outline(&bytes)?;
         for_each_parallel(&outline.sections, |section| section.verify(&bytes))?;
         Ok(Self { bytes, outline })
     }
 
-    /// The header, the sections and the totals.
     pub fn outline(&self) -> &SnapshotOutline {
         &self.outline
     }
 
-    /// The names of the limits.
-    ///
-    /// # Errors
-    /// A record is malformed.
+    /// Returns the names of the limits, with the ids that they have in this snapshot.
     pub fn limits(&self) -> Result<Vec<LimitName>, Damage> {
         let mut limits = Vec::new();
         self.read_each(SectionKind::Limits, BadRecord::Limits, |reader| {
@@ -107,7 +97,6 @@ impl VerifiedSnapshot {
         Ok(limits)
     }
 
-    /// The sessions, with the permits that were given to their requests.
     fn sessions(&self) -> Result<Vec<SavedSession>, Damage> {
         let mut permits: BTreeMap<u64, Vec<(u64, IssuedPermit)>> = BTreeMap::new();
         for section in self.sections_of_kind(SectionKind::SessionPermits) {
@@ -138,10 +127,7 @@ impl VerifiedSnapshot {
         Ok(sessions)
     }
 
-    /// Writes the snapshot in today's format, with this header and this section of the cluster.
-    ///
-    /// # Errors
-    /// Those of `out`.
+    /// Writes the snapshot in the current format, with a new header and cluster section.
     pub fn write_upgraded(
         &self,
         header: &SnapshotHeader,
@@ -166,22 +152,23 @@ impl VerifiedSnapshot {
         out.write_all(&end)
     }
 
-    /// The bytes that only `cluster` reads. Empty if a node that ran alone wrote the snapshot in
-    /// data format 2.
+    /// Returns the payload of the cluster section, which is opaque here. It is empty if a
+    /// standalone node wrote the snapshot in format 2.
     pub fn cluster_section(&self) -> &[u8] {
         let section = self.sections_of_kind(SectionKind::Cluster).next();
         section.map_or(&[], |section| &self.bytes[section.payload.clone()])
     }
 
-    /// Loads everything for [`State::restore`]. `id_of` returns a limit's number in the policy in
-    /// force.
+    /// Builds the contents for [`State::restore`]. `id_of` returns a limit's id in the current
+    /// policy, or `None` if the limit has been removed.
     ///
-    /// If the policy does not have the limit any more, its counters are kept among those of inline
-    /// limits until nothing is charged on them any more. No request finds them there. If the limit
-    /// comes back, requests find the counters again, with their used units.
+    /// A removed limit's counters are kept under the inline limit id until they hold no usage. No
+    /// request can reach them, unless the limit is added again, in which case their usage still
+    /// counts.
     ///
     /// # Errors
-    /// A record is not valid.
+    ///
+    /// Fails if a record is invalid.
     pub fn load(
         &self,
         state: &State,
@@ -191,7 +178,7 @@ impl VerifiedSnapshot {
         let length =
             names.iter().map(|limit| usize::from(limit.id.0) + 1).max().unwrap_or_default();
 
-        // Both are indexed by the limit's number in the snapshot.
+        // Both vectors are indexed by the snapshot's limit ids.
         let mut limits = vec![LimitId::INLINE; length];
         let mut is_known = vec![true; length];
         for name in &names {
@@ -208,8 +195,7 @@ impl VerifiedSnapshot {
         Ok((StateContents { table, saved }, counts))
     }
 
-    /// Loads all but the counters. `limits` maps the numbers of limits in the snapshot to those in
-    /// the policy in force.
+    /// Loads everything except the counters. `limits` maps the snapshot's limit ids to current ids.
     fn load_saved_parts(&self, saved: &mut SavedParts, limits: &[LimitId]) -> Result<(), Damage> {
         let SnapshotHeader { next_permit, sessions_opened, .. } = self.outline.header;
         saved.next_permit = next_permit;
@@ -273,7 +259,8 @@ impl VerifiedSnapshot {
         })
     }
 
-    /// The order matters: the head replaces all totals, and gaps are added to what is loaded.
+    /// Loads the usage totals. Order matters: the head replaces all totals, and the gap records
+    /// extend what is already loaded.
     fn load_totals(&self, totals: &mut SavedTotals) -> Result<(), Damage> {
         self.read_each(SectionKind::RetainedLimits, BadRecord::RetainedLimits, |reader| {
             *totals = SavedTotals::decode_head(&mut reader.0)?;
@@ -329,6 +316,8 @@ impl VerifiedSnapshot {
         })
     }
 
+    /// Loads the counters in parallel. `limits` and `is_known` are indexed by the snapshot's limit
+    /// ids.
     fn load_counters(
         &self,
         table: &mut Table,
@@ -378,8 +367,7 @@ impl VerifiedSnapshot {
         Ok(sums.into_inner().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Reads the records of one kind. If `read` returns `None`, the record is damaged as `what`
-    /// says.
+    /// Calls `read` for each record of `kind`, and reports `None` as `bad_record`.
     fn read_each(
         &self,
         kind: SectionKind,
@@ -397,8 +385,8 @@ impl VerifiedSnapshot {
     }
 }
 
-/// Calls `work` with every section, on one thread for each processor, up to [`THREADS_MAX`]. Stops
-/// after the first damage. If several threads find damage, returns the one with the lowest offset.
+/// Runs `work` on the sections, with one thread per CPU up to [`THREADS_MAX`], and stops early on
+/// an error. If several threads fail, returns the damage with the lowest offset.
 fn for_each_parallel(
     sections: &[Section],
     work: impl Fn(&Section) -> Result<(), Damage> + Sync,
@@ -420,7 +408,7 @@ fn for_each_parallel(
                     if first.as_ref().is_none_or(|first| damage.offset < first.offset) {
                         *first = Some(damage);
                     }
-                    // The other threads stop after their present section.
+                    // Make the other threads stop after their current section.
                     next.store(sections.len(), Ordering::Relaxed);
                 }
             });

@@ -1,8 +1,7 @@
-//! Collects records into sections, and writes these to the file of a snapshot.
+//! Groups records into checksummed sections and writes them to a snapshot file.
 //!
-//! A parameter `pace` is called between steps of the work, and may pause so that other threads get
-//! the processor: see [`pacer`](crate::pacer). A *before-image* is the old state of a counter that
-//! changed while the snapshot was written. Before-images get sections of their own.
+//! The `pace` callbacks are called between steps, and may sleep to yield the CPU. See
+//! [`crate::pacer`].
 
 use std::io::{self, Write};
 
@@ -15,10 +14,9 @@ use crate::layout::{
 };
 use crate::storage::File;
 
-/// The writer syncs the file after this many bytes, so that no sync takes long.
+/// The file is synced after this many bytes, so that no single sync is long.
 const SYNC_BYTES: u64 = 16 << 20;
 
-/// Writes sections to a file.
 pub(super) struct SectionWriter {
     file: Box<dyn File>,
     encoder: SectionEncoder,
@@ -27,14 +25,13 @@ pub(super) struct SectionWriter {
 }
 
 impl SectionWriter {
-    /// Begins a file with the encoded header of its snapshot.
     pub(super) fn begin(mut file: Box<dyn File>, header: &SnapshotHeader) -> io::Result<Self> {
         let header = header.encode();
         file.write_all(&header)?;
         Ok(Self { file, encoder: SectionEncoder::new(&header), unsynced: 0 })
     }
 
-    /// Writes the last section, and syncs the file.
+    /// Writes the end of the snapshot and syncs the file.
     pub(super) fn finish(mut self) -> io::Result<SnapshotCounts> {
         let (snapshot_counts, end) = self.encoder.finish();
         self.file.write_all(&end)?;
@@ -42,7 +39,7 @@ impl SectionWriter {
         Ok(snapshot_counts)
     }
 
-    /// Writes the sections of one kind. `encode` returns how many records an item has.
+    /// Writes `items` as sections of `kind`. `encode` returns how many records it appended.
     pub(super) fn put_all<T>(
         &mut self,
         kind: SectionKind,
@@ -63,7 +60,7 @@ impl SectionWriter {
         self.put(kind, false, &mut record_buffer)
     }
 
-    /// As [`SectionWriter::put_all`], with one record for each item.
+    /// Like `put_all`, with one record per item.
     pub(super) fn put_each<T>(
         &mut self,
         kind: SectionKind,
@@ -77,7 +74,7 @@ impl SectionWriter {
         })
     }
 
-    /// Writes a section and clears `records`. Writes nothing if there are no records.
+    /// Writes the buffer as one section and clears it. An empty buffer writes nothing.
     fn put(
         &mut self,
         kind: SectionKind,
@@ -96,8 +93,9 @@ impl SectionWriter {
         Ok(())
     }
 
-    /// Writes a section of one record, unless that is empty. It reads the pieces twice, because the
-    /// section's header has their length and checksum.
+    /// Writes the chunks as a section with one record, unless they are empty. The chunks are
+    /// produced twice instead of buffered, because the section header needs their length and
+    /// checksum.
     pub(super) fn put_chunks(
         &mut self,
         kind: SectionKind,
@@ -139,17 +137,17 @@ impl SectionWriter {
     }
 }
 
-/// Records that will become one section.
 #[derive(Default)]
 struct RecordBuffer {
     payload: Vec<u8>,
     count: u32,
 }
 
-/// Records of counters that are not written yet, for each of [`COUNTER_KINDS`].
+/// Buffered counter records, for each of [`COUNTER_KINDS`].
 #[derive(Default)]
 pub(super) struct CounterRecords {
     ordinary: [RecordBuffer; COUNTER_KINDS.len()],
+    /// The old states of counters that changed during the snapshot, which go in separate sections.
     pre_images: [RecordBuffer; COUNTER_KINDS.len()],
 }
 
@@ -166,7 +164,7 @@ impl CounterRecords {
         record_buffer.count += 1;
     }
 
-    /// Writes a section for each kind that has at least this many bytes.
+    /// Writes each buffer that holds at least `bytes_min` bytes.
     pub(super) fn flush(&mut self, bytes_min: usize, out: &mut SectionWriter) -> io::Result<()> {
         for (is_before_image, kinds) in [(false, &mut self.ordinary), (true, &mut self.pre_images)]
         {

@@ -1,7 +1,8 @@
-//! Writes a [`Capture`] of the state as a snapshot, while decisions go on.
+//! Writes a [`Capture`] of the state to a snapshot file while requests continue.
 //!
-//! The writer reads a few thousand slots of the table in each step, and calls `pace` to pause in
-//! between. It also finds the lowest [`Format`] that can express what it has written.
+//! The writer must not starve requests of CPU, so it walks a few thousand table slots at a time and
+//! calls `pace` in between. It also determines the oldest [`Format`] that can represent what it
+//! wrote.
 
 use std::io;
 use std::sync::Arc;
@@ -31,29 +32,25 @@ use crate::storage::Storage;
 
 use super::section_writer::{CounterRecords, SectionWriter};
 
-/// Slots of the table that one step of work reads. A step takes well below a millisecond.
+/// A step of this many table slots takes well under a millisecond.
 const SLOTS_PER_STEP: usize = 4096;
 
-/// The shortest pause between two steps. The system's timers are no finer.
+/// System timers are no more precise than this.
 const PAUSE_MIN: Duration = Duration::from_micros(50);
 
-/// The longest pause between two steps. A step takes longer than this only if it waits for the
-/// disk, and then it leaves the processor to others anyway.
+/// A step takes longer than this only if it waits for the disk, which already yields the CPU.
 const PAUSE_MAX: Duration = Duration::from_millis(2);
 
-/// Why a snapshot was not written, and who must act. Earlier snapshots are unchanged.
+/// Why a snapshot could not be written. Earlier snapshots are unaffected. The operator must act on
+/// these errors, except for `VerificationFailed`, which indicates a bug.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
-    /// Operator: the operating system reports an error.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// Operator: too many counters changed while the snapshot was written.
     #[error("more than {changes_max} counters changed while the snapshot was written")]
     TooManyChanges {
-        /// The most counters that may change.
         changes_max: u64,
     },
-    /// Us: the file does not verify after it was written.
     #[error("the snapshot is damaged right after it was written: {0}")]
     VerificationFailed(Damage),
 }
@@ -64,29 +61,27 @@ impl From<TooManyChanges> for WriteError {
     }
 }
 
-/// A snapshot that is not written yet. [`SnapshotHeader`] explains the fields that go there.
+/// The contents of a snapshot that has been captured but not yet written. See [`SnapshotHeader`]
+/// for the fields that go in the header.
 pub struct PendingSnapshot {
-    /// The counters and all other state, as they were at `now`.
     pub state: Capture,
-    /// When it was captured.
+    /// When `state` was captured.
     pub now: Now,
-    /// The same time on the system's wall clock.
+    /// The same instant on the system clock.
     pub wall: UtcTime,
-    /// The last log entry or operator change in `state`, see [`SnapshotHeader::applied`].
+    /// The last log entry or operator change that `state` includes.
     pub applied: LastApplied,
-    /// Version of the policy in force.
     pub policy_version: u64,
-    /// Names of the limits to which counters refer by number.
+    /// The names of the limits, which counters refer to by id.
     pub limits: Vec<LimitName>,
-    /// Bytes that only `cluster` reads.
+    /// The payload of the cluster section, which is opaque here.
     pub cluster: LazyChunks,
 }
 
-/// Writes a snapshot to a new file and syncs it. Calls `pace` between steps of work, and while it
-/// waits for threads in the table; `pace` should pause a little, see [`pacer`].
+/// Writes `pending` to the new file `name` and syncs it. An error may leave an incomplete file.
 ///
-/// # Errors
-/// See [`WriteError`]. An incomplete file may be left.
+/// Calls `pace` between steps, and while waiting for threads that are using the table. `pace`
+/// should sleep briefly; see [`pacer`].
 pub(crate) fn write(
     storage: &dyn Storage,
     name: &str,
@@ -117,8 +112,7 @@ pub(crate) fn write(
 
     out.put_all(SectionKind::Limits, &limits, pace, |out, limit| put_limit(out, limit).into())?;
 
-    // The snapshot has the highest format that any of its records needs. Format 3 is the lowest, so
-    // a step that returns it needs nothing newer. `Format` says what the later ones add.
+    // The snapshot needs the highest format that any of its records needs. Format 3 is the minimum.
     let mut format = Format::Three;
     out.put_each(SectionKind::Windows, snapshot.windows(), pace, |out, window| {
         format = format.max(Format::for_window(window.get()));
@@ -144,8 +138,8 @@ pub(crate) fn write(
     Ok(WrittenSnapshot { format, counts, pre_images })
 }
 
-/// Returns a function to call between steps of work. It pauses as long as the step took, so that
-/// other threads wait for the processor no longer than one step.
+/// Returns a function to call between steps. It sleeps about as long as the last step took, so that
+/// other threads wait at most one step for the CPU.
 pub fn pacer() -> impl FnMut() {
     let mut resumed_at = SystemClock::raw();
     move || {
@@ -155,20 +149,17 @@ pub fn pacer() -> impl FnMut() {
     }
 }
 
-/// What a snapshot on disk contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WrittenSnapshot {
-    /// The format that its contents need.
+    /// The oldest data format that can represent the snapshot.
     pub format: Format,
-    /// The totals in its last section.
     pub counts: SnapshotCounts,
-    /// Counters whose old state the table saved, because they changed while the snapshot was
-    /// written.
+    /// How many counters had their old state saved because they changed during the snapshot.
     pub pre_images: u64,
 }
 
+// Each method writes one part of the state, and returns the oldest format that can represent it.
 impl SectionWriter {
-    /// Writes the sessions with their permits and payers, and returns the format that they need.
     fn put_sessions(
         &mut self,
         sessions: &[SavedSession],
@@ -201,7 +192,7 @@ impl SectionWriter {
         Ok(format)
     }
 
-    /// Writes the reservations without holds, and returns the format that they need.
+    /// Writes the reservations that have no holds.
     fn put_reservations(
         &mut self,
         reservations: &SavedReservations,
@@ -219,7 +210,7 @@ impl SectionWriter {
         Ok(format)
     }
 
-    /// Writes the holds with their reservations, and returns the format that they need.
+    /// Writes the holds and the reservations that have them.
     fn put_holds(&mut self, saved: &SavedParts, pace: &mut dyn FnMut()) -> io::Result<Format> {
         let mut format = Format::Three;
         let holding = saved.reservations.iter().filter(|reservation| reservation.has_holds());
@@ -233,7 +224,6 @@ impl SectionWriter {
         Ok(format)
     }
 
-    /// Writes the shareholders and the skips of wall time, and returns the format that they need.
     fn put_share_holders_and_wall_time_steps(
         &mut self,
         saved: &SavedParts,
@@ -256,7 +246,6 @@ impl SectionWriter {
         Ok(format)
     }
 
-    /// Walks the table in steps and writes its counters. Returns the format that they need.
     fn put_counters(
         &mut self,
         snapshot: &mut Snapshot<Arc<Table>>,
@@ -279,8 +268,7 @@ impl SectionWriter {
         }
     }
 
-    /// Writes the keys of Redis clients that are live at `now`, and returns the format that they
-    /// need.
+    /// Writes the Redis keys that have not expired at `now`.
     fn put_redis_keys(
         &mut self,
         store: &Store,
@@ -303,7 +291,6 @@ impl SectionWriter {
         Ok(format)
     }
 
-    /// Writes what the keys of kept limits have used, and returns the format that they need.
     fn put_totals(&mut self, totals: SavedTotals, pace: &mut dyn FnMut()) -> io::Result<Format> {
         if totals.series.is_empty() {
             return Ok(Format::Three);
@@ -355,7 +342,6 @@ impl SectionWriter {
         Ok(format)
     }
 
-    /// Writes the balances, and returns the format that they and their limits need.
     fn put_credits(
         &mut self,
         credits: SavedCredits,
@@ -383,7 +369,6 @@ impl SectionWriter {
         Ok(format)
     }
 
-    /// Writes the request ids of callers, and returns the format that they need.
     fn put_idempotency_keys(
         &mut self,
         ids: SavedIdempotencyKeys,

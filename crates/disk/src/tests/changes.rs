@@ -1,5 +1,5 @@
-//! Tests of the file of operator changes. It must never lose an acknowledged change, return one
-//! twice, or take damage for an unfinished end.
+//! Tests of the change file and its codec. The file must never lose an acknowledged change, return
+//! a change twice, or mistake corruption for a torn tail.
 
 use std::sync::Arc;
 

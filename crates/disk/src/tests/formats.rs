@@ -1,5 +1,5 @@
-//! Tests of the formats from 3 on. A start must never find something of a later format than its directory
-//! says.
+//! Tests that a directory's format is raised only when its data requires it, and before that data
+//! is written.
 
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::kinds::{Boundaries, Period};
