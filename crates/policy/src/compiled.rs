@@ -1,4 +1,4 @@
-//! A compiled policy: its handles, limits and tests.
+//! The compiled policy: the handles, limits and tests of every API.
 
 use alloc::borrow::Cow;
 
@@ -23,99 +23,88 @@ use super::text::document::ApiText;
 use super::text::error::LoadError;
 use super::text::keywords::Mode;
 
-/// One text of a policy.
+/// The TOML text of one policy file.
 #[derive(Clone, Copy, Debug)]
 pub struct Source<'a> {
-    /// Its name in errors: usually a path, as the operator gave it.
+    /// The name used in error messages, typically the path as the operator gave it.
     pub name: &'a str,
-    /// The text, in TOML.
     pub text: &'a str,
 }
 
-/// The policy that is in force if no other is given: the example `media`.
+/// The `media` example, which applies if no other policy is given.
 pub const BUILT_IN: Source<'static> = Source { name: "media", text: include_str!("media.toml") };
 
-/// A compiled policy, as flat tables. It may come from several sources.
+/// One or more policy files, compiled to flat tables.
 #[derive(Debug)]
 pub struct Policy {
     pub(super) version: u64,
     pub(super) language: u8,
-    /// Names and texts of its sources.
     pub(super) sources: Vec<(String, String)>,
-    /// The secret by which identities are hashed.
+    /// The secret for hashing identities and counter keys.
     pub(super) seed: Seed,
-    /// Sorted by name: each API, and then its classes.
+    /// Sorted by name, with each API followed by its classes.
     pub(super) handles: Vec<Handle>,
-    /// For each [place](Handle::table_index), the index of the handle; [`NO_HANDLE`] if there is none.
+    /// Maps [`Handle::table_index`] to an index into `handles`, or to `NO_HANDLE`.
     pub(super) handle_indexes: Vec<u16>,
-    /// Sorted by name.
     pub(super) limits: Vec<LimitInfo>,
     pub(super) numbering: LimitNumbering,
     pub(super) tests: Vec<Test>,
     pub(super) warnings: Vec<LoadError>,
-    /// The APIs as they are written, sorted by name. Requests do not need them, but people do.
+    /// The parsed APIs, sorted by name. Only used to describe the policy, never to decide requests.
     pub(super) texts: Vec<ApiText>,
 }
 
-/// Stands for a handle number that is not in use.
 const NO_HANDLE: u16 = u16::MAX;
 
-/// A limit as the table and the metrics know it. Each window is one.
+/// One window of a limit. The counter table and the metrics treat each window as a separate limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LimitInfo {
-    /// Its number.
     pub id: LimitId,
-    /// Name of its API.
     pub api: Box<str>,
-    /// Name of the limit.
     pub name: Box<str>,
-    /// Name of the window; empty if the kind has none.
+    /// Empty if this kind of limit has no windows.
     pub window: Box<str>,
-    /// The kind of limit.
     pub kind: Kind,
-    /// Whether the limit is in force.
     pub mode: Mode,
-    /// The most keys that it may have. `None`: only the maximum of the whole table counts.
+    /// If `None`, only the capacity of the whole table applies.
     pub keys_max: Option<u64>,
 }
 
-/// The hashes of a value that identifies an account. They differ for an address in an unusual
-/// spelling, which data of format 3 can have.
+/// The hashes under which an identity may be recorded. They differ if the value is not in canonical
+/// form, as IP addresses in data format 3 can be.
 #[derive(Debug)]
 pub struct IdentityHashes {
-    /// That of its normal form.
     pub canonical: Box<[u8]>,
-    /// That of the value as it is spelled.
     pub verbatim: Box<[u8]>,
 }
 
 impl Policy {
-    /// A hash of the texts, the same on every machine. It is never 0.
+    /// Returns a hash of the policy's text, which is the same on every machine and never 0.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// The version as commands in a cluster's log state it. It differs if the same texts come back
-    /// with other numbers.
+    /// Returns the version that commands in the Raft log carry. Unlike [`Self::version`], it
+    /// changes if the same text is applied again with different limit ids.
     pub fn log_version(&self) -> u64 {
         self.version ^ u64::from(self.numbering.epoch.0)
     }
 
-    /// Which numbers of its limits have belonged to other limits.
+    /// Returns which limit ids have been reused, and in which epoch.
     pub fn numbering(&self) -> &LimitNumbering {
         &self.numbering
     }
 
-    /// The version of the policy language that the texts need. A server refuses texts that need a
-    /// later version than it knows.
+    /// Returns the version of the policy language that this policy requires. A server rejects a
+    /// policy that requires a newer version than it supports.
     ///
     /// | version | adds |
     /// | --- | --- |
-    /// | 2 | HTTP dates, bodies of plain text, `notify`, routes that only their paths order |
+    /// | 2 | HTTP dates, plain-text bodies, `notify`, routes ordered only by their paths |
     /// | 3 | `unsettled`, `charge = "debt"` |
     /// | 4 | `envoy`, and some names and settings that are errors up to version 3 |
     /// | 5 | `answer`, `delay` and more |
-    /// | 6 | `local`, `clear`, `keep`, `bearer`, `ietf-12`, `otherwise`, attributes of accounts |
+    /// | 6 | `local`, `clear`, `keep`, `bearer`, `ietf-12`, `otherwise`, account attributes |
     /// | 7 | `final_after`, weighted sums, `split`, `prepaid` |
     /// | 8 | `header`, ranges, regular expressions, `scale` and more |
     pub fn language(&self) -> u8 {
@@ -129,22 +118,20 @@ impl Policy {
         language
     }
 
-    /// The names and texts from which it was compiled.
+    /// Returns the name and text of each file.
     pub fn sources(&self) -> &[(String, String)] {
         &self.sources
     }
 
-    /// The seed of its keys.
     pub fn seed(&self) -> &Seed {
         &self.seed
     }
 
-    /// What hashes the values of an attribute that identifies accounts.
     pub fn identity_hasher(&self, api: &str, attribute: &str) -> IdentityHasher {
         IdentityHasher::new(&self.seed, api, attribute)
     }
 
-    /// The record that gives an account a tier.
+    /// Returns the record that assigns `tier` to `account`.
     pub fn account_record(&self, api: &str, account: &str, tier: &str) -> Identity {
         let value = self.identity_hash(api, ACCOUNT, account.as_bytes());
         let account = Account {
@@ -154,7 +141,7 @@ impl Policy {
         Identity { api: api.into(), attribute: ACCOUNT.into(), value, account }
     }
 
-    /// The record that gives an attribute of an account a value.
+    /// Returns the record that sets the attribute `name` of `account` to `value`.
     pub fn attribute_record(&self, api: &str, account: &str, name: &str, value: &str) -> Identity {
         let attribute = account_record_name(name);
         let account = self.normalize_text(api, ACCOUNT, account);
@@ -164,24 +151,23 @@ impl Policy {
         Identity { api: api.into(), attribute: attribute.into(), value: hash.into(), account }
     }
 
-    /// A value of an attribute in the normal form that the API declares for it.
+    /// Normalizes `value` according to the API's declaration of `attribute`.
     pub fn normalize_text(&self, api: &str, attribute: &str, value: &str) -> String {
         lossy_text(&self.normalize_value(api, attribute, value.as_bytes()))
     }
 
     fn normalize_value<'v>(&self, api: &str, attribute: &str, value: &'v [u8]) -> Cow<'v, [u8]> {
-        // An account's attributes are recorded by its name.
+        // Account attributes are keyed by the account's name, so `value` is an account.
         let attribute = if account_attribute(attribute).is_some() { ACCOUNT } else { attribute };
         self.find_handle(api, None)
             .map_or(value.into(), |api| api.slots.normalize_value(attribute, value))
     }
 
-    /// The hash by which a value that identifies an account is recorded.
+    /// Returns the canonical hash, under which new identities are recorded.
     pub fn identity_hash(&self, api: &str, attribute: &str, value: &[u8]) -> Box<[u8]> {
         self.identity_hashes(api, attribute, value).canonical
     }
 
-    /// The hashes by which such a value may have been recorded.
     pub fn identity_hashes(&self, api: &str, attribute: &str, value: &[u8]) -> IdentityHashes {
         let hasher = IdentityHasher::new(&self.seed, api, attribute);
         let mut text = [0; TEXT_BYTES];
@@ -192,8 +178,8 @@ impl Policy {
         IdentityHashes { canonical: hasher.hash(usual).into(), verbatim: hasher.hash(value).into() }
     }
 
-    /// The key of an override, sorted by name, with each value in its usual spelling, and the name
-    /// of a table's entry in place of a value that falls to it.
+    /// Returns the canonical form of an override's key: sorted by attribute, with normalized
+    /// values. A value that matches an entry of a table is replaced by that entry's name.
     pub fn canonical_key(
         &self,
         api: &str,
@@ -221,25 +207,25 @@ impl Policy {
         key
     }
 
-    /// Whether the values of an attribute are addresses wherever an API reads them.
+    /// Returns whether the API always treats `attribute` as an IP address.
     fn is_address(&self, api: &str, attribute: &str) -> bool {
         attribute == IP
             && !self.find_handle(api, None).is_some_and(|handle| handle.envoy.has_plain_keys())
     }
 
-    /// Every handle: each API, and then its classes.
+    /// Returns all handles, with each API followed by its classes.
     pub fn handles(&self) -> &[Handle] {
         &self.handles
     }
 
-    /// The handle with this number.
+    /// Returns the handle with this number, or `None` if this policy does not have it.
     #[inline]
     pub fn handle(&self, number: u32) -> Option<&Handle> {
         let index = *self.handle_indexes.get(Handle::table_index(number))?;
         self.handles.get(usize::from(index)).filter(|handle| handle.number == number)
     }
 
-    /// Indexes the handles by their numbers.
+    /// Rebuilds `handle_indexes`. Call it whenever handles are renumbered.
     pub(super) fn index_handles(&mut self) {
         let last = self.handles.iter().map(|handle| Handle::table_index(handle.number) + 1).max();
         self.handle_indexes = vec![NO_HANDLE; last.unwrap_or_default()];
@@ -248,39 +234,37 @@ impl Policy {
         }
     }
 
-    /// The handle of an API, or of one of its classes.
+    /// Returns the handle of a class, or of the whole API if `class` is `None`.
     pub fn find_handle(&self, api: &str, class: Option<&str>) -> Option<&Handle> {
         self.handles.iter().find(|handle| handle.api() == api && handle.class() == class)
     }
 
-    /// Names of the APIs.
     pub fn apis(&self) -> impl Iterator<Item = &str> {
         self.handles.iter().filter(|handle| handle.class().is_none()).map(Handle::api)
     }
 
-    /// Names of an API's classes.
     pub fn classes<'a>(&'a self, api: &'a str) -> impl Iterator<Item = &'a str> {
         self.handles.iter().filter(move |handle| handle.api() == api).filter_map(Handle::class)
     }
 
-    /// Every limit, sorted by name.
+    /// Returns all limits, sorted by name.
     pub fn limits(&self) -> &[LimitInfo] {
         &self.limits
     }
 
-    /// The limit with this number. `None` for limits that callers bring themselves.
+    /// Returns the policy's limit with this id, or `None` for an inline limit.
     pub fn limit(&self, id: LimitId) -> Option<&LimitInfo> {
         self.limits.iter().find(|limit| limit.id == id)
     }
 
-    /// Every limit with the handle of its API, sorted by name.
+    /// Returns each window of each limit with the handle of its API, sorted by name.
     pub fn api_limits(&self) -> impl Iterator<Item = (&Handle, &Limit)> {
         let apis = self.handles.iter().filter(|handle| handle.class().is_none());
         apis.flat_map(|api| api.limits().iter().map(move |limit| (api, limit)))
     }
 
-    /// The share of every limit that has one, sorted by the limit's number. Limits that are off are
-    /// among them, since an override can switch them on.
+    /// Returns the quota share of each limit that has one, sorted by limit id. Limits that are off
+    /// are included, because an override can turn them on.
     pub fn shares(&self) -> Vec<Share> {
         let mut shares: Vec<Share> =
             self.api_limits().filter_map(|(_, limit)| limit.share).collect();
@@ -288,7 +272,7 @@ impl Policy {
         shares
     }
 
-    /// The quota of every bucket, for each tier and each entry of its table.
+    /// Returns every bucket quota. A limit appears once for each tier or table entry.
     pub fn buckets(&self) -> Vec<(LimitId, Bucket)> {
         let mut buckets = Vec::new();
         for (_, limit) in self.api_limits() {
@@ -301,25 +285,24 @@ impl Policy {
         buckets
     }
 
-    /// Whether an API or one of its limits has the key `answer`.
+    /// Returns whether the API or any of its limits sets `answer` explicitly.
     pub fn has_answer_key(&self, api: &str) -> bool {
         self.texts.iter().any(|text| text.name.value == api && text.has_answer_key())
     }
 
-    /// What the policy probably does not mean as it is written.
+    /// Returns warnings about settings that are valid but probably unintended.
     pub fn warnings(&self) -> &[LoadError] {
         &self.warnings
     }
 
-    /// The policy's tests.
     pub fn tests(&self) -> &[Test] {
         &self.tests
     }
 }
 
-/// A policy's version as people see it: 16 hexadecimal digits.
+/// Formats a policy version as 16 hexadecimal digits.
 pub fn version_text(version: u64) -> String {
-    // Each answer in JSON has it, and `format!` takes four times as long.
+    // Every JSON response contains the version, and `format!` is four times slower.
     let digit = |position: u64| b"0123456789abcdef"[(version >> (4 * position)) as usize & 15];
     String::from_utf8((0..16).rev().map(digit).collect()).unwrap_or_default()
 }

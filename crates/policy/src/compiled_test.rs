@@ -1,4 +1,4 @@
-//! A `[[test]]` of a policy, ready to run. `script` compiles and runs it.
+//! The compiled form of a policy's `[[test]]` tables, which `test_runner` executes.
 
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::time::{Nanos, UtcTime};
@@ -77,8 +77,7 @@ pub(crate) struct TestStep {
     pub(crate) remaining: Vec<(String, u64)>,
     /// The inner `None`: there must be no body.
     pub(crate) body: Option<Option<String>>,
-    /// How long the request must wait for its [turn](tollkeeper_engine::delay), in whole
-    /// milliseconds.
+    /// The expected [delay](tollkeeper_engine::delay) of the request, in whole milliseconds.
     pub(crate) delay: Option<Nanos>,
 }
 

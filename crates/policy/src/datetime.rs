@@ -1,7 +1,7 @@
-//! Times as text, time zones, and calendar windows.
+//! Time zones, the boundaries of calendar windows, and parsing and formatting of times.
 //!
-//! Only this file uses `jiff`. Time zones come from the database that is built into the binary, so
-//! all nodes of a cluster agree.
+//! This is the only module that uses `jiff`. The time zone database is bundled with the binary, so
+//! nodes agree on it whatever their hosts have installed.
 
 pub(crate) mod month;
 
@@ -14,15 +14,15 @@ use jiff::{Span, Timestamp};
 use tollkeeper_engine::kinds::{Boundaries, Period};
 use tollkeeper_engine::time::{SECOND, UtcTime};
 
-/// Times must be before this one, which is in the year 2501.
+/// The exclusive upper bound for parsed times, in the year 2501.
 const TIME_NANOS_MAX: u64 = 530 * 366 * 86_400 * SECOND;
 
-/// Writes seconds since the epoch as RFC 3339: `2024-05-03T15:28:20Z`.
+/// Writes Unix seconds in the form `2024-05-03T15:28:20Z`.
 pub(super) fn write_rfc3339(secs: u64, out: &mut impl Write) -> fmt::Result {
     write!(out, "{}", to_timestamp(secs))
 }
 
-/// Writes seconds since the epoch as HTTP headers have them: `Fri, 03 May 2024 15:28:20 GMT`.
+/// Writes Unix seconds in the form `Fri, 03 May 2024 15:28:20 GMT`.
 pub(super) fn write_http_date(secs: u64, out: &mut impl Write) -> fmt::Result {
     write!(out, "{}", to_timestamp(secs).strftime("%a, %d %b %Y %H:%M:%S GMT"))
 }
@@ -32,14 +32,14 @@ fn to_timestamp(secs: u64) -> Timestamp {
     Timestamp::from_second(secs).unwrap_or(Timestamp::MAX)
 }
 
-/// Reads RFC 3339. `None` if the text is something else, or the time is before 1970 or after 2500.
+/// Returns `None` if `text` is invalid, or the time is before 1970 or not below `TIME_NANOS_MAX`.
 pub(super) fn parse_rfc3339(text: &str) -> Option<UtcTime> {
     let moment: Timestamp = text.parse().ok()?;
     let nanos = u64::try_from(moment.as_nanosecond()).ok()?;
     (nanos < TIME_NANOS_MAX).then(|| UtcTime::from_nanos(nanos))
 }
 
-/// Writes a time for people, in UTC.
+/// Formats `at` as RFC 3339 in UTC, truncated to seconds.
 pub fn format_time(at: UtcTime) -> String {
     let mut out = String::new();
     // Writing to a `String` cannot fail.
@@ -47,40 +47,37 @@ pub fn format_time(at: UtcTime) -> String {
     out
 }
 
-/// Reads a time that an operator wrote: RFC 3339, or a day, which begins at midnight in UTC.
+/// Parses an RFC 3339 time, or a date, which means midnight UTC.
 pub fn parse_time(text: &str) -> Option<UtcTime> {
     let midnight = format!("{text}T00:00:00Z");
     parse_rfc3339(text).or_else(|| parse_rfc3339(&midnight))
 }
 
-/// A time zone.
+/// An IANA time zone, such as `Europe/Berlin`.
 #[derive(Clone, Debug)]
 pub(super) struct Zone(TimeZone);
 
 impl Zone {
-    /// The zone with this name in the IANA database, such as `Europe/Berlin` or `UTC`.
     pub(super) fn from_name(name: &str) -> Option<Self> {
         TimeZoneDatabase::bundled().get(name).ok().map(Self)
     }
 
-    /// The names of all zones, for suggestions.
     pub(super) fn names() -> Vec<String> {
         TimeZoneDatabase::bundled().available().map(|name| name.to_string()).collect()
     }
 }
 
-/// Where in its period a calendar window begins.
+/// The point in a period at which a calendar window starts, in local time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Anchor {
-    /// At this hour of the day, 0 to 23.
     Hour(u8),
-    /// At this hour and minute of the day.
+    /// Hour and minute.
     Minute(u8, u8),
-    /// On this day of the week. Monday is 1.
+    /// Monday is 1.
     Weekday(u8),
-    /// On this day of the month, 1 to 31. In a shorter month it is the last day.
+    /// The day of the month. A shorter month uses its last day.
     Day(u8),
-    /// In this month, 1 to 12, on this day. In a shorter month it is the last day.
+    /// Month (January is 1) and day. A shorter month uses its last day.
     Date(u8, u8),
 }
 
@@ -103,8 +100,6 @@ const WEEKDAYS: [&str; 7] =
     ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
 impl Anchor {
-    /// Where windows begin if the policy does not say: at midnight, on Monday, on the first, in
-    /// January.
     pub(super) fn default_for(period: Period) -> Self {
         match period {
             Period::Day => Self::Hour(0),
@@ -114,7 +109,6 @@ impl Anchor {
         }
     }
 
-    /// Reads the anchor of a period: a time of day, a weekday, a day of the month, or a date.
     pub(super) fn parse(period: Period, text: &str) -> Option<Self> {
         match period {
             Period::Day => match text.split_once(':') {
@@ -132,13 +126,15 @@ impl Anchor {
             Period::Month => {
                 parse_in_range(text, 1..=31).map(Self::Day).or_else(|| Self::parse_date(text))
             }
-            // A number alone could be a month or a day.
+            // A bare number is rejected, because it could be a month or a day.
             Period::Quarter | Period::Year => Self::parse_date(text),
         }
     }
 
-    /// One text for all anchors that give a period the same windows. It is empty for the default.
-    /// Keys of counters contain it, so it must never change.
+    /// Returns a text that is equal for anchors that give the same windows, and empty for the
+    /// default.
+    ///
+    /// The text is part of counter keys, so its format must never change.
     pub(super) fn canonical_text(self, period: Period) -> String {
         let plain = match (self, period) {
             (Self::Minute(hour, 0), _) => Self::Hour(hour),
@@ -154,9 +150,9 @@ impl Anchor {
         }
     }
 
-    /// Reads `april`, `april 6`, `6 april`, `04-06`, or `2024-04-06`, whose year does not count.
+    /// Parses `15 March`, `March 15`, `2024-03-15`, `03-15` or `March`. The year is ignored.
     fn parse_date(text: &str) -> Option<Self> {
-        /// A year that has every date.
+        // A leap year, so that February 29 is valid.
         const LEAP_YEAR: i16 = 2000;
 
         let (month, day) = match (text.split_once(' '), text.split_once('-')) {
@@ -177,7 +173,7 @@ impl Anchor {
     }
 }
 
-/// The number of the month with this name, or with these first three letters. January is 1.
+/// Parses a month's name or its first three letters. January is 1.
 fn parse_month(name: &str) -> Option<u8> {
     let index = MONTHS.iter().position(|month| {
         month.eq_ignore_ascii_case(name) || month[..3].eq_ignore_ascii_case(name)
@@ -185,17 +181,18 @@ fn parse_month(name: &str) -> Option<u8> {
     Some(index as u8 + 1)
 }
 
-/// Reads digits, if their number is in the range.
 fn parse_in_range(text: &str, range: RangeInclusive<u8>) -> Option<u8> {
     let is_digits = text.bytes().all(|byte| byte.is_ascii_digit());
     text.parse().ok().filter(|number| is_digits && range.contains(number))
 }
 
-/// The window that is open now begins at most this many periods after that of today's date.
+/// The current window starts at most this many periods after the one for today's date.
 const PERIODS_AHEAD_MAX: i32 = 3;
 
-/// The window that is open at `now`, and the end of the next one. An anchor of another period is
-/// ignored. `None` if that ends after the year 2105, which is too late for a counter.
+/// Returns the start and end of the window that contains `now`, and the end of the next window.
+///
+/// An anchor that does not apply to `period` is ignored. Returns `None` if a boundary does not fit
+/// a counter's `u32` of Unix seconds, which overflows in 2106.
 pub(super) fn boundaries(
     zone: &Zone,
     period: Period,
@@ -206,7 +203,7 @@ pub(super) fn boundaries(
     let today = zone.0.to_datetime(Timestamp::from_second(now_secs).ok()?).date();
     let begins = |offset: i32| window_start(zone, period, anchor, today, offset);
 
-    // Today's window may not have begun yet, depending on the anchor.
+    // Start in the past: depending on the anchor, today's window may not have opened yet.
     let mut offset = -2;
     let mut opens = begins(offset)?;
     let ends = loop {
@@ -221,7 +218,7 @@ pub(super) fn boundaries(
         opens = next;
     };
 
-    // If a zone skipped a day, two windows begin at the same time. The empty one is left out.
+    // If the zone skipped a day, two windows start at the same instant. Skip the empty one.
     let mut next_ends = ends;
     while next_ends <= ends {
         offset += 1;
@@ -236,8 +233,7 @@ pub(super) fn boundaries(
     })
 }
 
-/// When the window begins that is `offset` periods after the one of `today`, in seconds since the
-/// epoch.
+/// Returns when the window `offset` periods from `today` starts, in Unix seconds.
 fn window_start(
     zone: &Zone,
     period: Period,
@@ -258,13 +254,12 @@ fn window_start(
         _ => (0, 0),
     };
 
-    // If the clocks skip this time, the window begins as much later as they jump. If they show it
-    // twice, it begins the first time.
+    // A local time in a DST gap moves forward by the length of the gap. A repeated local time
+    // resolves to its first occurrence.
     let begins = date.at(hour as i8, minute as i8, 0, 0).to_zoned_datetime(zone.0.clone()).ok()?;
     Some(begins.timestamp().as_second())
 }
 
-/// The first day of the week that is `offset` weeks after the one of `today`.
 fn first_day_of_week(anchor: Anchor, today: Date, offset: i32) -> Option<Date> {
     let weekday = if let Anchor::Weekday(weekday) = anchor { weekday } else { 1 };
     let weekday = Weekday::from_monday_one_offset(weekday as i8).ok()?;
@@ -274,7 +269,7 @@ fn first_day_of_week(anchor: Anchor, today: Date, offset: i32) -> Option<Date> {
     today.checked_add(Span::new().try_days(days).ok()?).ok()
 }
 
-/// The first day of a window of so many `months`, `offset` windows after that of today's month.
+/// Returns the first day of a window that lasts `months` months, `offset` windows from `today`.
 fn first_day_of_months(months: i32, anchor: Anchor, today: Date, offset: i32) -> Option<Date> {
     let (month, day) = match anchor {
         Anchor::Day(day) => (1, day),

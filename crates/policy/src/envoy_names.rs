@@ -1,5 +1,7 @@
-//! Makes valid names from Envoy's domains and descriptors. The importer and the frontend must agree
-//! on them.
+//! Maps Envoy's domains and descriptor keys to the names of APIs and attributes.
+//!
+//! Envoy allows arbitrary strings, but a policy does not. The Envoy frontend and the importer share
+//! this mapping so that they agree on every name.
 
 use alloc::borrow::Cow;
 
@@ -8,15 +10,14 @@ use crate::text::api::is_reserved;
 use crate::text::matching::NOT_ATTRIBUTES;
 use crate::text::table_reader::is_name;
 
-/// Names that have another meaning in conditions and keys.
+/// Names that have a special meaning in conditions and keys.
 const RESERVED: [&str; 3] = ["class", "route", "endpoint"];
 
-/// The attribute for a key of an Envoy descriptor. `earlier` is the number of entries with the same
-/// key before this one.
+/// Returns the attribute name for a descriptor key that has already occurred `earlier` times in its
+/// descriptor.
 ///
-/// A valid name stays as it is. Otherwise `_` replaces each character that names cannot have, and
-/// from the second entry on a number is appended. A name with another meaning here gets `_`
-/// appended. The importer writes these names, and the Envoy frontend looks values up by them.
+/// Invalid characters become `_`, a reserved name gets a trailing `_`, and a repeated key gets a
+/// number, starting with `_2`.
 pub fn attribute_name(key: &str, earlier: usize) -> Cow<'_, str> {
     if RESERVED.contains(&key) || NOT_ATTRIBUTES.contains(&key) {
         return attribute_name(&format!("{key}_"), earlier).into_owned().into();
@@ -28,22 +29,23 @@ pub fn attribute_name(key: &str, earlier: usize) -> Cow<'_, str> {
     Cow::Owned(sanitize_name(key, NAME_BYTES_MAX - number.len()) + &number)
 }
 
-/// The attribute with the keys of a descriptor in their order, with commas between. With it a
-/// policy can tell the kinds of descriptors apart.
+/// The attribute that holds a descriptor's keys, in order and comma-separated, so that a policy can
+/// distinguish kinds of descriptors.
 pub const DESCRIPTOR: &str = "descriptor";
 
-/// Further names that a plain key does not get.
+/// Names that are also reserved in an API with plain keys.
 const RESERVED_FROM_PLAIN: [&str; 5] = ["method", "path", "tier", "limit", DESCRIPTOR];
 
-/// Begins the name of an entry by its position: `entry_1`.
 const ENTRY_PREFIX: &str = "entry_";
 
-/// The attributes of a descriptor in an API with plain keys. An entry has two names: one by its
-/// position, and one from its key, unless an earlier entry has that name.
+/// The attribute names of one descriptor's entries, in an API with plain keys.
+///
+/// Each entry has a positional name. It also has a name derived from its key, unless an earlier
+/// entry has taken that name.
 pub struct PlainNames<'a>(Vec<Cow<'a, str>>);
 
 impl<'a> PlainNames<'a> {
-    /// The names for a descriptor with these keys. The time grows with the square of their number.
+    /// Derives the names from a descriptor's keys. Takes quadratic time in the number of keys.
     pub fn from_keys(keys: &[&'a str]) -> Self {
         let names = keys.iter().enumerate().map(|(position, key)| {
             let earlier = keys[..position].iter().filter(|other| *other == key).count();
@@ -56,7 +58,6 @@ impl<'a> PlainNames<'a> {
         Self(names.collect())
     }
 
-    /// The index of the entry that an attribute stands for.
     pub fn position_of(&self, attribute: &str) -> Option<usize> {
         match attribute.strip_prefix(ENTRY_PREFIX).and_then(|number| number.parse::<usize>().ok()) {
             Some(number) => number.checked_sub(1).filter(|position| *position < self.0.len()),
@@ -64,20 +65,21 @@ impl<'a> PlainNames<'a> {
         }
     }
 
-    /// The name from the key of the entry with this index, or else its name by position.
+    /// Returns the name derived from the entry's key if it has one, and otherwise its positional
+    /// name.
     pub fn name_of(&self, position: usize) -> String {
         let name = self.0.get(position).filter(|name| self.position_of(name) == Some(position));
         name.map_or_else(|| entry_name(position), ToString::to_string)
     }
 }
 
-/// The name by position of the entry with this index.
+/// Returns the positional name of an entry: `entry_1` for position 0.
 pub fn entry_name(position: usize) -> String {
     format!("{ENTRY_PREFIX}{}", position + 1)
 }
 
-/// The value of [`DESCRIPTOR`] in an API with plain keys. `,` and `*` in a key are escaped, so that
-/// a condition matches one list of keys and no other.
+/// Returns the value of [`DESCRIPTOR`] in an API with plain keys. `%`, `,` and `*` in a key are
+/// percent-encoded, so that a condition matches exactly one list of keys.
 pub fn plain_descriptor<'a>(keys: impl IntoIterator<Item = &'a str>) -> String {
     let mut out = String::new();
     for (position, key) in keys.into_iter().enumerate() {
@@ -96,13 +98,14 @@ pub fn plain_descriptor<'a>(keys: impl IntoIterator<Item = &'a str>) -> String {
     out
 }
 
-/// Whether the release of format 2 reads this key by this name: `tiers`, and not `tiers_`.
+/// Returns whether the release with data format 2 used `name` for `key`. For example, that release
+/// used `tiers` instead of `tiers_`.
 pub fn is_legacy_attribute_name(name: &str, key: &str) -> bool {
     name == key && NOT_ATTRIBUTES.contains(&key)
 }
 
-/// The API for an Envoy domain, by the same rules. Gateways make up domains such as
-/// `default/gateway/http`, and their users cannot change them.
+/// Returns the API name for an Envoy domain. Gateways generate domains such as
+/// `default/gateway/http`, which their users cannot change.
 pub fn api_name(domain: &str) -> String {
     let name = sanitize_name(domain, NAME_BYTES_MAX);
     if is_reserved(&name) { name + "_" } else { name }

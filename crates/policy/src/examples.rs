@@ -1,8 +1,8 @@
-//! The example policies, for tests.
+//! The example policies, embedded for use in tests.
 
 use super::Source;
 
-/// The built-in policy, and those of `examples/policies`.
+/// The built-in policy and the policies in `examples/policies`.
 pub const EXAMPLES: [Source<'static>; 7] = [
     Source { name: "media", text: include_str!("media.toml") },
     Source { name: "chat", text: include_str!("../../../examples/policies/chat.toml") },

@@ -1,12 +1,11 @@
-//! A hash that is the same on every machine and in every version: FNV-1a with 64 bits.
+//! A 64-bit FNV-1a hash that is the same on every platform and in every release.
 //!
-//! It identifies what operators write, such as the version of a policy. Anybody can find values
-//! that collide, so the keys of counters use the engine's keyed hash instead.
+//! Collisions are easy to construct, so the hash only identifies what operators write, such as a
+//! policy's version. Counter keys use the engine's keyed hash instead.
 
 const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0100_0000_01b3;
 
-/// A hash of several parts. The length of each part counts, too.
 pub(super) struct Fingerprint(u64);
 
 impl Fingerprint {
@@ -14,6 +13,7 @@ impl Fingerprint {
         Self(FNV_OFFSET_BASIS)
     }
 
+    /// Hashes `part` with a length prefix, so that the boundaries between parts matter.
     pub(super) fn update(&mut self, part: &[u8]) -> &mut Self {
         for byte in (part.len() as u64).to_le_bytes().iter().chain(part) {
             self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(FNV_PRIME);
@@ -21,7 +21,7 @@ impl Fingerprint {
         self
     }
 
-    /// The hash. It is never 0, so callers may use 0 for "none".
+    /// Returns the hash. It is never 0, so callers can use 0 to mean "none".
     pub(super) fn finish(&self) -> u64 {
         self.0.max(1)
     }

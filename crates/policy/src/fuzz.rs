@@ -1,4 +1,4 @@
-//! What must hold for any text of a policy, and for any request of a policy that compiles.
+//! Fuzz targets for policy files and for the small languages inside them.
 
 use core::cell::OnceCell;
 
@@ -28,7 +28,7 @@ const SEED: Seed = Seed::new([7; 16]);
 
 const SECOND: u64 = 1_000_000_000;
 
-/// Values for requests.
+/// Attribute values that are likely to match a policy or to hit an edge case.
 const VALUES: [&[u8]; 20] = [
     b"GET",
     b"POST",
@@ -61,8 +61,8 @@ fn now_at(nanos: u64) -> Now {
     Now::new(Timestamp::from_nanos(nanos), utc)
 }
 
-/// A text has errors that can be shown, or it is a policy whose tests run and for which `World`
-/// holds. After a NUL, the input chooses requests.
+/// Compiles the input up to the first zero byte as a policy, and exercises it with requests derived
+/// from the rest.
 pub fn policy(input: &[u8]) {
     let mut parts = input.splitn(2, |byte| *byte == 0);
     let Ok(text) = core::str::from_utf8(parts.next().unwrap_or_default()) else { return };
@@ -75,16 +75,14 @@ pub fn policy(input: &[u8]) {
     }
 }
 
-/// Checks the laws of requests with the policy in this text.
-///
-/// # Errors
-/// The text is no policy.
+/// Compiles `text` and checks the invariants of the resulting policy. Returns the compiler's errors
+/// if `text` is invalid.
 pub fn compile_and_check(text: &str) -> Result<(), String> {
     World::new(&compile(text)?, text, &[]).run();
     Ok(())
 }
 
-/// A policy with a sequence of requests, overrides and identities.
+/// A policy under test, with the counters and operator records that its requests use.
 struct World<'a> {
     policy: &'a Policy,
     text: &'a str,
@@ -96,14 +94,15 @@ struct World<'a> {
     nanos: u64,
 }
 
-/// The name of a limit, and its charge as text.
+/// A limit's name, and its charge as text.
 type NamedCharge = (String, String);
 
 fn named_charge(handle: &Handle, limit: u16, charge: &Charge) -> NamedCharge {
     (handle.limits()[usize::from(limit)].qualified_name(), format!("{charge:?}"))
 }
 
-/// The rule that answers a request, or its charges. `None` if the request could not be resolved.
+/// Returns the rule that decides the request, if any, and its charges. Returns `None` if resolving
+/// fails.
 fn resolve(
     handle: &Handle,
     request: &Request<'_>,
@@ -117,7 +116,7 @@ fn resolve(
     Some((resolved.rule, all.collect()))
 }
 
-/// `None` if the engine refuses the check.
+/// Returns `None` if the engine rejects the command.
 fn decide_charges(
     state: &State,
     charges: &[Charge],
@@ -136,7 +135,7 @@ fn assert_valid_reply(handle: &Handle, rendered: &RenderedReply) {
     let is_json = handle.reply.body_type == crate::text::keywords::BodyType::Json;
     if let Some(body) = rendered.body().filter(|_| is_json) {
         let read: Result<serde_json::Value, _> = serde_json::from_str(body);
-        // JSON allows numbers such as 2e26040, although they fit no float.
+        // A number such as 2e26040 is valid JSON, although it overflows a float.
         let is_huge = |error: serde_json::Error| error.to_string().contains("out of range");
         assert!(read.err().is_none_or(is_huge), "a body that is not JSON: {body}");
     }
@@ -186,7 +185,7 @@ impl<'a> World<'a> {
             };
             let costs: Vec<u64> = (0..costs).map(|_| self.choices.number(1 << 54)).collect();
             let request = Request { values: &values, costs: &costs };
-            // The service does this when it takes a request.
+            // Extract the declared attributes, as the service does for each request.
             handle.slots.with_attributes(&request, |request| {
                 self.check_request(handle, request);
                 self.check_class_equivalence(handle, request, text);
@@ -195,8 +194,8 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Values for the slots of a handle. Some are pieces of the policy's own text, and some are
-    /// taken verbatim from the input, so that they can match ranges, expressions and parameters.
+    /// Chooses a value for each slot. Some values are slices of the policy's text or of the
+    /// fuzzer's input, so that they can match ranges, regular expressions and parameters.
     fn values(&mut self, handle: &Handle) -> Vec<Option<&'a [u8]>> {
         let (text, choices) = (self.text.as_bytes(), &mut self.choices);
         let value = |name: &str| match (name, choices.u8()) {
@@ -214,7 +213,8 @@ impl<'a> World<'a> {
         handle.slots().iter().map(|slot| &*slot.name).map(value).collect()
     }
 
-    /// Sends a request. The reply must be valid, and the explanation must agree with the charges.
+    /// Decides `request`, and checks that the reply is well-formed and that `explain` agrees with
+    /// `resolve`.
     fn check_request(&mut self, handle: &Handle, request: &Request<'_>) {
         let now = now_at(self.nanos);
         let context = Context {
@@ -264,8 +264,9 @@ impl<'a> World<'a> {
                 });
             let explained_charges: Vec<NamedCharge> = explained_charges.collect();
             if handle.limits.has_chains() {
-                // Resolving appends fallback limits last, but an explanation is in the order of the
-                // handle's limits. Each charge includes its position in the chain.
+                // `resolve` appends fallback limits last, whereas `explain` uses the handle's
+                // order. Sorting loses nothing, because each charge includes its position in the
+                // chain.
                 resolved_charges.sort_by_key(|(name, _)| {
                     handle.limits().iter().position(|limit| limit.qualified_name() == *name)
                 });
@@ -285,7 +286,8 @@ impl<'a> World<'a> {
         }
     }
 
-    /// A request is charged the same whether the caller names its class or lets the router find it.
+    /// Checks that the handle of each matching class resolves `request` to the same charges as the
+    /// API's handle.
     fn check_class_equivalence(&mut self, api: &Handle, request: &Request<'_>, text: &str) {
         if api.class().is_some() || !request.costs.is_empty() {
             return;
@@ -327,7 +329,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Lets time pass, or sets an identity or an override.
+    /// Records identities, adds an override or advances the clock.
     fn apply_random_change(&mut self, handle: &Handle) {
         const QUOTAS: [&str; 6] =
             ["600/min burst 1200", "5/day", "unlimited", "block", "3/min, 9/day", "1/month"];
@@ -372,7 +374,7 @@ impl<'a> World<'a> {
     }
 }
 
-/// Reads small texts: quotas, durations, times, calendars, routes, templates, addresses.
+/// Fuzzes one of the small parsers, selected by the first byte.
 pub fn texts(input: &[u8]) {
     let Some((kind, rest)) = input.split_first() else { return };
     let text = core::str::from_utf8(rest).ok();
@@ -393,7 +395,7 @@ pub fn texts(input: &[u8]) {
     }
 }
 
-/// A quota reads the same after it was written. Errors have their location in the text.
+/// Checks that quotas round-trip through formatting, and that errors point into `text`.
 fn check_quota(text: &str) {
     let kinds = [
         Kind::Bucket,
@@ -454,7 +456,7 @@ fn check_times(text: &str) {
     }
 }
 
-/// A calendar window contains the time that it was found for, and the next window follows it.
+/// Checks that calendar windows contain their time, and neither overlap nor leave gaps.
 fn check_calendar(input: &[u8]) {
     thread_local!(static ZONES: OnceCell<Vec<String>> = const { OnceCell::new() });
     let mut choices = Choices(input);
@@ -494,7 +496,7 @@ fn check_calendar(input: &[u8]) {
     }
 }
 
-/// Normalizing twice changes nothing more, and a route reads as it was written.
+/// Checks that path normalization is idempotent, and that routes round-trip through their text.
 fn check_route(input: &[u8]) {
     let (mut scratch, mut again) = (Vec::new(), Vec::new());
     let normal = normalize(input, &mut scratch);
@@ -508,7 +510,7 @@ fn check_route(input: &[u8]) {
     }
 }
 
-/// Uses a text as a header and as the body of denials.
+/// Uses `text` as a header template and as the body of a denial.
 fn check_template(text: &str) {
     let quote = |c: char| match c {
         '"' | '\\' => format!("\\{c}"),

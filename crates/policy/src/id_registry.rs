@@ -1,12 +1,13 @@
-//! Gives limits, APIs and handles numbers that stay the same when the policy changes.
+//! Keeps the ids of limits, APIs, handles and rules stable across policy changes.
 //!
-//! Counters, metrics and clients use these numbers. A name keeps its number while it is in the
-//! policy, and afterwards until numbers get scarce. `docs/internals/lifetimes.md` says why it is
-//! safe to use them again.
+//! The compiler numbers each policy from scratch, but counters, metrics and clients hold ids from
+//! earlier policies. The registry therefore remembers the id of each name, and renumbers every new
+//! policy before it takes effect. If limits `a` and `b` have ids 1 and 2, and the next policy has
+//! `b` and `c`, these get 2 and 3.
 //!
-//! If limits `a` and `b` have 1 and 2, and the next policy has `b` and `c`, these get 2 and 3. Once
-//! numbers have become scarce, each new policy begins an [`Edition`]. When none is unused, a new
-//! limit gets the number of the one that was removed first, here 1.
+//! A removed name keeps its id until ids run low. From then on, each new policy starts a
+//! [`LimitIdEpoch`]. Once no unused id is left, a new limit takes the id of the limit that was
+//! removed first, here 1. `docs/internals/lifetimes.md` explains why this reuse is safe.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -23,62 +24,57 @@ use super::maxima::{
 use super::runtime::handle::Handle;
 use super::runtime::rules::Rule;
 
-/// With more names of handles than this, those that are gone are forgotten.
+/// Once the registry has more handles than this, unused ones are forgotten.
 const HANDLE_NAMES_MAX: usize = 2 * HANDLES_MAX;
 
-/// The numbers of all names. They are given in the order in which names first appear.
+/// The id of each known name. Ids are allocated in the order that names first appear.
 #[derive(Clone, Debug, Default)]
 pub struct IdRegistry {
-    /// By API, limit and window. Numbers begin at 1, and none is left out.
+    /// Keyed by API, limit and window. Ids start at 1 and have no gaps.
     limits: HashMap<[Box<str>; 3], LimitIdRecord>,
-    /// By API. Numbers begin at 0.
+    /// Numbers start at 0.
     apis: HashMap<Box<str>, u16>,
-    /// By API and class. Numbers begin at 1. Clients keep them, so none is used twice.
+    /// Keyed by API and class. Numbers start at 1 and are never reused, because clients cache them.
     handles: HashMap<(Box<str>, Option<Box<str>>), u32>,
     epoch: LimitIdEpoch,
 }
 
-/// What is remembered of a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LimitIdRecord {
-    /// Its number.
     pub id: LimitId,
-    /// The last kind that it had.
+    /// The limit's most recent kind.
     pub kind: Kind,
-    /// When it took the number from another limit, or 0.
+    /// When the id was taken over from another limit, or 0 if it never was.
     pub reused_in: LimitIdEpoch,
-    /// The last edition that has replaced a policy with this limit.
+    /// The latest epoch that replaced a policy containing this limit.
     pub last_seen_in: LimitIdEpoch,
 }
 
 impl LimitIdRecord {
-    /// A number that no other limit has had.
+    /// Creates the record for an id that no other limit has had.
     pub const fn new(id: LimitId, kind: Kind) -> Self {
         Self { id, kind, reused_in: LimitIdEpoch(0), last_seen_in: LimitIdEpoch(0) }
     }
 }
 
-/// Operator: the new names of a policy cannot get numbers now.
+/// Why a policy's new names cannot get ids. The operator must act.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IdAllocationError {
-    /// A member of the cluster may not know how to use numbers again.
+    /// Ids have run out, and some cluster member may not support reusing them.
     #[error(
         "this cluster's policies have used more than {max} names of {what}: upgrade all nodes to \
          version 0.5.0, which forgets old names"
     )]
     NeedsUpgrade {
-        /// What has no numbers left.
         what: &'static str,
-        /// How many there are.
         max: usize,
     },
-    /// Too many limits that the policy removes can still be charged.
+    /// Too many of the limits that the policy removes can still be charged.
     #[error(
         "this policy's limits and the old ones that are still in use are more than {LIMITS_MAX}: \
          first apply a policy that only removes the old ones, and let their reservations end"
     )]
     InUse,
-    /// All 32 bits are used up.
     #[error("the numbers of policies or of their APIs and classes have reached {}", u32::MAX)]
     Exhausted,
 }
@@ -88,12 +84,15 @@ fn name_of(limit: &LimitInfo) -> [Box<str>; 3] {
 }
 
 impl IdRegistry {
-    /// If numbers are scarce, begins an edition for the policy that follows `before`, and forgets
-    /// old names for it. The limits in `in_use` keep their numbers. [`IdRegistry::assign`] must
-    /// follow.
+    /// Prepares for `policy` to replace `before`. Once ids have run low, starts a new epoch and
+    /// forgets old names to free their ids. The ids in `in_use` are never reused.
+    ///
+    /// [`Self::assign`] must be called next.
     ///
     /// # Errors
-    /// As [`IdRegistry::assign`].
+    ///
+    /// Fails if too few ids can be freed, or the epoch overflows. The caller must then discard
+    /// `self`.
     pub fn reclaim_ids(
         &mut self,
         policy: &Policy,
@@ -118,8 +117,10 @@ impl IdRegistry {
         self.reuse_limit_ids(without_number, policy, in_use)
     }
 
-    /// Whether names that a policy lacks take up numbers that will soon be needed. For limits that
-    /// begins early, so that the editions tell which were removed first.
+    /// Returns whether names that `policy` no longer has occupy ids that will soon be needed.
+    ///
+    /// The threshold for limits is low, so that epochs record the order of removal before any id
+    /// must be reused.
     fn is_running_low(&self, policy: &Policy, new_limits: usize) -> bool {
         let new_apis = policy.apis().filter(|api| !self.apis.contains_key(*api)).count();
         let limits_are_scarce =
@@ -132,14 +133,14 @@ impl IdRegistry {
     fn prune_apis_and_handles(&mut self, policy: &Policy) {
         let names: HashSet<_> =
             policy.handles.iter().map(|handle| (handle.api(), handle.class())).collect();
-        // APIs from `METRIC_APIS_MAX` on share their metrics. They are forgotten too, so that they
-        // can get a lower number that has become free.
+        // APIs numbered `METRIC_APIS_MAX` or higher share their metrics. Forget those too, so that
+        // they can take a lower number that has become free.
         self.apis.retain(|api, number| {
             names.contains(&(api, None)) && usize::from(*number) < METRIC_APIS_MAX
         });
 
         if self.handles.len() > HANDLE_NAMES_MAX {
-            // The highest number stays, because new numbers continue from it.
+            // Keep the highest number, because allocation continues from it.
             let last = self.last_handle();
             self.handles.retain(|(api, class), number| {
                 *number == last || names.contains(&(api, class.as_deref()))
@@ -152,7 +153,7 @@ impl IdRegistry {
         self.handles.values().copied().max().unwrap_or(0)
     }
 
-    /// Gives new limits the numbers of those that were removed first.
+    /// Gives the `new` limits the ids of the limits that were removed first.
     fn reuse_limit_ids(
         &mut self,
         new: &[&LimitInfo],
@@ -164,7 +165,7 @@ impl IdRegistry {
 
         let mut free = Vec::new();
         for number in self.limits.values() {
-            // A request that is being decided must not reach the totals of another limit.
+            // An in-flight request must not be added to the totals of another limit.
             let may_be_billed = number.last_seen_in == self.epoch
                 && matches!(number.kind, Kind::Calendar | Kind::Prepaid);
             if !may_be_billed && !staying.contains(&number.id) && !in_use.contains(&number.id) {
@@ -185,13 +186,14 @@ impl IdRegistry {
         Ok(())
     }
 
-    /// Gives everything in `policy` the number of its name. New names get new numbers.
+    /// Renumbers `policy`. Known names keep their ids, and new names get unused ones.
     ///
     /// # Errors
-    /// If there are no numbers left. Then both `self` and `policy` are half done, and the caller
-    /// must drop them.
+    ///
+    /// Fails if ids run out. Both `self` and `policy` are then partly updated, and the caller must
+    /// discard them.
     pub fn assign(&mut self, policy: &mut Policy) -> Result<(), IdAllocationError> {
-        // By the number that a limit had before, which its copies in the handles still have.
+        // Indexed by a limit's previous id, which its copies in the handles still have.
         let mut renumbered = vec![LimitId::INLINE; usize::from(u16::MAX) + 1];
         for limit in &mut policy.limits {
             let next = LimitIdRecord::new(LimitId(self.limits.len() as u16 + 1), limit.kind);
@@ -261,33 +263,35 @@ impl IdRegistry {
         Ok(())
     }
 
-    /// The numbers of APIs that had another one, or none, in `before`.
+    /// Returns the API numbers that have been assigned or reassigned since `before`.
     pub fn new_apis(&self, before: &Self) -> impl Iterator<Item = usize> {
         let new = self.apis.iter().filter(|(api, number)| before.apis.get(*api) != Some(number));
         new.map(|(_, number)| usize::from(*number))
     }
 
-    /// Every limit that has a number, with its last kind, and the names of API, limit and window.
-    /// In no particular order.
+    /// Returns the id, latest kind and name (API, limit, window) of every known limit, in arbitrary
+    /// order.
     pub fn limits(&self) -> impl Iterator<Item = (LimitId, Kind, &[Box<str>; 3])> {
         self.limits.iter().map(|(names, number)| (number.id, number.kind, names))
     }
 }
 
-/// The indexes in metrics of rules, and of attributes that requests may lack. Only this process
-/// knows them. So nodes of a cluster may differ, and a policy is never refused because they run
-/// out.
+/// The metric ids of rules, and of attributes that requests may lack.
+///
+/// These ids are local to the process. Nodes may therefore disagree on them, and running out of
+/// them never causes a policy to be rejected.
 #[derive(Clone, Debug, Default)]
 pub struct RuleMetricIds(HashMap<(Box<str>, &'static str, String), u16>);
 
-/// What attributes have in their name instead of an effect.
+/// Takes the place of a rule's effect in the key of an attribute.
 const ATTRIBUTE: &str = "attribute";
 
 impl RuleMetricIds {
-    /// Gives every rule the index that it had before: the rule of the same API and effect with the
-    /// same code, or with the same position if it has no code. Attributes have indexes by API and
-    /// name. When the indexes run out, all new names share the last one. Returns the indexes that
-    /// new names have got for themselves.
+    /// Sets the metric ids in `policy`, and returns the newly allocated ones.
+    ///
+    /// A rule is identified by its API, its effect, and its code or else its position. An attribute
+    /// is identified by its API and name. Once ids run out, all new names share the last id, which
+    /// is not returned.
     pub fn assign(&mut self, policy: &mut Policy) -> Vec<u16> {
         let shared = (RULE_METRIC_IDS_MAX - 1) as u16;
         let known: HashSet<u16> = self.0.values().copied().collect();
@@ -321,7 +325,8 @@ impl RuleMetricIds {
             }
         }
 
-        // Only the next policy gets these indexes, because threads may still be counting by them.
+        // The freed ids are not reused until the next policy, because threads may still be
+        // incrementing their metrics.
         if self.0.len() > RULE_METRIC_IDS_MAX / 2 {
             self.0.retain(|_, metric_id| needed.contains(metric_id));
         }
@@ -329,21 +334,20 @@ impl RuleMetricIds {
     }
 }
 
-/// One name and its number, for snapshots and other nodes.
+/// One entry of an [`IdRegistry`], for snapshots and other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IdAssignment {
-    /// A limit: API, limit and window.
+    /// The names are API, limit and window.
     Limit([Box<str>; 3], LimitIdRecord),
-    /// An API.
     Api(Box<str>, u16),
-    /// A handle: API and class.
+    /// API, class and handle number.
     Handle(Box<str>, Option<Box<str>>, u32),
-    /// The edition of all numbers, unless that is 0.
+    /// Omitted while the epoch is 0.
     Epoch(LimitIdEpoch),
 }
 
 impl IdRegistry {
-    /// Every name that has a number, ordered by number.
+    /// Returns all entries, grouped by variant and sorted by id.
     pub fn assignments(&self) -> Vec<IdAssignment> {
         let mut limits: Vec<_> = self.limits.iter().collect();
         let mut apis: Vec<_> = self.apis.iter().collect();
@@ -363,7 +367,6 @@ impl IdRegistry {
         epoch.into_iter().chain(limits).chain(apis).chain(handles).collect()
     }
 
-    /// Restores what [`IdRegistry::assignments`] returned.
     pub fn from_assignments(all: impl IntoIterator<Item = IdAssignment>) -> Self {
         let mut id_registry = Self::default();
         for numbered in all {

@@ -1,28 +1,27 @@
-//! MEANING. Turns a policy's text into tables, a request into charges, and a decision into an HTTP
-//! answer. It decides nothing: the engine does.
+//! The policy language. Compiles policy text to tables, resolves requests to charges, and renders
+//! decisions as HTTP responses. The engine makes the decisions.
 //!
-//! How a policy's text becomes a decision:
+//! From text to response:
 //!
-//! 1. `text/` reads TOML into a typed document. Each error knows its location in the text.
-//! 2. `compile/` looks up all names, finds errors that take more than one line to see, and writes
-//!    flat tables: a [`Policy`] with one [`Handle`] for each API and each class of routes.
-//! 3. `runtime/` answers requests from these tables. [`Handle::resolve`] finds the limits that
-//!    apply to a request, and makes one charge for each: the counter's key, the quota, the units.
-//! 4. The engine applies all charges of a request or none. That is the decision.
-//! 5. [`Handle::render`] writes the decision as status, headers and body.
+//! 1. `text/` parses TOML into a typed document. Every error carries its location in the text.
+//! 2. `compile/` resolves names, finds errors that involve more than one line, and builds flat
+//!    tables: a [`Policy`] with one [`Handle`] for each API and each class of routes.
+//! 3. `runtime/` serves requests from those tables. [`Handle::resolve`] finds the limits that apply
+//!    to a request, and produces one charge for each: the counter's key, the quota and the cost.
+//! 4. The engine decides, applying all of the request's charges or none.
+//! 5. [`Handle::render`] turns the decision into a status, headers and a body.
 //!
-//! Beside them, `script/` runs the `[[test]]` tables of a policy against the real engine. `runtime/`
-//! may import `text/`, and `compile/` may import both, but never the other way round;
-//! `tests/tidy.rs` checks it.
+//! `test_runner` runs a policy's `[[test]]` tables against the real engine. `runtime/` may import
+//! `text/`, and `compile/` may import both, but never the reverse. `tests/tidy.rs` enforces this.
 //!
-//! This crate is pure. It reads no file, clock or random number, logs nothing and awaits nothing.
-//! No text, request or decision makes it panic. `docs/reference/policy.md` is the reference of the
-//! language.
+//! The crate does no I/O: it never reads a file, a clock or an RNG, and never logs or awaits. No
+//! text, request or decision can make it panic.
 //!
-//! This crate is a part of the program `tollkeeper`, and no public API.
+//! `docs/reference/policy.md` is the language reference. This crate is internal to the `tollkeeper`
+//! binary, and is not a public API.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
-// Fuzz builds include the helpers of unit tests, but use only some of them.
+// Fuzz builds include the unit tests' helpers, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports))]
 
 extern crate alloc;
@@ -40,14 +39,14 @@ mod test_runner;
 
 pub mod envoy_names;
 
-// What operators ask for and change while a policy is in force.
+// Inspecting and changing a running policy.
 mod describe;
 mod id_registry;
 mod operator;
 
 mod legacy;
 
-// Shared by all of the above.
+// Utilities for all of the modules above.
 mod datetime;
 
 mod fingerprint;

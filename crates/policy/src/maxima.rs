@@ -1,131 +1,126 @@
-//! Every maximum of policies and requests.
+//! The maximum sizes of policies, requests and operator records.
 
 use tollkeeper_engine::charge::CHARGES_MAX;
 
-/// Bytes of a policy, in all its files together.
+/// The combined size of a policy's files.
 pub const POLICY_BYTES_MAX: usize = 1 << 20;
 
-/// The newest [language](crate::Policy::language) that this program knows.
+/// The newest [language version](crate::Policy::language) that this release supports.
 pub const LANGUAGE_MAX: u8 = 8;
 
-/// Bytes of a regular expression.
 pub const REGEX_BYTES_MAX: usize = 1024;
 
-/// Bytes of the automaton of a regular expression, and of each stage on the way to it.
+/// The size of a compiled regular expression, and of each intermediate stage.
 pub const REGEX_AUTOMATON_BYTES_MAX: usize = 1 << 20;
 
-/// Steps that compiling a policy may take. `compile/budget.rs` counts them.
+/// The work allowed for compiling a policy, as counted by `compile/budget.rs`.
 pub const STEPS_MAX: u64 = 10_000_000;
 
-/// Limits of a policy. Each window counts. The table has one more, for limits that callers bring.
+/// Limits per policy, counting each window. The table reserves one more id for inline limits.
 pub const LIMITS_MAX: usize = tollkeeper_engine::table::LIMITS_MAX - 1;
 
-/// Handles of a policy: one for each API, and one for each class.
+/// Handles per policy. Each API and each class has one.
 pub const HANDLES_MAX: usize = 1024;
 
-/// Numbers of handles that an instance can remember, also for handles that are gone.
+/// Handle numbers that the id registry can remember, including those of removed handles.
 pub const HANDLE_NUMBERS_MAX: usize = 1 << 16;
 
-/// APIs with metrics of their own. Any further ones share theirs.
+/// APIs that get their own metrics. Any others share one set.
 pub const METRIC_APIS_MAX: usize = 255;
 
-/// Bytes of a name: of an API, a class, a limit, an attribute or a meter.
+/// The length of the name of an API, class, limit, attribute or meter.
 pub const NAME_BYTES_MAX: usize = 64;
 
-/// Entries of one list, such as the routes of a class, of `on` or of `except`.
+/// Entries per list, such as a class's routes, `on` or `except`.
 pub const LIST_ENTRIES_MAX: usize = 1024;
 
-/// Routes of one API. A route in several lists counts several times.
+/// Routes per API. A route counts once for each list that contains it.
 pub const ROUTES_MAX: usize = 8192;
 
-/// How deep tables of values may be nested.
+/// The nesting depth of value tables.
 pub const NESTED_TABLES_MAX: usize = 6;
 
-/// Values of one limit, in all its tables together.
+/// Values per limit, across all of its tables.
 pub const VALUES_MAX: usize = 8192;
 
-/// Rules of one API.
+/// Rules per API.
 pub const RULES_MAX: usize = 1024;
 
-/// Indexes of rules and attributes in metrics. Any further ones share the last.
+/// Metric ids for rules and attributes. Any that do not fit share the last id.
 pub const RULE_METRIC_IDS_MAX: usize = 4096;
 
-/// Recorded identities, and also accounts with a tier.
+/// Recorded identities. The same maximum applies to accounts with a tier.
 pub const IDENTITIES_MAX: usize = 20_000_000;
 
-/// Identities in format 3. A change that nodes of that format can read must not add more.
+/// Identities in data format 3. A change that a node of that format can read must not exceed this.
 pub const FORMAT_3_IDENTITIES_MAX: usize = 1 << 20;
 
-/// Principals.
 pub const PRINCIPALS_MAX: usize = 1000;
 
-/// APIs in the list of one principal.
+/// APIs in one principal's list.
 pub const PRINCIPAL_APIS_MAX: usize = 64;
 
-/// Overrides at one time.
 pub const OVERRIDES_MAX: usize = 2_000_000;
 
-/// Overrides at a node of format 3. A change that such a node can read must not add more.
+/// Overrides in data format 3. A change that a node of that format can read must not exceed this.
 pub const FORMAT_3_OVERRIDES_MAX: usize = 10_000;
 
-/// Bytes of all texts of one override.
+/// The combined length of one override's strings.
 pub const OVERRIDE_BYTES_MAX: usize = 240 << 10;
 
-/// Counters that one override may be for, if it leaves out parts of the key. Each window counts.
+/// Counters that an override with a partial key can expand to, counting each window.
 pub const OVERRIDE_COUNTERS_MAX: usize = 4096;
 
-/// Bytes of the reason of an override, and of the name of who set it.
+/// The length of an override's reason, and of its author.
 pub const REASON_BYTES_MAX: usize = 256;
 
-/// Bytes of a text of the policy in a reply. A longer one is cut.
+/// The length of one of the policy's texts in a reply. A longer text is truncated.
 pub const TEXT_BYTES_MAX: usize = 1024;
 
-/// Segments of one route.
 pub const ROUTE_SEGMENTS_MAX: usize = 64;
 
-/// Attributes that an API may name. Those that its requests need are fewer: see [`SLOTS_MAX`].
+/// Attributes that an API can mention. [`SLOTS_MAX`] bounds how many its requests can need.
 pub const ATTRIBUTES_MAX: usize = 1024;
 
-/// Parts of one key.
 pub const KEY_ATTRIBUTES_MAX: usize = 16;
 
-/// Slots of one handle. The binary protocol has one bit for each.
+/// Slots per handle. The binary protocol has one bit for each.
 pub const SLOTS_MAX: usize = 32;
 
-/// Limits of one handle. Each window counts.
+/// Limits per handle, counting each window.
 pub const HANDLE_LIMITS_MAX: usize = 512;
 
-/// Meters of one handle.
+/// Meters per handle.
 pub const METERS_MAX: usize = 16;
 
-/// Headers of a reply.
+/// Headers per reply.
 pub const HEADERS_MAX: usize = 64;
 
-/// Headers of a reply with constant values.
+/// Headers with constant values, per reply.
 pub const STATIC_HEADERS_MAX: usize = 16;
 
-/// Bytes of a header's value. A longer one is cut.
+/// A longer header value is truncated.
 pub const HEADER_VALUE_BYTES_MAX: usize = 1024;
 
-/// Bytes of a body, whatever the request contains.
+/// The length of a reply's body, whatever the request contains.
 pub const BODY_BYTES_MAX: usize = 64 * 1024;
 
-/// Bytes of an attribute's value in the binary protocol and in a reply, and of an account's name.
+/// The length of an attribute value in the binary protocol or in a reply, and of an account name.
 pub const VALUE_BYTES_MAX: usize = 1024;
 
-/// Bytes of the value of an account's attribute.
+/// The length of an account attribute's value.
 pub const ACCOUNT_VALUE_BYTES_MAX: usize = 254;
 
-/// Overrides on top of the one for a limit and a key.
+/// Stacked overrides per limit and key, in addition to the base override.
 pub const LAYERS_MAX: u8 = 8;
 
-/// Bytes of a value in a key. Only its hash is kept.
+/// The length of a value in a key. Only its hash is stored.
 pub const KEY_VALUE_BYTES_MAX: usize = 64 * 1024;
 
-/// Errors that are reported for a policy. A text with more of them is probably the wrong file.
+/// Errors reported per policy. A text with more is probably the wrong file.
 pub const ERRORS_MAX: usize = 100;
 
-/// Checks in one test.
+/// Checks per test.
 pub const TEST_CHECKS_MAX: u64 = 1_000_000;
 
 const _: () = {

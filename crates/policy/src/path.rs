@@ -1,13 +1,13 @@
-//! Puts the methods and paths of requests into normal form, in which they are compared with routes.
+//! Normalizes request methods and paths before they are matched against routes.
 //!
-//! Servers read many spellings of one path alike. Somebody who wants to evade a limit tries them,
-//! so they must all become the same path here. `docs/reference/policy.md` lists the rules and what
-//! they leave open.
+//! Servers treat many spellings of a path as the same. All of them must normalize to one path, or a
+//! client could evade a limit by trying another. "Routes" in `docs/reference/policy.md` lists the
+//! rules and their limitations.
 
-/// The methods that most requests have.
+/// The common methods, which are matched case-insensitively.
 pub(crate) const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
 
-/// The method as routes have it: `GET` for `HEAD`, and the usual methods in upper case.
+/// Converts a standard method to upper case, and treats `HEAD` as `GET`.
 pub(crate) fn normalize_method(method: &[u8]) -> &[u8] {
     let known = if method.iter().any(u8::is_ascii_lowercase) {
         METHODS.iter().find(|known| known.as_bytes().eq_ignore_ascii_case(method))
@@ -20,10 +20,7 @@ pub(crate) fn normalize_method(method: &[u8]) -> &[u8] {
     }
 }
 
-/// The normal form of the path in a request's target. `docs/reference/policy.md` says what it is,
-/// under "Routes".
-///
-/// A path that is normal already is not copied. Any other is written to `scratch`.
+/// Returns the canonical path of a request target. Uses `scratch` only if the path changes.
 pub(crate) fn normalize<'a>(target: &'a [u8], scratch: &'a mut Vec<u8>) -> &'a [u8] {
     if let Some(path) = path_if_normalized(target) {
         return path;
@@ -41,12 +38,12 @@ pub(crate) fn normalize<'a>(target: &'a [u8], scratch: &'a mut Vec<u8>) -> &'a [
     scratch
 }
 
-/// Whether two targets have the same path.
+/// Returns whether two request targets have the same path after normalization.
 pub fn is_same_path(a: &[u8], b: &[u8]) -> bool {
     normalize(a, &mut Vec::new()) == normalize(b, &mut Vec::new())
 }
 
-/// Bytes that stand for themselves in a normal path. All others are escaped there.
+/// The bytes that appear literally in a canonical path. All others are percent-encoded.
 const UNESCAPED: [bool; 256] = {
     let mut plain = [false; 256];
     let mut byte = 0;
@@ -65,11 +62,11 @@ fn is_unescaped(byte: u8) -> bool {
     UNESCAPED[usize::from(byte)]
 }
 
-/// The path before the query, if it is in normal form.
+/// Returns the path of `target` if it is already canonical. This is the fast path.
 fn path_if_normalized(target: &[u8]) -> Option<&[u8]> {
     let [b'/', ..] = target else { return None };
 
-    // Where the current segment begins.
+    // The start of the current segment.
     let mut start = 1;
     let mut at = 1;
     loop {
@@ -87,7 +84,7 @@ fn path_if_normalized(target: &[u8]) -> Option<&[u8]> {
             None | Some(b'/' | b'?' | b'#') => {
                 let is_last = byte != Some(b'/');
                 match &target[start..at] {
-                    // The path `/`.
+                    // The root path, `/`.
                     b"" if at == 1 && is_last => {}
                     b"" | b"." | b".." => return None,
                     _ => {}
@@ -104,13 +101,12 @@ fn path_if_normalized(target: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// The byte that the first two hexadecimal digits stand for.
 fn decode_hex_byte(digits: &[u8]) -> Option<u8> {
     let digit = |at: usize| char::from(*digits.get(at)?).to_digit(16);
     Some((digit(0)? << 4 | digit(1)?) as u8)
 }
 
-/// A target without `http://host`, which clients may send, too.
+/// Removes the `http://host` from a target in absolute form.
 fn strip_host(target: &[u8]) -> &[u8] {
     let of_scheme = |byte: &&u8| byte.is_ascii_alphanumeric() || b"+-.".contains(byte);
     let scheme = target.iter().take_while(of_scheme).count();
@@ -124,7 +120,7 @@ fn strip_host(target: &[u8]) -> &[u8] {
     }
 }
 
-/// Appends a segment with its slash, unless it is empty. `..` removes the segment before it.
+/// Appends the canonical form of `segment`, and resolves `.` and `..`.
 fn push_segment(segment: &[u8], out: &mut Vec<u8>) {
     const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
 
@@ -134,7 +130,7 @@ fn push_segment(segment: &[u8], out: &mut Vec<u8>) {
     let mut rest = segment;
     while let [first, tail @ ..] = rest {
         let escaped = match first {
-            // Servers for Java ignore what follows.
+            // Java servers ignore path parameters.
             b';' => break,
             b'%' => decode_hex_byte(tail),
             _ => None,

@@ -1,5 +1,8 @@
-//! Finds the client behind trusted proxies. The server and a replay both use this rule, so they
-//! agree on who the customer is.
+//! Finds a client's address behind trusted proxies, from `X-Forwarded-For` or `Forwarded`.
+//!
+//! Each proxy appends the address of its peer, but the client can forge all earlier entries. The
+//! headers are therefore read from the right, and only as far as the first address that is not a
+//! trusted proxy. The server and log replays share this code, so they identify the same client.
 
 use core::net::IpAddr;
 use core::str::FromStr;
@@ -9,22 +12,20 @@ use crate::runtime::address::parse_address;
 /// An address or a network, such as `::1` or `10.0.0.0/8`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProxyNetwork {
-    /// The bits that all its addresses begin with.
+    /// The network's address, shifted right by `host_bits`.
     prefix: u128,
-    /// How many bits follow them.
     host_bits: u32,
 }
 
-/// A text that is no [`ProxyNetwork`].
 #[derive(Debug, thiserror::Error)]
 #[error("`{0}` is not an address or network, write 10.0.0.1 or 10.0.0.0/8")]
 pub struct ProxyNetworkError(String);
 
-/// The proxies that may say where a request came from.
+/// The proxies whose forwarding headers are believed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrustedProxies(pub Vec<ProxyNetwork>);
 
-/// How a header lists the addresses that a request has passed.
+/// How a header lists the addresses that a request has passed through.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HopSyntax {
     /// `X-Forwarded-For: 192.0.2.1, 10.0.0.1`.
@@ -56,23 +57,17 @@ impl ProxyNetwork {
 }
 
 impl TrustedProxies {
-    /// Reads addresses and networks.
-    ///
-    /// # Errors
-    /// One of the texts is neither.
     pub fn parse(texts: &[String]) -> Result<Self, ProxyNetworkError> {
         texts.iter().map(|text| text.parse()).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Whether an address is that of a trusted proxy.
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.iter().any(|network| prefix(address, network.host_bits) == network.prefix)
     }
 
-    /// The client of a request that came from the trusted `proxy`: the nearest of the
-    /// [hops](HopSyntax::hops) that is not trusted. Each proxy appends the address that it got the
-    /// request from, and the client may have invented all earlier ones. If all are trusted, the
-    /// farthest is the client. Returns `None` at a hop that is unreadable.
+    /// Returns the client of a request from the trusted `proxy`: the nearest untrusted
+    /// [hop](HopSyntax::hops), or the farthest hop if all are trusted. Returns `None` on reaching a
+    /// malformed hop.
     pub fn client(
         &self,
         proxy: IpAddr,
@@ -90,7 +85,7 @@ impl TrustedProxies {
 }
 
 impl HopSyntax {
-    /// The addresses in one line of a header, the last one first. `None` is one that is unreadable.
+    /// Returns the addresses in one header line, last first. A malformed hop is `None`.
     pub fn hops(self, line: &[u8]) -> impl Iterator<Item = Option<IpAddr>> {
         rsplit_unquoted(line, b',').map(move |hop| match self {
             Self::Addresses => parse_address(hop),
@@ -99,8 +94,7 @@ impl HopSyntax {
     }
 }
 
-/// An address without its last bits. IPv4 addresses are mapped into IPv6, so that both can be
-/// compared.
+/// Shifts out the host bits. IPv4 is mapped into IPv6 first, so that the two are comparable.
 fn prefix(address: IpAddr, host_bits: u32) -> u128 {
     let bits = match address {
         IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
@@ -109,7 +103,7 @@ fn prefix(address: IpAddr, host_bits: u32) -> u128 {
     bits.checked_shr(host_bits).unwrap_or(0)
 }
 
-/// The address in the only `for` of an element of `Forwarded` (RFC 7239).
+/// Returns the address in an element of `Forwarded` (RFC 7239), which must have exactly one `for`.
 fn address_in_element(element: &[u8]) -> Option<IpAddr> {
     let mut nodes = rsplit_unquoted(element, b';').filter_map(|pair| {
         let (name, node) = pair.trim_ascii().split_at_checked("for=".len())?;
@@ -121,12 +115,12 @@ fn address_in_element(element: &[u8]) -> Option<IpAddr> {
     }
 
     let node = core::str::from_utf8(node).ok()?.trim_matches('"');
-    // A proxy may hide the port behind a name that begins with `_`.
+    // A proxy may replace the port with an obfuscated identifier that starts with `_`.
     parse_address(node.split(":_").next()?.as_bytes())
 }
 
-/// The parts between separators outside quotes, the last one first. In this order a quote that a
-/// client leaves open cannot swallow what proxies have appended.
+/// Splits `text` from the right, ignoring separators inside quoted strings. In this direction, a
+/// client's unclosed quote cannot swallow what proxies have appended.
 fn rsplit_unquoted(text: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
     let mut rest = Some(text);
     core::iter::from_fn(move || {

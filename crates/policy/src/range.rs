@@ -1,8 +1,8 @@
-//! Whole numbers in the values of attributes, and ranges of them.
+//! Integer ranges, for conditions and tables on numeric attributes.
 
 use core::fmt;
 
-/// The numbers from `min` to `max`. Both belong to it.
+/// An inclusive range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct NumberRange {
     pub(crate) min: u64,
@@ -10,8 +10,8 @@ pub(crate) struct NumberRange {
 }
 
 impl NumberRange {
-    /// Reads the key of a table: `1..100`, `501..`, `..100` or `7`. Returns `None` for other text,
-    /// for `..` alone, and for an empty range such as `9..1`.
+    /// Parses a table key: `5`, `5..`, `..9` or `5..9`. Rejects `..` and empty ranges such as
+    /// `9..1`.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (min, max) = text.split_once("..").unwrap_or((text, text));
         if min.is_empty() && max.is_empty() {
@@ -23,7 +23,6 @@ impl NumberRange {
         (min <= max).then_some(Self { min, max })
     }
 
-    /// Whether the value of an attribute, such as `42`, is a whole number within the range.
     #[inline(never)]
     pub(crate) fn matches(self, value: &[u8]) -> bool {
         parse_unsigned(value).is_some_and(|number| self.contains(number))
@@ -33,7 +32,7 @@ impl NumberRange {
         (self.min..=self.max).contains(&number)
     }
 
-    /// The range as the key of a table.
+    /// Formats the range as a table key.
     pub(crate) fn as_key(self) -> String {
         match self {
             Self { min, max: u64::MAX } => format!("{min}.."),
@@ -42,7 +41,7 @@ impl NumberRange {
     }
 }
 
-/// Writes the range as a condition has it.
+/// Formats the range as it is written in a condition.
 impl fmt::Display for NumberRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
@@ -53,7 +52,7 @@ impl fmt::Display for NumberRange {
     }
 }
 
-/// Reads decimal digits, and nothing else. A number that is too large counts as the largest.
+/// Parses decimal digits, saturating at `u64::MAX`.
 pub(crate) fn parse_unsigned(value: &[u8]) -> Option<u64> {
     let mut number = 0_u64;
     for byte in value {
@@ -63,8 +62,8 @@ pub(crate) fn parse_unsigned(value: &[u8]) -> Option<u64> {
     (!value.is_empty()).then_some(number)
 }
 
-/// Whether a value is neither empty nor a [`parse_unsigned`]. Many servers still read a number from
-/// `+501`, `501x` or `5e3`, so no range can say whether it has such a value.
+/// Returns whether `value` contains anything but digits. Many servers still read a number from
+/// `+501`, `501x` or `5e3`, so no range can safely match or reject such a value.
 pub(crate) fn is_malformed_number(value: &[u8]) -> bool {
     !value.iter().all(u8::is_ascii_digit)
 }

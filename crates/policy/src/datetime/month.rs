@@ -1,4 +1,4 @@
-//! A month of the calendar, as an operator names it for an export.
+//! A calendar month, as operators specify it for a usage export.
 
 use tollkeeper_engine::billing::totals::Window;
 use tollkeeper_engine::kinds::Period;
@@ -6,12 +6,12 @@ use tollkeeper_engine::time::UtcTime;
 
 use crate::datetime::{self, Anchor, Zone};
 
-/// A month, by a moment that lies in it in every zone.
+/// A calendar month, stored as its 15th day, which is in the same month in every time zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Month(UtcTime);
 
 impl Month {
-    /// Reads `2026-11`.
+    /// Parses `YYYY-MM`.
     pub fn parse(text: &str) -> Option<Self> {
         if text.len() != "YYYY-MM".len() {
             return None;
@@ -26,9 +26,10 @@ impl Month {
         Some(Window { opens_at: found.opens_at, ends_at: found.ends_at })
     }
 
-    /// The month for windows whose zone is not known. A window that ends at midnight in any zone
-    /// from UTC-10 to UTC+13:45 has its last second in this one if it has it in that of its own
-    /// zone.
+    /// Returns the month's bounds for windows whose time zone is unknown.
+    ///
+    /// Take a window that ends at midnight in any zone from UTC-10 to UTC+13:45. If its last second
+    /// is in this month in its own zone, then that second is also within these bounds.
     pub fn in_any_zone(self) -> Option<Window> {
         self.in_zone(&Zone::from_name("Etc/GMT+10")?)
     }

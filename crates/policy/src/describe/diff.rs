@@ -1,4 +1,4 @@
-//! Compares two policies: what changes for callers, and which counters keep their usage.
+//! Compares two policies, and reports what replacing one with the other does to existing counters.
 
 mod balances;
 mod settings;
@@ -21,45 +21,36 @@ use super::entry::{PageEntry, PageSection, classes_in};
 use super::page::Page;
 use super::show::{describe_setting, format_columns, short_classes};
 
-/// One difference between two policies.
+/// A limit, rule, class, header or other part of an API that differs between two policies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// Name of the API.
     pub api: String,
-    /// What changes: `limit`, `deny`, `header` and so on.
+    /// What kind of entry changed, such as `limit` or `header`.
     pub section: &'static str,
-    /// Its name. Empty if there is only one.
+    /// Empty if the section has only one entry.
     pub name: String,
-    /// Whether it is new, gone or different.
     pub kind: ChangeKind,
-    /// The settings that differ, or all if it is new or gone.
+    /// The settings that differ, or all non-default settings of an added or removed entry.
     pub details: Vec<String>,
-    /// What happens to the counters of a limit. `None` if there are none.
+    /// `None` if the change involves no counters.
     pub counters: Option<CounterEffect>,
 }
 
-/// Whether something is new, gone or different.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangeKind {
-    /// Only the new policy has it.
     Added,
-    /// Only the old policy has it.
     Removed,
-    /// Both have it, but not alike.
     Changed,
 }
 
-/// What happens to the counters of a limit.
+/// What a policy change does to the counters of a limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CounterEffect {
-    /// They go on.
     Kept,
-    /// They start anew.
     Reset(Kind),
-    /// Those of these windows start anew, and those of keys that [`Change::details`] names. The
-    /// others go on.
+    /// The listed windows are reset, as are any keys named in [`Change::details`]. Other counters
+    /// are kept.
     PartlyReset(Vec<String>),
-    /// They vanish.
     Removed,
 }
 
@@ -102,14 +93,14 @@ impl Change {
     }
 }
 
-/// The change in one line, for logs.
+/// Formats the change on one line, for logs.
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}: {}", self.api, self.title(), self.text())
     }
 }
 
-/// Writes changes for people: for each API, a line for each change. Empty if there are none.
+/// Formats `changes` as one table per API. Changes to the same API must be adjacent.
 pub fn render_changes(changes: &[Change]) -> String {
     let mut texts = Vec::new();
     for of_api in changes.chunk_by(|a, b| a.api == b.api) {
@@ -119,7 +110,8 @@ pub fn render_changes(changes: &[Change]) -> String {
     texts.join("\n")
 }
 
-/// Lists what changes when `new` replaces `old`. Another order or another spelling is no change.
+/// Returns what changes if `new` replaces `old`, sorted by API. Reordering or respelling that does
+/// not affect the meaning is not a change.
 pub fn diff(old: &Policy, new: &Policy) -> Vec<Change> {
     let old_pages = Page::all(old);
     let new_pages = Page::all(new);
@@ -137,22 +129,21 @@ pub fn diff(old: &Policy, new: &Policy) -> Vec<Change> {
     changes
 }
 
-/// What is on the page of an API. Nothing if there is no such API.
 fn entries<'p, 'a>(pages: &'p [Page<'a>], api: &str) -> &'p [PageEntry<'a>] {
     let index = pages.binary_search_by(|page| page.api.cmp(api));
     index.map_or(&[], |index| &pages[index].entries)
 }
 
-/// What an entry has in common with its counterpart in the other policy.
+/// Returns the key that matches an old entry with a new one. Header names are case-insensitive.
 fn pairing_key(entry: &PageEntry<'_>) -> (PageSection, String) {
     match entry.section {
-        // The names of headers have no case.
         PageSection::Header => (entry.section, entry.name.to_ascii_lowercase()),
         section => (section, entry.name.clone()),
     }
 }
 
-/// Appends the changes of one API. `handles` are its old and its new one, if both policies have it.
+/// Appends the changes to one API. `handles` holds its old and new handles, if both policies have
+/// the API.
 fn compare(
     api: &str,
     handles: Option<(&Handle, &Handle)>,
@@ -160,7 +151,7 @@ fn compare(
     new: &[PageEntry<'_>],
     changes: &mut Vec<Change>,
 ) {
-    // Rules may have the same name. They are paired in their order.
+    // Rules can share a name, and are then paired in order.
     let mut unpaired: HashMap<_, VecDeque<usize>> = HashMap::new();
     for (index, entry) in old.iter().enumerate() {
         unpaired.entry(pairing_key(entry)).or_default().push_back(index);
@@ -214,7 +205,6 @@ fn compare(
     }
 }
 
-/// How an entry that both policies have has changed, if it has.
 fn compare_entry(
     api: &str,
     handles: Option<(&Handle, &Handle)>,
@@ -247,14 +237,15 @@ fn compare_entry(
         .then(|| new_change(api, entry, ChangeKind::Changed, details, counter_effect))
 }
 
-/// Adds to each change of a class who uses that class. `class_changes` are indexes in `changes`.
+/// Adds to each changed class the limits and rules that refer to it. `class_changes` holds indexes
+/// into `changes`.
 fn add_class_users(new: &[PageEntry<'_>], class_changes: &[usize], changes: &mut [Change]) {
     let users = users_of_classes(new);
     for &index in class_changes {
         let change = &mut changes[index];
         let Some(users) = users.get(change.name.as_str()) else { continue };
         change.details.push(format!("used by {}", users.join(", ")));
-        // A limit keeps its counters if its routes change.
+        // A limit keeps its counters when its routes change.
         let limits = users.iter().any(|user| user.starts_with(PageSection::Limit.name()));
         change.counters = limits.then_some(CounterEffect::Kept);
     }
@@ -272,7 +263,6 @@ fn new_change(
     Change { api, section, name: entry.name.clone(), kind, details, counters }
 }
 
-/// The settings of an entry that the other policy does not have.
 fn describe_settings(entry: &PageEntry<'_>, classes: &HashMap<&str, String>) -> Vec<String> {
     let settings = entry.settings.iter().filter(|setting| !setting.is_default);
     settings
@@ -280,7 +270,7 @@ fn describe_settings(entry: &PageEntry<'_>, classes: &HashMap<&str, String>) -> 
         .collect()
 }
 
-/// The limits and rules that are for each class.
+/// Maps each class to the limits and rules that refer to it.
 fn users_of_classes<'a>(entries: &'a [PageEntry<'_>]) -> HashMap<&'a str, Vec<String>> {
     let mut users: HashMap<&str, Vec<String>> = HashMap::new();
     for entry in entries {
@@ -299,7 +289,6 @@ fn users_of_classes<'a>(entries: &'a [PageEntry<'_>]) -> HashMap<&'a str, Vec<St
     users
 }
 
-/// What happens to the counters of a limit that had the windows `old`, and has the windows `new`.
 fn counter_effect(old: &[&Limit], new: &[&Limit]) -> Option<CounterEffect> {
     let mut fresh = new.to_vec();
     fresh.retain(|new| !old.iter().any(|old| new.inherits_counters_from(old)));
@@ -315,7 +304,7 @@ fn counter_effect(old: &[&Limit], new: &[&Limit]) -> Option<CounterEffect> {
     }
 }
 
-/// Says which keys have other counters, in a limit whose `per` stays the same.
+/// Describes which keys get a different counter although the limit's `per` is unchanged.
 fn changed_keys(before: &Handle, after: &Handle, old: &Limit, new: &Limit) -> Vec<String> {
     fn names(part: &KeyPart) -> BTreeSet<&[u8]> {
         part.entries().into_iter().flat_map(|entries| entries.all()).collect()
@@ -344,7 +333,6 @@ fn changed_keys(before: &Handle, after: &Handle, old: &Limit, new: &Limit) -> Ve
     found
 }
 
-/// In which spelling the value of an attribute goes into keys.
 fn key_normalization(handle: &Handle, attribute: &str) -> &'static str {
     match handle.slots.declaration(attribute) {
         Some(declared) if declared.origin == Some(Origin::Host) => "as a host",
@@ -353,7 +341,8 @@ fn key_normalization(handle: &Handle, attribute: &str) -> &'static str {
     }
 }
 
-/// Warns of each attribute that is a limit's anchor or zone, and has another default.
+/// Warns of each attribute that supplies the anchor or time zone of `limit`, and whose default has
+/// changed.
 fn changed_defaults(before: &Handle, after: &Handle, limit: &Limit) -> Vec<String> {
     fn attribute_default<'h>(handle: &'h Handle, name: &str) -> Option<&'h str> {
         Some(&handle.slots.declaration(name)?.default.as_ref()?.value)
@@ -378,7 +367,7 @@ fn changed_defaults(before: &Handle, after: &Handle, limit: &Limit) -> Vec<Strin
     found
 }
 
-/// Warns if a limit with totals gets another anchor or zone.
+/// Warns if a limit that keeps totals gets a different anchor or time zone.
 fn moved_totals_warning(old: &[&Limit], new: &[&Limit]) -> Option<String> {
     let warning = "warning: its windows move at once, so new totals overlap the running ones";
     let mut with_totals = new

@@ -1,4 +1,4 @@
-//! What a [`Page`](super::page::Page) consists of: entries with settings, whose values are in rows.
+//! The entries, settings and rows that make up a page, and the formatting of conditions.
 
 use tollkeeper_engine::cold_sort::ColdSort;
 
@@ -7,13 +7,11 @@ use crate::text::comparison::Comparison;
 use crate::text::document::MatchText;
 use crate::text::tree::Text;
 
-/// The value of a setting that the policy does not have.
+/// The value shown for a setting that is absent.
 pub(super) const NONE: &str = "none";
 
-/// What an entry of a page is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum PageSection {
-    /// The API itself, with its tiers.
     Api,
     Limit,
     Deny,
@@ -39,30 +37,29 @@ impl PageSection {
     }
 }
 
-/// A limit, a rule, a header and so on.
+/// One limit, rule, class, header or other part of an API.
 pub(super) struct PageEntry<'a> {
     pub(super) section: PageSection,
-    /// Its name. A rule without a code is named by its conditions.
+    /// A rule without a code is named by its conditions.
     pub(super) name: String,
-    /// All entries of a section have the same settings in the same order.
+    /// Includes defaults. Entries of one section list their settings in the same order, because the
+    /// diff pairs settings by position.
     pub(super) settings: Vec<PageSetting>,
-    /// The windows of a limit. Empty for a cap, and for a limit that is off.
+    /// The windows of a limit. Empty for a cap, a limit that is off, and any other entry.
     pub(super) windows: Vec<&'a Limit>,
 }
 
-/// One setting of an entry.
 pub(super) struct PageSetting {
     pub(super) name: &'static str,
-    /// There is at least one.
+    /// Never empty.
     pub(super) rows: Vec<Row>,
-    /// Whether it has its default value. Then `policy show` leaves it out.
+    /// If true, `show` omits the setting.
     pub(super) is_default: bool,
 }
 
-/// A value, and the requests that it applies to.
+/// One value of a setting, or one item of a list.
 pub(super) struct Row {
-    /// The requests that the value applies to, such as those of a tier. Empty if it applies to all.
-    /// In a list, this is the item.
+    /// Which requests the value applies to, such as a tier, or empty for all. In a list, the item.
     pub(super) case: String,
     /// Empty in a list.
     pub(super) value: String,
@@ -73,7 +70,7 @@ impl Row {
         Self { case: case.into(), value: value.into() }
     }
 
-    /// `5/min`, `5/min for free`, or the item of a list.
+    /// Returns `5/min`, `5/min for free`, or the list item.
     pub(super) fn describe(&self) -> String {
         match (&*self.case, &*self.value) {
             (case, "") => case.to_owned(),
@@ -89,7 +86,7 @@ impl PageSetting {
         Self { name, is_default: value == default, rows: vec![Row::new("", value)] }
     }
 
-    /// A list in which the order does not matter.
+    /// Creates a setting whose items are compared as a set.
     pub(super) fn list(name: &'static str, items: Vec<String>, default: &str) -> Self {
         if items.is_empty() {
             return Self::new(name, default, default);
@@ -98,12 +95,12 @@ impl PageSetting {
         Self { name, rows, is_default: false }
     }
 
-    /// `5/min for free, 9/min for pro`.
+    /// Returns the rows without the setting's name: `5/min for free, 9/min for pro`.
     pub(super) fn format_values(&self) -> String {
         self.rows.iter().map(Row::describe).collect::<Vec<_>>().join(", ")
     }
 
-    /// `fixed 5/min for free, 9/min for pro`.
+    /// Returns the name and the rows: `fixed 5/min for free, 9/min for pro`.
     pub(super) fn describe(&self) -> String {
         format!("{} {}", self.name, self.format_values()).trim().to_owned()
     }
@@ -123,7 +120,7 @@ pub(super) fn values(texts: &[Text]) -> Vec<String> {
     texts.iter().map(|text| text.value.clone()).collect()
 }
 
-/// A list in which the order matters.
+/// Joins `texts` into one value, for a list whose order matters.
 pub(super) fn join_ordered(texts: &[Text], default: &str) -> String {
     if texts.is_empty() { default.to_owned() } else { values(texts).join(", ") }
 }
@@ -132,7 +129,7 @@ pub(super) fn value_or_none(text: Option<&Text>) -> &str {
     text.map_or(NONE, |text| &text.value)
 }
 
-/// What each entry of `on`, `except`, `when` or `unless` matches: a route, a class, or a condition
+/// Describes each entry of `on`, `except`, `when` or `unless`: a route, a class, or a condition
 /// such as `auth=api_key and tier=free|pro`.
 pub(super) fn describe_matches(entries: &[MatchText]) -> Vec<String> {
     entries.iter().map(match_text).collect()
@@ -151,7 +148,6 @@ fn match_text(entry: &MatchText) -> String {
     }
 }
 
-/// One key of a condition with its values: `tier=free|pro`.
 fn clause_text(key: &Text, alternatives: &[Comparison]) -> String {
     let mut alternatives: Vec<_> =
         alternatives.iter().map(|alternative| alternative.text.value.clone()).collect();
@@ -165,14 +161,13 @@ fn clause_text(key: &Text, alternatives: &[Comparison]) -> String {
     }
 }
 
-/// Comes before the name of each class.
 pub(super) const CLASS_PREFIX: &str = "class ";
 
 pub(super) fn class_label(name: &str) -> String {
     format!("{CLASS_PREFIX}{name}")
 }
 
-/// The classes that a text of the page names.
+/// Returns the names of the classes that `text` mentions through `class_label`.
 pub(super) fn classes_in(text: &str) -> impl Iterator<Item = &str> {
     text.split(CLASS_PREFIX).skip(1).map(|rest| {
         let is_end = |c: char| !(c.is_ascii_alphanumeric() || matches!(c, '_' | '-'));

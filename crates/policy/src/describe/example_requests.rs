@@ -1,5 +1,7 @@
-//! Makes up requests that fit a policy, from its tests and its routes. They are guesses: a rule may
-//! deny one, or a limit may need a value that no test names.
+//! Derives plausible requests from a policy's tests and routes.
+//!
+//! The requests are guesses: a rule may deny one, or a limit may need a value that no test
+//! provides.
 
 use std::collections::BTreeMap;
 
@@ -11,41 +13,36 @@ use crate::runtime::router::ExampleRoute;
 use crate::runtime::slots::{AttributeSlot, Requirement, SlotUse};
 use crate::text::document::REQUESTS;
 
-/// The most examples that come from tests, and the most that come from routes.
+/// Applies separately to requests from tests and requests from routes.
 const EXAMPLES_MAX: usize = 64;
 
-/// A request that any [`ExampleCustomer`] can send.
+/// A request that can be sent on behalf of any customer.
 #[derive(Clone, Debug)]
 pub struct ExampleRequest {
-    /// The name of the API.
     pub api: String,
-    /// The HTTP method.
     pub method: String,
-    /// The path.
     pub path: String,
-    /// The units of each meter, other than `requests`.
+    /// The cost on each meter other than `requests`.
     pub costs: BTreeMap<String, u64>,
     attributes: Vec<(String, ExampleValue)>,
 }
 
-/// Who sends an [`ExampleRequest`].
+/// The values that distinguish one customer's requests from another's.
 #[derive(Clone, Copy, Debug)]
 pub struct ExampleCustomer<'a> {
-    /// It serves as the customer's user, team, API key and so on.
+    /// The value of the user, team, API key and any other identifying attribute.
     pub name: &'a str,
-    /// The customer's address.
     pub ip: &'a str,
 }
 
 #[derive(Clone, Debug)]
 enum ExampleValue {
-    /// It tells the customers apart.
     PerCustomer,
     Fixed(String),
 }
 
 impl Policy {
-    /// Requests that may fit the policy: first those of its tests, and then one for each route.
+    /// Returns the requests in the policy's tests, followed by one request per route.
     pub fn example_requests(&self) -> Vec<ExampleRequest> {
         let tests = self
             .tests()
@@ -69,7 +66,6 @@ impl Policy {
 }
 
 impl ExampleRequest {
-    /// The attributes with which a customer sends it.
     pub fn attributes<'a>(&'a self, customer: ExampleCustomer<'a>) -> BTreeMap<&'a str, &'a str> {
         let pairs = self.attributes.iter().map(|(name, value)| match value {
             ExampleValue::PerCustomer => (name.as_str(), customer.value_of(name)),
@@ -94,7 +90,7 @@ impl ExampleRequest {
         }
     }
 
-    /// The request of a test, but from another customer.
+    /// Copies a test's request, but leaves the attributes that identify the customer open.
     fn from_step(api: &Handle, step: &TestStep) -> Self {
         let mut route = ExampleRoute::default();
         let mut attributes = Vec::new();
@@ -126,14 +122,13 @@ impl ExampleRequest {
 }
 
 impl<'a> ExampleCustomer<'a> {
-    /// The customer's value of an attribute that tells customers apart.
     pub fn value_of(self, attribute: &str) -> &'a str {
         if attribute == "ip" { self.ip } else { self.name }
     }
 }
 
-/// Whether an attribute only says whose counter it is. One that also chooses a quota, such as
-/// `model`, must keep its value.
+/// Returns whether the attribute only selects a customer's counter. An attribute that also selects
+/// a quota, such as `model`, must keep its value.
 fn identifies_customer(api: &Handle, slot: &AttributeSlot) -> bool {
     let name = &*slot.name;
     let mut choosers = api.limits().iter().flat_map(|limit| api.slots().quota_attributes(limit));
@@ -142,19 +137,19 @@ fn identifies_customer(api: &Handle, slot: &AttributeSlot) -> bool {
     is_identity || (slot.slot_use == SlotUse::Key && !chooses_quota)
 }
 
-/// A value for an attribute that no test names. `None` leaves the attribute out.
+/// Returns a value for an attribute that no test provides, or `None` to omit the attribute.
 fn synthetic_value(api: &Handle, slot: &AttributeSlot) -> Option<ExampleValue> {
     let first_identity = api.identities().next();
     match &*slot.name {
         "method" | "path" => None,
         _ if slot.is_carrier() => None,
-        // The identity's record supplies these.
+        // The identity's record supplies the account and the tier.
         ACCOUNT | "tier" if first_identity.is_some() => None,
         "tier" => api.tiers().next().map(|tier| ExampleValue::Fixed(tier.to_owned())),
         name if first_identity == Some(name) || slot.slot_use == SlotUse::Key => {
             Some(ExampleValue::PerCustomer)
         }
-        // It may have to be a number, such as a count of seats.
+        // The value may have to be numeric, such as a number of seats.
         _ if slot.requirement != Requirement::Optional => Some(ExampleValue::Fixed("1".to_owned())),
         _ => None,
     }

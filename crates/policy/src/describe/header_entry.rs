@@ -1,4 +1,4 @@
-//! The entry of one header on the page of its API.
+//! Converts compiled response headers to page entries.
 
 use crate::runtime::handle::Handle;
 use crate::runtime::limit::Limit;
@@ -12,7 +12,7 @@ use crate::text::tree::Text;
 
 use super::entry::{NONE, PageEntry, PageSection, PageSetting};
 
-/// Writes compiled templates in policy syntax.
+/// A formatter that turns compiled templates back into text with placeholders.
 pub(super) struct TemplateFormatter<'a> {
     pub(super) handle: &'a Handle,
     pub(super) texts: &'a [(Text, TextsByDenial)],

@@ -1,7 +1,4 @@
-//! The entry of one limit on the page of its API.
-//!
-//! Each setting is listed with its name, its value and its default: `"status", "403", "429"`.
-//! `policy show` leaves out those that have their default, and `policy diff` compares them all.
+//! Converts a limit to a page entry, listing each setting with its name, value and default.
 
 use tollkeeper_engine::charge::ChargeOn;
 use tollkeeper_engine::quota::{Align, Kind};
@@ -25,7 +22,7 @@ use super::entry::{
 
 #[expect(clippy::too_many_lines, reason = "one table, which must name every setting of a limit")]
 pub(super) fn limit_entry<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a> {
-    // No `..` here: a new setting must not compile until the page shows it.
+    // There is no `..`, so a new field does not compile until it is described here.
     let LimitText {
         name,
         on,
@@ -90,7 +87,7 @@ pub(super) fn limit_entry<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEn
         PageSetting::new("meter", meter.as_ref().map_or(REQUESTS, |meter| &meter.value), REQUESTS),
         weights(summands),
         match per.as_slice() {
-            // A cap looks at one request alone.
+            // A cap applies to each request separately.
             [] if *kind == Kind::Cap => PageSetting::new("per", "request", "request"),
             [] => PageSetting::new("", "all callers together", ""),
             per => PageSetting::new("per", join_ordered(per, ""), ""),
@@ -146,14 +143,14 @@ pub(super) fn limit_entry<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEn
     }
 }
 
-/// Where each window answers from. `written` is what the limit itself says.
+/// Returns the effective `answer` of each window. `written` is the limit's own setting.
 fn answer_setting(written: Option<AnswerFrom>, windows: &[&Limit]) -> PageSetting {
     let from =
         |window: &Limit| window.share.map_or(AnswerFrom::Log, |_| AnswerFrom::Memory).name().into();
     let mut setting = by_window("answer", windows, from, AnswerFrom::Log.name());
 
-    // `log` is the default. It is still shown if the limit itself names it, or if a window stays on
-    // the log although its API answers from memory.
+    // Show the default, `log`, if the limit sets it explicitly, or if a window uses the log
+    // although its API asks for `memory`.
     setting.is_default &=
         written.is_none() && windows.iter().all(|window| window.unmet_share_request().is_none());
     setting
@@ -197,7 +194,7 @@ fn charge_text(charge: ChargeOn, reports: Option<&[MatchText]>) -> String {
     }
 }
 
-/// The weights of a meter that is a sum.
+/// Returns the weights of a meter that is a weighted sum.
 fn weights(parts: &[SummandText]) -> PageSetting {
     if parts.is_empty() {
         return PageSetting::new("weights", NONE, NONE);
@@ -217,7 +214,7 @@ fn weights(parts: &[SummandText]) -> PageSetting {
     PageSetting { name: "weights", rows: all, is_default: false }
 }
 
-/// A setting that each window of a limit has. It has one row if all are alike.
+/// Returns a setting with one row per window, or with one value if all windows agree.
 fn by_window(
     name: &'static str,
     windows: &[&Limit],
@@ -233,7 +230,7 @@ fn by_window(
     PageSetting { name, rows, is_default: false }
 }
 
-/// The limits that name this one in `otherwise`.
+/// Returns the limits whose `otherwise` is `name`.
 fn limits_falling_back_to(name: &Text, handle: &Handle) -> Vec<String> {
     let names_it = |limit: &&Limit| {
         handle.limits.fallback_of(limit).any(|(_, next)| *next.name == *name.value)
@@ -245,7 +242,7 @@ fn limits_falling_back_to(name: &Text, handle: &Handle) -> Vec<String> {
     names
 }
 
-/// Writes the values of tables, each with the requests that it is for.
+/// Flattens nested tables into one row per leaf.
 fn rows<T>(tree: &ValueTree<T>, write: &impl Fn(&T) -> String) -> Vec<Row> {
     let table = match tree {
         ValueTree::Leaf(value) => return vec![Row::new("", write(value))],
@@ -254,7 +251,7 @@ fn rows<T>(tree: &ValueTree<T>, write: &impl Fn(&T) -> String) -> Vec<Row> {
 
     let mut all = Vec::new();
     for (key, tree) in &table.entries {
-        // No request has a longer value.
+        // No request can have a longer value.
         let name: String = key.value.chars().take(VALUE_BYTES_MAX).collect();
         let case = match (table.by, name.as_str()) {
             (Selector::Tier, DEFAULT_KEY) => "other tiers".to_owned(),

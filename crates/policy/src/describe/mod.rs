@@ -1,5 +1,9 @@
-//! Describes policies for people. Each API becomes a [`Page`](page::Page). `show` prints pages, and
-//! `diff` compares those of two policies. `example_requests` makes up requests to try.
+//! Describes a policy to operators: what it contains, how it differs from another policy, and which
+//! requests exercise it.
+//!
+//! Each API is first converted to a *page*: a list of entries (limits, rules, classes, headers),
+//! each with its settings as text. `show` prints pages and `diff` compares them, so the two cover
+//! the same settings.
 
 pub(crate) mod entry;
 mod header_entry;

@@ -1,6 +1,6 @@
-//! The page of an API: everything that its callers can notice, in the words of the policy.
+//! Converts each API to a page: everything that its callers can observe, in the terms of the policy
+//! language.
 //!
-//! `policy show` prints pages, and `policy diff` compares them, so both cover the same settings.
 //! The parsed policy is destructured without `..`, so a new field does not compile until a page
 //! shows it.
 
@@ -18,14 +18,14 @@ use super::entry::{
 use super::header_entry::TemplateFormatter;
 use super::limit_entry::limit_entry;
 
-/// One API.
+/// All settings of one API, as text.
 pub(super) struct Page<'a> {
     pub(super) api: &'a str,
     pub(super) entries: Vec<PageEntry<'a>>,
 }
 
 impl<'a> Page<'a> {
-    /// The pages of all APIs, sorted by name.
+    /// Returns one page per API, sorted by name.
     pub(super) fn all(policy: &'a Policy) -> Vec<Self> {
         let page =
             |text: &'a ApiText| Some(Self::new(text, policy.find_handle(&text.name.value, None)?));
@@ -49,7 +49,7 @@ impl<'a> Page<'a> {
             rules,
             limits,
             incomplete: _,
-            // The handle has them, with those of the preset.
+            // Taken from the handle, which also has the preset's headers.
             headers: _,
             texts,
             body,
@@ -120,12 +120,12 @@ fn rule_entry<'a>(RuleText { denies, when, unless, status, code }: &RuleText) ->
     let mut when = PageSetting::list("when", describe_matches(when), "always");
     let mut unless = PageSetting::list("unless", describe_matches(unless), NONE);
 
+    // A rule without a code is named by its conditions, which are then not shown again.
     let name = match code {
         Some(code) => code.value.clone(),
         None => {
             let conditions = [&when, &unless].into_iter().filter(|setting| !setting.is_default);
             let name = conditions.map(PageSetting::describe).collect::<Vec<_>>().join(" ");
-            // The name already says the conditions, so `policy show` must not repeat them.
             when.is_default = true;
             unless.is_default = true;
             name
@@ -136,7 +136,7 @@ fn rule_entry<'a>(RuleText { denies, when, unless, status, code }: &RuleText) ->
     PageEntry::new(section, name, vec![when, unless, PageSetting::new("status", status, NONE)])
 }
 
-/// One row for each cause of a denial that has a text.
+/// Returns one row for each cause of denial that has a text.
 fn denial_setting(texts: &TextsByDenial) -> PageSetting {
     let row = |(key, text): &(Option<Text>, Text)| {
         let key = key.as_ref().map_or("", |key| &key.value);

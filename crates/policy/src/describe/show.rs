@@ -1,4 +1,4 @@
-//! Writes the pages of a policy as text, for `policy show` and for summaries.
+//! Formats a policy as human-readable text.
 
 use core::fmt::Write;
 
@@ -11,20 +11,20 @@ use crate::text::keywords::Mode;
 use super::entry::{CLASS_PREFIX, PageEntry, PageSection, PageSetting, Row, classes_in};
 use super::page::Page;
 
-/// A line for people has at most this many characters, unless a word is longer.
+/// A line is longer only if a word does not fit.
 const LINE_CHARS_MAX: usize = 100;
 
-/// The spaces before a name and after it.
+/// The indentation plus the gap between the two columns.
 const MARGIN_CHARS: usize = 4;
 
-/// Longer names stand on a line of their own.
+/// A longer name gets its own line.
 const NAME_CHARS_MAX: usize = 32;
 
-/// If the routes of a class are longer, limits have its name, and the routes are listed below.
+/// A class whose routes fit in this many characters is shown as its routes instead of its name.
 const INLINE_ROUTES_CHARS_MAX: usize = 50;
 
 impl Policy {
-    /// One line for each API, with the number of its classes, limits and tests.
+    /// Returns one line per API, with its number of classes, limits and tests.
     pub fn summary(&self) -> String {
         let mut out = String::new();
         for handle in self.handles().iter().filter(|handle| handle.class().is_none()) {
@@ -34,13 +34,13 @@ impl Policy {
         out
     }
 
-    /// For each API its page on rate limits: limits with all their values, rules, headers, and what
-    /// a denied caller gets.
+    /// Returns the text of `tollkeeper policy show`: each API's limits, rules, headers and denial
+    /// response.
     pub fn show(&self) -> String {
         Page::all(self).iter().map(write_page).collect::<Vec<_>>().join("\n")
     }
 
-    /// What the policy says of one limit: the name of each setting, and its values.
+    /// Returns the name and rows of each non-default setting of `limit`.
     pub fn settings_of(&self, api: &Handle, limit: &str) -> Vec<(&'static str, Vec<String>)> {
         let texts = self.texts.iter().filter(|text| text.name.value == api.api());
         let texts = texts.flat_map(|text| &text.limits).filter(|text| text.name.value == limit);
@@ -76,14 +76,13 @@ impl Policy {
     }
 }
 
-/// The number of limits, however many windows each has.
+/// Counts limits rather than windows. The windows of a limit must be adjacent.
 fn count_names<'a>(limits: impl Iterator<Item = &'a LimitInfo>) -> usize {
     let mut names: Vec<&str> = limits.map(|limit| &*limit.name).collect();
     names.dedup();
     names.len()
 }
 
-/// `1 class`, `2 classes`.
 fn pluralize(number: usize, thing: &str) -> String {
     let plural = match (number, thing.ends_with('s')) {
         (1, _) => "",
@@ -128,7 +127,6 @@ fn write_page(page: &Page<'_>) -> String {
     out
 }
 
-/// The settings of the API itself that differ from their defaults.
 fn api_rows(page: &Page<'_>) -> Rows {
     page.entries_in(PageSection::Api)
         .flat_map(|api| &api.settings)
@@ -137,7 +135,7 @@ fn api_rows(page: &Page<'_>) -> Rows {
         .collect()
 }
 
-/// The rules, in the order in which they are tried.
+/// Returns the rules in evaluation order.
 fn rule_rows(page: &Page<'_>, short_classes: &HashMap<&str, String>) -> Rows {
     let mut rows = Rows::new();
     for rule in page.entries_in(PageSection::Deny).chain(page.entries_in(PageSection::Bypass)) {
@@ -149,7 +147,7 @@ fn rule_rows(page: &Page<'_>, short_classes: &HashMap<&str, String>) -> Rows {
     rows
 }
 
-/// The routes of each class that one of the `other_rows` names.
+/// Returns a row for each class that `other_rows` mention by name.
 fn class_rows<'r>(page: &Page<'_>, other_rows: impl Iterator<Item = &'r (String, String)>) -> Rows {
     let texts = other_rows.flat_map(|(name, text)| [name, text]);
     let named: HashSet<&str> = texts.flat_map(|text| classes_in(text)).collect();
@@ -164,7 +162,7 @@ fn routes_of(class: &PageEntry<'_>) -> String {
     class.settings.iter().map(PageSetting::format_values).collect()
 }
 
-/// The headers that have a value in this setting: `always`, `warned` or `denied`.
+/// Returns the headers that have a value for `setting_name`: `always`, `warned` or `denied`.
 fn header_rows(page: &Page<'_>, setting_name: &str) -> Rows {
     let mut rows = Rows::new();
     for header in page.entries_in(PageSection::Header) {
@@ -178,7 +176,6 @@ fn header_rows(page: &Page<'_>, setting_name: &str) -> Rows {
     rows
 }
 
-/// The status, the headers and the body of a denial.
 fn denial_rows(page: &Page<'_>) -> Rows {
     let mut rows =
         vec![("status".to_owned(), "429, if the limit or rule names no other".to_owned())];
@@ -191,7 +188,7 @@ fn denial_rows(page: &Page<'_>) -> Rows {
     rows
 }
 
-/// The rows of a body or text, which may differ by the limit or rule that denies.
+/// Returns the rows of a body or text, which can vary by the limit or rule that denies.
 fn rows_by_denial(entry: &PageEntry<'_>, name: &str) -> Rows {
     let rows = entry.settings.iter().flat_map(|setting| &setting.rows);
     let is_one = rows.clone().count() == 1;
@@ -203,8 +200,8 @@ fn rows_by_denial(entry: &PageEntry<'_>, name: &str) -> Rows {
     .collect()
 }
 
-/// A limit in words: `bucket 60/min burst 120 · per team · on POST /v1/images`. If it has several
-/// quotas, they are in a table below.
+/// Describes a limit, as in `bucket 60/min burst 120 · per team · on POST /v1/images`. Multiple
+/// quotas follow as a table.
 fn describe_limit(limit: &PageEntry<'_>, short_classes: &HashMap<&str, String>) -> String {
     let Some((quota, others)) = limit.settings.split_first() else { return String::new() };
     let is_table = quota.rows.iter().any(|row| !row.case.is_empty());
@@ -220,7 +217,7 @@ fn describe_limit(limit: &PageEntry<'_>, short_classes: &HashMap<&str, String>) 
     format!("{text}\n{}", format_columns(&rows))
 }
 
-/// The routes of classes that are short enough to stand for the class's name.
+/// Returns the routes of each class that is short enough to show inline.
 pub(super) fn short_classes<'p>(entries: &'p [PageEntry<'_>]) -> HashMap<&'p str, String> {
     let classes = entries.iter().filter(|entry| entry.section == PageSection::Class);
     classes
@@ -229,7 +226,7 @@ pub(super) fn short_classes<'p>(entries: &'p [PageEntry<'_>]) -> HashMap<&'p str
         .collect()
 }
 
-/// A setting in words, with the routes of short classes instead of their names.
+/// Describes a setting, replacing the names of short classes with their routes.
 pub(super) fn describe_setting(
     setting: &PageSetting,
     short_classes: &HashMap<&str, String>,
@@ -242,10 +239,9 @@ pub(super) fn describe_setting(
     format!("{} {}", setting.name, rows.collect::<Vec<_>>().join(", ")).trim().to_owned()
 }
 
-/// Names, each with a text.
 type Rows = Vec<(String, String)>;
 
-/// Writes texts beside their names. What does not fit on a line continues below.
+/// Formats names and texts as two aligned columns, wrapping the texts.
 pub(super) fn format_columns(rows: &[(String, String)]) -> String {
     let chars = |name: &str| name.chars().count();
     let widths = rows.iter().map(|(name, _)| chars(name)).filter(|width| *width <= NAME_CHARS_MAX);
@@ -272,8 +268,7 @@ pub(super) fn format_columns(rows: &[(String, String)]) -> String {
     out
 }
 
-/// Cuts a line into parts that are not too long, if possible after a comma or a dot. All parts are
-/// indented alike.
+/// Wraps `line`, preferably after a separator, and keeps its indentation. Words are never split.
 fn wrap(line: &str, chars_max: usize) -> Vec<String> {
     let text = line.trim_start();
     let indent = &line[..line.len() - text.len()];

@@ -1,5 +1,5 @@
-//! Each example must pass its own tests, and the tests must notice if any number in the policy
-//! changes by one.
+//! Checks that the example policies pass their own tests, and that those tests fail if any number
+//! in the policy changes by one.
 
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::test_effort::tiered;

@@ -1,4 +1,4 @@
-//! Operator changes of data format 2.
+//! Upgrades identities from data format 2, which stored them unhashed.
 
 use tollkeeper_engine::key::Seed;
 
@@ -6,7 +6,7 @@ use crate::operator::change::OperatorChange;
 use crate::runtime::identities::{Identity, IdentityHasher, is_hash};
 
 impl OperatorChange {
-    /// Converts a change of data format 2, which has the value of an identity in place of its hash.
+    /// Hashes the identity in a change of data format 2. Leaves any other change as it is.
     #[must_use]
     pub fn with_hashed_identity(mut self, seed: &Seed) -> Self {
         if let Self::PutIdentity(Identity { api, attribute, value, .. })

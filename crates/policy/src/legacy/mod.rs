@@ -1,4 +1,4 @@
-//! What only the data and the programs of old releases need.
+//! Compatibility with the data, policies and clients of earlier releases.
 
 mod format_2;
 

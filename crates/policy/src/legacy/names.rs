@@ -1,5 +1,5 @@
-//! What an edit does to one window of a limit, in the words of the release of format 2. Programs
-//! read them in `policy diff --json`.
+//! Describes a policy change per window, in the terms of the release with data format 2. Programs
+//! still read these fields from `policy diff --json`.
 
 use tollkeeper_engine::kinds::UNLIMITED;
 use tollkeeper_engine::quota::Quota;
@@ -9,22 +9,22 @@ use crate::describe::diff::Change;
 use crate::describe::entry::PageSection;
 use crate::runtime::limit::Limit;
 
-/// What becomes of the counters of one window.
+/// The effect of a policy change on the counters of one window.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WindowChange {
-    /// Name of the window; empty for kinds that have none.
+    /// Empty if this kind of limit has no windows.
     pub window: String,
-    /// Whether its counters keep their usage.
+    /// Whether the counters keep their usage.
     pub survives: bool,
-    /// If they do, what is different.
+    /// The settings that differ, if the counters survive.
     pub changed: Vec<String>,
-    /// If they start anew although both policies have the window, why.
+    /// Why the counters are reset, unless the window was simply added or removed.
     pub why: Option<String>,
 }
 
 impl WindowChange {
-    /// The window that a change affects most: one whose counters start anew, then one that is new
-    /// or gone, then one with other numbers. `None` if the change is not that of a limit.
+    /// Returns the most affected window: a reset one, or else an added or removed one, or else one
+    /// with different settings. Returns `None` if `change` is not about a limit.
     pub fn from_change(change: &Change, old: &Policy, new: &Policy) -> Option<Self> {
         if change.section != PageSection::Limit.name() {
             return None;
@@ -64,7 +64,7 @@ fn windows<'p>(policy: &'p Policy, change: &Change) -> Vec<&'p Limit> {
     limits.filter(|limit| *limit.name == change.name).collect()
 }
 
-/// Why a window has other counters. `None` if it is new.
+/// Returns why a window's counters are reset, or `None` if the window is new.
 fn reset_reason(before: &[&Limit], new: &Limit) -> Option<String> {
     let old = before.first()?;
     if old.kind() != new.kind() {
@@ -104,7 +104,6 @@ fn changed_settings(old: &Limit, new: &Limit) -> Vec<String> {
     found
 }
 
-/// The units of a window, for each entry of its tables.
 fn format_units(limit: &Limit) -> String {
     let number = |quota: &Quota| match quota.limit() {
         UNLIMITED => "unlimited".to_owned(),

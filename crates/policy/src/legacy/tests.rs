@@ -1,4 +1,4 @@
-//! Tests that policies may use the names that the release of format 2 allowed.
+//! Checks that names and settings that the release with data format 2 allowed keep their meaning.
 
 use crate::render_report;
 use crate::testing::{compile_text, errors_of};

@@ -1,23 +1,21 @@
-//! Which Lua scripts of Redis clients a node accepts.
+//! The allowlist of Lua scripts that Redis clients may run.
 
 use tollkeeper_engine::cold_sort::ColdSort;
 
-/// The SHA-1 hash of a script, in lower-case hexadecimal digits.
+/// A script's SHA-1, in lower-case hexadecimal.
 type Hash = [u8; 40];
 
-/// The Lua scripts that Redis clients may load and run. The known scripts need no Lua, so this does
-/// not concern them.
+/// The Lua scripts that Redis clients may load and run. Known scripts are exempt, because they run
+/// without Lua.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AllowedScripts {
-    /// Sorted. `None`: all scripts are allowed.
+    /// Sorted. `None` allows every script.
     allowlist: Option<Box<[Hash]>>,
 }
 
 impl AllowedScripts {
-    /// Reads `all`, `none`, or hashes with commas between them.
-    ///
-    /// # Errors
-    /// The part of the text that is not a hash.
+    /// Parses `all`, `none` or a comma-separated list of hashes. The error is the first invalid
+    /// item.
     pub fn parse(text: &str) -> Result<Self, &str> {
         let mut listed = match text.trim() {
             "all" => return Ok(Self::default()),
@@ -30,12 +28,12 @@ impl AllowedScripts {
         Ok(Self { allowlist: Some(listed.into()) })
     }
 
-    /// Whether the script with this hash is allowed. Its digits must be in lower case.
+    /// Returns whether the script is allowed. `hash` must be in lower case.
     pub fn allows(&self, hash: &[u8; 40]) -> bool {
         self.allowlist.as_ref().is_none_or(|allowlist| allowlist.binary_search(hash).is_ok())
     }
 
-    /// Whether no script is allowed.
+    /// Returns `true` if no script is allowed.
     pub fn is_disabled(&self) -> bool {
         self.allowlist.as_ref().is_some_and(|allowlist| allowlist.is_empty())
     }

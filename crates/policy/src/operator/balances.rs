@@ -1,7 +1,8 @@
-//! Prepaid limits as operators see them: which limits have balances, and how a customer is named.
+//! Finds the prepaid balance that an operator refers to.
 //!
-//! To grant credits, an operator names a customer by attributes, such as `account=acme`.
-//! [`PrepaidLimit::resolve_customer`] turns these into the key that requests of that customer charge.
+//! To grant credits, an operator identifies a customer by attributes, such as `account=acme`.
+//! [`PrepaidLimit::resolve_customer`] converts these to the key that the customer's requests
+//! charge.
 
 use alloc::collections::BTreeMap;
 
@@ -20,49 +21,40 @@ use crate::runtime::request::Request;
 use crate::runtime::subject::HASH;
 use crate::text::keywords::Mode;
 
-/// A prepaid limit of a policy.
 #[derive(Clone, Copy)]
 pub struct PrepaidLimit<'p> {
     policy: &'p Policy,
-    /// Its API.
     pub api: &'p Handle,
-    /// The limit itself.
     pub limit: &'p Limit,
 }
 
-/// Caller: the attributes do not name one customer.
+/// Why a set of attributes does not identify exactly one balance.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CustomerError {
-    /// They do not fit the limit's `per`.
+    /// The attributes do not match the limit's `per`.
     #[error("{0}")]
     Mismatch(OverrideError),
-    /// They fit several balances.
     #[error("this is not one customer: give one value for each of {0}")]
     Ambiguous(String),
-    /// This attribute has no value.
     #[error("`{0}` is empty")]
     Empty(String),
-    /// The value of this identity belongs to no account.
     #[error("this `{0}` is not recorded for any account: name the account")]
     NotRecorded(String),
-    /// A hash does not give the whole key.
+    /// A hash does not determine the whole key.
     #[error("a new grant needs the attributes of its customer, not `@hash`")]
     Hash,
 }
 
 impl Policy {
-    /// The prepaid limits of all APIs.
     pub fn prepaid_limits(&self) -> impl Iterator<Item = PrepaidLimit<'_>> {
         let prepaid = self.api_limits().filter(|(_, limit)| limit.is_prepaid());
         prepaid.map(move |(api, limit)| PrepaidLimit { policy: self, api, limit })
     }
 
-    /// The same, by their series.
     pub fn prepaid_by_series(&self) -> BTreeMap<SeriesId, PrepaidLimit<'_>> {
         self.prepaid_limits().map(|prepaid| (prepaid.limit.series(), prepaid)).collect()
     }
 
-    /// The level at which balances are low, for each limit that names one.
     pub fn low_balance_thresholds(&self) -> BTreeMap<SeriesId, u64> {
         self.prepaid_limits()
             .filter_map(|prepaid| {
@@ -73,16 +65,15 @@ impl Policy {
 }
 
 impl PrepaidLimit<'_> {
-    /// `API.LIMIT`.
+    /// Returns `API.LIMIT`.
     pub fn qualified_name(&self) -> String {
         format!("{}.{}", self.api.api(), self.limit.name)
     }
 
-    /// The key of a customer's balance, and the name that is stored with it. The attributes are
-    /// those of an override, but a recorded identity may stand for its account.
+    /// Returns the key of a customer's balance, and the name to store with it.
     ///
-    /// # Errors
-    /// See [`CustomerError`].
+    /// `attributes` are as in an override's key. If the limit is per account, a recorded identity
+    /// such as `api_key` may be given instead of the account.
     pub fn resolve_customer(
         &self,
         mut attributes: Vec<(String, String)>,
@@ -92,8 +83,6 @@ impl PrepaidLimit<'_> {
             return Err(CustomerError::Empty(name.clone()));
         }
 
-        // If the limit counts by account and the operator gave an identity such as `api_key`, that
-        // pair is replaced by the account that is recorded for it.
         let lacks_account =
             self.is_in_key(ACCOUNT) && attributes.iter().all(|(name, _)| name != ACCOUNT);
         let identity =
@@ -108,10 +97,7 @@ impl PrepaidLimit<'_> {
         Ok((self.key_of(&attributes)?, self.name_of(&attributes)))
     }
 
-    /// The key that has these values in the limit's `per`.
-    ///
-    /// # Errors
-    /// See [`CustomerError`].
+    /// Returns the key that has these values for the limit's `per`.
     pub fn key_of(&self, attributes: &[(String, String)]) -> Result<Key, CustomerError> {
         if attributes.iter().any(|(name, _)| name == HASH) {
             return Err(CustomerError::Hash);
@@ -139,8 +125,8 @@ impl PrepaidLimit<'_> {
         }
     }
 
-    /// The readable name that is stored with a balance. It has only the account, and the attributes
-    /// that may be logged and are not identities. Any other may be a secret.
+    /// Builds the readable name of a balance. It contains only the account, and loggable attributes
+    /// that are not identities, because any other attribute may be a secret.
     fn name_of(&self, attributes: &[(String, String)]) -> Box<[u8]> {
         let mut name = Vec::new();
         for (position, per) in (0..u16::BITS).zip(self.limit.keys.names()) {

@@ -1,5 +1,5 @@
-//! Changes that operators make while a policy is in force: overrides, identities, and counters set
-//! to a value. They are saved, and a cluster replicates them.
+//! The changes that operators make at run time, and their results. Changes are persisted, and
+//! replicated in a cluster.
 
 use tollkeeper_engine::billing::credits::{CreditChange, CreditChangeError, CreditChangeOutcome};
 use tollkeeper_engine::charge::{Charge, LimitId};
@@ -16,75 +16,66 @@ use crate::runtime::identities::{Account, Identities, Identity, is_account_recor
 use super::override_records::{OverrideRecord, OverrideRecords, layer_id, override_id};
 use super::principals::{Permissions, Principal, Principals};
 
-/// A change that an operator made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperatorChange {
-    /// An override was set. It replaces the one for the same limit and key in its layer.
+    /// Replaces any override for the same limit, key and layer.
     SetOverride(OverrideRecord),
-    /// The override for this limit and key was removed.
     RemoveOverride {
-        /// Name of the API.
         api: String,
-        /// Name of the limit, as it was when the override was set.
+        /// The limit's name at the time that the override was set.
         limit: String,
-        /// The key, sorted by name. `None` is every key.
+        /// Sorted by attribute. `None` means all keys.
         key: Option<Vec<(String, String)>>,
-        /// Who removed it, as the operator says.
+        /// Self-reported by the operator.
         author: String,
         /// See [`OverrideRecord::layer`].
         layer: u8,
     },
-    /// The account of an identity was recorded.
     PutIdentity(Identity),
-    /// An identity was removed.
     RemoveIdentity {
-        /// Name of the API.
         api: Box<str>,
-        /// The attribute.
         attribute: Box<str>,
-        /// The hash of its value.
+        /// The hash of the identity's value.
         value: Box<[u8]>,
     },
-    /// The usage of counters was set.
     SetCounters(SetCounters),
-    /// A principal was added, or replaced the one with its name.
+    /// Replaces any principal with the same name.
     PutPrincipal(Principal),
-    /// The principal with this name was removed.
     RemovePrincipal(Box<str>),
-    /// Changes of overrides, identities and accounts, all or none. It needs format 4.
+    /// Changes to overrides, identities and accounts, applied atomically. Requires data format 4.
     Batch(Vec<Self>),
-    /// Prepaid credits were granted, revoked or given up. It needs format 6.
+    /// Grants, revokes or deletes prepaid credits. Requires data format 6.
     Credits(CreditChanges),
 }
 
-/// Orders for prepaid credits. Each has its own outcome.
+/// Changes to prepaid credits, each of which succeeds or fails independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreditChanges {
-    /// The second of the calendar in which they were made. A cluster uses that of their entry.
+    /// When the changes were made, in seconds of calendar time. A cluster uses the time of the log
+    /// entry instead.
     pub at: u32,
     /// At most [`CreditChanges::MAX`].
     pub changes: Vec<CreditChange>,
 }
 
 impl CreditChanges {
-    /// The most orders of one change.
     pub const MAX: usize = 1024;
 }
 
-/// The most [weight](OperatorChange::weight) of a batch with several changes. Checks wait while a
-/// cluster applies one, which takes a millisecond or two.
+/// The maximum [weight](OperatorChange::weight) of a batch with more than one change. Checks wait
+/// while a cluster applies a batch, which takes a millisecond or two.
 const BATCH_WEIGHT_MAX: usize = 96 << 10;
 
-/// The weight of one identity or one counter, without its texts.
+/// The weight of one identity or counter, excluding its strings.
 const ENTRY_WEIGHT: usize = 160;
 
-/// The weight of one override, without its texts and counters.
+/// The weight of one override, excluding its strings and counters.
 const OVERRIDE_WEIGHT: usize = 512;
 
-/// The weight of one attribute in the key of a removed override, without its texts.
+/// The weight of one attribute in a removed override's key, excluding its strings.
 const ATTRIBUTE_WEIGHT: usize = 8;
 
-/// Joins changes, each with its weight, to batches in the same order.
+/// Groups changes, each paired with its weight, into batches of bounded weight, in order.
 pub fn batches(
     changes: impl IntoIterator<Item = (OperatorChange, usize)>,
 ) -> impl Iterator<Item = Vec<OperatorChange>> {
@@ -103,15 +94,16 @@ pub fn batches(
 }
 
 impl OperatorChange {
-    /// Whether it has an order for credits that 0.4.0 cannot read.
+    /// Returns whether this contains a credit change that release 0.4.0 cannot read.
     pub fn has_format_7_credit_changes(&self) -> bool {
         let Self::Credits(credits) = self else { return false };
         credits.changes.iter().any(CreditChange::needs_format_7)
     }
 
-    /// An estimate of the size and work of a change that concerns so many counters, by which
-    /// [`batches`] are cut. It exceeds the bytes of the change: an identity weighs 160 plus its
-    /// texts. A change of anything but an override or an identity weighs as much as a whole batch.
+    /// Estimates the size and work of a change that affects `counters` counters, for [`batches`].
+    ///
+    /// The weight exceeds the change's size in bytes. A change to anything but an override or an
+    /// identity weighs as much as a full batch.
     pub fn weight(&self, counters: usize) -> usize {
         let base = match self {
             Self::SetOverride(record) => OVERRIDE_WEIGHT + record.text_bytes(),
@@ -133,7 +125,7 @@ impl OperatorChange {
         base + ENTRY_WEIGHT * counters
     }
 
-    /// Whether it sets or removes the tier or another attribute of an account.
+    /// Returns whether this sets or removes an account's tier or another of its attributes.
     pub fn is_account_change(&self) -> bool {
         let (Self::PutIdentity(Identity { attribute, .. })
         | Self::RemoveIdentity { attribute, .. }) = self
@@ -143,17 +135,18 @@ impl OperatorChange {
         is_account_record(attribute)
     }
 
-    /// The changes of a batch, or else this one.
+    /// Returns the changes in a batch, or else this change alone.
     pub fn parts(&self) -> &[Self] {
         if let Self::Batch(changes) = self { changes } else { core::slice::from_ref(self) }
     }
 
-    /// Whether it stores a principal with the bit of this right.
+    /// Returns whether this stores a principal with the bit for `right`. A permission that is only
+    /// implied by `admin` does not count.
     pub fn grants_permission(&self, right: Permissions) -> bool {
         matches!(self, Self::PutPrincipal(principal) if principal.permissions.without_implied().contains(right))
     }
 
-    /// Whether it sets an override or a counter for a calendar quarter or year.
+    /// Returns whether this sets an override or a counter for a calendar quarter or year.
     pub fn has_long_period(&self) -> bool {
         self.parts().iter().any(|part| match part {
             Self::SetOverride(record) => record.has_long_period(),
@@ -164,7 +157,6 @@ impl OperatorChange {
         })
     }
 
-    /// Whether it sets or removes an override that is on top.
     pub fn is_stacked_override(&self) -> bool {
         self.parts().iter().any(|part| {
             matches!(
@@ -176,20 +168,18 @@ impl OperatorChange {
     }
 }
 
-/// What operators have recorded. A restart, or a node that joins, must know it again.
+/// The records that must be restored after a restart, and sent to a node that joins.
 #[derive(Clone, Debug, Default)]
 pub struct OperatorRecords {
-    /// All overrides.
     pub overrides: OverrideRecords,
-    /// All identities, and the tiers of accounts.
+    /// Also holds the tiers and attributes of accounts.
     pub identities: Identities,
-    /// All principals.
     pub principals: Principals,
 }
 
 impl OperatorRecords {
-    /// Records a change that was in force before. It must be valid, and is not checked again.
-    /// Counters and credits are not recorded here.
+    /// Reapplies a change that was accepted earlier, without validating it again. Counters and
+    /// credits are stored elsewhere, so changes to them are ignored.
     pub fn replay(&mut self, change: OperatorChange) {
         match change {
             OperatorChange::SetOverride(record) => _ = self.overrides.put(&record),
@@ -211,7 +201,8 @@ impl OperatorRecords {
         }
     }
 
-    /// The changes that lead to these records. Many come in batches, which take half the space.
+    /// Returns the changes that rebuild these records when replayed. Beyond the number that data
+    /// format 3 allows, records are batched, which halves their size.
     pub fn changes(&self) -> impl Iterator<Item = OperatorChange> {
         let overrides =
             self.overrides.oldest_first().map(|stored| OperatorChange::SetOverride(stored.record));
@@ -228,41 +219,33 @@ impl OperatorRecords {
     }
 }
 
-/// The result of a change, for whoever made it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChangeResult {
-    /// An override is in force, on this number of counters' limits.
+    /// The override's [`OverrideRecord::counter_count`].
     OverrideSet(usize),
-    /// Whether there was an override to remove.
+    /// Whether the override existed.
     OverrideRemoved(bool),
-    /// An identity is recorded.
     IdentityPut {
-        /// Name of the API.
         api: Box<str>,
-        /// The account that it belonged to before.
+        /// The account that the identity previously belonged to.
         before: Option<Account>,
     },
-    /// An identity is removed.
     IdentityRemoved {
-        /// Name of the API.
         api: Box<str>,
-        /// The account that it belonged to. `None`: it was not recorded.
+        /// `None` if the identity was not recorded.
         removed: Option<Account>,
     },
-    /// A principal is recorded. It replaced this one.
+    /// The principal that was replaced, if any.
     PrincipalPut(Option<Principal>),
-    /// This principal was removed. `None`: there was none.
+    /// `None` if the principal did not exist.
     PrincipalRemoved(Option<Principal>),
-    /// The result of each change of a batch.
     Batch(Vec<Self>),
-    /// The policy with this version is in force.
+    /// The version of the policy that is now active.
     Policy(u64),
-    /// The outcome of each order for credits.
     Credits(Vec<Result<CreditChangeOutcome, CreditChangeError>>),
 }
 
 impl ChangeResult {
-    /// Whether an override was set or removed.
     pub fn has_changed_overrides(&self) -> bool {
         match self {
             Self::Batch(results) => results.iter().any(Self::has_changed_overrides),
@@ -271,37 +254,29 @@ impl ChangeResult {
     }
 }
 
-/// Counters that were set to the same usage.
+/// A change that sets several counters to the same usage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetCounters {
-    /// When they were set.
     pub now: Now,
-    /// The units that they had used from then on.
     pub used: u64,
-    /// The id of the request, if the client may send it again.
+    /// The idempotency key, if the client may retry.
     pub id: Option<RequestId>,
-    /// The counters.
     pub counters: Vec<SetCounter>,
 }
 
-/// A counter that was set, with the quota that it had then.
+/// A counter to set, with the quota that it had when the change was made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetCounter {
-    /// The counter's key.
     pub key: Key,
-    /// The quota by which it was set.
     pub quota: Quota,
-    /// Name of the limit's API. Empty if the caller brought the limit.
+    /// Empty for an inline limit.
     pub api: Box<str>,
-    /// Name of the limit.
     pub limit: Box<str>,
-    /// Name of the window.
     pub window: Box<str>,
 }
 
 impl SetCounter {
-    /// The counter of a charge, with the names that `policy` gives to its limit. `None` for a
-    /// charge without a counter.
+    /// Returns `None` if the charge has no counter.
     pub fn from_charge(charge: &Charge, policy: &Policy) -> Option<Self> {
         if charge.quota.storage() == CounterStorage::None {
             return None;
@@ -318,8 +293,8 @@ impl SetCounter {
         })
     }
 
-    /// A charge that finds the counter under `policy`. If the policy does not have the limit any
-    /// more, the counter is kept with those of limits that callers bring, as in snapshots.
+    /// Returns a zero-cost charge that addresses the counter under `policy`. If the policy no
+    /// longer has the limit, the counter is treated as an inline limit's, as it is in snapshots.
     pub fn to_charge(&self, policy: &Policy) -> Charge {
         let is_same = |limit: &&LimitInfo| {
             (limit.kind, &*limit.api, &*limit.name, &*limit.window)

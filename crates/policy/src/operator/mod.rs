@@ -1,5 +1,5 @@
-//! What operators record and change while a policy is in force: overrides, principals, prepaid
-//! balances, and the scripts that Redis clients may run.
+//! What operators manage outside the policy: overrides, identities, principals, prepaid balances,
+//! and the scripts that Redis clients may run.
 
 pub(crate) mod allowed_scripts;
 pub(crate) mod balances;

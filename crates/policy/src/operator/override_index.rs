@@ -1,9 +1,11 @@
-//! The recorded overrides together with what they mean under one policy. A change of one override
-//! compiles only that one.
+//! Keeps the compiled overrides in sync with the override records.
 //!
-//! An operator records an override by names, such as "500/min on the limit `search` for
-//! `user=ann`". Requests look it up by the id of a limit and a hashed key, which depend on the
-//! policy. If a new policy has no limit `search`, the record stays but is *unfit*: not in force.
+//! An operator sets an override by name, such as "500/min on the limit `search` for `user=ann`".
+//! Requests look overrides up by limit id and hashed key, both of which depend on the policy.
+//! Changing one override recompiles only that override.
+//!
+//! If a new policy has no limit `search`, the record is *incompatible*: it is kept, but has no
+//! effect.
 
 use std::collections::BTreeSet;
 
@@ -17,27 +19,27 @@ use super::override_records::{
     sequence_key,
 };
 
-/// Overrides, compiled for a policy. Each method must get that same policy.
+/// Override records together with their compiled form for one policy. Every method must be passed
+/// that same policy.
 #[derive(Clone, Debug, Default)]
 pub struct OverrideIndex {
     records: OverrideRecords,
     compiled: Overrides,
-    /// The overrides that do not fit the policy, in the order in which they were set.
+    /// The records that do not compile against the policy, by sequence number.
     incompatible: Trie<OverrideId>,
-    /// The overrides that spell an address unusually, such as `2001:DB8::1` for `2001:db8::1`. Data
-    /// of format 3 can have them. Each is found by the id that the usual spelling would give it.
+    /// Overrides whose keys are not canonical, such as `2001:DB8::1` for `2001:db8::1`, by the id
+    /// that the canonical key would have. Data format 3 can contain such overrides.
     noncanonical: Trie<OverrideId>,
 }
 
 impl OverrideIndex {
-    /// Compiles all records. Those that do not fit the policy stay, but are not in force.
     pub fn new(records: &OverrideRecords, policy: &Policy) -> Self {
         let mut index = Self::default();
         index.sync_to(records, policy);
         index
     }
 
-    /// Replaces the records by a later version. Only what differs is compiled.
+    /// Replaces the records with a later version, and recompiles only those that differ.
     pub fn sync_to(&mut self, records: &OverrideRecords, policy: &Policy) {
         let before = core::mem::replace(&mut self.records, records.clone());
         before.for_each_difference(records, |stored| _ = self.deactivate(&stored, policy));
@@ -46,11 +48,13 @@ impl OverrideIndex {
         });
     }
 
-    /// Sets an override, in place of the one for the same limit and key. If two others name the
-    /// same counter, the later one counts. Returns [`OverrideRecord::counter_count`].
+    /// Sets an override, replacing any for the same limit, key and layer, and returns its
+    /// [`OverrideRecord::counter_count`]. If two different overrides target one counter, the later
+    /// one wins.
     ///
     /// # Errors
-    /// Why it does not fit the policy. It is recorded all the same.
+    ///
+    /// Fails if the override is incompatible with the policy. The override is recorded anyway.
     pub fn set(
         &mut self,
         record: &OverrideRecord,
@@ -63,13 +67,13 @@ impl OverrideIndex {
         self.activate(order, record, policy)
     }
 
-    /// Removes an override. Returns the number of its counters, or `None` if there was none.
+    /// Removes an override and returns its number of counters, or `None` if it does not exist.
     pub fn remove(&mut self, id: OverrideId, policy: &Policy) -> Option<usize> {
         let removed = self.records.remove(id)?;
         Some(self.deactivate(&removed, policy))
     }
 
-    /// Puts a recorded override in force. Returns the number of its counters.
+    /// Compiles a stored override, and returns its number of counters.
     fn activate(
         &mut self,
         order: u64,
@@ -91,7 +95,6 @@ impl OverrideIndex {
         Ok(targets.len())
     }
 
-    /// Undoes [`Self::activate`].
     fn deactivate(
         &mut self,
         StoredOverride { sequence, record }: &StoredOverride,
@@ -117,19 +120,17 @@ impl OverrideIndex {
         targets.len()
     }
 
-    /// The overrides as they were set.
     pub fn records(&self) -> &OverrideRecords {
         &self.records
     }
 
-    /// The overrides as requests find them.
     #[inline]
     pub fn compiled(&self) -> &Overrides {
         &self.compiled
     }
 
-    /// Why an override is not in force: it does not fit the policy, or a later one has its key in
-    /// another spelling.
+    /// Returns why `stored` has no effect: it is incompatible with the policy, or a later override
+    /// has another spelling of the same key. Returns `None` otherwise.
     pub fn inactive_reason(&self, stored: &StoredOverride, policy: &Policy) -> Option<String> {
         if self.incompatible.get(sequence_key(stored.sequence)).is_some() {
             return stored.record.counter_count(policy).err().map(|error| error.to_string());
@@ -141,7 +142,7 @@ impl OverrideIndex {
             return None;
         }
 
-        // The later one may be for fewer windows.
+        // A later override that covers fewer windows does not fully supersede this one.
         let later =
             self.noncanonical_aliases(usual).chain(self.records.get(usual)).find(|candidate| {
                 candidate.sequence > stored.sequence
@@ -150,20 +151,19 @@ impl OverrideIndex {
         Some(format!("the later override for {} has the same key", later.record.describe_key()))
     }
 
-    /// How many overrides do not fit the policy, and which.
+    /// Returns the number of incompatible overrides, and the overrides themselves, oldest first.
     pub fn incompatible(&self) -> (usize, impl Iterator<Item = StoredOverride>) {
         let incompatible =
             self.incompatible.iter_from(0).filter_map(|(_, id)| self.records.get(*id.first()?));
         (self.incompatible.len(), incompatible)
     }
 
-    /// The overrides that mean the same as the one with this id, but spell an address otherwise.
+    /// Returns the overrides whose keys are other spellings of the key with the id `usual`.
     pub fn noncanonical_aliases(&self, usual: OverrideId) -> impl Iterator<Item = StoredOverride> {
         self.noncanonical.get(usual).into_iter().flatten().filter_map(|id| self.records.get(*id))
     }
 
-    /// The most memory that they take. The result is the same for equal records under the same
-    /// policy.
+    /// Returns an upper bound on memory use, which depends only on the records and the policy.
     pub fn bytes(&self) -> u64 {
         self.records.bytes()
             + self.compiled.bytes()
@@ -171,19 +171,19 @@ impl OverrideIndex {
             + self.noncanonical.bytes()
     }
 
-    /// The most that an override with so many counters adds to [`OverrideIndex::bytes`].
+    /// Returns an upper bound on what an override with `counters` counters adds to [`Self::bytes`].
     pub fn bytes_of(record: &OverrideRecord, counters: usize) -> u64 {
         OverrideRecords::bytes_of(record) + counters as u64 * Overrides::COUNTER_BYTES
     }
 }
 
-/// The numbers of the windows that an override is for.
+/// Returns the limit ids of the windows that an override targets.
 fn windows(stored: &StoredOverride, policy: &Policy) -> BTreeSet<u16> {
     stored.record.targets(policy).iter().flatten().map(|target| target.limit.0).collect()
 }
 
-/// The id that an override would have with its addresses in their usual spelling, if that is
-/// another.
+/// Returns the id that `record` would have with a canonical key, or `None` if its key is already
+/// canonical.
 fn canonical_id(record: &OverrideRecord, policy: &Policy) -> Option<OverrideId> {
     let OverrideRecord { api, limit, key, .. } = record;
     let usual = policy.canonical_key(api, limit, key.as_deref()?);

@@ -1,4 +1,4 @@
-//! Warns of overrides that are valid, but probably do not do what their author means.
+//! Warnings about overrides that are valid but probably do not do what the operator intends.
 
 use tollkeeper_engine::charge::LimitId;
 
@@ -11,8 +11,8 @@ use crate::text::keywords::Mode;
 use super::override_records::{OverrideRecord, StoredOverride};
 
 impl OverrideRecord {
-    /// What its author probably does not mean. `earlier` are the overrides of the same limit and
-    /// key.
+    /// Returns all warnings as one message. `earlier` holds the existing overrides for the same
+    /// limit and key.
     pub fn warning(&self, policy: &Policy, earlier: &[StoredOverride]) -> Option<String> {
         let warnings = [
             self.wildcard_warning(policy),
@@ -22,7 +22,7 @@ impl OverrideRecord {
         warnings.into_iter().flatten().reduce(|first, second| format!("{first}; {second}"))
     }
 
-    /// Warns of a lower quota for a link whose next links cost the customer money.
+    /// Warns if a lower quota would only move usage to a billed limit later in a fallback chain.
     fn chain_warning(&self, policy: &Policy, earlier: &[StoredOverride]) -> Option<String> {
         let api = policy.find_handle(&self.api, None)?;
         for (index, limit) in (0..).zip(api.limits()) {
@@ -42,7 +42,8 @@ impl OverrideRecord {
         None
     }
 
-    /// Whether it gives a limit fewer units than the policy or an earlier override may have given.
+    /// Returns whether the override's quota for `limit` is below the policy's largest, or below
+    /// that of an earlier override.
     fn may_lower(&self, limit: &Limit, policy: &Policy, earlier: &[StoredOverride]) -> bool {
         let Some(units) = self.units_of(limit.id, policy) else { return false };
 
@@ -52,13 +53,13 @@ impl OverrideRecord {
         of_policy.chain(of_overrides).any(|before| units < before)
     }
 
-    /// The units of the quota that it gives a limit, unless it blocks.
+    /// Returns the quota that the override gives `limit`, or `None` if it sets none or blocks.
     fn units_of(&self, limit: LimitId, policy: &Policy) -> Option<u64> {
         let target = self.targets(policy).ok()?.into_iter().find(|target| target.limit == limit)?;
         target.value.quota.filter(|_| !target.value.blocks).map(|quota| quota.limit())
     }
 
-    /// Warns of a mode that lets requests pass which no total counts.
+    /// Warns if the override's mode would leave requests out of the usage totals.
     fn billing_warning(&self, policy: &Policy) -> Option<String> {
         let requests = match self.mode? {
             Mode::Off => "while it is off, these requests",
@@ -67,7 +68,7 @@ impl OverrideRecord {
         };
         let api = policy.find_handle(&self.api, None)?;
 
-        // A later link that is off lets nothing pass: its chain ends before it.
+        // Turning off a fallback limit admits no extra requests: the chain just ends before it.
         let limits = || (0..).zip(api.limits());
         let named = limits().filter(|(_, limit)| {
             !limit.chain.is_fallback && (self.limit == "*" || limit.is_named(&self.limit))
@@ -88,7 +89,7 @@ impl OverrideRecord {
         ))
     }
 
-    /// Warns of a `*` in a value that requests bring.
+    /// Warns of a `*` in a key's value, which is matched literally.
     fn wildcard_warning(&self, policy: &Policy) -> Option<String> {
         let mut starred = self.key.iter().flatten().filter(|(_, value)| value.contains('*'));
         let (name, _) = starred.find(|(name, _)| self.comes_from_requests(name, policy))?;
@@ -98,8 +99,8 @@ impl OverrideRecord {
         ))
     }
 
-    /// Whether requests bring the value of this attribute of the key. Otherwise the policy lists
-    /// it.
+    /// Returns whether the key's value for the attribute `name` comes from the request, rather than
+    /// from a list in the policy.
     fn comes_from_requests(&self, name: &str, policy: &Policy) -> bool {
         let limits = policy.find_handle(&self.api, None).into_iter().flat_map(|api| api.limits());
         let limits = limits.filter(|limit| limit.is_named(&self.limit));

@@ -1,51 +1,49 @@
-//! Principals: the clients that an operator knows by name, and what each of them may do. Frontends
-//! find out who a client is.
+//! Principals: named clients, with their credentials and permissions. The frontends authenticate
+//! clients against these records.
 
 use core::fmt;
 
 use crate::maxima::PRINCIPAL_APIS_MAX;
 
-/// The principal that stands for clients without a token.
+/// The name of the principal for clients without a token.
 pub const ANONYMOUS: &str = "anonymous";
 
-/// The fewest bytes of a token. A shorter one could be guessed.
+/// A shorter token could be guessed.
 const TOKEN_BYTES_MIN: usize = 16;
 
-/// The most bytes of a principal's name. That is the length of a DNS label, so the name fits into a
-/// certificate.
+/// The length of a DNS label, so that a principal's name fits in a certificate.
 const NAME_BYTES_MAX: usize = 63;
 
-/// The SHA-256 hash of a token. Only this is stored.
+/// The SHA-256 hash of a token. The token itself is never stored.
 pub type TokenHash = [u8; 32];
 
-/// What a client may do. The first six bits are those of the binary protocol.
+/// A set of permissions. The low six bits are the same as in the binary protocol.
 ///
-/// `admin` includes `scripts` and `credits`, because an administrator could give itself those
-/// rights. So they are not written beside `admin`, as bits or as names. That keeps `all` readable
-/// for nodes and commands that know only six rights.
+/// `admin` implies `scripts` and `credits`, because an administrator could grant itself both.
+/// Implied permissions are omitted when a set is written as bits or names, so nodes and commands
+/// that know only six permissions can still read `all`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Permissions(u8);
 
 impl Permissions {
-    /// Nothing.
     pub const NONE: Self = Self(0);
-    /// Check requests, which charges counters.
+    /// Allows checks, which charge counters.
     pub const CHECK: Self = Self(1);
-    /// Peek, and ask what was used.
+    /// Allows peeking and querying usage.
     pub const PEEK: Self = Self(1 << 1);
-    /// Send inline limits with a request. The request itself needs its own right too.
+    /// Allows inline limits in a request. The request also needs its own permission.
     pub const INLINE: Self = Self(1 << 2);
-    /// Release and renew permits.
+    /// Allows releasing and renewing permits.
     pub const PERMITS: Self = Self(1 << 3);
-    /// Change what was used.
+    /// Allows changing usage.
     pub const ADJUST: Self = Self(1 << 4);
-    /// Change the server, and see customers' keys.
+    /// Allows changing the server, and reading customers' keys.
     pub const ADMIN: Self = Self(1 << 5);
-    /// Send Lua scripts to the Redis port, and remove them. To run one needs other rights.
+    /// Allows loading and removing Lua scripts on the Redis port. Running a script needs other
+    /// permissions.
     pub const SCRIPTS: Self = Self(1 << 6);
-    /// Grant and revoke prepaid credits, and read statements.
+    /// Allows granting and revoking prepaid credits, and reading statements.
     pub const CREDITS: Self = Self(1 << 7);
-    /// Everything.
     pub const ALL: Self = Self(0xFF);
 
     const IMPLIED_BY_ADMIN: Self = Self::SCRIPTS.union(Self::CREDITS);
@@ -61,46 +59,38 @@ impl Permissions {
         ("admin", Self::ADMIN),
     ];
 
-    /// The bits that are written.
+    /// Returns the serialized form, which omits implied permissions.
     pub const fn bits(self) -> u8 {
         self.without_implied().0
     }
 
-    /// These rights except those that others of them include.
     pub const fn without_implied(self) -> Self {
         if self.contains(Self::ADMIN) { self.difference(Self::IMPLIED_BY_ADMIN) } else { self }
     }
 
-    /// These rights and those that they include.
     const fn with_implied(self) -> Self {
         if self.contains(Self::ADMIN) { self.union(Self::IMPLIED_BY_ADMIN) } else { self }
     }
 
-    /// The rights with these bits. `None`: a bit has no meaning.
+    /// Restores a set from [`Self::bits`]. Returns `None` if an undefined bit is set.
     pub fn from_bits(bits: u8) -> Option<Self> {
         Some(Self(bits).with_implied()).filter(|permissions| Self::ALL.contains(*permissions))
     }
 
-    /// Whether it includes all rights in `needed`.
     #[inline]
     pub const fn contains(self, needed: Self) -> bool {
         self.0 & needed.0 == needed.0
     }
 
-    /// These rights and more.
     pub const fn union(self, more: Self) -> Self {
         Self(self.0 | more.0)
     }
 
-    /// These rights except some.
     pub const fn difference(self, some: Self) -> Self {
         Self(self.0 & !some.0)
     }
 
-    /// Reads names with commas between them, or `all`.
-    ///
-    /// # Errors
-    /// A name is unknown. The text lists the known ones.
+    /// Parses a comma-separated list of permission names, or `all`.
     pub fn parse(text: &str) -> Result<Self, PrincipalError> {
         let mut permissions = Self::NONE;
         for name in text.split(',').map(str::trim) {
@@ -112,7 +102,6 @@ impl Permissions {
         Ok(permissions)
     }
 
-    /// Every name that [`Self::parse`] accepts, with its rights.
     fn by_name() -> impl Iterator<Item = (&'static str, Self)> {
         Self::NAMES.into_iter().chain([("all", Self::ALL)])
     }
@@ -129,24 +118,18 @@ impl fmt::Display for Permissions {
     }
 }
 
-/// A client, and what it may do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Principal {
-    /// Its name. A certificate of our CA with this name belongs to it.
+    /// A certificate with this name from the cluster's CA authenticates the principal.
     pub name: Box<str>,
-    /// The hash of its token, if it has one.
     pub token: Option<TokenHash>,
-    /// What it may do.
     pub permissions: Permissions,
-    /// The APIs that it may use. If the list is empty, it may use all.
+    /// The APIs that the principal may use. Empty means all.
     pub apis: Box<[Box<str>]>,
 }
 
 impl Principal {
-    /// Checks what does not depend on the policy.
-    ///
-    /// # Errors
-    /// The name is not allowed, or there are too many APIs.
+    /// Checks the name and the number of APIs, neither of which depends on the policy.
     pub fn validate(&self) -> Result<(), PrincipalError> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         if !(1..=NAME_BYTES_MAX).contains(&self.name.len()) || !self.name.bytes().all(is_allowed) {
@@ -160,40 +143,35 @@ impl Principal {
         Ok(())
     }
 
-    /// Whether it has a list of APIs together with `admin`, which no list can confine. Earlier
-    /// releases have stored such principals.
+    /// Returns whether the principal has both `admin` and a list of APIs, although no list can
+    /// restrict an administrator. Earlier releases stored such principals.
     pub fn is_admin_with_api_list(&self) -> bool {
         !self.apis.is_empty() && self.permissions.contains(Permissions::ADMIN)
     }
 }
 
-/// What is wrong with a principal, its rights or its token.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PrincipalError {
-    /// No right has this name.
     #[error("a right must be one of {known}, but is `{0}`", known = Permissions::list_of_names())]
     UnknownPermission(String),
-    /// The name would not fit into a certificate.
     #[error(
         "the name of a principal must have 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` or `.`"
     )]
     InvalidName,
-    /// The list of APIs has this length.
     #[error(
         "a principal may have at most {PRINCIPAL_APIS_MAX} APIs, but has {0}; without a list it \
          may use all"
     )]
     TooManyApis(usize),
-    /// A new principal [escapes its APIs](Principal::is_admin_with_api_list).
+    /// A new principal has [both `admin` and a list of APIs](Principal::is_admin_with_api_list).
     #[error(
         "the right `admin`, which `all` includes, cannot be confined to an API; the rights that can \
          are check, peek, permits, adjust and credits"
     )]
     AdminWithApiList,
-    /// A token of this many bytes could be guessed.
     #[error("a token must have at least {TOKEN_BYTES_MIN} bytes, but has {0}")]
     TokenTooShort(usize),
-    /// The token could not be sent in a header.
+    /// The token could not be sent in an HTTP header.
     #[error("the token has characters other than visible ASCII")]
     TokenNotVisibleAscii,
 }
@@ -203,22 +181,18 @@ pub enum PrincipalError {
 pub struct Principals(Vec<Principal>);
 
 impl Principals {
-    /// All of them.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Principal> {
         self.0.iter()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether one of them has a token.
     pub fn have_tokens(&self) -> bool {
         self.0.iter().any(|principal| principal.token.is_some())
     }
 
-    /// Whether one of them may change the others.
     pub fn have_admin(&self) -> bool {
         self.0.iter().any(|principal| principal.permissions.contains(Permissions::ADMIN))
     }
@@ -227,12 +201,12 @@ impl Principals {
         self.0.binary_search_by(|principal| (*principal.name).cmp(name))
     }
 
-    /// The principal with this name.
     pub fn find_by_name(&self, name: &str) -> Option<&Principal> {
         self.position(name).ok().map(|position| &self.0[position])
     }
 
-    /// The principal with this token. The time that it takes does not depend on the token.
+    /// Returns the principal with this token. Never stops early, so the time taken does not depend
+    /// on the token.
     pub fn find_by_token(&self, token: &TokenHash) -> Option<&Principal> {
         let mut found = None;
         for principal in &self.0 {
@@ -243,7 +217,7 @@ impl Principals {
         found
     }
 
-    /// Adds a principal. Returns the one that it replaces, if the name was taken.
+    /// Adds a principal, and returns the one with the same name that it replaces.
     pub fn put(&mut self, principal: Principal) -> Option<Principal> {
         match self.position(&principal.name) {
             Ok(position) => Some(core::mem::replace(&mut self.0[position], principal)),
@@ -254,7 +228,6 @@ impl Principals {
         }
     }
 
-    /// Removes a principal.
     pub fn remove(&mut self, name: &str) -> Option<Principal> {
         self.position(name).ok().map(|position| self.0.remove(position))
     }
@@ -270,15 +243,12 @@ impl FromIterator<Principal> for Principals {
     }
 }
 
-/// Compares in constant time.
 fn constant_time_eq(a: &TokenHash, b: &TokenHash) -> bool {
     a.iter().zip(b).fold(0, |all, (a, b)| core::hint::black_box(all | (a ^ b))) == 0
 }
 
-/// Reads the text of a file with a token.
-///
-/// # Errors
-/// The token is too short, or cannot be sent in a header.
+/// Trims the contents of a token file, and checks that the token is long enough and can be sent in
+/// a header.
 pub fn parse_token(text: &str) -> Result<&str, PrincipalError> {
     let token = text.trim();
     let bytes = token.len();

@@ -1,23 +1,23 @@
-//! Answers requests from the tables that a policy was compiled to.
+//! Serves requests from the tables of a compiled policy.
 //!
 //! A `Handle` is one API or class. For each request, `resolve` finds the limits that apply,
-//! `charge` computes what each of them charges, and `render` writes the HTTP reply to the engine's
-//! decision. `explain` and `usage` answer people from the same tables.
+//! `charge` computes each limit's charge, and `render` turns the engine's decision into an HTTP
+//! reply. `explain` and `usage` serve operators' queries from the same tables.
 //!
-//! Each module below imports only those above it.
+//! Each module imports only the modules listed above it.
 //!
 //! | module | contents |
 //! | --- | --- |
-//! | [`collections`] | data structures that know nothing about policies |
+//! | [`collections`] | data structures that are independent of policies |
 //! | [`attributes`] | a request, its attributes and its account |
 //! | [`matching`] | routes, conditions and rules |
 //! | [`limit`] | one limit: its key, quota, cost, overrides and charge |
-//! | [`templates`] | templates for the headers and bodies of replies |
+//! | [`templates`] | templates for reply headers and bodies |
 //! | [`handle`] | the compiled tables of one API or class |
 //! | [`resolving`] | from a request to its charges |
 //! | [`render`] | from a decision to its reply |
-//! | [`inspect`] | queries of operators |
-//! | [`billing`] | chains, payments and totals, which a plain rate-limit check does not need |
+//! | [`inspect`] | operators' queries |
+//! | [`billing`] | fallback chains, payments and totals, which a plain check does not need |
 
 pub(crate) mod collections;
 
@@ -39,7 +39,7 @@ pub(crate) mod inspect;
 
 pub(crate) mod billing;
 
-// The modules that the rest of the crate uses.
+// Short paths for the rest of the crate.
 pub(crate) use attributes::{address, identities, request, resolved};
 pub(crate) use collections::{bit_set, bytes, trie};
 pub(crate) use handle::{

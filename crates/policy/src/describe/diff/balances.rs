@@ -1,7 +1,7 @@
-//! Says what a new policy does to prepaid balances, which `was` can carry to another name.
+//! Reports whether prepaid balances survive a policy change.
 //!
-//! If `credits` is renamed to `wallet` with `was = "credits"`, then `wallet` is the *heir* of its
-//! balances. Without `was`, no limit can reach them: they are *orphaned*.
+//! If `credits` is renamed to `wallet` with `was = "credits"`, then `wallet` inherits the balances.
+//! Without `was`, no limit can reach the balances, and they are orphaned.
 
 use crate::compiled::Policy;
 use crate::describe::entry::PageSection;
@@ -11,7 +11,8 @@ use super::{Change, CounterEffect};
 const ORPHANED: &str = "warning: this orphans its balances, so a server that has some refuses the \
                         policy; keep `per` and `meter`, and give a renamed limit `was`";
 
-/// Warns of balances that no limit takes over, and marks the others as kept.
+/// Marks each prepaid limit as keeping its balances if a new limit inherits them, and adds a
+/// warning otherwise.
 pub(super) fn annotate(old: &Policy, new: &Policy, changes: &mut [Change]) {
     for (api, limit) in old.api_limits().filter(|(_, limit)| limit.is_prepaid()) {
         let handle = new.find_handle(api.api(), None);

@@ -1,19 +1,20 @@
-//! Says in words how one setting differs between two policies.
+//! Describes the change to one setting in a short phrase.
 
 use std::collections::HashMap;
 
 use crate::describe::entry::{PageSetting, Row};
 
-/// The most characters of one setting of an entry that is new or gone.
+/// A longer description of a setting is truncated.
 pub(super) const PHRASE_CHARS_MAX: usize = 300;
 
-/// Texts up to this length are shown whole if they change.
+/// A longer value is cut down to the part that changed.
 const UNABRIDGED_CHARS_MAX: usize = 60;
 
-/// Characters that are shown around the part of a long text that changed.
+/// How many unchanged characters are shown on each side of a change.
 const CONTEXT_CHARS: usize = 15;
 
-/// How a setting differs: `status 429 → 403`. `None` if it does not.
+/// Describes how a setting differs, as in `status 429 → 403`. Returns `None` if it is unchanged,
+/// ignoring the order of rows.
 pub(super) fn difference(old: &PageSetting, new: &PageSetting) -> Option<String> {
     if old.name != new.name {
         return Some(format_change(&old.describe(), &new.describe()));
@@ -34,7 +35,6 @@ pub(super) fn difference(old: &PageSetting, new: &PageSetting) -> Option<String>
     Some(format!("{} {changes}", new.name).trim_start().to_owned())
 }
 
-/// A phrase for each row that is new, different or gone.
 fn row_changes(old: &[Row], new: &[Row]) -> Vec<String> {
     let before = by_case(old);
     let after = by_case(new);
@@ -61,7 +61,7 @@ fn by_case(rows: &[Row]) -> HashMap<&str, &str> {
     rows.iter().map(|row| (&*row.case, &*row.value)).collect()
 }
 
-/// `old → new`. Of long texts, it is only the part that differs.
+/// Formats `old → new`. Long texts are cut down to the part that differs.
 fn format_change(old: &str, new: &str) -> String {
     let count = |text: &str| text.chars().count();
     let shortest = count(old).min(count(new));
@@ -83,7 +83,8 @@ fn format_change(old: &str, new: &str) -> String {
     format!("{} → {}", changed(old), changed(new))
 }
 
-/// Some characters of a text, with `…` where something is left out. Control characters are escaped.
+/// Returns up to `chars` characters starting at `from`, with control characters escaped and `…`
+/// marking omissions.
 pub(super) fn excerpt(text: &str, from: usize, chars: usize) -> String {
     let mut out = String::new();
     if from > 0 {

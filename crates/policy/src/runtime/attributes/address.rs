@@ -1,34 +1,35 @@
-//! IP addresses in keys and conditions. An address counts as the same however it is written.
+//! Parses and canonicalizes IP addresses, so that every spelling of an address gets the same
+//! counter.
 
 use core::fmt::{self, Write};
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Length of the longest address in a key.
+/// The maximum length of an address as `encode_key` writes it.
 pub(crate) const KEY_BYTES: usize = 17;
 
-/// The attribute that is always an address.
+/// The attribute that holds the client's address.
 pub(crate) const IP: &str = "ip";
 
-/// The value of `ip` where a frontend could not find out the client's address. No key takes it.
+/// The value of `ip` if a frontend cannot determine the client's address. It is never valid in a
+/// key.
 pub const UNKNOWN_ADDRESS: &[u8] = b"(not an address)";
 
-/// Length of the longest address in its usual spelling.
+/// The maximum length of an address in canonical text form.
 pub(crate) const TEXT_BYTES: usize = 39;
 
-/// The bits of a whole IPv4 address.
 pub(crate) const IPV4_BITS: u8 = 32;
 
 const IPV6_BITS: u8 = 128;
 
-/// The well-known prefix of NAT64 (RFC 6052): `64:ff9b::/96`.
+/// The well-known NAT64 prefix, `64:ff9b::/96` (RFC 6052).
 const NAT64_PREFIX: [u8; 12] = [0, 0x64, 0xff, 0x9b, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// Reads an address. IPv4 within IPv6 becomes IPv4, whether it is mapped or from NAT64.
+/// Parses an address, and converts IPv4-mapped and NAT64 addresses to IPv4.
 pub(crate) fn parse(value: &[u8]) -> Option<IpAddr> {
     parse_address(value).map(unwrap_ipv4)
 }
 
-/// Reads an address, with or without outer spaces, brackets, a zone and a port.
+/// Parses an address, ignoring surrounding whitespace, brackets, a zone and a port.
 pub fn parse_address(value: &[u8]) -> Option<IpAddr> {
     let text = core::str::from_utf8(value.trim_ascii()).ok()?;
     if let Some(address) = parse_without_port(text) {
@@ -48,15 +49,16 @@ fn parse_without_port(text: &str) -> Option<IpAddr> {
     }
 }
 
-/// Whether a text can be the zone of an IPv6 address, such as `eth0` in `fe80::1%eth0`.
+/// Returns whether `text` can be an IPv6 zone, such as `eth0` in `fe80::1%eth0`.
 fn is_zone(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic() && !b",[]".contains(&byte))
 }
 
-/// The usual spelling of an address (RFC 5952). Any other value stays as it is.
+/// Returns the canonical text of an address (RFC 5952), or `value` unchanged if it is not an
+/// address.
 #[inline]
 pub(crate) fn canonicalize<'a>(value: &'a [u8], out: &'a mut [u8; TEXT_BYTES]) -> &'a [u8] {
-    // Digits and dots are IPv4 in its only plain spelling, or no address.
+    // A value of digits and dots is either canonical IPv4 already, or not an address.
     if value.iter().all(|byte| (b'.'..=b'9').contains(byte)) {
         value
     } else {
@@ -74,7 +76,7 @@ fn write_canonical<'a>(value: &'a [u8], out: &'a mut [u8; TEXT_BYTES]) -> &'a [u
     &out[..length]
 }
 
-/// The rest of a buffer that is being filled with text.
+/// The unwritten remainder of a buffer.
 struct SliceWriter<'a>(&'a mut [u8]);
 
 impl Write for SliceWriter<'_> {
@@ -94,14 +96,14 @@ fn unwrap_ipv4(address: IpAddr) -> IpAddr {
     if prefix == NAT64_PREFIX { Ipv4Addr::new(a, b, c, d).into() } else { address }
 }
 
-/// How many bits of an address are part of a key, from the first on.
+/// The prefix lengths by which addresses are grouped into keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct KeyBits {
     pub(crate) v4: u8,
     pub(crate) v6: u8,
 }
 
-/// Writes an address as keys have it: the version of IP, and then the bytes of its network.
+/// Encodes an address for a key: the IP version as one byte, then the masked address.
 pub(crate) fn encode_key(address: IpAddr, bits: KeyBits, out: &mut [u8; KEY_BYTES]) -> &[u8] {
     match address {
         IpAddr::V4(v4) => {
@@ -117,7 +119,8 @@ pub(crate) fn encode_key(address: IpAddr, bits: KeyBits, out: &mut [u8; KEY_BYTE
     }
 }
 
-/// The network that a key has for an address, or the address if the key has all of it.
+/// Formats the network that `address` is keyed by, or the bare address if the key uses all its
+/// bits.
 pub(crate) fn network_text(address: IpAddr, bits: KeyBits) -> String {
     match address {
         IpAddr::V4(v4) if bits.v4 < IPV4_BITS => {
@@ -140,7 +143,6 @@ fn masked_v6(address: Ipv6Addr, prefix: u8) -> u128 {
     u128::from(address) & mask
 }
 
-/// A network, such as `10.0.0.0/8` or `2001:db8::/32`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct IpNetwork {
     pub(crate) address: IpAddr,
@@ -148,7 +150,6 @@ pub(crate) struct IpNetwork {
 }
 
 impl IpNetwork {
-    /// Reads a network. `None` if the text is not one.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (address, prefix) = text.split_once('/')?;
 
@@ -158,7 +159,7 @@ impl IpNetwork {
         (prefix <= bits).then_some(Self { address, prefix })
     }
 
-    /// Whether `value` is an address in this network, or the network itself.
+    /// Returns whether `value` is an address in this network, or the network itself.
     pub(crate) fn matches(&self, value: &[u8]) -> bool {
         match (parse(value), self.address) {
             (Some(IpAddr::V4(found)), IpAddr::V4(net)) => {
@@ -167,7 +168,7 @@ impl IpNetwork {
             (Some(IpAddr::V6(found)), IpAddr::V6(net)) => {
                 masked_v6(found, self.prefix) == masked_v6(net, self.prefix)
             }
-            // Envoy's `masked_remote_address` is a network.
+            // Envoy's `masked_remote_address` sends a network instead of an address.
             (None, _) => core::str::from_utf8(value).ok().and_then(Self::parse) == Some(*self),
             _ => false,
         }

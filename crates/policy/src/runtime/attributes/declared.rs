@@ -1,8 +1,8 @@
-//! An attribute that the policy declares: how its value is found, and put into normal form.
+//! Extracts and normalizes the value of an attribute that the policy declares.
 //!
-//! Take an attribute from the query parameter `user` that ignores case. Both `?user=Ann` and
-//! `?user=Ann&user=ann` give `ann`. But `?user=ann&user=bob` is [`Indeterminate`], and a marker takes the
-//! place of the value.
+//! For a case-insensitive attribute from the query parameter `user`, both `?user=Ann` and
+//! `?user=Ann&user=ann` give `ann`. `?user=ann&user=bob` is [`Indeterminate`], and gives a marker
+//! instead of a value.
 
 use crate::text::attribute::{AttributeText, Origin};
 
@@ -10,20 +10,20 @@ use super::extract::{
     Indeterminate, LIST_SEPARATOR, ValueSink, Visibility, case, host, pairs, token,
 };
 
-/// What a request has for one attribute.
+/// The parts of a request from which one attribute can be read.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RawAttribute<'a> {
-    /// The value, if the caller names it.
+    /// The value, if the caller supplies it directly. It takes precedence over the other fields.
     pub(crate) value: Option<&'a [u8]>,
-    /// What the caller sent as [`Origin::carrier`].
+    /// The query, cookies, host or `Authorization` header to extract from. See [`Origin::carrier`].
     pub(crate) carrier: Option<&'a [u8]>,
-    /// The path with its query.
+    /// The path, including its query.
     pub(crate) target: Option<&'a [u8]>,
 }
 
 impl AttributeText {
-    /// Appends the value in normal form, or the [marker](Indeterminate::marker) of why it is unclear.
-    /// Returns whether the request has the attribute.
+    /// Appends the attribute's normalized value to `out`, or a marker if the value is
+    /// indeterminate. Returns `false` if the attribute is absent.
     pub(crate) fn write(
         &self,
         raw: RawAttribute<'_>,
@@ -64,14 +64,14 @@ impl AttributeText {
         true
     }
 
-    /// A value that somebody names, in normal form. What is not a host, such as the key `API.*` of
-    /// a table, is only put into lower case.
+    /// Normalizes a value that is given explicitly. A value that cannot be normalized, such as the
+    /// table key `API.*` for a host, is only converted to lower case.
     pub(crate) fn normalized(&self, value: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
         self.normalize(value, &mut out).map_or_else(|_| value.to_ascii_lowercase(), |()| out)
     }
 
-    /// Whether a request can have this value.
+    /// Returns whether a request can have this value after normalization.
     pub(crate) fn is_normalized(&self, value: &[u8]) -> bool {
         let mut out = Vec::new();
         self.normalize(value, &mut out).is_ok() && out == value
@@ -91,7 +91,7 @@ impl AttributeText {
         }
 
         let carrier = raw.carrier.unwrap_or_default();
-        // A gateway sends a marker for what is too long for its protocol.
+        // A gateway sends a marker in place of a carrier that is too long for its protocol.
         if let Some(indeterminate) = Indeterminate::from_marker(carrier) {
             return Err(indeterminate);
         }
@@ -114,7 +114,7 @@ impl AttributeText {
             Some(Origin::Bearer) => token::find_bearer(carrier)?
                 .map_or(Ok(()), |token| found(token, Visibility::AllServers)),
             Some(Origin::Host) if carrier.is_empty() => Ok(()),
-            // A proxy may append its host to the one that its client has sent.
+            // A proxy may append its own host to the one that the client sent.
             Some(Origin::Host) => carrier
                 .split(|byte| *byte == b',')
                 .try_for_each(|host| found(host, Visibility::AllServers)),
@@ -137,8 +137,8 @@ fn is_list(value: &[u8]) -> bool {
     Indeterminate::from_marker(value) == Some(Indeterminate::List)
 }
 
-/// Merges the value after `end` with what was found before, at `start..end`. It must be the same
-/// again, or the next entry of a list.
+/// Merges the new value `out[end..]` into the earlier value `out[start..end]`. The new value must
+/// be a duplicate or the next entry of a list.
 fn merge_with_earlier(
     out: &mut Vec<u8>,
     start: usize,
@@ -155,7 +155,7 @@ fn merge_with_earlier(
     }
 }
 
-/// Makes one list of the value or list at `start..end`, and the value after it.
+/// Joins the value or list `out[start..end]` and the value after it into one list.
 fn extend_list(out: &mut Vec<u8>, start: usize, end: usize) -> Result<(), Indeterminate> {
     let marker = Indeterminate::List.marker();
     let is_new = !out[start..end].starts_with(marker);

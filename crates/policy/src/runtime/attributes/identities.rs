@@ -1,14 +1,14 @@
-//! Identities: which account an API key, a session or a bot user belongs to, and which tier an
-//! account has.
+//! Maps identities, such as API keys, sessions and bot users, to accounts, and accounts to tiers.
 //!
-//! An account's tier is recorded as an identity of the attribute [`ACCOUNT`], whose value is the
-//! account's name. No policy can give that attribute to other identities. Each other attribute of
-//! an account is recorded in the same way under a name of its own, see [`account_record_name`]. So to set
-//! one never touches another.
+//! All records have the form of an [`Identity`], and are distinguished by their attribute name:
 //!
-//! A [transition](crate::runtime::limit::transition) is recorded under the name of its calendar,
-//! and the hash that the account has for the anchor, or else for the zone. So a check finds it
-//! without another hash.
+//! - An account's tier is recorded under [`ACCOUNT`], with the account's name as the value. No
+//!   policy can use that attribute for other identities.
+//! - Each other attribute of an account has its own [record name](account_record_name), so setting
+//!   one never affects another.
+//! - A [transition](crate::runtime::limit::transition) is recorded under the name of its calendar.
+//!   It reuses the account's hash for the anchor attribute, or else for the time zone attribute, so
+//!   a check needs no second hash to find it.
 
 use std::sync::Arc;
 
@@ -22,48 +22,48 @@ use crate::runtime::collections::trie::Trie;
 
 use super::address::{self, TEXT_BYTES};
 
-/// The attribute that names the account, if the API maps identities to accounts.
+/// The attribute that holds the account, in an API that maps identities to accounts.
 pub const ACCOUNT: &str = "account";
 
-/// Begins the names under which attributes of accounts are recorded. No attribute has a colon.
+/// Attribute names cannot contain a colon, so prefixed names never collide with them.
 const ACCOUNT_ATTRIBUTE_PREFIX: &str = "account:";
 
-/// The name under which an attribute of accounts is recorded. The value stands in
-/// [`Account::tier`].
+/// Returns the name under which an account attribute is recorded. Such a record stores the
+/// attribute's value in [`Account::tier`].
 pub fn account_record_name(attribute: &str) -> String {
     format!("{ACCOUNT_ATTRIBUTE_PREFIX}{attribute}")
 }
 
-/// The attribute of accounts that is recorded under this name, if it is one.
+/// Reverses [`account_record_name`]. Returns `None` for any other name.
 pub fn account_attribute(recorded: &str) -> Option<&str> {
     recorded.strip_prefix(ACCOUNT_ATTRIBUTE_PREFIX)
 }
 
-/// Begins the names under which transitions are recorded.
 pub(crate) const TRANSITION_PREFIX: &str = "windows:";
 
-/// Whether the records under this name say how accounts get from old calendar windows to new ones.
+/// Returns whether the records under this name describe how accounts move from old calendar windows
+/// to new ones.
 pub fn is_transition(recorded: &str) -> bool {
     recorded.starts_with(TRANSITION_PREFIX)
 }
 
-/// Whether the records under this name are about accounts, and not about identities.
+/// Returns whether the records under this name describe accounts rather than identities.
 pub fn is_account_record(recorded: &str) -> bool {
     recorded == ACCOUNT || account_attribute(recorded).is_some() || is_transition(recorded)
 }
 
-/// Whether a text is what databases write for no value.
+/// Returns whether `text` is how a database writes a missing value.
 pub fn is_null(text: &str) -> bool {
     ["null", "\\N", "(null)", "<null>", "[null]"].iter().any(|word| word.eq_ignore_ascii_case(text))
 }
 
-/// Whether a text is what databases or programs write for no value. Unlike those of [`is_null`],
-/// some of them can be names too.
+/// Returns whether `text` is how a database or a program writes a missing value. Unlike the words
+/// in [`is_null`], some of these could be real names.
 pub fn is_placeholder(text: &str) -> bool {
     is_null(text) || ["None", "nil", "undefined", "NaN", "N/A", "n/a"].contains(&text)
 }
 
-/// An attribute of accounts in a handle.
+/// A slot whose value can be recorded per account.
 #[derive(Clone)]
 pub(crate) struct AccountAttribute {
     pub(crate) slot: u16,
@@ -74,27 +74,24 @@ pub(crate) struct AccountAttribute {
 /// The account that an identity belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
-    /// Name of the account.
     pub account: Box<str>,
-    /// In the record of an account, its tier. Earlier releases recorded a tier with each identity.
-    /// That one counts while the account has none.
+    /// In an account's record, the account's tier. Earlier releases stored a tier with each
+    /// identity, which applies as long as the account has none.
     pub tier: Option<Box<str>>,
 }
 
-/// An [`Account`] where it is recorded.
+/// An [`Account`] borrowed from its stored form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AccountRef<'a> {
-    /// Name of the account.
     pub account: &'a [u8],
-    /// See [`Account::tier`].
     pub tier: Option<&'a [u8]>,
 }
 
 impl Account {
-    /// Its stored form: a byte that is one more than the length of the tier, or 0 without one,
-    /// then the tier, and then the name.
+    /// Encodes the tier's length plus one (0 for no tier) as one byte, then the tier, then the
+    /// account.
     fn encode(&self) -> Vec<u8> {
-        // No policy has a tier that is too long for this.
+        // No policy has a tier with a longer name.
         const TIER_BYTES_MAX: usize = u8::MAX as usize - 1;
 
         let tier =
@@ -119,25 +116,26 @@ impl From<AccountRef<'_>> for Account {
     }
 }
 
-/// Hashes the values of an attribute that identifies accounts. Only the hashes are recorded,
-/// because a value may be a secret, such as an API key. They are keyed, so that nobody can test
-/// guesses without the instance's seed.
+/// A keyed hasher for the values of one identity attribute.
+///
+/// Only hashes are stored, because a value may be a secret such as an API key. Nobody can test
+/// guesses against the hashes without the seed.
 #[derive(Clone, Copy)]
 pub struct IdentityHasher {
     space: KeySpace,
-    /// See [`IdentityIndex::number`].
+    /// The `number` of the [`IdentityIndex`] that holds these hashes.
     identity_index: u64,
 }
 
-/// The first byte of each hash. `docs/internals/formats/disk.md` describes the rest.
+/// The first byte of a hash. It never occurs in UTF-8, so no value can be mistaken for a hash.
+/// `docs/internals/formats/disk.md` describes the other bytes.
 const HASH_TAG: u8 = 0xFF;
 
 const DIGEST_BYTES: usize = size_of::<u128>();
 
-/// The mark and the digest.
 const HASH_BYTES: usize = 1 + DIGEST_BYTES;
 
-/// The digest and its checksum, see [`IdentityHasher::format_id`].
+/// The digest and its checksum. See [`IdentityHasher::format_id`].
 const ID_BYTES: usize = DIGEST_BYTES + size_of::<u32>();
 
 impl IdentityHasher {
@@ -156,16 +154,16 @@ impl IdentityHasher {
         key_to_hash(self.key(value))
     }
 
-    /// A whole hash in hexadecimal digits, for exports. Eight more digits tell whether it was made
-    /// with this seed, API and attribute: any other hash would be recorded, but never found.
+    /// Formats a hash in hexadecimal for export, followed by an 8-digit checksum.
+    ///
+    /// The checksum ties the hash to this seed, API and attribute. Without it, a foreign hash could
+    /// be imported, but would never match a request.
     pub fn format_id(&self, hash: &[u8]) -> String {
         format!("{:032x}{:08x}", hash_to_key(hash).unwrap_or_default(), self.key(hash) as u32)
     }
 
-    /// The hash in a text of [`IdentityHasher::format_id`].
-    ///
-    /// # Errors
-    /// What is wrong with the text, in words.
+    /// Parses the output of [`Self::format_id`] and verifies its checksum. The error is a message
+    /// for the operator.
     pub fn parse_id(&self, id: &str) -> Result<Box<[u8]>, &'static str> {
         let bytes: [u8; ID_BYTES] = hex::parse(id.as_bytes())
             .ok_or("`id` must be 40 hexadecimal digits, as an export has them")?;
@@ -182,7 +180,6 @@ impl IdentityHasher {
     }
 }
 
-/// Whether these bytes are a hash. A value is UTF-8, which never has the first byte of a hash.
 pub(crate) fn is_hash(bytes: &[u8]) -> bool {
     hash_to_key(bytes).is_some()
 }
@@ -197,39 +194,36 @@ fn key_to_hash(key: u128) -> [u8; HASH_BYTES] {
     hash
 }
 
-/// Bytes of a hash that people see. That is enough to tell values apart.
 const SHORT_HASH_BYTES: usize = 6;
 
-/// The start of a hash, for people.
+/// Returns a prefix of `hash` for display, long enough to tell values apart.
 pub fn short_hash(hash: &[u8]) -> String {
     let bytes = hash.iter().skip(1).take(SHORT_HASH_BYTES);
     format!("{:012x}", bytes.fold(0, |all, byte| all << 8 | u64::from(*byte)))
 }
 
-/// One recorded identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Name of the API.
     pub api: Box<str>,
-    /// The attribute, such as `api_key`.
+    /// The identifying attribute, such as `api_key`.
     pub attribute: Box<str>,
-    /// The keyed hash of its value: see [`Policy::identity_hash`](crate::Policy).
+    /// The keyed hash of the attribute's value. See [`crate::Policy::identity_hash`].
     pub value: Box<[u8]>,
-    /// The account that it belongs to.
     pub account: Account,
 }
 
 impl Identity {
-    /// Whether it records the tier or another attribute of an account.
+    /// Returns whether this records an account's tier or another of its attributes.
     pub fn is_account(&self) -> bool {
         is_account_record(&self.attribute)
     }
 }
 
-/// All recorded identities and accounts. Clones share their data, see `trie.rs`.
+/// All recorded identities and accounts. Clones share their data, which is held in persistent
+/// tries.
 #[derive(Clone, Debug, Default)]
 pub struct Identities {
-    /// Sorted by number. None is empty.
+    /// Sorted by number. No index is empty.
     identity_indexes: Vec<IdentityIndex>,
     count: usize,
     account_record_count: usize,
@@ -237,19 +231,17 @@ pub struct Identities {
     bytes: u64,
 }
 
-/// The identities of one attribute of one API.
+/// The identities for one attribute of one API.
 #[derive(Clone, Debug)]
 pub struct IdentityIndex {
-    /// A hash of the names, by which a check finds the identity index.
+    /// A hash of the API and attribute names, by which checks find this index.
     number: u64,
-    /// Name of the API.
     pub api: Arc<str>,
-    /// The attribute.
     pub attribute: Arc<str>,
     accounts: Trie<u8>,
 }
 
-/// The most memory of an identity index without its identities.
+/// An upper bound on the memory of an index, excluding its identities.
 const IDENTITY_INDEX_BYTES: u64 = 1024;
 
 pub(crate) fn identity_index_number(api: &str, attribute: &str) -> u64 {
@@ -257,12 +249,11 @@ pub(crate) fn identity_index_number(api: &str, attribute: &str) -> u64 {
 }
 
 impl IdentityIndex {
-    /// How many identities it has.
     pub fn count(&self) -> usize {
         self.accounts.len()
     }
 
-    /// The hashes and accounts of its identities in the order of the hashes, from this number on.
+    /// Iterates in order of hash, starting at the digest `key`.
     pub fn iter_from(&self, key: u128) -> impl Iterator<Item = ([u8; HASH_BYTES], AccountRef<'_>)> {
         let entries = self.accounts.iter_from(key);
         entries.filter_map(|(key, bytes)| Some((key_to_hash(key), AccountRef::decode(bytes)?)))
@@ -270,21 +261,20 @@ impl IdentityIndex {
 }
 
 impl Identities {
-    /// Records an identity. One whose value is no hash could never be found, and is dropped.
+    /// Records an identity. It is ignored if `value` is not a hash, because no lookup could find
+    /// it.
     pub fn put(&mut self, Identity { api, attribute, value, account }: &Identity) {
         if let Some(key) = hash_to_key(value) {
             self.update_index(api, attribute, |accounts| accounts.insert(key, &account.encode()));
         }
     }
 
-    /// Removes the identity with this hash.
     pub fn remove(&mut self, api: &str, attribute: &str, hash: &[u8]) {
         if let Some(key) = hash_to_key(hash) {
             self.update_index(api, attribute, |accounts| accounts.remove(key));
         }
     }
 
-    /// The position of an attribute's index. It is added if it is new.
     fn find_or_add_index(&mut self, api: &str, attribute: &str) -> usize {
         let number = identity_index_number(api, attribute);
         let position = match self.position(number) {
@@ -304,7 +294,7 @@ impl Identities {
         position
     }
 
-    /// Changes the index of an attribute, and keeps the counts in step with it.
+    /// Applies `change` to an attribute's index, and updates the counts.
     fn update_index(&mut self, api: &str, attribute: &str, change: impl FnOnce(&mut Trie<u8>)) {
         let position = self.find_or_add_index(api, attribute);
 
@@ -332,14 +322,14 @@ impl Identities {
         self.identity_indexes.binary_search_by_key(&number, |index| index.number)
     }
 
-    /// What is recorded for the identity with this hash.
+    /// Looks up an identity by its hash.
     pub fn get(&self, api: &str, attribute: &str, hash: &[u8]) -> Option<AccountRef<'_>> {
         let identity_index =
             &self.identity_indexes[self.position(identity_index_number(api, attribute)).ok()?];
         AccountRef::decode(identity_index.accounts.get(hash_to_key(hash)?)?)
     }
 
-    /// What is recorded for a value.
+    /// Looks up an identity by its unhashed value.
     #[inline]
     pub fn find(&self, hasher: &IdentityHasher, value: &[u8]) -> Option<AccountRef<'_>> {
         let identity_index =
@@ -347,8 +337,8 @@ impl Identities {
         AccountRef::decode(identity_index.accounts.get(hasher.key(value))?)
     }
 
-    /// The value of an account's attribute, and its transition in the identity index with this
-    /// number.
+    /// Returns the value of an account's attribute, and the account's transition from the index
+    /// numbered `transitions`.
     #[inline]
     pub(crate) fn find_with_transition(
         &self,
@@ -365,14 +355,13 @@ impl Identities {
         (text_in(hasher.identity_index), text_in(transitions))
     }
 
-    /// Whether any account has a transition.
     #[inline]
     pub fn has_transitions(&self) -> bool {
         self.transition_indexes > 0
     }
 
-    /// The account of an address. Data of format 3 can have the hash of an unusual spelling, which
-    /// only that spelling finds.
+    /// Looks up an IP address. Data format 3 can hold the hash of a non-canonical spelling, which
+    /// only that spelling matches.
     #[inline(never)]
     pub(crate) fn find_address(
         &self,
@@ -387,7 +376,8 @@ impl Identities {
         }
     }
 
-    /// An identity's account with the tier that is in force. `accounts` hashes the API's accounts.
+    /// Returns an identity's account with its effective tier. `accounts` is the hasher for the
+    /// API's account names.
     pub fn with_tier<'a>(
         &'a self,
         accounts: &IdentityHasher,
@@ -396,53 +386,51 @@ impl Identities {
         self.find(accounts, recorded.account).unwrap_or(recorded)
     }
 
-    /// Whether there is neither an identity nor an account.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.identity_indexes.is_empty()
     }
 
-    /// How many identities there are, without accounts.
+    /// Returns the number of identities, excluding account records.
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// How many tiers, other attributes and transitions all accounts have together.
+    /// Returns the total number of tiers, other attributes and transitions of all accounts.
     pub fn account_record_count(&self) -> usize {
         self.account_record_count
     }
 
-    /// The most memory that they take. The result is the same for equal records.
+    /// Returns an upper bound on memory use, which is the same for equal records.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// What an identity adds to [`Identities::bytes`].
+    /// Returns what an identity adds to [`Self::bytes`].
     pub fn bytes_of(account: &Account) -> u64 {
         Trie::<u8>::bytes_of(
             1 + account.tier.as_deref().map_or(0, str::len) + account.account.len(),
         )
     }
 
-    /// The attributes that are recorded for the accounts of an API, each with its records.
+    /// Returns the name and index of each account attribute that is recorded for `api`.
     pub fn account_indexes(&self, api: &str) -> impl Iterator<Item = (&str, &IdentityIndex)> {
         let of_api = self.identity_indexes().into_iter().filter(move |index| *index.api == *api);
         of_api.filter_map(|index| Some((account_attribute(&index.attribute)?, index)))
     }
 
-    /// Whether anything is recorded under this name.
     pub fn has_identity_index(&self, api: &str, attribute: &str) -> bool {
         self.position(identity_index_number(api, attribute)).is_ok()
     }
 
-    /// All identities and accounts, sorted by API and attribute.
+    /// Returns all indexes, sorted by API and attribute.
     pub fn identity_indexes(&self) -> Vec<&IdentityIndex> {
         let mut indexes: Vec<&IdentityIndex> = self.identity_indexes.iter().collect();
         indexes.cold_sort_by_key(|index| (&index.api, &index.attribute));
         indexes
     }
 
-    /// All identities and accounts, in the same order.
+    /// Returns all identities and account records, sorted by API and attribute.
     pub fn iter(&self) -> impl Iterator<Item = Identity> {
         self.identity_indexes().into_iter().flat_map(|identity_index| {
             identity_index.iter_from(0).map(|(hash, account)| {

@@ -1,5 +1,4 @@
-//! A request and its attributes: where their values come from, how they are normalized, and which
-//! account they identify.
+//! A request's attributes: how they are extracted, normalized and mapped to accounts.
 
 pub(crate) mod request;
 

@@ -1,6 +1,7 @@
-//! One request, and what a [`Handle`](crate::runtime::handle::Handle) finds out about it before it
-//! looks at limits. Attributes are found by their [slots](crate::runtime::handle::slots::Slots),
-//! and not by their names.
+//! A request, and the facts that a [`Handle`](crate::Handle) derives from it before evaluating
+//! limits.
+//!
+//! Attributes are addressed by [slot](crate::Slots) rather than by name.
 
 use crate::runtime::collections::bit_set::BitSet;
 
@@ -9,21 +10,20 @@ use super::identities::{AccountAttribute, Identities};
 /// The slot of the method, in a handle that has a router.
 pub(crate) const METHOD_SLOT: u16 = 0;
 
-/// The slot of the path, in such a handle.
+/// The slot of the path, in a handle that has a router.
 pub(crate) const PATH_SLOT: u16 = 1;
 
-/// Stands for the slot of an attribute that a handle lacks. No request has a value there.
+/// The slot of an attribute that the handle does not have. It never holds a value.
 pub(crate) const NO_SLOT: u16 = u16::MAX;
 
-/// One request, in the positions that a handle gives to attributes and meters.
+/// A request's attributes and costs, at the positions that its handle defines.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Request<'a> {
-    /// One value for each slot, in the order of [`Handle::slots`](crate::Handle::slots).
-    /// Slots past the end have no value.
+    /// One value per slot, in the order of [`Handle::slots`](crate::Handle::slots). Slots past the
+    /// end have no value.
     pub values: &'a [Option<&'a [u8]>],
-    /// One amount for each meter, in the order of
-    /// [`Handle::meters`](crate::Handle::meters). Past the end the amount is 1 for the
-    /// meter `requests`, and 0 for any other.
+    /// One cost per meter, in the order of [`Handle::meters`](crate::Handle::meters). Past the end,
+    /// the cost is 1 for the meter `requests` and 0 for any other.
     pub costs: &'a [u64],
 }
 
@@ -33,72 +33,65 @@ impl<'a> Request<'a> {
     }
 }
 
-/// One request of a check that has several.
+/// One of several requests that are checked together.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestPart<'a> {
-    /// The request.
     pub request: Request<'a>,
-    /// The only limits to check it on, as indexes in [`Handle::limits`](crate::Handle::limits).
-    /// They are checked even if they are for other requests. `None` means all limits that apply.
+    /// The only limits to check, as indexes into [`Handle::limits`](crate::Handle::limits). They
+    /// are checked even if they do not match the request. `None` means all limits that apply.
     pub limits: Option<&'a [u16]>,
 }
 
-/// What is wrong with the value of an attribute.
+/// Why an attribute's value cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueProblem {
-    /// The request does not have it.
     Missing,
-    /// It is not allowed: an unknown tier, not an IP address, not a time zone.
+    /// For example an unknown tier, or a malformed IP address or time zone.
     Invalid,
-    /// It has several values, or servers read it in different ways.
+    /// The attribute has several values, or servers parse it differently.
     Ambiguous,
-    /// It is too long.
     TooLong {
-        /// Its length.
         bytes: usize,
-        /// The longest allowed.
         bytes_max: usize,
     },
 }
 
-/// A slot, and what is wrong with its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BadSlot {
     pub(crate) slot: u16,
     pub(crate) problem: ValueProblem,
 }
 
-/// A request as limits see it: its values, and what the handle found out from them.
+/// A request together with what the handle has derived from it. Limits and rules are evaluated
+/// against these facts.
 #[derive(Clone, Copy)]
 pub(crate) struct Facts<'a> {
     pub(crate) request: Request<'a>,
-    /// The route sets that the request matches, one bit each.
+    /// One bit for each route set, set if the request matches it.
     pub(crate) matched: &'a [u64],
-    /// The method, with `HEAD` as `GET` unless the API names it. Empty if the caller has routed
-    /// the request.
+    /// `HEAD` becomes `GET` unless the API mentions `HEAD`. Empty if the caller routed the request.
     pub(crate) method: &'a [u8],
-    /// The path in normal form. Empty if the caller has routed the request.
+    /// The normalized path. Empty if the caller routed the request.
     pub(crate) path: &'a [u8],
-    /// Method and path as [`write_endpoint`](crate::runtime::limit::key::write_endpoint) has them.
-    /// Empty if no key needs them.
+    /// The method and path, as encoded by
+    /// [`write_endpoint`](crate::runtime::limit::key::write_endpoint). Empty if no key needs them.
     pub(crate) endpoint: &'a [u8],
-    /// The limits of the handle, for conditions that ask what other limits are for.
+    /// The handle's limits, for conditions that depend on whether another limit applies.
     pub(crate) limits: Option<&'a dyn LimitLookup>,
-    /// Index of the customer's tier. `None` if the request names no tier, or an unknown one.
+    /// The index of the customer's tier. `None` if the tier is missing or unknown.
     pub(crate) tier: Option<u16>,
-    /// Name of that tier.
     pub(crate) tier_name: Option<&'a [u8]>,
-    /// Whether the request names a tier, known or not.
+    /// Whether the request has a tier, even an unknown one.
     pub(crate) specifies_tier: bool,
-    /// Slot of the attribute `account`, if the API maps identities to accounts.
+    /// The slot of `account`, if the API maps identities to accounts.
     pub(crate) account_slot: Option<u16>,
-    /// The account that the request names, or else the one that its identity belongs to.
+    /// The account given in the request, or else the account of its identity.
     pub(crate) account: Option<&'a [u8]>,
-    /// The attributes of accounts, if the handle reads some.
+    /// `None` if the handle reads no account attributes.
     pub(crate) recorded: Option<RecordedAttributes<'a>>,
 }
 
-/// Where the attributes of accounts are found.
+/// The account attributes that a handle reads, and the records that hold their values.
 #[derive(Clone, Copy)]
 pub(crate) struct RecordedAttributes<'a> {
     pub(crate) attributes: &'a [AccountAttribute],
@@ -119,15 +112,15 @@ impl<'a> RecordedAttributes<'a> {
     }
 }
 
-/// The limits of a handle, as a condition sees them. Limits contain conditions, so conditions do
-/// not know their type.
+/// A handle's limits, as conditions see them. Limits contain conditions, so a concrete type here
+/// would create an import cycle.
 pub(crate) trait LimitLookup {
-    /// Whether a limit with one of these numbers is for the request.
+    /// Returns whether any limit in `numbers` applies to the request.
     fn any_applies(&self, numbers: &BitSet, facts: &Facts<'_>) -> bool;
 }
 
 impl<'a> Facts<'a> {
-    /// The facts of a request of which only the tier is known.
+    /// Returns the facts of a request of which only the tier is known.
     pub(crate) fn for_tier(tier: Option<u16>) -> Self {
         Self {
             request: Request::default(),
@@ -145,8 +138,8 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// The value in a slot. For the slot of `account`, the account that was found. What the request
-    /// says comes before what is recorded for its account.
+    /// Returns the value in `slot`, or the resolved account for the slot of `account`. A value in
+    /// the request takes precedence over one recorded for the account.
     #[inline]
     pub(crate) fn value(&self, slot: u16) -> Option<&'a [u8]> {
         if self.account_slot == Some(slot) {
@@ -155,26 +148,26 @@ impl<'a> Facts<'a> {
         self.request.value(slot).or_else(|| self.recorded.as_ref()?.value(slot, self.account))
     }
 
-    /// The value that an operator has recorded in a slot for the request's account.
+    /// Returns the value that an operator has recorded for the request's account, ignoring
+    /// defaults.
     pub(crate) fn recorded_value(&self, slot: u16) -> Option<&'a [u8]> {
         let recorded = self.recorded.as_ref()?;
         recorded.identities?.find(&recorded.attribute(slot)?.hasher, self.account?)?.tier
     }
 
-    /// Says what is wrong with a request that needs a known tier and has none.
+    /// Returns the error for a request that needs a known tier and has none.
     pub(crate) fn tier_problem(&self, slot: u16) -> BadSlot {
         let problem =
             if self.specifies_tier { ValueProblem::Invalid } else { ValueProblem::Missing };
         BadSlot { slot, problem }
     }
 
-    /// Whether the request matches any of these route sets.
+    /// Returns whether the request matches any of these route sets.
     #[inline]
     pub(crate) fn is_in(&self, sets: &BitSet) -> bool {
         sets.intersects(self.matched)
     }
 
-    /// Whether the customer has one of these tiers.
     pub(crate) fn has_tier_in(&self, tiers: &BitSet) -> bool {
         self.tier.is_some_and(|tier| tiers.contains(tier))
     }

@@ -1,12 +1,12 @@
-//! Text in which case and outer spaces make no difference.
+//! Case folding for case-insensitive attributes.
 
-/// Follows `i` in the lower case of the Turkish `İ`.
+/// The combining character that follows `i` in the lower case of the Turkish `İ`.
 const DOT_ABOVE: char = '\u{307}';
 
-/// Appends a value in lower case and without outer spaces. Bytes that are not UTF-8 stay.
+/// Appends `value` to `out`, trimmed and in lower case. Invalid UTF-8 is copied unchanged.
 ///
-/// Servers compare in lower or in upper case, so the way leads through both: `ß` is `ss`, `ς` is
-/// `σ`, and `ı` and `İ` are `i`.
+/// Servers compare in either lower or upper case, so the text is converted through both: `ß`
+/// becomes `ss`, `ς` becomes `σ`, and `ı` and `İ` become `i`.
 pub(crate) fn fold(value: &[u8], out: &mut Vec<u8>) {
     let mut chunks = value.utf8_chunks().enumerate().peekable();
     while let Some((index, chunk)) = chunks.next() {
@@ -40,8 +40,8 @@ fn fold_unicode(text: &str, out: &mut Vec<u8>) {
     }
 }
 
-/// What `trim` removes in some language: Java and PHP remove control characters, and JavaScript the
-/// byte order mark.
+/// Returns whether any language's `trim` removes this character. Java and PHP remove control
+/// characters, and JavaScript removes the byte order mark.
 pub(super) fn is_space(char: char) -> bool {
     char <= ' ' || char.is_whitespace() || char == '\u{feff}'
 }

@@ -1,4 +1,4 @@
-//! What is true of the parsers of this folder, whatever the input.
+//! The fuzz target for the attribute extractors.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -8,7 +8,7 @@ use super::{Indeterminate, ValueSink, Visibility, case, host, pairs, token};
 
 type Parser = fn(&[u8], &[u8], &mut Vec<u8>, ValueSink<'_>) -> Result<(), Indeterminate>;
 
-/// The values of `name` that all servers see.
+/// Returns the values of `name` that all servers see.
 fn collect_values(parser: Parser, text: &[u8], name: &str) -> Result<Vec<Vec<u8>>, Indeterminate> {
     let mut values = Vec::new();
     parser(text, name.as_bytes(), &mut Vec::new(), &mut |value, visibility| {
@@ -18,7 +18,7 @@ fn collect_values(parser: Parser, text: &[u8], name: &str) -> Result<Vec<Vec<u8>
     Ok(values)
 }
 
-/// Checks queries, cookies, hosts and tokens, from which a policy takes attributes.
+/// Checks the invariants of the query, cookie, host and token parsers on arbitrary input.
 pub fn extractors(input: &[u8]) {
     let (mut once, mut twice) = (Vec::new(), Vec::new());
     case::fold(input, &mut once);
@@ -40,7 +40,7 @@ pub fn extractors(input: &[u8]) {
             collect_values(parser, &[&b"k="[..], &escaped].concat(), "k"),
             Ok(vec![input.to_vec()])
         );
-        // Nothing before or after a value hides it.
+        // No input before or after a value can hide it.
         for parts in [[input, separator, b"k=v"], [b"k=v", separator, input]] {
             let found = collect_values(parser, &parts.concat(), "k");
             assert!(found.is_err() || found.is_ok_and(|all| all.contains(&b"v".to_vec())));
@@ -63,7 +63,8 @@ pub fn extractors(input: &[u8]) {
     }
 }
 
-/// A token is one word of its header, and nothing around a token makes another of it.
+/// Checks that a token is a single word, and that surrounding input cannot turn it into a different
+/// token.
 fn bearer(input: &[u8]) {
     if let Ok(Some(token)) = token::find_bearer(input) {
         assert!(!token.is_empty() && token.iter().all(u8::is_ascii_graphic));

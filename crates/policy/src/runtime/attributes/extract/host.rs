@@ -1,10 +1,11 @@
-//! Hosts. A host counts as the same whatever its case, port or final dot.
+//! Normalizes host names.
 
 use crate::runtime::attributes::address::{self, TEXT_BYTES};
 
 use super::Indeterminate;
 
-/// Appends a host in normal form. An IPv6 address has its usual spelling, and no brackets.
+/// Appends the host to `out` in lower case, without its port or trailing dots. An IP address is
+/// canonicalized, and has no brackets.
 pub(crate) fn normalize(value: &[u8], out: &mut Vec<u8>) -> Result<(), Indeterminate> {
     let value = value.trim_ascii();
     if address::parse(value).is_some() {

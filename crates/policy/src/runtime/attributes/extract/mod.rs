@@ -1,8 +1,10 @@
-//! Reads values from what a request carries: its query, its cookies, its host and its token.
+//! Extracts attribute values from query strings, cookies, tokens and host names, independently of
+//! any policy.
 //!
-//! A client writes these, and the server behind the gateway reads them, too. If usual servers could
-//! read another value than we do, the value is [`Indeterminate`].
-//! Nothing here knows a policy.
+//! The client controls this input, and the backend behind the gateway parses it too. Servers
+//! disagree on unusual input, and if the limiter read one value and the backend another, a client
+//! could evade its limit. Wherever a common server could read a different value, the value is
+//! therefore [`Indeterminate`].
 
 pub(crate) mod case;
 pub(crate) mod host;
@@ -14,25 +16,26 @@ pub(crate) mod fuzz;
 #[cfg(test)]
 mod tests;
 
-/// Why an attribute has no value that can be relied on.
+/// Why an attribute has no single reliable value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Indeterminate {
-    /// It has several, or servers read it in different ways.
+    /// The attribute has several values, or servers parse it differently.
     Ambiguous,
-    /// It is not what it should be: not a host, or not a token.
+    /// The input is not a valid host or token.
     Malformed,
-    /// It is a claim with a list of values. Only conditions can use those.
+    /// The attribute is a claim with a list of values, which only conditions can use.
     List,
 }
 
-/// What a frontend sends for a declared attribute that has several values.
+/// The marker that a frontend passes for a declared attribute that has several values.
 pub const AMBIGUOUS_VALUE: &[u8] = b"(ambiguous value)";
 
-/// Stands before each value of a list, after [`Indeterminate::marker`].
+/// Precedes each value of a list. The values follow the list's [marker](Indeterminate::marker).
 pub(crate) const LIST_SEPARATOR: u8 = b'\t';
 
 impl Indeterminate {
-    /// What stands in a request in place of the value. A client that sends this text is refused.
+    /// Returns the text that replaces the value in a request. A client that sends this text itself
+    /// is rejected.
     pub(crate) fn marker(self) -> &'static [u8] {
         match self {
             Self::Ambiguous => AMBIGUOUS_VALUE,
@@ -48,14 +51,14 @@ impl Indeterminate {
     }
 }
 
-/// The values of a list, or else the value itself.
+/// Returns the entries of a list, or else `value` alone.
 pub(crate) fn each_value(value: &[u8]) -> impl Iterator<Item = &[u8]> {
     let is_list = value.starts_with(Indeterminate::List.marker());
     value.split(move |byte| is_list && *byte == LIST_SEPARATOR).skip(is_list.into())
 }
 
-/// The text without what some server strips from its ends. Python reads a header as Latin-1 or as
-/// UTF-8, and then strips all that Unicode calls a space.
+/// Trims everything that some server would trim. Python decodes a header as Latin-1 or UTF-8, and
+/// then strips all Unicode whitespace.
 fn trim_padding(mut text: &[u8]) -> &[u8] {
     while let Some(width) =
         candidate_widths(text, text.first()).find(|width| is_padding(&text[..*width]))
@@ -71,7 +74,8 @@ fn trim_padding(mut text: &[u8]) -> &[u8] {
     text
 }
 
-/// The lengths that a space may have at one end of a text, the longest first.
+/// Returns the possible lengths in bytes of a whitespace character at one end of `text`, longest
+/// first.
 fn candidate_widths(text: &[u8], end: Option<&u8>) -> impl Iterator<Item = usize> + use<> {
     const SPACE_BYTES_MAX: usize = 3;
 
@@ -80,7 +84,7 @@ fn candidate_widths(text: &[u8], end: Option<&u8>) -> impl Iterator<Item = usize
     (1..longest + 1).rev()
 }
 
-/// Whether bytes are one space in Latin-1, or only spaces in UTF-8.
+/// Returns whether `bytes` is one whitespace character in Latin-1, or only whitespace in UTF-8.
 fn is_padding(bytes: &[u8]) -> bool {
     match bytes {
         [byte] => case::is_space(char::from(*byte)),
@@ -88,16 +92,16 @@ fn is_padding(bytes: &[u8]) -> bool {
     }
 }
 
-/// How sure it is that the server behind the gateway sees a value.
+/// Which backend servers would see an occurrence of a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Visibility {
-    /// It has exactly the name that was asked for.
+    /// The name matches exactly.
     AllServers,
-    /// Some servers take its name for that one.
+    /// Only some servers would read the value under this name.
     SomeServers,
-    /// All see it, as an entry of the only list with that name so far.
+    /// All servers see the value, as an entry of the first list with this name.
     ListEntry,
 }
 
-/// Takes each value that a parser finds.
+/// A callback for each value that a parser finds.
 pub(crate) type ValueSink<'a> = &'a mut dyn FnMut(&[u8], Visibility) -> Result<(), Indeterminate>;

@@ -1,15 +1,14 @@
-//! Queries and cookies: lists of `name=value`.
+//! Finds a named value in a query string or a `Cookie` header.
 
 use super::{Indeterminate, ValueSink, Visibility, trim_padding};
 
-/// What `+` stands for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PlusDecoding {
     Space,
     Literal,
 }
 
-/// Finds the values of a parameter in a request's target: a path or a URL.
+/// Finds the values of a query parameter in a request target, which is a path or a URL.
 pub(crate) fn find_in_target(
     target: &[u8],
     name: &[u8],
@@ -19,7 +18,8 @@ pub(crate) fn find_in_target(
     let Some(at) = target.iter().position(|byte| b"?#".contains(byte)) else { return Ok(()) };
     match target[at..].iter().position(|byte| *byte == b'?') {
         Some(0) => find_in_query(&target[at + 1..], name, buffer, found),
-        // A target has no fragment, so some servers take `#` for a part of the path.
+        // The `?` follows a `#`. A target cannot have a fragment, so some servers treat the `#` as
+        // part of the path, and do see this query.
         Some(more) => {
             let found: ValueSink<'_> = &mut |value, _| found(value, Visibility::SomeServers);
             find_in_query(&target[at + more + 1..], name, buffer, found)
@@ -28,7 +28,6 @@ pub(crate) fn find_in_target(
     }
 }
 
-/// Finds the values of a parameter in a query.
 pub(crate) fn find_in_query(
     query: &[u8],
     name: &[u8],
@@ -38,7 +37,7 @@ pub(crate) fn find_in_query(
     let mut is_in_fragment = false;
     for pair in query.split(|byte| *byte == b'&') {
         is_in_fragment |= pair.contains(&b'#');
-        // Some servers also end a pair at `;` or the query at `#`, and others do not.
+        // Servers disagree on whether `;` ends a pair, and whether `#` ends the query.
         let is_sure = !is_in_fragment && !pair.contains(&b';');
 
         for part in pair.split(|byte| b";#".contains(byte)) {
@@ -77,14 +76,14 @@ pub(crate) fn find_in_cookies(
     Ok(())
 }
 
-/// The further keys that a server finds in a cookie if it also ends cookies at a space.
+/// Returns the extra keys that a server finds if it also splits cookies at whitespace.
 fn keys_after_spaces<'a>(key: &'a [u8], value: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
     let words = value.split(u8::is_ascii_whitespace).skip(1);
     let in_value = words.filter(|word| word.contains(&b'=')).map(|word| split_pair(word).0);
     in_value.chain(key.split(u8::is_ascii_whitespace).skip(1))
 }
 
-/// Like [`match_name`], but some servers strip padding from the key of a cookie first.
+/// Matches like [`match_name`], but also allows for servers that trim a cookie's key.
 fn match_cookie_name(key: &[u8], name: &[u8], buffer: &mut Vec<u8>) -> Option<Visibility> {
     if let Some(visibility) = match_name(key, name, PlusDecoding::Literal, buffer) {
         return Some(visibility);
@@ -96,21 +95,21 @@ fn match_cookie_name(key: &[u8], name: &[u8], buffer: &mut Vec<u8>) -> Option<Vi
     is_similar.then_some(Visibility::SomeServers)
 }
 
-/// The value of a cookie without its quotes, if all servers read it alike.
+/// Returns a cookie's value without its quotes, provided that all servers read the same value.
 fn cookie_value(text: &[u8]) -> Result<&[u8], Indeterminate> {
     match text.trim_ascii() {
         value if trim_padding(value).len() < value.len() => Err(Indeterminate::Ambiguous),
-        // Some servers read escapes within quotes.
+        // Some servers interpret escapes inside quotes.
         [b'"', inner @ .., b'"'] if !inner.iter().any(|byte| b"\"\\".contains(byte)) => Ok(inner),
         [b'"', ..] | [.., b'"'] => Err(Indeterminate::Ambiguous),
         value if value.iter().any(u8::is_ascii_whitespace) => Err(Indeterminate::Ambiguous),
-        // What follows the comma may have been a header of its own.
+        // The text after the comma may have been a separate header.
         value if value.contains(&b',') && !is_json(value) => Err(Indeterminate::Ambiguous),
         value => Ok(value),
     }
 }
 
-/// Splits at each comma after which another cookie begins. Other commas are part of a value.
+/// Splits at each comma that is followed by another cookie. Any other comma is part of a value.
 fn split_joined(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = Some(text);
     core::iter::from_fn(move || {
@@ -135,9 +134,10 @@ fn split_pair(pair: &[u8]) -> (&[u8], &[u8]) {
     at.map_or((pair, &[]), |at| (&pair[..at], &pair[at + 1..]))
 }
 
-/// Whether servers take a key for this name. ASP.NET ignores case. PHP drops spaces at the
-/// beginning, ends a name at NUL, and reads `.`, a space and `[` as `_`. PHP, Rack and Express read
-/// `name[]`, `name[0]` or `[name]` as `name`.
+/// Returns which servers read `key` as `name`, or `None` if none does.
+///
+/// ASP.NET ignores case. PHP drops leading spaces, ends a name at NUL, and reads `.`, a space and
+/// `[` as `_`. PHP, Rack and Express read `name[]`, `name[0]` or `[name]` as `name`.
 fn match_name(
     key: &[u8],
     name: &[u8],
@@ -160,7 +160,7 @@ fn match_name(
     (is_similar && ends).then_some(Visibility::SomeServers)
 }
 
-/// Decodes `%XX`. A `%` that is not part of an escape stays.
+/// Percent-decodes `text`. Invalid escapes are kept literally.
 fn decode<'a>(text: &'a [u8], plus: PlusDecoding, buffer: &'a mut Vec<u8>) -> &'a [u8] {
     if !text.iter().any(|byte| b"%+".contains(byte)) {
         return text;

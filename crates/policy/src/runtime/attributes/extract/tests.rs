@@ -1,4 +1,4 @@
-//! The parsers, as a policy uses them.
+//! Tests of declared attributes: extraction, normalization, and the handling of ambiguous values.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -1,5 +1,5 @@
-//! The bearer token of an `Authorization` header (RFC 6750), and its claims if it is a JWT (RFC
-//! 7519). Nothing is verified here.
+//! Extracts bearer tokens (RFC 6750) and JWT claims (RFC 7519) from `Authorization` headers. Tokens
+//! are not verified.
 
 use alloc::borrow::Cow;
 
@@ -12,13 +12,12 @@ use crate::maxima::KEY_VALUE_BYTES_MAX;
 
 use super::{Indeterminate, ValueSink, Visibility, trim_padding};
 
-/// The longest token.
 const TOKEN_BYTES_MAX: usize = KEY_VALUE_BYTES_MAX;
 
-/// From here on, `f64` lacks some whole numbers.
+/// Above this, `f64` cannot represent every integer.
 const EXACT_INTEGERS_END: f64 = (1u64 << f64::MANTISSA_DIGITS) as f64;
 
-/// As lenient as the gateways that verify tokens.
+/// A decoder that is as lenient as the gateways that verify tokens.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &URL_SAFE,
     GeneralPurposeConfig::new()
@@ -26,7 +25,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
         .with_decode_allow_trailing_bits(true),
 );
 
-/// The bearer token of `Authorization` headers, which may be joined with `,`.
+/// Returns the bearer token in `Authorization` headers, which may be joined with `,`.
 pub(crate) fn find_bearer(headers: &[u8]) -> Result<Option<&[u8]>, Indeterminate> {
     let Some(header) = each_header(headers).find(|header| may_be_bearer(header)) else {
         return Ok(None);
@@ -45,12 +44,13 @@ fn all_have_token(headers: &[u8], token: &[u8]) -> bool {
     each_header(headers).all(|header| parse_bearer(header) == Some(token))
 }
 
-/// Servers cut a token at a space, or strip padding and quotes from it, each in its own way.
+/// Returns whether all servers read `token` the same way. They differ in how they handle spaces,
+/// padding and quotes.
 fn is_plain(token: &[u8]) -> bool {
     token.iter().all(|byte| byte.is_ascii_graphic() && *byte != b'"')
 }
 
-/// A token that somebody names, without its scheme if it has one.
+/// Removes the `Bearer` scheme, if present, from a token that is given explicitly.
 pub(crate) fn strip_scheme(value: &[u8]) -> Result<&[u8], Indeterminate> {
     if parse_bearer(value.trim_ascii()).is_none() {
         return Ok(value);
@@ -58,7 +58,7 @@ pub(crate) fn strip_scheme(value: &[u8]) -> Result<&[u8], Indeterminate> {
     Ok(find_bearer(value)?.unwrap_or(value))
 }
 
-/// Whether some server finds a bearer token in a header.
+/// Returns whether any server could find a bearer token in `header`.
 fn may_be_bearer(header: &[u8]) -> bool {
     let parts = trim_padding(header).split_at_checked("bearer".len());
     parts.is_some_and(|(scheme, rest)| scheme.eq_ignore_ascii_case(b"bearer") && !rest.is_empty())
@@ -91,12 +91,14 @@ pub(crate) fn find_claim(
     }
 }
 
-/// The token, unless the headers have other credentials, such as a password or an API key.
+/// Returns the JWT, or `None` if the headers hold only other credentials, such as a password or an
+/// API key.
 fn find_jwt(headers: &[u8]) -> Result<Option<&[u8]>, Indeterminate> {
     match each_header(headers).filter_map(parse_bearer).find(|token| has_three_parts(token)) {
-        // The gateway has verified only one of them.
+        // The gateway has verified only one of the credentials.
         Some(token) if !all_have_token(headers, token) => Err(Indeterminate::Ambiguous),
-        // Some gateways find a token in any scheme. Its header begins with `{"` in Base64.
+        // Some gateways accept a JWT under any scheme. `eyJ` is how its header's `{"` starts in
+        // Base64.
         None if has_three_parts(headers) && headers.windows(3).any(|bytes| bytes == b"eyJ") => {
             Err(Indeterminate::Malformed)
         }
@@ -104,7 +106,6 @@ fn find_jwt(headers: &[u8]) -> Result<Option<&[u8]>, Indeterminate> {
     }
 }
 
-/// A JWT is a header, a payload and a signature, with dots between them.
 fn has_three_parts(text: &[u8]) -> bool {
     text.iter().filter(|byte| **byte == b'.').count() >= 2
 }
@@ -115,9 +116,12 @@ fn parse_bearer(header: &[u8]) -> Option<&[u8]> {
     is_bearer.then(|| token.trim_ascii())
 }
 
-/// Finds a claim in an object, which is valid JSON. A dot in `name` is part of a member's name, or
-/// leads into a member. The recursion ends because `name` gets shorter. `entries` is how the
-/// entries of a list are seen: of two members with one name, servers read only one.
+/// Finds a claim in `object`, which must be valid JSON.
+///
+/// A dot in `name` can be part of a member's name, or descend into a member. The recursion
+/// terminates because `name` gets shorter. `entries` is the visibility of list entries. It changes
+/// after the first match, because servers read only one of two members with the same name, so their
+/// lists must not be merged.
 fn find_in_object(
     object: &[u8],
     name: &[u8],
@@ -139,7 +143,8 @@ fn find_in_object(
     Ok(())
 }
 
-/// Takes one of `{[,:` and the value after it from the rest of an object or a list.
+/// Consumes one of `{[,:` and the value that follows it. Returns `None` at the end of the object or
+/// array.
 fn next_value<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let text = rest.trim_ascii_start().get(1..)?.trim_ascii_start();
     if let [] | [b'}' | b']', ..] = text {
@@ -153,7 +158,7 @@ fn next_value<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(value)
 }
 
-/// Passes on a claim as text. Each entry of a list is a value.
+/// Passes a claim to `found` as text, once per entry if it is a list.
 fn emit_claim(
     value: &[u8],
     entries: Visibility,
@@ -183,7 +188,8 @@ fn emit_scalar(
     }
 }
 
-/// `42` for `42.0` and `4.2e1`. Other numbers stay as they are written, so that none is rounded.
+/// Converts `42.0` and `4.2e1` to `42`. Returns `None` for other numbers, which are kept as written
+/// to avoid rounding.
 fn normalize_integer(value: &[u8]) -> Option<String> {
     value.iter().find(|byte| b".eE".contains(byte))?;
     let number: f64 = str::from_utf8(value).ok()?.parse().ok()?;
