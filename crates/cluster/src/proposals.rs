@@ -1,38 +1,44 @@
-//! The proposals of this node that have no outcome yet.
+//! Tracks this node's proposals from submission until they are applied or fail.
 //!
-//! A caller at this node submits a [proposal](Proposals) to the log. The node keeps it here until
-//! it applies the entry that contains it, and then answers the caller. So an answer never has to
-//! travel back from the leader. Each wait ends:
+//! A *proposal* is a command batch or an operator's change on its way into the log. Its caller
+//! needs to know whether it was charged, even if the leader fails. A reply from the leader could be
+//! lost, and a blind retry could charge twice. So the leader sends no reply: the submitting node
+//! keeps each proposal until it applies the entry that contains it, and then responds to the caller
+//! itself. Every wait ends in one of these results:
 //!
-//! | answer | when | charged |
+//! | result | when | charged |
 //! | --- | --- | --- |
 //! | the outcome | this node applied the entry | as the outcome says |
-//! | `StalePolicy` | it applied the entry, but another policy was in force | no |
-//! | `Late` | the caller's deadline passed before a leader took the proposal | no |
-//! | `NoQuorum` | it waited for [`Timing::leader_wait`], at least partly without a leader | no |
-//! | `Overloaded` | too much waits here, or at the leader | no |
-//! | `Stopping` | the node stops, and no leader took the proposal | no |
-//! | `UnknownOutcome` | a leader took it, and this node cannot know what happened | perhaps |
+//! | `StalePolicy` | the entry was applied under another policy version | no |
+//! | `DeadlineExceeded` | the caller's deadline passed before it was forwarded | no |
+//! | `NoQuorum` | it waited [`Timing::leader_wait`], at least partly without a leader | no |
+//! | `Overloaded` | too much is queued here or at the leader | no |
+//! | `Stopping` | the node is shutting down, and it was not forwarded | no |
+//! | `UnknownOutcome` | it was forwarded, and this node cannot learn the outcome | possibly |
 //!
-//! **After a start, or once a proposal has timed out**, the node submits an empty group, a *probe*,
-//! whenever nothing else waits. Until it has applied a proposal of its own again, its [`LogHealth`]
-//! counts from the wait that timed out. So no caller has to wait to find out whether the log is
-//! back.
+//! # Leader failure
 //!
-//! **If the leader dies**, a forwarded proposal may be in the log or lost. All entries of a term
-//! come before those of the next one. So when this node applies an entry of a newer term, every
-//! proposal that it forwarded in an older term and has not seen in the log is lost, and was not
-//! charged. The node then forwards it to the new leader. Until then, it forwards nothing new: a
-//! leader takes the proposals of a node only in the order of their sequence numbers.
+//! A forwarded proposal is *in doubt* until this node knows whether it is in the log. All entries
+//! of a term precede those of the next. Once this node applies an entry of a newer term, any
+//! proposal that it forwarded in an older term and has not applied is therefore lost, and is
+//! forwarded to the new leader. Until then nothing new is forwarded, because a leader accepts a
+//! node's proposals only in sequence order.
 //!
-//! **A followed group** is one whose outcome still matters after its client has had an answer. It
-//! gets no `UnknownOutcome` for being late, but waits on in `overdue`.
+//! # Probes
 //!
-//! A group is *resolved* by a version of the policy: that version has turned its requests into
-//! charges on counters. A forwarded proposal is *in doubt* until this node knows whether it is in
-//! the log. All points in time of type `u64` here are [raw time].
+//! After startup or a timeout, the node submits an empty batch, a *probe*, whenever nothing else is
+//! pending. Until the node applies one of its own proposals again, its [`LogHealth`] is measured
+//! from the start of the wait that timed out. No caller has to wait to find out whether the log has
+//! recovered.
 //!
-//! [raw time]: crate::Clocks::raw
+//! # Late outcomes
+//!
+//! A batch with `wants_late_outcomes` needs its outcome even after the client has had a response.
+//! When such a batch times out in doubt, it moves to `overdue` instead of failing with
+//! `UnknownOutcome`.
+//!
+//! All `u64` timestamps in this module are nanoseconds on the node's monotonic clock,
+//! [`Clocks::raw`].
 
 mod progress;
 
@@ -74,44 +80,39 @@ pub use applied::AppliedState;
 pub(crate) use coalescing::COALESCED_PARTS_MAX;
 pub(crate) use pending::ProposalPayload;
 
-/// The most callers that wait at one node. More are refused at once.
+/// The maximum number of waiting callers per node. Further submissions fail immediately.
 pub(crate) const PENDING_MAX: usize = 16_384;
 
-/// The most bytes of proposals that wait at one node.
+/// The maximum total size of a node's pending proposals.
 pub(crate) const PENDING_BYTES_MAX: usize = 64 << 20;
 
-/// The pending proposals of this node, and how far it has applied the log.
+/// This node's pending proposals, and how far it has applied the log.
 ///
-/// A *proposal* is a group of commands, or an operator's change, on its way into the log.
-///
-/// Three parties share it: callers submit from any thread, the batcher forwards, and the state
-/// machine answers. The state machine answers the proposals of an entry before it notes the entry
-/// as applied. So a proposal that is still pending when a newer term is noted is in no entry of the
-/// older ones.
+/// Callers submit from any thread, the batcher forwards, and the state machine completes. The state
+/// machine completes an entry's proposals before it records the entry as applied. A proposal that
+/// is still pending when a newer term is recorded is therefore in no entry of an older term.
 pub struct Proposals {
     node: u64,
     incarnation: u64,
-    /// [`PENDING_BYTES_MAX`], or less if a member has little memory.
+    /// `PENDING_BYTES_MAX`, or less if a member has little memory.
     pub(crate) pending_bytes_max: AtomicUsize,
     clocks: Arc<dyn Clocks>,
     timing: Timing,
     tuning: Tuning,
     state: Mutex<ProposalsState>,
     progress: Progress,
-    /// How long the oldest proposal of each applied entry has waited.
+    /// The average wait of the oldest local proposal in each applied entry.
     pub(crate) applied_waits: Average,
-    /// Wakes the batcher, when there may be something to forward or to propose.
+    /// Wakes the batcher when there may be something to forward or propose.
     pub wake: Notify,
 }
 
 impl Proposals {
-    /// The number that distinguishes this run of the node from others.
     pub(crate) fn incarnation(&self) -> u64 {
         self.incarnation
     }
 
-    /// Starts without proposals. `incarnation` distinguishes this run of the node from earlier
-    /// ones.
+    /// Creates an empty set. `incarnation` distinguishes this process from the node's earlier ones.
     pub fn new(
         node: u64,
         incarnation: u64,
@@ -138,12 +139,12 @@ impl Proposals {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The number of this node, which is part of the id of each of its proposals.
+    /// Returns this node's Raft node id, which is part of every proposal id.
     pub fn node(&self) -> u64 {
         self.node
     }
 
-    /// An id for a group that the leader makes itself, and for which nobody waits here.
+    /// Allocates an id for a batch that the leader creates itself and that no caller waits for.
     pub(crate) fn new_id(&self) -> ProposalId {
         let mut state = self.lock();
         let sequence = state.next_sequence;
@@ -151,36 +152,33 @@ impl Proposals {
         ProposalId { node: self.node, incarnation: self.incarnation, sequence }
     }
 
-    /// How long this node waits for others.
     pub(crate) fn timing(&self) -> Timing {
         self.timing
     }
 
-    /// The thresholds of this node.
     pub(crate) fn tuning(&self) -> &Tuning {
         &self.tuning
     }
 
-    /// How far this node has applied the log.
     pub fn applied(&self) -> AppliedState {
         self.lock().applied
     }
 
-    /// Whether a proposal that is submitted now is likely to be applied, and `within` this time.
+    /// Estimates whether a proposal submitted now would be applied, and in less than `within`.
     #[inline]
     pub fn log_health(&self, within: Option<Nanos>) -> LogHealth {
         self.progress.log_health(|| self.clocks.raw(), within, self.timing)
     }
 
-    /// Whether this node has applied a proposal of this run.
+    /// Returns whether this node has applied one of its own proposals since it started.
     pub fn has_caught_up(&self) -> bool {
         self.progress.has_caught_up()
     }
 
-    /// Tells the threads of frontends how long this node has waited.
+    /// Publishes the start of the longest current wait to the frontend threads.
     ///
-    /// Requests of Redis clients count only once they have failed. They may wait for a long script,
-    /// which says nothing about the log.
+    /// Redis requests count only once they have failed. They may be queued behind a long script,
+    /// which says nothing about the health of the log.
     fn publish_wait(&self, state: &mut ProposalsState) {
         let mut unseen = state.pending.range(state.only_redis_below..);
         let oldest = unseen.find(|(_, pending)| !pending.payload.is_for_redis());
@@ -189,19 +187,19 @@ impl Proposals {
         let oldest = oldest.map(|(_, pending)| pending.submitted_at).or(state.coalesced.opened_at);
         let waits = [oldest, state.failing_since, state.leaderless_since];
         let since = waits.into_iter().flatten().min();
-        // If the leader was missing at any moment of this wait, callers are told that there is no
-        // quorum, and not that the log is slow. That stays so until the wait ends.
+        // If there was no leader at any point during the wait, callers see `NoQuorum` instead of
+        // `SlowLog` until the wait ends.
         let had_leader_throughout = state.leaderless_at < since;
         self.progress.record_wait(since, had_leader_throughout);
     }
 
-    /// How many callers wait for their outcome.
+    /// Returns the number of callers that are waiting for an outcome.
     pub fn waiting(&self) -> usize {
         self.lock().waiting()
     }
 
-    /// The longest wait, in nanoseconds, of a proposal that was applied since the last call, or
-    /// that still waits.
+    /// Returns the longest wait in nanoseconds, among the proposals that are pending or were
+    /// applied since the previous call.
     pub(crate) fn take_longest_wait(&self) -> Option<u64> {
         let raw = self.clocks.raw();
         let mut state = self.lock();
@@ -209,8 +207,9 @@ impl Proposals {
         oldest.map(|at| raw.saturating_sub(at)).max(state.batch_delay.take_longest())
     }
 
-    /// Submits a group of commands that was resolved by this version of the policy. If no leader
-    /// has taken it `deadline_nanos` from now, the answer is `Late`.
+    /// Submits a batch that was resolved into charges under policy version `policy`.
+    ///
+    /// The batch fails with `DeadlineExceeded` if it is not forwarded within `deadline_nanos`.
     pub fn submit(
         &self,
         batch: &CommandBatch,
@@ -222,7 +221,7 @@ impl Proposals {
         answer
     }
 
-    /// Like [`Proposals::submit`], for a caller that waits already.
+    /// Submits a batch like [`Proposals::submit`], for a caller that already has a reply channel.
     pub(crate) fn submit_with_reply(
         &self,
         reply: oneshot::Sender<Result<AppliedBatch, SubmitError>>,
@@ -250,14 +249,14 @@ impl Proposals {
         self.wake_batcher(state, bytes, now);
     }
 
-    /// Like [`Proposals::submit`], but nobody waits for the outcome. The group must have no
-    /// charges, so that it means the same under every policy.
+    /// Submits a batch whose outcome no caller waits for. The batch must have no charges, so that
+    /// it means the same under every policy version.
     pub fn submit_without_reply(&self, batch: &CommandBatch, policy: u64) {
         self.enqueue_batch(batch, policy, Responder::None);
     }
 
     fn enqueue_batch(&self, batch: &CommandBatch, policy: u64, reply: Responder) {
-        // All nodes would skip a group that exceeds these limits.
+        // Every node would skip a batch that exceeds these limits.
         let is_too_long = |command: &Command| command.charges() > CHARGES_MAX;
         if batch.commands.len() > COMMANDS_MAX || batch.commands.iter().any(is_too_long) {
             return reply.fail(SubmitError::Overloaded);
@@ -266,7 +265,7 @@ impl Proposals {
         self.enqueue(ProposalPayload::from_batch(batch, policy), reply, BATCH_BYTES_MAX);
     }
 
-    /// Submits a change of the policy, of overrides or of identities.
+    /// Submits a change to the policy, overrides or identities.
     pub fn submit_change(
         &self,
         change: Bytes,
@@ -292,7 +291,7 @@ impl Proposals {
         self.wake_batcher(state, bytes, now);
     }
 
-    /// Why no further caller may submit so many bytes.
+    /// Returns why a submission of `bytes` must be rejected, or `None` if it can be queued.
     fn rejection_reason(&self, state: &ProposalsState, bytes: usize) -> Option<SubmitError> {
         if state.is_stopping {
             return Some(SubmitError::Stopping);
@@ -302,7 +301,8 @@ impl Proposals {
         is_full.then_some(SubmitError::Overloaded)
     }
 
-    /// Wakes the batcher for what a caller has just submitted, unless that should wait for more.
+    /// Wakes the batcher for a new submission, unless the submission should wait to be batched with
+    /// later ones.
     fn wake_batcher(
         &self,
         mut state: MutexGuard<'_, ProposalsState>,
@@ -316,7 +316,7 @@ impl Proposals {
         }
 
         state.caller_wait.take_if(|wait| pending >= wait.wanted || submitted_at >= wait.until);
-        // An entry that is on its way wakes the batcher soon enough.
+        // An entry that is about to be applied will wake the batcher soon enough.
         let has_unapplied_entry = state.received.map(|entry| entry.log_id) > state.applied.log_id;
         let awaits_entry = has_unapplied_entry && state.pending.len() > state.unsent.len();
         let is_delayed = (awaits_entry || state.caller_wait.is_some())
@@ -327,8 +327,8 @@ impl Proposals {
         }
     }
 
-    /// The raw time at which the batcher must look for proposals that did not wake it. If that is
-    /// `raw` or earlier, the wait ends here.
+    /// Returns when the batcher must check for proposals that did not wake it. Ends the delay if it
+    /// has expired by `raw`.
     pub(crate) fn batch_delay_until(&self, raw: u64) -> Option<u64> {
         let mut state = self.lock();
         if state.caller_wait.take_if(|wait| wait.until <= raw).is_some() && state.has_unsent() {
@@ -337,19 +337,19 @@ impl Proposals {
         state.caller_wait.map(|wait| wait.until)
     }
 
-    /// Notes that this node has written entries. The leader makes the next one as soon as it hears
-    /// of that, so this is the moment to forward what waits.
+    /// Wakes the batcher after this node has written entries. The leader seals its next entry as
+    /// soon as it learns of the write, so this is the time to forward unsent proposals.
     pub(crate) fn record_written(&self) {
         if self.lock().has_unsent() {
             self.wake.notify_one();
         }
     }
 
-    /// Takes the next proposal for the leader of `term`, if `fits` accepts its size. Answers those
-    /// whose deadline has passed.
+    /// Returns the next proposal for the leader of `term` if `fits` accepts its size, and marks it
+    /// as forwarded. Callers whose deadline has passed are failed instead.
     ///
-    /// Returns `None` while proposals that were forwarded in earlier terms are in doubt,
-    /// because they may have to go first.
+    /// Returns `None` while proposals from earlier terms are in doubt, because those may have to be
+    /// resent first.
     pub(crate) fn next_to_forward(
         &self,
         term: u64,
@@ -391,8 +391,8 @@ impl Proposals {
         None
     }
 
-    /// Takes proposals back that this node took as the leader and put into no entry. They wait as
-    /// if they had never been forwarded.
+    /// Takes back proposals that this node accepted as leader but put in no entry. They wait as if
+    /// they had never been forwarded.
     pub(crate) fn return_unproposed(&self, sequences: impl Iterator<Item = u64>) {
         let mut state = self.lock();
         let state = &mut *state;
@@ -410,28 +410,29 @@ impl Proposals {
         }
     }
 
-    /// Forwards again what was forwarded in `term`, because the leader or the connection to it is
-    /// new. The leader ignores what it has. Proposals of earlier terms are forwarded again only
-    /// once they are known to be lost.
+    /// Queues the proposals forwarded in `term` to be resent, because the leader or the connection
+    /// to it is new. The leader ignores duplicates.
+    ///
+    /// Proposals from earlier terms are resent only once they are known to be lost.
     pub(crate) fn requeue(&self, term: u64) {
         let mut state = self.lock();
         let applied = state.applied.term();
         state.requeue_if(|forwarded_in| forwarded_in == term || forwarded_in < applied);
     }
 
-    /// Whether proposals that this node forwarded before `term` are still in doubt. Nothing is
-    /// forwarded in `term` until this node knows whether they are in the log.
+    /// Returns whether a proposal forwarded before `term` is still in doubt. If so, nothing is
+    /// forwarded in `term`.
     pub(crate) fn has_in_doubt_before(&self, term: u64) -> bool {
         self.lock().has_in_doubt_before(term)
     }
 
-    /// What this machine's wall clock shows.
+    /// Reads this machine's system clock.
     pub fn wall_clock(&self) -> UtcTime {
         UtcTime::from_nanos(self.clocks.read().wall)
     }
 
-    /// Answers all proposals that have waited too long. `has_leader` says whether there is a leader
-    /// that takes proposals now.
+    /// Fails the proposals that have timed out, and submits a probe if one is needed. `has_leader`
+    /// is whether a leader currently accepts proposals.
     pub(crate) fn expire(&self, has_leader: bool) {
         let now = self.clocks.raw();
         let mut state = self.lock();
@@ -445,7 +446,7 @@ impl Proposals {
         }
     }
 
-    /// Answers all proposals, and refuses new ones, because the node stops.
+    /// Fails all pending proposals and rejects new ones, for shutdown.
     pub(crate) fn stop(&self) {
         let mut state = self.lock();
         state.is_stopping = true;
@@ -462,7 +463,7 @@ impl Proposals {
         state.pending_callers = 0;
     }
 
-    /// Whether a proposal is of this run of this node and still pending.
+    /// Returns whether `id` belongs to this incarnation and is pending or overdue.
     pub(crate) fn is_awaited(&self, id: &ProposalId) -> bool {
         if !self.is_local(id) {
             return false;
@@ -475,7 +476,7 @@ impl Proposals {
         id.node == self.node && id.incarnation == self.incarnation
     }
 
-    /// Answers the caller of a group that this node has applied. Ignores the groups of other nodes.
+    /// Sends an applied batch's outcome to its callers. Ignores the batches of other nodes.
     pub(crate) fn complete_batch(
         &self,
         id: &ProposalId,
@@ -490,8 +491,11 @@ impl Proposals {
         }
     }
 
-    /// A group was not performed, because `policy` is in force and the group is of another one. The
-    /// caller resolves it again. If nobody waits for the group, it is submitted again as it is.
+    /// Completes a batch that was skipped because it was not resolved under `policy`, the version
+    /// in force.
+    ///
+    /// A waiting caller gets `StalePolicy` and resolves the batch again. A batch without a caller
+    /// is resubmitted unchanged under `policy`.
     pub(crate) fn complete_stale(&self, id: &ProposalId, policy: u64) {
         match self.remove_applied(id) {
             Some(PendingProposal {
@@ -510,8 +514,7 @@ impl Proposals {
         }
     }
 
-    /// Answers the caller of a change that this node has applied. Ignores the changes of other
-    /// nodes.
+    /// Sends an applied change's outcome to its caller. Ignores the changes of other nodes.
     pub(crate) fn complete_change(
         &self,
         id: &ProposalId,
@@ -520,12 +523,13 @@ impl Proposals {
         if let Some(PendingProposal { reply: Responder::Change(reply), .. }) =
             self.remove_applied(id)
         {
-            // The caller may have gone.
+            // The send fails only if the caller has stopped waiting.
             let _ = reply.send(Ok(outcome));
         }
     }
 
-    /// Removes a proposal that this node has found in the log, and notes that the log works.
+    /// Removes a local proposal that has appeared in the log, and records that the log is making
+    /// progress.
     fn remove_applied(&self, id: &ProposalId) -> Option<PendingProposal> {
         if !self.is_local(id) {
             return None;
@@ -543,14 +547,14 @@ impl Proposals {
         Some(pending)
     }
 
-    /// Notes that an entry with a time has arrived. If the leader dies now, this node applies it
-    /// only after the election, and the time until then must not be lost.
+    /// Records when a timestamped entry arrived. If the leader fails now, the entry is applied only
+    /// after the election, and cluster time must still count the time in between.
     pub(crate) fn record_received(&self, log_id: LogId) {
         self.lock().received = Some(ReceivedEntry { log_id, at: self.clocks.raw() });
     }
 
-    /// Notes that this node has applied an entry, and its time if it has one. All proposals in the
-    /// entry must be answered before.
+    /// Records an applied entry and its timestamp, if it has one. All proposals in the entry must
+    /// have been completed first.
     pub(crate) fn record_applied(&self, log_id: LogId, now: Option<Now>) {
         let raw = self.clocks.raw();
         let mut state = self.lock();
@@ -588,8 +592,8 @@ impl Proposals {
         }
     }
 
-    /// Notes that a snapshot replaced the state. The entries that it covers may have contained
-    /// forwarded proposals, so their outcome is unknown.
+    /// Records that a snapshot has replaced the state. The entries that it covers may contain
+    /// forwarded proposals, so those fail with `UnknownOutcome`.
     pub(crate) fn record_snapshot(&self, log_id: Option<LogId>, now: Now) {
         let raw = self.clocks.raw();
         let mut state = self.lock();

@@ -1,8 +1,8 @@
-//! Remembers the addresses behind the names of peers, so that no election waits for DNS.
+//! A persistent cache of the peers' addresses, so that elections never wait for DNS.
 //!
-//! A connection goes to the last known addresses at once. Meanwhile another thread looks the name
-//! up again. A lookup that fails changes nothing. An old address does no harm, because the
-//! handshake checks which node has answered.
+//! A dial uses the last known addresses immediately, while a background thread resolves the name
+//! again. A failed lookup keeps the cached addresses. A stale address is harmless, because the
+//! handshake verifies which node was reached.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -17,24 +17,25 @@ use tollkeeper_platform::logging;
 
 use super::lock;
 
-/// The most names. Each has at most one lookup at a time, so this is also the most threads.
+/// The capacity of the cache. Each name has at most one lookup running, so this also bounds the
+/// number of lookup threads.
 const NAMES_MAX: usize = 64;
 
-/// The most addresses of one name.
+/// The maximum number of addresses kept per name.
 const ADDRESSES_MAX: usize = 8;
 
-/// Two lookups of a name begin at least this many nanoseconds apart.
+/// The minimum time between the starts of two lookups of one name.
 const LOOKUP_INTERVAL_NANOS: u64 = SECOND / 4;
 
 type ResolveFn = Box<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync>;
 type SaveFn = Box<dyn Fn(&str) -> io::Result<()> + Send + Sync>;
 
-/// The addresses of names such as `node-1.example:7441`.
+/// The last known addresses for names such as `node-1.example:7441`.
 pub struct AddressBook {
     names: Mutex<BTreeMap<String, NameEntry>>,
     resolve: ResolveFn,
     save: SaveFn,
-    /// The text that was saved last, or the error if that failed. Locked while saving.
+    /// The text last saved, or the error if saving failed. The lock is held while saving.
     saved: Mutex<Result<String, io::ErrorKind>>,
 }
 
@@ -42,29 +43,30 @@ pub struct AddressBook {
 struct NameEntry {
     resolved: watch::Sender<Resolved>,
     is_lookup_running: bool,
-    /// When the next lookup may begin, in nanoseconds of `SystemClock::raw`.
+    /// The earliest start of the next lookup, in nanoseconds of `SystemClock::raw`.
     due_at: u64,
 }
 
-/// What the lookups of a name have found.
 #[derive(Clone, Default)]
 struct Resolved {
-    /// From the last lookup that succeeded.
+    /// The result of the last successful lookup.
     addresses: Vec<SocketAddr>,
-    /// Why the last lookup failed, if it did.
+    /// The error, if the most recent lookup failed.
     failure: Option<String>,
 }
 
 impl Default for AddressBook {
-    /// A book that is never saved.
+    /// Creates an empty address book that is never saved.
     fn default() -> Self {
         Self::new("", |_| Ok(()))
     }
 }
 
 impl AddressBook {
-    /// Loads a book from the text that an earlier one has passed to `save`. Each line has a name
-    /// and its addresses. A word that is not an address is skipped.
+    /// Loads an address book from `text`, which an earlier instance passed to `save`.
+    ///
+    /// Each line holds a name and its addresses, separated by spaces. Invalid addresses are
+    /// skipped.
     pub fn new(text: &str, save: impl Fn(&str) -> io::Result<()> + Send + Sync + 'static) -> Self {
         let names = text.lines().take(NAMES_MAX).filter_map(|line| {
             let (name, words) = line.split_once(' ')?;
@@ -85,8 +87,8 @@ impl AddressBook {
         }
     }
 
-    /// Calls `open` with the addresses of `name`, which is `HOST:PORT`. If they change before it is
-    /// done, calls it again with the new ones. Waits for a lookup only if none has ever succeeded.
+    /// Calls `open` with the addresses of `name` (`HOST:PORT`), and starts over if the addresses
+    /// change before `open` completes. Waits for DNS only if no address is cached.
     pub(super) async fn connect<T, F: Future<Output = io::Result<T>>>(
         self: &Arc<Self>,
         name: &str,
@@ -117,7 +119,7 @@ impl AddressBook {
         }
     }
 
-    /// Begins a lookup, unless one is running or has just begun.
+    /// Starts a lookup of `name` if one is due and none is running, and subscribes to the results.
     fn refresh(self: &Arc<Self>, name: &str) -> io::Result<watch::Receiver<Resolved>> {
         let mut names = lock(&self.names);
         if names.len() >= NAMES_MAX && !names.contains_key(name) {
@@ -134,8 +136,8 @@ impl AddressBook {
             let book = Arc::clone(self);
             let name = name.to_owned();
             let resolved = known.resolved.clone();
-            // The lookup gets a thread of its own, because the log and snapshots need the runtime's
-            // threads for blocking work.
+            // Use a dedicated thread, because the log and snapshots need the runtime's blocking
+            // pool.
             let thread = std::thread::Builder::new().name("lookup".to_owned());
             match thread.spawn(move || book.run_lookup(&name, &resolved)) {
                 Ok(_) => known.is_lookup_running = true,
@@ -160,8 +162,7 @@ impl AddressBook {
 
         let known = before.addresses;
         resolved.send_replace(match addresses {
-            // DNS servers rotate their answers, so the same addresses in another order are no
-            // change.
+            // DNS servers rotate their records, so a different order is not a change.
             Ok(new)
                 if new.len() == known.len()
                     && new.iter().all(|address| known.contains(address)) =>
@@ -194,6 +195,7 @@ impl AddressBook {
         }
     }
 
+    /// Saves the addresses if they differ from the saved ones. Locks `saved` before `names`.
     fn save_changes(&self) {
         let mut saved = lock(&self.saved);
         let mut text = String::new();

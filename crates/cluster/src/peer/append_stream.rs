@@ -1,8 +1,11 @@
-//! Sends log entries to one follower, and checks its answers.
+//! The leader's end of log replication to one follower.
 //!
-//! A *session* is one stream of requests on a connection, and has nothing to do with the sessions
-//! of clients. A follower *acknowledges* entries by answering that it has them. `runs.rs` remembers
-//! that, to notice a follower that loses them.
+//! Append requests are pipelined, and each response is validated against its request before
+//! openraft sees it. Acknowledged indexes are recorded in the `IncarnationTracker`, to detect a
+//! follower that later loses those entries.
+//!
+//! A *session* here is one numbered stream of requests on a connection. It is unrelated to client
+//! sessions.
 
 use core::pin::Pin;
 use std::collections::VecDeque;
@@ -29,20 +32,20 @@ use super::outbox::Outbox;
 use super::validation::check_answer;
 use super::{Environment, net};
 
-/// The most requests of one stream that wait for their answer.
+/// The maximum number of requests that await a response in one stream.
 const IN_FLIGHT_MAX: usize = 64;
 
-/// The most bytes of these requests. One frame may exceed it.
+/// The size of the requests in flight at which sending pauses. The last frame may overshoot it.
 const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
 
-/// The time limit for the answer to one request. A slow disk needs less, a dead one more. A long
-/// election timeout raises it.
+/// The timeout for one response: long enough for a slow disk, so that only a dead disk exceeds it.
+/// A long election timeout raises it.
 const APPEND_TIME_MAX: Duration = Duration::from_secs(10);
 
 pub(super) type AppendOutcome = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
-/// A stream of AppendEntries requests to one peer. Many are in flight, and the answers come in
-/// order.
+/// A stream that sends the `AppendEntries` requests from `S` and yields the responses in order. It
+/// ends after the first error or rejection.
 pub(super) struct AppendStream<'s, S> {
     local: NodeId,
     peer: NodeId,
@@ -51,28 +54,26 @@ pub(super) struct AppendStream<'s, S> {
     handler: &'s dyn super::PeerHandler,
     /// `None` once the input has ended.
     input: Option<Outbox<S>>,
-    /// A request that did not fit into one frame: the entries that are yet to be sent.
+    /// The unsent remainder of a request that did not fit in one frame.
     partly_sent: Option<AppendEntriesRequest<TypeConfig>>,
-    /// The number of the next request in this session.
     next_sequence: u64,
     in_flight: VecDeque<InFlight>,
     in_flight_bytes: usize,
-    /// When the answer to the oldest request is overdue.
+    /// Fires when the oldest request in flight times out.
     deadline: Pin<Box<Sleep>>,
-    /// The time limit for each answer.
     timeout: Duration,
     is_finished: bool,
 }
 
-/// A request that waits for its answer, with what the answer is checked against.
+/// A request that has been sent and awaits its response.
 struct InFlight {
     vote: Vote,
-    /// The entry before the request's entries.
+    /// The entry that precedes the request's entries.
     prev: Option<LogId>,
-    /// The request's last entry, or `prev` if it has none.
+    /// The request's last entry, or `prev` if it has no entries.
     last: Option<LogId>,
     committed: Option<LogId>,
-    /// Whether the peer had acknowledged `prev` when the request was sent.
+    /// Whether the peer had already acknowledged `prev` when the request was sent.
     was_acknowledged: bool,
     bytes: usize,
 }
@@ -111,7 +112,6 @@ where
 {
     type Item = AppendOutcome;
 
-    /// `Ready(None)`: no more answers will come, or an earlier item was an error.
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<AppendOutcome>> {
         let this = self.get_mut();
         if this.is_finished {
@@ -120,7 +120,7 @@ where
 
         match ready!(this.poll_response(cx)) {
             Ok(Some(answer)) => {
-                // After an error, openraft ends the stream. It does not need the other answers.
+                // openraft ends the stream at a rejection, and needs no further responses.
                 this.is_finished = answer.is_err();
                 Poll::Ready(Some(Ok(answer.map_err(AppendError::from))))
             }
@@ -166,7 +166,7 @@ where
                     }
                 }
                 Poll::Ready(Some(_)) => {}
-                // Everything is written, so the buffer can take more.
+                // The write buffer has drained, so more requests can be encoded.
                 Poll::Pending if was_buffer_full && connection.is_flushed() => {}
                 Poll::Pending => {
                     if !self.in_flight.is_empty() && self.deadline.as_mut().poll(cx).is_ready() {
@@ -179,8 +179,8 @@ where
         }
     }
 
-    /// Sends as many requests as may be in flight. Returns whether it stopped because the
-    /// connection's buffer was full.
+    /// Encodes as many requests as may be in flight. Returns `true` if it stopped because the write
+    /// buffer is full.
     fn send_requests(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         loop {
             let DialState::Up(connection) = &mut self.dialer.state else {
@@ -244,8 +244,10 @@ where
         }
     }
 
-    /// Takes an answer. It must belong to the oldest request and name an entry of that request,
-    /// because openraft relies on it.
+    /// Validates a response and records the follower's progress.
+    ///
+    /// The response must belong to the oldest request in flight and name an entry of that request,
+    /// because openraft relies on both.
     fn handle_response(
         &mut self,
         sequence: Sequence,
@@ -293,7 +295,8 @@ where
             }
         }
 
-        // openraft would silently stop sending to a follower that has lost an acknowledged entry.
+        // openraft would silently stop replicating to a follower that has lost an acknowledged
+        // entry.
         if append.was_acknowledged && matches!(result, Err(StreamAppendError::Conflict(_))) {
             self.incarnations.record_data_loss(self.peer);
             return Err(invalid_response("the peer lacks an entry that it has acknowledged"));
@@ -310,7 +313,7 @@ fn invalid_response(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-/// Tells openraft that a connection broke while it was in use.
+/// Converts the failure of an established connection into an openraft error.
 fn to_rpc_error(
     error: io::Error,
     id: NodeId,

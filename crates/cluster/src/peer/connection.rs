@@ -1,15 +1,9 @@
-//! A connection that carries [frames]. It buffers incomplete input and output itself. So a caller
-//! may stop waiting at any time, and the next caller continues at the same byte.
+//! A buffered, framed connection to a peer, and the keep-alive that detects a dead one.
 //!
-//! The node that *uses* a connection sends the requests, and the other one *serves* it. The names
-//! say `dialed` and `accepted` for these roles, even if the serving node has connected
-//! (`callbacks.rs`).
+//! Partial input and output stay in the connection's buffers, so all operations are cancel safe.
 //!
-//! Each start of a node begins another of its [runs]. A connection knows which run is at the other
-//! end, if that has introduced itself.
-//!
-//! [frames]: crate::wire
-//! [runs]: crate::peer::incarnations
+//! One end of a connection sends the requests, and the other serves them. Names in this file call
+//! these roles `dialed` and `accepted`, even after a dial-back, in which the serving node dials.
 
 use core::future::poll_fn;
 use core::pin::{Pin, pin};
@@ -29,49 +23,45 @@ use crate::timing::tick::{Tick, TickInstant};
 use super::net::{Stream, timed_out};
 use super::{Environment, TransportCounts};
 
-/// The node that uses a connection closes it after this many slow ticks without any input. A long
-/// election timeout raises this number and [`IDLE_TICKS_MAX_ACCEPTED`].
+/// The requesting end closes a connection after this many slow ticks without input. A long election
+/// timeout raises both idle limits.
 const IDLE_TICKS_MAX_DIALED: u32 = 4;
-/// The node that serves a connection waits longer, because the other end may pause between two
-/// uses.
+/// The serving end waits longer, because the requesting end may pause between uses.
 const IDLE_TICKS_MAX_ACCEPTED: u32 = 20;
-/// How often the node that serves a connection sends a ping.
 const ACCEPTED_PING_INTERVAL: Duration = Tick::SLOW.saturating_mul(2);
-/// How often the node that uses it does. That is enough, because the other end waits longer.
+/// The requesting end can ping less often, because the serving end has the longer idle limit.
 const DIALED_PING_INTERVAL: Duration = Tick::SLOW.saturating_mul(8);
 
-/// How many bytes one read asks for. The rest of a longer frame is read at once.
+/// The space reserved for a read. The remainder of a longer frame is read in one call.
 const READ_BYTES: usize = 64 << 10;
-/// No more frames are encoded while this many bytes wait to be written. One frame may exceed it.
+/// Callers stop encoding frames while this much output is buffered. The last frame may overshoot
+/// it.
 pub(super) const WRITE_BYTES: usize = 256 << 10;
 
-/// An empty output buffer with more capacity than this is freed.
+/// A drained output buffer with a larger capacity is freed, so that one large frame does not pin
+/// memory for the life of the connection.
 const KEPT_OUTPUT_BYTES_MAX: usize = 4 * WRITE_BYTES;
-/// The input buffer grows before a read if it has less free capacity than this.
+/// The input buffer grows before a read if it has less spare capacity than this.
 const SPARE_INPUT_BYTES_MIN: usize = READ_BYTES / 16;
 
-/// A connection to a peer.
+/// A stream of frames in both directions.
 pub(super) struct PeerConnection {
     stream: Stream,
-    /// Bytes that were read and do not make a whole frame yet.
     input: BytesMut,
-    /// Bytes that are yet to be written.
     output: BytesMut,
+    /// The frame kinds that the peer may send. Any other kind is an error.
     expected: &'static [FrameKind],
     counts: Arc<TransportCounts>,
-    /// Whether bytes arrived since [`PeerConnection::has_read`] was last called.
     has_read: bool,
-    /// The highest version of the protocol that both nodes speak; 0 until the handshake is done.
+    /// The negotiated protocol version, or 0 during the handshake.
     pub(super) version: u16,
-    /// The id of the cluster for which the connection was opened; zeros until the handshake is
-    /// done.
+    /// The id of the cluster that the connection was opened for, or zeros during the handshake.
     pub(super) cluster: [u8; 16],
-    /// The run of the other end, if it has sent an introduction.
+    /// The peer's incarnation, if it sent an introduction.
     pub(super) incarnation: Option<u64>,
 }
 
 impl PeerConnection {
-    /// Accepts only frames of the `expected` kinds. Any other frame is an error.
     pub(super) fn new(
         stream: Stream,
         expected: &'static [FrameKind],
@@ -90,27 +80,25 @@ impl PeerConnection {
         }
     }
 
-    /// Changes the kinds of frames that are accepted.
     pub(super) fn set_expected(&mut self, expected: &'static [FrameKind]) {
         self.expected = expected;
     }
 
-    /// Whether the caller should stop encoding frames, see [`WRITE_BYTES`].
+    /// Returns whether the caller should stop encoding frames until the output has been flushed.
     pub(super) fn is_full(&self) -> bool {
         self.output.len() >= WRITE_BYTES
     }
 
-    /// Whether everything is written.
     pub(super) fn is_flushed(&self) -> bool {
         self.output.is_empty()
     }
 
-    /// Whether bytes arrived since the last call.
+    /// Returns whether any bytes have arrived since the previous call.
     pub(super) fn take_has_read(&mut self) -> bool {
         core::mem::take(&mut self.has_read)
     }
 
-    /// Encodes a frame, to be written later.
+    /// Encodes one frame into the output buffer, without writing it.
     pub(super) fn put<T>(
         &mut self,
         put: impl FnOnce(&mut BytesMut) -> Result<T, WireError>,
@@ -120,7 +108,6 @@ impl PeerConnection {
         Ok(value)
     }
 
-    /// Writes the buffered output.
     pub(super) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.output.is_empty() {
             let written = ready!(Pin::new(&mut self.stream).poll_write(cx, &self.output))?;
@@ -131,14 +118,13 @@ impl PeerConnection {
             self.output.advance(written);
         }
 
-        // One long frame must not keep its memory for the life of the connection.
         if self.output.capacity() > KEPT_OUTPUT_BYTES_MAX {
             self.output = BytesMut::new();
         }
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
-    /// Reads the next frame. Returns `None` at the end of the stream.
+    /// Polls for the next frame. Returns `None` at the end of the stream.
     pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Frame>>> {
         loop {
             if let Some(frame) = wire::read_frame(&mut self.input, self.expected)? {
@@ -167,13 +153,11 @@ impl PeerConnection {
         Poll::Ready(Ok(read))
     }
 
-    /// Writes the buffered output.
     pub(super) async fn flush(&mut self) -> io::Result<()> {
         poll_fn(|cx| self.poll_flush(cx)).await
     }
 
-    /// Reads the next frame, and writes the buffered output meanwhile. Returns `None` at the end of
-    /// the stream.
+    /// Reads the next frame while flushing the output. Returns `None` at the end of the stream.
     pub(super) async fn read_frame(&mut self) -> io::Result<Option<Frame>> {
         poll_fn(|cx| {
             if let Poll::Ready(Err(error)) = self.poll_flush(cx) {
@@ -184,7 +168,8 @@ impl PeerConnection {
         .await
     }
 
-    /// Waits for the next frame. If `wants_capacity`, it also returns once everything is written.
+    /// Waits for the next frame while flushing the output. With `wants_capacity`, also returns once
+    /// the output has been flushed.
     pub(super) async fn next_event(&mut self, wants_capacity: bool) -> io::Result<Event> {
         poll_fn(|cx| {
             match self.poll_flush(cx) {
@@ -200,8 +185,8 @@ impl PeerConnection {
         .await
     }
 
-    /// Writes the buffered output. If `reads`, also waits for the next frame. Otherwise it returns
-    /// only with an error.
+    /// Flushes the output and, if `reads` is set, waits for the next frame. Without `reads`, it
+    /// completes only on an error.
     pub(super) async fn flush_and_read_if(&mut self, reads: bool) -> io::Result<Frame> {
         poll_fn(|cx| match self.poll_flush(cx) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
@@ -211,42 +196,39 @@ impl PeerConnection {
         .await
     }
 
-    /// Like [`PeerConnection::read_frame`], but the end of the stream is an error.
+    /// Reads a frame like `read_frame`, but treats the end of the stream as an error.
     pub(super) async fn expect_frame(&mut self) -> io::Result<Frame> {
         self.read_frame().await?.ok_or_else(closed_by_peer)
     }
 }
 
-/// What happened on a connection.
 pub(super) enum Event {
-    /// A frame arrived.
     Frame(Frame),
-    /// Everything is written.
     Flushed,
 }
 
-/// Sends pings, and notices when the other end is silent.
+/// A timer that sends pings and detects a silent peer.
 pub(super) struct KeepAlive {
     tick: Tick,
     next: Pin<Box<Sleep>>,
     ping_interval: Duration,
-    /// When the next ping is due. All connections keep to one grid, so the peer wakes once for
-    /// them.
+    /// When the next ping is due. All connections share one schedule, so the peer wakes once for
+    /// all of their pings.
     ping_at: TickInstant,
-    /// The slow ticks in a row in which nothing has arrived.
+    /// The number of consecutive slow ticks without input.
     idle_ticks: u32,
     idle_ticks_max: u32,
 }
 
 impl KeepAlive {
-    /// For the node that uses the connection.
+    /// Creates the keep-alive for the requesting end.
     pub(super) fn dialed(environment: &Environment) -> Self {
-        // One tick between two pings is silent anyway.
+        // Allow one more, because even a healthy peer is silent for one tick between pings.
         let idle_ticks_max = environment.timing.stall_ticks(IDLE_TICKS_MAX_DIALED, Tick::SLOW) + 1;
         Self { ping_interval: DIALED_PING_INTERVAL, idle_ticks_max, ..Self::accepted(environment) }
     }
 
-    /// For the node that serves the connection.
+    /// Creates the keep-alive for the serving end.
     pub(super) fn accepted(environment: &Environment) -> Self {
         let Environment { tick, timing, .. } = *environment;
         let next = Box::pin(sleep_until(tick.slow()));
@@ -261,27 +243,28 @@ impl KeepAlive {
         }
     }
 
-    /// Waits for the next slow tick, at which the caller must call [`KeepAlive::ping`].
+    /// Polls for the next slow tick. The caller must then call `ping`.
     pub(super) fn poll_tick(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         ready!(self.next.as_mut().poll(cx));
         self.next.as_mut().reset(self.tick.slow());
         Poll::Ready(())
     }
 
-    /// Waits for the next slow tick, at which the caller must call [`KeepAlive::ping`].
+    /// Waits for the next slow tick. The caller must then call `ping`.
     pub(super) async fn wait_tick(&mut self) {
         poll_fn(|cx| self.poll_tick(cx)).await;
     }
 
-    /// Forgets the silence so far, because this end has not been reading.
+    /// Resets the idle count. Call it while this end is not reading, when silence proves nothing.
     pub(super) fn reset_idle(&mut self) {
         self.idle_ticks = 0;
     }
 
-    /// Encodes a ping, if one is due.
+    /// Encodes a ping if one is due.
     ///
     /// # Errors
-    /// Nothing has arrived for too long.
+    ///
+    /// Fails if the peer has been silent for too long.
     pub(super) fn ping(&mut self, connection: &mut PeerConnection) -> io::Result<()> {
         self.idle_ticks = if connection.take_has_read() { 0 } else { self.idle_ticks + 1 };
         if self.idle_ticks >= self.idle_ticks_max {
@@ -292,7 +275,7 @@ impl KeepAlive {
             return Ok(());
         }
         self.ping_at = self.tick.next(self.ping_interval);
-        // While the peer does not read, one ping in the buffer is enough.
+        // Do not accumulate pings while the peer is not reading.
         if connection.is_flushed() {
             connection.put(|out| wire::put_empty(FrameKind::Ping, out))?;
         }
@@ -300,7 +283,6 @@ impl KeepAlive {
     }
 }
 
-/// The error for a connection that the peer closed.
 pub(super) fn closed_by_peer() -> io::Error {
     io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed the connection")
 }

@@ -1,9 +1,9 @@
-//! The control connection to each peer. It carries votes, leadership transfers and peer requests.
-//! Each call has one answer, and many calls may be open at a time.
+//! The client side of the control connection, which carries votes, leadership transfers and peer
+//! requests.
 //!
-//! A *peer request* is a message of another part of the node, whose bytes the transport does not
-//! read (`Peers::request`). Calls are numbered for each connection, and an answer repeats the number of
-//! its call.
+//! A *peer request* is a message from another component of the node, and is opaque to the transport
+//! (see `Peers::request`). Many calls can be in flight. Calls are numbered per connection, and each
+//! has one response, which echoes the number.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,7 +23,7 @@ use super::handshake::dial;
 use super::net::{Backoff, with_timeout};
 use super::{Environment, Peer};
 
-/// The most calls to one peer that wait to be sent, and the most that wait for their answer.
+/// The maximum number of queued calls per peer, and also of calls in flight.
 pub(super) const CALLS_MAX: usize = 64;
 
 const RESPONSE_KINDS: &[FrameKind] = &[
@@ -34,7 +34,6 @@ const RESPONSE_KINDS: &[FrameKind] = &[
     FrameKind::Ping,
 ];
 
-/// A call to a peer.
 pub(super) enum PeerCall {
     Vote(VoteRequest<TypeConfig>),
     PreVote(VoteRequest<TypeConfig>),
@@ -53,7 +52,7 @@ impl PeerCall {
     }
 }
 
-/// Takes calls for one peer.
+/// The sending end of a peer's call queue.
 pub(super) struct CallSender {
     calls: mpsc::Sender<PendingCall>,
 }
@@ -65,7 +64,7 @@ struct PendingCall {
 
 impl PendingCall {
     fn fail(self, error: &io::Error) {
-        // Sending fails only if the caller has given up, and so needs no answer.
+        // The send fails only if the caller has stopped waiting.
         let _ = self.response.send(Err(io::Error::new(error.kind(), error.to_string())));
     }
 }
@@ -76,7 +75,8 @@ impl CallSender {
         (Self { calls }, CallReceiver(receiver))
     }
 
-    /// Sends a call, and waits at most `time` for the answer.
+    /// Sends a call and waits up to `time` for the response. Fails immediately if the queue is
+    /// full.
     pub(super) async fn call(&self, call: PeerCall, time: Duration) -> io::Result<Frame> {
         let (response, answered) = oneshot::channel();
         self.calls.try_send(PendingCall { call, response }).map_err(|_| {
@@ -98,10 +98,9 @@ impl CallSender {
     }
 }
 
-/// The receiving end of [`CallSender`].
 pub(super) struct CallReceiver(mpsc::Receiver<PendingCall>);
 
-/// Keeps the control connection to `peer`. Opens it when the first call comes.
+/// Sends the queued calls to `peer`, and dials on demand. A failed dial fails all queued calls.
 pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>, mut calls: CallReceiver) {
     let mut backoff = Backoff::new();
     while let Some(first) = calls.0.recv().await {
@@ -131,7 +130,7 @@ pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>, mut call
     }
 }
 
-/// Sends calls and receives their answers, until the connection breaks.
+/// Sends calls and dispatches their responses until the connection breaks.
 async fn drive_connection(
     environment: &Environment,
     connection: &mut PeerConnection,
@@ -158,14 +157,12 @@ async fn drive_connection(
                 Some(waiting) => next = Some(waiting),
                 None => return Ok(()),
             },
-            // `false`: wait only for a frame, not for the output to be written.
             event = connection.next_event(false) => {
                 let Event::Frame(frame) = event? else { continue };
                 if frame.kind == FrameKind::Ping {
                     continue;
                 }
                 let (number, _) = wire::read_numbered(frame.body.clone())?;
-                // The caller may have given up.
                 if let Some(response) = in_flight.remove(&number) {
                     let _ = response.send(Ok(frame));
                 }

@@ -1,34 +1,31 @@
-//! What the transport counts, for tests and for metrics.
+//! Counters of the peer transport, for metrics and tests.
 
 use std::sync::atomic::AtomicU64;
 
 use crate::stats::LogThrottle;
 
-/// Counts since the start, over all peers.
+/// Totals over all peer connections since the process started.
 #[derive(Debug, Default)]
 pub struct TransportCounts {
-    /// Bytes written to connections, without the overhead of TLS.
+    /// Excludes TLS overhead.
     pub bytes_sent: AtomicU64,
-    /// Bytes read from connections, without the overhead of TLS.
+    /// Excludes TLS overhead.
     pub bytes_received: AtomicU64,
-    /// Frames encoded for connections.
+    /// Counted when a frame is encoded, not when it is written.
     pub frames_sent: AtomicU64,
-    /// Complete frames read.
     pub frames_received: AtomicU64,
-    /// Connections that this node opened.
+    /// Connections that this node opened successfully.
     pub dialed: AtomicU64,
-    /// Attempts to open a connection that failed.
     pub dial_failures: AtomicU64,
-    /// Connections of peers that this node accepted.
     pub accepted: AtomicU64,
-    /// Connections that this node refused, or on which no valid hello came.
+    /// Incoming connections that were refused or sent no valid hello.
     pub refused: AtomicU64,
     /// Connections that this node closed because of invalid data.
     pub protocol_errors: AtomicU64,
-    /// Snapshots sent completely.
+    /// Counts only completed transfers.
     pub snapshots_sent: AtomicU64,
-    /// Snapshots received completely and verified.
+    /// Counts only complete, verified snapshots.
     pub snapshots_received: AtomicU64,
-    /// Limits the log lines about connections that were refused, or closed because of invalid data.
+    /// Rate-limits the log lines about refused connections and protocol errors.
     pub(super) error_log_throttle: LogThrottle,
 }

@@ -1,12 +1,9 @@
-//! A firewall or a wrong address may keep this node from connecting to a peer. This node then asks
-//! the peer to connect instead. It sends that request over the [link] that the peer keeps to it. So
-//! any two nodes can work together if one of them can connect to the other.
+//! Reverse connections, for a peer that this node cannot dial.
 //!
-//! Two nodes have separate connections for separate [purposes], such as heartbeats and snapshots.
-//! Each request names the purpose of the connection that is wanted.
-//!
-//! [link]: crate::peer::link
-//! [purposes]: crate::peer
+//! A firewall or a wrong address can block connections in one direction. The blocked node then
+//! requests a *dial-back* over the link that the peer keeps to it, and the peer opens a connection
+//! for the requested purpose. Two nodes can therefore work together as long as either can dial the
+//! other.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,23 +19,25 @@ use super::connection::PeerConnection;
 use super::net::with_timeout;
 use super::{PEERS_MAX, Peer, lock};
 
-/// The most requests that wait for the link to one peer. There are five purposes.
+/// The maximum number of dial-back requests queued on one peer's link. There are only five
+/// purposes.
 const WAITING_MAX: usize = 16;
 
-/// The most requests to connect, from all peers together, that can wait at this node.
+/// The maximum number of queued dial-back requests from all peers.
 const INCOMING_MAX: usize = WAITING_MAX * PEERS_MAX;
 
-/// Asks a peer to open a connection for a purpose.
+/// A channel for asking one peer to dial back.
 pub(super) type ConnectRequests = mpsc::Sender<Purpose>;
 
-/// The requests to connect that this node has sent and received.
+/// The dial-backs that this node awaits, and those that peers have requested from it.
 pub(super) struct DialBacks {
-    /// The links that peers keep to this node.
+    /// The incoming link of each peer.
     links: Mutex<BTreeMap<NodeId, ConnectRequests>>,
-    /// The tasks of this node that have asked a peer to connect, and wait for the connection.
+    /// The tasks that have requested a dial-back and are waiting for the connection.
     waiting: Mutex<BTreeMap<(NodeId, Purpose), oneshot::Sender<PeerConnection>>>,
     request_sender: mpsc::Sender<(Arc<Peer>, Purpose)>,
-    /// The requests from peers. The server locks this receiver and opens the connections.
+    /// The requests from peers. The server holds the lock while it runs, and dials for each
+    /// request.
     pub(super) request_receiver: tokio::sync::Mutex<mpsc::Receiver<(Arc<Peer>, Purpose)>>,
 }
 
@@ -53,8 +52,7 @@ impl DialBacks {
         }
     }
 
-    /// Registers a link that a peer has opened. Returns the requests that the link must send to the
-    /// peer.
+    /// Registers an incoming link. Returns the requests that the link must relay to the peer.
     pub(super) fn register_link(&self, peer: NodeId) -> mpsc::Receiver<Purpose> {
         let (link, requests) = mpsc::channel(WAITING_MAX);
         let mut links = lock(&self.links);
@@ -63,16 +61,17 @@ impl DialBacks {
         requests
     }
 
-    /// The link that a peer keeps to this node. `None` also if the peer runs a version that does
-    /// not connect when it is asked.
+    /// Returns the incoming link of `peer`, or `None` if there is none or the peer's version does
+    /// not support dial-back.
     pub(super) fn link_of(&self, peer: NodeId) -> Option<ConnectRequests> {
         lock(&self.links).get(&peer).filter(|link| !link.is_closed()).cloned()
     }
 
-    /// Asks `peer` to connect to this node, and returns the connection.
+    /// Asks `peer` to dial back, and returns the connection.
     ///
     /// # Errors
-    /// The peer does not connect within `time`, or its link ends.
+    ///
+    /// Fails if the peer does not connect within `time`, or its link closes.
     pub(super) async fn request_connection(
         &self,
         link: &ConnectRequests,
@@ -97,21 +96,20 @@ impl DialBacks {
         with_timeout(time, called).await
     }
 
-    /// Whether somebody waits for this connection.
     pub(super) fn is_awaited(&self, peer: NodeId, purpose: Purpose) -> bool {
         lock(&self.waiting).get(&(peer, purpose)).is_some_and(|waiter| !waiter.is_closed())
     }
 
-    /// Passes a connection that `peer` has opened to whoever waits for it.
+    /// Hands a dialed-back connection to the task that requested it, or closes the connection if
+    /// that task has stopped waiting.
     pub(super) fn deliver(&self, peer: NodeId, purpose: Purpose, connection: PeerConnection) {
         if let Some(waiter) = lock(&self.waiting).remove(&(peer, purpose)) {
-            // If the waiter has given up, the connection is dropped, which closes it.
             let _ = waiter.send(connection);
         }
     }
 
-    /// Notes that `peer` asks this node to connect. If the queue is full, the request is dropped,
-    /// and the peer asks again.
+    /// Queues a dial-back request from `peer`. If the queue is full, the request is dropped and the
+    /// peer will retry.
     pub(super) fn enqueue_request(&self, peer: &Arc<Peer>, purpose: Purpose) {
         let _ = self.request_sender.try_send((Arc::clone(peer), purpose));
     }

@@ -1,4 +1,4 @@
-//! Opens the connections over which a leader sends entries, heartbeats and snapshots.
+//! Dials the connections on which a leader sends entries, heartbeats and snapshots.
 
 use core::pin::Pin;
 use std::io;
@@ -14,20 +14,20 @@ use super::connection::{KeepAlive, PeerConnection, closed_by_peer};
 use super::handshake::dial;
 use super::{Environment, Peer, net};
 
-/// A connection that opens when it is needed, and again after it broke. A caller may stop waiting
-/// for it at any time.
+/// A connection to one peer that is opened on demand and reopened after a failure. Connecting is
+/// cancel safe.
 pub(super) struct Dialer {
     purpose: Purpose,
     pub(super) state: DialState,
     backoff: net::Backoff,
     pub(super) keep_alive: KeepAlive,
-    /// The number of the newest stream of requests. Answers to earlier streams are skipped.
+    /// The number of the current append stream. Responses to earlier streams are ignored.
     pub(super) session: u64,
 }
 
 pub(super) enum DialState {
     Down,
-    /// Connecting failed. The next attempt comes after this time.
+    /// The last dial failed. Without this delay, every heartbeat would dial a peer that is down.
     Backoff(Pin<Box<Sleep>>),
     Dialing(BoxFuture<'static, io::Result<PeerConnection>>),
     Up(PeerConnection),
@@ -44,7 +44,7 @@ impl Dialer {
         self.state = DialState::Down;
     }
 
-    /// Returns the open connection, or opens one.
+    /// Returns the open connection, dialing first if necessary.
     fn poll_connect(
         &mut self,
         cx: &mut Context<'_>,
@@ -54,7 +54,7 @@ impl Dialer {
         loop {
             match &mut self.state {
                 DialState::Up(connection) => {
-                    // The peer may have closed it since it was last used.
+                    // The peer may have closed the connection since its last use.
                     if !drain_and_check_closed(connection, cx) {
                         break;
                     }
@@ -82,7 +82,6 @@ impl Dialer {
                         return Poll::Ready(Err(error));
                     }
                 },
-                // Without this wait, each heartbeat would dial a peer that is away.
                 DialState::Backoff(wait) => {
                     ready!(wait.as_mut().poll(cx));
                     self.state = DialState::Down;
@@ -108,7 +107,8 @@ impl Dialer {
     }
 }
 
-/// Discards the frames that have arrived. Returns whether the connection has ended or failed.
+/// Discards the frames that arrived while the connection was idle. Returns `true` if it has closed
+/// or failed.
 fn drain_and_check_closed(connection: &mut PeerConnection, cx: &mut Context<'_>) -> bool {
     loop {
         match connection.poll_frame(cx) {
@@ -119,7 +119,7 @@ fn drain_and_check_closed(connection: &mut PeerConnection, cx: &mut Context<'_>)
     }
 }
 
-/// The frames that a follower may send back on a connection with this purpose.
+/// Returns the frame kinds that a follower may send on a connection with this purpose.
 fn response_kinds(purpose: Purpose) -> &'static [FrameKind] {
     match purpose {
         Purpose::Snapshot => &[

@@ -1,19 +1,15 @@
-//! The handshake at the start of each connection. The node that connects says which cluster and
-//! node it is, which protocol versions it speaks, and which node it wants. If anything does not
-//! match, the other node refuses. The reason is only in its log, because whoever connected may be a
-//! stranger.
+//! The handshake that opens every peer connection.
 //!
-//! The node that connects sends a *hello*, and gets a *welcome* or a *refusal*. If their protocol
-//! version has it, both then send an *introduction*: their run, their last log index, and what they
-//! remember of the other.
+//! 1. The dialer sends a *hello* with its cluster, its node id, its protocol versions and the node
+//!    that it wants to reach.
+//! 2. The acceptor replies with a *welcome*, or with a *refusal* if anything does not match. The
+//!    dialer may not belong to the cluster, so most reasons appear only in the acceptor's log. A
+//!    node whose release does not support the log's active apply version is refused too.
+//! 3. If the protocol version supports it, each end sends an *introduction*: its incarnation, its
+//!    last log index, and what it remembers about the other end. The introductions reveal a node
+//!    that has lost data or is a duplicate (see `incarnations`).
 //!
-//! A node *waits* while it has no data and has not joined a cluster.
-//!
-//! The introductions show whether one of the two [runs] has lost data or is a clone. A node whose
-//! release is too old for the [rules] of the log is refused too.
-//!
-//! [runs]: crate::peer::incarnations
-//! [rules]: crate::versions
+//! A node is *waiting* while it has no data and has not joined a cluster.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -38,41 +34,41 @@ use super::incarnations::FaultyEnd;
 use super::net::with_timeout;
 use super::{Environment, Identity, Peer, lock};
 
-/// The cluster id of a node that belongs to no cluster yet. Such a node connects to nobody.
+/// The cluster id of a node that has no cluster yet. Such a node dials no peers.
 pub const NO_CLUSTER: [u8; 16] = [0; 16];
 
-/// This node, as its peers see it.
+/// This node's identity, and the state that decides which peers it accepts.
 pub struct LocalNode {
-    /// Its number in the cluster.
     pub node: NodeId,
-    /// The name of the cluster, at most 64 bytes. It must be the same on all nodes, so that a node
-    /// with a wrong configuration does not join by mistake.
+    /// The cluster's name, at most 64 bytes. It must match on all nodes, which keeps a
+    /// misconfigured node from joining by accident.
     pub name: String,
-    /// The highest protocol version that this node speaks. A simulation lowers it.
+    /// The highest supported protocol version. Simulations lower it.
     pub version_max: u16,
-    /// A random number that distinguishes this run of the node from others.
+    /// A random number that identifies this process lifetime of the node.
     pub incarnation: u64,
     cluster: RwLock<[u8; 16]>,
-    /// The nodes whose connections this node refuses.
+    /// The removed nodes, whose connections are refused.
     pub(crate) removed: Arc<RemovedNodes>,
-    /// A leader that has refused this node because it was removed.
+    /// The leader that refused this node as removed, if any.
     pub(crate) removal_confirmed_by: watch::Sender<Option<NodeId>>,
-    /// Whether this node leads, with a majority. Only then does it confirm a removal.
+    /// Whether this node is a leader with a quorum. Only such a node confirms a removal.
     pub(crate) is_leader: AtomicBool,
-    /// Whether a [seat](stable_node_id) may be used again. If not, the certificate of a removed node is
-    /// valid only for numbers among the `members`.
+    /// Whether the stable node id of a removed node may be reused. If not, that node's certificate
+    /// is accepted only for Raft node ids in `members`.
     pub(crate) reuses_stable_node_ids: AtomicBool,
     pub(crate) members: Mutex<BTreeSet<NodeId>>,
-    /// Whether this node has no data yet. Then it answers every cluster of its name, for every
-    /// number on its seat.
+    /// True while this node has no data. It then accepts connections from any cluster with its
+    /// name, addressed to any Raft node id that has its stable node id.
     pub(crate) is_waiting: bool,
 }
 
 impl LocalNode {
-    /// Describes a node that speaks the newest protocol. `cluster` may be [`NO_CLUSTER`].
+    /// Creates a node that supports the newest protocol version. `cluster` may be [`NO_CLUSTER`].
     ///
     /// # Errors
-    /// The name is longer than 64 bytes.
+    ///
+    /// Fails if `name` is longer than 64 bytes.
     pub fn new(node: NodeId, cluster: [u8; 16], name: impl Into<String>) -> io::Result<Self> {
         let name = name.into();
         if name.len() > wire::NAME_BYTES_MAX {
@@ -97,18 +93,18 @@ impl LocalNode {
         })
     }
 
-    /// The cluster's id, or [`NO_CLUSTER`].
+    /// Returns the cluster id, or [`NO_CLUSTER`].
     pub fn cluster(&self) -> [u8; 16] {
         *self.cluster.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets the id under which a node that waits would create a cluster.
+    /// Sets the id that a waiting node would use to create a cluster.
     pub fn set_cluster(&self, cluster: [u8; 16]) {
         *self.cluster.write().unwrap_or_else(PoisonError::into_inner) = cluster;
     }
 }
 
-/// Opens a connection to `peer`, and notes which version the peer speaks.
+/// Opens a connection to `peer`, directly or by dial-back, and records the peer's protocol version.
 pub(super) async fn dial(
     environment: &Environment,
     peer: &Peer,
@@ -119,7 +115,6 @@ pub(super) async fn dial(
     Ok(connection)
 }
 
-/// Opens a connection to `peer`, or has the peer open it if this node cannot.
 async fn dial_or_dial_back(
     environment: &Environment,
     peer: &Peer,
@@ -128,14 +123,14 @@ async fn dial_or_dial_back(
     let dial_backs = &environment.dial_backs;
     let time = environment.timing.handshake_timeout();
 
-    // If the peer has a link to this node, it is up. So a failure means that only connections from
-    // this node to the peer are blocked.
+    // An incoming link shows that the peer is up, so a failed dial then means that only this
+    // direction is blocked.
     let Some(link) = dial_backs.link_of(peer.node) else {
         return connect(environment, peer, purpose, UsedBy::Dialer).await;
     };
 
-    // Connecting and asking the peer to connect are tried one after the other. If both connections
-    // opened, the second one would replace the first one at the peer.
+    // Dialing and dial-back are tried in sequence, never concurrently. If both succeeded, the
+    // second connection would replace the first at the peer.
     if peer.is_blocked.load(Relaxed)
         && let Ok(connection) = dial_backs.request_connection(&link, peer.node, purpose, time).await
     {
@@ -145,7 +140,7 @@ async fn dial_or_dial_back(
     let dialed = connect(environment, peer, purpose, UsedBy::Dialer).await;
     let called = match dialed {
         Ok(_) => None,
-        // If asking fails too, the caller gets the error in `dialed`.
+        // If the dial-back fails too, report the error from the direct dial.
         Err(_) => dial_backs.request_connection(&link, peer.node, purpose, time).await.ok(),
     };
 
@@ -164,7 +159,7 @@ async fn dial_or_dial_back(
     called.map_or(dialed, Ok)
 }
 
-/// Connects to `peer` and does the handshake.
+/// Dials `peer` directly and performs the handshake, with a timeout.
 pub(super) async fn connect(
     environment: &Environment,
     peer: &Peer,
@@ -210,7 +205,8 @@ pub(super) async fn connect(
     dialed
 }
 
-/// Connects to `address`, and does the dialer's part of the handshake. The caller sets a timeout.
+/// Connects to `address` and performs the dialer's side of the handshake. The caller must set a
+/// timeout.
 async fn client_handshake(
     environment: &Environment,
     address: &str,
@@ -246,7 +242,7 @@ async fn client_handshake(
     Ok(connection)
 }
 
-/// Returns the protocol version to speak, if the node at `address` is the one that was wanted.
+/// Checks that the intended node responded, and returns the negotiated protocol version.
 fn check_welcome(welcome: &Welcome, hello: &Hello, address: &str) -> io::Result<u16> {
     let node = hello.to;
     let version = welcome.version;
@@ -265,7 +261,8 @@ fn check_welcome(welcome: &Welcome, hello: &Hello, address: &str) -> io::Result<
     Err(io::Error::new(io::ErrorKind::InvalidData, text))
 }
 
-/// Sends this node's introduction, and returns it. `about` has the part about the other end.
+/// Sends this node's introduction and returns it. `about` supplies the fields that describe the
+/// peer.
 async fn send_introduction(
     connection: &mut PeerConnection,
     environment: &Environment,
@@ -288,7 +285,8 @@ async fn read_introduction(connection: &mut PeerConnection) -> io::Result<Introd
     Ok(peer_intro)
 }
 
-/// Fails if either end has lost data or is a clone, see [`IncarnationTracker::verify_introductions`](super::incarnations::IncarnationTracker::verify_introductions).
+/// Fails if either end has lost data or is a duplicate. A fault of this node is also reported to
+/// the handler.
 fn verify_introductions(
     environment: &Environment,
     node: NodeId,
@@ -303,11 +301,11 @@ fn verify_introductions(
     met.map_err(io::Error::other)
 }
 
-/// The text of a refusal for a node that may be a stranger.
+/// The refusal text for a dialer that may not belong to the cluster.
 const UNAUTHENTICATED_DETAIL: &str = "the log of the node that refused says why";
 
-/// Does the handshake on a connection that a peer opened from `address`. Afterwards, the caller
-/// must say which frames it expects.
+/// Performs the acceptor's side of the handshake. Afterwards, the caller must set the expected
+/// frame kinds.
 pub(super) async fn accept(
     connection: &mut PeerConnection,
     is_node: &Identity,
@@ -318,7 +316,7 @@ pub(super) async fn accept(
     let frame = connection.read_frame().await?.ok_or_else(closed_by_peer)?;
     let hello = wire::read_hello(&frame.body)?;
     if !is_node(hello.from) {
-        // A caller without the certificate gets no answer, not even a refusal.
+        // A dialer without the certificate gets no response, not even a refusal.
         let text = format!("it has no certificate of node {}", hello.from);
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
     }
@@ -353,8 +351,8 @@ pub(super) async fn accept(
             connection.flush().await.map(|()| hello)
         }
         Err(refusal) => {
-            // Details go only to nodes that have given the cluster's name and id. `check_hello`
-            // answers `Removed` only after it has compared both.
+            // Only a node that knows the cluster's name and id gets the details. `check_hello`
+            // returns `Removed` only after checking both.
             let detail = match refusal.reason {
                 RefusalReason::Removed => refusal.detail.clone(),
                 RefusalReason::Version if is_of_cluster => refusal.detail.clone(),
@@ -368,7 +366,7 @@ pub(super) async fn accept(
     }
 }
 
-/// Returns the protocol version to speak, or why to refuse.
+/// Returns the highest protocol version that both nodes support, or the reason to refuse the peer.
 pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, HandshakeRefusal> {
     let refuse = |reason, detail| Err(HandshakeRefusal { reason, detail });
     let Hello { version_min, version_max, cluster, name: ref peer_name, from, to, .. } = *hello;
@@ -382,7 +380,7 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Hands
         return refuse(RefusalReason::Name, detail);
     }
 
-    // A connection that this node will use itself must lead to its own cluster.
+    // A dial-back carries this node's own requests, so it must come from this node's cluster.
     let takes_any_cluster = local.is_waiting && hello.used_by == UsedBy::Dialer;
     let is_foreign = cluster != local_cluster && !takes_any_cluster;
     if cluster == NO_CLUSTER || is_foreign {
@@ -405,8 +403,8 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Hands
     let may_reuse_stable_node_id =
         || local.reuses_stable_node_ids.load(Relaxed) || lock(&local.members).contains(&from);
     if local.removed.borrow().contains(&stable_node_id(from)) && !may_reuse_stable_node_id() {
-        // This node may just be behind. So the reason is not `Removed`, at which the peer may
-        // delete its data.
+        // This node may merely be behind, so the reason must not be `Removed`, which can make the
+        // peer delete its data.
         let detail = format!(
             "node {from} is on the seat of a removed node, and node {} runs without --self-replace",
             local.node
@@ -414,7 +412,7 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Hands
         return refuse(RefusalReason::WrongNode, detail);
     }
 
-    // Versions are compared last, so that no stranger is told this reason.
+    // Check the versions last, so that only nodes of this cluster are given this reason.
     let local_max = local.version_max;
     if version_min > local_max || version_max < PROTOCOL_MIN || version_min > version_max {
         let detail = format!(
@@ -439,7 +437,7 @@ fn removed_refusal(node: NodeId, local: &LocalNode) -> HandshakeRefusal {
     if local.is_leader.load(Relaxed) { refusal.confirmed() } else { refusal }
 }
 
-/// Returns the protocol version of a peer, unless that peer could not apply the log.
+/// Returns `version`, or refuses a peer that is too old for the log's active apply version.
 fn check_release(
     environment: &Environment,
     node: NodeId,

@@ -1,22 +1,18 @@
-//! Notices when a peer is not the node that it was: it has lost part of its disk, or it is a clone.
+//! Detects peers that have lost acknowledged entries, and processes that share a node id.
 //!
-//! Raft trusts that a node keeps what it has acknowledged, and that a number names one process. So
-//! each node remembers, in memory, an index that each peer has had on disk, and the two ends of a
-//! connection compare before they use it. Only committed entries count, because a later leader may
-//! remove others.
+//! Raft assumes that a node keeps what it has acknowledged, and that a node id names one process.
+//! Starting a node from an old or copied disk breaks these assumptions. Each node therefore
+//! remembers, in memory, an index that each peer has had on disk, and both ends of a connection
+//! compare their records in the handshake. Only committed entries count, because a later leader may
+//! truncate the others.
 //!
-//! A *run* is one process of a node, from its start to its end. Its random number is its
-//! *incarnation*.
+//! For example, if a peer once had entry 900 but now reports a last index of 700, the peer has
+//! *regressed* and the connection is refused.
 //!
-//! A *rival* is a run that connects while this node's [link] leads to another run with that node
-//! number. It is refused. If the linked run, the *true node*, goes on answering, both are alive,
-//! and the rival is a *clone*.
-//!
-//! In the handshake each end sends an *introduction* (`handshake.rs`). For example, this node
-//! `knows` that a peer had entry 900, but the peer says that it `has` entries up to 700. The peer
-//! is *older* than it was, and the connection is refused.
-//!
-//! [link]: crate::peer::link
+//! An *incarnation* is one process lifetime of a node, identified by a random number. If an
+//! incarnation connects while this node's link leads to another incarnation with the same node id,
+//! the newcomer is refused as a suspected *duplicate*. It may just be a restart. The duplicate is
+//! confirmed if the linked incarnation keeps responding, which shows that both are alive.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -27,25 +23,25 @@ use crate::types::{MemberFault, NodeId, Vote};
 
 use super::{PEERS_MAX, lock};
 
-/// The last index that a node reports while it waits to join. Such a node passes every comparison,
-/// because it has no vote.
+/// The last index that a node reports while it waits to join. It passes every comparison, which is
+/// safe because such a node does not vote.
 pub(super) const HAS_NO_LOG: u64 = u64::MAX;
 
-/// The field `clone` of an introduction whose sender knows of no clone.
+/// The `duplicate_incarnation` of an introduction whose sender knows of no duplicate.
 const NO_DUPLICATE: u64 = 0;
-/// A member counts as empty once this many of its answers in a row say that it waits to join. A new
-/// member says so for a moment.
+/// A member counts as empty after this many consecutive responses saying that it waits to join. One
+/// is not enough, because a new member briefly says the same.
 const EMPTY_RESPONSES_MIN: u32 = 3;
 
-/// This many answers of the true node prove that it lives beside a refused run. The first one may
-/// have been on its way already.
+/// This many responses from the linked incarnation confirm a duplicate. One is not enough, because
+/// it may already have been in flight.
 const CONFIRMATIONS_MIN: u32 = 2;
 
-/// A clone is reported until the true node has answered this often since the clone was last seen.
-/// That is ten minutes.
+/// A duplicate is reported until the linked incarnation has responded this many times since the
+/// duplicate last connected, which takes about ten minutes.
 const DUPLICATE_EXPIRY_RESPONSES: u32 = 600;
 
-/// Which end of a connection must not go on.
+/// The end of a connection that failed the comparison of introductions.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FaultyEnd {
     #[error("the peer knows that this node is not what it was")]
@@ -54,39 +50,38 @@ pub(super) enum FaultyEnd {
     Peer,
 }
 
-/// What this node knows about the runs of its peers.
+/// What this node has observed about each peer's process and log.
 #[derive(Default)]
 pub(super) struct IncarnationTracker(Mutex<BTreeMap<NodeId, PeerRecord>>);
 
 #[derive(Default)]
 struct PeerRecord {
-    /// The index of a committed entry that the peer has had on disk.
+    /// The highest committed index that the peer is known to have had on disk.
     durable_index: u64,
-    /// This node's vote at the peer's last acknowledgement, and the index of the acknowledged
-    /// entry.
+    /// This node's vote at the peer's latest acknowledgement, and the acknowledged index.
     acknowledged: Option<(Vote, u64)>,
-    /// The run at the other end of this node's link.
+    /// The incarnation at the other end of this node's outgoing link.
     linked_incarnation: Option<u64>,
     /// Whether the peer lacks entries that it once had.
     has_regressed: bool,
-    /// How many answers in a row have said that the peer waits to join.
+    /// The number of consecutive responses in which the peer was waiting to join.
     empty_responses: u32,
     duplicate: Option<DuplicatePeer>,
 }
 
-/// A run that has connected while the link led to another one. It is a clone, or the other one is
-/// dead.
+/// An incarnation that connected while the link led to another one. Until it is confirmed, it may
+/// be the successor of a dead process.
 struct DuplicatePeer {
     incarnation: u64,
     address: String,
     has_regressed: bool,
-    /// How often another run has answered since the rival connected. When the rival connects again,
-    /// this falls to at most [`CONFIRMATIONS_MIN`].
+    /// The number of responses from another incarnation since this one connected. A reconnect
+    /// lowers it to at most `CONFIRMATIONS_MIN`.
     confirmations: u32,
 }
 
 impl IncarnationTracker {
-    /// Changes what is known of a peer. Does nothing for a new peer if [`PEERS_MAX`] are known.
+    /// Modifies the record for `node`. Ignores a new peer if `PEERS_MAX` are already tracked.
     fn update(&self, node: NodeId, change: impl FnOnce(&mut PeerRecord)) {
         let mut peers = lock(&self.0);
         if peers.len() < PEERS_MAX || peers.contains_key(&node) {
@@ -94,8 +89,10 @@ impl IncarnationTracker {
         }
     }
 
-    /// The part of an introduction that is about the peer. It must be made before the peer says
-    /// what it has, or it could know of entries that came later.
+    /// Returns the part of an introduction that describes the peer.
+    ///
+    /// Call this before the peer reports its last index. Otherwise the result could include entries
+    /// that the peer received later, and the peer would appear to have regressed.
     pub(super) fn introduction_for(&self, node: NodeId) -> Introduction {
         let peers = lock(&self.0);
         let Some(known) = peers.get(&node) else { return Introduction::default() };
@@ -110,8 +107,10 @@ impl IncarnationTracker {
         }
     }
 
-    /// Compares the introductions of both ends. `caller` is the peer's address if it has connected.
-    /// A process that this node has reached at the member's address is never a rival.
+    /// Compares the introductions of both ends.
+    ///
+    /// `caller` is the peer's address if the peer dialed. A process that this node dialed at the
+    /// member's address is never treated as a duplicate.
     pub(super) fn verify_introductions(
         &self,
         node: NodeId,
@@ -157,8 +156,8 @@ impl IncarnationTracker {
         Err(FaultyEnd::Peer)
     }
 
-    /// Notes to which run the link leads. `None`: it is down, or the peer runs a version that sends
-    /// no introduction.
+    /// Records the incarnation that the link leads to. `None` means that the link is down, or that
+    /// the peer's version sends no introduction.
     pub(super) fn record_link(&self, node: NodeId, incarnation: Option<u64>) {
         if incarnation.is_none() && !lock(&self.0).contains_key(&node) {
             return;
@@ -173,18 +172,18 @@ impl IncarnationTracker {
         });
     }
 
-    /// Waits until the link leads to another run than `incarnation`.
+    /// Waits until the link leads to a new incarnation, other than `incarnation`.
     pub(super) async fn wait_replaced(&self, node: NodeId, incarnation: Option<u64>) {
         let linked_incarnation =
             || lock(&self.0).get(&node).and_then(|known| known.linked_incarnation);
-        // At first, the link may still lead to an earlier run.
+        // Initially, the link may still lead to an even earlier incarnation.
         let old_incarnations = [None, incarnation, linked_incarnation()];
         while old_incarnations.contains(&linked_incarnation()) {
             tokio::time::sleep(Tick::SLOW).await;
         }
     }
 
-    /// Notes what a peer has said in its status: which run it is, and what it has on disk.
+    /// Records a peer's status response, which also counts towards confirming a duplicate.
     pub(super) fn record_status(&self, node: NodeId, incarnation: u64, durable_index: u64) {
         self.update(node, |known| {
             known.durable_index = known.durable_index.max(durable_index);
@@ -197,13 +196,13 @@ impl IncarnationTracker {
         });
     }
 
-    /// Notes that a member has answered like a node that waits to join.
+    /// Records that a member reported that it is waiting to join.
     pub(super) fn record_empty(&self, node: NodeId) {
         self.update(node, |known| known.empty_responses = known.empty_responses.saturating_add(1));
     }
 
-    /// Notes that a follower has the entries up to `index` on disk, and that the log is committed
-    /// up to the index `committed`.
+    /// Records that a follower has the entries up to `index` on disk. `committed` is the leader's
+    /// commit index.
     pub(super) fn record_acknowledged(&self, node: NodeId, vote: Vote, index: u64, committed: u64) {
         self.update(node, |known| {
             known.durable_index = known.durable_index.max(index.min(committed));
@@ -211,17 +210,17 @@ impl IncarnationTracker {
         });
     }
 
-    /// Whether a follower has acknowledged an entry to the leader with this vote.
+    /// Returns whether a follower has acknowledged `index` to the leader with this `vote`.
     pub(super) fn has_acknowledged(&self, node: NodeId, vote: Vote, index: u64) -> bool {
         let acknowledged = lock(&self.0).get(&node).and_then(|known| known.acknowledged);
         acknowledged.is_some_and(|(then, last)| then == vote && index <= last)
     }
 
-    /// Notes that a follower lacks an entry that it has acknowledged. From now on, no log is long
-    /// enough for a node with its number to be accepted.
+    /// Records that a follower has lost an acknowledged entry. From now on, a node with this id is
+    /// refused however long its log is.
     pub(super) fn record_data_loss(&self, node: NodeId) {
         self.update(node, |known| {
-            // This is above every real index, but a node that waits to join still passes.
+            // This exceeds every real index, but still lets a waiting node pass.
             known.durable_index = HAS_NO_LOG - 1;
             known.has_regressed = true;
         });
@@ -231,7 +230,6 @@ impl IncarnationTracker {
         lock(&self.0).remove(&node);
     }
 
-    /// The peers with which something is wrong.
     pub(super) fn faults(&self) -> Vec<(NodeId, MemberFault)> {
         lock(&self.0).iter().filter_map(|(node, known)| Some((*node, known.fault()?))).collect()
     }

@@ -1,11 +1,9 @@
-//! Links carry [frames] of other parts of the node to one peer, in order, over a connection of
-//! their own. The transport does not look into the frames. If the connection breaks, the queued
-//! frames are lost. The sender is told, and sends them again.
+//! Links: ordered, one-way streams of opaque frames from other components of the node to a peer.
 //!
-//! Each connection of a link gets a new number, and a sender names that number with each frame. So
-//! a frame meant for a broken connection is refused, and cannot follow a gap on the next one.
-//!
-//! [frames]: crate::wire
+//! Each link has its own connection. If the connection breaks, the queued frames are lost, and the
+//! sender is notified so that it can resend them. Every connection gets a new number, which the
+//! sender passes with each frame. A frame meant for a broken connection is thus rejected, instead
+//! of arriving after a gap on the next connection.
 
 use std::collections::VecDeque;
 use std::io;
@@ -24,29 +22,27 @@ use super::handshake::dial;
 use super::net::Backoff;
 use super::{Environment, Peer, PeerHandler};
 
-/// The most frames in the queue of one link.
 pub const LINK_QUEUE_FRAMES_MAX: usize = 4_096;
-/// The most bytes in the queue of one link.
 pub const LINK_QUEUE_BYTES_MAX: usize = 8 << 20;
 
-/// Why a frame was not queued.
+/// The reason why a frame was not queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LinkError {
-    /// The peer does not read as fast as this node sends.
+    /// The peer is reading more slowly than this node sends.
     #[error(
         "the link's queue is full: it takes {LINK_QUEUE_FRAMES_MAX} frames or \
          {LINK_QUEUE_BYTES_MAX} bytes"
     )]
     Full,
-    /// This connection does not exist, or not any more.
+    /// The given connection is not, or is no longer, the link's current connection.
     #[error("the link is down")]
     Down,
-    /// The frame has more than 1 MiB.
+    /// The frame exceeds 1 MiB.
     #[error("the frame must have at most {LINK_BYTES_MAX} bytes")]
     TooLong,
 }
 
-/// The direction of a link. There are two links between two nodes.
+/// The direction of a link. Two nodes have one link in each direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkDirection {
     /// From this node to the peer.
@@ -55,7 +51,7 @@ pub enum LinkDirection {
     In,
 }
 
-/// The frames that wait for one link. Senders fill the queue, and the task of the link empties it.
+/// A bounded queue of frames for one peer. Senders fill it, and the link's task drains it.
 #[derive(Default)]
 pub(super) struct LinkQueue {
     queue: Mutex<FrameQueue>,
@@ -64,7 +60,7 @@ pub(super) struct LinkQueue {
 
 #[derive(Default)]
 struct FrameQueue {
-    /// The number of the link's connection. It is `None` while the link is down.
+    /// The number of the current connection, or `None` while the link is down.
     connection: Option<u64>,
     frames: VecDeque<Bytes>,
     bytes: usize,
@@ -100,7 +96,8 @@ impl LinkQueue {
         *self.lock() = FrameQueue { connection, ..FrameQueue::default() };
     }
 
-    /// Moves frames to the connection until its buffer is full. Returns whether frames are left.
+    /// Moves frames into the write buffer until the buffer is full. Returns `true` if frames
+    /// remain.
     fn fill(&self, connection: &mut PeerConnection) -> io::Result<bool> {
         let mut queue = self.lock();
         while !connection.is_full() {
@@ -116,12 +113,12 @@ impl LinkQueue {
     }
 }
 
-/// Tells the [`PeerHandler`] when a connection of a link opens, and when it closes for any reason.
+/// A guard that notifies the [`PeerHandler`] when a link's connection opens and, on drop, when it
+/// closes.
 pub(super) struct LinkConnection {
     handler: Arc<dyn PeerHandler>,
     peer: NodeId,
     direction: LinkDirection,
-    /// The number by which the handler tells this connection from earlier ones.
     pub(super) connection: u64,
 }
 
@@ -146,7 +143,7 @@ impl Drop for LinkConnection {
     }
 }
 
-/// Keeps the link to `peer` open.
+/// Keeps the link to `peer` connected, until the task is aborted.
 pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>) {
     let mut backoff = Backoff::new();
     loop {
@@ -173,7 +170,7 @@ pub(super) async fn run(environment: Arc<Environment>, peer: Arc<Peer>) {
     }
 }
 
-/// Marks the link as down when dropped, also if its task is aborted.
+/// A guard that marks the link as down, even if the task is aborted.
 struct DownOnDrop<'a> {
     environment: &'a Environment,
     peer: &'a Peer,
@@ -187,8 +184,8 @@ impl Drop for DownOnDrop<'_> {
     }
 }
 
-/// Sends frames until the connection breaks. Resets the backoff once the connection has lasted
-/// until a tick of `KeepAlive`.
+/// Sends frames until the connection breaks. Resets the backoff once the connection has survived
+/// until a keep-alive tick.
 async fn drive_connection(
     environment: &Environment,
     peer: &Arc<Peer>,
@@ -204,7 +201,7 @@ async fn drive_connection(
                     let purpose = wire::read_dial_back(&frame.body)?;
                     environment.dial_backs.enqueue_request(peer, purpose);
                 }
-                // The buffer can take more frames, or a ping came.
+                // Either the write buffer has capacity again, or a ping arrived.
                 Event::Flushed | Event::Frame(_) => {}
             },
             () = peer.link.wake.notified(), if !has_more => {}
@@ -216,18 +213,17 @@ async fn drive_connection(
     }
 }
 
-/// Sends frames to other nodes, in order.
+/// The outgoing links of a node, which deliver frames in order.
 pub trait Links: Send + Sync + 'static {
     /// Queues a frame. Returns `false` if the link is down or its queue is full.
     fn send(&self, to: NodeId, frame: Bytes) -> bool;
 
-    /// Whether the link is up.
     fn is_up(&self, to: NodeId) -> bool;
 
-    /// Whether a node is this one, or its link is up.
+    /// Returns whether `node` is the local node or its link is up.
     fn is_reachable(&self, node: NodeId) -> bool;
 
-    /// The highest rules for log entries that a node knew when it was last connected, if it ever
-    /// was.
+    /// Returns the highest apply version that `node` supported when last connected, or `None` if it
+    /// has never been connected.
     fn last_apply_version(&self, node: NodeId) -> Option<u8>;
 }

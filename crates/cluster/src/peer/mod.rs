@@ -1,6 +1,7 @@
-//! The transport: connections between this node and the other nodes, its *peers*.
+//! The transport between this node and the other nodes of the cluster, its *peers*.
 //!
-//! Each purpose has a connection of its own, so that nothing long delays what is urgent:
+//! On a single connection, a large append or a snapshot would delay heartbeats and votes. Two nodes
+//! therefore have a separate connection for each *purpose*:
 //!
 //! | purpose | carries |
 //! | --- | --- |
@@ -8,16 +9,18 @@
 //! | heartbeat | heartbeats from the leader |
 //! | snapshot | snapshots from the leader |
 //! | control | votes, leadership transfers, and peer requests with one reply each |
-//! | link, one each way | frames of other parts of the node, in order |
+//! | link (one in each direction) | ordered frames from other components of the node |
 //!
-//! The node that needs a connection opens it. If it cannot, it asks the other one to (`callbacks`).
-//! A new connection for the same purpose replaces the old one. With TLS, a certificate proves which
-//! node is at the other end, and whoever has none learns nothing. `wire` defines the bytes. This
-//! module decides nothing. No bytes of a peer cause a panic, or make a buffer larger than the
-//! maxima of `wire`. Every queue has a maximum.
+//! The node that needs a connection dials it, or asks the peer to dial back if that fails (see
+//! `dial_back`). A new connection replaces the previous one for the same peer and purpose. With
+//! TLS, a certificate authenticates each node, and an unauthenticated client learns nothing.
 //!
-//! `runs` notices a peer that has lost data, or has been started twice. Peers may have different
-//! releases, and [`crate::versions`] says which entries each of them can apply.
+//! The transport contains no rate-limiting logic. No input from a peer causes a panic or grows a
+//! buffer beyond the maximum sizes in `formats::wire`, which defines the encoding. Every queue is
+//! bounded.
+//!
+//! `incarnations` detects a peer that has lost data or was started twice. Peers may run different
+//! releases; `formats::versions` determines which entries each peer can apply.
 
 mod addresses;
 mod append_stream;
@@ -72,28 +75,28 @@ use dial_back::DialBacks;
 use incarnations::{HAS_NO_LOG, IncarnationTracker};
 use link::LinkQueue;
 
-/// The most peers that a node knows.
 pub const PEERS_MAX: usize = 32;
-/// The protocol version of a peer to which this node has not connected yet.
+/// The protocol version of a peer that this node has not yet connected to.
 const NO_VERSION: u16 = 0;
-/// Connections are numbered from here on.
 const FIRST_CONNECTION: u64 = 1;
 
-/// The node that has sent a peer request.
+/// The peer that sent a request, as identified in the handshake.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
-    /// The id of its cluster. Only a node that waits to join hears from other clusters than its
-    /// own.
+    /// The sender's cluster id. It can differ from this node's only while this node waits to join a
+    /// cluster.
     pub cluster: [u8; 16],
-    /// The node's number in that cluster.
     pub node: NodeId,
 }
 
-/// Handles what the peers send. The event loop calls these functions, so they must not block.
+/// The callbacks from the transport into the rest of the node. They run on the event loop, so they
+/// must not block.
 pub trait PeerHandler: Send + Sync + 'static {
-    /// A frame arrived over the link from `from`. The frames of one connection arrive in the order
-    /// in which they were sent, each at most once. If this returns a future, the link is not read
-    /// until the future is done.
+    /// Handles a frame from the link of `from`. The frames of one connection are delivered in order
+    /// and at most once.
+    ///
+    /// To apply backpressure, return a future: the link is not read again until the future
+    /// completes.
     fn on_frame(
         &self,
         from: NodeId,
@@ -101,60 +104,63 @@ pub trait PeerHandler: Send + Sync + 'static {
         frame: Bytes,
     ) -> Option<BoxFuture<'static, ()>>;
 
-    /// A link has a new connection. For an outgoing link, pass `connection` to [`Peers::send`] from
-    /// now on. Frames that were sent over earlier connections may be lost. The numbers of
-    /// connections rise.
+    /// Reports that a link has a new connection. Connection numbers increase monotonically.
+    ///
+    /// For an outgoing link, pass `connection` to [`Peers::send`] from now on. Frames sent on
+    /// earlier connections may have been lost.
     fn on_link_up(&self, peer: NodeId, direction: LinkDirection, connection: u64);
 
-    /// This connection of a link is closed. No more frames arrive or leave over it.
+    /// Reports that a link's connection has closed and will carry no more frames.
     fn on_link_down(&self, peer: NodeId, direction: LinkDirection, connection: u64);
 
-    /// Answers a request that a peer has sent with [`Peers::request`]. The reply has at most 16 KiB.
+    /// Responds to a request sent with [`Peers::request`]. The reply must not exceed 16 KiB.
     fn handle_request(&self, from: Caller, request: Bytes) -> Bytes;
 
-    /// Begins to answer a request that takes a while. Returns `None` for any other request.
+    /// Starts handling a long-running request. Returns `None` to leave the request to
+    /// `handle_request`.
     fn handle_request_async(&self, _request: &[u8]) -> Option<BoxFuture<'static, Bytes>> {
         None
     }
 
-    /// Checks that this node can apply the data of a log entry, before it takes the entry.
+    /// Checks that this node can apply a log entry, before the entry is accepted.
     ///
     /// # Errors
-    /// Another version wrote the entry.
+    ///
+    /// Fails if the entry was written by an incompatible version.
     fn check_entry(&self, _data: &[u8]) -> Result<(), Malformed> {
         Ok(())
     }
 
-    /// The version of the [rules](crate::versions) by which all new log entries are applied. A peer
-    /// whose release is too old to know these rules is refused.
+    /// Returns the apply version of all new log entries. Peers that do not support this version are
+    /// refused.
     fn active_version(&self) -> u8 {
         FIRST_APPLY_VERSION
     }
 
-    /// Whether the log can take entries with requests, after `bytes` more.
+    /// Returns whether the log could still accept client requests after growing by `bytes`.
     fn has_capacity_for(&self, _bytes: usize) -> bool {
         true
     }
 
-    /// Whether this node's disk has lately stalled more than once.
+    /// Returns whether this node's disk has recently stalled more than once.
     fn is_disk_stalling(&self) -> bool {
         false
     }
 
-    /// The index of the last entry that this node has, in its log or in its snapshot.
+    /// Returns the index of the last entry in this node's log or snapshot.
     fn last_index(&self) -> u64 {
         HAS_NO_LOG
     }
 
-    /// The peer `by` has found a [`MemberFault`] of this node, which must not go on.
+    /// Reports that the peer `by` has detected a fault in this node. The node must stop.
     fn on_fault(&self, _by: NodeId, _flaw: MemberFault) {}
 
-    /// Raft accepted a heartbeat of the leader, which has committed its log up to this index.
+    /// Reports that Raft has accepted a heartbeat. `committed` is the leader's commit index.
     fn on_heartbeat(&self, _committed: u64) {}
 }
 
-/// The transport of one node. All clones share it. Dropping the last one closes the connections
-/// that this node opened.
+/// A shared handle to this node's transport. Dropping the last clone closes the connections that
+/// this node dialed.
 #[derive(Clone)]
 pub struct Peers(Arc<SharedPeers>);
 
@@ -163,7 +169,7 @@ struct SharedPeers {
     known: RwLock<BTreeMap<NodeId, KnownPeer>>,
 }
 
-/// What all tasks of the transport share.
+/// The state shared by all tasks of the transport.
 struct Environment {
     net: Arc<dyn Net>,
     local: LocalNode,
@@ -172,21 +178,19 @@ struct Environment {
     counts: Arc<TransportCounts>,
     dial_backs: DialBacks,
     incarnations: IncarnationTracker,
-    /// The number of the next connection.
     next_connection: AtomicU64,
     tick: Tick,
     timing: Timing,
 }
 
-/// Another node.
 struct Peer {
     node: NodeId,
     address: RwLock<String>,
-    /// The protocol version of the newest connection that this node opened, or [`NO_VERSION`].
+    /// The protocol version of the latest connection that this node dialed, or `NO_VERSION`.
     version: AtomicU16,
-    /// Why the last connection failed, if an operator must act.
+    /// Why the last dial failed, if the cause needs an operator's attention.
     last_error: Mutex<Option<String>>,
-    /// Whether the peer is there, but this node could not connect to it the last time.
+    /// True if the last direct dial failed although the peer is up and could dial back.
     is_blocked: AtomicBool,
     control: CallSender,
     link: LinkQueue,
@@ -197,8 +201,7 @@ impl Peer {
         self.address.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Logs why a connection failed if an operator must act. Each reason is logged once, until a
-    /// connection succeeds.
+    /// Logs a dial error unless it repeats the previous one. `None` clears the recorded error.
     fn record_error(&self, latest: Option<String>) {
         let mut last_error = lock(&self.last_error);
         if let Some(reason) = &latest
@@ -210,7 +213,7 @@ impl Peer {
     }
 }
 
-/// A peer, and the tasks that keep its connections. Dropping it ends the tasks.
+/// A peer and its tasks. Dropping the value aborts the tasks.
 struct KnownPeer {
     peer: Arc<Peer>,
     control_task: AbortHandle,
@@ -225,7 +228,6 @@ impl Drop for KnownPeer {
 }
 
 impl Peers {
-    /// The transport of the node `local`. It knows no peers yet.
     pub fn new(
         net: Arc<dyn Net>,
         local: LocalNode,
@@ -248,33 +250,30 @@ impl Peers {
         Self(Arc::new(SharedPeers { environment: Arc::new(environment), known: RwLock::default() }))
     }
 
-    /// This node, as its peers see it.
     pub fn local(&self) -> &LocalNode {
         &self.0.environment.local
     }
 
-    /// The moments at which the transport sends pings. The node's other regular work should keep to
-    /// them.
+    /// Returns the schedule on which the transport sends pings. Other periodic work should share
+    /// it, to minimize wakeups.
     pub(super) fn tick(&self) -> Tick {
         self.0.environment.tick
     }
 
-    /// What the transport counts.
     pub fn counts(&self) -> &Arc<TransportCounts> {
         &self.0.environment.counts
     }
 
-    /// Makes the connections that Raft uses.
     pub fn network_factory(&self) -> NetworkFactory {
         NetworkFactory(self.clone())
     }
 
-    /// Adds a peer, and keeps a link to it from now on. If the peer is known, its new address
-    /// applies from the next connection on. Does nothing for this node itself. Must run on a tokio
-    /// runtime.
+    /// Adds a peer and keeps a link to it. For a known peer, sets the address for future
+    /// connections. Does nothing for the local node. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// This node knows [`PEERS_MAX`] other peers.
+    ///
+    /// Fails if this node already knows [`PEERS_MAX`] other peers.
     pub fn add_peer(&self, node: NodeId, member: &Member) -> io::Result<()> {
         if node == self.local().node {
             return Ok(());
@@ -282,7 +281,7 @@ impl Peers {
         self.get_or_add(node, member).map(drop)
     }
 
-    /// Forgets the peers that are not members any more, and closes the connections to them.
+    /// Removes the peers that are no longer members, and closes the connections to them.
     pub fn retain_members(&self, mut is_member: impl FnMut(NodeId) -> bool) {
         let known = self.0.known.read().unwrap_or_else(PoisonError::into_inner);
         let all_are_members = known.keys().all(|node| is_member(*node));
@@ -296,25 +295,23 @@ impl Peers {
         }
     }
 
-    /// Notes the [incarnation](incarnations) of a peer, and the index of a committed entry that it has on
-    /// disk.
+    /// Records a peer's incarnation, and the index of a committed entry that it has on disk.
     pub(super) fn record_status(&self, node: NodeId, incarnation: u64, durable_index: u64) {
         self.0.environment.incarnations.record_status(node, incarnation, durable_index);
     }
 
-    /// Notes that a member has answered like a node that waits to join, and so may have lost its
-    /// data.
+    /// Records that a member reported that it is waiting to join, so it may have lost its data.
     pub(super) fn record_empty(&self, node: NodeId) {
         self.0.environment.incarnations.record_empty(node);
     }
 
-    /// The peers that have lost their data, or have a clone.
+    /// Returns the peers that have lost data or have a duplicate process.
     pub fn faults(&self) -> Vec<(NodeId, MemberFault)> {
         self.0.environment.incarnations.faults()
     }
 
-    /// The newest [rules](crate::versions) that a node knew when this node last connected to it.
-    /// Returns `None` if this node has not connected to it since it started.
+    /// Returns the highest apply version that `node` supported when this node last dialed it, or
+    /// `None` if this process has never connected to it.
     pub fn apply_version_of(&self, node: NodeId) -> Option<u8> {
         if node == self.local().node {
             return Some(apply_version_for_protocol(self.local().version_max));
@@ -325,29 +322,35 @@ impl Peers {
         version.filter(|version| *version != NO_VERSION).map(apply_version_for_protocol)
     }
 
-    /// Queues a frame of at most 1 MiB for the link to `node`, over the connection that
-    /// [`on_link_up`](PeerHandler::on_link_up) named. Frames arrive in the order of these calls,
-    /// each at most once. If the connection breaks, the last ones are lost.
+    /// Queues a frame of at most 1 MiB on the link to `node`. `connection` is the number that was
+    /// passed to [`PeerHandler::on_link_up`].
+    ///
+    /// Frames are delivered in order and at most once. If the connection breaks, the most recent
+    /// frames may be lost.
     ///
     /// # Errors
-    /// The frame was not queued.
+    ///
+    /// An error means that the frame was not queued.
     pub fn send(&self, node: NodeId, connection: u64, frame: Bytes) -> Result<(), LinkError> {
         let known = self.0.known.read().unwrap_or_else(PoisonError::into_inner);
         known.get(&node).ok_or(LinkError::Down)?.peer.link.send(connection, frame)
     }
 
-    /// Sends `node` a request of at most 16 KiB, and waits at most [`Timing::request_timeout`] for the reply.
+    /// Sends `node` a request of at most 16 KiB, and waits up to [`Timing::request_timeout`] for
+    /// the reply.
     ///
     /// # Errors
-    /// The node is unknown, cannot be reached, or does not reply in time.
+    ///
+    /// Fails if the request is too long, or if the node is unknown, unreachable or too slow.
     pub async fn request(&self, node: NodeId, request: Bytes) -> io::Result<Bytes> {
         self.request_with_timeout(node, request, None).await
     }
 
-    /// Like [`Peers::request`], but `within` replaces the usual timeout.
+    /// Sends a request like [`Peers::request`]. If given, `within` replaces the default timeout.
     ///
     /// # Errors
-    /// As [`Peers::request`].
+    ///
+    /// See [`Peers::request`].
     pub async fn request_with_timeout(
         &self,
         node: NodeId,
@@ -379,7 +382,7 @@ impl Peers {
         Ok(reply)
     }
 
-    /// Returns a peer, and adds it if it is new.
+    /// Returns the peer after updating its address. Spawns the tasks of a new peer.
     fn get_or_add(&self, node: NodeId, member: &Member) -> io::Result<Arc<Peer>> {
         let mut known = self.0.known.write().unwrap_or_else(PoisonError::into_inner);
         let count = known.len();

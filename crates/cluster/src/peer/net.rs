@@ -1,12 +1,8 @@
-//! The interface to the network, which a simulation can replace, and TCP with TLS behind it. Also
+//! The network interface under the transport, its implementation over TCP and TLS, and helpers for
 //! timeouts and backoff.
 //!
-//! A *plain* connection has no TLS.
-//!
-//! Certificates name [seats], the values of `--node-id`. So a certificate stays valid when its node
-//! gets a new number in Raft.
-//!
-//! [seats]: crate::stable_node_id
+//! Certificates name stable node ids (`--node-id`), so a certificate stays valid when its node gets
+//! a new Raft node id.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,10 +19,8 @@ use crate::types::{NodeId, stable_node_id};
 
 use super::addresses::AddressBook;
 
-/// A future that the method of a trait object can return.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Both directions of a connection.
 pub trait AsyncStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> AsyncStream for T {}
@@ -34,44 +28,43 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> AsyncStream for T {}
 /// An open connection of any [`Net`].
 pub type Stream = Box<dyn AsyncStream>;
 
-/// Tells whether the other end of a connection can be a certain node, by its certificate.
+/// A predicate that tells whether the remote end's certificate is valid for the given node.
 pub type Identity = Box<dyn Fn(NodeId) -> bool + Send + Sync>;
 
-/// Does the handshake of TLS with whoever has connected, if the network speaks it. The caller sets
-/// a timeout.
+/// The TLS handshake of an accepted connection, if the network uses TLS. The caller must set a
+/// timeout.
 pub type Handshake = BoxFuture<'static, io::Result<(Stream, Identity)>>;
 
-/// Opens and accepts connections: over [`Tcp`], or in a simulation.
+/// A network that opens and accepts connections: [`Tcp`], or a simulation.
 pub trait Net: Send + Sync + 'static {
-    /// Connects to `node` at `HOST:PORT`. The caller sets a timeout.
+    /// Connects to `node` at `address` (`HOST:PORT`). The caller must set a timeout.
     fn connect<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, io::Result<Stream>>;
 
-    /// Listens on `HOST:PORT`. With port 0, the system chooses a free port.
+    /// Listens on `address` (`HOST:PORT`). Port 0 selects a free port.
     fn listen<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Listen>>>;
 }
 
-/// An address on which this node listens.
+/// A listening socket.
 pub trait Listen: Send + Sync {
-    /// Waits for the next connection. Also returns where it comes from.
+    /// Waits for the next connection, and returns its handshake and remote address.
     fn accept(&self) -> BoxFuture<'_, io::Result<(Handshake, String)>>;
 
-    /// The address, as `HOST:PORT`.
+    /// Returns the local address as `HOST:PORT`.
     ///
     /// # Errors
-    /// The operating system cannot tell the address.
+    ///
+    /// Fails if the operating system cannot report the address.
     fn address(&self) -> io::Result<String>;
 }
 
-/// TCP sockets of the operating system, with or without TLS.
+/// The operating system's TCP sockets, with optional TLS.
 #[derive(Clone, Default)]
 pub struct Tcp {
-    /// The certificates by which nodes know each other. `None`: they do not speak TLS, and trust
-    /// whoever connects.
+    /// The certificates for mutual authentication. With `None`, connections are plaintext and every
+    /// dialer is trusted.
     pub tls: Option<Arc<Tls>>,
-    /// Whether this node also connects to nodes without TLS, and lets them connect. This is for a
-    /// cluster that is moving to TLS.
+    /// Whether to also dial and accept nodes without TLS, while a cluster migrates to TLS.
     pub allows_plaintext: bool,
-    /// The addresses behind the names of peers.
     pub addresses: Arc<AddressBook>,
 }
 
@@ -87,7 +80,7 @@ impl Net for Tcp {
             let Some(tls) = &self.tls else { return Ok(Box::new(stream) as Stream) };
             match tls.connect_to_peer(stable_node_id(node), stream).await {
                 Ok(stream) => Ok(Box::new(stream) as Stream),
-                // A node without TLS takes the handshake for an invalid frame, and hangs up.
+                // A node without TLS reads the TLS handshake as an invalid frame, and disconnects.
                 Err(error)
                     if self.allows_plaintext && error.kind() != io::ErrorKind::InvalidData =>
                 {
@@ -109,7 +102,8 @@ impl Net for Tcp {
 
 async fn open(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(&addresses[..]).await?;
-    // We collect frames before we write them, so Nagle's algorithm would only delay them.
+    // Frames are already batched before they are written, so Nagle's algorithm would only add
+    // latency.
     stream.set_nodelay(true)?;
     Ok(stream)
 }
@@ -149,12 +143,11 @@ impl Tcp {
     }
 }
 
-/// A connection whose other end may be any node.
+/// Wraps a stream whose remote end is trusted to be whichever node it claims to be.
 pub fn unauthenticated(stream: impl AsyncStream + 'static) -> (Stream, Identity) {
     (Box::new(stream), Box::new(|_| true))
 }
 
-/// Fails with `TimedOut` unless `work` is done within `time`.
 pub(super) async fn with_timeout<T>(
     time: Duration,
     work: impl Future<Output = io::Result<T>>,
@@ -162,28 +155,25 @@ pub(super) async fn with_timeout<T>(
     tokio::time::timeout(time, work).await.unwrap_or_else(|_| Err(timed_out(time)))
 }
 
-/// The error for a peer that did not answer within `time`.
 pub(super) fn timed_out(time: Duration) -> io::Error {
     let text = format!("no answer within {} ms", time.as_millis());
     io::Error::new(io::ErrorKind::TimedOut, text)
 }
 
-/// Waiting times that double with each failure, up to a maximum.
+/// Exponential backoff between connection attempts.
 pub(super) struct Backoff {
     next: Duration,
 }
 
 impl Backoff {
-    /// The first waiting time.
     pub(super) const MIN: Duration = Duration::from_millis(10);
-    /// The longest waiting time.
     pub(super) const MAX: Duration = Duration::from_millis(500);
 
     pub(super) fn new() -> Self {
         Self { next: Self::MIN }
     }
 
-    /// Returns the time to wait after this failure, and doubles the next one.
+    /// Returns the delay for this failure, and doubles the next one.
     pub(super) fn next(&mut self) -> Duration {
         let delay = self.next;
         self.next = (delay * 2).min(Self::MAX);

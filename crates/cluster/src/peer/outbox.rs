@@ -1,25 +1,28 @@
-//! Sends a follower fewer requests, where waiting delays no answer.
+//! Merges append requests to a follower, where doing so delays no client's response.
 //!
-//! openraft makes a request for each entry, and another one for each commit. Each wakes the
-//! follower, and each with entries makes it sync. A later request can bring the same, so some may
-//! wait:
+//! openraft produces one request for each entry and another for each commit. Every request wakes
+//! the follower, and every request with entries costs it an fsync. A later request can carry the
+//! same information, so some requests are held back:
 //!
-//! | a request with | waits |
+//! | request | is held back |
 //! | --- | --- |
-//! | a commit, if the follower *is not concerned* | for the next request, at most [`DELAY`] |
-//! | any other commit | until the leader has nothing else to do, which may be making an entry |
-//! | short entries, if the follower is not concerned and is *spare* | at most [`DELAY`] |
+//! | a commit that is *deferrable* | until the next request, for at most `DELAY` |
+//! | any other commit | until the leader is idle, in case it produces an entry first |
+//! | small deferrable entries, to a follower *outside the quorum* | for at most `DELAY` |
 //!
-//! A follower is not concerned while entries follow each other closely, and all that it has not
-//! applied are checks that other nodes answer. Its table then lacks only charges, so it denies
-//! nothing that the leader's would allow. It is spare if a majority had its last entry before it
-//! did. Entries that have waited go out together with a new one, so a follower that is quicker than
-//! the others wins that race, and is no longer spare. If the others fail, one entry takes [`DELAY`]
-//! longer. No follower is spare while the leader's own disk keeps stalling.
+//! Requests are deferrable while entries arrive in quick succession, and the follower's unapplied
+//! entries hold only checks that other nodes respond to. The follower's table then lacks only
+//! charges, so it denies nothing that the leader would allow.
 //!
-//! For example, node 1 leads and answers a check every millisecond. Node 2 writes each entry first,
-//! which makes a majority of three. Node 3 is spare, and gets about five entries in one request. An
-//! entry with a check that node 3 must answer goes out at once, with all that has waited.
+//! A follower is outside the quorum if its last entry was committed before the follower
+//! acknowledged it. Held entries are sent together with a new entry, so a follower that is faster
+//! than the others acknowledges that entry first and rejoins the quorum. If the other followers
+//! fail, one entry takes `DELAY` longer. No follower counts as outside the quorum while the
+//! leader's own disk keeps stalling.
+//!
+//! For example, leader 1 serves a check every millisecond, and node 2 writes each entry first,
+//! completing a quorum of the three nodes. Node 3 then receives about five entries per request. An
+//! entry with a check that node 3 must respond to is sent immediately, along with all held entries.
 
 use core::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
@@ -35,38 +38,38 @@ use crate::formats::wire::last_log_id;
 use crate::timing::tick::{TickInstant, after};
 use crate::types::{EncodedEntry, LogId, NodeId, TypeConfig};
 
-/// The longest wait of a request.
+/// The maximum time that a request is held back.
 const DELAY: Duration = Duration::from_millis(5);
 
-/// The most bytes of entries that wait.
+/// The maximum size of the entries that are held back.
 const BUFFERED_BYTES_MAX: usize = 8 << 10;
 
 type Request = AppendEntriesRequest<TypeConfig>;
 
-/// The requests of one stream to one follower.
+/// A stream adapter that delays and merges the append requests for one follower.
 pub(super) struct Outbox<S> {
-    /// The requests from openraft. It is `None` once their stream has ended.
+    /// The requests from openraft, or `None` once that stream has ended.
     input: Option<S>,
     follower: NodeId,
-    /// The requests that wait, merged into one. Each request of a stream continues the one before
-    /// it.
+    /// The held requests, merged into one. Merging is valid because each request in a stream
+    /// continues the previous one.
     buffered: Option<Request>,
     buffered_bytes: usize,
-    /// Ends the wait. `None` until a request has waited.
+    /// Fires at `due_at`. Allocated on first use.
     timer: Option<Pin<Box<Sleep>>>,
-    /// When the wait of `buffered` ends.
+    /// When `buffered` must be sent.
     due_at: TickInstant,
-    /// The leader's commit index, as the last request has it.
+    /// The leader's commit index, according to the latest request.
     committed: u64,
-    /// The commit index that was sent. `None` before the first request, which must not wait.
+    /// The last commit index sent. `None` before the first request, which is never held back.
     commit_sent: Option<u64>,
-    /// The index of the last entry that concerns the follower.
+    /// The index of the last entry that the follower must apply promptly.
     last_relevant_index: u64,
-    /// An entry before this time follows the last one closely.
+    /// An entry that arrives before this time sets `is_busy`.
     busy_until: TickInstant,
-    /// Whether the last entry followed the one before it closely.
+    /// Whether the last two entries arrived within `DELAY` of each other.
     is_busy: bool,
-    /// Whether a majority had the follower's last entry before the follower did.
+    /// Whether the follower's last entry was committed before the follower acknowledged it.
     is_outside_quorum: bool,
 }
 
@@ -89,12 +92,13 @@ impl<S> Outbox<S> {
         }
     }
 
-    /// Notes that the follower has written the entries up to this one.
+    /// Records that the follower has written the entries up to `last`.
     pub(super) fn record_written(&mut self, last: LogId) {
         self.is_outside_quorum = last.index <= self.committed;
     }
 
-    /// Notes that the follower is not spare, because the leader's own disk may be late.
+    /// Stops holding back entries, because the leader's own disk may be too slow to count towards
+    /// the quorum.
     pub(super) fn mark_needed_for_quorum(&mut self) {
         self.is_outside_quorum = false;
     }
@@ -103,7 +107,7 @@ impl<S> Outbox<S> {
         self.is_busy && self.commit_sent >= Some(self.last_relevant_index)
     }
 
-    /// Adds a request to the one that is buffered. Returns `true` if the merged request may wait,
+    /// Merges `request` into the buffered request. Returns `true` if the result may be held back,
     /// and `false` if it must be sent now.
     fn buffer(&mut self, mut request: Request) -> bool {
         debug_assert!(
@@ -114,7 +118,7 @@ impl<S> Outbox<S> {
         let now = after(Duration::ZERO);
         self.committed = request.leader_commit.map_or(0, |log_id| log_id.index);
         if self.commit_sent.is_none() {
-            // An earlier stream may have sent entries that concern the follower.
+            // An earlier stream may have sent relevant entries.
             self.last_relevant_index = request.prev_log_id.map_or(0, |log_id| log_id.index);
         }
 
@@ -150,7 +154,7 @@ impl<S> Outbox<S> {
             }
         }
 
-        // In the last fifth of the wait, a new entry takes the buffered ones along at once.
+        // In the last fifth of the delay, a new entry flushes the buffer immediately.
         let entries_may_wait = self.is_outside_quorum
             && self.can_defer()
             && self.buffered_bytes <= BUFFERED_BYTES_MAX
@@ -158,7 +162,6 @@ impl<S> Outbox<S> {
         self.commit_sent.is_some() && (!has_entries || entries_may_wait)
     }
 
-    /// Ends the wait, and returns the merged request.
     fn flush(&mut self) -> Option<Request> {
         let request = self.buffered.take()?;
         self.commit_sent = Some(request.leader_commit.map_or(0, |log_id| log_id.index));
@@ -170,7 +173,6 @@ impl<S> Outbox<S> {
 impl<S: Stream<Item = Request> + Unpin> Stream for Outbox<S> {
     type Item = Request;
 
-    /// `Ready(None)`: `input` has ended, and no request is buffered.
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Request>> {
         let this = self.get_mut();
         let has_waited = this.buffered.is_some();
@@ -189,7 +191,7 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Outbox<S> {
                     timer.as_mut().reset(this.due_at);
                     ready!(timer.as_mut().poll(cx));
                 }
-                // This wakes the task once no other one is ready.
+                // The task is woken again once no other task is ready to run.
                 Poll::Pending if !has_waited => ready!(pin!(tokio::task::yield_now()).poll(cx)),
                 Poll::Pending => {}
             }

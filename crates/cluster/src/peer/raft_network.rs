@@ -1,8 +1,8 @@
-//! The network as openraft uses it. [`NetworkFactory`] makes one [`PeerNetwork`] for each peer and
-//! [purpose]. Log entries go as a stream of AppendEntries requests with many in flight; votes and
-//! transfers go over the control connection.
+//! Implements openraft's network traits on top of the peer connections.
 //!
-//! [purpose]: crate::peer
+//! [`NetworkFactory`] creates one [`PeerNetwork`] per peer and purpose. Log entries travel as a
+//! pipelined stream of `AppendEntries` requests. Votes and leadership transfers use the control
+//! connection.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -33,16 +33,14 @@ use super::dialer::{DialState, Dialer};
 use super::validation::check_answer;
 use super::{Environment, Peer, Peers, net, snapshots};
 
-/// Makes a network for each peer, for openraft.
 pub struct NetworkFactory(pub(super) Peers);
 
-/// The connection to one peer for one purpose.
+/// openraft's client for one peer and one purpose.
 pub struct PeerNetwork {
     environment: Arc<Environment>,
-    /// `None` if this node knows too many peers. Every call then fails.
+    /// `None` if this node already knows the maximum number of peers. Every call then fails.
     peer: Option<Arc<Peer>>,
-    /// openraft wants the type to be `Sync`, but never shares it. So nobody ever waits for this
-    /// lock.
+    /// Never contended: openraft requires the type to be `Sync`, but does not share it.
     dialer: Mutex<Dialer>,
 }
 
@@ -147,7 +145,7 @@ impl PeerNetwork {
         Ok(answer)
     }
 
-    /// Sends a call over the control connection, which all networks of a peer share.
+    /// Sends a call on the control connection, which all of a peer's `PeerNetwork`s share.
     async fn call<T>(
         &self,
         call: PeerCall,
@@ -196,8 +194,8 @@ impl NetSnapshot<TypeConfig> for PeerNetwork {
             let DialState::Up(connection) = &mut dialer.state else { return Err(closed_by_peer()) };
             let Snapshot { meta, snapshot: file } = snapshot;
 
-            // A machine that loses power closes no connection, and a receiver may be silent for
-            // long. So sending also ends when another process answers for the peer.
+            // A machine that loses power does not close its connections, and a healthy receiver can
+            // be silent for a long time. So the transfer also ends if the peer restarts.
             let node = peer.map_or(0, |peer| peer.node);
             let restarted = environment.incarnations.wait_replaced(node, connection.incarnation);
             let answer = tokio::select! {
@@ -213,8 +211,7 @@ impl NetSnapshot<TypeConfig> for PeerNetwork {
             sent = send => sent.map_err(|error| StreamingError::from(unreachable(error))),
         };
 
-        // After an error, the connection may be in the middle of a snapshot. The next snapshot
-        // needs a new one.
+        // After an error the connection may be in the middle of a snapshot, so it is never reused.
         dialer.disconnect();
         let node = self.peer.as_ref().map(|peer| peer.node);
         if let Err(error) = &sent {
@@ -224,7 +221,7 @@ impl NetSnapshot<TypeConfig> for PeerNetwork {
     }
 }
 
-/// Tells openraft to leave the peer alone for a while.
+/// Returns the error that makes openraft back off from the peer.
 fn unreachable(error: io::Error) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(&error))
 }

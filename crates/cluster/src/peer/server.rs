@@ -1,10 +1,7 @@
-//! Accepts connections of peers, and passes what they send to Raft and to the
-//! [`PeerHandler`](super::PeerHandler).
+//! Accepts peer connections, and passes their messages to Raft or to the `PeerHandler`.
 //!
-//! A peer has one connection for each [purpose]. To *call back* is to connect to a peer that has
-//! asked for it (`callbacks.rs`).
-//!
-//! [purpose]: crate::peer
+//! Each peer has at most one connection per purpose. The server also dials back when a peer
+//! requests it (see `dial_back`).
 
 mod append_entries;
 
@@ -35,18 +32,16 @@ use super::{Environment, PEERS_MAX, Peer, Peers, handshake};
 
 /// The number of variants of [`Purpose`].
 const PURPOSES: usize = 5;
-/// The most connections of peers at a time: one for each purpose.
 const CONNECTIONS_MAX: usize = PURPOSES * PEERS_MAX;
-/// The most connections that are in the handshake. One more evicts the oldest.
+/// The maximum number of concurrent handshakes. A further connection evicts the oldest.
 const HANDSHAKES_MAX: usize = 32;
-/// How long to wait after accepting failed, for instance because there are no more file
-/// descriptors.
+/// The delay after a failed accept, for example when file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 type Raft<M> = openraft::Raft<TypeConfig, M>;
 
 impl Peers {
-    /// Accepts peers until this future is dropped. Dropping it closes their connections.
+    /// Accepts and serves peers until the future is dropped, which closes their connections.
     pub async fn serve<M>(&self, listener: Box<dyn Listen>, raft: Raft<M>)
     where
         M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
@@ -54,8 +49,8 @@ impl Peers {
         self.accept_peers(listener, Some(raft)).await;
     }
 
-    /// Like [`Peers::serve`], for a node that has not joined a cluster. It has no Raft, so it only
-    /// answers peer requests.
+    /// Serves only peer requests, for a node that has not joined a cluster and so has no Raft
+    /// instance.
     pub(crate) async fn serve_peer_requests<M>(&self, listener: Box<dyn Listen>)
     where
         M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
@@ -76,12 +71,11 @@ impl Peers {
             connections: Semaphore::new(CONNECTIONS_MAX),
         });
 
-        // This has a sender for each of the newest connections. Dropping one closes its connection,
-        // unless the handshake is done. So callers that never end their handshakes cannot keep a
-        // peer out.
+        // One sender for each of the newest connections. Dropping a sender closes its connection if
+        // the handshake is still in progress, so stalled handshakes cannot lock out a peer.
         let mut newest: VecDeque<oneshot::Sender<_>> = VecDeque::new();
         let mut is_failing = false;
-        // Dropping this set ends all its tasks.
+        // Dropping the set aborts all of its tasks.
         let mut tasks = JoinSet::new();
         let mut connect_requests = self.0.environment.dial_backs.request_receiver.lock().await;
 
@@ -112,7 +106,7 @@ impl Peers {
             if newest.len() >= HANDSHAKES_MAX
                 && newest.pop_front().is_some_and(|oldest| !oldest.is_closed())
             {
-                // The oldest closes its socket first. Otherwise a flood could use up all
+                // Let the evicted task close its socket first, or a flood could exhaust the file
                 // descriptors.
                 tokio::task::yield_now().await;
             }
@@ -133,22 +127,22 @@ where
     /// `None` while this node waits to join a cluster.
     raft: Option<Raft<M>>,
     incoming: Mutex<BTreeMap<(NodeId, Purpose), Incoming>>,
-    /// Has a permit for each snapshot that may arrive at a time.
+    /// Limits how many snapshots are received concurrently.
     snapshot_permits: Semaphore,
     in_flight_token: append_entries::InFlightToken,
     connections: Semaphore,
 }
 
-/// A connection of a peer.
+/// A handle to the task that serves one connection.
 struct Incoming {
     number: u64,
-    /// Tells the task of the connection that a newer one replaces it.
+    /// Tells the task that a newer connection has replaced its own.
     replace: oneshot::Sender<()>,
-    /// Closes once the task of the connection has released everything.
+    /// Closes once the task has released all of its resources.
     ended: oneshot::Receiver<()>,
 }
 
-/// Removes the connection from the list when dropped, unless a newer one has replaced it.
+/// A guard that unregisters a connection, unless a newer connection has replaced it.
 struct RegisteredConnection<'a> {
     incoming: &'a Mutex<BTreeMap<(NodeId, Purpose), Incoming>>,
     key: (NodeId, Purpose),
@@ -173,7 +167,6 @@ where
         self.raft.as_ref().ok_or_else(|| io::Error::new(io::ErrorKind::NotConnected, text))
     }
 
-    /// What this node knows by itself. The claims of peers are compared with it.
     async fn local_raft_state(&self) -> io::Result<LocalRaftState> {
         let local = self.raft()?.with_raft_state(|state| LocalRaftState {
             vote: *state.vote_ref(),
@@ -182,8 +175,8 @@ where
         local.await.map_err(io::Error::other)
     }
 
-    /// Does the handshake with whoever connected, unless `evicted` ends before, and serves the
-    /// peer until the connection ends.
+    /// Performs the handshake, unless `evicted` resolves first, and then serves the peer until the
+    /// connection ends.
     async fn handle_incoming(
         &self,
         handshake: Handshake,
@@ -212,7 +205,7 @@ where
             return dial_backs.deliver(hello.from, hello.purpose, connection);
         }
 
-        // Peers do not open this many connections. If one of them is a peer, it tries again.
+        // Correct peers never open this many connections. If this one is a peer, it will retry.
         let Ok(_permit) = self.connections.try_acquire() else {
             counts.refused.fetch_add(1, Relaxed);
             return;
@@ -221,7 +214,7 @@ where
         self.serve_until_replaced(connection, hello.from, hello.purpose, from).await;
     }
 
-    /// Counts and logs a handshake that has failed.
+    /// Counts and logs a failed handshake.
     fn record_refused(&self, from: &str, error: &io::Error) {
         let counts = &self.environment.counts;
         let refused = counts.refused.fetch_add(1, Relaxed) + 1;
@@ -240,8 +233,7 @@ where
         }
     }
 
-    /// Connects to a peer that cannot connect to this node, and serves it until the connection
-    /// ends.
+    /// Dials `peer` at its request, and serves the connection as if the peer had dialed.
     async fn dial_back(&self, peer: &Peer, purpose: Purpose) {
         let Ok(_permit) = self.connections.try_acquire() else { return };
         match handshake::connect(&self.environment, peer, purpose, UsedBy::Acceptor).await {
@@ -252,7 +244,8 @@ where
         }
     }
 
-    /// Serves a peer until the connection ends or a newer one replaces it.
+    /// Serves a connection until it ends, a newer connection replaces it, or the peer is removed
+    /// from the cluster.
     async fn serve_until_replaced(
         &self,
         mut connection: PeerConnection,
@@ -263,7 +256,8 @@ where
         let Environment { local, counts, next_connection, .. } = &*self.environment;
         let number = next_connection.fetch_add(1, Relaxed);
 
-        // `_ended` is dropped last. That tells a newer connection that nothing of this one is left.
+        // `_ended` is dropped last, which tells a newer connection that this one is fully cleaned
+        // up.
         let (_ended, ended) = oneshot::channel();
         let (replace, replaced) = oneshot::channel();
         let registered =
@@ -273,8 +267,8 @@ where
             incoming.insert(registered.key, Incoming { number, replace, ended })
         };
         if let Some(old) = old {
-            // Sending fails if the old task has ended already. Nothing is ever sent on `ended`: its
-            // error is the sign that the old task is gone.
+            // The send fails if the old task has already ended. Nothing is ever sent on `ended`:
+            // its error signals that the old task is gone.
             let _ = old.replace.send(());
             let _ = old.ended.await;
         }
@@ -314,7 +308,6 @@ where
         }
     }
 
-    /// Receives snapshots, one after the other.
     async fn serve_snapshots(
         &self,
         connection: &mut PeerConnection,
@@ -358,7 +351,7 @@ where
             return Err(io::Error::other("this node has a snapshot of a later leader"));
         }
 
-        // This node may have committed more meanwhile.
+        // Validate again, because this node may have committed more entries during the transfer.
         begin.meta = snapshot.meta.clone();
         self.check_snapshot(peer, &begin).await?;
 
@@ -369,14 +362,15 @@ where
         with_timeout(snapshots::CHUNK_TIME_MAX, connection.flush()).await
     }
 
-    /// openraft ends the process if a snapshot contradicts what this node has committed.
+    /// Rejects a snapshot that contradicts this node's committed entries. openraft would terminate
+    /// the process on such a snapshot.
     async fn check_snapshot(&self, peer: NodeId, begin: &SnapshotBegin) -> io::Result<()> {
         let local = self.local_raft_state().await?;
         local.check_vote(peer, &begin.vote)?;
         local.check_log(&begin.vote, begin.meta.last_log_id, &[])
     }
 
-    /// Passes frames to the handler, in order. Stops reading while the handler is busy.
+    /// Passes a link's frames to the handler in order, and stops reading while the handler is busy.
     async fn serve_link(&self, connection: &mut PeerConnection, peer: NodeId) -> io::Result<()> {
         connection.set_expected(&[FrameKind::Link, FrameKind::Ping]);
         let mut keep_alive = KeepAlive::accepted(&self.environment);
@@ -408,8 +402,8 @@ where
                 Some(purpose) = async { connect_requests.as_mut()?.recv().await } => {
                     connection.put(|out| wire::put_dial_back(purpose, out))?;
                 }
-                // While the handler is busy, nothing is read. So silence says nothing about the
-                // peer.
+                // Nothing is read while the handler is busy, so silence does not mean that the peer
+                // is down.
                 () = keep_alive.wait_tick() => {
                     if !is_free {
                         keep_alive.reset_idle();

@@ -1,10 +1,8 @@
-//! Sends and receives snapshots. A snapshot travels as its length and [meta], then chunks, then a
-//! checksum of all bytes. The receiver uses it only after it has verified the whole. An incomplete
-//! snapshot is discarded.
+//! Transfers snapshots between nodes.
 //!
-//! To *install* a snapshot is to replace the node's state by it.
-//!
-//! [meta]: crate::SnapshotMeta
+//! The sender sends the length and metadata, then the chunks, then a CRC-32C of all bytes. The
+//! receiver installs the snapshot, replacing its own state, only after verifying all of it. An
+//! incomplete snapshot is discarded.
 
 use std::io;
 use std::sync::Arc;
@@ -22,59 +20,64 @@ use super::Environment;
 use super::connection::{Event, PeerConnection};
 use super::net::{timed_out, with_timeout};
 
-/// The time limit for one chunk, and for the next sign that the receiver is still installing.
+/// The timeout for one chunk, and for the next progress frame from a receiver that is installing.
 pub(super) const CHUNK_TIME_MAX: Duration = Duration::from_secs(10);
-/// How often a receiver that is installing a snapshot says so.
+/// How often a receiver sends a progress frame while it installs a snapshot.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// How many snapshots a node receives at a time.
+/// How many snapshots a node receives concurrently.
 pub(super) const RECEIVING_MAX: usize = 1;
-/// How long a new snapshot waits for the one before it to end.
+/// How long an incoming snapshot waits for the previous transfer to end.
 pub(super) const RECEIVING_WAIT: Duration = Duration::from_secs(1);
 
-/// Where a node keeps its snapshots. All functions may block.
+/// The storage for a node's snapshots. All methods may block.
 pub trait SnapshotStore: Send + Sync + 'static {
-    /// Opens a snapshot for sending. It stays readable until dropped.
+    /// Opens a snapshot for sending. It stays readable until the returned value is dropped.
     ///
     /// # Errors
-    /// The snapshot is gone or damaged.
+    ///
+    /// Fails if the snapshot is missing or corrupt.
     fn read(&self, file: SnapshotFile) -> io::Result<Box<dyn OutgoingSnapshot>>;
 
-    /// Begins to receive a snapshot of `length` bytes. It is not in use yet.
+    /// Prepares to receive a snapshot of `length` bytes, without putting it into use.
     ///
     /// # Errors
-    /// The disk has no space for the snapshot.
+    ///
+    /// Fails if there is not enough disk space.
     fn receive(&self, meta: &SnapshotMeta, length: u64) -> io::Result<Box<dyn IncomingSnapshot>>;
 }
 
-/// A snapshot that is being sent.
+/// A snapshot that is open for sending.
 pub trait OutgoingSnapshot: Send {
-    /// The bytes of all chunks together.
+    /// Returns the total size in bytes.
     fn length(&self) -> u64;
 
-    /// Reads at least one and at most `length` bytes at `offset`. Called with rising offsets.
+    /// Reads between 1 and `length` bytes at `offset`. Offsets increase from call to call.
     ///
     /// # Errors
-    /// The disk cannot be read.
+    ///
+    /// Fails if the disk cannot be read.
     fn chunk(&mut self, offset: u64, length: usize) -> io::Result<Bytes>;
 }
 
-/// A snapshot that is being received. Dropping it discards it.
+/// A partially received snapshot. Dropping it discards the data.
 pub trait IncomingSnapshot: Send {
     /// Appends the next chunk.
     ///
     /// # Errors
-    /// The disk cannot be written. The snapshot must then be dropped.
+    ///
+    /// Fails if the disk cannot be written. The caller must then drop the snapshot.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()>;
 
-    /// Verifies the snapshot and syncs it to disk. Returns the node's last snapshot: this one, or a
-    /// later one that it has already.
+    /// Verifies the snapshot and syncs it to disk. Returns the node's latest snapshot, which is
+    /// this one unless the node already has a later one.
     ///
     /// # Errors
-    /// The snapshot is damaged, or the disk failed.
+    ///
+    /// Fails if the snapshot is corrupt, or on a disk error.
     fn finish(self: Box<Self>) -> io::Result<Snapshot>;
 }
 
-/// Sends a snapshot and waits until the receiver has installed it. Returns the receiver's vote.
+/// Sends a snapshot, and returns the receiver's vote once the receiver has installed it.
 pub(super) async fn send(
     environment: &Environment,
     connection: &mut PeerConnection,
@@ -116,7 +119,7 @@ pub(super) async fn send(
         connection.put(|out| wire::put_numbered(FrameKind::SnapshotChunk, offset, &chunk, out))?;
         offset += chunk.len() as u64;
 
-        // Wait until the chunk is written. The receiver sends a frame here only if it gives up.
+        // Wait for the chunk to be flushed. The receiver sends a frame here only to abort.
         match with_timeout(CHUNK_TIME_MAX, connection.next_event(true)).await? {
             Event::Flushed => {}
             Event::Frame(frame) => return parse_outcome(&frame),
@@ -139,7 +142,7 @@ async fn read_response(connection: &mut PeerConnection) -> io::Result<Frame> {
     with_timeout(CHUNK_TIME_MAX, connection.expect_frame()).await
 }
 
-/// The result that the receiver reports.
+/// Decodes the receiver's final frame into its vote or its error.
 fn parse_outcome(frame: &Frame) -> io::Result<Vote> {
     match frame.kind {
         FrameKind::SnapshotDone => Ok(wire::read_snapshot_done(&frame.body)?),
@@ -148,7 +151,8 @@ fn parse_outcome(frame: &Frame) -> io::Result<Vote> {
     }
 }
 
-/// Receives the chunks of a snapshot, and returns what [`IncomingSnapshot::finish`] does.
+/// Receives and verifies a snapshot's chunks, and returns the result of
+/// [`IncomingSnapshot::finish`].
 pub(super) async fn receive(
     environment: &Environment,
     connection: &mut PeerConnection,
@@ -200,14 +204,14 @@ pub(super) async fn receive(
     }
 
     let finishing = run_blocking(move || receiving.finish());
-    // The connection, the blocking task and the snapshot itself can each fail.
+    // The three errors are from the connection, the blocking task and the snapshot.
     let snapshot = with_progress(connection, finishing).await???;
     environment.counts.snapshots_received.fetch_add(1, Relaxed);
     Ok(snapshot)
 }
 
-/// Runs `work`, and tells the sender at intervals that it is still running. There is no time limit,
-/// because tables differ in size.
+/// Awaits `work`, and sends progress frames meanwhile so that the sender does not time out. `work`
+/// has no timeout, because its duration depends on the size of the table.
 pub(super) async fn with_progress<T>(
     connection: &mut PeerConnection,
     work: impl Future<Output = T>,
@@ -228,7 +232,7 @@ pub(super) async fn with_progress<T>(
     }
 }
 
-/// Tells the sender that receiving or installing failed, and why.
+/// Tells the sender why receiving or installing failed.
 pub(super) async fn send_failure(
     connection: &mut PeerConnection,
     error: &io::Error,

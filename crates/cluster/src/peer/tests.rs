@@ -1,5 +1,4 @@
-//! Tests of the transport over real loopback sockets: a cluster with an in-memory store, the
-//! handshake, links, and invalid bytes.
+//! Tests of the peer transport, with openraft over loopback TCP.
 
 mod claims;
 mod cluster;

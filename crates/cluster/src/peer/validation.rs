@@ -1,37 +1,38 @@
-//! Checks what a peer says about votes and the log before openraft sees it. openraft trusts its
-//! peers: numbers that no honest node sends make it panic, end all elections, or wait for entries
-//! that do not exist.
+//! Validates a peer's claims about votes and the log before openraft sees them.
 //!
-//! These checks do not catch a plausible lie. Any peer that is accepted as a node can win an
-//! election and write to the log. Only certificates keep strangers out.
+//! openraft trusts its peers. Values that no correct node would send can make it panic, prevent all
+//! future elections, or leave it waiting for entries that do not exist.
 //!
-//! A *vote* is openraft's pair of a term and the node that leads it or wants to. Leaders are
-//! ordered by their terms first. For example, if entry 10 of term 3 is committed here, a leader may
-//! name entry 12 of term 4 or entry 8 of term 2, but not entry 12 of term 2 or entry 10 of term 4.
+//! These checks give no Byzantine fault tolerance: any peer that is accepted as a node can win an
+//! election and write to the log. Only certificates keep outsiders out.
+//!
+//! In openraft, a *vote* is a term and its leader or candidate, and leaders are ordered by term
+//! first. If entry 10 of term 3 is committed here, a leader may name entry 12 of term 4 or entry 8
+//! of term 2, but not entry 12 of term 2 or entry 10 of term 4.
 
 use std::io;
 
 use crate::types::{LogEntry, LogId, NodeId, Vote};
 
-/// A message may name a term that is this far above the receiver's own. Each election raises the
-/// term by one and takes at least 150 ms, so a node would have to be away for 20 years of elections
-/// to fall further behind. Without this maximum, one message could name the last term and end all
-/// elections. With it, that takes four billion messages, each of them synced to disk.
+/// How far a message's term may be ahead of the receiver's.
+///
+/// Without a bound, one message with the maximum term would prevent all future elections. With this
+/// bound, that takes four billion messages, each synced to disk. An election takes at least 150 ms,
+/// so a correct node would have to miss 20 years of elections to fall this far behind.
 pub(super) const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
-/// The highest term that a new node accepts. It has no term of its own to compare with.
+/// The highest term that a new node accepts, since it has no term of its own to compare with.
 const FIRST_TERM_MAX: u64 = 1 << 62;
 
-/// What this node's own Raft knows. The claims of peers are compared with it.
+/// The part of this node's Raft state that peers' claims are checked against.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LocalRaftState {
     pub(super) vote: Vote,
-    /// The last entry that this node has committed.
     pub(super) committed: Option<LogId>,
 }
 
 impl LocalRaftState {
-    /// Checks the vote in a request from `peer`. A peer may only send a vote for itself.
+    /// Checks that `vote` names the peer that sent it, and has a plausible term.
     pub(super) fn check_vote(&self, peer: NodeId, vote: &Vote) -> io::Result<()> {
         let named = vote.leader_id.node_id;
         if named != peer {
@@ -40,8 +41,8 @@ impl LocalRaftState {
         check_term(vote, self.vote.leader_id.term)
     }
 
-    /// Checks the entries that a leader sends, and `prev`, the entry before them. They must not
-    /// contradict what this node has committed.
+    /// Checks that a leader's `entries`, and `prev` before them, do not contradict what this node
+    /// has committed.
     pub(super) fn check_log(
         &self,
         leader: &Vote,
@@ -49,13 +50,13 @@ impl LocalRaftState {
         entries: &[LogEntry],
     ) -> io::Result<()> {
         let Some(committed) = self.committed else { return Ok(()) };
-        // openraft refuses an old leader, and tells it of the new one.
+        // openraft rejects a stale leader itself, and tells it about the newer vote.
         if *leader < self.vote {
             return Ok(());
         }
 
-        // The entries have no gap. So it is enough to check the one whose index is nearest to that
-        // of the committed entry.
+        // The entries are contiguous, so it is enough to check the one closest to the committed
+        // index.
         let nearest = entries.first().and_then(|first| {
             let offset = committed.index.checked_sub(first.log_id.index)?;
             let last = entries.len() - 1;
@@ -63,7 +64,8 @@ impl LocalRaftState {
         });
         let Some(nearest) = nearest.or(prev) else { return Ok(()) };
 
-        // A later entry must have the same leader, or a later one.
+        // A later entry must have the same or a later leader, and an earlier entry the same or an
+        // earlier one.
         let by_index = nearest.index.cmp(&committed.index);
         let by_leader = nearest.leader_id.cmp(&committed.leader_id);
         if by_leader.is_eq() || by_leader == by_index {
@@ -73,8 +75,9 @@ impl LocalRaftState {
     }
 }
 
-/// Checks the vote in an answer to a request with the vote `sent`. It may be a vote for any node.
-/// But a vote for this node cannot be later than the one that this node sent.
+/// Checks the vote in the response to a request that carried `sent`.
+///
+/// The vote may be for any node, but a vote for this node cannot be later than `sent`.
 pub(super) fn check_answer(sent: &Vote, received: &Vote) -> io::Result<()> {
     let is_for_this_node = received.leader_id.node_id == sent.leader_id.node_id;
     if is_for_this_node && received.leader_id > sent.leader_id {

@@ -1,34 +1,34 @@
-//! The position and the time of the last entry that this node has applied.
+//! The position and time of the last applied log entry.
 
 use tollkeeper_engine::time::{Nanos, Now};
 
 use crate::types::{LeaderId, LogId};
 
-/// How far this node has applied the log.
+/// This node's position in the log, and the cluster's time at that position.
 #[derive(Clone, Copy, Debug)]
 pub struct AppliedState {
-    /// The last applied entry.
     pub log_id: Option<LogId>,
-    /// The time of the last applied entry that has one.
+    /// The timestamp of the last applied entry that has one.
     pub now: Now,
-    /// The [raw time](crate::Clocks::raw) at which this node received the entry with that time, or
-    /// else applied it.
+    /// The monotonic time at which this node received that entry or, if that is unknown, applied
+    /// it.
     pub raw: u64,
 }
 
 impl AppliedState {
-    /// The time at a reading of this node's raw clock. `None` if no entry had a time yet.
+    /// Extrapolates `now` to the monotonic time `raw`. Returns `None` if no entry has had a
+    /// timestamp yet.
     pub fn now_at(&self, raw: u64) -> Option<Now> {
         let passed = Nanos::new(raw.saturating_sub(self.raw));
         (self.now != Now::default()).then(|| self.now.after(passed))
     }
 
-    /// The leader that proposed the last applied entry.
+    /// Returns the leader that proposed the last applied entry.
     pub fn leader(&self) -> Option<LeaderId> {
         self.log_id.map(|log_id| log_id.leader_id)
     }
 
-    /// The term of the last applied entry, or 0 if there is none.
+    /// Returns the term of the last applied entry, or 0 if there is none.
     pub(super) fn term(&self) -> u64 {
         self.leader().map_or(0, |leader| leader.term)
     }

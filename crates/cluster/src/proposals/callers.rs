@@ -1,24 +1,24 @@
-//! The callers who wait for the outcomes of one group. Sending an answer fails only if its caller
-//! has gone, so that error is ignored.
+//! The callers that wait for the outcomes of one batch.
+//!
+//! Sending a reply fails only if the caller has stopped waiting, so such errors are ignored.
 
 use tokio::sync::oneshot;
 use tollkeeper_engine::batch::{AppliedBatch, CommandBatch, SubmitError};
 
-/// Somebody who waits for the outcomes of some commands.
 pub(super) struct WaitingCaller {
     pub(super) reply: oneshot::Sender<Result<AppliedBatch, SubmitError>>,
-    /// How many commands of the group are this caller's.
+    /// How many of the batch's commands belong to this caller.
     pub(super) commands: usize,
-    /// After this raw time, they are not forwarded any more.
+    /// The monotonic time after which this caller's commands are no longer forwarded.
     pub(super) deadline_at: u64,
 }
 
-/// The callers of a group, in the order of their commands. A [bundle](super::coalescing) has several.
+/// The callers of one batch, in the order of their commands. Only a coalesced batch has several.
 #[derive(Default)]
 pub(super) struct Callers(pub(super) Vec<WaitingCaller>);
 
 impl Callers {
-    /// The earliest deadline.
+    /// Returns the earliest deadline.
     pub(super) fn deadline_at(&self) -> u64 {
         self.0.iter().map(|caller| caller.deadline_at).min().unwrap_or(u64::MAX)
     }
@@ -27,7 +27,7 @@ impl Callers {
         self.0.iter().all(|caller| caller.reply.is_closed())
     }
 
-    /// Gives each caller the outcomes of its own commands.
+    /// Sends each caller its slice of the outcomes, or the error.
     pub(super) fn complete(mut self, answer: Result<AppliedBatch, SubmitError>) {
         if self.0.len() == 1 {
             let _ = self.0.remove(0).reply.send(answer);
@@ -44,7 +44,8 @@ impl Callers {
         }
     }
 
-    /// Answers the callers whose deadline has passed. Returns the commands of the others.
+    /// Fails and removes the callers whose deadline has passed. Returns the remaining callers'
+    /// commands.
     pub(super) fn expire(&mut self, batch: &CommandBatch, now: u64) -> CommandBatch {
         let mut rest = CommandBatch::default();
         let mut commands = batch.iter();

@@ -1,12 +1,12 @@
-//! A *bundle* is one proposal with the checks of several callers.
+//! Coalesces small batches of checks from many callers into one proposal.
 //!
-//! A pool has one check in flight on each connection, and a proposal costs three nodes more than
-//! its check does. So checks join the open bundle until the batcher takes it, or until a proposal
-//! comes that cannot join. The order of all proposals thus stays the same. In the log, a bundle is
-//! an ordinary group.
+//! A connection pool has one check in flight per connection, and the overhead of a proposal on
+//! three nodes exceeds the cost of the check itself. Checks therefore join an open batch until the
+//! batcher takes it or an incompatible proposal arrives, which preserves the order of submission.
+//! In the log, a coalesced batch is an ordinary batch.
 //!
-//! A bundle uses up a sequence number for each caller, and has the last of them. That tells the
-//! leader for how many callers it may [wait](crate::timing::batch_delay).
+//! A coalesced batch consumes one sequence number per caller, and uses the last as its id. The
+//! leader infers from this how many callers to wait for (see `timing::batch_delay`).
 
 use tollkeeper_engine::batch::{ANY_POLICY, Command, CommandBatch};
 
@@ -14,28 +14,28 @@ use crate::formats::versions::version_tag;
 
 use super::callers::{Callers, WaitingCaller};
 
-/// The most commands and charges in a bundle.
+/// The maximum number of commands plus charges in a coalesced batch.
 pub(crate) const COALESCED_PARTS_MAX: usize = 512;
 
-/// A group with more commands and charges is worth a proposal of its own.
+/// A batch with more commands plus charges than this gets its own proposal.
 const COALESCE_INPUT_PARTS_MAX: usize = 64;
 
-/// All waits of a bundle count from its first caller, so none joins later than this.
+/// How long a coalesced batch accepts callers. It is short because the batch's timeouts count from
+/// the first caller.
 const COALESCE_NANOS_MAX: u64 = 5_000_000;
 
-/// What all callers of a bundle must have in common. Otherwise one caller's checks could be skipped
-/// because of the policy version or the rules that another caller needs.
+/// The properties that batches must share to be coalesced. Otherwise one caller's checks could be
+/// skipped because of the policy version or apply version that another caller needs.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct CoalesceKey {
     pub(super) policy: u64,
     pub(super) wants_late_outcomes: bool,
-    /// See [`version_tag`].
     version_tag: u8,
 }
 
 impl CoalesceKey {
-    /// The kind of bundle that a group may join. Only checks do: other commands concern the
-    /// commands after them in their group.
+    /// Returns `None` if `batch` cannot be coalesced. Only checks can, because other commands
+    /// affect the commands that follow them in a batch.
     pub(super) fn for_batch(batch: &CommandBatch, policy: u64) -> Option<Self> {
         let may_join = (1..=COALESCE_INPUT_PARTS_MAX).contains(&part_count(batch))
             && policy != ANY_POLICY
@@ -48,18 +48,17 @@ impl CoalesceKey {
     }
 }
 
-/// The open bundle of a node. It may be empty.
+/// The batch that is open for coalescing. It may be empty.
 #[derive(Default)]
 pub(super) struct CoalescedChecks {
     pub(super) key: CoalesceKey,
     pub(super) batch: CommandBatch,
     pub(super) callers: Callers,
-    /// The raw time at which the first caller joined.
+    /// The monotonic time at which the first caller joined, or `None` if the batch is empty.
     pub(super) opened_at: Option<u64>,
 }
 
 impl CoalescedChecks {
-    /// Whether a group may join the callers that are here.
     pub(super) fn accepts(&self, batch: &CommandBatch, kind: CoalesceKey, now: u64) -> bool {
         self.key == kind
             && self.opened_at.is_some_and(|at| now < at + COALESCE_NANOS_MAX)

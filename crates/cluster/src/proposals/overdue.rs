@@ -1,11 +1,8 @@
-//! [Followed groups](super) that a leader has taken, and whose outcome has not come in time.
+//! Batches that timed out in doubt, but whose outcome is still needed.
 //!
-//! Their callers have had an answer, and a bill depends on what the log makes of them. They are not
-//! forwarded again. Each ends when this node applies it, or knows that it never will.
-//!
-//! Waits are measured in [raw time], the nanoseconds of this node's monotonic clock.
-//!
-//! [raw time]: crate::Clocks::raw
+//! The clients have already had a response, but billing depends on whether the log applies these
+//! batches. An overdue batch is never resent. It completes when this node applies it, or learns
+//! that it never will. Times are nanoseconds on the monotonic clock.
 
 use std::collections::BTreeMap;
 
@@ -13,20 +10,20 @@ use tollkeeper_engine::batch::{AppliedBatch, SubmitError};
 
 use super::callers::Callers;
 
-/// Once so many callers are overdue, any further group is answered with `UnknownOutcome`.
+/// Once this many callers are overdue, further batches fail with `UnknownOutcome`.
 const OVERDUE_MAX: usize = 16_384;
 
 struct OverdueBatch {
     callers: Callers,
-    /// The term of the last leader to which it was forwarded.
+    /// The term in which the batch was last forwarded.
     term: u64,
-    /// The raw time at which this node found that it has applied a later proposal of its own.
+    /// When this node first noticed that a later proposal of its own had been applied.
     overtaken_at: Option<u64>,
 }
 
-/// The overdue groups, by sequence number.
 #[derive(Default)]
 pub(super) struct OverdueBatches {
+    /// Keyed by sequence number.
     batches: BTreeMap<u64, OverdueBatch>,
     callers: usize,
 }
@@ -52,15 +49,17 @@ impl OverdueBatches {
         }
     }
 
-    /// Ends the groups that were forwarded before the term of an applied entry. They are lost.
+    /// Fails the batches forwarded before `term`. `term` must be that of an applied entry, which
+    /// proves that those batches are lost.
     pub(super) fn fail_before_term(&mut self, term: u64) {
         self.fail_if(SubmitError::NoQuorum, |overdue_batch| overdue_batch.term < term);
     }
 
-    /// Ends the groups that a later proposal overtook at least `wait` nanoseconds ago. `applied` is
-    /// the sequence number of the last applied proposal. A leader takes a node's proposals in
-    /// order, so these groups are lost. The wait allows for an entry that the leader has to propose
-    /// twice.
+    /// Fails the batches that a later proposal overtook at least `wait` nanoseconds ago. `applied`
+    /// is the sequence number of the last applied proposal.
+    ///
+    /// A leader accepts a node's proposals in order, so an overtaken batch is lost. The wait allows
+    /// for an entry that the leader has to propose twice.
     pub(super) fn fail_overtaken(&mut self, applied: u64, now: u64, wait: u64) {
         for (_, overdue_batch) in self.batches.range_mut(..applied) {
             overdue_batch.overtaken_at.get_or_insert(now);
@@ -70,7 +69,8 @@ impl OverdueBatches {
         });
     }
 
-    /// Ends all groups, because this node will not see the entries that may have them.
+    /// Fails all batches with `UnknownOutcome`, when this node will not see the entries that may
+    /// contain them.
     pub(super) fn fail_all(&mut self) {
         self.fail_if(SubmitError::UnknownOutcome, |_| true);
     }

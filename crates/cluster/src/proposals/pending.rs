@@ -1,4 +1,4 @@
-//! One [proposal](super::Proposals) that waits for its outcome.
+//! A pending proposal: its payload, who waits for it, and whether a leader may have it.
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::oneshot;
@@ -10,20 +10,18 @@ use crate::host::ChangeRefusal;
 
 use super::callers::Callers;
 
-/// An encoded group begins with the number of its commands. These bytes say that it has none.
+/// The prefix of an empty encoded batch. The encoding starts with the number of commands.
 const NO_COMMANDS: [u8; 4] = 0_u32.to_le_bytes();
 
-/// What a caller submits to the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ProposalPayload {
-    /// A group of commands.
     Batch {
-        /// The version of the policy by which it was resolved.
+        /// The policy version that the batch was resolved under.
         policy: u64,
-        /// The encoded group.
+        /// The encoded batch.
         body: Bytes,
     },
-    /// A change of the policy, of overrides or of identities.
+    /// A change to the policy, overrides or identities.
     Change(Bytes),
 }
 
@@ -34,8 +32,8 @@ impl ProposalPayload {
         Self::Batch { policy, body: body.freeze() }
     }
 
-    /// Whether it is a request of Redis clients. Such a group is valid under any policy. So is a
-    /// [probe](super), but that has no command.
+    /// Returns whether this is a batch of Redis requests. Such a batch is valid under any policy
+    /// version. So is a probe, but a probe has no commands.
     pub(super) fn is_for_redis(&self) -> bool {
         matches!(self, Self::Batch { policy: ANY_POLICY, body } if !body.starts_with(&NO_COMMANDS))
     }
@@ -48,13 +46,14 @@ impl ProposalPayload {
     }
 }
 
-/// How to answer the caller.
+/// The recipient of a proposal's outcome.
 pub(super) enum Responder {
     Batch(Callers),
-    /// See [`Group::wants_late_outcomes`].
+    /// Callers that keep waiting after the proposal times out in doubt. See
+    /// [`CommandBatch::wants_late_outcomes`].
     LateOutcome(Callers),
     Change(oneshot::Sender<Result<Result<ChangeResult, ChangeRefusal>, SubmitError>>),
-    /// The caller does not wait for an answer.
+    /// No caller waits for the outcome.
     None,
 }
 
@@ -63,7 +62,7 @@ impl Responder {
         if is_followed { Self::LateOutcome(callers) } else { Self::Batch(callers) }
     }
 
-    /// How many submissions it stands for.
+    /// Returns how many submissions the proposal represents.
     pub(super) fn callers(&self) -> usize {
         match self {
             Self::Batch(callers) | Self::LateOutcome(callers) => callers.0.len(),
@@ -72,7 +71,6 @@ impl Responder {
     }
 
     pub(super) fn fail(self, reason: SubmitError) {
-        // The caller may have gone.
         match self {
             Self::Batch(callers) | Self::LateOutcome(callers) => callers.complete(Err(reason)),
             Self::Change(reply) => _ = reply.send(Err(reason)),
@@ -81,22 +79,22 @@ impl Responder {
     }
 }
 
-/// A proposal that waits for its outcome. Its times are those of the raw clock.
+/// A proposal that awaits its outcome. Times are nanoseconds on the monotonic clock.
 pub(super) struct PendingProposal {
     pub(super) payload: ProposalPayload,
     pub(super) reply: Responder,
     pub(super) submitted_at: u64,
-    /// The earliest deadline of its callers.
+    /// The earliest deadline among the callers, or `u64::MAX` if none has one.
     pub(super) deadline_at: u64,
     pub(super) forwarded: Option<Forwarded>,
 }
 
-/// A leader has taken the proposal, or may have.
+/// A record that a leader may have received the proposal.
 #[derive(Clone, Copy)]
 pub(super) struct Forwarded {
-    /// The term of the last leader to which it was forwarded.
+    /// The term in which the proposal was last forwarded.
     pub(super) term: u64,
-    /// When it was forwarded first.
+    /// When the proposal was first forwarded.
     pub(super) first_at: u64,
 }
 
@@ -109,7 +107,8 @@ impl PendingProposal {
         Self { payload, reply, submitted_at, deadline_at, forwarded: None }
     }
 
-    /// Answers the callers whose deadline has passed. Returns the proposal of the others, if any.
+    /// Fails the callers whose deadline has passed, and returns a proposal for the remaining
+    /// callers, if any. The proposal must not have been forwarded.
     #[cold]
     pub(super) fn expire(mut self, now: u64) -> Option<Self> {
         debug_assert!(self.forwarded.is_none(), "a leader may have the late commands");

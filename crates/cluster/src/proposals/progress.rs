@@ -1,11 +1,7 @@
-//! How long this node has waited for the log, in a form that every thread reads without a lock.
+//! Publishes how long this node has been waiting for the log, for lock-free reads from any thread.
 //!
-//! Frontends learn from it whether a request should wait for the log at all. `proposals.rs` writes
-//! it. The node has *caught up* once it has applied a proposal that it made since its start.
-//!
-//! Waits are measured in [raw time], the nanoseconds of this node's monotonic clock.
-//!
-//! [raw time]: crate::Clocks::raw
+//! `Proposals` writes the values, and frontends use them to decide whether a request should wait
+//! for the log at all. Times are nanoseconds on the monotonic clock.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -16,22 +12,25 @@ use crate::timing::Timing;
 
 #[derive(Default)]
 pub(crate) struct Progress {
-    /// The raw time at which the longest wait began, plus one. Zero: nothing waits.
+    /// The start of the longest current wait plus one, or 0 if nothing is waiting.
     waiting_since: AtomicU64,
     is_leaderless: AtomicBool,
+    /// Whether this node has applied one of its own proposals since it started.
     has_caught_up: AtomicBool,
 }
 
 impl Progress {
-    /// Publishes the raw time at which the longest wait began, or that nothing waits.
+    /// Publishes the start of the longest current wait. `None` means that nothing is waiting.
     pub(crate) fn record_wait(&self, since: Option<u64>, has_leader: bool) {
         self.is_leaderless.store(!has_leader, Ordering::Relaxed);
-        // Pairs with the load in `log_health`: whoever sees a wait sees its reason.
+        // Pairs with the Acquire load in `log_health`, so a reader that sees the wait also sees
+        // `is_leaderless`.
         self.waiting_since.store(since.map_or(0, |since| since + 1), Ordering::Release);
     }
 
     pub(crate) fn record_caught_up(&self) {
-        // Release: whoever sees this also sees the clock and the table of that entry.
+        // Pairs with the Acquire load in `has_caught_up`, so a reader that sees the flag also sees
+        // the clock and the table as of the applied entry.
         self.has_caught_up.store(true, Ordering::Release);
     }
 
@@ -39,9 +38,11 @@ impl Progress {
         self.has_caught_up.load(Ordering::Acquire)
     }
 
-    /// A new proposal is expected to take at least as long as the longest wait so far. For example,
-    /// if one has waited for 80 ms, the log is late for a request that wants its answer `within` 50
-    /// ms. `raw` reads the clock, and is called only if something waits.
+    /// Estimates the log's health, assuming that a new proposal would take at least as long as the
+    /// longest current wait.
+    ///
+    /// For example, if a proposal has waited 80 ms, the log is late for a request that needs a
+    /// response `within` 50 ms. `raw` reads the clock, and is called only if something is waiting.
     #[inline]
     pub(crate) fn log_health(
         &self,

@@ -1,9 +1,6 @@
-//! The list of pending [proposals]: their numbers, their order, and when each has waited too long.
+//! The pending proposals in sequence order, and the rules for timing them out and resending them.
 //!
-//! This file takes no lock and reads no clock. Its callers pass the [raw time].
-//!
-//! [proposals]: super::Proposals
-//! [raw time]: crate::Clocks::raw
+//! This file takes no locks and reads no clock. Callers pass in the monotonic time.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,59 +18,61 @@ use super::overdue::OverdueBatches;
 use super::pending::{Forwarded, PendingProposal, ProposalPayload, Responder};
 
 /// While there is a leader, an operator's change waits this many times as long for its outcome as a
-/// check does. A slow disk or a large change may delay it, and no gateway waits for it.
+/// check. A large change or a slow disk can delay it, and no gateway is waiting.
 const CHANGE_TIMEOUT_FACTOR: u64 = 20;
 
-/// The proposals of this node that one entry has answered.
+/// A summary of the local proposals that one entry completed.
 #[derive(Default)]
 pub(super) struct CompletedProposals {
+    /// The number of callers.
     pub(super) count: usize,
-    /// When the last of them was first forwarded.
+    /// When the last of the proposals was first forwarded.
     pub(super) forwarded_at: Option<u64>,
-    /// When the first of them was submitted.
+    /// When the first of the proposals was submitted.
     pub(super) submitted_at: Option<u64>,
 }
 
-/// An entry that has arrived from the leader.
+/// A log entry and the time at which it arrived from the leader.
 #[derive(Clone, Copy)]
 pub(super) struct ReceivedEntry {
     pub(super) log_id: LogId,
-    /// When it arrived.
     pub(super) at: u64,
 }
 
-/// All that the lock of [`Proposals`](super::Proposals) protects.
+/// The state behind the lock of `Proposals`.
 pub(super) struct ProposalsState {
     pub(super) next_sequence: u64,
-    /// By sequence number.
+    /// Keyed by sequence number.
     pub(super) pending: BTreeMap<u64, PendingProposal>,
     pub(super) pending_bytes: usize,
     pub(super) pending_callers: usize,
-    /// The checks that will be the next pending proposal.
+    /// The checks that will form the next pending proposal.
     pub(super) coalesced: CoalescedChecks,
     pub(super) overdue: OverdueBatches,
-    /// The sequence number of the last proposal that was applied in time.
+    /// The sequence number of the last proposal that was applied before it timed out.
     pub(super) last_applied: u64,
-    /// All pending proposals with a lower sequence number are requests of Redis clients.
+    /// All pending proposals below this sequence number are Redis requests, so `publish_wait` can
+    /// skip them.
     pub(super) only_redis_below: u64,
-    /// Sequence numbers of the proposals to forward, in order. Some may have been answered since.
+    /// The sequence numbers to forward, in order. Some may no longer be pending.
     pub(super) unsent: VecDeque<u64>,
-    /// Bytes of the proposals that were submitted since one was last forwarded.
+    /// The bytes submitted since a proposal was last forwarded.
     pub(super) delayed_bytes: usize,
-    /// How long proposals take from here to the leader and back.
+    /// Tracks the latency from forwarding a proposal to applying it.
     pub(super) batch_delay: BatchDelay,
-    /// What the entry that is being applied has answered so far.
+    /// The proposals completed so far by the entry that is being applied.
     pub(super) completed: CompletedProposals,
-    /// While this wait lasts, small proposals do not wake the batcher.
+    /// While this is set, small proposals do not wake the batcher.
     pub(super) caller_wait: Option<CallerWait>,
     pub(super) applied: AppliedState,
-    /// The last entry with a time that this node has received.
+    /// The last timestamped entry that this node received.
     pub(super) received: Option<ReceivedEntry>,
-    /// When this node last found that no leader takes proposals.
+    /// When this node last observed that no leader accepts proposals.
     pub(super) leaderless_at: Option<u64>,
-    /// Since when every call of `Proposals::expire` has found that no leader takes proposals.
+    /// The start of the current period without a leader, as observed by `expire`.
     pub(super) leaderless_since: Option<u64>,
-    /// When the first proposal that timed out was submitted. An applied proposal clears it.
+    /// The submission time of the first proposal that timed out. Cleared when a proposal is
+    /// applied.
     pub(super) failing_since: Option<u64>,
     pub(super) is_stopping: bool,
 }
@@ -103,7 +102,7 @@ impl ProposalsState {
         }
     }
 
-    /// Answers the proposals that have waited too long at `now`.
+    /// Fails the proposals that have timed out by `now`, or moves them to `overdue`.
     pub(super) fn expire(&mut self, now: u64, has_leader: bool, timing: Timing) {
         if has_leader {
             self.leaderless_since = None;
@@ -118,7 +117,7 @@ impl ProposalsState {
         let forwarded_max = timing.proposal_timeout().as_nanos() as u64;
         for (&sequence, pending) in &self.pending {
             let age = now.saturating_sub(pending.submitted_at);
-            // A leader that has only just come is not the reason why the proposal has waited.
+            // Do not report overload if the proposal spent part of its wait without a leader.
             let had_leader = self.leaderless_at.is_none_or(|at| at < pending.submitted_at);
             let may_wait = has_leader && matches!(pending.reply, Responder::Change(_));
             let forwarded_max = forwarded_max * if may_wait { CHANGE_TIMEOUT_FACTOR } else { 1 };
@@ -161,7 +160,7 @@ impl ProposalsState {
         }
     }
 
-    /// How many callers wait, also in the bundle.
+    /// Returns the number of waiting callers, including those in the open coalesced batch.
     pub(super) fn waiting(&self) -> usize {
         self.pending_callers + self.coalesced.callers.0.len()
     }
@@ -170,7 +169,7 @@ impl ProposalsState {
         !self.unsent.is_empty() || self.coalesced.opened_at.is_some()
     }
 
-    /// Makes a pending proposal of the bundle, unless it is empty.
+    /// Turns the open coalesced batch into a pending proposal, unless it is empty.
     pub(super) fn flush_coalesced(&mut self) {
         let Some(opened_at) = self.coalesced.opened_at.take() else { return };
         let CoalescedChecks { key, batch, callers, .. } = &mut self.coalesced;
@@ -180,7 +179,7 @@ impl ProposalsState {
         self.push(PendingProposal::new(payload, reply, opened_at));
     }
 
-    /// Gives a new proposal its sequence number.
+    /// Queues a new proposal, and consumes one sequence number for each of its callers.
     pub(super) fn push(&mut self, pending: PendingProposal) {
         self.next_sequence += pending.reply.callers() as u64;
         let sequence = self.next_sequence - 1;
@@ -194,7 +193,7 @@ impl ProposalsState {
         self.pending.insert(sequence, pending);
     }
 
-    /// See [`PendingProposal::expire`].
+    /// Fails a proposal's callers whose deadline has passed, and keeps the rest pending.
     pub(super) fn expire_callers(&mut self, sequence: u64, now: u64) {
         if let Some(rest) = self.remove(sequence).and_then(|pending| pending.expire(now)) {
             self.insert(sequence, rest);
@@ -218,7 +217,6 @@ impl ProposalsState {
         }
     }
 
-    /// See [`super::Proposals::has_in_doubt_before`].
     pub(super) fn has_in_doubt_before(&self, term: u64) -> bool {
         let has_applied_term = self.applied.leader().is_some_and(|leader| leader.term >= term);
         let is_earlier = |forwarded: Forwarded| forwarded.term < term;
@@ -226,8 +224,8 @@ impl ProposalsState {
             && self.pending.values().any(|pending| pending.forwarded.is_some_and(is_earlier))
     }
 
-    /// Rebuilds the list of unsent proposals: those that were never forwarded, and those that were
-    /// forwarded in a term for which `is_lost` is true.
+    /// Rebuilds `unsent` from the proposals that were never forwarded, or were forwarded in a term
+    /// for which `is_lost` returns true.
     pub(super) fn requeue_if(&mut self, is_lost: impl Fn(u64) -> bool) {
         let is_unsent = |pending: &PendingProposal| {
             pending.forwarded.is_none_or(|forwarded| is_lost(forwarded.term))

@@ -1,4 +1,5 @@
-//! A proposal is forwarded once in each term, and every wait ends.
+//! Tests that a proposal is resent only when that is safe, that every wait ends, and that
+//! coalescing does not change outcomes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -253,7 +254,7 @@ fn a_proposal_that_waited_for_a_leader_is_not_answered_as_overloaded() {
     assert_eq!(after.try_recv().unwrap().unwrap_err(), SubmitError::Overloaded);
 }
 
-/// What one caller submits in the law below.
+/// One caller's submission in the property test below.
 #[derive(Clone, Debug)]
 struct Call {
     checks: u64,
@@ -291,7 +292,8 @@ fn batch_for(call: &Call) -> CommandBatch {
     checks
 }
 
-/// Applies groups as if one entry had them all, and policy 5 were in force.
+/// Returns a model log that applies batches as if they were all in one entry, under policy
+/// version 5.
 fn new_log() -> impl FnMut(&CommandBatch, u64) -> Result<AppliedBatch, SubmitError> {
     let state = State::new(1000, &Seed::new([7; 16]));
     let mut position = 0;

@@ -1,10 +1,8 @@
-//! Passes the AppendEntries requests and heartbeats of a leader to Raft, and sends the answers
-//! back.
+//! The follower's end of log replication: passes a leader's `AppendEntries` requests (*appends*)
+//! and heartbeats to Raft, and returns the responses.
 //!
-//! An *append* is one AppendEntries request. A *session* is one numbered stream of appends
-//! (`append_stream.rs`), not a session of a client. *Flushed* is openraft's word for entries that
-//! the log has reported as stored. The log has *capacity* while the `PeerHandler` lets it take more
-//! requests of clients.
+//! A *session* is one numbered stream of appends (see `append_stream`), not a client session. As in
+//! openraft, an entry is *flushed* once the log has reported it as stored.
 
 use std::collections::VecDeque;
 use std::io;
@@ -30,32 +28,32 @@ use crate::types::{EncodedEntry, LogId, NodeId, SnapshotFile, TypeConfig};
 
 use super::{Raft, Server};
 
-/// The most requests of one connection that Raft has yet to answer.
+/// The maximum number of appends per connection that await Raft's response.
 const APPENDS_MAX: usize = 64;
-/// The most bytes of these requests.
+/// The total size of pending appends at which reading pauses.
 const APPENDS_BYTES_MAX: usize = 32 << 20;
 
-/// How often a node with a full log checks whether the log has capacity again.
+/// How often to poll a full log for capacity.
 const CAPACITY_INTERVAL: Duration = Duration::from_millis(5);
-/// How long the node waits for capacity. Then it hangs up, because the leader cannot delete entries
-/// that it is sending.
+/// How long to wait for log capacity before disconnecting. The wait is bounded because the leader
+/// cannot purge entries while it is sending them.
 const CAPACITY_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// The most heartbeats that are answered while the log flushes nothing. They come within about a
-/// second. Then the node falls silent, so that it counts as away. A long election timeout raises
-/// the number.
+/// How many heartbeats (about a second's worth) get a response while the log flushes nothing. The
+/// node then goes silent, so that it counts as down. A long election timeout raises the number.
 const STALLED_HEARTBEATS_MAX: u32 = 16;
 
-/// For how long the log has flushed nothing although appends wait.
+/// A measure of how long the log has flushed nothing despite pending appends.
 #[derive(Clone, Copy, Default)]
 struct Stall {
     last_flushed: Option<LogId>,
-    /// How many heartbeats in a row have found appends waiting behind `last_flushed`.
+    /// The number of consecutive heartbeats that found appends pending and `last_flushed`
+    /// unchanged.
     heartbeats: u32,
 }
 
-/// Each append that Raft has yet to answer owns a clone of the server's token. So appends are
-/// waiting exactly if its reference count is above 1.
+/// A reference count of pending appends. Each holds a clone of the server's token, so a count above
+/// 1 means that appends are pending.
 pub(super) type InFlightToken = Arc<()>;
 
 const _: () = assert!(APPENDS_BYTES_MAX >= wire::APPEND_BYTES_MAX);
@@ -64,8 +62,8 @@ impl<M> Server<M>
 where
     M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
 {
-    /// Serves the stream of AppendEntries requests. The leader numbers its streams as sessions. A
-    /// session ends at its first error, and then the next one begins.
+    /// Serves an append connection. A session ends at its first error, and the leader then starts
+    /// the next session.
     pub(super) async fn serve_appends(
         &self,
         connection: &mut PeerConnection,
@@ -78,7 +76,7 @@ where
         let mut next: Option<Append> = None;
 
         loop {
-            // The next session begins once the last answer of this one is sent.
+            // The next session starts only after the current one has sent its last response.
             if session.responses.is_none()
                 && let Some(first) = next.take()
             {
@@ -87,8 +85,8 @@ where
                 session.append(first, &self.in_flight_token)?;
             }
 
-            // Reading pauses while a new session waits for the old one, while the session is full,
-            // and while its pending appends would fill the log.
+            // Backpressure: stop reading while a new session waits for the old one, while the
+            // session is full, or while its pending appends would fill the log.
             let reads = next.is_none()
                 && session.has_capacity()
                 && (session.pending.is_empty()
@@ -112,7 +110,7 @@ where
                     }
                 }
                 answer = answer => {
-                    // Takes all answers that are ready, so that they go out in one write.
+                    // Drain all ready responses, so that they go out in one write.
                     let mut answer = Some(answer);
                     while let Some(ready) = answer.take() {
                         session.send_response(ready, connection)?;
@@ -128,7 +126,7 @@ where
         }
     }
 
-    /// Serves heartbeats, one at a time.
+    /// Serves a heartbeat connection, one heartbeat at a time.
     pub(super) async fn serve_heartbeats(
         &self,
         connection: &mut PeerConnection,
@@ -173,9 +171,10 @@ where
         }
     }
 
-    /// Passes a heartbeat to Raft, which answers it whether the disk works or not. A leader would
-    /// thus count on a node that can store nothing. So the answer waits once the log has stalled
-    /// for long.
+    /// Passes a heartbeat to Raft, and withholds the response during a long log stall.
+    ///
+    /// Raft responds whether or not the disk works, so the leader would otherwise rely on a
+    /// follower that cannot store anything.
     async fn handle_heartbeat(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
@@ -205,8 +204,8 @@ where
         Ok((answer, Stall { last_flushed: flushed(), heartbeats: 0 }))
     }
 
-    /// Waits until the log has capacity for the requests of clients in `append`. Other entries are
-    /// few, and elections need them.
+    /// Waits until the log has capacity, if `append` contains client requests. Other entries are
+    /// exempt, because they are rare and elections depend on them.
     async fn await_capacity(&self, append: &Append) -> io::Result<()> {
         let has_requests = append.request.entries.iter().any(|entry| match &entry.payload {
             EntryPayload::Normal(EncodedEntry(data)) => has_batches(data),
@@ -224,8 +223,8 @@ where
         Ok(())
     }
 
-    /// Checks a request of `peer` before Raft sees it. `local` is from the last request of the
-    /// connection.
+    /// Validates a request before Raft sees it. `local` caches this node's Raft state between the
+    /// requests of a connection.
     async fn validate_request(
         &self,
         peer: NodeId,
@@ -233,8 +232,8 @@ where
         local: &mut Option<LocalRaftState>,
     ) -> io::Result<()> {
         let leader = request.vote.leader_id;
-        // Once an entry of this leader is committed, all entries after it must be the leader's too.
-        // So there is no need to ask Raft again.
+        // Once an entry of this leader is committed, all later entries must be this leader's too,
+        // so the cached state is sufficient.
         let is_enough = |local: &LocalRaftState| {
             local.committed.is_some_and(|committed| committed.leader_id == leader)
         };
@@ -245,11 +244,11 @@ where
         local.check_vote(peer, &request.vote)?;
         local.check_log(&request.vote, request.prev_log_id, &request.entries)?;
 
-        // openraft takes the smaller one of the leader's commit and its own last entry, and
-        // compares their leaders first. So an old leader with a high index would name an entry that
-        // does not exist. And a deposed leader of release 0.3.0 or earlier may pass on its
-        // successor's commit. Nothing is lost: a leader commits older entries together with its own
-        // first one.
+        // Ignore a commit that names another leader's entry. openraft takes the minimum of the
+        // commit and its own last log id, comparing leaders first, so an old leader with a high
+        // index would name an entry that does not exist. Also, a deposed leader on release 0.3.0 or
+        // earlier may relay its successor's commit. Nothing is lost, because a leader commits older
+        // entries together with its own first entry.
         request.leader_commit = request.leader_commit.filter(|commit| commit.leader_id == leader);
         for entry in &request.entries {
             if let EntryPayload::Normal(EncodedEntry(data)) = &entry.payload {
@@ -261,7 +260,6 @@ where
     }
 }
 
-/// An AppendEntries request.
 struct Append {
     sequence: Sequence,
     request: AppendEntriesRequest<TypeConfig>,
@@ -269,7 +267,7 @@ struct Append {
 }
 
 impl Append {
-    /// Returns `None` for a ping.
+    /// Decodes an append. Returns `None` for a ping.
     fn read(frame: &Frame) -> Result<Option<Self>, WireError> {
         if frame.kind != FrameKind::Append {
             return Ok(None);
@@ -281,7 +279,7 @@ impl Append {
 
 type ResponseStream = BoxStream<'static, Result<AppendResult<TypeConfig>, Fatal<TypeConfig>>>;
 
-/// A request that Raft has yet to answer.
+/// An append that awaits Raft's response.
 struct PendingAppend {
     sequence: Sequence,
     bytes: usize,
@@ -289,20 +287,20 @@ struct PendingAppend {
     _token: InFlightToken,
 }
 
-/// The requests of one session. They are answered in order, up to the first error.
+/// The follower's state for one session. Responses are sent in order, up to the first error.
 #[derive(Default)]
 struct AppendSession {
     number: u64,
     has_begun: bool,
-    /// `None` once no more requests come.
+    /// `None` once no more requests will arrive.
     input: Option<mpsc::Sender<AppendEntriesRequest<TypeConfig>>>,
-    /// `None` once no more answers come.
+    /// `None` once no more responses will arrive.
     responses: Option<ResponseStream>,
     pending: VecDeque<PendingAppend>,
     pending_bytes: usize,
-    /// The answer to a request that only brought a commit. The leader does not wait for it, so it
-    /// goes with the next answer or slow tick. It has the request's sequence number, and the entry
-    /// up to which the logs match.
+    /// The sequence number and matched log id for a request that carried only a commit. The leader
+    /// does not wait for this response, so it is sent with the next response or at the next slow
+    /// tick.
     deferred_response: Option<(Sequence, Option<LogId>)>,
 }
 
@@ -323,7 +321,7 @@ impl AppendSession {
         self.pending.len() < APPENDS_MAX && self.pending_bytes < APPENDS_BYTES_MAX
     }
 
-    /// Passes a request to Raft. After an error, it is ignored.
+    /// Passes a request to Raft, or ignores it if the session has ended with an error.
     fn append(&mut self, append: Append, token: &InFlightToken) -> io::Result<()> {
         let Some(input) = self.input.as_ref().filter(|_| self.responses.is_some()) else {
             return Ok(());
@@ -342,7 +340,7 @@ impl AppendSession {
                 debug_assert!(self.pending.len() <= APPENDS_MAX, "a full session is not read");
                 Ok(())
             }
-            // Raft ended the stream with an error, which is the next answer.
+            // Raft has ended the stream with an error, which will be the next response.
             Err(mpsc::error::TrySendError::Closed(_)) => Ok(()),
             Err(mpsc::error::TrySendError::Full(_)) => {
                 Err(io::Error::other("more appends wait than are pending"))
@@ -350,7 +348,7 @@ impl AppendSession {
         }
     }
 
-    /// Sends an answer of Raft to the leader.
+    /// Encodes or defers a response from Raft. `None` ends the session.
     fn send_response(
         &mut self,
         answer: Option<Result<AppendResult<TypeConfig>, Fatal<TypeConfig>>>,
@@ -372,7 +370,8 @@ impl AppendSession {
             "only pending requests count"
         );
 
-        // The first request of a session asks where the logs match, so its answer is never parked.
+        // The first request of a session probes where the logs match, so its response is never
+        // deferred.
         if let Ok(matched) = result
             && !has_entries
             && sequence.number > 0
@@ -395,8 +394,8 @@ impl AppendSession {
         Ok(connection.put(|out| wire::put_append_response(sequence, &Ok(matched), out))?)
     }
 
-    /// Drops all requests and answers. The number stays, so that later requests of this session are
-    /// ignored.
+    /// Drops all requests and responses. The session number is kept, so that later requests of this
+    /// session are ignored.
     fn end(&mut self) {
         *self = Self { number: self.number, has_begun: self.has_begun, ..Self::default() };
     }

@@ -1,9 +1,5 @@
-//! Answers the [calls] of a peer: votes, leadership transfers and [peer requests].
-//!
-//! Raft answers votes and transfers, and the `PeerHandler` answers peer requests.
-//!
-//! [calls]: crate::peer::control
-//! [peer requests]: crate::peer::Peers::request
+//! The server side of the control connection. Votes and leadership transfers go to Raft, and peer
+//! requests go to the `PeerHandler`.
 
 use std::io;
 
@@ -21,14 +17,14 @@ use crate::types::{NodeId, SnapshotFile, TypeConfig};
 
 use super::Server;
 
-/// The most calls of one connection that wait for their answer.
+/// The maximum number of calls in progress per connection.
 const CALLS_MAX: usize = 64;
 
 impl<M> Server<M>
 where
     M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
 {
-    /// Answers calls, in the order in which the answers are ready.
+    /// Serves calls concurrently, and responds in order of completion.
     pub(super) async fn serve_calls(
         &self,
         connection: &mut PeerConnection,
@@ -74,7 +70,7 @@ where
         }
     }
 
-    /// Checks a vote or a transfer, and returns the work of passing it to Raft.
+    /// Validates a vote or a leadership transfer, and returns a future that passes it to Raft.
     fn dispatch(
         &self,
         peer: NodeId,
@@ -87,11 +83,11 @@ where
                 let (number, request) = wire::read_vote(&frame.body, local.vote)?;
                 local.check_vote(peer, &request.vote)?;
 
-                // A node without a vote and entries may have lost them. So it votes only for a
-                // candidate with no entry after index 0, as when a cluster begins.
+                // A node with no vote and no entries may have lost them. It therefore votes only
+                // for a candidate with no entry after index 0, as during cluster bootstrap.
                 let is_empty =
                     local.vote.leader_id.term == 0 && self.environment.handler.last_index() == 0;
-                // The answer names no last entry, and does not grant the vote.
+                // No last log id, and the vote is not granted.
                 let refusal = VoteResponse::new(local.vote, None, false);
                 Box::pin(async move {
                     let candidate_has_log = request.last_log_id.is_some_and(|last| last.index > 0);
@@ -122,7 +118,7 @@ where
     }
 }
 
-/// Encodes the reply to a peer request, or a failure if the reply is too long.
+/// Encodes `reply`, or a failure if the reply is too long for a frame.
 fn put_reply(connection: &mut PeerConnection, number: u64, reply: &Bytes) -> io::Result<()> {
     let put = connection.put(|out| wire::put_numbered(FrameKind::AskAnswer, number, reply, out));
     if let Err(error) = put {
@@ -131,7 +127,7 @@ fn put_reply(connection: &mut PeerConnection, number: u64, reply: &Bytes) -> io:
     Ok(())
 }
 
-/// The answer to a call, with the number of that call.
+/// The response to a call. The first field is the call's number.
 enum Response {
     Vote(u64, VoteResponse<TypeConfig>),
     Transfer(u64, TransferLeaderResponse<TypeConfig>),

@@ -1,5 +1,5 @@
-//! A node closes the connection if a peer makes an impossible claim about votes or the log. Raft
-//! never sees the claim.
+//! Tests that an impossible claim about votes or the log closes the connection and never reaches
+//! openraft.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

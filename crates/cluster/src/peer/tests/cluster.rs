@@ -1,5 +1,5 @@
-//! Three nodes with an in-memory store: elections, many requests in flight, broken connections,
-//! snapshots.
+//! Tests of elections, pipelined replication, broken connections and snapshots, on three nodes with
+//! in-memory stores.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -117,7 +117,7 @@ async fn cut_connections_lose_nothing() {
 async fn a_leader_that_becomes_unresponsive_is_replaced_and_comes_back() {
     let nodes = cluster().await;
     let leader_id = leader(&nodes).await;
-    // Only one node may stand, or a rival could depose the leader that the test writes to.
+    // Disable elections, or another candidate could depose the leader that the test writes to.
     nodes.iter().for_each(|node| node.raft.runtime_config().elect(false));
     write(&nodes[leader_id], 0..100).await;
     converge(&nodes.iter().collect::<Vec<_>>(), 100).await;

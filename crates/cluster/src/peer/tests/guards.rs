@@ -1,5 +1,5 @@
-//! What a follower does with a stalled disk, and with a snapshot that it hardly needs. The test is
-//! node 2, and leads node 1.
+//! Tests of a follower with a slow or dead disk, and of a snapshot that ends inside its log. The
+//! test acts as node 2, the leader of node 1.
 
 use std::time::Duration;
 

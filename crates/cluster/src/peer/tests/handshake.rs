@@ -1,4 +1,5 @@
-//! Which connections are accepted, and what happens to invalid bytes.
+//! Tests of which connections a node accepts, refuses or replaces, and how it handles invalid
+//! bytes.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -46,8 +47,8 @@ pub(super) async fn connect(node: &Node, hello: &Hello) -> (TcpStream, wire::Fra
     }
 }
 
-/// Refusals once had the cluster's name and id in them. So a stranger needed two attempts to pass
-/// for a node.
+/// Regression test: refusals used to contain the cluster's name and id, so an unauthenticated
+/// client could impersonate a node after two attempts.
 #[tokio::test]
 async fn a_refused_node_learns_nothing() {
     let node = Node::start(1, CLUSTER, "test").await;
@@ -132,7 +133,7 @@ async fn a_removed_node_is_disconnected_and_refused() {
     node.stop().await;
 }
 
-/// Its certificate names its seat, and so holds for higher numbers too.
+/// A certificate names a stable node id, so it is also valid for that node's later Raft node ids.
 #[tokio::test]
 async fn a_removed_node_cannot_come_back_under_another_number_unless_stable_node_ids_are_reused() {
     let node = Node::start(1, CLUSTER, "test").await;

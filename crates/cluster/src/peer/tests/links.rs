@@ -1,4 +1,4 @@
-//! Links and questions: the order of frames, lost connections, and full queues.
+//! Tests of the link (ordering, loss and backpressure) and of requests on the control connection.
 
 use std::sync::atomic::Ordering::Relaxed;
 

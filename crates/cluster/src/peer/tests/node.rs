@@ -1,4 +1,4 @@
-//! A node for tests, with a network that can be cut.
+//! A test node with an in-memory store, and a network whose connections the test can break.
 
 use core::pin::Pin;
 use std::io;

@@ -1,4 +1,4 @@
-//! A log and a state machine for Raft that keep everything in memory.
+//! An in-memory Raft log, state machine and snapshot store for the transport tests.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -28,7 +28,7 @@ struct LogData {
     entries: BTreeMap<u64, LogEntry>,
     vote: Option<Vote>,
     purged: Option<LogId>,
-    /// The appends that wait for the disk, while it stands still.
+    /// The appends that wait to be flushed while the disk is paused.
     unflushed: Option<Vec<IOFlushed<TypeConfig>>>,
 }
 
