@@ -1,20 +1,16 @@
-//! Counts of requests by what came of them.
+//! Request counts by outcome.
 
 use core::ops::AddAssign;
 
-/// How many requests were allowed, denied and left undecided.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OutcomeCounts {
-    /// Requests that passed.
     pub allowed: u64,
-    /// Requests that were denied.
     pub denied: u64,
-    /// Requests that got no decision.
     pub undecided: u64,
 }
 
 impl OutcomeCounts {
-    /// How much each count has grown. One that has fallen gives 0.
+    /// Returns the increase in each count since `earlier`, or 0 for a count that has decreased.
     pub(crate) fn since(self, earlier: Self) -> Self {
         Self {
             allowed: self.allowed.saturating_sub(earlier.allowed),

@@ -1,8 +1,5 @@
-//! What the service knows about limiters that were written for Redis: how busy each
-//! project is, and where their clients find the nodes. Their counters are in
+//! Settings, locks and statistics that all Redis connections share. The clients' keys are in
 //! [`tollkeeper_engine::store`].
-//!
-//! A *project* is one rate-limiting library for Redis.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -15,36 +12,35 @@ use tollkeeper_redis::limiters::RedisLimiter;
 
 use crate::OutcomeCounts;
 
-/// Where Redis clients reach a node.
+/// The address at which Redis clients can reach a node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RedisNode {
-    /// The node's number.
+    /// The Raft node id.
     pub number: u64,
-    /// Its name or address. Empty: the one that the client has dialled.
+    /// The host name or address. Empty means the host that the client connected to.
     pub host: String,
-    /// Its port.
     pub port: u16,
 }
 
-/// The service's state for Redis clients.
 pub struct RedisState {
-    /// The store's memory limit in bytes. Each request carries it, so all nodes apply the same
-    /// limit.
+    /// The memory limit for Redis clients' keys. Each request carries the limit, so that all nodes
+    /// apply the same one.
     pub bytes_max: AtomicU64,
-    /// The Lua scripts that the clients of this node may load and run. Unset: all.
+    /// The Lua scripts that this node's clients may load and run. If unset, all scripts are
+    /// allowed.
     pub scripts: OnceLock<AllowedScripts>,
-    /// This node, once its port is open.
+    /// Set once this node's Redis port is open.
     pub local_node: OnceLock<RedisNode>,
-    /// The other nodes that answered when they were last asked.
+    /// The other nodes that responded to the latest query.
     pub(super) others: Mutex<Vec<RedisNode>>,
-    /// Used only by a node without a cluster.
+    /// Used only on a standalone node.
     pub(super) evaluator: Mutex<Evaluator>,
-    /// A long command has this for writing, so that no worker blocks on the evaluator meanwhile.
+    /// A long-running command holds this for writing, so that other workers wait asynchronously
+    /// instead of blocking on `evaluator`.
     pub(super) evaluator_lock: Arc<RwLock<()>>,
     requests: [RequestCells; RedisLimiter::COUNT],
 }
 
-/// Where threads add up the [`OutcomeCounts`] of one project.
 #[derive(Default)]
 pub(super) struct RequestCells {
     pub(super) allowed: AtomicU64,
@@ -70,7 +66,8 @@ impl RedisState {
         &self.requests[usize::from(project.number())]
     }
 
-    /// A project's requests on this node. Those that only count something are among the allowed.
+    /// Returns this node's request counts for one rate-limiting library. Requests that only record
+    /// usage count as allowed.
     pub fn requests(&self, project: RedisLimiter) -> OutcomeCounts {
         let cells = self.cells(project);
         OutcomeCounts {

@@ -1,4 +1,5 @@
-//! A cluster for tests. It has one node, whose log performs groups on the service's own table.
+//! Test helpers, including a fake single-node Raft log that applies command batches to the
+//! service's own state.
 
 use std::sync::{Arc, Mutex, Weak};
 
@@ -55,12 +56,12 @@ impl Log {
         self.state.lock().unwrap().has_format_4_member = is_member;
     }
 
-    /// The number of groups that were submitted.
+    /// Returns the number of command batches submitted.
     pub fn batches(&self) -> usize {
         self.state.lock().unwrap().batches
     }
 
-    /// The number of commands in these groups.
+    /// Returns the total number of commands in the submitted batches.
     pub fn commands(&self) -> usize {
         self.state.lock().unwrap().commands
     }
@@ -70,12 +71,12 @@ impl Log {
         self.state.lock().unwrap().is_paused = true;
     }
 
-    /// Lets the node never hear what comes of the groups that wait.
+    /// Drops the replies to the waiting batches, so that their outcomes are unknown.
     pub fn lose_replies(&self) {
         self.state.lock().unwrap().waiting.iter_mut().for_each(|waiting| waiting.reply = None);
     }
 
-    /// Performs all groups that wait, and from now on each new one at once.
+    /// Applies the waiting batches. Later batches are applied immediately.
     pub fn resume(&self) {
         let mut state = self.state.lock().unwrap();
         state.is_paused = false;

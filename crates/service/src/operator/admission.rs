@@ -1,9 +1,7 @@
-//! Decides whether the node has capacity for more identities, accounts and overrides.
+//! Admission control for new records, by count and by memory.
 //!
-//! Every change that adds [records] is admitted here, by the node that was asked, before it is made
-//! or proposed. Applying a change never tests the capacity, because nodes could differ in that.
-//!
-//! [records]: crate::operator::Records
+//! The node that receives a change checks the capacity before it applies or proposes the change.
+//! Applying a change never checks, because nodes could reach different results.
 
 use tollkeeper_engine::state::headroom::OperatorRecord;
 use tollkeeper_policy::maxima::{IDENTITIES_MAX, OVERRIDES_MAX};
@@ -13,10 +11,8 @@ use super::records::ChangeError;
 use super::submit::Submitter;
 
 impl Submitter<'_> {
-    /// Tests whether there is capacity for `growth`.
-    ///
-    /// # Errors
-    /// If `growth` would exceed a maximum, or the memory for records.
+    /// Checks that `growth` fits within the maximum record counts and the memory budget. Reserves
+    /// nothing.
     pub fn admit_records(self, growth: Growth) -> Result<(), ChangeError> {
         let loaded = self.core.policy.load();
         for (record_kind, count, additional, max) in [

@@ -1,4 +1,6 @@
-//! Says in words what an operator changes, for the log. Secrets are left out.
+//! Describes operator changes for the audit log.
+//!
+//! Identities, and attribute values that may be credentials, appear only as short hashes.
 
 use tollkeeper_policy::{
     ACCOUNT, Account, Identity, OperatorChange, Origin, OverrideRecord, Policy, Principal,
@@ -10,13 +12,14 @@ use crate::{Core, LoadedPolicy};
 
 use super::credit_text::describe_credit_changes;
 
-/// Words the result of a change that the cluster has not answered, and that may be in force or not.
+/// Qualifies `after` for a change whose outcome is unknown.
 pub fn in_doubt_text(after: &str) -> String {
     format!("perhaps {after}, because the cluster did not answer")
 }
 
-/// The words for many changes like this one, to follow their number, as in `12 overrides of
-/// shop.orders set`. They come in pieces, so that labels can be compared without an allocation.
+/// Returns the text that follows the count in a summary line, as in
+/// `12 overrides of shop.orders set`. The text is in pieces so that labels can be compared without
+/// allocating.
 pub(super) fn label(change: &OperatorChange) -> [&str; 5] {
     match change {
         OperatorChange::SetOverride(OverrideRecord { api, limit, .. }) => {
@@ -51,22 +54,20 @@ pub(super) fn label(change: &OperatorChange) -> [&str; 5] {
     }
 }
 
-/// The thing that a change concerns, in words.
+/// The record that a change affects, and the record's previous value.
 struct Target {
-    /// Its name, such as `principal billing`.
     what: String,
-    /// Its state before the change.
     before: String,
 }
 
 impl Target {
-    /// A target whose earlier state the log does not show.
+    /// Creates a target whose previous value is not logged.
     fn named(what: &str) -> Self {
         Self { what: what.to_owned(), before: String::new() }
     }
 }
 
-/// Describes a change that is not made yet.
+/// Describes `change`. Call this before applying the change, because it reads the previous value.
 pub(super) fn describe(core: &Core, change: &OperatorChange) -> ChangeText {
     let loaded = core.policy.load();
     let (Target { what, before }, after) = match change {
@@ -108,7 +109,6 @@ pub(super) fn describe(core: &Core, change: &OperatorChange) -> ChangeText {
     ChangeText { what, before, after }
 }
 
-/// The name of an override, and its present state.
 fn override_before(
     core: &Core,
     loaded: &LoadedPolicy,
@@ -126,13 +126,11 @@ fn override_before(
     Target { what: format!("override{on_top} of {api}.{limit} for {customer}"), before }
 }
 
-/// The name of a principal, and its present state.
 fn principal_before(loaded: &LoadedPolicy, name: &str) -> Target {
     let before = loaded.principals.find_by_name(name).map_or_else(none_text, principal_text);
     Target { what: format!("principal {name}"), before }
 }
 
-/// The name of an identity or of an account's record, and its present state.
 fn identity_before(loaded: &LoadedPolicy, api: &str, attribute: &str, hash: &[u8]) -> Target {
     let before = loaded.identities.get(api, attribute, hash);
     let before = before.map_or_else(none_text, |before| account_text(attribute, &before.into()));
@@ -151,8 +149,7 @@ fn none_text() -> String {
     "none".to_owned()
 }
 
-/// The key of an override. Values that identify accounts, cookies, parameters and tokens are
-/// hashed, because they may be secrets.
+/// Formats an override's key with secret values hashed. `*` stands for all keys.
 fn key_text(policy: &Policy, api: &str, key: Option<&[(String, String)]>) -> String {
     let Some(key) = key else { return "*".to_owned() };
 
@@ -168,6 +165,7 @@ fn key_text(policy: &Policy, api: &str, key: Option<&[(String, String)]>) -> Str
     parts.join(" ")
 }
 
+/// Returns whether the values of `attribute` may be credentials.
 fn is_secret(policy: &Policy, api: &str, attribute: &str) -> bool {
     let Some(handle) = policy.find_handle(api, None) else { return false };
     let origin = handle.slot(attribute).and_then(|slot| handle.slots().origin(slot));

@@ -1,4 +1,7 @@
-//! Checks and carries out many [`Row`]s at once, as an import does.
+//! Validates and applies many rows in one request, such as an import from a file.
+//!
+//! All rows are validated before any is applied. The changes are then submitted in batches of
+//! bounded size, so that checks can run in between.
 
 use std::sync::Arc;
 
@@ -14,7 +17,7 @@ use super::rows::{PlanMode, ROWS_MAX, Row, RowPlan, RowsReport};
 use super::submit::{AuditLines, RowsError, Submitter, WeightedChanges, add_note};
 use super::transitions::Transitions;
 
-/// Plans many rows on a thread of their own, and submits their changes in small batches.
+/// A handle for checking and applying rows in bulk.
 #[derive(Clone, Copy)]
 pub struct BulkRows<'a> {
     pub(super) service: &'a Arc<Service>,
@@ -22,13 +25,10 @@ pub struct BulkRows<'a> {
 }
 
 impl BulkRows<'_> {
-    /// Checks rows, and says what they would do. Changes nothing.
-    ///
-    /// # Errors
-    /// There are more than [`ROWS_MAX`], or the cluster could not carry them out.
+    /// Reports what applying `rows` would do, without changing anything.
     pub async fn check(self, rows: Vec<Row>) -> Result<RowsReport, RowsError> {
-        // An export begins by checking an empty list of rows. That must also work while some nodes
-        // are too old for batches, so in that case this node does not catch up with the log first.
+        // An export starts by checking an empty list. That must work even if a member does not
+        // support batches, so the read barrier is skipped in that case.
         if !rows.is_empty() || self.service.peers().upgrade_blocker(GatedChange::Batch).is_none() {
             self.submitter.read_barrier().await?;
         }
@@ -39,10 +39,9 @@ impl BulkRows<'_> {
         Ok(report)
     }
 
-    /// Checks rows, and carries them out if all are valid.
+    /// Applies `rows`, unless the returned report has an invalid row.
     ///
-    /// # Errors
-    /// Some rows may be in force despite an error. It is safe to send them again.
+    /// After an error, some of the rows may have been applied. Retrying is safe.
     pub async fn apply(self, by: Author, rows: Vec<Row>) -> Result<RowsReport, RowsError> {
         self.submitter.read_barrier().await?;
         let (report, changes) = self.plan(rows).await?;
@@ -60,11 +59,12 @@ impl BulkRows<'_> {
         }
         drop(lines);
 
-        // Changes reach the disk in order, so it is enough to wait for the last one.
+        // Changes are saved in order, so waiting for the last one is enough.
         last_save.await.map_err(RowsError::NotSaved)?;
         Ok(report)
     }
 
+    /// Plans `rows` on a blocking thread.
     async fn plan(self, rows: Vec<Row>) -> Result<(RowsReport, WeightedChanges), RowsError> {
         if rows.len() > ROWS_MAX {
             return Err(InvalidChange::TooManyRows(rows.len()).into());
@@ -78,14 +78,12 @@ impl BulkRows<'_> {
     }
 }
 
-/// What rows do, and their changes in the order in which to make them. This blocks.
 fn plan_rows(core: &Core, loaded: &LoadedPolicy, rows: Vec<Row>) -> (RowsReport, WeightedChanges) {
     let mut plan = RowPlan::new(loaded, PlanMode::ChangedOnly);
     let mut reports = Vec::new();
     let mut row_of_change = Vec::new();
     for (index, row) in rows.into_iter().enumerate() {
         reports.push(plan.add(row));
-        // A row can add any number of changes. Each of them gets the index of this row.
         row_of_change.resize(plan.changes.len(), index);
     }
 
@@ -97,15 +95,15 @@ fn plan_rows(core: &Core, loaded: &LoadedPolicy, rows: Vec<Row>) -> (RowsReport,
         }
     }
 
-    // The sort is stable, so the changes of one record stay in their order.
+    // The sort is stable, so overrides, and changes to the same record, keep their order.
     plan.changes.sort_by(|(a, _), (b, _)| sort_key(a).cmp(&sort_key(b)));
     let mut changes = transitions.changes;
     changes.append(&mut plan.changes);
     (RowsReport { rows: reports, growth: plan.growth }, changes)
 }
 
-/// Where a change goes among others. Accounts come first, so that no identity is in force without
-/// its tier. Identities in the order of their hashes share more of the copies that a batch makes.
+/// Orders account records first, so that no identity takes effect without its tier. Identities
+/// follow in hash order, which reduces the copying that each batch causes.
 fn sort_key(change: &OperatorChange) -> (bool, &[u8]) {
     let hash = match change {
         OperatorChange::PutIdentity(identity) => &identity.value[..],

@@ -1,9 +1,11 @@
-//! The queue of operator changes that wait to be written to disk.
+//! Passes operator changes to the thread that persists them on a standalone node.
 //!
-//! A frontend makes a change and pushes it to this queue. One thread (`node`) takes everything that
-//! waits, writes it, syncs once, and then replies to all callers. Thus many changes share one sync.
+//! A change takes effect in memory first. The queue then gives it a sequence number, and the caller
+//! awaits a [`PendingSave`] before acknowledging it. The writer thread, in the `node` crate, uses
+//! group commit: it drains the queue, writes the changes, syncs once and replies to all callers.
 //!
-//! Without a data directory nothing is saved, and nobody waits.
+//! The queue is inactive in a cluster, where the Raft log provides durability, and on a node
+//! without a data directory.
 
 use core::pin::Pin;
 use core::task::{Context, Poll};
@@ -16,37 +18,34 @@ use tollkeeper_policy::OperatorChange;
 
 use crate::lock;
 
-/// The most changes that may wait. Further ones are refused.
 const QUEUED_MAX: usize = 65_536;
 
-/// Operator changes that wait to be written to disk.
+/// A queue of changes that have been applied but not saved.
+///
+/// Only `is_saving` publishes other data, so the other atomics use relaxed ordering.
 #[derive(Default)]
 pub struct ChangeQueue {
     queue: Mutex<Queue>,
     not_empty: Condvar,
-    /// Whether there is a thread that writes changes to disk.
     is_saving: AtomicBool,
-    /// Whether the last write has failed.
     is_failing: AtomicBool,
-    /// Whether the node has started on a full disk, and has not been able to write since.
+    /// Whether the node started on a full disk and no write has succeeded since.
     is_disk_full: AtomicBool,
-    /// Whether setting counters is refused, because too many were set since the last snapshots.
+    /// Whether too many changes to counters are not yet covered by snapshots.
     refuses_counters: AtomicBool,
-    /// Every snapshot that a restart may load contains the counters set by changes up to this
-    /// number.
     snapshotted_through: AtomicU64,
 }
 
 #[derive(Default)]
 struct Queue {
-    /// Number of the last change.
+    /// The sequence number of the latest change.
     last: u64,
     waiting: Vec<(u64, OperatorChange)>,
     replies: Vec<oneshot::Sender<Result<(), NotSaved>>>,
     is_closed: bool,
 }
 
-/// Operator: the change is in force, but it is not on disk. A restart may forget it.
+/// A change took effect, but is not durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the change is in force, but could not be written to the data directory: a restart may \
@@ -54,17 +53,16 @@ struct Queue {
 )]
 pub struct NotSaved;
 
-/// Why a change was not made.
+/// The reason why a change was refused before it took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoCapacity {
-    /// Operator: too many changes wait for the disk, or too many counters were set since the last
+    /// Too many changes are waiting for the disk, or too many counters have been set since the last
     /// snapshots.
     #[error(
         "operator changes arrive faster than they can be written to disk; this one was not \
          made: try again later"
     )]
     QueueFull,
-    /// Operator: the node has started on a full disk.
     #[error(
         "the disk of the data directory has been full since the server started, so the change was \
          not made: make room, and try again"
@@ -72,7 +70,7 @@ pub enum NoCapacity {
     DiskFull,
 }
 
-/// Resolves once a change is on disk, or once writing it has failed.
+/// A future that resolves once a change is on disk. The default value resolves immediately.
 #[derive(Debug, Default)]
 pub struct PendingSave(Option<oneshot::Receiver<Result<(), NotSaved>>>);
 
@@ -81,34 +79,33 @@ impl Future for PendingSave {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(receiver) = &mut self.0 else { return Poll::Ready(Ok(())) };
-        // If the writing thread has dropped the sender, the change was not written.
         Pin::new(receiver).poll(context).map(|saved| saved.unwrap_or(Err(NotSaved)))
     }
 }
 
-/// A lock on the queue, held while a change is made.
+/// A lock on the queue. Holding it while applying a change keeps the queue in the order of
+/// application.
 ///
-/// So changes are written in the order in which they were made. A snapshot is marked under the same
-/// lock, so it contains each change completely or not at all.
+/// A snapshot is marked under the same lock, so it contains each change completely or not at all.
 pub struct ChangeLock<'a> {
     queue: MutexGuard<'a, Queue>,
     filled: &'a Condvar,
 }
 
-/// Changes taken from the queue, and the callers that wait for them to be saved.
+/// Changes that were drained from the queue to be written together.
 #[derive(Default)]
 pub struct ChangeBatch {
-    /// Each change with its number.
+    /// The changes with their sequence numbers, in order.
     pub changes: Vec<(u64, OperatorChange)>,
-    /// Number of the last change, in this batch or before it.
+    /// The latest sequence number assigned, even if the batch is empty.
     pub last: u64,
-    /// Whether the queue is closed, so that no batch follows.
+    /// Whether the queue has been closed.
     pub is_last: bool,
     replies: Vec<oneshot::Sender<Result<(), NotSaved>>>,
 }
 
 impl ChangeBatch {
-    /// Tells all callers whether their changes were saved.
+    /// Resolves the [`PendingSave`] of every change in the batch.
     pub fn reply(&mut self, saved: Result<(), NotSaved>) {
         for reply in self.replies.drain(..) {
             // The caller may have disconnected.
@@ -116,7 +113,6 @@ impl ChangeBatch {
         }
     }
 
-    /// Appends a batch that was taken after this one.
     pub fn append(&mut self, mut later: Self) {
         self.changes.append(&mut later.changes);
         self.replies.append(&mut later.replies);
@@ -126,9 +122,10 @@ impl ChangeBatch {
 }
 
 impl ChangeQueue {
-    /// From now on changes are saved. The first one gets the number after `last`.
+    /// Activates the queue. Sequence numbers continue after `last`.
     pub fn start_saving(&self, last: u64) {
         lock(&self.queue).last = last;
+        // Pairs with the `Acquire` load in `lock`.
         self.is_saving.store(true, Ordering::Release);
     }
 
@@ -138,12 +135,11 @@ impl ChangeQueue {
         self.is_disk_full.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the node has started on a full disk, and has not been able to write since.
     pub fn is_disk_full(&self) -> bool {
         self.is_disk_full.load(Ordering::Relaxed)
     }
 
-    /// Notes whether the whole file of changes could be written.
+    /// Records the result of writing the whole change file.
     pub fn record_write(&self, saved: Result<(), NotSaved>) {
         if saved.is_ok() {
             self.is_disk_full.store(false, Ordering::Relaxed);
@@ -151,24 +147,22 @@ impl ChangeQueue {
         self.is_failing.store(saved.is_err(), Ordering::Relaxed);
     }
 
-    /// Whether the last write has failed.
+    /// Returns whether the latest write failed.
     pub fn is_failing(&self) -> bool {
         self.is_failing.load(Ordering::Relaxed)
     }
 
-    /// Locks the queue to make a change. Returns `None` if changes are not saved. The lock is never
-    /// held for longer than it takes to change a few counters.
+    /// Locks the queue. Returns `None` if changes are not being saved.
+    ///
+    /// Hold the lock no longer than it takes to change a few counters.
     pub fn lock(&self) -> Option<ChangeLock<'_>> {
+        // Pairs with the `Release` store in `start_saving`.
         if !self.is_saving.load(Ordering::Acquire) {
             return None;
         }
         Some(ChangeLock { queue: lock(&self.queue), filled: &self.not_empty })
     }
 
-    /// Tests whether one more change may be made now.
-    ///
-    /// # Errors
-    /// See [`NoCapacity`].
     pub fn check_capacity(&self) -> Result<(), NoCapacity> {
         match self.lock() {
             Some(_) if self.is_disk_full() => Err(NoCapacity::DiskFull),
@@ -177,16 +171,14 @@ impl ChangeQueue {
         }
     }
 
-    /// Queues a change of an override or an identity that was just made. The caller still holds the
-    /// lock under which it made the change, so the queue has these changes in their order.
+    /// Enqueues a change to a record. The caller must still hold the lock under which it applied
+    /// the change, so that the queue has the same order.
     pub fn push(&self, change: OperatorChange) -> PendingSave {
         self.lock().map(|mut lock| lock.push(change)).unwrap_or_default()
     }
 
-    /// As [`ChangeQueue::lock`], to set counters.
-    ///
-    /// # Errors
-    /// See [`NoCapacity`].
+    /// Locks the queue if it can accept a change that sets counters. Returns `Ok(None)` if changes
+    /// are not being saved.
     pub fn lock_to_set_counters(&self) -> Result<Option<ChangeLock<'_>>, NoCapacity> {
         match self.lock() {
             Some(_) if self.is_disk_full() => Err(NoCapacity::DiskFull),
@@ -196,7 +188,8 @@ impl ChangeQueue {
         }
     }
 
-    /// Takes all changes that wait. If there are none, waits for one, but no longer than `timeout`.
+    /// Blocks until there is a change, the queue is closed or `timeout` elapses, and then drains
+    /// the queue.
     pub fn drain_timeout(&self, timeout: Duration) -> ChangeBatch {
         let queue = lock(&self.queue);
         let is_empty = |queue: &mut Queue| queue.waiting.is_empty() && !queue.is_closed;
@@ -205,31 +198,30 @@ impl ChangeQueue {
         queue.drain()
     }
 
-    /// Closes the queue: no more changes will come. Wakes the thread that waits in
-    /// [`ChangeQueue::drain_timeout`].
+    /// Tells the writer thread to stop after its next batch.
     pub fn close(&self) {
         lock(&self.queue).is_closed = true;
         self.not_empty.notify_all();
     }
 
-    /// With `true`, requests to set counters are refused until a call with `false`.
+    /// Sets whether changes to counters must wait for snapshots to catch up.
     pub fn set_refuses_counters(&self, refuse: bool) {
         self.refuses_counters.store(refuse, Ordering::Relaxed);
     }
 
-    /// Whether new counters and orders must wait, because too many are in no snapshot yet.
+    /// Returns whether changes to counters and credits must wait for snapshots to catch up.
     pub fn waits_for_snapshots(&self) -> bool {
         self.refuses_counters.load(Ordering::Relaxed)
     }
 
-    /// Notes that every snapshot that a restart may load contains the counters set by changes up to
-    /// `number`.
+    /// Records that every snapshot that a restart may load includes the counters set by changes up
+    /// to sequence number `number`.
     pub fn set_snapshotted_through(&self, number: u64) {
         self.snapshotted_through.fetch_max(number, Ordering::Relaxed);
     }
 
-    /// Every snapshot that a restart may load contains the counters set by changes up to this
-    /// number. So the file of changes no longer needs them.
+    /// Returns the sequence number up to which changes to counters can be dropped from the change
+    /// file.
     pub fn snapshotted_through(&self) -> u64 {
         self.snapshotted_through.load(Ordering::Relaxed)
     }
@@ -247,12 +239,11 @@ impl Queue {
 }
 
 impl ChangeLock<'_> {
-    /// Number of the last change.
+    /// Returns the sequence number of the latest change.
     pub fn last(&self) -> u64 {
         self.queue.last
     }
 
-    /// Queues a change that was made under this lock.
     pub fn push(&mut self, change: OperatorChange) -> PendingSave {
         let queue = &mut *self.queue;
         queue.last += 1;
@@ -264,7 +255,6 @@ impl ChangeLock<'_> {
         PendingSave(Some(saved))
     }
 
-    /// Takes all changes that wait.
     pub fn drain(&mut self) -> ChangeBatch {
         self.queue.drain()
     }

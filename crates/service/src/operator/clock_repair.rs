@@ -1,9 +1,12 @@
-//! The wall time, as operators see it and repair it. A single node keeps its own. In a cluster the
-//! log brings it, and a repair goes through the log too.
+//! Keeps a standalone node's wall time in line with its system clock, and implements
+//! `cluster clock --repair`.
 //!
-//! Windows never go back by themselves. If a machine's clock was a day ahead and is set right,
-//! fixed windows stay a day ahead, and calendar windows stand still for a day. A *repair* sets
-//! them back.
+//! A standalone node follows forward steps of the system clock. Windows cannot follow a backward
+//! step, because they would grant their quotas again. If a clock that was a day ahead is corrected,
+//! fixed windows stay a day ahead and calendar windows pause for a day. A *repair* moves the
+//! windows back.
+//!
+//! In a cluster, both wall time and repairs go through the log.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -14,27 +17,27 @@ use tollkeeper_policy::format_time;
 
 use crate::{AuditEntry, Author, ClusterError, ClusterStatus, Core, Service};
 
-/// After this time, every batch of checks that has read the old time is done.
+/// How long to wait for in-flight requests that read the time before the repair.
 const BATCH_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How often a repair looks whether a snapshot has ended. Until then it cannot copy the table.
+/// The interval between attempts to copy the table, which fail while a snapshot is in progress.
 const COPY_RETRY: Duration = Duration::from_millis(50);
 
-/// How many permit numbers a repair skips. The table's copy lacks the permits that are given while
-/// it is made, and their numbers must not be used again.
+/// Permit ids to skip, so that ids issued by the old table during the copy are not reused.
 const SKIPPED_PERMITS: u64 = 1 << 32;
 
-/// Admits one repair at a time.
+/// Serializes repairs.
 static REPAIRING: Mutex<()> = Mutex::new(());
 
-/// Compares the time of a single node with the clock of its machine.
+/// A handle for monitoring and correcting a standalone node's wall time.
 #[derive(Clone, Copy)]
 pub struct WallTime<'a> {
     pub(super) core: &'a Core,
 }
 
 impl WallTime<'_> {
-    /// Makes a single node follow a step of its machine's clock, and returns the step.
+    /// Synchronizes with the system clock, and returns the step if the clock has jumped. Does
+    /// nothing in a cluster or under test control.
     pub fn follow_system_clock(self) -> Option<ClockStep> {
         if !self.uses_system_clock() {
             return None;
@@ -46,7 +49,7 @@ impl WallTime<'_> {
         !self.core.is_in_cluster() && !self.core.clock.is_test_controlled()
     }
 
-    /// What is wrong with the time of a node without a cluster, and what to do.
+    /// Returns a warning if a standalone node's time is far from the system clock.
     pub fn alarm(self) -> Option<String> {
         let now = self.core.now();
         let wall = wall_now();
@@ -70,18 +73,18 @@ impl WallTime<'_> {
         ))
     }
 
-    /// Sets windows back to the system's clock. Those that then lie in the future become the
-    /// current ones, and keep their usage. Returns whether they were ahead. This blocks for some
-    /// seconds.
+    /// Moves the windows back to the system clock's time. Future windows become the current ones,
+    /// and keep their usage. Returns `false` if the windows are at most a second ahead.
     ///
-    /// Checks go on, but the table is replaced by a copy. What they charge during the copy is lost.
+    /// Blocks for a few seconds. Checks continue, but the table is replaced by a copy, so charges
+    /// made during the copy are lost.
     fn rewind_windows(self) -> bool {
         let _repairing = REPAIRING.lock().unwrap_or_else(PoisonError::into_inner);
         if self.core.now().aligned() - wall_now() <= Nanos::from_secs(1) {
             return false;
         }
 
-        // The clock first, so that no check opens a window of the old time in the copy.
+        // Reset the clock first, so that no check opens a window at the old time in the copy.
         self.core.clock.reset_to_system();
         std::thread::sleep(BATCH_TIME_MAX);
 
@@ -97,10 +100,7 @@ impl WallTime<'_> {
     }
 }
 
-/// Sets the wall time right, logs that, and returns the new status.
-///
-/// # Errors
-/// If the cluster refuses, or a single node cannot save the result.
+/// Repairs the clock of the cluster or of this standalone node, and returns the resulting status.
 pub async fn repair_clock(
     service: &Arc<Service>,
     author: Author,
@@ -117,7 +117,7 @@ pub async fn repair_clock(
         return cluster.status().await;
     }
 
-    // On a thread of its own, the repair also ends if the client leaves.
+    // A blocking task runs to completion even if the client disconnects.
     let owned = Arc::clone(service);
     let repair = tokio::task::spawn_blocking(move || {
         if !owned.wall_time().rewind_windows() {

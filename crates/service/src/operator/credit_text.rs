@@ -1,6 +1,4 @@
-//! Says in words what orders for [credits] do, for the audit log.
-//!
-//! [credits]: tollkeeper_engine::billing::credits
+//! Describes credit changes for the audit log.
 
 use tollkeeper_engine::billing::credits::{CreditChange, CreditChangeOutcome};
 use tollkeeper_engine::billing::totals::from_epoch_secs;
@@ -8,11 +6,10 @@ use tollkeeper_policy::{CreditChanges, HASH, format_time, printable_quoted};
 
 use crate::Core;
 
-/// The most orders of one change that the audit log spells out.
+/// Changes beyond this number are only counted.
 const DESCRIBED_MAX: usize = 20;
 
-/// The id of the grant that an order concerns. An order without one gets the empty id, which no
-/// grant has.
+/// Returns the id of the affected grant. For a deletion, returns `""`, which is never a grant's id.
 pub(super) fn grant_id(credit_change: &CreditChange) -> &str {
     match credit_change {
         CreditChange::Grant(grant) => &grant.id,
@@ -21,7 +18,7 @@ pub(super) fn grant_id(credit_change: &CreditChange) -> &str {
     }
 }
 
-/// Orders that are about to be made, for the audit log. It names customers by their hashes.
+/// Describes `change`, which must not have been applied yet. Customers appear only as hashes.
 pub(super) fn describe_credit_changes(core: &Core, change: &CreditChanges) -> String {
     let loaded = core.loaded();
     let prepaid = loaded.policy.prepaid_by_series();

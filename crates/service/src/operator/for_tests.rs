@@ -1,4 +1,5 @@
-//! What the tests of an application may do to a server that was started with `--for-tests`.
+//! Lets users' test suites advance the clock and reset the state of a server that was started with
+//! `--for-tests`.
 
 use tollkeeper_engine::time::{Nanos, SECOND, UtcTime};
 use tollkeeper_platform::clock::WALL_NANOS_MAX;
@@ -11,18 +12,16 @@ use super::records::Records;
 
 const MINUTE: u64 = 60 * SECOND;
 
-/// Why a test cannot do what it asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ForTestsError {
-    /// This is an ordinary server.
     #[error("only a server that was started with --for-tests allows this")]
     Forbidden,
-    /// Calendar windows would end.
+    /// Calendar windows are not supported beyond that time.
     #[error("the clock cannot go past the year 2099")]
     TooLate,
 }
 
-/// Moves the clock and forgets the state, if the server allows that.
+/// A handle for advancing the clock and resetting the state.
 #[derive(Clone, Copy)]
 pub struct TestControls<'a> {
     pub(super) core: &'a Core,
@@ -30,10 +29,7 @@ pub struct TestControls<'a> {
 }
 
 impl TestControls<'_> {
-    /// Moves the clock forward, and returns the new time.
-    ///
-    /// # Errors
-    /// See [`ForTestsError`].
+    /// Advances the clock by `span`, and returns the new wall time.
     pub fn advance(self, span: Nanos) -> Result<UtcTime, ForTestsError> {
         if !self.core.clock.is_test_controlled() {
             return Err(ForTestsError::Forbidden);
@@ -43,21 +39,20 @@ impl TestControls<'_> {
         }
 
         let now = self.core.clock.advance(span);
-        // Otherwise a peek right after a jump of years would be refused.
+        // Without this, a peek directly after a jump of several years would be refused.
         self.core.state.table().advance_to(now);
         Ok(now.utc)
     }
 
-    /// Forgets all counters and records. The clock goes to the start of the next minute, so that no
-    /// test meets the end of a window by chance. Returns that time.
+    /// Clears all counters and records, and returns the new wall time.
     ///
-    /// # Errors
-    /// See [`ForTestsError`].
+    /// The clock advances to the start of the next minute, so that a test does not cross a window
+    /// boundary by chance.
     pub fn reset(self) -> Result<UtcTime, ForTestsError> {
         let now = self.advance(Nanos::new(MINUTE - self.core.now().utc.as_nanos() % MINUTE))?;
 
         let mut empty = self.core.state.empty_contents();
-        // Clients may still have permits and sessions. New ones must get other numbers.
+        // Clients may still hold permits and sessions, so new ones must not reuse their ids.
         let unused = self.core.now().time.as_nanos();
         empty.saved.next_permit = unused;
         empty.saved.sessions_opened = unused;

@@ -1,5 +1,4 @@
-//! What a change adds to the records of operators, and the maxima that it may exceed.
-//! `admission.rs` compares the two.
+//! The capacity that a change needs, and the errors for exceeding a maximum.
 
 use core::ops::AddAssign;
 
@@ -9,7 +8,6 @@ use crate::budget::NoMemoryForRecords;
 
 use super::change_queue::NoCapacity;
 
-/// The maximum that a change would exceed. The operator must act on it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CapacityError {
     #[error(
@@ -27,17 +25,14 @@ pub enum CapacityError {
     Queue(NoCapacity),
 }
 
-/// What changes add to the records. What they remove is not subtracted.
+/// The records and memory that a change adds. Removals are not subtracted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Growth {
-    /// New identities.
     pub identities: u64,
-    /// New tiers and other attributes of accounts.
+    /// Account records: tiers, attributes and window transitions.
     pub accounts: u64,
-    /// New overrides.
     pub overrides: u64,
-    /// What the new records add to
-    /// [`LoadedPolicy::record_bytes`](crate::LoadedPolicy::record_bytes).
+    /// The increase in [`LoadedPolicy::record_bytes`](crate::LoadedPolicy::record_bytes).
     pub bytes: u64,
 }
 

@@ -1,12 +1,12 @@
-//! Refuses the changes that nodes of data format 3 would not make, while such nodes may still be in
-//! the cluster. They know no tiers of accounts, and have lower maxima of records.
+//! Rejects changes that a node of data format 3 would not apply. Such nodes have no account tiers,
+//! and allow fewer records.
 
 use tollkeeper_policy::maxima::{FORMAT_3_IDENTITIES_MAX, FORMAT_3_OVERRIDES_MAX};
 use tollkeeper_policy::{Identity, OperatorChange};
 
 use crate::LoadedPolicy;
 
-/// Operator: why nodes of format 3 would not make a change.
+/// The reason why an older node could not apply a change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NeedsUpgrade {
     #[error("an account can have a tier of its own only when all nodes are upgraded")]
@@ -24,8 +24,10 @@ pub enum NeedsUpgrade {
     TooManyOverrides,
 }
 
-/// Checks that nodes of format 3 would make a change too, if `others` more records came first. A
-/// change outside a batch must pass, because such nodes may apply the same log.
+/// Checks that a format 3 node would accept `change`, even if `others` more records were added
+/// first.
+///
+/// Every change outside a batch must pass this check, because such nodes may apply the same log.
 pub(super) fn check_for_older_nodes(
     loaded: &LoadedPolicy,
     change: &OperatorChange,
@@ -47,7 +49,7 @@ pub(super) fn check_for_older_nodes(
         }
         OperatorChange::SetOverride(record) => {
             let records = loaded.overrides().records();
-            // Nodes remove ended overrides at different times.
+            // Count only unexpired overrides, because nodes remove expired ones at different times.
             let is_full = records.active_count(record.set_at) + others >= FORMAT_3_OVERRIDES_MAX;
             if is_full && records.get(record.id()).is_none() {
                 return Err(NeedsUpgrade::TooManyOverrides);

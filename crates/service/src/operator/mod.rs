@@ -1,20 +1,20 @@
-//! Changes [records] for operators: the policy, overrides, identities, principals and emergency
-//! answers. It owns the lock under which they change, and the queue that takes them to the disk. It
-//! decides no request, and a check never waits for it.
+//! The control plane: changes that operators make to a running node.
 //!
-//! 1. An operator asks in rows (`rows.rs`), which must fit the policy (`record_rules.rs`) and the
-//!    memory (`admission.rs`). Another billing day may have to wait (`transitions.rs`).
-//! 2. `submit.rs` makes the changes on this node, or sends them through the log to all nodes. It
-//!    also tells the audit log (`audit_text.rs`).
-//! 3. Each node changes a copy of the policy in force, and swaps it in (`records.rs`). A new policy
-//!    is swapped in likewise (`policies.rs`).
-//! 4. On a single node, the changes wait in a queue until they are on disk (`change_queue.rs`).
+//! Operators replace the policy, grant credits and edit *records*, which are overrides, identities,
+//! accounts and principals. Checks read the policy and the records without locking. A change
+//! therefore modifies a copy of the [`LoadedPolicy`] and publishes the copy with one swap, while a
+//! mutex serializes the writers.
 //!
-//! Operators also set emergency answers (`emergency.rs`), repair the clock (`clock_repair.rs`),
-//! forgive write-offs (`write_offs.rs`), and ask for snapshots (`snapshots.rs`). Sellers grant
-//! prepaid credits (`billing/credits.rs`), and hear when those run low (`billing/low_balances.rs`).
+//! An edit of a record passes through these modules:
 //!
-//! [records]: crate::operator::Records
+//! 1. `rows` validates the operator's input and plans the changes.
+//! 2. `admission` checks that there is capacity for new records.
+//! 3. `submit` proposes the changes to the Raft log, if there is one, and audits them.
+//! 4. `records` applies the changes, on every node.
+//! 5. `change_queue` passes the changes to the thread that persists them, on a standalone node.
+//!
+//! Each group of operations is on a small `Copy` handle, such as [`Policies`] or [`Records`], that
+//! borrows the parts of the [`Service`] that it needs.
 
 pub(super) mod rows;
 
@@ -76,10 +76,10 @@ pub use snapshots::Snapshots;
 pub use submit::Submitter;
 pub use write_offs::WriteOffs;
 
-/// What the service keeps for operators, besides the policy in force.
+/// The part of the service's state that belongs to the control plane.
 pub(super) struct OperatorContext {
-    /// Its lock admits one change at a time. Whoever also locks `change_queue` must lock this
-    /// first.
+    /// Held while the loaded policy is copied, modified and published, so that no update is lost.
+    /// Lock order: this mutex comes before `change_queue`.
     state: Mutex<ChangeState>,
     change_queue: ChangeQueue,
     reloads: Reloads,
@@ -87,26 +87,26 @@ pub(super) struct OperatorContext {
     low_balances: billing::low_balances::LowBalanceSendQueue,
     /// Set if the node has a data directory.
     snapshots: OnceLock<RequestSnapshot>,
-    /// Set on a node that runs alone.
+    /// Set only on a standalone node.
     apply_policy: OnceLock<ApplyPolicy>,
 }
 
-/// Puts a policy in force on a node that runs alone. It gets the policy's origin, and its files by
-/// name.
+/// A callback that applies a policy on a standalone node, given the policy's origin and the name
+/// and text of each file.
 pub type ApplyPolicy = Box<dyn Fn(String, Vec<(String, String)>) -> ChangeReply + Send + Sync>;
 
+/// The id assignments that carry over from one policy to the next.
 struct ChangeState {
-    /// The numbers of limits, APIs and handles. A name keeps its number across policies.
+    /// The ids of limits, APIs and handles. A name keeps its id across policies.
     ids: IdRegistry,
     rule_metric_ids: RuleMetricIds,
 }
 
 impl OperatorContext {
-    /// Begins with the first policy of a service, and numbers its limits, APIs, handles and rules.
+    /// Creates the context and assigns ids to the initial policy, which must not be shared yet.
     pub(super) fn new(loaded: &mut LoadedPolicy) -> Result<Self, IdAllocationError> {
         let mut ids = IdRegistry::default();
         let mut rule_metric_ids = RuleMetricIds::default();
-        // The policy is not shared yet, so this always succeeds.
         if let Some(policy) = Arc::get_mut(&mut loaded.policy) {
             ids.assign(policy)?;
             rule_metric_ids.assign(policy);
@@ -130,22 +130,18 @@ impl OperatorContext {
 }
 
 impl Service {
-    /// Operator changes that wait to be saved.
     pub fn change_queue(&self) -> &ChangeQueue {
         &self.operator.change_queue
     }
 
-    /// Counts of policy reloads.
     pub fn reloads(&self) -> &Reloads {
         &self.operator.reloads
     }
 
-    /// What an operator wants answered while the cluster has no majority.
     pub fn outage_overrides(&self) -> &OutageOverrides {
         &self.operator.outage_overrides
     }
 
-    /// Replaces the policy.
     pub fn policies(&self) -> Policies<'_> {
         Policies {
             core: &self.core,
@@ -157,12 +153,10 @@ impl Service {
         }
     }
 
-    /// The overrides, identities and principals at this node.
     pub fn records(&self) -> Records<'_> {
         Records { core: &self.core, operator: &self.operator, change_queue: self.change_queue() }
     }
 
-    /// Makes one change on all nodes.
     pub fn submitter(&self) -> Submitter<'_> {
         Submitter {
             core: &self.core,
@@ -172,12 +166,10 @@ impl Service {
         }
     }
 
-    /// Makes many changes on all nodes.
     pub fn bulk_rows(self: &Arc<Self>) -> BulkRows<'_> {
         BulkRows { service: self, submitter: self.submitter() }
     }
 
-    /// Grants and revokes prepaid credits.
     pub fn credit_submitter(&self) -> CreditSubmitter<'_> {
         CreditSubmitter {
             core: &self.core,
@@ -187,32 +179,26 @@ impl Service {
         }
     }
 
-    /// The prepaid balances that have become low.
     pub fn low_balances(&self) -> LowBalances<'_> {
         LowBalances { core: &self.core, queue: &self.operator.low_balances }
     }
 
-    /// Asks for snapshots.
     pub fn snapshots(&self) -> Snapshots<'_> {
         Snapshots { core: &self.core, request: &self.operator.snapshots }
     }
 
-    /// The wall time of a single node.
     pub fn wall_time(&self) -> WallTime<'_> {
         WallTime { core: &self.core }
     }
 
-    /// Erases customers.
     pub fn eraser(&self) -> Eraser<'_> {
         Eraser { core: &self.core, snapshots: self.snapshots() }
     }
 
-    /// The write-offs of lost shareholders.
     pub fn write_offs(&self) -> WriteOffs<'_> {
         WriteOffs { core: &self.core, snapshots: self.snapshots() }
     }
 
-    /// What `--for-tests` allows.
     pub fn test_controls(&self) -> TestControls<'_> {
         TestControls { core: &self.core, records: self.records() }
     }

@@ -1,8 +1,7 @@
-//! Emergency answers. Without a majority, nobody can change the policy. But an operator can tell
-//! one node, for a limited time, to allow or deny an API's requests when it cannot decide them.
+//! Outage overrides (`cluster emergency`), which temporarily replace an API's `when_unavailable`.
 //!
-//! These answers are only in memory, and expire by this machine's monotonic clock. There is at most
-//! one for each API.
+//! Without a quorum the policy cannot change, so an outage override is local to one node and is
+//! neither replicated nor saved.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +11,9 @@ use tollkeeper_policy::{WhenUnavailable, format_duration};
 
 use crate::{ArcSwap, LoadedPolicy};
 
-/// The longest time for an emergency answer. Anything longer belongs in the policy.
+/// Anything longer belongs in the policy.
 const DURATION_MAX: Nanos = Nanos::from_secs(86_400);
 
-/// Caller: why an emergency answer was not set.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OutageOverrideError {
     #[error("the policy has no API `{api}`: choose one of {}", known.join(", "))]
@@ -25,25 +23,25 @@ pub enum OutageOverrideError {
     TooLong { span: Nanos },
 }
 
-/// The emergency answers of a node, by API.
+/// This node's outage overrides, by API.
 #[derive(Default)]
 pub struct OutageOverrides(ArcSwap<BTreeMap<String, OutageOverride>>);
 
 #[derive(Clone, Copy)]
 struct OutageOverride {
     mode: WhenUnavailable,
-    /// By the system's raw clock, in nanoseconds.
+    /// In nanoseconds on the raw monotonic clock.
     expires_at: u64,
 }
 
 impl OutageOverrides {
-    /// What replaces `when_unavailable` for an API.
+    /// Returns the mode for `api`, if an unexpired override exists.
     pub fn get(&self, api: &str) -> Option<WhenUnavailable> {
         let OutageOverride { mode, expires_at } = *self.0.load().get(api)?;
         (SystemClock::raw() < expires_at).then_some(mode)
     }
 
-    /// Describes the answers for people, if there are any.
+    /// Returns a human-readable list of the overrides, or `None` if there are none.
     pub fn describe(&self) -> Option<String> {
         let by_api = self.0.load();
         if by_api.is_empty() {
@@ -59,7 +57,7 @@ impl OutageOverrides {
         Some(format!("without a majority, this node answers {}", answers.join("; ")))
     }
 
-    /// Removes the answers that have ended, and returns them.
+    /// Removes the expired overrides, and returns the API and mode of each.
     pub fn drain_expired(&self) -> Vec<(String, WhenUnavailable)> {
         let now = SystemClock::raw();
         let before = self.0.rcu(|by_api| {
@@ -72,10 +70,7 @@ impl OutageOverrides {
         ended.map(|(api, outage_override)| (api.clone(), outage_override.mode)).collect()
     }
 
-    /// Sets the emergency answer of an API and how long it lasts, or removes it.
-    ///
-    /// # Errors
-    /// There is no such API, or the time is too long.
+    /// Sets a mode for `api` for the given duration, or clears the override if given `None`.
     pub fn set(
         &self,
         loaded: &LoadedPolicy,

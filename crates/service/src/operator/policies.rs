@@ -1,9 +1,12 @@
-//! Puts another policy in force while checks go on.
+//! Replaces the policy of a running node.
 //!
-//! The slow work comes first, without a lock, and makes a [`PreparedPolicy`]. Then the policy is
-//! swapped in under the lock for operator changes. Its limits, APIs and handles keep their
-//! [`Numbers`]: counters and clients use those, so all nodes must agree on them. The numbers of
-//! rules are only indexes in this process's metrics, in which nodes may differ.
+//! Replacement has two phases. Preparation does the slow work, such as indexing the overrides,
+//! without holding the lock. The switch then catches up with any records that changed in the
+//! meantime, and publishes the policy with one swap.
+//!
+//! Limits, APIs and handles keep their ids in the [`IdRegistry`]. Counters and clients use these
+//! ids, so all nodes must agree on them. Rule ids only index this process's metrics, and may differ
+//! between nodes.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,20 +29,17 @@ use crate::{
 use super::billing::orphans::{OrphanedBalances, check_balances};
 use super::{ApplyPolicy, OperatorContext};
 
-/// A policy with overrides that are compiled for it, ready to be put in force.
+/// A policy with its ids assigned and its overrides indexed, ready for [`Policies::replace`].
 pub struct PreparedPolicy {
     policy: Policy,
     overrides: OverrideIndex,
-    /// The other records, if all come from a snapshot and replace those in force.
+    /// The records from a snapshot. `None` if the current records carry over.
     restored: Option<(Identities, Principals)>,
 }
 
 impl PreparedPolicy {
-    /// Compiles overrides for a policy, which takes long if there are many. `numbers` should be
-    /// those with which it will be put in force, or this work is repeated then.
-    ///
-    /// # Errors
-    /// If there are no numbers left for new names.
+    /// Assigns ids and indexes `overrides`, which is slow if there are many. The indexing is
+    /// repeated if the policy is later installed with ids other than `numbers`.
     pub fn new(
         mut policy: Policy,
         mut numbers: IdRegistry,
@@ -49,11 +49,7 @@ impl PreparedPolicy {
         Ok(Self { overrides: OverrideIndex::new(overrides, &policy), policy, restored: None })
     }
 
-    /// As [`PreparedPolicy::new`], with the records of a snapshot. They will replace those in
-    /// force.
-    ///
-    /// # Errors
-    /// As [`PreparedPolicy::new`].
+    /// Prepares a policy whose installation also replaces all records with those of a snapshot.
     pub fn from_snapshot(
         policy: Policy,
         numbers: IdRegistry,
@@ -63,8 +59,7 @@ impl PreparedPolicy {
         Ok(Self { restored, ..Self::new(policy, numbers, &overrides)? })
     }
 
-    /// Takes other numbers. Compiled overrides name limits by number, so they may be compiled
-    /// again.
+    /// Assigns ids from `numbers`, and rebuilds the override index if any limit's id changed.
     fn renumber(&mut self, numbers: &mut IdRegistry) -> Result<(), IdAllocationError> {
         let prepared_ids: Vec<_> = self.policy.limits().iter().map(|limit| limit.id).collect();
         numbers.assign(&mut self.policy)?;
@@ -74,44 +69,36 @@ impl PreparedPolicy {
         Ok(())
     }
 
-    /// The version of the policy.
     pub fn version(&self) -> u64 {
         self.policy.version()
     }
 }
 
-/// Operator: why a policy that compiles was not put in force.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplaceError {
-    /// There are no numbers left for new names.
     #[error(transparent)]
     Ids(#[from] IdAllocationError),
-    /// The policy has no limit for some prepaid balances.
     #[error(transparent)]
     Orphans(#[from] OrphanedBalances),
 }
 
-/// Counts of policy reloads, and the last failure.
+/// Statistics about policy reloads.
 #[derive(Debug, Default)]
 pub struct Reloads {
     succeeded: AtomicU64,
     failed: AtomicU64,
-    /// Why and when the last reload failed. A success clears it.
     last: Mutex<Option<(String, UtcTime)>>,
 }
 
 impl Reloads {
-    /// How many reloads put a policy in force.
     pub fn succeeded(&self) -> u64 {
         self.succeeded.load(Ordering::Relaxed)
     }
 
-    /// How many reloads failed.
     pub fn failed(&self) -> u64 {
         self.failed.load(Ordering::Relaxed)
     }
 
-    /// Counts a reload that failed, and remembers why.
     pub fn record_failure(&self, reason: String, at: UtcTime) {
         self.failed.fetch_add(1, Ordering::Relaxed);
         *lock(&self.last) = Some((reason, at));
@@ -122,19 +109,18 @@ impl Reloads {
         *lock(&self.last) = None;
     }
 
-    /// Why and when the last reload failed. `None` if it succeeded.
+    /// Returns the reason and time of the latest reload, if that reload failed.
     pub fn last_failure(&self) -> Option<(String, UtcTime)> {
         lock(&self.last).clone()
     }
 }
 
-/// How often to look whether a replaced policy is still in use.
 const DROP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Frees a replaced policy with its overrides, on a thread of its own. Otherwise the thread that
-/// uses it last would do so, and let its clients wait.
+/// Drops `loaded` on a separate thread once it is unused, so that no request pays for freeing a
+/// large policy.
 fn drop_in_background(loaded: Arc<LoadedPolicy>) {
-    // Without a thread, `loaded` is dropped here.
+    // If the thread cannot be spawned, `loaded` is dropped here.
     let _ = std::thread::Builder::new()
         .name("free policy".to_owned())
         .spawn(move || wait_until_unused(&loaded));
@@ -146,7 +132,7 @@ fn wait_until_unused(loaded: &Arc<LoadedPolicy>) {
     }
 }
 
-/// Prepares new policies, and puts them in force.
+/// A handle for preparing and replacing the policy.
 #[derive(Clone, Copy)]
 pub struct Policies<'a> {
     pub(super) core: &'a Core,
@@ -158,22 +144,18 @@ pub struct Policies<'a> {
 }
 
 impl Policies<'_> {
-    /// Puts another policy in force.
+    /// Prepares and installs `policy` on this node. After an error, the current policy stays in
+    /// force.
     ///
-    /// The caller must serialise reloads: the numbers are copied before `replace` takes the lock,
-    /// so two reloads at once could give one number to two names. A single node holds a lock for
-    /// this in `node/applied_policy.rs`. In a cluster, the log orders the calls of `replace`.
-    ///
-    /// # Errors
-    /// See [`ReplaceError`]. The old policy then stays in force.
+    /// The caller must serialize reloads. The id registry is copied before `replace` takes the
+    /// lock, so concurrent reloads could assign one id to two names. A standalone node holds a lock
+    /// for this in the `node` crate's `applied_policy.rs`. In a cluster, the log orders the calls
+    /// to `replace`.
     pub fn reload(self, policy: Policy, origin: String, now: UtcTime) -> Result<(), ReplaceError> {
         self.replace(self.prepare(policy, self.ids())?, origin, now, self.ids())
     }
 
-    /// The slow part of [`Policies::reload`], which changes no decision.
-    ///
-    /// # Errors
-    /// As [`Policies::reload`].
+    /// Does the slow part of a replacement. The current policy stays in force.
     pub fn prepare(
         self,
         policy: Policy,
@@ -186,10 +168,7 @@ impl Policies<'_> {
         Ok(prepared)
     }
 
-    /// Repeats as much of [`Policies::prepare`] as is needed if other numbers are free now.
-    ///
-    /// # Errors
-    /// As [`Policies::reload`].
+    /// Updates a prepared policy for an id registry that may have changed since.
     pub fn prepare_again(
         self,
         mut prepared: PreparedPolicy,
@@ -201,12 +180,9 @@ impl Policies<'_> {
         Ok(prepared)
     }
 
-    /// As [`Policies::reload`], but names get their numbers from `numbers`, so that all nodes of a
-    /// cluster use the same ones. It compiles only the overrides that have changed since the policy
-    /// was prepared.
+    /// Installs `prepared` on this node. After an error, the current policy stays in force.
     ///
-    /// # Errors
-    /// As [`Policies::reload`].
+    /// The ids come from `numbers`, so that all nodes of a cluster use the same ones.
     pub fn replace(
         self,
         mut prepared: PreparedPolicy,
@@ -215,7 +191,7 @@ impl Policies<'_> {
         mut numbers: IdRegistry,
     ) -> Result<(), ReplaceError> {
         let mut state = self.operator.lock();
-        // A snapshot brings its own balances and numbers.
+        // A snapshot brings its own balances and ids.
         if prepared.restored.is_none() {
             check_balances(&self.core.state, &prepared.policy)?;
             self.reclaim_ids(&mut numbers, &prepared.policy)?;
@@ -234,16 +210,13 @@ impl Policies<'_> {
             self.cells.reset(|worker| worker.rule_skips(rule));
         }
 
-        // Tell the state how many counters each limit may have, and at how many units a prepaid
-        // balance is low.
         cap_limits(&self.core.state, &policy);
         self.core.state.credits().set_low_thresholds(policy.low_balance_thresholds());
 
-        // Start the billing totals that the policy asks for. A limit that the old policy had too
-        // may have been charged before its totals begin.
+        // A limit that the old policy also had may have been charged before its totals begin.
         let old_names: BTreeSet<_> =
             before.policy.limits().iter().map(|limit| (&limit.api, &limit.name)).collect();
-        // Tests may have moved the clock that dates charges away from `now`.
+        // Under test control, the clock that dates charges may differ from `now`.
         let kept_from =
             if self.core.clock.is_test_controlled() { self.core.now().calendar() } else { now };
         configure_totals(&self.core.state, &policy, kept_from, |id| {
@@ -269,20 +242,17 @@ impl Policies<'_> {
         Ok(())
     }
 
-    /// The numbers of all limits, APIs and handles that are remembered.
+    /// Returns a copy of the current id registry.
     pub fn ids(self) -> IdRegistry {
         self.operator.lock().ids.clone()
     }
 
-    /// Says how a node that runs alone applies a policy. Only the first call counts.
+    /// Registers the callback for [`Self::apply`]. Only the first call has an effect.
     pub fn set_apply_fn(self, apply: ApplyPolicy) {
         let _ = self.operator.apply_policy.set(apply);
     }
 
-    /// Puts a policy in force, at all nodes if there is a cluster.
-    ///
-    /// # Errors
-    /// The node is in no cluster, and has not said how it applies a policy.
+    /// Submits policy files, as names and texts, to the registered callback or else to the cluster.
     pub fn apply(
         self,
         origin: String,

@@ -1,5 +1,6 @@
-//! Which identities, accounts and overrides a policy accepts. Pure. All nodes of a cluster apply
-//! these rules to the changes in its log, so they must not depend on the node.
+//! Validation of identities, account records and overrides. No I/O.
+//!
+//! Every node applies these rules to the changes in the log, so the rules must be deterministic.
 
 use tollkeeper_policy::maxima::{
     ACCOUNT_VALUE_BYTES_MAX, KEY_ATTRIBUTES_MAX, LAYERS_MAX, OVERRIDE_BYTES_MAX, REASON_BYTES_MAX,
@@ -10,7 +11,6 @@ use tollkeeper_policy::{
     is_transition,
 };
 
-/// Caller: why an identity, the record of an account, or an override is not accepted.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
     #[error("unknown API `{api}`; {help}")]
@@ -55,6 +55,7 @@ pub enum RecordError {
     LongKey(usize),
 }
 
+/// Returns the end of the `NotAnIdentity` message.
 fn accounts_clause(attributes: &[String]) -> String {
     if attributes.is_empty() {
         return String::new();
@@ -62,7 +63,6 @@ fn accounts_clause(attributes: &[String]) -> String {
     format!(", and accounts have {}", attributes.join(", "))
 }
 
-/// The handle of an API.
 pub(super) fn find_api<'p>(policy: &'p Policy, api: &str) -> Result<&'p Handle, RecordError> {
     policy.find_handle(api, None).ok_or_else(|| RecordError::UnknownApi {
         api: api.to_owned(),
@@ -70,13 +70,12 @@ pub(super) fn find_api<'p>(policy: &'p Policy, api: &str) -> Result<&'p Handle, 
     })
 }
 
-/// Checks an identity, or the record of an account.
+/// Validates an identity or account record against `policy`.
 pub(super) fn check_identity(policy: &Policy, identity: &Identity) -> Result<(), RecordError> {
     let Identity { api, attribute, account, .. } = identity;
     let handle = find_api(policy, api)?;
+    // Only nodes create transition records, and one that matches no calendar is never read.
     if is_transition(attribute) {
-        // Such a record says how an account gets from old calendar windows to new ones. It needs no
-        // check: only nodes make them, and one that fits no calendar is never read.
         return Ok(());
     }
 
@@ -97,7 +96,7 @@ pub(super) fn check_identity(policy: &Policy, identity: &Identity) -> Result<(),
     }
 
     if let Some(name) = account_attribute(attribute) {
-        // The record of an account's attribute keeps its value in the field `tier`.
+        // An account attribute's record stores its value in `tier`.
         check_account_value(handle, name, account.tier.as_deref().unwrap_or_default())?;
     } else if let Some(tier) = account.tier.as_deref()
         && !handle.tiers().any(|known| known == tier)
@@ -127,7 +126,7 @@ fn check_account_value(handle: &Handle, name: &str, value: &str) -> Result<(), R
     handle.check_value(name, value).map_err(RecordError::UnusableValue)
 }
 
-/// Checks those parts of an override that do not depend on the policy.
+/// Validates the fields of an override that do not depend on the policy.
 pub(super) fn check_override(record: &OverrideRecord) -> Result<(), RecordError> {
     for (field, text) in [("reason", &record.reason), ("who", &record.author)] {
         if text.len() > REASON_BYTES_MAX {
@@ -140,7 +139,7 @@ pub(super) fn check_override(record: &OverrideRecord) -> Result<(), RecordError>
     Ok(())
 }
 
-/// Checks that an override can be written to a file or a log, and read again.
+/// Checks that an override is small enough to be written to a file or the log and read back.
 pub(super) fn check_size(record: &OverrideRecord) -> Result<(), RecordError> {
     let bytes = record.text_bytes();
     let parts = record.key.as_ref().map_or(0, Vec::len);

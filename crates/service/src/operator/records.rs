@@ -1,11 +1,11 @@
-//! Makes operator changes on this node: overrides, identities, principals and orders for credits.
+//! Applies operator changes to this node's overrides, identities, principals and credits.
 //!
-//! Each change works on a copy of the policy in force ([`LoadedPolicy`]), and then puts the whole
-//! copy in force. So a check sees the complete change or nothing of it. Changes wait for each other
-//! at a lock; checks never take it. The copy shares all records that the change leaves alone, and
-//! nothing walks all of them under that lock.
+//! A standalone node applies a change directly. In a cluster, every node applies each committed
+//! change, so the result must be deterministic.
 //!
-//! Principals have rules and functions of their own, so a batch cannot change them.
+//! A change to records modifies a copy of the [`LoadedPolicy`] and then publishes the copy, so a
+//! check sees all of the change or none of it. The copy shares the unchanged records, and nothing
+//! iterates over all records under the lock.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,39 +28,33 @@ use super::legacy::{NeedsUpgrade, check_for_older_nodes};
 use super::record_rules::{RecordError, check_identity, check_override, find_api};
 use super::rows::{ROWS_MAX, RowError};
 
-/// One step removes ended overrides until they add up to this many counters.
+/// Bounds the work, in counters, that one step of removing expired overrides does under the lock.
 const EXPIRED_PER_STEP: usize = 256;
 
-/// The most steps of one call, and the pause after each, in which other changes get the lock.
 const STEPS_MAX: usize = 200;
+/// Lets other changes take the lock between steps.
 const STEP_PAUSE: Duration = Duration::from_millis(1);
 
-/// What operators have recorded, and the changes that are not saved yet.
+/// A consistent view of the records and the queued changes that they already include.
 pub struct OperatorState {
-    /// The overrides, identities and principals in force.
     pub records: OperatorRecords,
-    /// The changes that waited to be saved. The records include them.
     pub unsaved: ChangeBatch,
 }
 
-/// The result of a change, and a future that resolves once it is on disk.
 pub(super) type AppliedChange = (ChangeResult, PendingSave);
 
-/// Why a change was not made.
+/// The reason why a change was refused. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeError {
-    /// Caller: the change is not valid.
     #[error(transparent)]
     Invalid(#[from] InvalidChange),
-    /// Operator: a maximum is reached.
     #[error(transparent)]
     TooMany(#[from] CapacityError),
-    /// Operator: the node has started on a full disk.
     #[error(transparent)]
     DiskFull(NoCapacity),
 }
 
-/// Why a change is not valid. An `obstacle` comes from [`crate::Peers::upgrade_blocker`].
+/// The reason why a change is invalid. An `obstacle` comes from [`crate::Peers::upgrade_blocker`].
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidChange {
     #[error(transparent)]
@@ -107,8 +101,8 @@ impl From<NoCapacity> for ChangeError {
     }
 }
 
-/// This node's *records*: the overrides, identities and principals that operators have set. To
-/// change them on all nodes, use a [`Submitter`](super::Submitter).
+/// A handle for reading and changing this node's records. To change the records on all nodes, use a
+/// [`Submitter`](crate::operator::Submitter).
 #[derive(Clone, Copy)]
 pub struct Records<'a> {
     pub(super) core: &'a Core,
@@ -117,12 +111,11 @@ pub struct Records<'a> {
 }
 
 impl Records<'_> {
-    /// Makes an operator change on this node only. Returns the result, and a future that resolves
-    /// once the change is on disk. The caller must have tested the capacity for it: see
-    /// [`admit_records`](super::Submitter::admit_records).
+    /// Applies `change` on this node only, and queues it to be saved. After an error, nothing has
+    /// changed.
     ///
-    /// # Errors
-    /// If the change is not valid or a maximum is reached. Nothing has changed then.
+    /// The caller must have checked the capacity with
+    /// [`admit_records`](crate::operator::Submitter::admit_records).
     pub fn apply_change(self, change: OperatorChange) -> Result<AppliedChange, ChangeError> {
         match change {
             OperatorChange::PutPrincipal(principal) => self.put_principal(principal),
@@ -132,7 +125,6 @@ impl Records<'_> {
         }
     }
 
-    /// Makes a change of overrides, identities or accounts, or a batch of them.
     fn change_records(self, mut change: OperatorChange) -> Result<AppliedChange, ChangeError> {
         let _state = self.operator.lock();
         let loaded = self.core.policy.load_full();
@@ -148,8 +140,7 @@ impl Records<'_> {
             }
             change => {
                 let result = apply(change)?;
-                // A change outside a batch must suit older nodes too (`legacy.rs`). It comes
-                // alone, so 0 other records count towards their maxima before it.
+                // Older nodes may also apply a change that is not in a batch.
                 check_for_older_nodes(&loaded, change, 0).map_err(InvalidChange::NeedsUpgrade)?;
                 result
             }
@@ -169,7 +160,7 @@ impl Records<'_> {
         Ok((result, self.change_queue.push(change)))
     }
 
-    /// Tells the totals in which APIs a change has recorded somebody who was a stranger so far.
+    /// Tells the usage totals which APIs have gained an identity.
     fn record_new_identities(self, result: &ChangeResult) {
         let results = match result {
             ChangeResult::Batch(results) => results.as_slice(),
@@ -187,8 +178,8 @@ impl Records<'_> {
         }
     }
 
-    /// Restores the records of an earlier run. Overrides that do not fit the policy stay in the
-    /// list, but are not in force.
+    /// Replaces all records, without saving them. Overrides that do not match the policy are kept,
+    /// but have no effect.
     pub fn restore(self, records: OperatorRecords) {
         let OperatorRecords { overrides, identities, principals } = records;
         let _state = self.operator.lock();
@@ -199,17 +190,17 @@ impl Records<'_> {
         self.core.policy.store(Arc::new(changed));
     }
 
-    /// Drains the queue of unsaved changes, and returns them with the records in force. The caller
-    /// must save everything together, because nobody else gets these changes any more. To read the
-    /// records without this effect, use [`Records::current`].
+    /// Drains the change queue and captures the records under one lock.
+    ///
+    /// The caller must save both together, because the writer thread will not see the drained
+    /// changes. Use [`Self::current`] to only read the records.
     pub fn drain_for_saving(self) -> OperatorState {
-        // The locked state prevents other changes of records in between.
         let _state = self.operator.lock();
         let unsaved = self.change_queue.lock().map(|mut lock| lock.drain()).unwrap_or_default();
         OperatorState { records: self.current(), unsaved }
     }
 
-    /// The records in force. They share their data with the service.
+    /// Returns a cheap copy of the records, which shares their data.
     pub fn current(self) -> OperatorRecords {
         let loaded = self.core.policy.load();
         let overrides = loaded.overrides().records().clone();
@@ -217,7 +208,8 @@ impl Records<'_> {
         OperatorRecords { overrides, identities: loaded.identities.clone(), principals }
     }
 
-    /// Removes overrides that have ended, in small steps. Checks and lists ignore them already.
+    /// Removes expired overrides, which checks and listings already ignore, in short steps. A large
+    /// number may need several calls.
     pub async fn remove_expired_overrides(self) {
         for _ in 0..STEPS_MAX {
             if !self.remove_some_expired() {
@@ -227,7 +219,7 @@ impl Records<'_> {
         }
     }
 
-    /// One step of [`Records::remove_expired_overrides`]. Returns whether any override had ended.
+    /// Runs one step. Returns `false` if no override had expired.
     pub(super) fn remove_some_expired(self) -> bool {
         let now = self.core.now().utc;
         if self.core.policy.load().overrides().records().expired(now).next().is_none() {
@@ -239,7 +231,7 @@ impl Records<'_> {
         let mut overrides = loaded.overrides().clone();
         let mut work = 0;
         for id in loaded.overrides().records().expired(now) {
-            // An override without counters counts as 1, so that each step stays bounded.
+            // An override without counters counts as 1, so that the step stays bounded.
             work += overrides.remove(id, &loaded.policy).unwrap_or_default().max(1);
             if work >= EXPIRED_PER_STEP {
                 break;
@@ -252,7 +244,6 @@ impl Records<'_> {
         true
     }
 
-    /// Adds a principal, or replaces the one with its name.
     fn put_principal(self, principal: Principal) -> Result<AppliedChange, ChangeError> {
         let _state = self.operator.lock();
         let loaded = self.core.policy.load_full();
@@ -287,14 +278,14 @@ impl Records<'_> {
         Ok((ChangeResult::PrincipalRemoved(Some(removed)), save))
     }
 
-    /// Puts other principals in force, unless nobody could change them any more.
+    /// Publishes `principals` and queues `change`. The caller must hold the operator lock.
     fn replace_principals(
         self,
         principals: Principals,
         change: OperatorChange,
     ) -> Result<PendingSave, ChangeError> {
-        // The only principal may be removed: the ports then admit clients as they did before the
-        // first one was added (`frontends/access.rs`).
+        // Removing the last principal is allowed. The ports then admit clients as they did before
+        // the first principal was added.
         if !principals.is_empty() && !principals.have_admin() {
             return Err(InvalidChange::NoAdminLeft.into());
         }
@@ -306,7 +297,6 @@ impl Records<'_> {
         Ok(self.change_queue.push(change))
     }
 
-    /// Performs orders on this node.
     fn apply_credit_changes(self, change: CreditChanges) -> Result<AppliedChange, ChangeError> {
         let CreditChanges { at, mut changes } = change;
         let _state = self.operator.lock();
@@ -317,10 +307,12 @@ impl Records<'_> {
         }
         self.change_queue.check_capacity()?;
 
-        // Under this lock, a snapshot has either the orders and the number of their change, or
+        // Under this lock, a snapshot has both the credit changes and their sequence number, or
         // neither.
         let queue = self.change_queue.lock();
         let mut credits = self.core.state.credits();
+        // Collect earlier events first, so that only the events from this change are filtered
+        // below.
         self.operator.low_balances.collect(&mut credits);
         let mut outcomes = Vec::with_capacity(changes.len());
         changes.retain(|order| {
@@ -333,15 +325,16 @@ impl Records<'_> {
             .collect_still_low(&mut credits, &loaded.policy.low_balance_thresholds());
         drop(credits);
 
-        // A repeat waits for the disk too, because its first try may not be there yet.
+        // Queue the change even if it is empty. A retry must wait for the disk too, because the
+        // first attempt may not be durable yet.
         let change = OperatorChange::Credits(CreditChanges { at, changes });
         let saved = queue.map(|mut queue| queue.push(change)).unwrap_or_default();
         Ok((ChangeResult::Credits(outcomes), saved))
     }
 }
 
-/// Makes one change in copies of the records of `loaded`. The overrides are copied when they are
-/// needed. After an error the copies must be dropped.
+/// Applies one change to `identities` or `overrides`. `overrides` is cloned from `loaded` on first
+/// use. After an error, the caller must discard both copies.
 fn change_record(
     loaded: &LoadedPolicy,
     identities: &mut Identities,
@@ -389,12 +382,10 @@ fn change_record(
     })
 }
 
-/// What is recorded under `attribute` and `hash`.
+/// Returns the account that is recorded under `attribute` and `hash`, with its effective tier.
 ///
-/// For an identity, such as `api_key`, that is the account with the tier in force: `acme` and
-/// `pro`. The record of an account's tier, under `account`, gives the same. For another attribute
-/// of an account, such as `account:zone`, the field `tier` has the value: `acme` and
-/// `Europe/Paris`. That record is returned as stored, or the tier would replace the value.
+/// An account attribute's record, such as `account:zone`, is returned as stored, because its `tier`
+/// field holds the attribute's value.
 fn recorded_account(
     policy: &Policy,
     identities: &Identities,

@@ -1,8 +1,8 @@
-//! Passes the numbers of removed limits and APIs to new ones, which inherit nothing with them.
-//! `docs/internals/lifetimes.md` lists all that has such numbers.
+//! Reuses the ids of removed limits and APIs.
 //!
-//! Counters and metrics know a limit only by its number. If the removed limit `search` had the
-//! number 7, and a new limit `upload` gets it, then `upload` must not show the denials of `search`.
+//! Ids are finite, so a long-lived cluster must recycle them. Counters and metrics identify a limit
+//! only by its id, and a new limit must not inherit the key count, write-offs or metrics of the
+//! id's previous owner. `docs/internals/lifetimes.md` lists everything that stores such ids.
 
 use tollkeeper_platform::metrics::cells::APIS_MAX;
 use tollkeeper_policy::maxima::METRIC_APIS_MAX;
@@ -13,28 +13,27 @@ use super::policies::Policies;
 const _: () = assert!(METRIC_APIS_MAX == APIS_MAX - 1);
 
 impl Policies<'_> {
-    /// Makes room in `numbers` for the next policy, unless a member of the cluster would not.
+    /// Frees ids for the new limits of `next`. Does nothing until all members support id reuse.
     pub(super) fn reclaim_ids(
         self,
         id_registry: &mut IdRegistry,
         next: &Policy,
     ) -> Result<(), IdAllocationError> {
-        // Holds begin once all members know data format 7. Until then, no number is reused.
+        // Holds are enabled once all members support format 7.
         if !self.core.state.are_holds_enabled() {
             return Ok(());
         }
         id_registry.reclaim_ids(next, &self.core.loaded().policy, &self.core.state.limits_in_use())
     }
 
-    /// Keeps old counters from counting against the caps of the next policy's limits. This may read
-    /// the whole table.
+    /// Stops counting old counters towards the key caps of the limits that reuse an id in `next`.
+    /// May scan the whole table.
     pub(super) fn detach_counters(self, next: &Policy) {
         let since = self.core.loaded().policy.numbering().epoch;
         self.core.state.table().detach_limits(next.numbering().reused(since));
     }
 
-    /// Forgets the write-offs, metrics and offenders of the limits whose numbers the next policy
-    /// has taken.
+    /// Clears the write-offs and statistics of the ids that `next` reuses.
     pub(super) fn forget_old_limits(self, next: &Policy) {
         let since = self.core.loaded().policy.numbering().epoch;
         let numbering = next.numbering();

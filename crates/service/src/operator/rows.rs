@@ -1,10 +1,11 @@
-//! Rows: what an operator asks for about one identity, account or override. A [`RowPlan`] checks
-//! rows, and finds the changes that they need. Pure: it changes nothing.
+//! Turns operators' input into changes to records. No I/O.
 //!
-//! A [record] is *respelled* if it is stored under another spelling of the same value, such as an
-//! address. A row replaces it by one in the usual spelling.
+//! A *row* is one requested edit, such as a line of an imported file. Planning validates the row,
+//! normalizes and hashes its values, and compares it with the stored records. One row can produce
+//! several changes, or none.
 //!
-//! [record]: crate::operator::Records
+//! A record may be stored under a non-canonical spelling of its value, such as an IP address. A row
+//! replaces such a record with one in the canonical spelling.
 
 mod overrides;
 
@@ -22,71 +23,64 @@ use crate::LoadedPolicy;
 use super::growth::Growth;
 use super::record_rules::{RecordError, check_identity};
 
-/// The most rows in one call.
+/// The maximum number of rows in one request.
 pub const ROWS_MAX: usize = 10_000;
 
-/// The value of an identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IdentityValue {
-    /// The value itself, such as an API key.
+    /// The value as clients send it, such as an API key.
     Plain(String),
-    /// The value's hash, as lists show it: see
+    /// The value's hash, as formatted by
     /// [`IdentityHasher::format_id`](tollkeeper_policy::IdentityHasher::format_id).
     Id(String),
 }
 
-/// Names an identity.
+/// A reference to an identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IdentityName {
-    /// `None`: the only API in which the attribute identifies accounts.
+    /// May be `None` if only one API uses the attribute.
     pub api: Option<String>,
-    /// The attribute, such as `api_key`.
     pub attribute: String,
-    /// Its value.
     pub value: IdentityValue,
 }
 
-/// What an operator asks for.
+/// One requested edit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Row {
-    /// Records an identity. If the name is that of an attribute of accounts, it gives the account
-    /// that value, or removes it if the value is empty.
+    /// Records an identity. If `name` refers to an account attribute, sets that attribute instead,
+    /// or removes it if the value is empty.
     PutIdentity {
-        /// The identity.
         name: IdentityName,
-        /// The account that it belongs to.
         account: String,
-        /// Sets the account's tier. `None` leaves it as it is.
+        /// The tier of the whole account. `None` leaves the tier unchanged.
         tier: Option<String>,
-        /// The tier that an earlier release has recorded with this one identity.
+        /// A tier for this identity alone, as earlier releases recorded it.
         key_tier: Option<String>,
     },
-    /// Removes an identity. Its account keeps its tier.
+    /// Removes an identity. The account keeps its tier.
     RemoveIdentity(IdentityName),
-    /// Sets the tier of an account.
+    /// Sets an account's tier.
     PutAccount {
-        /// `None`: the only API with identities.
+        /// May be `None` if only one API has identities.
         api: Option<String>,
-        /// Name of the account.
         account: String,
-        /// Its tier.
         tier: String,
     },
-    /// Removes the tier of an account. Its identities stay.
+    /// Removes an account's tier. The account keeps its identities.
     RemoveAccount {
-        /// `None`: the only API with identities.
+        /// May be `None` if only one API has identities.
         api: Option<String>,
-        /// Name of the account.
         account: String,
     },
-    /// Sets an override. Its key need not be sorted.
+    /// Sets an override. The key need not be sorted.
     SetOverride(OverrideRecord, LayerSelector),
-    /// Removes an override. The record has its limit, its key and its layer, and who removes it.
+    /// Removes an override. The record supplies the limit, key and layer, and the author of the
+    /// removal.
     RemoveOverride(OverrideRecord, LayerSelector),
 }
 
 impl Row {
-    /// Whether it may give an account another anchor or zone.
+    /// Returns whether the row may change an attribute that determines calendar window boundaries.
     pub(super) fn may_move_windows(&self, policy: &Policy) -> bool {
         let (Self::PutIdentity { name, .. } | Self::RemoveIdentity(name)) = self else {
             return false;
@@ -95,34 +89,30 @@ impl Row {
     }
 }
 
-/// Which overrides of a limit and a key a row means.
+/// The layers of a stack of overrides that a row affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LayerSelector {
-    /// The override in the layer that the row's record names. Others that are on top stay there.
+    /// Only the layer that the record names. Overrides stacked above it stay on top.
     Own,
-    /// The overrides in all layers.
+    /// The whole stack.
     All,
-    /// A new one on top of the others. For a removal, the latest of those on top.
+    /// A free layer when setting, and the latest stacked override when removing.
     Top,
 }
 
-/// What a row does to the records.
+/// The effect of a row, relative to the records as they were before all rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowEffect {
-    /// It adds a record.
     New,
-    /// It changes a record.
     Changed,
-    /// The record is already as the row says.
     Unchanged,
-    /// It removes a record.
     Removed,
     /// There is no record to remove.
     Absent,
 }
 
 impl RowEffect {
-    /// Its name in answers.
+    /// Returns the name used in responses.
     pub fn name(self) -> &'static str {
         match self {
             Self::New => "new",
@@ -134,7 +124,6 @@ impl RowEffect {
     }
 }
 
-/// Caller: what is wrong with a row.
 #[derive(Debug, thiserror::Error)]
 pub enum RowError {
     #[error("`{attribute}` identifies accounts in no API of the policy")]
@@ -157,57 +146,46 @@ pub enum RowError {
     Override(#[from] OverrideError),
 }
 
-/// A row that is valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowReport {
-    /// The id of its record, as lists show it.
+    /// The record's id, as shown in listings.
     pub id: String,
-    /// The id of the account's record, if the row of an identity has a tier.
+    /// The id of the account's tier record, if an identity row also sets the tier.
     pub account_id: Option<String>,
-    /// What the row does to the records as they were before all rows.
     pub effect: RowEffect,
-    /// What the row probably does not mean as it is written, or when it takes effect.
+    /// A probable mistake in the row, or a note on when the row takes effect.
     pub warning: Option<String>,
 }
 
-/// What rows do.
 #[derive(Debug, Default)]
 pub struct RowsReport {
-    /// For each row what it does, or what is wrong with it.
+    /// One result per row, in input order.
     pub rows: Vec<Result<RowReport, RowError>>,
-    /// What the rows add to the records.
     pub growth: Growth,
 }
 
 impl RowsReport {
-    /// Whether all rows are valid.
     pub fn is_valid(&self) -> bool {
         self.rows.iter().all(Result::is_ok)
     }
 }
 
-/// An identity by its hashes.
+/// An identity with its API resolved and its value hashed.
 pub struct HashedIdentity {
-    /// Name of the API.
     pub api: Box<str>,
-    /// The attribute, such as `api_key`.
     pub attribute: Box<str>,
-    /// The hash of the value in its usual spelling.
+    /// The hash of the normalized value.
     pub canonical: Box<[u8]>,
-    /// The hash of an address as it was spelled, if that differs. Data of format 3 can have it.
+    /// The hash of an address as it was spelled, if that differs. Format 3 data may have a record
+    /// under this hash.
     pub as_sent: Option<Box<[u8]>>,
 }
 
 impl IdentityName {
-    /// The record of an account.
     pub fn for_account(api: Option<String>, account: String) -> Self {
         Self { api, attribute: ACCOUNT.to_owned(), value: IdentityValue::Plain(account) }
     }
 
-    /// Finds the API, and hashes the value.
-    ///
-    /// # Errors
-    /// What is wrong with the name.
     pub fn hashed(self, policy: &Policy) -> Result<HashedIdentity, RowError> {
         let Self { api, attribute, value } = self;
         let api = api.map_or_else(|| only_api(policy, &attribute), Ok)?;
@@ -236,7 +214,7 @@ impl IdentityName {
     }
 }
 
-/// The API of an identity that names none. The attribute must identify accounts in one API only.
+/// Returns the only API that uses `attribute` for accounts.
 fn only_api(policy: &Policy, attribute: &str) -> Result<String, RowError> {
     let apis = policy.handles().iter().filter(|handle| handle.class().is_none());
     let predicate = |known: &str| known == attribute || attribute == ACCOUNT;
@@ -254,29 +232,29 @@ fn only_api(policy: &Policy, attribute: &str) -> Result<String, RowError> {
     }
 }
 
-/// Which changes a plan has.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum PlanMode {
-    /// Only those that make a difference.
+    /// Omits changes that would have no effect. Requires up-to-date records.
     ChangedOnly,
-    /// Also those that make none here. This node may be behind its cluster.
+    /// Plans a change for every row, because this node's records may be stale.
     All,
 }
 
-/// The changes that some rows need.
+/// The changes for a sequence of rows.
 pub(super) struct RowPlan<'a> {
     loaded: &'a LoadedPolicy,
     mode: PlanMode,
-    /// Each change with its *weight*, which estimates its bytes and work. Weights bound a batch.
+    /// The changes in order, each with a *weight* that estimates its size and work. Weights bound
+    /// the size of a batch.
     pub(super) changes: Vec<(OperatorChange, usize)>,
     pub(super) growth: Growth,
-    /// What the changes make of identities and accounts, by their hashes.
+    /// The planned value of each identity, by hash. `None` is a removal.
     identities: HashMap<Box<[u8]>, Option<Account>>,
-    /// The overrides that the changes concern.
+    /// The overrides that have a planned change.
     overrides: HashSet<OverrideId>,
-    /// The subjects of the overrides that are set.
+    /// The API and key of each override that the plan sets.
     subjects: HashSet<OverrideId>,
-    /// The overrides that the changes replace or remove, if the row is the only one.
+    /// The stored overrides that the plan replaces or removes. Accurate only for a single row.
     pub(super) replaced: Vec<StoredOverride>,
 }
 
@@ -294,10 +272,7 @@ impl<'a> RowPlan<'a> {
         }
     }
 
-    /// Adds the changes of a row.
-    ///
-    /// # Errors
-    /// What is wrong with the row. The plan is unchanged then.
+    /// Plans the changes for `row`. After an error, the plan is unchanged.
     pub(super) fn add(&mut self, row: Row) -> Result<RowReport, RowError> {
         let policy = &*self.loaded.policy;
         match row {
@@ -337,8 +312,8 @@ impl<'a> RowPlan<'a> {
         }
     }
 
-    /// The API, if a name is that of an attribute of its accounts. An attribute of an earlier
-    /// policy counts too, while it has records.
+    /// Returns the API if the name refers to an account attribute rather than an identity. An
+    /// attribute from an earlier policy counts for as long as it has records.
     fn api_of_attribute(
         &self,
         IdentityName { api, attribute, .. }: &IdentityName,
@@ -356,7 +331,7 @@ impl<'a> RowPlan<'a> {
         is_of_accounts.then_some(api)
     }
 
-    /// Gives an attribute of an account the value in `name`, and the account a tier.
+    /// Plans to set an account attribute. An empty value without a tier removes the attribute.
     fn put_attribute(
         &mut self,
         api: &str,
@@ -376,8 +351,8 @@ impl<'a> RowPlan<'a> {
         }
     }
 
-    /// Adds a change. `counters` is how many counters an override concerns, and 0 for other
-    /// records.
+    /// Appends a change. `counters` is the number of counters that an override affects, and 0 for
+    /// other records.
     fn push(&mut self, change: OperatorChange, counters: usize) {
         let weight = change.weight(counters);
         self.changes.push((change, weight));
@@ -402,15 +377,15 @@ impl<'a> RowPlan<'a> {
             let stored = self.loaded.identities.get(&record.api, &record.attribute, &record.value);
             stored.map(Account::from).filter(|_| self.mode == PlanMode::ChangedOnly)
         };
+        // A row without a tier preserves a tier that an earlier release stored with the identity.
         if tier.is_none() && identity.account.tier.is_none() {
-            // A row without a tier also leaves the one that an earlier release has stored with the
-            // key.
             let stored =
                 stored(&identity).filter(|stored| stored.account == identity.account.account);
             identity.account.tier = stored.and_then(|stored| stored.tier);
         }
 
-        // A record that stays as it is need not fit today's policy. So any export can be imported.
+        // An unchanged record need not be valid under the current policy, so that any export can be
+        // imported.
         for record in [&identity].into_iter().chain(&tier_record) {
             if stored(record).as_ref() != Some(&record.account) {
                 check_identity(policy, record)?;
@@ -480,8 +455,8 @@ impl<'a> RowPlan<'a> {
         effect
     }
 
-    /// Whether an identity comes without a tier, and its account has one. A tier that is stored
-    /// with the identity does not count then.
+    /// Returns whether the identity is given without a tier and its account has one. A tier stored
+    /// with the identity is then ignored.
     fn inherits_account_tier(&self, Identity { api, account, .. }: &Identity) -> bool {
         let accounts = self.loaded.policy.identity_hasher(api, ACCOUNT);
         account.tier.is_none()
@@ -506,7 +481,7 @@ impl<'a> RowPlan<'a> {
         RowReport { id, account_id: None, effect, warning: None }
     }
 
-    /// Plans the removal of one record. Returns whether it existed before all rows.
+    /// Plans a removal if one is needed. Returns whether the record is currently stored.
     fn remove(&mut self, api: Box<str>, attribute: Box<str>, value: Box<[u8]>) -> bool {
         let is_recorded = self.loaded.identities.get(&api, &attribute, &value).is_some();
         if self.identities.get(&value).map_or(is_recorded, Option::is_some) {

@@ -1,4 +1,5 @@
-//! Snapshots that are asked for. `node` writes them.
+//! On-demand snapshots. The service does no file I/O, so the node registers a callback that takes
+//! them.
 
 use std::ops::Deref;
 use std::sync::OnceLock;
@@ -8,24 +9,21 @@ use tokio::sync::oneshot;
 
 use crate::{Core, NodeReason};
 
-/// A snapshot that was written.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SnapshotReport {
-    /// Path of the file.
+    /// The path of the file.
     pub file: String,
-    /// The number of counters in it, including those of permits.
+    /// The number of counters, including those for permits.
     pub counters: u64,
-    /// Size of the file.
     pub bytes: u64,
-    /// How long it took to write.
+    /// How long the snapshot took.
     pub seconds: f64,
 }
 
-/// A snapshot that was written, and the bytes of its file.
+/// A snapshot that has been written, and the contents of its file.
 pub struct TakenSnapshot {
-    /// What was written.
     pub report: SnapshotReport,
-    /// The file's bytes. They stay readable when a later snapshot replaces the file.
+    /// Remains readable after a later snapshot replaces the file.
     pub bytes: Box<dyn Deref<Target = [u8]> + Send>,
 }
 
@@ -35,7 +33,6 @@ impl AsRef<[u8]> for TakenSnapshot {
     }
 }
 
-/// Operator: why a request for a snapshot has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotFailure {
     #[error(transparent)]
@@ -46,13 +43,11 @@ pub enum SnapshotFailure {
     Stopping,
 }
 
-/// Resolves to a snapshot, or to the reason why none was written.
 pub type SnapshotReply = oneshot::Receiver<Result<TakenSnapshot, SnapshotFailure>>;
 
-/// Asks for a snapshot now.
 pub type RequestSnapshot = Box<dyn Fn() -> SnapshotReply + Send + Sync>;
 
-/// Passes requests for snapshots to `node`, if that has a data directory.
+/// A handle for requesting snapshots.
 #[derive(Clone, Copy)]
 pub struct Snapshots<'a> {
     pub(super) core: &'a Core,
@@ -60,18 +55,17 @@ pub struct Snapshots<'a> {
 }
 
 impl Snapshots<'_> {
-    /// Says how to ask for a snapshot, if the node has a data directory. Only the first call
-    /// counts.
+    /// Registers the callback. Only the first call has an effect.
     pub fn set_request_fn(self, request: RequestSnapshot) {
         let _ = self.request.set(request);
     }
 
-    /// Whether the node writes snapshots.
     pub fn are_enabled(self) -> bool {
         self.request.get().is_some()
     }
 
-    /// Says that a restart forgets money, if it does. With `--for-tests`, the operator wants that.
+    /// Returns a warning if the policy has billed limits and the node persists nothing. With
+    /// `--for-tests` that is intended, so there is no warning.
     pub fn storage_warning(self) -> Option<&'static str> {
         if self.are_enabled() || self.core.is_in_cluster() || self.core.clock.is_test_controlled() {
             return None;
@@ -83,8 +77,8 @@ impl Snapshots<'_> {
         )
     }
 
-    /// Asks for a snapshot now. `None`: the node has no data directory.
     pub fn request(self) -> Option<SnapshotReply> {
+        // Requests a snapshot. Returns `None` if the node has no data directory.
         self.request.get().map(|request| request())
     }
 }

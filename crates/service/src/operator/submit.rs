@@ -1,14 +1,13 @@
-//! Carries out what operators ask for: on this node, or through the log on all nodes of its
-//! cluster. It also writes the lines of the audit log.
+//! Submits operator changes and records them in the audit log.
 //!
-//! | what is asked | how it is made | in the audit log |
+//! A standalone node applies a change directly, and a cluster node proposes it to the Raft log.
+//! During a rolling upgrade, a change that an older member cannot apply is adapted or refused.
+//!
+//! | request | submitted as | audit log |
 //! | --- | --- | --- |
-//! | one [row] that nodes of [format 3] understand | as single changes | a line for each change |
-//! | any other single row | as one batch | the same |
-//! | several rows | as small batches, one after the other | the same, or one line with counts |
-//!
-//! [row]: crate::Row
-//! [format 3]: super::legacy
+//! | one row that format 3 nodes support | individual changes | one line per change |
+//! | any other single row | one batch | one line per change |
+//! | several rows | a sequence of small batches | one line per change, or a summary |
 
 use std::collections::BTreeMap;
 
@@ -26,20 +25,18 @@ use super::records::{AppliedChange, ChangeError, InvalidChange, Records};
 use super::rows::{LayerSelector, PlanMode, Row, RowPlan};
 use super::transitions::Transitions;
 
-/// More changes than this at once share one line of the audit log.
+/// A request with more changes than this gets a summary instead of one audit line per change.
 const LINES_MAX: usize = 20;
 
-/// How many other changes may be on their way to the log, and be applied first.
+/// A margin for records that other requests may add before a change is applied.
 const IN_FLIGHT_CHANGES_MAX: usize = 2000;
 
-/// Why rows or a change were not carried out, or perhaps only in part.
+/// The reason why rows or a change failed. Some changes may still have been applied.
 #[derive(Debug)]
 pub enum RowsError {
-    /// Caller or operator: see the error.
     Refused(ChangeError),
-    /// Operator: the cluster did not decide.
+    /// The cluster did not confirm the change.
     Undecided(SubmitError),
-    /// Operator: the changes are in force, but not on disk.
     NotSaved(NotSaved),
 }
 
@@ -55,23 +52,23 @@ impl From<InvalidChange> for RowsError {
     }
 }
 
-/// What came of a single row.
+/// The result of applying a single row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppliedRow {
-    /// The result of the row's first change, which is that of the record that it names.
+    /// The result of the row's first change, which is for the record that the row names.
     pub result: ChangeResult,
-    /// Why a tier was recorded only with the identity, and not for its account.
+    /// Explains why a tier was recorded only for the identity, and not for its account.
     pub note: Option<String>,
-    /// See [`RowReport::warning`](super::rows::RowReport::warning).
+    /// See `RowReport::warning`.
     pub warning: Option<String>,
-    /// The overrides that the row has replaced or removed, as this node knew them.
+    /// The overrides that the row replaced or removed, according to this node.
     pub replaced: Vec<StoredOverride>,
 }
 
-/// Changes, each with its weight.
+/// Changes, each with its weight for batching.
 pub(super) type WeightedChanges = Vec<(OperatorChange, usize)>;
 
-/// Admits an operator's change, makes it on all nodes, and logs it.
+/// A handle for submitting operator changes.
 #[derive(Clone, Copy)]
 pub struct Submitter<'a> {
     pub(super) core: &'a Core,
@@ -81,8 +78,10 @@ pub struct Submitter<'a> {
 }
 
 impl Submitter<'_> {
-    /// Waits until this node has all that its cluster has answered. Otherwise a row that makes a
-    /// difference could be skipped.
+    /// Waits until this node has applied every committed change, by submitting an empty batch.
+    /// Planning against stale records could skip a necessary change.
+    ///
+    /// Fails if a member does not support batches.
     pub(super) async fn read_barrier(self) -> Result<(), RowsError> {
         self.require_member_support(GatedChange::Batch)?;
         if self.core.cluster_control().is_ok() {
@@ -91,14 +90,11 @@ impl Submitter<'_> {
         Ok(())
     }
 
-    /// Carries out one row.
-    ///
-    /// # Errors
-    /// See [`RowsError`].
+    /// Applies one row, and waits until the result is durable.
     pub async fn apply_row(self, by: Author, row: Row) -> Result<AppliedRow, RowsError> {
         let row = self.adapt_to_members(row).await;
         if row.may_move_windows(&self.core.policy.load().policy) {
-            // This node must know all that the account has used.
+            // Planning the transitions needs the account's latest usage.
             self.read_barrier().await?;
         }
 
@@ -106,9 +102,10 @@ impl Submitter<'_> {
         let mut plan = RowPlan::new(&loaded, PlanMode::All);
         let mut warning = plan.add(row).map_err(InvalidChange::Row)?.warning;
 
-        // The transitions go into one batch with the row, whose result must be the first.
         let transitions = Transitions::plan(self.core, &loaded, &plan.changes);
         plan.growth += transitions.growth;
+        // The transitions share a batch with the row, and go last because the row's result must be
+        // first.
         plan.changes.extend(transitions.changes);
         for (_, transition_warning) in transitions.notes {
             add_note(&mut warning, transition_warning);
@@ -133,11 +130,12 @@ impl Submitter<'_> {
         })
     }
 
-    /// Prepares a row that sets an override on top. This node must know which layers are taken.
-    /// Beside older members it is a plain one, if nothing is below it.
+    /// Turns a stacked override into a base override if a member does not support stacking and
+    /// nothing would be replaced.
     async fn adapt_to_members(self, row: Row) -> Row {
         let Row::SetOverride(record, LayerSelector::Top) = row else { return row };
-        // The error is not lost: if the node cannot catch up, the change itself fails too.
+        // Choosing a free layer needs up-to-date records. If the barrier fails, the change itself
+        // fails too, so the error is not lost.
         let _ = self.read_barrier().await;
         let loaded = self.core.policy.load();
         let mut plan = RowPlan::new(&loaded, PlanMode::All);
@@ -150,7 +148,6 @@ impl Submitter<'_> {
         )
     }
 
-    /// Checks that all members know this kind of change.
     pub(super) fn require_member_support(self, change: GatedChange) -> Result<(), RowsError> {
         match self.core.peers().upgrade_blocker(change) {
             Some(obstacle) => Err(InvalidChange::OutdatedMember { obstacle }.into()),
@@ -158,7 +155,7 @@ impl Submitter<'_> {
         }
     }
 
-    /// Refuses overrides that older members would not apply.
+    /// Fails if `changes` include a stacked or network override that a member does not support.
     pub(super) fn check_members_support(self, changes: &WeightedChanges) -> Result<(), RowsError> {
         let Err(refusal) = self.require_member_support(GatedChange::Override) else {
             return Ok(());
@@ -171,7 +168,8 @@ impl Submitter<'_> {
         if changes.iter().any(|(change, _)| is_newer(change)) { Err(refusal) } else { Ok(()) }
     }
 
-    /// The changes of a row in a form that all nodes know, and the [note](AppliedRow::note).
+    /// Admits `plan` and returns its changes in a form that all members can apply, with a note if
+    /// the meaning had to change.
     fn compatible_changes(
         self,
         plan: RowPlan<'_>,
@@ -191,8 +189,8 @@ impl Submitter<'_> {
             return Ok((vec![OperatorChange::Batch(changes)], None));
         };
 
-        // Older members know no tiers of accounts, so a new account's tier goes with its identity.
         let mut warning = None;
+        // Older members have no account records, so store the tier on the identity.
         if let [OperatorChange::PutIdentity(identity), .., OperatorChange::PutIdentity(account)] =
             &mut changes[..]
             && plan.growth.accounts > 0
@@ -207,10 +205,7 @@ impl Submitter<'_> {
         Ok((changes, warning))
     }
 
-    /// Makes a change, logs it, and waits until it is on disk.
-    ///
-    /// # Errors
-    /// See [`RowsError`].
+    /// Submits and audits `change`, and waits until it is durable.
     pub async fn apply_change(
         self,
         by: Author,
@@ -222,6 +217,7 @@ impl Submitter<'_> {
         Ok(applied)
     }
 
+    /// Submits `change` without auditing it.
     async fn submit(self, change: OperatorChange) -> Result<AppliedChange, RowsError> {
         let Ok(cluster) = self.core.cluster_control() else {
             return Ok(self.records.apply_change(change)?);
@@ -238,7 +234,8 @@ pub(super) fn add_note(warning: &mut Option<String>, new_warning: String) {
     });
 }
 
-/// Adds to the result of a change what became of a record with another spelling.
+/// Keeps the first result, but reports a record that was removed under another spelling as the
+/// previous value.
 fn merge_alternate_spelling(result: ChangeResult, respelled: ChangeResult) -> ChangeResult {
     match (result, respelled) {
         (
@@ -249,18 +246,20 @@ fn merge_alternate_spelling(result: ChangeResult, respelled: ChangeResult) -> Ch
     }
 }
 
-/// Makes changes, and logs them. It finishes its lines when it is dropped, because the client may
-/// leave at any time.
+/// A guard that submits changes and writes their audit lines.
+///
+/// The client may disconnect at any time, so the remaining lines are written on drop. Changes whose
+/// outcome is still unknown are logged as in doubt.
 pub(super) struct AuditLines<'a> {
     submitter: Submitter<'a>,
     by: Author,
-    /// Lines about the change that is on its way.
+    /// The lines of the change that is in flight.
     pending: Vec<ChangeText>,
-    /// `None` if each change gets a line.
+    /// `Some` if there are too many changes to log individually.
     summary: Option<Summary>,
 }
 
-/// How many changes of each [kind](label) there are.
+/// Counts of changes, by label.
 #[derive(Default)]
 struct Summary {
     before: String,
@@ -269,6 +268,7 @@ struct Summary {
 }
 
 impl<'a> AuditLines<'a> {
+    /// Creates a guard for a request with this many changes in total.
     pub(super) fn new(submitter: Submitter<'a>, by: Author, changes: usize) -> Self {
         let summary = (changes > LINES_MAX).then(|| {
             let loaded = submitter.core.policy.load();
@@ -303,7 +303,7 @@ impl<'a> AuditLines<'a> {
         let applied = self.submitter.submit(change).await;
         match &applied {
             Ok(_) => self.confirm_pending(),
-            // The lines stay pending, so `drop` logs that the change was perhaps made.
+            // The lines stay pending, so `drop` logs the change as in doubt.
             Err(RowsError::Undecided(SubmitError::UnknownOutcome)) => {}
             Err(_) => self.discard_pending(),
         }
@@ -328,7 +328,8 @@ impl<'a> AuditLines<'a> {
         }
     }
 
-    /// Logs one line for many changes, if there are any. `word` says how sure their result is.
+    /// Logs one line for `counts`, unless they are all zero. `word` qualifies the result, for
+    /// example as in doubt.
     fn log_summary(
         &self,
         counts: &BTreeMap<String, usize>,

@@ -1,15 +1,19 @@
-//! Decides when another anchor or zone of an account takes effect. The node that is asked decides,
-//! and adds records to the change. So applying it reads neither a counter nor a clock.
+//! Decides when a change to an account's calendar windows takes effect.
 //!
-//! | the account has used | its new windows begin |
+//! An account's anchor (its billing day) and time zone determine the window boundaries. Moving the
+//! boundaries immediately could grant a second quota and produce overlapping totals. A change is
+//! therefore accompanied by a *transition*, an account record that preserves the end of the last
+//! used window. For example, if the billing day moves from the 1st to the 15th on 10 May, a used
+//! window still runs until 1 June.
+//!
+//! | the account has used | the new windows begin |
 //! | --- | --- |
-//! | the running window | at the end of that |
-//! | only earlier windows | at once, but not before the end of the last one that it has used |
-//! | nothing | at once, and no record is needed |
+//! | the current window | when the current window ends |
+//! | only earlier windows | immediately, but not before the end of the last used window |
+//! | nothing | immediately, and no record is needed |
 //!
-//! An account's *anchor* and time *zone* say when its calendar windows begin. Moving them at once
-//! could give it a second quota. A *transition* is the record that prevents that: if the billing
-//! day moves from the 1st to the 15th on 10 May, a used window still runs until 1 June.
+//! The node that receives the change plans the transitions, so applying the change reads neither a
+//! counter nor a clock.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeSet, HashSet};
@@ -27,20 +31,20 @@ use crate::{Core, LoadedPolicy};
 
 use super::growth::Growth;
 
-/// The records that the changes of some rows need.
+/// The transition records that a list of changes needs.
 #[derive(Default)]
 pub(super) struct Transitions {
-    /// Each change with its weight. These changes must be in force no later than the rows.
+    /// The changes with their weights. They must take effect no later than the rows.
     pub(super) changes: Vec<(OperatorChange, usize)>,
     pub(super) growth: Growth,
-    /// For people, when changes take effect. Each has the index of its change.
+    /// Messages that say when a change takes effect, each with the change's index.
     pub(super) notes: Vec<(usize, String)>,
-    /// The names and hashes of the records.
+    /// The attribute and hash of each planned record, for deduplication.
     recorded: HashSet<(Box<str>, Box<[u8]>)>,
 }
 
 impl Transitions {
-    /// Finds the transitions for changes that are not made yet.
+    /// Plans the transitions for `changes`, which must not have been applied yet.
     pub(super) fn plan(
         core: &Core,
         loaded: &LoadedPolicy,
@@ -121,7 +125,7 @@ fn effective_time_text(running: Boundaries, used_until: u32) -> String {
     format!("at {}, when the running window ends", format_time(ends_at))
 }
 
-/// What a change does to an attribute of an account, and in which API.
+/// Returns the API and the attribute change, if `change` sets or removes an account attribute.
 fn attribute_change<'a>(
     change: &'a OperatorChange,
     identities: &'a Identities,
@@ -142,20 +146,18 @@ fn attribute_change<'a>(
     }
 }
 
-/// What this node knows about the usage of accounts.
+/// A view of which windows accounts have used. Expensive scans run at most once.
 struct PastUsage<'a> {
     core: &'a Core,
     identities: &'a Identities,
     changes: &'a [(OperatorChange, usize)],
     now: Now,
-    /// The accounts to which the changes give their first identity, each after its API.
     new_accounts: OnceCell<HashSet<(&'a str, &'a [u8])>>,
-    /// The series that have some total.
     used_series: OnceCell<BTreeSet<SeriesId>>,
 }
 
 impl<'a> PastUsage<'a> {
-    /// The end of the last window that an account has used or may have used, in seconds.
+    /// Returns the end, in Unix seconds, of the last window that the account has or may have used.
     fn last_used_window_end(
         &self,
         running: &CurrentWindow,
@@ -163,6 +165,8 @@ impl<'a> PastUsage<'a> {
         account: &'a [u8],
     ) -> Option<u32> {
         let window = running.boundaries();
+        // Counters that cannot be looked up by account are assumed to be used, unless the account
+        // is new.
         if running.unreadable.iter().any(|limit| self.has_any_usage(*limit))
             && !self.new_accounts.get_or_init(|| self.find_new_accounts()).contains(&(api, account))
         {
@@ -173,6 +177,7 @@ impl<'a> PastUsage<'a> {
         ends.chain(running.previous_end()).max()
     }
 
+    /// Returns the end of the last window that one counter used.
     fn key_window_end(&self, charge: &Charge, running: Boundaries) -> Option<u32> {
         let reading = self.core.read_counter(*charge, self.now);
         let is_held = self.core.state.reservations().is_held(charge.key);
@@ -180,7 +185,7 @@ impl<'a> PastUsage<'a> {
             return Some(running.ends_at);
         }
 
-        // A total outlasts a reset, and the end of its window.
+        // A total outlives both a reset and the end of its window.
         let state = &self.core.state;
         let page = state.totals().page(page_of(charge.key));
         let last = page.and_then(|page| Some(page.get(&charge.key)?.totals.last()?.window.ends_at));
@@ -203,6 +208,7 @@ impl<'a> PastUsage<'a> {
         used
     }
 
+    /// Returns the API and name of each account that gets its first identity from these changes.
     fn find_new_accounts(&self) -> HashSet<(&'a str, &'a [u8])> {
         let mut accounts = HashSet::new();
         for (change, _) in self.changes {
@@ -213,7 +219,7 @@ impl<'a> PastUsage<'a> {
             }
         }
 
-        // Nothing leads from an account to its identities, so all are read.
+        // There is no index from accounts to identities, so scan them all.
         for identity_index in self.identities.identity_indexes() {
             if accounts.is_empty() || is_account_record(&identity_index.attribute) {
                 continue;

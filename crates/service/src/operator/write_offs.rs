@@ -1,9 +1,8 @@
-//! Write-offs as operators see them and forgive them. A single node has those of the cluster from
-//! whose backup it was restored.
+//! Inspects and forgives write-offs.
 //!
-//! A *write-off* counts as spent what a lost node may have admitted [from memory] without a flush.
-//!
-//! [from memory]: tollkeeper_engine::shares
+//! A *write-off* counts as spent the units that a lost node may have admitted from its quota share
+//! without replicating them. A standalone node has write-offs only if it was restored from a
+//! cluster's backup.
 
 use tollkeeper_engine::batch::{Command, CommandBatch, CommandDetails, SubmitError};
 use tollkeeper_engine::charge::{Charge, LimitId};
@@ -15,29 +14,24 @@ use crate::{Core, SnapshotFailure};
 
 use super::snapshots::Snapshots;
 
-/// The most characters of an unknown name that an error repeats.
+/// An unknown name is truncated to this length in the error.
 const NAME_CHARS_MAX: usize = 128;
 
-/// Why write-offs were not forgiven.
 #[derive(Debug, thiserror::Error)]
 pub enum ForgiveError {
-    /// Caller: the policy has no such limit.
     #[error("there is no limit `{name}`: {help}")]
     NoLimit {
-        /// What was asked for.
         name: String,
-        /// What to write instead.
         help: String,
     },
-    /// Operator: the cluster has not decided, or a member is older.
+    /// The cluster did not confirm the command, or a member does not support it.
     #[error("{}", .0.describe())]
     Undecided(SubmitError),
-    /// Operator: a single node could not save the result.
     #[error("they are forgiven, but a restart would undo that: {0}; run `tollkeeper snapshot now`")]
     NotSaved(SnapshotFailure),
 }
 
-/// Reads write-offs and *forgives* them, so that they no longer count.
+/// A handle for inspecting and forgiving write-offs.
 #[derive(Clone, Copy)]
 pub struct WriteOffs<'a> {
     pub(super) core: &'a Core,
@@ -45,8 +39,8 @@ pub struct WriteOffs<'a> {
 }
 
 impl WriteOffs<'_> {
-    /// The units that a counter counts as spent because of write-offs. What a bucket has paid
-    /// already cannot be told from its other use.
+    /// Returns the units that count as spent on the counter of `charge` because of write-offs.
+    /// Excludes units that a bucket has already paid, which are indistinguishable from other usage.
     pub fn written_off_units(self, charge: &Charge, now: Now) -> u64 {
         self.core
             .state
@@ -55,11 +49,8 @@ impl WriteOffs<'_> {
             .unwrap_or_default()
     }
 
-    /// Forgives all customers the write-offs of a limit, which is named `API.LIMIT`. Returns how
-    /// many there were, in the window that had the most.
-    ///
-    /// # Errors
-    /// See [`ForgiveError`].
+    /// Forgives the write-offs of the limit `name` (`API.LIMIT`) for all customers. Returns the
+    /// number of write-offs in the window that had the most.
     pub async fn forgive(self, name: &str) -> Result<usize, ForgiveError> {
         let (policy_version, windows) = self.limit_windows(name)?;
         let count = windows
@@ -77,7 +68,7 @@ impl WriteOffs<'_> {
         };
 
         match self.core.log() {
-            // Shares have no bound while a member of the cluster runs an older release.
+            // Shares have no bound while a member runs an older release.
             Some(_) if self.core.state.outstanding_shares().bound().is_none() => {
                 return Err(ForgiveError::Undecided(SubmitError::UnsupportedByMember));
             }
@@ -105,7 +96,7 @@ impl WriteOffs<'_> {
         Ok(count.unwrap_or_default())
     }
 
-    /// The version of the policy in force, and the numbers of all windows of one of its limits.
+    /// Returns the policy's log version and the id of each window of the limit `name`.
     fn limit_windows(self, name: &str) -> Result<(u64, Vec<LimitId>), ForgiveError> {
         let policy = &self.core.loaded().policy;
         let names: Vec<String> =

@@ -1,9 +1,8 @@
-//! Grants and revokes prepaid [credits].
+//! Previews and submits grants, revocations and deletions of prepaid credits.
 //!
-//! The node that is asked first rehearses the orders on a copy of their balances, which shows what
-//! is wrong and how much memory they need. Applying them never fails for lack of memory.
-//!
-//! [credits]: tollkeeper_engine::billing::credits
+//! The node that receives the changes first does a dry run on a copy of the affected balances,
+//! which finds errors and measures the memory needed. Applying the changes never fails for lack of
+//! memory.
 
 use std::time::Duration;
 
@@ -23,32 +22,31 @@ use crate::operator::records::{ChangeError, InvalidChange};
 use crate::operator::submit::{RowsError, Submitter};
 use crate::{Core, GatedChange};
 
-/// A change takes no more orders once their [sizes](CreditChange::bytes_max) add up to this. They are
-/// smaller on disk.
+/// The size at which a list of credit changes is split into another operator change, as measured by
+/// [`CreditChange::bytes_max`]. The size on disk is smaller.
 const CHANGE_BYTES: u64 = 192 << 10;
 
-/// While too many orders are in no snapshot yet, further ones wait in pauses of this length.
 const SNAPSHOT_PAUSE: Duration = Duration::from_millis(50);
 
+/// Limits the wait for snapshots to five minutes.
 const SNAPSHOT_PAUSES_MAX: usize = 6000;
 
-/// The most balances that one order gives up, since checks wait meanwhile.
+/// The maximum number of balances that one change deletes. Checks wait during a deletion.
 const DELETED_BALANCES_MAX: usize = 250;
 
-/// What orders would do.
+/// The predicted results of a list of credit changes. Each vector has one element per change.
 #[derive(Clone, Debug, Default)]
 pub struct CreditDryRun {
-    /// The outcome of each order.
     pub outcomes: Vec<Result<CreditChangeOutcome, CreditChangeError>>,
-    /// For each order, whether its id is new.
+    /// Whether the change's grant id was previously unknown.
     pub are_new: Vec<bool>,
-    /// For each order, whether it changes what is stored under its id.
+    /// Whether the change would modify the ledger.
     pub are_changes: Vec<bool>,
-    /// The most memory that the orders add.
+    /// An upper bound on the additional memory that the changes would use.
     pub bytes: u64,
 }
 
-/// Rehearses, admits and places [`CreditChange`]s for prepaid credits.
+/// A handle for changing prepaid credits.
 #[derive(Clone, Copy)]
 pub struct CreditSubmitter<'a> {
     pub(in crate::operator) core: &'a Core,
@@ -58,10 +56,8 @@ pub struct CreditSubmitter<'a> {
 }
 
 impl CreditSubmitter<'_> {
-    /// Waits until this node has every order and charge that its cluster has answered.
-    ///
-    /// # Errors
-    /// A member does not know credits, or the cluster did not decide.
+    /// Waits until this node has applied every committed change. Fails if a member does not support
+    /// credits.
     pub async fn read_barrier(self) -> Result<(), RowsError> {
         if let Some(obstacle) = self.core.peers().upgrade_blocker(GatedChange::Credits) {
             return Err(InvalidChange::CreditsNeedUpgrade { obstacle }.into());
@@ -69,10 +65,7 @@ impl CreditSubmitter<'_> {
         self.submitter.read_barrier().await
     }
 
-    /// Tests whether all members can apply these orders.
-    ///
-    /// # Errors
-    /// A member runs a release that cannot read one of them.
+    /// Fails if a change needs format 7 and a member does not support that format.
     pub fn check_members_support(self, credit_changes: &[CreditChange]) -> Result<(), RowsError> {
         if !self.core.state.are_holds_enabled()
             && credit_changes.iter().any(CreditChange::needs_format_7)
@@ -82,7 +75,7 @@ impl CreditSubmitter<'_> {
         Ok(())
     }
 
-    /// Says what orders would do, one after the other. Changes nothing.
+    /// Applies `credit_changes` to a copy of the affected balances, and returns the results.
     pub fn dry_run(self, credit_changes: &[CreditChange]) -> CreditDryRun {
         let mut touched = SavedCredits::default();
         for credit_change in credit_changes {
@@ -108,6 +101,8 @@ impl CreditSubmitter<'_> {
             let known = copy.find(credit_change.series(), grant_id(credit_change));
             let outcome = copy.apply(credit_change, now);
             let is_change = match outcome {
+                // Revoking an unknown id modifies the ledger only if the revocation is not recorded
+                // yet.
                 Ok(CreditChangeOutcome::UnknownId) => {
                     copy.find(credit_change.series(), grant_id(credit_change)) != known
                 }
@@ -121,8 +116,9 @@ impl CreditSubmitter<'_> {
         CreditDryRun { bytes: copy.bytes().saturating_sub(before), ..dry_run }
     }
 
-    /// The orders that drop all balances of a limit, each for a change of its own. It reads all
-    /// balances.
+    /// Returns the changes that delete all balances of `series`. Submit each one separately.
+    ///
+    /// A large deletion is split if all members support that, which takes a scan of all balances.
     pub fn deletion_changes(self, series: SeriesId) -> Vec<CreditChange> {
         let balances = self.core.state.credits().balances();
         if balances.iter().nth(DELETED_BALANCES_MAX).is_none()
@@ -136,10 +132,7 @@ impl CreditSubmitter<'_> {
             .collect()
     }
 
-    /// Tests whether the balances may grow by `bytes`.
-    ///
-    /// # Errors
-    /// There is no memory for `bytes` more.
+    /// Checks that the memory budget has `bytes` left for grants.
     pub fn admit(self, bytes: u64) -> Result<(), ChangeError> {
         self.memory.check_record_capacity(OperatorRecord::Grant, bytes).map_err(|_| {
             let setting = self.memory.stats().setting();
@@ -147,10 +140,10 @@ impl CreditSubmitter<'_> {
         })
     }
 
-    /// Performs orders that are rehearsed and admitted, and waits until they are on disk.
+    /// Applies `changes` in order, and returns one outcome for each once they are durable. The
+    /// caller must have called [`Self::dry_run`] and [`Self::admit`].
     ///
-    /// # Errors
-    /// Some orders may be in force despite an error. It is safe to send them again.
+    /// After an error, some of the changes may have been applied. Retrying is safe.
     pub async fn submit(
         self,
         by: Author,
@@ -171,6 +164,7 @@ impl CreditSubmitter<'_> {
         Ok(outcomes)
     }
 
+    /// Applies backpressure while too many saved changes are not yet covered by a snapshot.
     async fn wait_for_snapshots(self) -> Result<(), ChangeError> {
         for _ in 0..SNAPSHOT_PAUSES_MAX {
             if !self.change_queue.waits_for_snapshots() {
@@ -182,7 +176,8 @@ impl CreditSubmitter<'_> {
     }
 }
 
-/// Divides orders into changes. An imported grant stays with its revocation, so that it never pays.
+/// Splits `credit_changes` into chunks of about `CHANGE_BYTES`. An imported grant stays in the same
+/// chunk as its revocation, so that it can never be spent.
 fn split_into_changes(credit_changes: Vec<CreditChange>) -> Vec<Vec<CreditChange>> {
     let mut changes = Vec::new();
     let mut change: Vec<CreditChange> = Vec::new();

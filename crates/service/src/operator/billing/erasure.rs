@@ -1,8 +1,6 @@
-//! Removes a customer's [totals], and the names in them and in the customer's balances.
+//! Erases a customer's usage totals, and removes the customer's name from prepaid balances.
 //!
 //! A total is *final* once it can be billed, and *open* until then.
-//!
-//! [totals]: tollkeeper_engine::billing::totals
 
 use tollkeeper_engine::batch::{Command, CommandBatch, CommandDetails, SubmitError};
 use tollkeeper_engine::billing::totals::{EVENTS_BYTES_MAX, PAGES, TotalsEvent, page_of};
@@ -12,36 +10,32 @@ use crate::observe::denial_spans::CustomerFilter;
 use crate::operator::snapshots::Snapshots;
 use crate::{Core, SnapshotFailure};
 
-/// Why totals were not erased.
 #[derive(Debug, thiserror::Error)]
 pub enum EraseError {
-    /// Operator: the cluster has not decided.
+    /// The log did not confirm a step. Some totals may have been erased.
     #[error("{}", .0.describe())]
     Undecided(SubmitError),
-    /// Caller: the customer has totals that nobody can have billed yet.
     #[error("{0} units are not final yet, so nothing was erased")]
     NotFinal(u64),
-    /// Caller: a settlement would make a total that has no name.
+    /// Settling the reservation would create a total without a name.
     #[error("a reservation can still be settled, so nothing was erased")]
     HasOpenHolds,
-    /// Operator: the totals are gone from memory, but the snapshots still have them.
     #[error("the totals are erased, but a restart would bring them back: {0}")]
     NotSaved(SnapshotFailure),
 }
 
-/// The totals of a customer who is erased.
+/// A summary of what was erased.
 #[derive(Debug, Default)]
 pub struct ErasedTotals {
-    /// How many totals the customer had.
     pub totals: usize,
-    /// The units of the totals that were not final. A refund counts by its size.
+    /// Units in totals that were not final. A refund counts by its absolute value.
     pub open_units: u64,
-    /// How many balances have lost the name. `None`: a member of the cluster cannot do that yet.
+    /// The number of balances whose name was removed. `None` if a member does not support that.
     pub balances: Option<usize>,
     keys: Vec<Key>,
 }
 
-/// Erases a customer from the totals, in memory and in the snapshots.
+/// A handle for erasing a customer's billing data.
 #[derive(Clone, Copy)]
 pub struct Eraser<'a> {
     pub(in crate::operator) core: &'a Core,
@@ -49,18 +43,17 @@ pub struct Eraser<'a> {
 }
 
 impl Eraser<'_> {
-    /// Erases the totals that a customer has in an API.
+    /// Erases the totals of the customers of `api` that match `filter`.
     ///
-    /// # Errors
-    /// See [`EraseError`].
+    /// With `only_if_final`, erases nothing if any of their units may still change.
     pub async fn erase_totals(
         self,
         api: &str,
         filter: &CustomerFilter,
         only_if_final: bool,
     ) -> Result<ErasedTotals, EraseError> {
+        // An empty command acts as a read barrier. A lagging node would miss the latest totals.
         if self.core.state.totals().is_in_use() {
-            // A node that lags would miss the customer's latest totals.
             self.apply_events(Vec::new()).await?;
         }
 
@@ -74,7 +67,7 @@ impl Eraser<'_> {
             return Err(EraseError::HasOpenHolds);
         }
 
-        // Each note takes one byte for its kind, and a key.
+        // Each event is a one-byte tag and a key.
         for keys in erased.keys.chunks(EVENTS_BYTES_MAX / (1 + size_of::<Key>())) {
             let mut events = Vec::new();
             for key in keys {
@@ -84,7 +77,7 @@ impl Eraser<'_> {
         }
 
         if !erased.keys.is_empty() && !self.core.is_in_cluster() {
-            // Two snapshots are kept, and both have the customer's name.
+            // Two snapshots are retained, and both contain the customer's name.
             self.save_erasure().await?;
             self.save_erasure().await?;
         }
@@ -128,11 +121,12 @@ impl Eraser<'_> {
             }
             tokio::task::yield_now().await;
         }
-        // Holds begin once all members know data format 7, so this tests for older members.
+        // Holds are enabled once all members support format 7.
         erased.balances = self.core.state.are_holds_enabled().then_some(own_balances);
         erased
     }
 
+    /// Applies encoded `TotalsEvent`s, through the log in a cluster.
     async fn apply_events(self, events: Vec<u8>) -> Result<(), EraseError> {
         let batch =
             CommandBatch::for_store(Command::TotalsEvents { bytes: events.len() as u32 }, events);
@@ -154,6 +148,7 @@ impl Eraser<'_> {
             .map_err(EraseError::Undecided)
     }
 
+    /// Takes a snapshot, if snapshots are enabled.
     async fn save_erasure(self) -> Result<(), EraseError> {
         let Some(saved) = self.snapshots.request() else { return Ok(()) };
         saved

@@ -1,8 +1,8 @@
-//! Chooses the node that tells the webhook of a low balance.
+//! Buffers low-balance events until they are sent as webhook events.
 //!
-//! A *fall* is the moment at which a balance becomes low. Every replica finds the same falls, and
-//! the leader sends them. Followers keep theirs for a while, in case the leader dies before it has
-//! sent them.
+//! Every replica produces the same events, but only the leader sends them. A follower retains its
+//! events briefly, in case it becomes the leader before they were sent. An event can thus be sent
+//! twice, and has the same id each time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -13,31 +13,32 @@ use tollkeeper_engine::key::KeySpace;
 
 use crate::{Core, lock};
 
-/// How long a follower keeps a fall, in seconds.
+/// How long a follower retains an event.
 const RETENTION_SECS: u32 = 30;
 
-/// The falls that this node has not sent. Its lock comes after that of the credits.
+/// The events that this node has not sent. Lock order: the credits come before this queue.
 #[derive(Default)]
 pub(in crate::operator) struct LowBalanceSendQueue(Mutex<UnsentEvents>);
 
 #[derive(Default)]
 struct UnsentEvents {
+    /// Oldest first.
     events: VecDeque<LowBalanceEvent>,
-    /// How many of the first falls this node has had as the leader. The followers may have
-    /// forgotten them, so it sends them also after it has lost the lead.
+    /// The number of events at the front that this node saw as the leader. It sends these even
+    /// after losing leadership, because followers may have discarded them.
     seen_as_leader: usize,
-    /// How many falls were lost for lack of room since this count was last taken.
+    /// Events lost to a full queue since the last drain.
     dropped: u64,
 }
 
 impl LowBalanceSendQueue {
-    /// Takes the falls that the credits have found.
+    /// Moves the ledger's new events into this queue.
     pub(in crate::operator) fn collect(&self, credits: &mut Credits) {
         self.add(credits.drain_low_balance_events(), credits.low_balance_capacity());
     }
 
-    /// Takes only the falls of balances that are still low. In an import, a customer's first grant
-    /// may be used up and the next one unused.
+    /// Like `collect`, but discards events whose balance is above its threshold in `levels` again.
+    /// In an import, an exhausted grant may be followed by an unused one.
     pub(in crate::operator) fn collect_still_low(
         &self,
         credits: &mut Credits,
@@ -55,6 +56,7 @@ impl LowBalanceSendQueue {
         self.add(events, credits.low_balance_capacity());
     }
 
+    /// Appends `events`, and evicts the oldest events beyond `capacity`.
     fn add(&self, events: LowBalanceQueue, capacity: usize) {
         let mut unsent = lock(&self.0);
         unsent.events.extend(events.events);
@@ -65,7 +67,7 @@ impl LowBalanceSendQueue {
     }
 }
 
-/// Hands out the falls for which this node must send notices.
+/// A handle for draining low-balance events.
 #[derive(Clone, Copy)]
 pub struct LowBalances<'a> {
     pub(in crate::operator) core: &'a Core,
@@ -73,8 +75,8 @@ pub struct LowBalances<'a> {
 }
 
 impl LowBalances<'_> {
-    /// Takes up to `count_max` falls for which this node must send notices. Every node must call it
-    /// often.
+    /// Removes and returns up to `count_max` events that this node must send. Every node, including
+    /// followers, must call this frequently.
     pub fn drain(self, count_max: usize) -> LowBalanceQueue {
         self.queue.collect(&mut self.core.state.credits());
         if !self.core.peers().is_in_contact() {
@@ -103,7 +105,8 @@ impl LowBalances<'_> {
         LowBalanceQueue { events: all, dropped: if is_follower { 0 } else { dropped } }
     }
 
-    /// The id of a fall's notice. It is the same at all nodes, and does not show the key.
+    /// Returns an id for deduplicating `event`. The id is the same on every node and does not
+    /// reveal the key.
     pub fn event_id(self, event: &LowBalanceEvent) -> u128 {
         let ids = KeySpace::derive(self.core.state.seed(), [&b"low balance"[..]]);
         let [high, low] = event.key.to_words();

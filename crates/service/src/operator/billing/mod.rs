@@ -1,5 +1,4 @@
-//! The billing operations of operators: granting prepaid credits, reporting low balances,
-//! protecting balances from policy changes, and erasing a customer's totals.
+//! Control-plane operations on prepaid credits and usage totals.
 
 pub(crate) mod credits;
 

@@ -1,12 +1,9 @@
-//! Keeps a new policy from leaving prepaid balances without a limit.
-//!
-//! For example, customers have bought credits for `shop.tokens`, and the next policy lacks that
-//! limit. Nobody could spend those [credits](tollkeeper_engine::billing::credits), so the policy is refused.
+//! Rejects a policy that lacks the limit of an existing prepaid balance, because the customer could
+//! no longer spend those credits.
 
 use tollkeeper_engine::state::State;
 use tollkeeper_policy::Policy;
 
-/// Operator: a policy has no limit for some balances.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the policy would orphan the prepaid balances of `{api}.{limit}` ({customers} in all). Keep \
@@ -20,10 +17,7 @@ pub struct OrphanedBalances {
     customers: u64,
 }
 
-/// Checks that a policy has a prepaid limit for every balance.
-///
-/// # Errors
-/// The first limit that it lacks.
+/// Fails if a balance belongs to no prepaid limit of `policy`.
 pub fn check_balances(state: &State, policy: &Policy) -> Result<(), OrphanedBalances> {
     let prepaid = policy.prepaid_by_series();
     let counts = state.credits().customers().clone();
@@ -31,8 +25,8 @@ pub fn check_balances(state: &State, policy: &Policy) -> Result<(), OrphanedBala
         return Ok(());
     };
 
-    // The names of the API and the limit are saved with the totals. After a crash they can be
-    // missing, if no snapshot had them yet. The message then has the placeholder `API.OLD`.
+    // The names are stored with the totals, and can be missing after a crash if no snapshot had
+    // them. The message then shows the placeholder `API.OLD`.
     let head = state.totals().lock_head();
     let series = head.series.get(&id);
     let api = series.map_or("API", |series| series.api.as_str());

@@ -1,10 +1,7 @@
-//! The changes that [rows] about overrides need.
+//! Plans the rows that set and remove overrides.
 //!
-//! One limit and key can have an override in each of several *layers*. Layer 0 is the ordinary one,
-//! and higher layers are *on top*. A *subject* is an API with a key, whatever the limit. A
-//! *respelled* override has the same key in another spelling.
-//!
-//! [rows]: crate::Row
+//! Overrides for one limit and key form a stack of *layers*. Layer 0 is the base, and higher layers
+//! hold stacked overrides (`--on-top`). The override that was set last takes precedence.
 
 use tollkeeper_engine::time::SECOND;
 use tollkeeper_policy::maxima::LAYERS_MAX;
@@ -17,8 +14,7 @@ use crate::operator::record_rules::{check_override, check_size};
 use super::{LayerSelector, PlanMode, RowEffect, RowError, RowPlan, RowReport};
 
 impl RowPlan<'_> {
-    /// The overrides of the limit and the key of a record that have not ended when it is made, the
-    /// latest last.
+    /// Returns the unexpired overrides for the limit and key of `record`, oldest first.
     fn active_layers(&self, record: &OverrideRecord) -> Vec<StoredOverride> {
         let index = self.loaded.overrides();
         let id = override_id(&record.api, &record.limit, record.key.as_deref());
@@ -63,13 +59,14 @@ impl RowPlan<'_> {
         {
             match layer_selector {
                 LayerSelector::All => self.push_removal(record, &author),
-                // The later of two overrides counts, so those on top are set again.
+                // Set the stacked overrides again, so that they keep their precedence over the new
+                // base.
                 LayerSelector::Own
                     if is_lowest
                         && self.overrides.contains(&id)
                         && !self.overrides.contains(&record.id()) =>
                 {
-                    // An override that no longer fits the policy cannot be set again.
+                    // An override that no longer matches the policy cannot be set again.
                     if let Ok(counters) = record.counter_count(policy) {
                         self.push(OperatorChange::SetOverride(record), counters);
                     }
@@ -88,8 +85,8 @@ impl RowPlan<'_> {
         let respelled: Vec<_> =
             index.noncanonical_aliases(id).map(|stored| stored.record).collect();
 
-        // The later of two overrides of one counter wins. So once one of a subject is set, those
-        // after it are set again.
+        // Of two overrides for one counter, the later wins. So once one override for this API and
+        // key is set, those after it must be set again.
         let subject = override_id(&record.api, "", record.key.as_deref());
         let keeps_position = !self.subjects.contains(&subject);
         let effect = match &before {
@@ -138,7 +135,7 @@ impl RowPlan<'_> {
         match layer_selector {
             LayerSelector::Own => on_top.clear(),
             LayerSelector::All => {}
-            // If there is none, this names a free layer, and nothing is removed.
+            // If nothing is stacked, this selects an empty layer and removes nothing.
             LayerSelector::Top => {
                 named.layer = on_top.drain(..).next_back().map_or(1, |stored| stored.record.layer)
             }
@@ -173,7 +170,8 @@ impl RowPlan<'_> {
     }
 }
 
-/// Whether two overrides of one limit and key say the same. Lists show times to the second.
+/// Returns whether two overrides for one limit and key are equivalent. Expiry times are compared in
+/// whole seconds, as listings show them.
 fn is_same(a: &OverrideRecord, b: &OverrideRecord) -> bool {
     let until = |record: &OverrideRecord| record.until.map(|until| until.as_nanos() / SECOND);
     a.quota == b.quota && a.mode == b.mode && until(a) == until(b) && a.reason == b.reason

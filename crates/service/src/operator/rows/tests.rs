@@ -1,4 +1,4 @@
-//! Rows, from their check to the quotas that requests get.
+//! Tests of planning and applying rows, singly and in bulk.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! An account uses its plan while its billing day and zone change, beside a plain model.
+//! Tests, against a simple model, that an account's calendar windows stay contiguous and never
+//! overlap when its billing day or time zone changes.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
