@@ -1,31 +1,27 @@
-//! Forwards this node's [proposals] to the leader. On the leader, it puts proposals into log
-//! entries.
+//! Turns proposals into Raft log entries.
 //!
-//! Each node runs one batcher, as one task. What it does depends on the node's role:
+//! An entry costs an fsync and a round of messages, so one entry per request would be too slow. A
+//! fixed batching interval would add latency on an idle node. The leader instead proposes at once
+//! if no entry is in flight. Proposals that arrive meanwhile share the next entry, so entries grow
+//! with the load. `BatchDelay` decides when the next entry need not wait for the previous one.
+//!
+//! Every node runs one batcher task, whose work depends on the node's role:
 //!
 //! | role | what the batcher does |
 //! | --- | --- |
-//! | leader with a majority | takes its own proposals and forwarded ones, and proposes entries |
-//! | leader without a majority | proposes nothing, and takes its own proposals back |
-//! | follower | forwards its proposals to the leader |
-//! | no leader known | keeps its proposals |
+//! | leader with a quorum | merges local and forwarded proposals into entries |
+//! | leader without a quorum | proposes nothing, and returns local proposals to `Proposals` |
+//! | follower | forwards local proposals to the leader |
+//! | no known leader | leaves local proposals waiting |
 //!
-//! The leader proposes at once if no entry is on its way. What arrives meanwhile goes into the next
-//! entry, so entries grow with the load. `pace` says when the next entry need not wait.
+//! The leader makes every choice that replicas could not make deterministically, and writes the
+//! result into the entry: the timestamp, the apply version, which commands to refuse for lack of
+//! memory, and the effects of Redis commands. When only time has to advance, the leader proposes a
+//! *fence*, an entry that carries nothing else. The batcher never delivers outcomes. The origin
+//! node learns them by applying the entry.
 //!
-//! Proposals *gather* while they wait for others to go into the same entry.
-//!
-//! The leader gives each entry its [stamp] and its [rules], and proposes [fences] when only the
-//! time has to move on. Requests of Redis clients go into the log as [records] of their effects.
-//! Offers and the backlog belong to [early replies]. A variable named `raw` has the [raw time].
-//!
-//! [proposals]: crate::Proposals
-//! [fences]: crate::entry::Action::Fence
-//! [rules]: crate::versions
-//! [raw time]: crate::Clocks::raw
-//! [stamp]: crate::batcher::clock
-//! [records]: tollkeeper_engine::store::effects::Record
-//! [early replies]: crate::early
+//! Early reply permits and the backlog are explained in the `early` module. A variable named `raw`
+//! is a reading of this node's raw monotonic clock, in nanoseconds.
 
 mod clock;
 
@@ -79,40 +75,42 @@ pub(crate) use forwarding::forwarded_batches;
 
 pub use inbox::Inbox;
 
-/// The most entries that a leader has proposed and not applied. With two, the disk and the network
-/// always have work. More would make entries smaller, and each entry has a high fixed cost.
+/// The maximum number of entries that are proposed but not yet applied.
+///
+/// Two are enough to keep the disk and the network busy. Allowing many more would make entries
+/// smaller, and each entry has a high fixed cost.
 const UNAPPLIED_MAX: usize = 3;
 
-/// A leader with this many callers in its queue takes no more. One full inbox may come on top.
+/// The leader stops accepting proposals once its queue represents this many callers. The queue can
+/// exceed this by one full inbox.
 const QUEUE_MAX: usize = 16_384;
 
-/// The most bytes of one frame of forwarded proposals.
+/// The maximum size of a frame of forwarded proposals.
 const FRAME_BYTES_MAX: usize = 900 << 10;
-/// An upper bound on the bytes that a frame adds to one proposal.
+/// An upper bound on the framing overhead of one forwarded proposal.
 const FRAMING_BYTES_MAX: usize = 64;
 
-/// How often the batcher looks for changes that nobody notifies it of: deadlines and the node's
-/// role. An idle one looks at each [slow tick](Tick::slow).
+/// How often the batcher polls for changes that do not wake it: deadlines and the node's role. An
+/// idle batcher polls at each [slow tick](Tick::slow) instead.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a leader waits before it proposes an entry again that Raft did not append.
+/// How long to wait before retrying an entry that Raft did not append.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
 
-/// This node's role, as far as the batcher needs to know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
-    /// The leader of this term. It has applied an entry of its own term, so it has applied all
-    /// earlier entries too.
+    /// This node leads and has a quorum. It has applied an entry of its own term, and therefore all
+    /// earlier entries.
     Leader(LeaderId),
-    /// A leader that has not applied an entry of its own term yet, or that no majority answers.
+    /// This node leads, but has no quorum or has not yet applied an entry of its own term.
     UnreadyLeader,
-    /// A follower of this leader, in this term.
+    /// This node is in contact with the leader.
     Follower { leader: NodeId, term: u64 },
-    /// The node knows no leader, or does not hear from it.
+    /// This node knows no leader, or has lost contact with it.
     NoLeader,
 }
 
-/// Forwards proposals, or proposes entries. The page of this module has a table of when.
+/// The task that proposes this node's proposals, or forwards them to the leader.
 pub struct Batcher<SM: RaftStateMachine<TypeConfig>> {
     raft: Raft<TypeConfig, SM>,
     proposals: Arc<Proposals>,
@@ -122,37 +120,33 @@ pub struct Batcher<SM: RaftStateMachine<TypeConfig>> {
     clocks: Arc<dyn Clocks>,
     stats: Arc<NodeStats>,
     early_replies: Option<Arc<EarlyReplies>>,
-    /// Set while this node leads. It stays while the leader has no majority, because the leader may
-    /// go on in the same term.
+    /// `None` on a follower, and on a new leader that is still waiting for clock reports. Kept when
+    /// the leader loses its quorum, because it may resume in the same term.
     leader_state: Option<LeaderState>,
-    /// The last election that this node has won.
     last_election: Election,
-    /// Set while this node forwards to a leader.
     forwarding: Option<ForwardingState>,
 }
 
-/// Raft takes no more entries, so the batcher ends.
 struct RaftStopped;
 
-/// An election that this node has won.
+/// The last election that this node won.
 #[derive(Default)]
 struct Election {
     term: u64,
-    /// The raw time at which the node was first ready to lead in that term.
+    /// When this node first became a ready leader in `term`, on the raw clock.
     ready_at: u64,
 }
 
-/// How far this node has forwarded its proposals to one leader.
+/// A follower's position in the stream of proposals to one leader in one term.
 #[derive(Clone, Copy)]
 struct ForwardingState {
     leader: NodeId,
     term: u64,
-    /// The highest sequence number sent to this leader over the present connection; 0 if none was.
+    /// The highest sequence number sent over the current connection, or 0.
     last_sequence: u64,
 }
 
 impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
-    /// A batcher for the node that has these proposals.
     pub fn new(
         raft: Raft<TypeConfig, SM>,
         proposals: Arc<Proposals>,
@@ -196,19 +190,19 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                     false
                 }
             };
-            // Another branch may have won, although an entry has ended too.
+            // An entry may have completed even if another branch won the select.
             let _ = poll_fn(|context| Poll::Ready(self.poll_in_flight(context))).await;
             let role = self.role();
             let raw = self.clocks.raw();
 
-            // An idle batcher may not have noted yet that its leader is gone.
+            // An idle batcher may not yet have told `Proposals` that the leader is gone.
             if is_timer_due || (is_idle && role == Role::NoLeader) {
                 self.proposals.expire(self.has_leader_for_proposals(role));
             }
             if is_timer_due || is_idle {
                 is_idle = is_timer_due && self.is_idle(role) && log.has_capacity_for(0);
                 check_timer.as_mut().reset(match is_idle {
-                    // An offer of early replies ends after two ticks, so it must be renewed.
+                    // An early reply permit expires after two ticks, so it must be renewed.
                     true if self.early_replies.is_some() && self.leader_state.is_some() => {
                         tick.fast()
                     }
@@ -224,11 +218,12 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                     }
                 }
                 Role::Follower { leader, term } => {
-                    // This node's own leadership is over for good, because a later term has begun.
-                    // The other nodes forward their proposals again, to the new leader.
+                    // A later term has begun, so this node's own term cannot resume. The other
+                    // nodes will resend their proposals to the new leader.
                     self.leader_state = None;
                     self.inbox.drain();
-                    // With a full log, this node could not apply the entry and answer its callers.
+                    // With a full log, this node could not apply the entry to respond to its
+                    // callers.
                     if log.has_capacity_for(0) {
                         self.forward(leader, term);
                     }
@@ -249,7 +244,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         self.proposals.stop();
     }
 
-    /// Does one pass of a leader's work. `is_timer_due` says that the periodic check is due.
+    /// Runs one iteration as the leader. `is_timer_due` is true if the periodic checks should run.
     async fn lead(
         &mut self,
         leader: LeaderId,
@@ -265,8 +260,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             self.request_version_activation();
         }
 
-        // With a full log the leader takes no proposals. They soon time out, and their callers can
-        // be told that nothing was charged.
+        // With a full log, the leader accepts no proposals. They soon time out, and their callers
+        // can be told that nothing was charged.
         let mut has_more = false;
         if log.has_capacity_for(0) {
             self.fill_queue();
@@ -285,7 +280,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         Ok(())
     }
 
-    /// Whether some leader would take a new proposal of this node now.
+    /// Returns whether a leader would currently accept a new proposal from this node.
     fn has_leader_for_proposals(&self, role: Role) -> bool {
         match role {
             Role::Leader(_) => true,
@@ -294,8 +289,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         }
     }
 
-    /// The first raw time after `raw` at which proposals stop waiting for others to share their
-    /// entry.
+    /// Returns when the earliest batching delay after `raw` ends, on the raw clock.
     fn batch_delay_until(&self, raw: u64, role: Role) -> Option<u64> {
         let at_leader = self
             .leader_state
@@ -328,7 +322,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         }
     }
 
-    /// Whether nothing here needs attention before the next slow tick, unless it wakes the batcher.
+    /// Returns whether the batcher can sleep until the next slow tick, unless it is woken.
     fn is_idle(&self, role: Role) -> bool {
         let is_settled = match role {
             Role::Leader(leader) => {
@@ -353,7 +347,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             && self.links.is_up(leader)
     }
 
-    /// Begins to lead, once this node knows the time.
+    /// Sets up the leader state. Leaves it `None` if timestamps cannot be assigned yet, so that the
+    /// next iteration tries again.
     fn start_leading(&mut self, leader: LeaderId) {
         let reading = self.clocks.read();
         if self.last_election.term != leader.term {
@@ -379,16 +374,16 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         self.correct_clock();
     }
 
-    /// Asks for an entry if a reservation is due. Only entries end reservations, and there may be
-    /// none while all nodes deny from their own tables.
+    /// Requests a fence if a reservation is due to expire. Reservations expire only during apply,
+    /// and there may be no entries while all nodes deny requests from their own tables.
     fn request_fence_for_reservations(&self) {
         if self.is_reservation_due(Duration::ZERO) {
             self.stats.due.fence.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Asks for an entry once the last member is upgraded. That entry has the new rules, which
-    /// tells all nodes of the upgrade.
+    /// Requests a fence once the last member is upgraded. The fence carries the new apply version,
+    /// which activates that version on all nodes.
     fn request_version_activation(&self) {
         let common = VersionGate::new(&self.raft, &*self.links, &*self.host);
         if common.min_for_entry() > active_version(&*self.host) {
@@ -396,7 +391,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         }
     }
 
-    /// Evaluates requests of Redis clients. Returns whether it should go on soon.
+    /// Evaluates queued Redis requests. Returns true if it stopped early and should be called again
+    /// soon.
     fn evaluate(&mut self, raw: u64) -> bool {
         let Some(leader_state) = &mut self.leader_state else { return false };
         if leader_state.evaluation.is_idle() || leader_state.is_backdating {
@@ -425,7 +421,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         then.is_some_and(|then| self.host.state().reservations().is_due(then.time))
     }
 
-    /// Makes wall time follow the clocks of a majority.
+    /// Steers wall time towards the majority's clocks, and schedules an entry if one is needed.
     fn correct_clock(&mut self) {
         let Some(leader_state) =
             self.leader_state.as_mut().filter(|leader_state| !leader_state.awaits_clock)
@@ -439,8 +435,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let applied = self.proposals.applied().now;
         let raw = self.clocks.raw();
         let common = VersionGate::new(&self.raft, &*self.links, &*self.host);
-        // Every version knows a fence. The other entries need `CLOCK_APPLY_VERSION`. If windows are ahead
-        // (`applied.lead`), an entry with these rules is applied already, so all members know them.
+        // Every version can apply a fence, but the other clock entries need `CLOCK_APPLY_VERSION`.
+        // A nonzero window offset proves that an entry of that version was applied, so all members
+        // support it.
         if let Some(entry) = clock::correct(&mut leader_state.stamper, applied, &self.stats, raw)
             && (matches!(entry, Action::Fence)
                 || applied.window_offset.seconds > 0
@@ -450,13 +447,14 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         }
     }
 
-    /// Forwards this node's unsent proposals to the leader, in order.
+    /// Sends this node's unsent proposals to the leader, in order.
     ///
-    /// After a new connection or a new leader, it starts again from the first proposal: frames may
-    /// have been lost with the old connection. The leader ignores those that it has.
+    /// After a reconnect or a change of leader, starts again from the first pending proposal,
+    /// because frames may have been lost. The leader ignores duplicates.
     fn forward(&mut self, leader: NodeId, term: u64) {
-        // Pairs with `Inbox::record_reconnected`. If the link reconnects after this line, the frames
-        // below leave a gap. The leader drops them, and the next pass starts again.
+        // Pairs with the store in `Inbox::record_reconnected`. If the link reconnects after this
+        // swap, the frames below follow a gap. The leader drops them, and the next iteration
+        // resends everything.
         let is_reconnected = self.inbox.is_reconnected.swap(false, Ordering::AcqRel);
         let mut last_sequence = match self.forwarding {
             Some(to) if (to.leader, to.term) == (leader, term) && !is_reconnected => {
@@ -488,7 +486,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
             let count = frame.proposals.len() as u64;
             if !self.links.send(leader, frame.encode()) {
-                // The next pass forwards everything again.
+                // Make the next iteration resend everything.
                 self.forwarding = None;
                 return;
             }
@@ -498,20 +496,20 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         self.forwarding = Some(ForwardingState { leader, term, last_sequence });
     }
 
-    /// Moves this node's proposals, and those that other nodes forwarded, into the leader's queue.
+    /// Moves rejected, local and forwarded proposals into the leader's queue, in that order.
     fn fill_queue(&mut self) {
         let Some(leader_state) = &mut self.leader_state else { return };
         leader_state.requeue_rejected();
         let term = leader_state.leader.term;
 
-        // If the queue is full, this node's proposals stay in `Proposals` until they expire.
-        // Forwarded ones stay in the inbox, which then stops the links.
+        // A full queue applies backpressure. Local proposals stay in `Proposals` until they expire.
+        // Forwarded ones stay in the inbox, and a full inbox pauses the links.
         let mut callers = leader_state.queued_callers();
         while callers < QUEUE_MAX
             && let Some((id, payload)) = self.proposals.next_to_forward(term, |_| true)
         {
-            // No check for duplicates: `Proposals` hands out each proposal once, or again after it
-            // was returned.
+            // No deduplication is needed: `Proposals` hands out a proposal again only after it was
+            // returned.
             callers += leader_state.push_local(Proposal::new(id, payload));
         }
 
@@ -520,8 +518,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         }
 
         let metrics = self.raft.metrics();
-        // Only members may write to the log. A node that joins hears from its leader only once it
-        // is a member.
+        // Only members may write to the log. A joining node is not affected, because it hears from
+        // the leader only once it is a member.
         for frame in self.inbox.drain() {
             if is_from_member(&frame, &metrics.borrow_watched().membership_config) {
                 leader_state.receive(frame, &*self.host, &self.stats);
@@ -529,8 +527,10 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         }
     }
 
-    /// Takes this node's own proposals back out of the leader's queue. They are in no entry, so
-    /// they were not charged. If no majority answers soon, their callers are told so.
+    /// Moves this node's proposals from the leader's queue back to `Proposals`. They are in no
+    /// entry, so if they expire, their callers can be told that nothing was charged.
+    ///
+    /// Effects records stay in the queue while there is a backlog of early replies.
     fn return_unproposed(&mut self) {
         let keeps_records = self.has_backlog();
         let Some(leader_state) = &mut self.leader_state else { return };
@@ -549,7 +549,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         self.proposals.return_unproposed(returned.iter().map(|proposal| proposal.id().sequence));
     }
 
-    /// Whether the next entry need not wait, neither for earlier entries nor for more proposals.
+    /// Returns false if the next entry has to wait for earlier entries or for more proposals.
     fn may_propose(&mut self) -> bool {
         let unapplied_max = if self.has_backlog() { 1 } else { UNAPPLIED_MAX };
         let Some(leader_state) = &mut self.leader_state else { return false };
@@ -566,12 +566,12 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             && !leader_state.should_wait_for_flushes(self.host.state(), batch_delay, raw)
     }
 
-    /// What the entry that is made at the raw time `raw` does, and its stamp.
+    /// Returns the next entry's action and timestamp, or `None` if there is nothing to propose.
     fn next_entry(&mut self, log: &dyn LogCapacity, raw: u64) -> Option<(Action, Now)> {
         let has_backlog = self.has_backlog();
         let leader_state = self.leader_state.as_mut()?;
         if core::mem::take(&mut leader_state.awaits_clock) {
-            // The log says whether the clock was set: Raft may have rejected the entry.
+            // Raft may have rejected the clock change, so take the time from the applied state.
             let applied = self.proposals.applied();
             leader_state.stamper = Timestamper::resume(applied.now, applied.raw);
         }
@@ -590,9 +590,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             leader_state.requeue_rejected();
         }
         if let Some(latest) = latest {
-            // This entry is stamped in the past, so that the records of the backlog stay valid. It
-            // takes no checks, because none may be decided at a time before it was asked. All nodes
-            // take their time from the last entry, so a fence with the present time follows.
+            // This entry is backdated so that the backlog's records stay valid. It contains no
+            // checks, because a check must not be decided at a time before it arrived. Nodes take
+            // their time from the last entry, so a fence with the current time has to follow.
             self.stats.due.fence.store(true, Ordering::Relaxed);
             leader_state.enqueue_buffered(&self.proposals);
             let records = leader_state.next_records(&*self.host, log.entry_bytes_max(), now())?;
@@ -605,8 +605,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             None if log.has_capacity_for(0) => {
                 leader_state.next_batches(&*self.host, log.entry_bytes_max(), now())?
             }
-            // Records that have had early replies must not be dropped. They still fit, because a
-            // full log has half a segment to spare, and no further records are made.
+            // Records that were replied to early must not be dropped. They still fit, because a
+            // full log has half a segment to spare and no further records are created.
             None if has_backlog => {
                 leader_state.next_records(&*self.host, log.entry_bytes_max(), now())?
             }
@@ -615,7 +615,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         Some((action, leader_state.stamper.next_timestamp(raw)))
     }
 
-    /// Proposes entries until the queue is empty or [`UNAPPLIED_MAX`] entries are on their way.
+    /// Proposes entries until the queue is empty or the next entry has to wait.
     async fn propose(&mut self, log: &dyn LogCapacity) -> Result<(), RaftStopped> {
         loop {
             if !self.may_propose() {
@@ -653,7 +653,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         }
     }
 
-    /// Takes note of the entries that have ended. Ready if there were any.
+    /// Collects the outcomes of proposed entries. Ready if there was at least one.
     fn poll_in_flight(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let Some(leader_state) = &mut self.leader_state else { return Poll::Pending };
         let mut any = Poll::Pending;
@@ -674,8 +674,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     }
 }
 
-/// The rules that the entry for an action needs. Groups that some member could not read are marked,
-/// so that all nodes skip them.
+/// Returns the apply version that `action` needs. Marks batches that some member could not decode
+/// as `TOO_NEW`, so that all nodes skip them.
 fn required_apply_version<SM: RaftStateMachine<TypeConfig>>(
     action: &mut Action,
     common: &VersionGate<'_, SM>,
@@ -684,7 +684,8 @@ fn required_apply_version<SM: RaftStateMachine<TypeConfig>>(
     match action {
         Action::Change { change, .. } => {
             let needed = host.required_apply_version(change);
-            // With lower rules than it needs, all nodes refuse the change.
+            // If some member is too old, label the entry with a lower version than the change
+            // needs. All nodes then refuse the change.
             common.require(needed).map_or(FIRST_APPLY_VERSION, |()| needed)
         }
         Action::Batches(batches) => common.for_batches(batches),
@@ -693,14 +694,14 @@ fn required_apply_version<SM: RaftStateMachine<TypeConfig>>(
     }
 }
 
-/// Whether a majority answered this leader less than `span` ago. The only voter of a cluster is its
-/// own majority, and gets no answers.
+/// Returns whether a quorum has acknowledged this leader within `span`. A sole voter receives no
+/// acknowledgements, and is its own quorum.
 pub(crate) fn has_quorum<SM: RaftStateMachine<TypeConfig>>(
     raft: &Raft<TypeConfig, SM>,
     since_ack: Option<Duration>,
     span: Duration,
 ) -> bool {
-    // After a restart, a former leader still has its vote, but leads only once it is elected again.
+    // A restarted leader still has its vote, but does not lead until it is re-elected.
     since_ack.is_some_and(|since| since < span) || raft.voter_ids().count() == 1 && raft.is_leader()
 }
 

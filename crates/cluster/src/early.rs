@@ -1,20 +1,31 @@
-//! [Early replies](tollkeeper_redis::early) to the commands and scripts of Redis clients.
+//! Early replies: responding to Redis commands and scripts before their effects are committed.
 //!
-//! 1. In each pass, the batcher of a leader makes an [`EarlyReplyPermit`]: the evaluator, the time, and until
-//!    when a majority's confirmation is valid.
-//! 2. A worker evaluates a request, adds its effects to the `backlog`, and replies.
-//! 3. After [`LINGER_TIME`], the batcher takes what has gathered, as one record.
-//! 4. The state machine says which records are applied. If an entry of a later term comes first,
-//!    the rest is lost.
+//! Redis replies first and replicates afterwards, so its clients expect no wait for a quorum.
+//! Simply skipping that wait would let a partitioned leader acknowledge any number of writes that
+//! are later lost. This module bounds the loss, in time and in bytes.
 //!
-//! Without an offer, or with a [`backlog`] that is too old or too long, a request goes through the
-//! log as usual. While there is a backlog, the batcher takes care that each [`EffectsRecord`] in it is
-//! applied. It drops none. It has only one entry on its way, so that no entry overtakes one that
-//! Raft rejects. And it stamps no entry with a time at which a record is no longer valid.
+//! A *worker* is a frontend thread. The *backlog* is the [`EffectsRecord`]s that the leader has
+//! evaluated but not yet applied.
 //!
-//! A worker is a thread of a frontend, and Raft's thread must not wait long for one. So Raft's
-//! thread only tries the lock of the evaluator. The lock of [`EarlyReplyState`] is taken at most for as
-//! long as it takes to copy the effects of a request.
+//! 1. In each iteration, the leader's batcher issues an [`EarlyReplyPermit`]. The permit holds the
+//!    evaluator, the current time, and the end of the leader lease.
+//! 2. A worker evaluates a request, buffers its effects in the backlog, and replies.
+//! 3. After `LINGER_TIME`, the batcher proposes the buffered effects, merged into shared records.
+//! 4. The state machine reports which records are applied. If an entry of a later term comes first,
+//!    the rest of the backlog is lost.
+//!
+//! Without a permit, or if the backlog is too old or too large, a request takes the normal path
+//! through the log.
+//!
+//! While there is a backlog, the batcher maintains three invariants so that every record in it is
+//! applied:
+//!
+//! - No record is dropped.
+//! - At most one entry is in flight, so that no entry overtakes one that Raft rejects.
+//! - No entry gets a timestamp after a record's `valid_until`.
+//!
+//! The Raft thread must never wait long for a worker, so it only calls `try_lock` on the evaluator.
+//! The lock on `EarlyReplyState` is held no longer than it takes to copy one request's effects.
 
 mod backlog;
 mod forwarded_ratio;
@@ -44,74 +55,76 @@ use forwarded_ratio::ForwardedRatio;
 pub(crate) use backlog::BufferedRecord;
 pub(crate) use quorum_ack::{ClockPair, QuorumAckClock};
 
-/// How long effects wait for others to share their record, unless somebody waits for them.
+/// How long effects are buffered so that they can share a record, unless a client is waiting for
+/// their commit.
 const LINGER_TIME: Duration = Duration::from_millis(10);
 
-/// Each stamp is a nanosecond after the one before, so none may come this close to the end of a
-/// record.
+/// How far timestamps must stay from a record's expiry. Each timestamp is at least a nanosecond
+/// after the previous one, even while backdating.
 const TIMESTAMP_MARGIN: Nanos = Nanos::new(10_000);
 
-/// The most terms whose losses a node remembers. All tickets of earlier terms may be lost.
+/// How many terms with losses are remembered. Every ticket from an earlier term is in doubt.
 const LOSSES_MAX: usize = 1024;
 
-/// A node that stops ends early replies up to this term, and so for good.
+/// The term up to which a stopping node drains, which disables early replies permanently.
 const ALL_TERMS: u64 = u64::MAX;
 
-/// The evaluator of one term, which workers and the batcher use in turns.
+/// The evaluator of one term, shared between the batcher and the workers.
 pub(crate) struct SharedEvaluator {
-    /// `None` while a long request has it on another thread.
+    /// `None` while a slow request has the evaluator on another thread.
     pub(crate) evaluator: Mutex<Option<Box<Evaluator>>>,
-    /// Whether the batcher has found it locked. Workers then leave it alone, and wake the batcher.
+    /// Set when the batcher has failed to lock the evaluator. Workers then stop taking the lock,
+    /// and the current holder wakes the batcher.
     pub(crate) is_batcher_waiting: AtomicBool,
 }
 
-/// Lets workers reply early.
+/// The batcher's permission for workers to reply early.
 #[derive(Clone)]
 pub(crate) struct EarlyReplyPermit {
     pub(crate) shared: Arc<SharedEvaluator>,
-    /// The leader's time at the raw time `raw`.
+    /// The leader's time at the raw clock reading `raw`.
     pub(crate) now: Now,
     pub(crate) raw: u64,
-    /// The time since boot until which no other node can lead.
+    /// The end of the leader lease, in nanoseconds since boot. No other node can lead before then.
     pub(crate) valid_until: u64,
 }
 
-/// A term in which this node leads, until it applies an entry of a later one.
+/// A term in which this node leads. It lasts until the node applies an entry of a later term.
 struct LeaderTerm {
     number: u64,
     backlog: Backlog,
     permit: Option<EarlyReplyPermit>,
-    /// Whether [`EarlyReplies::drain`] has ended its offers.
+    /// Set by [`EarlyReplies::drain`]. The term then gets no more permits.
     is_draining: bool,
-    /// Whether somebody waits for what has gathered.
+    /// Whether a task is waiting for the buffered records to commit.
     has_waiter: bool,
 }
 
-/// How many requests have had early replies. Commands that arrive together are one request.
+/// Counts of requests since this process started. Commands that arrive together are one request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct EarlyReplyCounts {
-    /// All of them.
+    /// Requests that got an early reply.
     pub replies: u64,
-    /// Those whose effects are lost, or may be.
+    /// Requests that got an early reply, and whose effects may have been lost.
     pub lost: u64,
 }
 
 #[derive(Default)]
 struct EarlyReplyState {
     term: Option<LeaderTerm>,
-    /// For each term that has lost effects, the last ticket that is committed.
+    /// The last committed ticket of each term that ended with a backlog.
     losses: VecDeque<CommitTicket>,
-    /// The last term that has left `losses`.
+    /// The last term evicted from `losses`.
     last_evicted_term: u64,
-    /// The present term, if apply has refused a sound record in it.
+    /// The current term, if apply has refused one of its valid records.
     broken_term: Option<u64>,
-    /// Terms up to this one get no offers, even if they have not begun yet.
+    /// Terms up to and including this one get no permits, even if they have not begun yet.
     drained_term: u64,
     counts: EarlyReplyCounts,
     forwarded_ratio: ForwardedRatio,
 }
 
-/// A node's part in early replies.
+/// A node's early reply state, shared by the workers, the batcher and the state machine.
 pub struct EarlyReplies {
     host: Arc<dyn Host>,
     clocks: Arc<dyn Clocks>,
@@ -155,11 +168,12 @@ impl EarlyStore for EarlyReplies {
                 answer,
             )
         });
-        // The evaluator stays locked, so that records gather in the order of their serial numbers.
+        // Keep the evaluator locked, so that records are buffered in serial number order.
         let reply_timing = evaluated.and_then(|(_, record)| self.buffer(term, &record));
         drop(evaluator);
 
-        // If this misses the flag, the batcher's own timer wakes it.
+        // Pairs with the store in `EvaluationQueue::advance`. If this load misses the flag, the
+        // batcher's timer wakes it instead.
         if is_batcher_waiting.load(Ordering::SeqCst) {
             self.proposals.wake.notify_one();
         }
@@ -184,20 +198,22 @@ impl EarlyStore for EarlyReplies {
     }
 }
 
-// For workers.
+// Called by workers.
 impl EarlyReplies {
+    /// Buffers a record, and decides when to reply. `None` means that the request must go through
+    /// the log.
     fn buffer(&self, number: u64, record: &EffectsRecord<'_>) -> Option<ReplyTiming> {
         let mut state = self.lock();
         let EarlyReplyState { term, counts, .. } = &mut *state;
         let term = term.as_mut().filter(|term| term.number == number)?;
-        // The thread may have stood still since it took the offer.
+        // Read the clock again, because the thread may have been paused since it took the permit.
         let now = self.clocks.since_boot();
         let is_first = term.backlog.buffered_since().is_none();
         let ticket = CommitTicket { term: number, serial: record.serial };
 
         let reply_timing = if term.is_draining {
-            // The effects are dropped, and the caller submits the request to the log instead. That
-            // way it reaches the next leader.
+            // Drop the effects. The caller submits the request to the log instead, so that it
+            // reaches the next leader.
             term.backlog.push_invalid(record, now);
             None
         } else if !term.backlog.buffer(record, now) {
@@ -222,7 +238,8 @@ impl EarlyReplies {
             && term.backlog.is_within(self.loss_nanos_max, since_boot)
     }
 
-    /// Sends what has gathered to the log, and waits until `look` finds something.
+    /// Has the batcher propose the buffered records at once, and waits until `probe` returns
+    /// `Some`.
     async fn wait_for<T>(&self, probe: impl Fn() -> Option<T>) -> T {
         loop {
             let progress = self.progress.notified();
@@ -238,7 +255,7 @@ impl EarlyReplies {
     }
 }
 
-// For the node.
+// Called by the node.
 impl EarlyReplies {
     pub(crate) fn new(
         host: Arc<dyn Host>,
@@ -264,12 +281,12 @@ impl EarlyReplies {
         self.lock().term.as_mut().map(work)
     }
 
-    /// What this run of the node has counted.
     pub fn counts(&self) -> EarlyReplyCounts {
         self.lock().counts
     }
 
-    /// Why most commands get no early reply, and what to do, for operators.
+    /// Returns a message for operators if most commands get no early reply, with the cause and the
+    /// remedy.
     pub(crate) fn alarm(&self) -> Option<String> {
         let mut state = self.lock();
         let is_draining = state.term.as_ref().is_some_and(|term| term.is_draining);
@@ -286,7 +303,7 @@ impl EarlyReplies {
         ))
     }
 
-    /// Ends early replies up to `term`, and gives the log a bounded time to commit their effects.
+    /// Disables early replies up to `term`, and waits a bounded time for the backlog to commit.
     pub(crate) async fn drain(&self, term: u64) {
         let drained_term = self.lock().drained_term.max(term);
         self.lock().drained_term = drained_term;
@@ -300,18 +317,18 @@ impl EarlyReplies {
         }
     }
 
-    /// Ends early replies for good, and gives the log a bounded time to commit their effects.
     pub async fn stop(&self) {
         self.drain(ALL_TERMS).await;
     }
 
-    /// Whether this node must give up its term.
+    /// Returns whether apply has refused a record of the backlog, so that this leader must give up
+    /// its term.
     pub(crate) fn must_step_down(&self) -> bool {
         self.lock().broken_term.is_some()
     }
 
-    /// Notes an applied entry of the term `number`, with so many requests that followers have
-    /// forwarded.
+    /// Records that an entry of term `number` was applied. `forwarded` is how many of its Redis
+    /// requests came through followers.
     pub(crate) fn record_applied(&self, number: u64, forwarded: u64) {
         let Serials { applied, refused } = self.host.state().store().serials();
         let mut state = self.lock();
@@ -319,8 +336,8 @@ impl EarlyReplies {
 
         state.broken_term.take_if(|broken| *broken < number);
         let Some(term) = &mut state.term else { return };
-        // A later leader uses the serial numbers of lost records again, so its entries prove
-        // nothing.
+        // A later leader reuses the serial numbers of lost records, so its entries say nothing
+        // about this backlog.
         if term.number != number {
             state.end_term();
         } else if !term.backlog.record_applied(applied, refused) {
@@ -331,16 +348,17 @@ impl EarlyReplies {
         self.progress.notify_waiters();
     }
 
-    /// Notes that a snapshot has replaced the state. It does not say which records it has.
+    /// Records that a snapshot replaced the state. The backlog is then in doubt, because a snapshot
+    /// does not say which records it includes.
     pub(crate) fn record_snapshot(&self) {
         self.lock().end_term();
         self.progress.notify_waiters();
     }
 }
 
-// For the batcher.
+// Called by the batcher.
 impl EarlyReplies {
-    /// Begins a term, once this node has applied its first entry.
+    /// Begins a term. Call it only once this node has applied the term's first entry.
     pub(crate) fn begin_term(&self, number: u64) {
         let backlog = Backlog::new(self.host.state().store().serials().applied);
         let mut state = self.lock();
@@ -350,9 +368,9 @@ impl EarlyReplies {
             Some(LeaderTerm { number, backlog, permit: None, is_draining, has_waiter: false });
     }
 
-    /// Replaces the last offer.
     pub(crate) fn set_permit(&self, permit: Option<EarlyReplyPermit>) {
-        // The first record of a cluster has no answer.
+        // A cluster's first record carries no reply, so issue no permit until one record is
+        // applied.
         self.with_term(|term| {
             term.permit = permit.filter(|_| !term.is_draining && term.backlog.last_applied() > 0)
         });
@@ -362,7 +380,8 @@ impl EarlyReplies {
         self.with_term(|term| !term.backlog.is_empty()) == Some(true)
     }
 
-    /// In how many nanoseconds the batcher must take what has gathered. `None`: nothing has.
+    /// Returns the nanoseconds until the buffered records must be proposed, or `None` if there are
+    /// none.
     pub(crate) fn due_in(&self) -> Option<u64> {
         self.with_term(|term| {
             let until = term.backlog.buffered_since()? + LINGER_TIME.as_nanos() as u64;
@@ -378,7 +397,8 @@ impl EarlyReplies {
         drained.unwrap_or_default()
     }
 
-    /// Notes a record that the batcher has evaluated, while no worker can.
+    /// Adds a record that the batcher evaluated to the backlog. No worker may be able to evaluate
+    /// between that evaluation and this call.
     pub(crate) fn track(&self, record: &EffectsRecord<'_>) {
         self.with_term(|term| {
             if !term.is_draining {
@@ -387,8 +407,8 @@ impl EarlyReplies {
         });
     }
 
-    /// Notes that the leader wants to stamp an entry with `now`. If a record of the backlog is no
-    /// longer valid then, returns the latest time that the stamp may have instead.
+    /// Records that the leader is about to timestamp an entry with `now`. If that would invalidate
+    /// a record in the backlog, returns the latest timestamp that it may use instead.
     pub(crate) fn clamp_timestamp(&self, now: Timestamp) -> Option<Timestamp> {
         let now = now.after(TIMESTAMP_MARGIN);
         let latest = self.with_term(|term| term.backlog.next_timestamp(millis(now)))?;
@@ -398,6 +418,7 @@ impl EarlyReplies {
 }
 
 impl EarlyReplyState {
+    /// Ends the term, and counts its backlog as possibly lost.
     fn end_term(&mut self) {
         let Some(LeaderTerm { number, backlog, .. }) = self.term.take() else { return };
         if backlog.is_empty() {

@@ -1,5 +1,4 @@
-//! The bytes that nodes write to their logs and send each other, and which version knows which.
-//! All of it is pure.
+//! The byte formats of log entries and peer messages, and their versions. No I/O.
 
 pub mod change;
 

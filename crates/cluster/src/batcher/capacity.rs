@@ -1,8 +1,9 @@
-//! The leader *refuses* a command if the table or the memory has no capacity for it. Unlike a
-//! denial, that says nothing about a quota.
+//! The leader's capacity checks on command batches.
 //!
-//! It weighs the [`MemoryDemand`] of each group against the [`Headroom`], and writes the result into the
-//! entry. So all nodes refuse the same commands, however much memory each one has.
+//! A command is *refused* if the table or the memory budget has no capacity for it. Unlike a
+//! denial, a refusal says nothing about a quota. Replicas would diverge if each checked its own
+//! memory during apply. The leader therefore compares each batch's [`MemoryDemand`] with the
+//! [`Headroom`] before proposing, and records the refusals in the entry.
 
 use tollkeeper_engine::batch::{
     COMMANDS_MAX, Command, CommandBatch, GROWTH_BUDGET_INDEXES, Operands,
@@ -21,17 +22,20 @@ use crate::formats::versions::BILLING_APPLY_VERSION;
 
 use super::UNAPPLIED_MAX;
 
-/// The most new counters that entries on their way may bring. The table has not counted them yet.
+/// Capacity set aside for the counters that unapplied entries may add, which the table has not
+/// counted yet.
 const UNCOUNTED_KEYS_MAX: u64 = (UNAPPLIED_MAX * COMMANDS_PER_ENTRY) as u64;
 
-/// An estimate of the memory that a group needs, which saves decoding it. It counts each encoded
-/// byte, and also each command, because equal commands are encoded once.
+/// With `DEMAND_PER_COMMAND`, estimates a batch's memory demand in bytes without decoding the
+/// batch. The encoded size alone is not enough, because identical commands are encoded once.
 const DEMAND_PER_BYTE: usize = 32;
 const DEMAND_PER_COMMAND: usize = 1024;
 
-/// Says in a group how much memory there is for totals and request ids, unless that cannot matter.
-/// The [allowance](tollkeeper_engine::growth_budget) is encoded as a refusal at a position that no
-/// command has, so it refuses none of the group's requests.
+/// Records in `proposed` how much memory is available for totals and idempotency keys, unless that
+/// cannot affect the batch.
+///
+/// The growth budget is encoded as a refusal at a position beyond all commands, so it refuses no
+/// command.
 pub(super) fn set_growth_budget(
     state: &State,
     headroom: &Headroom<'_>,
@@ -52,11 +56,8 @@ pub(super) fn set_growth_budget(
     }
 }
 
-/// Marks those of a group's `count` commands for which the table or the memory may have no
-/// capacity. Returns the memory that the other commands may take.
-///
-/// Only the leader refuses for lack of capacity, before it proposes. Applying an entry never does,
-/// so all nodes apply the same.
+/// Records a refusal for each command that may not fit in the table or in memory. Returns the
+/// memory demand of the other commands, which is also added to `headroom`.
 pub(super) fn refuse_without_capacity(
     table: &Table,
     headroom: &mut Headroom<'_>,
@@ -64,8 +65,7 @@ pub(super) fn refuse_without_capacity(
     count: usize,
     now: Now,
 ) -> MemoryDemand {
-    // A group comes here again if Raft rejected it, or its entry was full. The refusals of the
-    // first time no longer count.
+    // A batch is checked again if Raft rejected its entry, or if it did not fit in the entry.
     proposed.refused.clear();
 
     let estimate = proposed.body.len() * DEMAND_PER_BYTE + count * DEMAND_PER_COMMAND;
@@ -77,14 +77,14 @@ pub(super) fn refuse_without_capacity(
 
     let mut batch = CommandBatch::default();
     let mut demand = MemoryDemand::default();
-    // All nodes skip a malformed group, so it takes no memory.
+    // All nodes skip a malformed batch, so it needs no memory.
     if decode_batch(proposed.body.clone(), &mut batch).is_err() {
         return demand;
     }
 
     let pinned = table.pin();
     for (position, (command, operands @ Operands { charges, .. })) in batch.iter().enumerate() {
-        // A check that charges nothing on a limit makes no counter there. Some limits have none.
+        // A check with zero cost creates no counter, and some kinds of limit have no counters.
         let may_charge = matches!(command, Command::Amend { .. } | Command::Reservation { .. });
         let needs_counter = |charge: &&Charge| {
             (may_charge || charge.cost > 0) && charge.quota.storage() != CounterStorage::None
@@ -105,7 +105,7 @@ pub(super) fn refuse_without_capacity(
             Err(refusal) => proposed.refused.push((position as u32, refusal)),
         }
 
-        // This note concerns the command after it.
+        // An `Account` event applies to the next command.
         headroom.is_for_account = matches!(command, Command::TotalsEvents { .. })
             && TotalsEvent::decode(&mut { operands.payload }) == Some(TotalsEvent::Account);
     }

@@ -1,16 +1,8 @@
-//! The leader's clock. It stamps entries, and makes the corrections that `clock/majority.rs` finds.
+//! Starts a new leader's clock, and applies the corrections that `MajorityClock` computes.
 //!
-//! To *stamp* an entry is to give it the time at which all nodes apply it. Wall time *skips*
-//! forward over time that was missed, and otherwise *slews*: it approaches the majority's clocks
-//! gradually.
-//!
-//! The other nodes learn of skips from [fences], entries that carry only the time. Another entry
-//! tells them of a new [lead]: how far windows are ahead of wall time after the clocks were set
-//! back. A variable `raw` is a [raw time], the nanoseconds of this node's monotonic clock.
-//!
-//! [lead]: tollkeeper_engine::time::WindowOffset
-//! [fences]: crate::entry::Action::Fence
-//! [raw time]: crate::Clocks::raw
+//! The leader gives each entry the timestamp at which all nodes apply it. Wall time is stepped
+//! forward over time that was missed, and otherwise slewed towards the majority's clocks. Followers
+//! learn of a step from a fence, and of a new window offset from an [`Action::WindowOffset`] entry.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -24,17 +16,18 @@ use crate::proposals::AppliedState;
 use crate::stats::NodeStats;
 use crate::timing::Timing;
 
-/// The first leader of a cluster waits for clocks that agree, but for at most this many timeouts of
-/// a peer request.
+/// How many peer request timeouts a cluster's first leader waits for clock reports that agree.
 const FIRST_LEADER_TIMEOUTS_MAX: u32 = 10;
 
-/// A leader that has restarted waits for the other clocks for at most this many timeouts of a peer
-/// request. The clocks tell it how much time to skip, and what it admitted before the skip would
-/// leave its windows too early. Its majority answers unless the machines stand still.
+/// How many peer request timeouts a restarted leader waits for clock reports.
+///
+/// The reports determine how far to step over the downtime. Units admitted before the step would
+/// leave their windows too early, so the wait is long. It rarely runs out, because the leader's
+/// quorum responds unless its machines are paused.
 const RESTARTED_LEADER_TIMEOUTS_MAX: u32 = 150;
 
-/// Starts the clock of a node that has led since the raw time `since`. Returns `None` if it should
-/// wait for the clocks of other nodes.
+/// Returns the timestamper for a new leader, or `None` while the leader should wait for clock
+/// reports. `since` is when the wait began, on the raw clock.
 pub(super) fn start(
     applied: &AppliedState,
     stats: &NodeStats,
@@ -54,7 +47,7 @@ pub(super) fn start(
         return may_begin.then(|| Timestamper::resume(applied.now, applied.raw));
     }
 
-    // No entry has a time yet, so this leader chooses the first one.
+    // No entry has a timestamp yet, so this leader chooses the first one.
     let local_now = Now::new(first_time, UtcTime::from_nanos(reading.wall));
     let correction = majority.correction(local_now, raw);
     let is_certain = correction.is_some_and(|correction| correction.is_certain);
@@ -66,8 +59,8 @@ pub(super) fn start(
     Some(Timestamper::resume(Now::new(first_time, UtcTime::from_nanos(wall)), raw))
 }
 
-/// Corrects wall time. Returns the action for a log entry if the other nodes must learn of the
-/// correction. `applied` is the time of the last applied entry.
+/// Slews or steps `stamper` towards the majority's clocks. Returns the entry that replicates the
+/// correction, if one is needed. `applied` is the time of the last applied entry.
 pub(super) fn correct(
     stamper: &mut Timestamper,
     applied: Now,

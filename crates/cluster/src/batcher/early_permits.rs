@@ -1,4 +1,4 @@
-//! The batcher's part in [early replies](crate::early).
+//! The batcher's side of early replies: it renews the permit, and queues buffered records.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ use super::Batcher;
 impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     pub(crate) fn with_early_replies(self, early_replies: Option<Arc<EarlyReplies>>) -> Self {
         if early_replies.is_some() {
-            // A leader that is deposed must withdraw its offer at once. The task ends with Raft.
+            // A deposed leader must withdraw its permit at once, so wake the batcher on every
+            // change of role. The task ends when Raft stops.
             let mut roles = self.raft.server_metrics();
             let proposals = Arc::clone(&self.proposals);
             tokio::spawn(async move {
@@ -26,12 +27,13 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         Self { early_replies, ..self }
     }
 
-    /// Whether there are records that must reach the log as they are, and in their order.
+    /// Returns whether there are effects records that must reach the log unchanged and in order,
+    /// because early replies may depend on them.
     pub(super) fn has_backlog(&self) -> bool {
         self.early_replies.as_ref().is_some_and(|early_replies| early_replies.has_backlog())
     }
 
-    /// Renews the offer to workers if `can_commit`, and else withdraws it.
+    /// Renews the permit, or withdraws it if `can_commit` returns false.
     pub(super) fn renew_early_permit(&mut self, can_commit: impl FnOnce() -> bool) {
         if let Some(early_replies) = self.early_replies.clone() {
             early_replies.set_permit(can_commit().then(|| self.early_permit()).flatten());
@@ -39,8 +41,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     }
 
     fn early_permit(&mut self) -> Option<EarlyReplyPermit> {
-        // For one election timeout, another candidate of the same election may still depose this
-        // leader. If it replied early meanwhile, one failover could lose the replies of two
+        // For one election timeout, another candidate from the same election may still depose this
+        // leader. Replying early during that time could make one failover lose the replies of two
         // leaders.
         let contested_nanos = self.proposals.timing().election.as_nanos() as u64;
         if self.clocks.raw() < self.last_election.ready_at + contested_nanos {
@@ -69,8 +71,11 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         })
     }
 
-    /// Queues the records of workers if they are due, or if an entry is made anyway. They go before
-    /// the other proposals, so that a backup has all that was answered before it was asked for.
+    /// Queues the workers' buffered records if they are due, or if an entry is about to be proposed
+    /// anyway.
+    ///
+    /// The records go ahead of other proposals, so that a backup includes every write that was
+    /// acknowledged before the backup was requested.
     pub(super) fn enqueue_buffered(&mut self) {
         let Some(early_replies) = &self.early_replies else { return };
         let Some(leader_state) = &mut self.leader_state else { return };

@@ -1,13 +1,12 @@
-//! The requests of Redis clients at the leader. Each is evaluated, and its effects take its place
-//! in the queue. A long one runs on another thread. Later requests wait for it, and nothing else
-//! does.
+//! Evaluates Redis commands and scripts on the leader.
 //!
-//! To *evaluate* a request is to run it against the *store*, which has the keys of Redis clients.
-//! Its *effects* are the writes and the answer that result, and only they go into the log. *Steps*
-//! measure the work of an evaluation.
+//! Client code never runs during apply. The leader runs requests against the Redis store in one
+//! order, and replaces each with an [`EffectsRecord`] of its writes and its reply. Only that record
+//! goes into the log. The work of an evaluation is measured in *steps*. A request that is too slow
+//! for the batcher's thread takes the evaluator to another thread. Later Redis requests wait for
+//! it, but other proposals do not.
 //!
-//! A [`EffectsRecord`] has the effects of a request. With [early replies](crate::early), the frontends'
-//! threads evaluate requests too. They are called workers here.
+//! With early replies, frontend threads (*workers*) share the evaluator with the batcher.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -32,22 +31,23 @@ use crate::types::NodeId;
 use super::QUEUE_MAX;
 use super::forwarding::Proposal;
 
-/// No request is evaluated while the leader's queue has at least this many bytes.
+/// Evaluation pauses while the leader's queue holds this many bytes.
 const QUEUED_BYTES_MAX: usize = 4 << 20;
 
-/// The requests of Redis clients that a leader has taken, and whose effects it does not know yet.
+/// The Redis requests that the leader has accepted but not yet evaluated.
 pub(super) struct EvaluationQueue {
-    /// The requests in order, each with the time at which [`EvaluationQueue::advance`] first saw it.
+    /// The requests in order, each with the time at which `advance` first saw it.
     waiting: VecDeque<(ProposedBatch, Option<Timestamp>)>,
     pub(super) shared: Arc<SharedEvaluator>,
     early_replies: Option<Arc<EarlyReplies>>,
-    /// Brings the evaluator back from the thread for long requests.
+    /// Returns the evaluator from the thread that runs a slow request. `None` if there is no such
+    /// request.
     slow_result: Option<oneshot::Receiver<(Box<Evaluator>, EvaluatedRequest)>>,
 }
 
-/// A request, and its encoded record.
 struct EvaluatedRequest {
     batch: ProposedBatch,
+    /// The encoded [`EffectsRecord`].
     record: Vec<u8>,
 }
 
@@ -73,7 +73,7 @@ impl EvaluationQueue {
         self.waiting.push_back((batch, None));
     }
 
-    /// Removes the waiting requests of a node.
+    /// Removes and returns the waiting requests that came from `node`.
     pub(super) fn remove_from_node(
         &mut self,
         node: NodeId,
@@ -85,7 +85,6 @@ impl EvaluationQueue {
         matching.into_iter().map(|(batch, _)| Proposal::Batch(batch))
     }
 
-    /// Queues the effects of the long request, if the other thread has finished it.
     fn collect_slow_result(
         &mut self,
         idle_evaluator: &mut Option<Box<Evaluator>>,
@@ -104,7 +103,7 @@ impl EvaluationQueue {
         );
     }
 
-    /// Replaces a request by its record.
+    /// Replaces the request with its effects record, if evaluation produced one.
     fn finish(&self, EvaluatedRequest { mut batch, record }: EvaluatedRequest) -> Proposal {
         if let Some(decoded) = EffectsRecord::decode(&record) {
             if let Some(early_replies) = &self.early_replies {
@@ -115,7 +114,8 @@ impl EvaluationQueue {
         Proposal::Batch(batch)
     }
 
-    /// The records of workers. They must follow all records in the queue.
+    /// Returns the workers' buffered records as proposals. The caller must queue them behind all
+    /// records that are already queued.
     pub(super) fn drain_buffered(&self, proposals: &Proposals) -> Vec<Proposal> {
         let buffered_record =
             self.early_replies.iter().flat_map(|early_replies| early_replies.drain_buffered());
@@ -136,8 +136,8 @@ impl EvaluationQueue {
         batches.collect()
     }
 
-    /// Evaluates some requests, and appends them to the queue. Returns whether it should go on
-    /// soon.
+    /// Evaluates waiting requests and appends the results to `queue`. Returns true if it used up
+    /// its step budget and should be called again.
     pub(super) fn advance(
         &mut self,
         host: &Arc<dyn Host>,
@@ -148,14 +148,14 @@ impl EvaluationQueue {
     ) -> bool {
         let shared = Arc::clone(&self.shared);
         shared.is_batcher_waiting.store(true, Ordering::SeqCst);
-        // If a worker has locked the evaluator, it sees `is_wanted` and wakes the batcher later.
+        // A worker that holds the lock will see `is_batcher_waiting`, and wake the batcher.
         let Ok(mut idle_evaluator) = shared.evaluator.try_lock() else { return false };
         shared.is_batcher_waiting.store(false, Ordering::Relaxed);
         queue.extend(self.drain_buffered(proposals));
         self.collect_slow_result(&mut idle_evaluator, queue);
 
-        // A late request is refused while its caller still waits. So no request takes effect after
-        // its caller has given up.
+        // Refuse a late request while its caller is still waiting, so that no request takes effect
+        // after its caller has timed out.
         let now = clock();
         let wait_nanos_max = proposals.timing().proposal_timeout().as_nanos() as u64 / 2;
         for (_, since) in self.waiting.iter_mut().rev().take_while(|(_, since)| since.is_none()) {
@@ -201,7 +201,7 @@ impl EvaluationQueue {
             let clock = clock.clone();
             spawn_slow(move || {
                 evaluate(&mut evaluator, host.state(), &mut request, &clock, EvaluationMode::Slow);
-                // Nobody listens if the term is over.
+                // The receiver is gone if the term has ended.
                 let _ = sender.send((evaluator, request));
                 proposals.wake.notify_one();
             });
@@ -211,8 +211,8 @@ impl EvaluationQueue {
     }
 }
 
-/// Gives a request its record, and returns how many steps that took. Returns `None` if the
-/// request needs more than this effort.
+/// Evaluates one request into its `record`. Returns the steps taken, or `None` if the request needs
+/// more work than `evaluation_mode` allows.
 fn evaluate(
     evaluator: &mut Evaluator,
     state: &State,
@@ -223,7 +223,8 @@ fn evaluate(
     let mut batch = CommandBatch::default();
     let bytes_max = match (decode_batch(proposed.body.clone(), &mut batch), &batch.commands[..]) {
         (Ok(()), [Command::Evaluate { bytes_max, .. }]) => *bytes_max,
-        // No node sends anything else, and it must not be applied under any policy.
+        // No node sends anything else with `ANY_POLICY`. Make all nodes skip the batch, which would
+        // otherwise be applied under any policy.
         _ => {
             proposed.policy = TOO_NEW;
             return Some(0);
@@ -233,7 +234,6 @@ fn evaluate(
     evaluator.evaluate(state, &batch.payload, &|| bytes_max, now, evaluation_mode, record)
 }
 
-/// Replaces the body of a group by a single command for the Redis store.
 fn set_command(proposed: &mut ProposedBatch, command: Command, bytes: Vec<u8>) {
     let mut body = BytesMut::new();
     encode_batch(&CommandBatch::for_store(command, bytes), &mut body);

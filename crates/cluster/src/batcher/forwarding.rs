@@ -1,22 +1,20 @@
-//! [Proposals] on their way from a follower to the leader, and the layout of the [frames] that
-//! carry them. Frames are never stored, so their layout may change with the protocol between nodes.
+//! The frames in which a follower forwards proposals to the leader.
 //!
-//! [Proposals]: crate::Proposals
-//! [frames]: crate::wire
+//! These frames are never stored, so their layout may change with the peer protocol version.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::formats::entry::{Action, EntryData, Malformed, ProposalId, ProposedBatch};
 use crate::proposals::ProposalPayload;
 
-/// The bytes of a frame before its proposals: `term`, `after` and the number of proposals.
+/// `term` (8 bytes), `prev_sequence` (8) and the number of proposals (4).
 const FRAME_HEADER_BYTES: usize = 20;
 
 // The first byte of each proposal in a frame.
 const KIND_BATCH: u8 = 1;
 const KIND_CHANGE: u8 = 2;
 
-/// A group or a change that has an id, and is in no log entry yet.
+/// A command batch or a change that has an id, but is not yet in a log entry.
 pub(super) enum Proposal {
     Batch(ProposedBatch),
     Change(ProposalId, Bytes),
@@ -39,6 +37,7 @@ impl Proposal {
         }
     }
 
+    /// Returns the estimated number of callers that wait for this proposal.
     pub(super) fn callers(&self) -> usize {
         match self {
             Self::Batch(batch) => batch.callers,
@@ -46,11 +45,12 @@ impl Proposal {
         }
     }
 
-    /// Whether it concerns only the keys of Redis clients.
+    /// Returns whether the proposal touches only the Redis store.
     pub(super) fn is_for_redis(&self) -> bool {
         matches!(self, Self::Batch(commands) if commands.policy == tollkeeper_engine::batch::ANY_POLICY)
     }
 
+    /// Returns an upper bound on the encoded size.
     pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Batch(batch) => batch.bytes(),
@@ -59,11 +59,11 @@ impl Proposal {
     }
 }
 
-/// The proposals that one node forwards in one frame.
 pub(super) struct ForwardFrame {
+    /// The only term in which the proposals may be proposed.
     pub(super) term: u64,
-    /// The highest sequence number that this node forwarded before, in this term and over this
-    /// connection; 0 in the first frame. By it the leader notices that frames are missing.
+    /// The highest sequence number forwarded earlier in this term and on this connection, or 0 in
+    /// the first frame. Lets the leader detect lost frames.
     pub(super) prev_sequence: u64,
     pub(super) proposals: Vec<Proposal>,
 }
@@ -130,7 +130,7 @@ impl ForwardFrame {
 }
 
 impl EntryData {
-    /// Takes the proposals out of an entry that Raft did not append.
+    /// Recovers the proposals from an entry that Raft did not append.
     pub(super) fn into_proposals(self) -> Vec<Proposal> {
         match self.action {
             Action::Batches(batches) => batches.into_iter().map(Proposal::Batch).collect(),
@@ -142,8 +142,8 @@ impl EntryData {
     }
 }
 
-/// Decodes a frame for the fuzz target and returns its groups. Panics if the frame is not written
-/// as it was read.
+/// Decodes a frame for the fuzz target, and returns the bodies of its batches. Panics if the frame
+/// does not round-trip.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn forwarded_batches(bytes: Bytes) -> Vec<Bytes> {
     let Ok(read) = ForwardFrame::decode(bytes) else { return Vec::new() };

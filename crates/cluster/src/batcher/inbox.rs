@@ -1,11 +1,7 @@
-//! What a node hears from its peers, for the batcher: forwarded [proposals], new connections, and
-//! the leader's heartbeats.
+//! Passes forwarded proposals, reconnects and the leader's heartbeats from the transport to the
+//! batcher.
 //!
-//! The arrival of a heartbeat is noted in [raw time], the nanoseconds of this node's monotonic
-//! clock.
-//!
-//! [proposals]: crate::Proposals
-//! [raw time]: crate::Clocks::raw
+//! A parameter named `raw` is a reading of this node's raw monotonic clock, in nanoseconds.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -19,26 +15,25 @@ use crate::types::NodeId;
 
 use super::forwarding::ForwardFrame;
 
-/// The most bytes of forwarded proposals that wait in the inbox. Beyond it, the links that bring
-/// more are not read.
+/// The transport stops reading from links while this many bytes of forwarded proposals are waiting.
 const INBOX_BYTES_MAX: usize = 64 << 20;
 
-/// What the peers sent. The transport writes it, and the batcher reads it.
 #[derive(Default)]
 pub struct Inbox {
     frames: Mutex<VecDeque<ForwardFrame>>,
     bytes: AtomicUsize,
     pub(super) is_reconnected: AtomicBool,
-    /// The raw time of the leader's last heartbeat; 0 if there was none.
+    /// On the raw clock. 0 until the first heartbeat.
     last_heartbeat_at: AtomicU64,
     committed: AtomicU64,
 }
 
 impl Inbox {
-    /// Adds a frame that the node `from` sent. Returns whether the inbox has capacity for more.
+    /// Queues a frame from node `from`. Returns false if the inbox is now full.
     ///
     /// # Errors
-    /// The frame is malformed, or has a proposal of another node.
+    ///
+    /// Fails if the frame is malformed, or contains a proposal from another node.
     pub fn push(&self, from: NodeId, frame: Bytes) -> Result<bool, Malformed> {
         let bytes = frame.len();
         let frame = ForwardFrame::decode(frame)?;
@@ -55,38 +50,38 @@ impl Inbox {
         Ok(before + bytes < INBOX_BYTES_MAX)
     }
 
-    /// Notes that the link to another node has a new connection. Frames sent over the old one may
-    /// be lost.
+    /// Records that a link has reconnected. Frames sent on the old connection may have been lost.
     pub fn record_reconnected(&self) {
+        // Pairs with the swap in `Batcher::forward`.
         self.is_reconnected.store(true, Ordering::Release);
     }
 
-    /// Notes a heartbeat of the leader: when it came, by this node's raw clock, and up to which
-    /// index the leader had committed its log.
+    /// Records that a heartbeat with the leader's commit index arrived at `raw`.
     pub fn record_heartbeat(&self, raw: u64, committed: u64) {
-        // `heard_at` last: whoever sees the new heartbeat also sees its commit index.
         self.committed.store(committed, Ordering::Relaxed);
+        // Pairs with the load in `has_recent_heartbeat`, so that a thread that sees this heartbeat
+        // also sees its commit index.
         self.last_heartbeat_at.store(raw, Ordering::Release);
     }
 
-    /// The leader's commit index as of its last heartbeat; 0 if there was none.
+    /// Returns the leader's commit index as of the last heartbeat, or 0 before the first.
     pub fn committed(&self) -> u64 {
         self.committed.load(Ordering::Relaxed)
     }
 
-    /// Whether a heartbeat came less than `span` before `raw`, a time of this node's raw clock.
     pub fn has_recent_heartbeat(&self, raw: u64, span: Duration) -> bool {
         let last_heartbeat_at = self.last_heartbeat_at.load(Ordering::Acquire);
         last_heartbeat_at > 0 && u128::from(raw.saturating_sub(last_heartbeat_at)) < span.as_nanos()
     }
 
-    /// Whether the transport may read another frame from the links.
+    /// Returns whether the transport may read another frame from the links.
     pub fn has_capacity(&self) -> bool {
         self.bytes.load(Ordering::Relaxed) < INBOX_BYTES_MAX
     }
 
     pub(super) fn drain(&self) -> VecDeque<ForwardFrame> {
-        // A frame that arrives just now may stay counted until the next call. That does no harm.
+        // A frame that arrives concurrently may stay counted until the next call, which is
+        // harmless.
         self.bytes.store(0, Ordering::Relaxed);
         core::mem::take(&mut *self.frames.lock().unwrap_or_else(PoisonError::into_inner))
     }

@@ -1,17 +1,8 @@
-//! The state of a leader: the [proposals] that wait in its queue, and the entries that it makes of
-//! them.
+//! The batcher's state for one term as leader: the queue of proposals, and how it is cut into
+//! entries.
 //!
-//! Besides checks and changes, the queue has flushes of [shareholders], and [records] of what Redis
-//! commands have done. With [early replies], the frontends' threads, or workers, make such records
-//! too. The leader gives each entry a [stamp] and [rules], and measures its waits in [raw time].
-//!
-//! [proposals]: crate::Proposals
-//! [shareholders]: tollkeeper_engine::memory::Shareholder
-//! [rules]: crate::versions
-//! [raw time]: crate::Clocks::raw
-//! [stamp]: crate::batcher::clock
-//! [records]: tollkeeper_engine::store::effects::Record
-//! [early replies]: crate::early
+//! The queue holds command batches, changes, share holders' flushes and Redis effects records.
+//! Delays are measured on the raw monotonic clock.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -48,59 +39,56 @@ use super::capacity::{refuse_without_capacity, set_growth_budget};
 use super::evaluation::EvaluationQueue;
 use super::forwarding::{ForwardFrame, Proposal};
 
-/// Stands for the version of a policy that is not in force.
+/// A policy version that never matches, so that apply reports the batch as stale and the origin
+/// resolves it again.
 const NO_POLICY: u64 = u64::MAX;
 
-/// The state of this node while it leads in one term.
 pub(super) struct LeaderState {
     pub(super) leader: LeaderId,
     pub(super) stamper: Timestamper,
-    /// Proposals that wait for an entry.
     pub(super) queue: VecDeque<Proposal>,
-    /// Requests of Redis clients, which go into the queue once they are evaluated.
+    /// Redis requests, which move to `queue` once they are evaluated.
     pub(super) evaluation: EvaluationQueue,
     pub(super) quorum_ack: QuorumAckClock,
-    /// Whether entries are stamped in the past, so that records with early replies stay valid. Such
-    /// entries have only records. Nothing is evaluated meanwhile, so that the other proposals need
-    /// not wait long.
+    /// True while entries get past timestamps so that the records of early replies stay valid. Such
+    /// entries contain only records. Evaluation pauses meanwhile, so that other proposals are not
+    /// held up for long.
     pub(super) is_backdating: bool,
-    /// What each other node has forwarded so far.
+    /// The last proposal that each follower forwarded, for detecting duplicates and gaps.
     received: AHashMap<NodeId, LastReceived>,
-    /// The sequence number of the last proposal of this node.
+    /// The sequence number of the last local proposal.
     own_sequence: u64,
-    /// Entries that are proposed and not applied.
     pub(super) unapplied: FuturesUnordered<BoxFuture<'static, EntryOutcome>>,
-    /// Proposals of entries that Raft did not append. They are proposed again.
+    /// Proposals from entries that Raft did not append.
     pub(super) to_retry: Vec<Proposal>,
-    /// An entry about the time that goes before all others. The first one is an [`Action::Fence`].
+    /// A fence or clock change to propose before anything else. Each term starts with a fence.
     pub(super) clock_entry: Option<Action>,
-    /// Whether an entry that changes the clock is on its way. The next stamp depends on it.
+    /// True while a clock change is in flight. The next timestamp depends on its outcome.
     pub(super) awaits_clock: bool,
-    /// The wait for the callers of the last entry.
+    /// Delays the next entry until the previous entry's callers have sent their next requests.
     pub(super) linger: AdaptiveLinger,
-    /// Until which raw time flushes wait for those of other shareholders.
+    /// When queued flushes stop waiting for those of other share holders.
     pub(super) flush_linger_until: Option<u64>,
-    /// The rules that its entries have begun. They may not be applied yet.
+    /// The apply version that this leader's entries have activated. Those entries may not be
+    /// applied yet.
     active_version: u8,
-    /// The number of callers in the last entry, until `gathering` has been told of them.
+    /// The number of callers in the last entry. Reset to 0 once `linger` has seen it.
     last_callers: usize,
-    /// The memory that the last entries may take once they are applied, the newest first.
+    /// The memory that each of the latest entries may add when it is applied, newest first.
     demands: [MemoryDemand; UNAPPLIED_MAX],
-    /// Memory for checking forwarded groups.
+    /// Reused to validate forwarded batches without allocating.
     scratch_batch: CommandBatch,
 }
 
-/// What has become of a proposed entry.
 pub(super) enum EntryOutcome {
-    /// It was proposed at this raw time.
+    /// `proposed_at` is on the raw clock.
     Applied { proposed_at: u64 },
-    /// Raft did not append it. If this node still leads, it tries again.
+    /// Raft did not append the entry. Its proposals are retried if this node still leads.
     Rejected(Vec<Proposal>),
-    /// The next leader decides, or Raft has stopped.
+    /// Raft has stopped, or the next leader determines whether the entry commits.
     Unknown,
 }
 
-/// The last proposal that a node forwarded.
 #[derive(Clone, Copy)]
 struct LastReceived {
     incarnation: u64,
@@ -136,8 +124,10 @@ impl LeaderState {
         }
     }
 
-    /// The rules for the next entry, which are at least the `needed` ones. Rules that have begun
-    /// never end, even if a member goes down while the first entry with them is on its way.
+    /// Returns the apply version for the next entry, which is at least `needed`.
+    ///
+    /// An activated version stays active, even if a member goes down while the first entry of that
+    /// version is in flight.
     pub(super) fn advance_apply_version(&mut self, needed: u8) -> u8 {
         let rules = needed.max(self.active_version);
         if rules >= UNITS_APPLY_VERSION {
@@ -150,7 +140,7 @@ impl LeaderState {
         self.queue.iter().map(Proposal::callers).sum()
     }
 
-    /// Queues a proposal of this node, and returns by how many callers the queue has grown.
+    /// Queues one of this node's proposals, and returns how many callers that added to `queue`.
     pub(super) fn push_local(&mut self, proposal: Proposal) -> usize {
         let queued = self.queue.len();
         let before = core::mem::replace(&mut self.own_sequence, proposal.id().sequence);
@@ -158,15 +148,15 @@ impl LeaderState {
         self.queue.get(queued).map_or(0, Proposal::callers)
     }
 
-    /// Queues a proposal that this leader has not had yet. `before` is the sequence number of the
-    /// last one from its node, or 0.
+    /// Queues a new proposal. `before` is the previous sequence number from the same node, or 0.
     #[inline]
     fn push(&mut self, proposal: Proposal, before: u64) {
         match proposal {
             Proposal::Batch(batch) if batch.policy == ANY_POLICY => self.evaluation.push(batch),
             Proposal::Batch(mut batch) if before > 0 => {
-                // Each caller in a bundle uses up a sequence number (`proposals/coalescing.rs`). So if
-                // proposal 15 follows proposal 12, it has three callers.
+                // Each caller in a coalesced batch consumes a sequence number (see
+                // `proposals/coalescing.rs`). If proposal 15 follows proposal 12, it has three
+                // callers.
                 let numbers = batch.id.sequence.saturating_sub(before);
                 batch.callers = numbers.clamp(1, COALESCED_PARTS_MAX as u64) as usize;
                 self.queue.push_back(Proposal::Batch(batch));
@@ -175,7 +165,8 @@ impl LeaderState {
         }
     }
 
-    /// Queues the records of workers behind the other records, and before what came after those.
+    /// Queues the workers' buffered records directly behind the last queued record, or at the front
+    /// if there is none.
     pub(super) fn enqueue_buffered(&mut self, proposals: &Proposals) {
         self.requeue_rejected();
         let behind = self.queue.iter().rposition(Proposal::is_for_redis).map_or(0, |last| last + 1);
@@ -184,19 +175,16 @@ impl LeaderState {
         self.queue.extend(later);
     }
 
-    /// Puts rejected proposals back at the front of the queue, in their order.
     pub(super) fn requeue_rejected(&mut self) {
         for proposal in self.to_retry.drain(..).rev() {
             self.queue.push_front(proposal);
         }
     }
 
-    /// Queues the proposals that a follower forwarded, except those that are here already, and
-    /// those that no node could perform.
+    /// Queues a forwarded frame's proposals, skipping duplicates and invalid ones.
     ///
-    /// It ignores a frame of another term, and a frame that does not follow the ones before it. The
-    /// follower sends both again: it hears of the new term, and of the broken connection that made
-    /// the gap.
+    /// Drops a frame that is from another term or follows a gap. The follower resends the proposals
+    /// when it learns of the new term, or of the broken connection that caused the gap.
     pub(super) fn receive(&mut self, frame: ForwardFrame, host: &dyn Host, stats: &NodeStats) {
         let Some(first) = frame.proposals.first() else { return };
         let ProposalId { node, incarnation, .. } = *first.id();
@@ -228,15 +216,14 @@ impl LeaderState {
                         "refused a forwarded proposal"
                     );
                 }
-                // The proposal is dropped here too. Only the warning is left out, because it is not
-                // due.
+                // The proposal is still dropped. Only the warning is throttled.
                 Err(_) => {}
             }
         }
     }
 
-    /// Whether the queue should wait: for entries that are `unapplied`, or for the callers that the
-    /// last one has answered.
+    /// Returns whether to delay the next entry until the `unapplied` entries are applied, or until
+    /// the previous entry's callers have sent their next requests.
     pub(super) fn should_wait(
         &mut self,
         batch_delay: BatchDelay,
@@ -260,8 +247,8 @@ impl LeaderState {
         self.linger.should_wait(waiting, is_short, raw)
     }
 
-    /// Whether the queue has only flushes, which should wait for those of the other shareholders.
-    /// All shareholders flush at the same moments, so that one entry can have them all.
+    /// Returns whether the queue holds only flushes that should wait for those of other share
+    /// holders. All holders flush at the same times, so that their flushes can share one entry.
     pub(super) fn should_wait_for_flushes(
         &mut self,
         state: &State,
@@ -287,7 +274,7 @@ impl LeaderState {
         self.flush_linger_until.is_some_and(|until| raw < until)
     }
 
-    /// What the next entry does, if there is anything but requests to do.
+    /// Returns the next action other than command batches, if one is due.
     pub(super) fn next_action(&mut self, due: &DueEntries) -> Option<Action> {
         if let Some(action) = self.clock_entry.take() {
             self.awaits_clock = !matches!(action, Action::Fence);
@@ -307,7 +294,7 @@ impl LeaderState {
         (is_idle && due.expiry.swap(false, Ordering::Relaxed)).then_some(Action::Fence)
     }
 
-    /// Like [`LeaderState::next_batches`], with nothing but the records of Redis clients.
+    /// Like `next_batches`, but takes only Redis effects records.
     pub(super) fn next_records(
         &mut self,
         host: &dyn Host,
@@ -321,9 +308,10 @@ impl LeaderState {
         action
     }
 
-    /// The requests for the next entry, which is applied at about `now`. It has at most
-    /// `bytes_max`, unless a single group has more. The largest group fits into a segment of a real
-    /// node.
+    /// Takes batches from the front of the queue for an entry that will be applied at about `now`.
+    ///
+    /// The entry exceeds `bytes_max` only if its first batch does. Even the largest batch fits in a
+    /// log segment of production size.
     pub(super) fn next_batches(
         &mut self,
         host: &dyn Host,
@@ -342,7 +330,7 @@ impl LeaderState {
         let mut commands = 0;
         while let Some(Proposal::Batch(_)) = self.queue.front() {
             let Some(Proposal::Batch(mut batch)) = self.queue.pop_front() else { break };
-            // A body begins with the number of its commands.
+            // A body starts with its number of records. A run of identical checks is one record.
             let count = batch
                 .body
                 .get(..size_of::<u32>())
@@ -352,9 +340,7 @@ impl LeaderState {
                 is_from_share_holder(&batch.body) || matches!(batch.policy, ANY_POLICY | TOO_NEW);
             if !is_never_refused {
                 if has_other_window(&batch.body, now) {
-                    // The group was resolved for another calendar window than that of `now`.
-                    // Without a policy, all nodes find it stale, and its own node resolves it
-                    // again.
+                    // The batch was resolved for a different calendar window than the one at `now`.
                     batch.policy = NO_POLICY;
                 }
                 needs = refuse_without_capacity(&table, &mut headroom, &mut batch, count, now);
@@ -365,8 +351,7 @@ impl LeaderState {
                 set_growth_budget(host.state(), &headroom, &mut batch);
             }
 
-            // The group is measured last, because its refusals may have far more bytes than its
-            // body.
+            // Measure the batch last, because its refusals can be much larger than its body.
             bytes += batch.bytes();
             commands += count;
             let is_entry_full = bytes > bytes_max.min(ENTRY_BYTES_MAX)
@@ -392,7 +377,6 @@ impl LeaderState {
     }
 }
 
-/// Why the leader keeps a forwarded proposal out of the log.
 #[derive(Debug, thiserror::Error)]
 enum InvalidProposal {
     #[error(transparent)]
@@ -403,7 +387,7 @@ enum InvalidProposal {
     Change(ChangeRefusal),
 }
 
-/// Checks that every node can perform a proposal. `scratch` saves allocating a group for each one.
+/// Checks that every node will be able to apply a forwarded proposal.
 fn validate(
     proposal: &Proposal,
     host: &dyn Host,

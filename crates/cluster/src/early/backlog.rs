@@ -1,26 +1,28 @@
-//! The [records](EffectsRecord) that a leader has evaluated and not applied. It reads no clock: times are
-//! nanoseconds since the machine has booted, unless they are milliseconds of cluster time.
+//! The [`EffectsRecord`]s that the leader has evaluated but not yet applied.
 //!
-//! A record is *sound* if every node will accept it: it follows the last sound one, and no entry
-//! has a stamp after its `valid_until`. The leader keeps it so. Only sound records get early
-//! replies.
+//! A record is *valid* if every node will accept it: it follows the last valid record, and no entry
+//! has a timestamp after its `valid_until`. Only valid records get early replies, and the leader
+//! must keep them valid.
+//!
+//! This module reads no clock. A `u64` time is in nanoseconds since boot, and an `i64` time is in
+//! milliseconds of cluster time.
 
 use std::collections::VecDeque;
 
 use tollkeeper_engine::store::NEVER;
 use tollkeeper_engine::store::effects::EffectsRecord;
 
-/// Replies are early only while the backlog has fewer bytes.
+/// Replies are early only while the backlog is smaller than this.
 const BYTES_MAX: usize = 1 << 20;
 
-/// What a request counts besides its effects. So the backlog is bounded although reads have none.
+/// The bytes counted for each request besides its effects, so that reads also fill the backlog.
 const REQUEST_BYTES: usize = 16;
 
-/// Requests share a record of up to about this size. Workers wait for the store while it is
-/// applied.
+/// The approximate maximum size of a merged record. Workers wait for the store's lock while a
+/// record is applied.
 const SHARED_BYTES_MAX: usize = 16 << 10;
 
-/// A record without an answer, in which the effects of workers gather.
+/// The merged effects of consecutive requests that workers evaluated. It carries no reply.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct BufferedRecord {
     after: u64,
@@ -36,33 +38,33 @@ impl BufferedRecord {
     }
 }
 
-/// What is remembered of a sound record until it is applied.
+/// The metadata of a valid record, kept until the record is applied.
 struct UnappliedRecord {
     serial: u64,
     valid_until: i64,
-    /// When its first request was evaluated.
+    /// When the record's first request was evaluated.
     began_at: u64,
     bytes: usize,
-    /// How many of its requests have had early replies.
+    /// How many of the record's requests got an early reply.
     replies: u64,
 }
 
-/// The records of one term.
+/// The unapplied records of one term.
 pub(super) struct Backlog {
-    /// The records of workers that the batcher has not taken.
+    /// Workers' records that the batcher has not yet taken.
     buffered: Vec<BufferedRecord>,
-    /// When the first of them was begun.
+    /// When the first record in `buffered` was added.
     buffered_since: u64,
     unapplied: VecDeque<UnappliedRecord>,
     bytes: usize,
     last_valid: u64,
     last_applied: u64,
-    /// The millisecond of the latest stamp.
+    /// The latest entry timestamp.
     stamped_at: i64,
 }
 
 impl Backlog {
-    /// For a store whose last record has the serial number `applied`.
+    /// Creates a backlog for a store whose last applied record has the serial number `applied`.
     pub(super) fn new(applied: u64) -> Self {
         Self {
             buffered: Vec::new(),
@@ -79,17 +81,18 @@ impl Backlog {
         self.unapplied.is_empty()
     }
 
-    /// The serial number of the last record that this node has applied.
+    /// Returns the serial number of the last record that this node has applied.
     pub(super) fn last_applied(&self) -> u64 {
         self.last_applied
     }
 
-    /// How many early replies a failover would lose.
+    /// Returns how many early replies a failover would lose.
     pub(super) fn replies(&self) -> u64 {
         self.unapplied.iter().map(|record| record.replies).sum()
     }
 
-    /// Whether a reply at `now` keeps the loss within `span_nanos`, and within [`BYTES_MAX`].
+    /// Returns whether a reply at `now` keeps the possible loss within `span_nanos` and
+    /// `BYTES_MAX`.
     pub(super) fn is_within(&self, span_nanos: u64, now: u64) -> bool {
         let is_young = |oldest: &UnappliedRecord| now < oldest.began_at + span_nanos;
         self.bytes < BYTES_MAX && self.unapplied.front().is_none_or(is_young)
@@ -103,8 +106,8 @@ impl Backlog {
         core::mem::take(&mut self.buffered)
     }
 
-    /// Adds the record of a worker. `false`: it is not sound, and its effects will never be
-    /// applied.
+    /// Buffers a worker's record, merging it into the previous one if possible. Returns false if
+    /// the record is not valid, in which case its effects will never be applied.
     pub(super) fn buffer(&mut self, record: &EffectsRecord<'_>, now: u64) -> bool {
         let EffectsRecord { previous_serial, serial, valid_until, effects, .. } = *record;
         if !self.is_valid(record) {
@@ -134,8 +137,8 @@ impl Backlog {
         true
     }
 
-    /// Adds a record that all nodes refuse, in place of this one. The evaluator then forgets its
-    /// effects.
+    /// Buffers a placeholder for `record` that all nodes will refuse. The refusal makes the
+    /// evaluator discard the record's pending effects.
     pub(super) fn push_invalid(&mut self, record: &EffectsRecord<'_>, now: u64) {
         self.push(&EffectsRecord { valid_until: i64::MIN, effects: &[], ..*record }, now);
     }
@@ -153,14 +156,14 @@ impl Backlog {
         });
     }
 
-    /// Notes that the last gathered request has had its reply.
+    /// Counts an early reply to the most recently buffered request.
     pub(super) fn count_reply(&mut self) {
         if let Some(last) = self.unapplied.back_mut() {
             last.replies += 1;
         }
     }
 
-    /// Notes a record that goes to the log by itself. Later ones depend on it.
+    /// Tracks a record that is proposed separately, because later records depend on it.
     pub(super) fn track(&mut self, record: &EffectsRecord<'_>, now: u64) {
         if self.is_valid(record) {
             let EffectsRecord { serial, valid_until, effects, reply, .. } = *record;
@@ -177,11 +180,13 @@ impl Backlog {
         }
     }
 
+    /// Returns whether apply will accept `record`.
     fn is_valid(&self, record: &EffectsRecord<'_>) -> bool {
         record.previous_serial == self.last_valid && record.valid_until >= self.stamped_at
     }
 
-    /// The millisecond for the next stamp: `now`, or an earlier one that keeps all records sound.
+    /// Returns and records the next entry's timestamp: `now`, or an earlier time that keeps all
+    /// records valid.
     pub(super) fn next_timestamp(&mut self, now: i64) -> i64 {
         let valid_until = self.unapplied.iter().map(|record| record.valid_until).min();
         let millis = now.min(valid_until.unwrap_or(NEVER));
@@ -189,8 +194,8 @@ impl Backlog {
         millis
     }
 
-    /// Takes the serial numbers that the store has last applied and refused. `false`: it has
-    /// refused a sound record, so all that are left are lost.
+    /// Removes applied records, given the serial numbers that the store last applied and refused.
+    /// Returns false if the store refused a valid record, so that all remaining records are lost.
     pub(super) fn record_applied(&mut self, applied: u64, refused: u64) -> bool {
         while let Some(record) = self.unapplied.pop_front_if(|record| record.serial <= applied) {
             self.bytes -= record.bytes;
@@ -227,7 +232,7 @@ mod tests {
         assert_eq!(backlog.next_timestamp(900), 900);
     }
 
-    /// A worker stands still during an evaluation, and meanwhile its key expires.
+    /// A worker is paused during an evaluation, and meanwhile its key expires.
     #[test]
     fn a_record_that_a_stamp_has_overtaken_is_given_up_with_all_behind_it() {
         let mut backlog = Backlog::new(7);

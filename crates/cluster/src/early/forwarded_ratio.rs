@@ -1,15 +1,14 @@
-//! Notices that most requests of Redis clients come through followers, and so get no early reply.
-//! Each node sees that in the log. Pure.
+//! Detects when most Redis requests arrive through followers, and so get no early reply.
 //!
-//! It looks at the present span of 10 s and the one before. If 1,500 of their 2,000 requests were
-//! forwarded, it reports 75 %. A parameter `raw` is the present [raw time](crate::Clocks::raw).
+//! Every node can measure this from the log. Requests are counted in spans of 10 seconds, and the
+//! ratio covers the current span and the previous one. No I/O: `raw` is a reading of the raw
+//! monotonic clock.
 
 use tollkeeper_engine::time::SECOND;
 
-/// Requests are counted in spans of this length.
 const SPAN_NANOS: u64 = 10 * SECOND;
 
-/// Fewer requests are those of an operator, or of a failover.
+/// Fewer requests than this are probably from an operator or a failover, and are not reported.
 const REQUESTS_MIN: u64 = 1000;
 
 #[derive(Clone, Copy, Default)]
@@ -20,16 +19,17 @@ struct Counts {
 
 #[derive(Default)]
 pub(super) struct ForwardedRatio {
-    /// The number of the present span.
+    /// The index of the current span.
     span: u64,
     current: Counts,
     previous: Counts,
-    /// The store's last serial number. Each request takes one.
+    /// The store's last serial number. Each request consumes one.
     serial: Option<u64>,
 }
 
 impl ForwardedRatio {
-    /// Counts an entry that has brought the store to `serial`, with so many requests of followers.
+    /// Counts an entry that advanced the store to `serial`. `forwarded` of its requests came
+    /// through followers.
     pub(super) fn record(&mut self, serial: u64, forwarded: u64, raw: u64) {
         self.advance(raw);
         if let Some(before) = self.serial.replace(serial) {
@@ -39,7 +39,7 @@ impl ForwardedRatio {
         }
     }
 
-    /// The percentage that has lately come through followers, if that is most.
+    /// Returns the percentage of recent requests that were forwarded, if that is more than half.
     pub(super) fn majority_percent(&mut self, raw: u64) -> Option<u64> {
         self.advance(raw);
         let all = self.previous.all + self.current.all;

@@ -1,31 +1,34 @@
-//! When a majority has last confirmed the leader, by the clock that goes on while the machine is
-//! suspended. Raft knows that only by a clock that stands still then. Pure.
+//! Converts the time of the last quorum acknowledgement to the boot clock.
 //!
-//! So Raft's time is converted, with readings of both clocks from before the confirmation. For
-//! example, both read 20, a majority confirms at 25, and then the machine sleeps for 1,000. Now the
-//! clocks read 30 and 1,030. Counting forward from 20 gives 25, which is long ago. Counting back
-//! from now would give 1,025, and the leader would seem freshly confirmed.
+//! A leader lease must expire even while the machine is suspended. The boot clock counts suspends,
+//! but Raft's clock does not. Counting back from the current readings would therefore be unsafe.
+//! Suppose that both clocks read 20, a quorum acknowledges at 25, and the machine then sleeps for
+//! 1,000. The clocks now read 30 and 1,030. Counting back gives 1,025, so the acknowledgement looks
+//! fresh.
+//!
+//! This module instead counts forward from readings taken before the acknowledgement, which
+//! gives 25. A suspend can then only make an acknowledgement look older. No I/O.
 
 use crate::timing::tick::TickInstant;
 
-/// Both clocks at one time. `since_boot` is read first.
+/// Readings of both clocks at one time. `since_boot` must be read first.
 #[derive(Clone, Copy)]
 pub(crate) struct ClockPair {
     pub(crate) since_boot: u64,
     pub(crate) instant: TickInstant,
 }
 
-/// Counts forward from readings before the confirmation. A suspend can only make that seem older.
 #[derive(Default)]
 pub(crate) struct QuorumAckClock {
-    /// The readings from which to count forward.
+    /// The readings to count forward from.
     base: Option<ClockPair>,
-    /// Newer readings. They replace `before` once a confirmation has come after them.
+    /// Newer readings, which replace `base` once a later acknowledgement arrives.
     next: Option<ClockPair>,
 }
 
 impl QuorumAckClock {
-    /// The earliest time since boot at which `confirmed_at` may have been. `None`: it is not known.
+    /// Returns a lower bound on `confirmed_at` in nanoseconds since boot, or `None` if there are no
+    /// readings from before it.
     pub(crate) fn boot_time_at(
         &mut self,
         confirmed_at: TickInstant,

@@ -1,7 +1,7 @@
-//! The bytes of an [`Amend`] in a group of commands. Pure.
+//! The encoding of an [`Amend`], a correction to a counter's usage, in a command batch.
 //!
-//! An amendment corrects what a counter has used. It is one byte for its kind, and one to three
-//! *words*: little-endian numbers of 8 bytes. `GiveBack(5)` is the byte 2 and the word 5.
+//! An amendment is a kind byte followed by one to three little-endian `u64` words. For example,
+//! `Subtract(5)` is the byte 2 and the word 5.
 
 use std::num::NonZeroU32;
 
@@ -19,7 +19,6 @@ const KIND_REFUND: u8 = 5;
 const KIND_LATE: u8 = 6;
 const KIND_DATED_REFUND: u8 = 7;
 
-/// Appends the kind of an amendment, and then one to three words.
 pub(super) fn encode_amendment(amend: Amend, out: &mut Vec<u8>) {
     let (kind, words): (u8, &[u64]) = match amend {
         Amend::Add(units) => (KIND_ADD, &[units]),

@@ -1,9 +1,9 @@
-//! The bytes of a *change*: an operator's command in the log. Pure.
+//! The encoding of a *change*: an operator's command in the log.
 //! `docs/internals/formats/cluster.md` has the layout.
 //!
-//! A policy comes with its [step](PolicyStep) and the version of the policy language that it needs.
-//! Up to language 7, both are packed into the first byte (`legacy`). Later languages take three
-//! bytes: `4, 1, 8` means to enforce a policy of language 8.
+//! A policy change has a [`PolicyStep`] and the version of the policy language that it needs. Up to
+//! language 7, both are packed into the first byte (see `legacy`). Later languages take three
+//! bytes: `4, 1, 8` activates a policy in language 8.
 
 mod legacy;
 
@@ -14,40 +14,36 @@ use tollkeeper_policy::OperatorChange;
 /// The first byte of an operator change.
 const OPERATOR: u8 = 2;
 
-/// The first byte of a policy whose step and language follow, with a byte each. No release up to
-/// 0.4.0 takes it for a change that it knows.
+/// The first byte of a policy change whose step and language follow as one byte each. No release up
+/// to 0.4.0 mistakes it for a change that it knows.
 const NUMBERED_POLICY: u8 = 4;
 
-/// A decoded change.
 #[derive(Debug)]
 pub enum Change<'a> {
-    /// A new policy.
     Policy(PolicyChange<'a>),
-    /// Anything else that operators change.
+    /// Any change other than a new policy.
     Operator(OperatorChange),
 }
 
-/// A step on the way to a new policy.
+/// One step in the rollout of a new policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PolicyChange<'a> {
-    /// What nodes do with the policy.
     pub step: PolicyStep,
-    /// The [language](tollkeeper_policy::Policy::language) that it needs.
+    /// The [language version](tollkeeper_policy::Policy::language) that the policy needs.
     pub language: u8,
-    /// Its files, as the host encodes them.
+    /// The policy's files, in the host's encoding.
     pub files: &'a [u8],
 }
 
-/// What nodes do with a policy. The log has these numbers.
+/// What nodes do with a new policy. The discriminants are stored in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PolicyStep {
-    /// They compile it, while they still decide by the old one.
+    /// Compile the policy, but keep deciding by the old one.
     Announce = 3,
-    /// They put it in force.
+    /// Start deciding by the policy.
     Activate = 1,
 }
 
-/// Why bytes are not a change.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeDecodeError {
     #[error("the change is empty")]
@@ -61,10 +57,7 @@ pub enum ChangeDecodeError {
 }
 
 impl<'a> Change<'a> {
-    /// Decodes a change of any release.
-    ///
-    /// # Errors
-    /// See [`ChangeDecodeError`].
+    /// Decodes a change written by any release.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, ChangeDecodeError> {
         match bytes {
             [OPERATOR, rest @ ..] => {
@@ -74,23 +67,18 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// Encodes an operator change.
     pub fn encode_operator(change: &OperatorChange) -> Bytes {
         [&[OPERATOR], &encode_change(change)[..]].concat().into()
     }
 }
 
 impl<'a> PolicyChange<'a> {
-    /// Decodes a change that must be of a policy.
-    ///
-    /// # Errors
-    /// See [`ChangeDecodeError`].
     pub fn decode(bytes: &'a [u8]) -> Result<Self, ChangeDecodeError> {
         match *bytes {
             [] => Err(ChangeDecodeError::Empty),
             [NUMBERED_POLICY, step, language, ref files @ ..] => {
-                // Older releases refuse this form, so this one must not apply it for a language
-                // that they know.
+                // Older releases refuse this form. For a language that they know, this release must
+                // refuse it too, or replicas would diverge.
                 if language <= legacy::LAST_LANGUAGE {
                     return Err(ChangeDecodeError::UnknownKind(NUMBERED_POLICY));
                 }
@@ -107,7 +95,7 @@ impl<'a> PolicyChange<'a> {
         }
     }
 
-    /// Encodes it so that each release which knows the language can read it.
+    /// Encodes the change so that every release that supports its language can decode it.
     pub fn encode(&self) -> Bytes {
         let step = self.step as u8;
         let mut bytes = match legacy::language_bit(self.language) {

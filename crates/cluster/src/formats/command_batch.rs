@@ -1,10 +1,12 @@
-//! The bytes of a [`CommandBatch`] of commands in an entry. Pure.
+//! The encoding of a [`CommandBatch`] in a log entry.
 //!
-//! A group has a header, its [templates](super::template), and a record for each command or run of
-//! equal checks. A record begins with its *op*, the byte that gives the kind of the command.
+//! A batch consists of a header, its templates, and one record for each command or run of identical
+//! checks. A template holds everything about a charge except its key and cost, so that charges can
+//! share it. A record starts with its *op*, the byte that identifies the kind of command.
 //!
-//! For example, 100 equal checks in a row, each with one charge and no request id, take 70 bytes:
-//! the header (8), one template (32), and one record (4) with the count 100 and its charge (26).
+//! For example, 100 consecutive identical checks, each with one charge and no idempotency key, take
+//! 70 bytes: the header (8), one template (32), and one record with a count of 100 (4) and its
+//! charge (26).
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tollkeeper_engine::batch::{COMMANDS_MAX, Command, CommandBatch, Operands};
@@ -25,24 +27,24 @@ use crate::formats::malformed::{Malformed, malformed, split_slice};
 use crate::formats::template::{TEMPLATE_BYTES, decode_template, encode_template};
 use crate::formats::versions::version_tag;
 
-/// A group begins with the number of its records (4 bytes), the number of its templates (2), and
-/// the [mark](version_tag) that says which rules a node must know to apply it (2).
+/// The number of records (4 bytes), the number of templates (2), and the version tag (2), which
+/// gives the apply version that the batch needs.
 const BODY_HEADER_BYTES: usize = 8;
 const TEMPLATE_COUNT_OFFSET: usize = 4;
 const VERSION_TAG_BYTES: usize = 2;
 
-/// A record begins with its op (1 byte), its number of charges (1), and its *count* (2): how many
-/// equal commands it stands for.
+/// The op (1 byte), the number of charges (1), and the count of identical commands that the record
+/// represents (2).
 const RECORD_HEADER_BYTES: usize = 4;
 const COUNT_OFFSET: usize = 2;
 
-/// A charge has its key (16 bytes), its cost (8), and the index of its template (2).
+/// The key (16 bytes), the cost (8), and the index of the template (2).
 pub(crate) const CHARGE_BYTES: usize = 26;
 
-/// The id of a request in a session: the session and the sequence number.
+/// The session (8 bytes) and the sequence number (8).
 const NUMBERED_ID_BYTES: usize = 16;
 
-/// The fields of a shareholder's command: a code and five words.
+/// The step's code, then five words: the holder, the sequence number and the step's three operands.
 const SHARE_HOLDER_BYTES: usize = 1 + 5 * 8;
 
 pub(crate) const OP_CHECK: u8 = 1;
@@ -58,21 +60,19 @@ const OP_CALL: u8 = 16;
 const OP_EVALUATE: u8 = 17;
 const OP_EFFECTS: u8 = 18;
 
-/// The bit of an op that says that the id of a session follows.
+/// Set in an op if a session and a sequence number follow.
 pub(crate) const WITH_ID: u8 = 0x80;
 
-/// The bit of an op that says that an id follows which the caller has chosen.
+/// Set in an op if an idempotency key chosen by the caller follows.
 const WITH_TEXT_ID: u8 = 0x40;
 
-/// Encodes a group of commands.
-///
-/// Two things keep it short. Equal checks in a row become one record with a count, as for a hot
-/// key. And charges that differ only in key and cost refer to one template.
+/// Appends `batch` to `out`. Consecutive identical checks without an id, as for a hot key, fold
+/// into one record.
 pub fn encode_batch(batch: &CommandBatch, out: &mut BytesMut) {
     let mut templates: Vec<[u8; TEMPLATE_BYTES]> = Vec::new();
     let mut body = Vec::with_capacity(batch.commands.len() * 8 + batch.charges.len() * 32);
     let mut records = 0_u32;
-    // Where the last check without a request id begins in `body`, and its count.
+    // The offset in `body` and the count of the previous record, if it is a check without an id.
     let mut last: Option<(usize, u16)> = None;
 
     for (command, Operands { charges, step, payload }) in batch.iter() {
@@ -88,7 +88,6 @@ pub fn encode_batch(batch: &CommandBatch, out: &mut BytesMut) {
             body.put_slice(payload);
         }
 
-        // A check that differs from the record before it only in the count raises that count.
         let is_check_without_id = matches!(command, Command::Check { id: None, .. });
         match last {
             Some((from, count))
@@ -111,7 +110,7 @@ pub fn encode_batch(batch: &CommandBatch, out: &mut BytesMut) {
 
     out.reserve(BODY_HEADER_BYTES + templates.len() * TEMPLATE_BYTES + body.len());
     out.put_u32_le(records);
-    // A group with more than 65,535 templates is too long to be proposed.
+    // The cast cannot matter: a batch with more than 65,535 templates is too large to be proposed.
     out.put_u16_le(templates.len() as u16);
     out.put_u16_le(version_tag(batch).into());
     for template in &templates {
@@ -120,14 +119,14 @@ pub fn encode_batch(batch: &CommandBatch, out: &mut BytesMut) {
     out.put_slice(&body);
 }
 
-/// Whether two encoded records have the same bytes, apart from their counts.
 #[inline(always)]
 fn eq_ignoring_count(earlier: &[u8], later: &[u8]) -> bool {
     earlier[RECORD_HEADER_BYTES..] == later[RECORD_HEADER_BYTES..]
         && earlier[..COUNT_OFFSET] == later[..COUNT_OFFSET]
 }
 
-/// Appends a record: op, number of charges, count, request id, the fields of the op, the charges.
+/// Appends a record: the op, the number of charges, the count, the request id, the op's own fields,
+/// and the charges.
 fn encode_command(
     command: &Command,
     charges: &[Charge],
@@ -150,8 +149,8 @@ fn encode_command(
         Command::Revoke { id, .. } => (OP_REVOKE, Some(RequestId::Key(id))),
     };
     match id {
-        // A valid command has at most `CHARGES_MAX` charges. `1, 0` is the count of commands in the
-        // record: 1, as a little-endian `u16`.
+        // A valid command has at most `CHARGES_MAX` charges, so their number fits in a byte. `1, 0`
+        // is a count of 1 as a little-endian `u16`.
         None => out.extend_from_slice(&[op, charges.len() as u8, 1, 0]),
         Some(RequestId::Numbered { session, sequence }) => {
             out.extend_from_slice(&[op | WITH_ID, charges.len() as u8, 1, 0]);
@@ -195,8 +194,7 @@ fn encode_command(
     }
 }
 
-/// Appends the key, the cost, and the index of the charge's template. Adds the template if it is
-/// new.
+/// Appends a charge, and adds its template to `templates` if it is new.
 #[inline(always)]
 fn encode_charge(charge: &Charge, templates: &mut Vec<[u8; TEMPLATE_BYTES]>, out: &mut Vec<u8>) {
     let template = encode_template(charge);
@@ -212,7 +210,7 @@ fn encode_charge(charge: &Charge, templates: &mut Vec<[u8; TEMPLATE_BYTES]>, out
     out.extend_from_slice(&encoded);
 }
 
-/// Takes the request id that an op announces.
+/// Reads the request id, if the flags in `op` say that one follows.
 fn decode_id(op: u8, bytes: &mut &[u8]) -> Result<Option<RequestId>, Malformed> {
     match op & (WITH_ID | WITH_TEXT_ID) {
         0 => Ok(None),
@@ -227,7 +225,7 @@ fn decode_id(op: u8, bytes: &mut &[u8]) -> Result<Option<RequestId>, Malformed> 
     }
 }
 
-/// The number of templates in an encoded group, or 0 if the group is too short to say.
+/// Returns the number of templates in an encoded batch, or 0 if its header is truncated.
 #[inline]
 fn template_count(batch: &[u8]) -> usize {
     batch
@@ -235,13 +233,16 @@ fn template_count(batch: &[u8]) -> usize {
         .map_or(0, |mut count| usize::from(count.get_u16_le()))
 }
 
-/// Whether an encoded group comes from a shareholder. The leader refuses none of its commands.
+/// Returns whether an encoded batch comes from a share holder. The leader never refuses such a
+/// batch's commands.
 pub(crate) fn is_from_share_holder(batch: &[u8]) -> bool {
     batch.get(BODY_HEADER_BYTES + template_count(batch) * TEMPLATE_BYTES) == Some(&OP_SHARE_HOLDER)
 }
 
-/// Whether an encoded group has a calendar window that is not the one at `now`. A node's time may
-/// be ahead of the log's, and a window that opened early would renew the quota of the running one.
+/// Returns whether an encoded batch names a calendar window other than the one at `now`.
+///
+/// A node's time may be ahead of the log's, and opening the next window early would renew the quota
+/// before the current window ends.
 pub(crate) fn has_other_window(batch: &Bytes, now: Now) -> bool {
     let count = template_count(batch);
     let after_header = batch.get(BODY_HEADER_BYTES..).unwrap_or_default();
@@ -255,10 +256,7 @@ pub(crate) fn has_other_window(batch: &Bytes, now: Now) -> bool {
     })
 }
 
-/// Decodes a group into `group`, and reuses its memory.
-///
-/// # Errors
-/// See [`Malformed`].
+/// Replaces the contents of `batch` with the decoded commands, reusing its allocations.
 pub fn decode_batch(bytes: Bytes, batch: &mut CommandBatch) -> Result<(), Malformed> {
     let mut bytes = &bytes[..];
     batch.clear();
@@ -273,8 +271,8 @@ pub fn decode_batch(bytes: Bytes, batch: &mut CommandBatch) -> Result<(), Malfor
 
     for _ in 0..records {
         match *bytes {
-            // Every node decodes every check, and nearly all are single ones without an id.
-            // `1, 0` is the count 1.
+            // Fast path. Every node decodes every check, and nearly all have no id and a count of 1
+            // (the bytes `1, 0`).
             [OP_CHECK, charges, 1, 0, ref rest @ ..]
                 if usize::from(charges) <= CHARGES_MAX && batch.commands.len() < COMMANDS_MAX =>
             {
@@ -292,7 +290,7 @@ pub fn decode_batch(bytes: Bytes, batch: &mut CommandBatch) -> Result<(), Malfor
     if bytes.is_empty() { Ok(()) } else { Err(Malformed::TrailingBytes(bytes.len())) }
 }
 
-/// Decodes one record, and appends its command to `group` as often as the record's count says.
+/// Decodes one record, and appends its command to `batch` as many times as its count says.
 fn decode_command(
     bytes: &mut &[u8],
     templates: &[Charge],
@@ -383,7 +381,7 @@ fn decode_charges(
     Ok(())
 }
 
-/// Decodes a command for the store of Redis keys, and appends its data to `group_calls`.
+/// Decodes a command for the Redis store, and appends its payload to `batch_calls`.
 fn decode_redis_command(
     op: u8,
     bytes: &mut &[u8],
@@ -414,7 +412,7 @@ fn decode_redis_command(
     }
 }
 
-/// Decodes a command with notes about totals, and appends the notes to `group_calls`.
+/// Decodes a `TotalsEvents` command, and appends its events to `batch_calls`.
 fn decode_totals_events(
     bytes: &mut &[u8],
     batch_calls: &mut Vec<u8>,
@@ -435,8 +433,8 @@ fn decode_permit(bytes: &mut &[u8]) -> Result<PermitId, Malformed> {
     Ok(PermitId(id))
 }
 
-/// Skips all records of an encoded group. Returns `None` if one is incomplete, is not a check, or
-/// has an id that the caller chose.
+/// Skips over the records of an encoded batch. Returns `None` if a record is truncated, is not a
+/// check, or has an idempotency key chosen by the caller.
 #[inline]
 pub(super) fn skip_checks(mut body: &[u8]) -> Option<()> {
     let records = body.try_get_u32_le().ok()?;

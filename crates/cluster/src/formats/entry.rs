@@ -1,10 +1,11 @@
-//! The bytes of log entries. Pure. `docs/internals/formats/cluster.md` describes them by offset.
+//! The encoding of a log entry's payload. `docs/internals/formats/cluster.md` gives the byte
+//! offsets.
 //!
-//! An entry has a time, its [rules](crate::versions), and an [`Action`]. Most have groups of
-//! commands, whose bodies stay encoded until [`decode_batch`] reads them.
+//! An entry has a timestamp, an apply version and an [`Action`]. Most entries carry command
+//! batches, whose bodies stay encoded until [`decode_batch`] reads them.
 //!
-//! Every node reads an entry, perhaps years after it was written. So the layout depends on no
-//! library, and the meaning of a byte changes only with the format number.
+//! Every node reads every entry, possibly years after it was written. The layout therefore depends
+//! on no serialization library, and the meaning of a byte changes only with the format number.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tollkeeper_engine::batch::{ANY_POLICY, COMMANDS_MAX};
@@ -20,89 +21,88 @@ pub use super::command_batch::{decode_batch, encode_batch};
 pub use super::malformed::Malformed;
 pub use super::versions::FORMAT;
 
-/// The length of an entry's header, which comes before the data of its [`Action`].
 pub(crate) const HEADER_BYTES: usize = 32;
 const BATCH_HEADER_BYTES: usize = 40;
 const REFUSAL_BYTES: usize = 16;
 
-/// The most bytes of an encoded group. Only effects on the store may fill a whole entry.
+/// The maximum size of an encoded batch. Only a batch for the Redis store may be larger, up to a
+/// whole entry.
 pub const BATCH_BYTES_MAX: usize = 1 << 19;
 
-/// The most bytes of an entry with groups.
+/// The maximum size of an entry of batches.
 pub const ENTRY_BYTES_MAX: usize = 1 << 21;
 
-/// The most commands that a leader puts into one entry. A single larger group gets an entry of its
-/// own.
+/// The maximum number of commands that the leader puts in one entry. A larger batch gets an entry
+/// of its own.
 pub const COMMANDS_PER_ENTRY: usize = 16_384;
 
-/// The most groups in one entry.
+/// The maximum number of batches in one entry.
 pub const BATCHES_MAX: usize = 8192;
 
-/// The most bytes of a change. A change may be a whole policy, and is forwarded in one frame.
+/// The maximum size of a change. A change may hold a whole policy, and must fit in one forwarded
+/// frame.
 pub const CHANGE_BYTES_MAX: usize = 800 << 10;
 
-/// The latest time in an entry. As wall time it is in the year 2262, where the system's clock ends
-/// too.
+/// The latest time that an entry may have. As wall time this is in the year 2262, where the system
+/// clock also ends.
 const TIME_NANOS_MAX: u64 = i64::MAX as u64;
 
-/// What the leader writes into a log entry.
+/// The payload of a log entry.
 #[derive(Clone, Debug)]
 pub struct EntryData {
-    /// The time at which all nodes apply the entry. The leader stamps it.
+    /// The time at which all nodes apply the entry, assigned by the leader.
     pub now: Now,
-    /// The number of the rules by which all nodes apply the entry.
+    /// The version of the semantics with which all nodes apply the entry.
     pub apply_version: u8,
-    /// What applying the entry does.
     pub action: Action,
 }
 
-/// What an entry does when it is applied.
+/// What applying an entry does.
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Performs groups of commands.
     Batches(Vec<ProposedBatch>),
-    /// Carries only the time. Each leader begins with one, which starts its clock.
+    /// Carries only a timestamp. Each leader starts its clock with a fence.
     Fence,
-    /// Changes the policy, overrides or identities.
+    /// Changes the policy or an operator's records, such as overrides and identities.
     Change {
-        /// The proposal, whose caller waits for the result.
         id: ProposalId,
-        /// The change, in the encoding of the [host](crate::Host).
+        /// In the encoding of the [host](crate::Host).
         change: Bytes,
     },
     /// Makes every node hash its table, so that the hashes can be compared.
     Checksum,
-    /// Says how many seconds windows are ahead of the machines' clocks, see [`Now::with_window_offset`].
+    /// Sets how many seconds windows run ahead of the system clocks. See
+    /// [`Now::with_window_offset`].
     WindowOffset(u32),
-    /// Sets wall time, and moves windows that would lie in the future to the present.
+    /// Sets wall time, and moves windows that would then lie in the future to the present.
     SetClock(UtcTime),
 }
 
-/// Identifies a proposal in the whole cluster.
+/// A proposal's identifier, unique across the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProposalId {
-    /// The node that made the proposal, and that answers the caller.
+    /// The origin node, which made the proposal and responds to the caller.
     pub node: u64,
-    /// The run of that node: a random number, new at each start.
+    /// A random number that the node picks each time it starts.
     pub incarnation: u64,
-    /// The number of the proposal within the run, from 1, in the order of submission.
+    /// Counts from 1 within the incarnation, in order of submission.
     pub sequence: u64,
 }
 
-/// A group of commands as a node proposed it.
+/// A command batch in a log entry, or on its way to one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProposedBatch {
-    /// Tells the proposing node which caller waits for the outcomes.
+    /// Lets the origin node find the caller that is waiting for the outcomes.
     pub id: ProposalId,
-    /// The version of the policy by which the group was resolved.
+    /// The policy version under which the batch was resolved.
     pub policy: u64,
-    /// The commands that the leader refused for lack of capacity in the table or in memory: their
-    /// positions in the group, ascending, each with its reason. A last element beyond all commands
-    /// may state the memory for totals (`state_allowance` in `batcher/capacity.rs`).
+    /// The commands that the leader refused for lack of capacity, sorted by their position in the
+    /// batch. A final element beyond all commands may carry the growth budget (see
+    /// `set_growth_budget`).
     pub refused: Vec<(u32, Refusal)>,
-    /// The commands, as [`encode_batch`] writes them.
+    /// The commands, as written by [`encode_batch`].
     pub body: Bytes,
-    /// How many callers wait for it, as far as the leader knows. This is not in the log.
+    /// The leader's estimate of how many callers are waiting for the batch. Not stored in the log.
     pub callers: usize,
 }
 
@@ -113,17 +113,18 @@ const KIND_CHECKSUM: u8 = 4;
 const KIND_WINDOW_OFFSET: u8 = 5;
 const KIND_SET_CLOCK: u8 = 6;
 
-/// Stands for the policy of a group that some node could not read. So all nodes skip the group.
+/// The policy version that the leader gives a batch that some member could not decode. All nodes
+/// skip such a batch.
 pub(crate) const TOO_NEW: u64 = u64::MAX - 1;
 
-/// Takes a time from a header. Time never goes back, so one absurd time would stay for ever.
+/// Reads a time and checks its range. Time never moves backwards, so one absurd value would be
+/// permanent.
 fn read_time(header: &mut Bytes, field: &'static str) -> Result<u64, Malformed> {
     let nanos = header.get_u64_le();
     if nanos > TIME_NANOS_MAX { Err(malformed(field, nanos)) } else { Ok(nanos) }
 }
 
 impl EntryData {
-    /// Returns the bytes that the log stores for this entry.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(HEADER_BYTES + self.action.bytes());
         let (kind, parts) = match &self.action {
@@ -156,10 +157,7 @@ impl EntryData {
         out.freeze()
     }
 
-    /// Checks that this version can apply an entry.
-    ///
-    /// # Errors
-    /// [`Malformed::UnsupportedVersion`].
+    /// Checks that this build can apply the entry.
     pub fn check_version(bytes: &[u8]) -> Result<(), Malformed> {
         match *bytes {
             [format, apply_version, ..]
@@ -171,10 +169,7 @@ impl EntryData {
         }
     }
 
-    /// Decodes an entry, but not the groups in it.
-    ///
-    /// # Errors
-    /// See [`Malformed`].
+    /// Decodes an entry, leaving the bodies of its batches encoded.
     pub fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
         Self::check_version(&bytes)?;
 
@@ -215,19 +210,19 @@ impl EntryData {
     }
 }
 
-/// Whether an encoded entry has requests of clients.
+/// Returns whether an encoded entry carries command batches.
 pub fn has_batches(entry: &[u8]) -> bool {
     entry.get(2) == Some(&KIND_BATCHES)
 }
 
-/// Whether an encoded entry has nothing but checks, and `node` has proposed none of them.
+/// Returns whether an encoded entry carries only checks, none of which came from `node`.
 pub(crate) fn has_only_remote_checks(entry: &Bytes, node: u64) -> bool {
     if !has_batches(entry) {
         return false;
     }
 
     let mut batches = entry.clone();
-    // An entry that is too short for its header is too short for a group, so the loop ends at once.
+    // An entry too short for its header is also too short for a batch, so the loop ends at once.
     let _ = split_bytes(&mut batches, HEADER_BYTES);
     while let Ok(batch) = ProposedBatch::decode(&mut batches) {
         if batch.id.node == node || skip_checks(&batch.body).is_none() {
@@ -250,17 +245,13 @@ impl Action {
 impl ProposalId {
     const BYTES: usize = 24;
 
-    /// Appends the encoded id.
     pub fn encode(&self, out: &mut BytesMut) {
         out.put_u64_le(self.node);
         out.put_u64_le(self.incarnation);
         out.put_u64_le(self.sequence);
     }
 
-    /// Takes an id from the front of `bytes`.
-    ///
-    /// # Errors
-    /// There are too few bytes.
+    /// Consumes an id from the front of `bytes`.
     pub fn decode(bytes: &mut Bytes) -> Result<Self, Malformed> {
         let mut id = split_bytes(bytes, Self::BYTES)?;
         Ok(Self { node: id.get_u64_le(), incarnation: id.get_u64_le(), sequence: id.get_u64_le() })
@@ -268,12 +259,12 @@ impl ProposalId {
 }
 
 impl ProposedBatch {
-    /// The length of the encoded group with its header.
+    /// Returns the encoded size, including the header.
     pub fn bytes(&self) -> usize {
         BATCH_HEADER_BYTES + self.refused.len() * REFUSAL_BYTES + self.body.len()
     }
 
-    /// The rules that a node must know to perform the group, or to skip it.
+    /// Returns the apply version that a node needs in order to apply the batch, or to skip it.
     pub(crate) fn required_version(&self) -> u8 {
         let version_tag = match self.body.get(6) {
             Some(&version_tag) if self.policy != TOO_NEW => version_tag,
@@ -282,7 +273,6 @@ impl ProposedBatch {
         apply_version_for_tag(version_tag)
     }
 
-    /// Appends the encoded group with its header.
     pub fn encode(&self, out: &mut BytesMut) {
         self.id.encode(out);
         out.put_u64_le(self.policy);
@@ -290,7 +280,7 @@ impl ProposedBatch {
         out.put_u32_le(self.refused.len() as u32);
 
         for (position, refusal) in &self.refused {
-            // The leader refuses commands for no other reason.
+            // `TableFull` is the only reason for which the leader refuses a command.
             let (limit, keys_max) = match *refusal {
                 Refusal::TableFull { limit, keys_max } => (limit, keys_max),
                 _ => (None, 0),
@@ -302,10 +292,7 @@ impl ProposedBatch {
         out.put_slice(&self.body);
     }
 
-    /// Takes a group with its header from the front of `bytes`.
-    ///
-    /// # Errors
-    /// See [`Malformed`].
+    /// Consumes a batch from the front of `bytes`, leaving its body encoded.
     pub fn decode(bytes: &mut Bytes) -> Result<Self, Malformed> {
         let id = ProposalId::decode(bytes)?;
         let mut header = split_bytes(bytes, BATCH_HEADER_BYTES - ProposalId::BYTES)?;
@@ -317,7 +304,7 @@ impl ProposedBatch {
         if body_bytes > body_bytes_max {
             return Err(malformed("the bytes of a group", body_bytes as u64));
         }
-        // Each command may be refused, and one more record may state the allowance.
+        // Every command may be refused, and one more element may carry the growth budget.
         if refused > COMMANDS_MAX + 1 {
             return Err(malformed("the number of refused commands", refused as u64));
         }
@@ -334,7 +321,7 @@ impl ProposedBatch {
     }
 }
 
-/// Why the leader refused the command at this position of a group, if it did.
+/// Returns the refusal of the command at `position`. `refused` must be sorted.
 pub(crate) fn refusal_at(refused: &[(u32, Refusal)], position: usize) -> Option<Refusal> {
     let position = u32::try_from(position).ok()?;
     let index = refused.binary_search_by_key(&position, |(position, _)| *position).ok()?;

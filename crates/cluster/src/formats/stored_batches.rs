@@ -1,7 +1,7 @@
-//! [Groups] in a file of their own: a tag, each group's length and bytes as in the log, and a
-//! CRC-32C of all that.
+//! A file format for command batches, used to save deferred writes across a restart.
 //!
-//! [Groups]: tollkeeper_engine::batch::CommandBatch
+//! The file holds a magic tag, then each batch's length and its encoding as in the log, and finally
+//! a CRC-32C of everything before it.
 
 use bytes::{Bytes, BytesMut};
 use tollkeeper_engine::batch::CommandBatch;
@@ -10,7 +10,6 @@ use crate::formats::entry::{decode_batch, encode_batch};
 
 const TAG: &[u8] = b"TOLLGRP1";
 
-/// The bytes of the file.
 pub fn encode(batches: &[CommandBatch]) -> Vec<u8> {
     let mut file = TAG.to_vec();
     for batch in batches {
@@ -23,7 +22,7 @@ pub fn encode(batches: &[CommandBatch]) -> Vec<u8> {
     file
 }
 
-/// The groups of a file. `None`: it is damaged.
+/// Returns `None` if the file is corrupt.
 pub fn decode(file: &[u8]) -> Option<Vec<CommandBatch>> {
     let (checked, sum) = file.split_last_chunk()?;
     let mut rest = checked.strip_prefix(TAG)?;

@@ -1,13 +1,13 @@
-//! A *template* is a [`Charge`] without its key and cost. Many charges of a group have the same
-//! one, so the group stores it once. Pure.
+//! The encoding of a *template*: a [`Charge`] without its key and cost. Many charges in a batch
+//! have the same template, so the batch stores it once.
 //!
-//! | offset | bytes | |
+//! | offset | bytes | content |
 //! | --- | --- | --- |
-//! | 0 | 1 | the code for the kind of the [`Quota`] |
-//! | 1 | 1 | flags: the [`Effect`], and the variant of [`ChargeOn`] |
-//! | 2 | 2 | the id of the limit |
-//! | 4 | 4 | the fields of a [`Link`], or else the longest delay in milliseconds |
-//! | 8 | 24 | the three numbers of the quota |
+//! | 0 | 1 | the code for the kind of [`Quota`] |
+//! | 1 | 1 | flags: the [`Effect`] and the variant of [`ChargeOn`] |
+//! | 2 | 2 | the limit id |
+//! | 4 | 4 | the fields of a [`ChainPosition`], or else the maximum delay in milliseconds |
+//! | 8 | 24 | the quota's three parameters |
 
 use bytes::Buf;
 use tollkeeper_engine::chain::LINKS_MAX;
@@ -21,10 +21,10 @@ use crate::formats::malformed::{Malformed, malformed};
 
 pub(crate) const TEMPLATE_BYTES: usize = 32;
 
-/// The lowest bit of the flags stands for [`Effect::Shadow`].
+/// The lowest bit of the flags, set for [`Effect::Shadow`].
 const SHADOW: u8 = 1;
 
-// The other bits say when the cost is charged.
+// The other bits of the flags say when the cost is charged.
 const ON_ALLOW: u8 = 0;
 const ON_ALWAYS: u8 = 2;
 const ON_REPORT: u8 = 4;
@@ -33,7 +33,6 @@ const ON_DELAY: u8 = 8;
 const ON_CLEAR: u8 = 10;
 const ON_CHAIN: u8 = 12;
 
-/// Encodes all of a charge but its key and cost.
 #[inline]
 pub(super) fn encode_template(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
     let (code, words) = charge.quota.to_words();
@@ -62,7 +61,8 @@ pub(super) fn encode_template(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
     template
 }
 
-/// Decodes a template: a charge whose key and cost are yet to be set.
+/// Returns a charge whose key and cost the caller must fill in. `template` must have
+/// `TEMPLATE_BYTES` bytes.
 #[inline]
 pub(super) fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> {
     let code = template.get_u8();

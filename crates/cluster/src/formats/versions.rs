@@ -1,13 +1,17 @@
-//! What each version of a node knows: rules for log entries, protocol between peers, and policy
-//! language. Pure. `docs/internals/formats/cluster.md` says how nodes of two versions share a log.
+//! What each version of a node supports: apply semantics, peer protocol and policy language.
 //!
-//! Whatever older nodes could not apply gets a new row in `VERSIONS`, unless the last row was
-//! never released. The leader writes each entry with the lowest rules that describe it, so that old
-//! nodes can read the log for as long as one of them is a member.
+//! During a rolling upgrade, nodes of different releases share one log and must apply it
+//! identically. Each entry therefore carries an *apply version*, which selects the semantics that
+//! all nodes use for it. The leader writes the lowest apply version that describes the entry, so
+//! old nodes can read the log for as long as one of them is a member.
+//! `docs/internals/formats/cluster.md` has the details.
 //!
-//! *Rules* are the number in each entry that says by which version's behaviour all nodes apply it.
-//! A group of commands states the rules that it needs in its *mark*: 0 stands for rules 1, and any
-//! other mark counts from `VERSION_TAG_BASE`. For example, a group that needs rules 6 has the mark 3.
+//! A command batch states the apply version that it needs in its *version tag*. Tag 0 means apply
+//! version 1, and any other tag counts from `VERSION_TAG_BASE`. For example, a batch that needs
+//! apply version 6 has tag 3.
+//!
+//! Anything that older nodes could not apply needs a new row in `VERSIONS`, unless the last row has
+//! not been released yet.
 
 use tollkeeper_engine::batch::{Command, CommandBatch};
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn};
@@ -19,25 +23,22 @@ use tollkeeper_policy::{OperatorChange, Permissions};
 
 use crate::formats::change::Change;
 
-/// The number of the layout of entries. All versions have the same.
+/// The number of the entry layout, which is the same in all versions.
 pub const FORMAT: u8 = 1;
 
-/// What is new in one version.
+/// One version of a node. Each `required_by_*` function returns whether its argument needs this
+/// version.
 struct Version {
-    /// The number of the rules by which it applies entries.
     apply_version: u8,
-    /// Its protocol version, from which its peers learn all the rest. The way in which keys derive
-    /// from the seed is part of it: nodes with different keys would count on different counters.
+    /// The peer protocol version, from which peers infer the other fields. It also covers how keys
+    /// are derived from the seed, because nodes that derived different keys would use different
+    /// counters.
     protocol: u16,
-    /// The newest policy language that it knows.
+    /// The newest supported policy language.
     language: u8,
-    /// Whether an operator change needs this version.
     required_by_change: fn(&OperatorChange) -> bool,
-    /// Whether a command needs this version.
     required_by_command: fn(&Command) -> bool,
-    /// Whether a charge needs this version.
     required_by_charge: fn(&Charge) -> bool,
-    /// Whether a step of a reservation needs this version.
     required_by_step: fn(&Step) -> bool,
 }
 
@@ -51,7 +52,7 @@ const FIRST: Version = Version {
     required_by_step: |_| false,
 };
 
-/// All versions, the oldest first.
+/// All versions, oldest first.
 const VERSIONS: &[Version] = &[
     FIRST,
     Version { apply_version: 2, protocol: DIAL_BACK_PROTOCOL, language: 2, ..FIRST },
@@ -106,8 +107,8 @@ const VERSIONS: &[Version] = &[
         required_by_change: OperatorChange::is_stacked_override,
         ..FIRST
     },
-    // Nodes send the new kinds of notes, and late charges on the limits of a chain, only once these
-    // rules have begun. So this row need not look for them.
+    // This row need not detect the new kinds of totals events, or late charges on a fallback chain.
+    // Nodes send those only once this version is active.
     Version {
         apply_version: BILLING_APPLY_VERSION,
         protocol: 9,
@@ -138,59 +139,60 @@ const _: () = assert!(
     "a new policy language needs a new version"
 );
 
-/// The rules that every version knows.
+/// The apply version that every release supports.
 pub(crate) const FIRST_APPLY_VERSION: u8 = FIRST.apply_version;
-/// The newest rules that this program knows.
+/// The newest apply version that this build supports.
 pub const APPLY_VERSION_MAX: u8 = VERSIONS[VERSIONS.len() - 1].apply_version;
 pub(crate) const PROTOCOL_MIN: u16 = FIRST.protocol;
-/// The newest protocol that it speaks.
+/// The newest peer protocol version that this build supports.
 pub const PROTOCOL_MAX: u16 = VERSIONS[VERSIONS.len() - 1].protocol;
 
-/// From this protocol version on, nodes connect when they are asked.
+/// From this protocol version on, a node opens a connection when a peer asks it to.
 pub(crate) const DIAL_BACK_PROTOCOL: u16 = 3;
 
-/// From this protocol version on, both ends of a connection say how much of the log they have.
+/// From this protocol version on, both ends of a connection report how much of the log they have.
 pub(crate) const INTRODUCTION_PROTOCOL: u16 = 8;
 
-/// The rules of the release of format 3, which is the oldest that can be a member beside this one.
+/// The apply version of the oldest release that can share a cluster with this one, the release with
+/// format 3.
 pub(crate) const OLDEST_RELEASED_APPLY_VERSION: u8 = 4;
 
-/// The rules that entries need which set the clock or its lead.
+/// Required by entries that set the clock or the window offset.
 pub(crate) const CLOCK_APPLY_VERSION: u8 = 3;
 
-/// From these rules on, buckets keep the units used when their quota changes. That concerns all
-/// entries, so all have these rules once every member knows them.
+/// From this version on, a bucket keeps its used units when its quota changes. That can affect any
+/// entry, so all entries use this version once every member supports it.
 pub(crate) const UNITS_APPLY_VERSION: u8 = 6;
 
-/// From these rules on, a refund allows for the skips of wall time since its charge. Any entry may
-/// be a skip, so all have these rules too once every member knows them. They also have late
-/// charges, and a bound on write-offs.
+/// From this version on, a refund accounts for the wall time steps since its charge. Any entry can
+/// be a step, so all entries use this version once every member supports it. It also adds late
+/// charges and a bound on write-offs.
 pub(crate) const WALL_TIME_STEPS_APPLY_VERSION: u8 = 7;
 
-/// From these rules on, totals are kept as [`tollkeeper_engine::billing::totals`] describes it, and not as
-/// 0.3.0 kept them. Any entry may change a total, so all have these rules once every member knows
-/// them.
+/// From this version on, totals are kept as [`tollkeeper_engine::billing::totals`] describes,
+/// instead of as in release 0.3.0. Any entry can change a total, so all entries use this version
+/// once every member supports it.
 pub const BILLING_APPLY_VERSION: u8 = 8;
 
-/// From these rules on, reservations make holds. No command shows that, so all entries have these
-/// rules once every member knows them.
+/// From this version on, reservations create holds. No command shows that, so all entries use this
+/// version once every member supports it.
 pub const HOLDS_APPLY_VERSION: u8 = 9;
 
-/// The rules that a batch of operator changes needs.
+/// Required by a batch of operator changes.
 pub const CHANGE_BATCH_APPLY_VERSION: u8 = 6;
 
-/// The rules that an override needs which is on top of another, or for a network. The bytes of a
-/// change do not show the second, because it depends on the policy. So the node that is asked must
-/// check it.
+/// Required by a stacked override, and by an override for a network. The encoded change does not
+/// show the latter, which depends on the policy, so the node that receives the request must check
+/// for it.
 pub const OVERRIDE_APPLY_VERSION: u8 = 7;
 
-/// The mark of a group that every version can apply.
+/// The tag of a batch that every version can apply.
 const FIRST_VERSION_TAG: u8 = 0;
 
-/// The last rules that have nothing new for groups. The mark of a group counts from here.
+/// The last apply version before batches gained new features. Version tags count from here.
 const VERSION_TAG_BASE: u8 = 3;
 
-/// The rules of the newest version that `matches`.
+/// Returns the newest apply version that matches, or else the first.
 fn newest_matching(matches: impl Fn(&Version) -> bool) -> u8 {
     VERSIONS
         .iter()
@@ -198,33 +200,33 @@ fn newest_matching(matches: impl Fn(&Version) -> bool) -> u8 {
         .map_or(FIRST.apply_version, |version| version.apply_version)
 }
 
-/// The highest rules that a node with this protocol version knows.
+/// Returns the highest apply version that a node with this protocol version supports.
 pub fn apply_version_for_protocol(protocol: u16) -> u8 {
     newest_matching(|version| version.protocol <= protocol)
 }
 
-/// The rules that an encoded [`Change`] needs.
+/// Returns the apply version that an encoded [`Change`] needs.
 pub fn apply_version_for_change(bytes: &[u8]) -> u8 {
     match Change::decode(bytes) {
         Ok(Change::Policy(policy)) => apply_version_for_language(policy.language),
         Ok(Change::Operator(required_by_change)) => {
             newest_matching(|version| (version.required_by_change)(&required_by_change))
         }
-        // Nodes refuse it under any rules.
+        // Every version refuses a malformed change.
         Err(_) => FIRST_APPLY_VERSION,
     }
 }
 
-/// The rules that a policy in this language needs. They are above [`APPLY_VERSION_MAX`] if this program
-/// does not know the language.
+/// Returns the apply version that a policy in `language` needs. The result exceeds
+/// [`APPLY_VERSION_MAX`] if this build does not support the language.
 pub fn apply_version_for_language(language: u8) -> u8 {
     let oldest = VERSIONS.iter().find(|version| version.language >= language);
     oldest.map_or(APPLY_VERSION_MAX + 1, |version| version.apply_version)
 }
 
-/// The mark in the header of a group, which says what rules it needs.
+/// Returns the tag for the batch's header, which encodes the apply version that the batch needs.
 pub(crate) fn version_tag(batch: &CommandBatch) -> u8 {
-    // Most groups have only plain checks, which every version knows.
+    // Fast path: most batches have only plain checks, which every version supports.
     let is_plain_check = |command: &Command| {
         matches!(command, Command::Check { id: None | Some(RequestId::Numbered { .. }), .. })
     };
@@ -242,7 +244,6 @@ pub(crate) fn version_tag(batch: &CommandBatch) -> u8 {
     rules.saturating_sub(VERSION_TAG_BASE)
 }
 
-/// The rules that a group with this mark needs.
 pub(crate) fn apply_version_for_tag(version_tag: u8) -> u8 {
     if version_tag == FIRST_VERSION_TAG {
         FIRST.apply_version

@@ -1,19 +1,21 @@
-//! The bytes that nodes send each other: frames, and the values in them. Pure.
+//! The frames of the peer protocol. No I/O.
 //!
-//! Most values are encoded by bincode, in the layout of its first version: little-endian numbers of
-//! fixed size, and lengths of 8 bytes. Other crates can write that layout too. Log entries, chunks
-//! of snapshots and frames of links are not copied when they are read. They are slices of the
-//! input.
+//! A frame has a header of [`HEADER_BYTES`] and a body. All numbers are little-endian.
 //!
-//! A frame has a header of [`HEADER_BYTES`] and a body. All numbers are little-endian:
-//!
-//! | offset | bytes | |
+//! | offset | bytes | content |
 //! | --- | --- | --- |
-//! | 0 | 4 | length of the body; each kind has a maximum |
+//! | 0 | 4 | the length of the body, which has a maximum for each kind |
 //! | 4 | 1 | [`VERSION`] |
-//! | 5 | 1 | kind |
+//! | 5 | 1 | the kind |
 //! | 6 | 2 | zero |
-//! | 8 | 4 | CRC32C of the 8 bytes before it and of the body |
+//! | 8 | 4 | the CRC-32C of the first 8 bytes and the body |
+//!
+//! Most values use bincode's version 1 layout, which other crates can also produce: fixed-size
+//! integers and 8-byte lengths. Log entries, snapshot chunks and link frames are decoded without
+//! copying, as slices of the input.
+//!
+//! A `put_*` function appends a whole frame, and the matching `read_*` function takes that frame's
+//! body.
 
 mod error;
 
@@ -61,51 +63,46 @@ pub(crate) use snapshots::{
 pub(crate) use values::read_text;
 pub use values::{decode_host_message, encode_host_message};
 
-/// The version of the frames and of the values in them.
+/// The version of the frame layout and of the values in frames.
 pub const VERSION: u8 = 1;
-/// The length of a frame's header.
 pub const HEADER_BYTES: usize = 12;
-/// The highest index of a log entry. At a million entries a second, a cluster gets there after
-/// 146,000 years. With it, no sum of indexes overflows.
+/// The highest valid log index, chosen so that sums of indexes cannot overflow. At a million
+/// entries per second, a cluster reaches it after 146,000 years.
 pub const INDEX_MAX: u64 = 1 << 62;
-/// The longest body of an AppendEntries request. More entries go into the next frame.
+/// The maximum body of an AppendEntries frame. Further entries go in the next frame.
 pub const APPEND_BYTES_MAX: usize = 4 << 20;
-/// The longest log entry, so that one fits into a frame.
+/// The largest log entry that fits in a frame.
 pub const ENTRY_BYTES_MAX: usize = APPEND_BYTES_MAX - APPEND_HEADER_BYTES_MAX - ENTRY_HEADER_BYTES;
-/// The longest body of a vote and of most answers.
+/// The maximum body of a vote request and of most responses.
 pub const RESPONSE_BYTES_MAX: usize = 256;
-/// The longest body of a hello and of its answer.
+/// The maximum body of a hello and of its response.
 pub const HELLO_BYTES_MAX: usize = 768;
-/// The longest name of a cluster.
+/// The maximum length of a cluster's name.
 pub const NAME_BYTES_MAX: usize = 64;
-/// The longest text in a refusal or a failure.
+/// The maximum length of the text in a refusal or a failure.
 pub const TEXT_BYTES_MAX: usize = 512;
-/// The longest request and reply of [`ask`](crate::peer::Peers::request).
+/// The maximum size of a [peer request](crate::peer::Peers::request), and of its response before
+/// protocol 8.
 pub const REQUEST_BYTES_MAX: usize = 16 << 10;
 
-/// The most bytes of an answer to a peer request that is new in protocol 8. Older nodes take no
-/// more than [`REQUEST_BYTES_MAX`].
+/// The maximum size of the response to a peer request that is new in protocol 8. Older nodes accept
+/// at most [`REQUEST_BYTES_MAX`].
 pub const LARGE_RESPONSE_BYTES_MAX: usize = 256 << 10;
-/// The longest frame of a link.
 pub const LINK_BYTES_MAX: usize = 1 << 20;
-/// The most bytes of a snapshot in one frame.
+/// The maximum amount of snapshot data in one frame.
 pub const CHUNK_BYTES_MAX: usize = 256 << 10;
-/// The longest encoded membership.
 pub const MEMBERSHIP_BYTES_MAX: usize = 64 << 10;
-/// The longest encoded [`SnapshotMeta`](crate::types::SnapshotMeta).
 pub const SNAPSHOT_META_BYTES_MAX: usize = MEMBERSHIP_BYTES_MAX + 128;
 
-// Offsets in the header of a frame.
 const LENGTH_OFFSET: usize = 0;
 const VERSION_OFFSET: usize = 4;
 const KIND_OFFSET: usize = 5;
 const PADDING_OFFSET: usize = 6;
 const CHECKSUM_OFFSET: usize = 8;
 
-/// Defines [`FrameKind`] from a table with the name, the code and the longest body of each kind.
+/// Defines [`FrameKind`] from a table of each kind's name, code and maximum body size.
 macro_rules! kinds {
     ($($name:ident = $code:literal, $max:expr;)*) => {
-        /// The kind of a frame.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum FrameKind {
             $(#[doc = concat!("Its code is ", $code, ".")] $name = $code),*
@@ -116,7 +113,6 @@ macro_rules! kinds {
                 match code { $($code => Some(Self::$name),)* _ => None }
             }
 
-            /// The longest body of this kind.
             pub(crate) const fn body_bytes_max(self) -> usize {
                 match self { $(Self::$name => $max),* }
             }
@@ -155,14 +151,15 @@ kinds! {
     Callback = 65, 1;
 }
 
-/// A complete frame with a valid checksum.
+/// A complete frame whose checksum has been verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Frame {
     pub(crate) kind: FrameKind,
     pub(crate) body: Bytes,
 }
 
-/// Appends a frame whose body `fill` writes. Appends nothing if `fill` fails or writes too much.
+/// Appends a frame whose body `fill` writes. Leaves `out` unchanged if `fill` fails or writes too
+/// much.
 pub(crate) fn put_frame(
     out: &mut BytesMut,
     kind: FrameKind,
@@ -184,7 +181,7 @@ pub(crate) fn put_frame(
     }
 
     let frame = &mut out[start..];
-    // All maxima are far below 4 GiB.
+    // The cast is lossless, because every maximum is far below 4 GiB.
     frame[LENGTH_OFFSET..VERSION_OFFSET].copy_from_slice(&(length as u32).to_le_bytes());
     frame[VERSION_OFFSET] = VERSION;
     frame[KIND_OFFSET] = kind as u8;
@@ -194,9 +191,11 @@ pub(crate) fn put_frame(
     Ok(())
 }
 
-/// Takes a frame from the front of `buffer`, once it is complete. Until then, reserves capacity for
-/// the rest. Any kind that is not `expected` is an error, so a peer cannot make this node reserve
-/// more than it needs.
+/// Removes the next frame from `buffer`. If the frame is incomplete, reserves capacity for the rest
+/// and returns `None`.
+///
+/// A kind that is not in `expected` is an error, so a peer cannot make this node reserve more
+/// memory than the connection needs.
 pub(crate) fn read_frame(
     buffer: &mut BytesMut,
     expected: &[FrameKind],
@@ -234,7 +233,7 @@ pub(crate) fn read_frame(
     Ok(Some(Frame { kind, body }))
 }
 
-/// What error messages call a frame of this kind.
+/// Returns how error messages refer to a frame of this kind.
 fn name(kind: FrameKind) -> &'static str {
     match kind {
         FrameKind::Append => "an AppendEntries request",

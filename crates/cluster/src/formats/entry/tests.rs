@@ -1,4 +1,4 @@
-//! Encoding and decoding are inverse, and malformed bytes are refused.
+//! Tests of the entry and command batch formats: round trips, malformed input and golden bytes.
 
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
@@ -108,7 +108,7 @@ fn command() -> impl Strategy<Value = (Command, Vec<Charge>)> {
     ]
 }
 
-/// A group in which some commands are repeated in a row, as for a hot key.
+/// A batch in which some commands are repeated consecutively, as for a hot key.
 fn batch() -> impl Strategy<Value = CommandBatch> {
     prop::collection::vec((command(), 1..4_usize), 0..20).prop_map(|commands| {
         let mut batch = CommandBatch::default();
@@ -252,7 +252,7 @@ fn the_bytes_of_format_1_never_change() {
         "0600000000000000",
         "0700000000000000",
         "0000000000000000",
-        // The group: id, policy, bytes, refused.
+        // The batch: id, policy, bytes, refused.
         "0100000000000000",
         "0200000000000000",
         "0300000000000000",

@@ -1,8 +1,7 @@
-//! AppendEntries requests, which carry log entries, and their answers.
+//! AppendEntries requests and responses.
 //!
-//! The leader sends them to a follower. A frame has a head and then its entries. With the entries 8
-//! to 10, `prev` in the head is entry 7. The follower answers how far its log now matches, that it
-//! conflicts with `prev`, or that it has seen a higher vote.
+//! A request frame has an `AppendHeader` followed by the entries. The follower responds with how
+//! far its log now matches, with a conflict at the preceding entry, or with a higher vote.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::EntryPayload;
@@ -16,25 +15,24 @@ use super::membership::{check_index, decode_membership, put_membership};
 use super::values::{decode, decode_front, encode, expect_end};
 use super::{APPEND_BYTES_MAX, ENTRY_BYTES_MAX, FrameKind, RESPONSE_BYTES_MAX, put_frame};
 
-/// What error messages call a request.
 const LABEL: &str = "an AppendEntries request";
 
 pub(super) const APPEND_HEADER_BYTES_MAX: usize = 128;
-/// What comes before the data of an entry: term, node, index, kind and length.
+/// The term, node id, index, kind and payload length that precede each entry's payload.
 pub(super) const ENTRY_HEADER_BYTES: usize = 8 + 8 + 8 + 1 + 4;
 
-// The kinds of entries.
+// The kinds of entry.
 const BLANK: u8 = 0;
 const NORMAL: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
-/// Identifies a request. The requests of one session are answered in order, and the first error
-/// ends the session.
+/// The identifier of a request. Requests in one session get their responses in order, and the first
+/// error ends the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sequence {
-    /// Rises with each session of a connection.
+    /// Increases with each session on a connection.
     pub session: u64,
-    /// Rises by one with each request of a session.
+    /// Increases by one with each request in a session.
     pub number: u64,
 }
 
@@ -47,7 +45,7 @@ struct AppendHeader {
     count: u32,
 }
 
-/// The fields that all frames of one request share. A long request needs several frames.
+/// The fields shared by all frames of one request. A large request is split into several frames.
 pub struct Envelope {
     /// The leader's vote.
     pub vote: Vote,
@@ -55,11 +53,12 @@ pub struct Envelope {
     pub commit: Option<LogId>,
 }
 
-/// Appends a frame with as many of the entries as fit, which may be none if there are none. `prev`
-/// is the entry before them. Returns how many entries are in the frame.
+/// Appends a frame with as many of `entries` as fit, and returns their number, which is 0 only if
+/// `entries` is empty. `prev` is the entry that precedes them.
 ///
 /// # Errors
-/// The first entry alone is too long.
+///
+/// Fails if the first entry alone is too large.
 pub fn put_append(
     sequence: Sequence,
     envelope: &Envelope,
@@ -73,7 +72,7 @@ pub fn put_append(
         let Envelope { vote, commit } = *envelope;
         let head = AppendHeader { sequence, vote, prev, commit, count: 0 };
         encode::<APPEND_HEADER_BYTES_MAX>(LABEL, &head, out)?;
-        // The count is the last field of the head. It is filled in once it is known.
+        // The count is the header's last field, and is filled in below.
         let count_at = out.len() - 4;
 
         for entry in entries {
@@ -99,7 +98,6 @@ pub fn put_append(
     Ok(count)
 }
 
-/// Appends an entry: term 8 bytes, node 8, index 8, kind 1, length 4, data.
 fn put_entry(entry: &LogEntry, out: &mut BytesMut) -> Result<(), WireError> {
     let LogId { leader_id, index } = entry.log_id;
     out.put_u64_le(leader_id.term);
@@ -133,7 +131,6 @@ fn put_entry(entry: &LogEntry, out: &mut BytesMut) -> Result<(), WireError> {
     Ok(())
 }
 
-/// Takes what [`put_entry`] wrote from the front of `rest`.
 #[inline(always)]
 fn read_entry(rest: &mut Bytes) -> Result<LogEntry, WireError> {
     let short = |_| invalid_body(LABEL, "it ends early");
@@ -157,15 +154,15 @@ fn read_entry(rest: &mut Bytes) -> Result<LogEntry, WireError> {
     Ok(LogEntry { log_id, payload })
 }
 
-/// Reads a request, and verifies what openraft relies on: the vote is a leader's, the entries have
-/// no gap, and none is newer than the leader.
+/// Decodes a request, and validates what openraft relies on: the vote is a leader's, the entries
+/// are consecutive, and none is newer than the leader.
 pub(crate) fn read_append(
     body: &Bytes,
 ) -> Result<(Sequence, AppendEntriesRequest<TypeConfig>), WireError> {
     let (head, consumed): (AppendHeader, usize) =
         decode_front::<APPEND_HEADER_BYTES_MAX, _>(LABEL, body)?;
     let AppendHeader { sequence, vote, prev, commit, count } = head;
-    // In openraft, a vote is `committed` once a majority has granted it, so only a leader's is.
+    // In openraft, a vote is `committed` once a quorum has granted it, so only a leader's vote is.
     if !vote.committed {
         return Err(invalid_body(LABEL, "it does not come from a leader"));
     }
@@ -210,7 +207,7 @@ pub(crate) fn read_append(
     Ok((sequence, request))
 }
 
-/// The last entry of a request. If it has no entries, the one before it.
+/// Returns the id of a request's last entry, or `prev` if it has no entries.
 pub(crate) fn last_log_id(prev: Option<LogId>, entries: &[LogEntry]) -> Option<LogId> {
     entries.last().map(|entry| entry.log_id).or(prev)
 }

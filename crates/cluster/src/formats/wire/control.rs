@@ -1,9 +1,8 @@
-//! Votes, leadership transfers and peer requests. Each has a number that its answer repeats. Also
-//! frames whose body is plain bytes.
+//! Votes, leadership transfers, peer requests, and frames with opaque bodies.
 //!
-//! A `put_` function appends a whole frame, and its `read_` function takes the body of that frame.
-//! A field `last` is the last entry of the sender's log. In openraft, a vote is `committed` once a
-//! majority has granted it, so only a leader's is.
+//! Each request has a number that its response repeats. A field named `last` is the last entry of
+//! the sender's log. In openraft, a vote is `committed` once a quorum has granted it, so only a
+//! leader's vote is.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::raft::{
@@ -38,11 +37,11 @@ pub fn put_vote(
     put_frame(out, kind, |out| encode::<RESPONSE_BYTES_MAX>("a vote", &(number, body), out))
 }
 
-/// Reads a candidate's request.
+/// Decodes a candidate's request. `local_vote` is the receiver's vote.
 ///
-/// `local_vote` is the receiver's vote. A candidate does not say which leader transferred to it,
-/// only that one did. That leader had the term before the candidate's, so the transfer ends the
-/// lease of `local_vote` unless `local_vote` is from a later term.
+/// The request says whether leadership was transferred to the candidate, but not by whom. That
+/// leader had the term before the candidate's, so the transfer ends the lease of `local_vote`
+/// unless `local_vote` is from a later term than that leader's.
 pub(crate) fn read_vote(
     body: &[u8],
     local_vote: Vote,
@@ -159,8 +158,8 @@ pub(crate) fn read_transfer_response(
     Ok((number, answer))
 }
 
-/// Appends a frame with a number and bytes, for [`FrameKind::Request`], [`FrameKind::AskAnswer`] and
-/// [`FrameKind::SnapshotChunk`]. For a chunk, the number is its offset.
+/// Appends a frame with a number and opaque bytes, for [`FrameKind::Ask`], [`FrameKind::AskAnswer`]
+/// and [`FrameKind::SnapshotChunk`]. A chunk's number is its offset.
 pub fn put_numbered(
     kind: FrameKind,
     number: u64,
@@ -191,7 +190,6 @@ pub(crate) fn put_empty(kind: FrameKind, out: &mut BytesMut) -> Result<(), WireE
     put_frame(out, kind, |_| Ok(()))
 }
 
-/// Appends a frame that carries these bytes of a link.
 pub fn put_link(frame: &[u8], out: &mut BytesMut) -> Result<(), WireError> {
     put_frame(out, FrameKind::Link, |out| {
         out.put_slice(frame);

@@ -1,37 +1,28 @@
-//! Errors in the bytes of a peer or of a file.
+//! The error for invalid frames and values, whether they come from a peer or from a file.
 
 use core::fmt;
 
 use super::VERSION;
 
-/// Why bytes are not valid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// The frame has another version.
     #[error("the frame's version must be {VERSION}, but is {0}")]
     Version(u8),
-    /// The kind of the frame is unknown or not expected here.
+    /// The frame's kind is unknown or unexpected here, or its padding is not zero.
     #[error("a frame of kind {0} is not expected here")]
     Kind(u8),
-    /// The body or value is too long for its kind.
     #[error("{what} must have at most {max} bytes, but has {found}")]
     Length {
-        /// What is too long.
         what: &'static str,
-        /// The length that it has, in bytes.
         found: usize,
-        /// The longest length allowed.
         max: usize,
     },
-    /// The checksum does not match.
     #[error("the frame's checksum does not match its bytes")]
     Checksum,
     /// The frame is intact, but its content is invalid.
     #[error("{what}: {reason}")]
     Body {
-        /// What is invalid.
         what: &'static str,
-        /// What is wrong with it, for people.
         reason: String,
     },
 }

@@ -1,7 +1,8 @@
-//! The frames of the handshake at the start of each connection.
+//! The frames that open a peer connection.
 //!
-//! The node that connects sends a [`Hello`]. The other one answers with a [`HandshakeRefusal`] or a
-//! [`Welcome`]. After a welcome, each end sends an [`Introduction`].
+//! The dialer sends a [`Hello`], and the acceptor responds with a `Welcome` or a
+//! [`HandshakeRefusal`]. After a welcome, each end sends an [`Introduction`], if the protocol
+//! version has one.
 
 use core::fmt;
 
@@ -15,18 +16,18 @@ use super::{FrameKind, NAME_BYTES_MAX, put_frame};
 
 const MAGIC: [u8; 8] = *b"TKPEER\r\n";
 
-/// The purpose of a connection. Two nodes use a separate connection for each.
+/// What a connection carries. Two nodes use a separate connection for each purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Purpose {
     /// Log entries, with many requests in flight.
     Append = 1,
-    /// Heartbeats of the leader, which nothing may delay.
+    /// The leader's heartbeats, which must not queue behind other traffic.
     Heartbeat = 2,
-    /// Snapshots, one after the other.
+    /// Snapshots, one at a time.
     Snapshot = 3,
     /// Votes, leadership transfers and peer requests.
     Control = 4,
-    /// Frames of other parts of the node, in one direction.
+    /// One-way frames from other components, such as forwarded proposals.
     Link = 5,
 }
 
@@ -43,16 +44,15 @@ impl Purpose {
     }
 }
 
-/// Which end of a connection uses it. The other end serves it.
+/// The end of a connection that sends the requests. The other end serves them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UsedBy {
-    /// The node that connects.
     Dialer,
-    /// The node that accepts. It could not connect itself, and has asked the other one to.
+    /// The acceptor could not connect to its peer, and asked the peer to dial back.
     Acceptor,
 }
 
-/// Added to the code of the purpose if the node that accepts uses the connection.
+/// Set in the purpose byte for [`UsedBy::Acceptor`].
 const USED_BY_ACCEPTOR: u8 = 0x80;
 
 impl fmt::Display for Purpose {
@@ -67,79 +67,75 @@ impl fmt::Display for Purpose {
     }
 }
 
-/// The first frame, sent by the node that connects. Its layout never changes, so that nodes of any
-/// two versions can refuse each other: magic 8 bytes, lowest and highest version 2 each, cluster
-/// 16, `from` 8, `to` 8, purpose 1, length of the name 1, name. The highest bit of the purpose says
-/// who uses the connection.
+/// The first frame of a connection, sent by the dialer.
+///
+/// The layout never changes, so that nodes of any two versions can refuse each other: magic (8
+/// bytes), `version_min` (2), `version_max` (2), `cluster` (16), `from` (8), `to` (8), `purpose`
+/// (1), the length of the name (1), and `name`. The highest bit of the purpose byte encodes
+/// `used_by`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// The lowest protocol version that the node speaks.
+    /// The lowest peer protocol version that the dialer supports.
     pub version_min: u16,
-    /// The highest protocol version that the node speaks.
     pub version_max: u16,
-    /// The id of its cluster.
+    /// The id of the dialer's cluster.
     pub cluster: [u8; 16],
-    /// The name of its cluster.
+    /// The name of the dialer's cluster.
     pub name: String,
-    /// The node that connects.
     pub from: NodeId,
-    /// The node that it wants to reach.
+    /// The node that the dialer expects to reach.
     pub to: NodeId,
-    /// What the connection is going to carry.
     pub purpose: Purpose,
-    /// Which end sends the requests.
     pub used_by: UsedBy,
 }
 
-/// The answer of the node that accepts: version 2 bytes, cluster 16, `from` 8.
+/// The acceptor's response to a valid hello: `version` (2 bytes), `cluster` (16) and `from` (8).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Welcome {
-    /// The protocol version to speak from now on.
+    /// The negotiated protocol version.
     pub(crate) version: u16,
-    /// The id of its cluster.
     pub(crate) cluster: [u8; 16],
-    /// The node that accepts.
     pub(crate) from: NodeId,
 }
 
-/// What each end sends after the welcome, so that a node which has lost data or has a clone is
-/// noticed. The node that accepts sends it first. It has four numbers of 8 bytes.
+/// The frame that each end sends after the welcome, acceptor first, to detect a node that has lost
+/// data or been cloned. Encoded as four `u64`s.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Introduction {
-    /// Identifies the sender's process: a random number, new at each start.
+    /// A random number that the sender picks each time it starts.
     pub incarnation: u64,
-    /// The index of the sender's last entry. A node that waits to join sends the highest number.
+    /// The index of the sender's last entry. A node that is waiting to join sends the highest
+    /// possible value.
     pub last_index: u64,
-    /// An index that the other end has had on disk, and can never have lost.
+    /// An index that the other end is known to have had on disk, and must never lose.
     pub peer_durable_index: u64,
-    /// The incarnation of a second process that uses the node number of the other end, or 0 if the
+    /// The incarnation of a second process that uses the other end's Raft node id, or 0 if the
     /// sender knows of none.
     pub duplicate_incarnation: u64,
 }
 
-/// Why a connection is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RefusalReason {
     /// The nodes have no protocol version in common.
     Version = 1,
-    /// The cluster ids differ, or the node that connects has none. A refused node is also told this
-    /// in place of `Name`, `WrongNode` and `Itself`.
+    /// The cluster ids differ, or the dialer has none. Also sent in place of `Name`, `WrongNode`
+    /// and `Itself`.
     Cluster = 2,
-    /// The names of the clusters differ.
+    /// The cluster names differ.
     Name = 3,
-    /// The connection reached another node than it wanted.
+    /// The dialer reached a different node than it expected.
     WrongNode = 4,
     /// Both ends have the same node id.
     Itself = 5,
-    /// The node could not save the cluster's id. Only nodes before 0.4.0 know this reason.
+    /// The acceptor could not save the cluster id. Only releases before 0.4.0 send this reason.
     Unready = 7,
-    /// The node that connects was removed from the cluster.
+    /// The dialer was removed from the cluster.
     Removed = 8,
 }
 
 impl RefusalReason {
-    /// The reason that a refused node is told. If a stranger guesses, it must not learn which part
-    /// of the guess is right.
+    /// Returns the reason to send to the dialer. An unauthenticated client must not learn which
+    /// part of a guess was right.
     pub(crate) fn redacted(self) -> Self {
         match self {
             Self::Name | Self::WrongNode | Self::Itself => Self::Cluster,
@@ -148,19 +144,18 @@ impl RefusalReason {
     }
 }
 
-/// A refusal: reason 1 byte, then text.
+/// The acceptor's rejection of a hello: the reason (1 byte), then text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("refused: {detail}")]
 pub struct HandshakeRefusal {
-    /// The cause, on which the refused node may act.
     pub reason: RefusalReason,
-    /// What was found and what was expected, for people. It stays in the log of the node that
-    /// refuses.
+    /// A human-readable account of what was found and what was expected. For most reasons it is
+    /// only logged by the acceptor, and the dialer gets a generic text.
     pub detail: String,
 }
 
-/// The end of the text with which a leader refuses a removed node. It is no reason of its own,
-/// because nodes before 0.4.0 would not understand that.
+/// The suffix of `detail` when a leader refuses a removed node. It is not a separate reason,
+/// because releases before 0.4.0 could not decode one.
 const CONFIRMED: &str = " (confirmed by the leader)";
 
 impl HandshakeRefusal {
@@ -170,13 +165,12 @@ impl HandshakeRefusal {
         self
     }
 
-    /// Whether a leader says that the node that connects was removed.
+    /// Returns whether a leader has confirmed that the dialer was removed.
     pub(crate) fn is_confirmed_removal(&self) -> bool {
         self.reason == RefusalReason::Removed && self.detail.ends_with(CONFIRMED)
     }
 }
 
-/// Appends the first frame of a connection.
 pub fn put_hello(hello: &Hello, out: &mut BytesMut) -> Result<(), WireError> {
     let found = hello.name.len();
     if found > NAME_BYTES_MAX {
@@ -235,7 +229,7 @@ pub(crate) fn read_hello(mut body: &[u8]) -> Result<Hello, WireError> {
     Ok(Hello { version_min, version_max, cluster, name, from, to, purpose, used_by })
 }
 
-/// Asks the node at the other end of a link to open a connection for this purpose.
+/// Appends a request that the node at the other end of a link open a connection for `purpose`.
 pub(crate) fn put_dial_back(purpose: Purpose, out: &mut BytesMut) -> Result<(), WireError> {
     put_frame(out, FrameKind::Callback, |out| {
         out.put_u8(purpose as u8);
@@ -270,7 +264,6 @@ pub(crate) fn read_welcome(mut body: &[u8]) -> Result<Welcome, WireError> {
     Ok(Welcome { version, cluster, from })
 }
 
-/// Appends the frame in which a node says what it has, and what it knows of its peer.
 pub fn put_introduction(introduction: &Introduction, out: &mut BytesMut) -> Result<(), WireError> {
     let Introduction { incarnation, last_index, peer_durable_index, duplicate_incarnation } =
         *introduction;

@@ -1,7 +1,8 @@
-//! Memberships and the meta of snapshots. Log entries and snapshot files contain them too.
+//! The encoding of memberships and snapshot metadata, in frames, log entries and snapshot files.
 //!
-//! A membership lists the voters, and the learners, which get the log but have no vote. The meta of
-//! a snapshot is its last entry and the membership at that entry.
+//! A membership lists the voters and learners. A snapshot's metadata is its last entry and the
+//! membership at that entry. Encoding fails if a value exceeds its maximum size. Decoding fails if
+//! the bytes are corrupt, or if a voter is not a member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,59 +17,38 @@ use super::{INDEX_MAX, MEMBERSHIP_BYTES_MAX, SNAPSHOT_META_BYTES_MAX};
 /// The voters and learners in a membership entry.
 pub type Members = openraft::Membership<NodeId, Member>;
 
-/// Encodes a membership for a log entry.
-///
-/// # Errors
-/// It is longer than [`MEMBERSHIP_BYTES_MAX`].
+/// Encodes a membership for a log entry, in at most [`MEMBERSHIP_BYTES_MAX`] bytes.
 pub fn encode_membership(members: &Members) -> Result<Bytes, WireError> {
     let mut out = BytesMut::new();
     put_membership(members, &mut out)?;
     Ok(out.freeze())
 }
 
-/// Decodes what [`encode_membership`] wrote.
-///
-/// # Errors
-/// The bytes are damaged, or a voter is not a member.
 pub fn decode_membership(bytes: &[u8]) -> Result<Members, WireError> {
     let decoded: Members = decode::<MEMBERSHIP_BYTES_MAX, _>("a membership", bytes)?;
     validate(&decoded)
 }
 
-/// Encodes a membership together with the position of its log entry.
-///
-/// # Errors
-/// It is longer than [`SNAPSHOT_META_BYTES_MAX`].
+/// Encodes a membership together with the id of its log entry, in at most
+/// [`SNAPSHOT_META_BYTES_MAX`] bytes.
 pub fn encode_stored_membership(membership: &Membership) -> Result<Bytes, WireError> {
     let mut out = BytesMut::new();
     encode::<SNAPSHOT_META_BYTES_MAX>("a membership", membership, &mut out)?;
     Ok(out.freeze())
 }
 
-/// Decodes what [`encode_stored_membership`] wrote.
-///
-/// # Errors
-/// The bytes are damaged, or a voter is not a member.
 pub fn decode_stored_membership(bytes: &[u8]) -> Result<Membership, WireError> {
     let decoded: Membership = decode::<SNAPSHOT_META_BYTES_MAX, _>("a membership", bytes)?;
     validate_stored(&decoded)?;
     Ok(decoded)
 }
 
-/// Encodes the meta of a snapshot.
-///
-/// # Errors
-/// It is longer than [`SNAPSHOT_META_BYTES_MAX`].
 pub fn encode_snapshot_meta(meta: &SnapshotMeta) -> Result<Bytes, WireError> {
     let mut out = BytesMut::new();
     encode::<SNAPSHOT_META_BYTES_MAX>("a snapshot's meta", meta, &mut out)?;
     Ok(out.freeze())
 }
 
-/// Decodes what [`encode_snapshot_meta`] wrote.
-///
-/// # Errors
-/// The bytes are damaged, or a voter is not a member.
 pub fn decode_snapshot_meta(bytes: &[u8]) -> Result<SnapshotMeta, WireError> {
     let decoded: SnapshotMeta = decode::<SNAPSHOT_META_BYTES_MAX, _>("a snapshot's meta", bytes)?;
     validate_stored(&decoded.last_membership)?;
@@ -79,7 +59,7 @@ pub(super) fn put_membership(members: &Members, out: &mut BytesMut) -> Result<()
     encode::<MEMBERSHIP_BYTES_MAX>("a membership", members, out)
 }
 
-/// Checks that every voter is a member, because openraft relies on that.
+/// Checks that every voter is a member, which openraft relies on.
 fn validate(members: &Members) -> Result<Members, WireError> {
     let voters: Vec<BTreeSet<NodeId>> = members.get_joint_config().clone();
     let nodes: BTreeMap<NodeId, Member> =
@@ -87,8 +67,8 @@ fn validate(members: &Members) -> Result<Members, WireError> {
     Members::new(voters, nodes).map_err(|error| invalid_body("a membership", error))
 }
 
-/// Like [`validate`], but allows the empty membership of a node that has not joined a cluster. No
-/// log entry may contain that one.
+/// Like [`validate`], but accepts the empty membership of a node that has not joined a cluster. No
+/// log entry may contain that membership.
 pub(super) fn validate_stored(membership: &Membership) -> Result<(), WireError> {
     if *membership == Membership::default() {
         return Ok(());
@@ -96,7 +76,7 @@ pub(super) fn validate_stored(membership: &Membership) -> Result<(), WireError> 
     validate(membership.membership()).map(drop)
 }
 
-/// Refuses an index above [`INDEX_MAX`].
+/// Rejects an index above [`INDEX_MAX`].
 pub(super) fn check_index(what: &'static str, log_id: Option<LogId>) -> Result<(), WireError> {
     match log_id {
         Some(LogId { index, .. }) if index > INDEX_MAX => Err(invalid_body(

@@ -1,7 +1,7 @@
-//! The frames before and after the chunks of a snapshot.
+//! The frames that begin and end a snapshot transfer.
 //!
-//! A leader sends `SnapshotBegin` with the length, then the chunks, and then `SnapshotEnd` with
-//! their checksum. The follower's last answer is `SnapshotDone` with its vote, or `SnapshotFailed`
+//! The leader sends `SnapshotBegin` with the length, then the chunks, then `SnapshotEnd` with their
+//! checksum. The follower's final response is `SnapshotDone` with its vote, or `SnapshotFailed`
 //! with a reason.
 
 use bytes::{Buf, BufMut, BytesMut};
@@ -15,18 +15,15 @@ use super::membership::{check_index, validate_stored};
 use super::values::{decode, encode, expect_end, put_text};
 use super::{FrameKind, RESPONSE_BYTES_MAX, put_frame};
 
-/// Announces a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotBegin {
     /// The leader's vote.
     pub vote: Vote,
-    /// The bytes of all chunks together.
+    /// The total size of all chunks, in bytes.
     pub length: u64,
-    /// What Raft needs to know about the snapshot.
     pub meta: SnapshotMeta,
 }
 
-/// Appends the frame that comes before the chunks of a snapshot.
 pub fn put_snapshot_begin(begin: &SnapshotBegin, out: &mut BytesMut) -> Result<(), WireError> {
     const MAX: usize = FrameKind::SnapshotBegin.body_bytes_max();
     put_frame(out, FrameKind::SnapshotBegin, |out| encode::<MAX>("a snapshot", begin, out))
@@ -52,7 +49,7 @@ pub(crate) fn read_snapshot_begin(body: &[u8]) -> Result<SnapshotBegin, WireErro
     Ok(begin)
 }
 
-/// Ends a snapshot, with the CRC32C of all its chunks.
+/// Appends the frame that ends a snapshot. `checksum` is the CRC-32C of all chunks.
 pub fn put_snapshot_end(checksum: u32, out: &mut BytesMut) -> Result<(), WireError> {
     put_frame(out, FrameKind::SnapshotEnd, |out| {
         out.put_u64_le(u64::from(checksum));

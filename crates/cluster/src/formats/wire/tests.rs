@@ -1,4 +1,4 @@
-//! Messages are read as they were written, the encoding never changes, and no bytes cause a panic.
+//! Tests of the peer protocol's frames: round trips, invalid input and golden bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,6 @@
-//! Encodes values with bincode, within a maximum length. Also texts for people. Only this file uses
-//! bincode.
+//! Size-limited encoding of bincode values and human-readable text. No other file uses bincode.
 //!
-//! A parameter `what` names the value in error messages, such as "a vote".
+//! A parameter named `what` names the value in error messages, such as "a vote".
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::Serialize;
@@ -10,7 +9,6 @@ use serde::de::DeserializeOwned;
 use super::error::{WireError, invalid_body};
 use super::{LARGE_RESPONSE_BYTES_MAX, TEXT_BYTES_MAX};
 
-/// Encodes `value` in at most `MAX` bytes.
 pub(super) fn encode<const MAX: usize>(
     what: &'static str,
     value: &impl Serialize,
@@ -24,7 +22,8 @@ pub(super) fn encode<const MAX: usize>(
     }
 }
 
-/// Decodes a value of at most `MAX` bytes from the front. Also returns its length.
+/// Decodes a value of at most `MAX` bytes from the front of `bytes`. Also returns its encoded
+/// length.
 pub(super) fn decode_front<const MAX: usize, T: DeserializeOwned>(
     what: &'static str,
     bytes: &[u8],
@@ -33,7 +32,7 @@ pub(super) fn decode_front<const MAX: usize, T: DeserializeOwned>(
     bincode::serde::decode_from_slice(bytes, config).map_err(|error| invalid_body(what, error))
 }
 
-/// Decodes a value that fills all of `bytes`.
+/// Decodes a value that must fill all of `bytes`.
 pub(super) fn decode<const MAX: usize, T: DeserializeOwned>(
     what: &'static str,
     bytes: &[u8],
@@ -45,18 +44,18 @@ pub(super) fn decode<const MAX: usize, T: DeserializeOwned>(
     Ok(value)
 }
 
-/// Encodes a request between hosts (`host.rs`), or its answer. Returns `None` if it is too long.
+/// Encodes a request between hosts (see `host.rs`), or its response. Returns `None` if it is too
+/// large.
 pub fn encode_host_message(value: &impl Serialize) -> Option<Bytes> {
     let mut out = BytesMut::new();
     encode::<LARGE_RESPONSE_BYTES_MAX>("a question", value, &mut out).ok().map(|()| out.freeze())
 }
 
-/// The reverse of [`encode_host_message`].
 pub fn decode_host_message<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     decode::<LARGE_RESPONSE_BYTES_MAX, T>("a question", bytes).ok()
 }
 
-/// bincode limits the length when it decodes, but not when it encodes. This writer does.
+/// A writer that enforces a size limit, because bincode applies its own limit only when decoding.
 struct BoundedWriter<'a> {
     out: &'a mut BytesMut,
     remaining: usize,
@@ -77,7 +76,6 @@ impl std::io::Write for BoundedWriter<'_> {
     }
 }
 
-/// Fails if any bytes are left after `what` has been read.
 pub(super) fn expect_end(what: &'static str, rest: &[u8]) -> Result<(), WireError> {
     if rest.is_empty() {
         return Ok(());
@@ -85,13 +83,13 @@ pub(super) fn expect_end(what: &'static str, rest: &[u8]) -> Result<(), WireErro
     Err(invalid_body(what, format_args!("{} bytes follow it", rest.len())))
 }
 
-/// Appends a text for people. A text that is too long is cut, not refused.
+/// Appends `text`, truncated to `TEXT_BYTES_MAX` if necessary.
 pub(crate) fn put_text(text: &str, out: &mut BytesMut) {
     let end = text.floor_char_boundary(TEXT_BYTES_MAX);
     out.put_slice(&text.as_bytes()[..end]);
 }
 
-/// Reads a peer's text. Control characters become spaces, so that the text is safe to log.
+/// Decodes a peer's text. Control characters become spaces, so that the text is safe to log.
 pub(crate) fn read_text(body: &[u8]) -> String {
     let text = String::from_utf8_lossy(&body[..body.len().min(TEXT_BYTES_MAX)]);
     text.chars().map(|char| if char.is_control() { ' ' } else { char }).collect()
