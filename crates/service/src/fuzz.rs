@@ -1,5 +1,5 @@
-//! Services for fuzz targets. They run the example policies, and a small one whose limits a few
-//! requests can reach.
+//! Services for the fuzz targets. They run the example policies, and a small policy whose limits a
+//! few requests can exhaust.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -36,22 +36,22 @@ body = '{\"error\": \"{binding.name}\", \"after\": {retry_after}}'
 ",
 };
 
-/// The number of uses after which a service is replaced. Each use adds the counts of one more
-/// thread, and they are never freed.
+/// How often a cached service is used before it is rebuilt. Each use registers another worker's
+/// metric counters, which are never freed.
 const USES_MAX: u32 = 1000;
 
-/// Which service a fuzz target asks for.
+/// The configuration of a fuzzed service.
 #[derive(Clone, Copy, Default)]
 pub struct Kind {
-    /// Whether the service is in a cluster.
     pub is_clustered: bool,
-    /// Whether overrides are in force.
     pub is_overridden: bool,
 }
 
-/// A service as if it had just started, with capacity for `keys_max` counters.
+/// Returns a service with empty state and capacity for `keys_max` counters.
+///
+/// Building a service is slow, so each thread caches one per [`Kind`] and resets it between inputs.
 pub fn service(kind: Kind, keys_max: u64) -> Arc<Service> {
-    // For each `Kind`: how often its service was used, and the service.
+    /// For each `Kind`, the number of uses and the service.
     type Cache = [Option<(u32, Arc<Service>)>; 4];
     thread_local!(static CACHE: RefCell<Cache> = const { RefCell::new([const { None }; 4]) });
     let index = usize::from(kind.is_clustered) + 2 * usize::from(kind.is_overridden);
@@ -120,7 +120,7 @@ fn override_limits(service: &Service) {
     }
 }
 
-/// Runs a future to its end. A cluster of [`service`] answers at once.
+/// Runs `future` to completion. The mock cluster behind [`service`] responds immediately.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     thread_local!(static RUNTIME: Runtime =
         Builder::new_current_thread().enable_time().build().expect("a runtime"));

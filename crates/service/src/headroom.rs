@@ -1,11 +1,12 @@
-//! How the limits share the table, and which of them are full.
+//! Divides the capacity for counters and usage totals among limits, and reports when it runs out.
 //!
-//! Callers can make up keys, so any limit may be flooded. Each limit therefore has a maximum, and a
-//! reserve that no other limit can take. `check/request/no_capacity.rs` says what becomes of a
-//! request that finds no capacity.
+//! A counter in use is never evicted, so a flood of made-up keys on one limit could fill the table
+//! and lock out the customers of every other limit. Each limit therefore has a cap, the maximum
+//! number of counters that it may hold, and a reserve, a number of counters that other limits
+//! cannot take. `check/request/no_capacity.rs` handles the requests that find no capacity.
 //!
-//! With `--max-keys 1000`, a limit may have 800 counters, and 200 are reserves. With three APIs,
-//! each gets 50, and so do the inline limits. An API with two limits gives each a reserve of 25.
+//! For example, with `--max-keys 1000` a limit may hold 800 counters, and 200 are reserved. With
+//! three APIs, each API and the inline limits get 50. An API with two limits reserves 25 for each.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,29 +26,31 @@ use tollkeeper_policy::{Handle, Limit, LimitInfo, Policy, WhenUnavailable};
 use super::Core;
 use super::budget::MemoryBudget;
 
-/// The part of `--max-keys` that one limit may use unless its policy says otherwise, in percent.
-/// The rest is divided into reserves.
+/// The percentage of `--max-keys` that a limit without `max_keys` may fill. The rest is divided
+/// into reserves.
 pub const LIMIT_KEYS_PERCENT: u64 = 80;
 
-/// A limit counts as full for this long after it has refused a key.
+/// How long a limit is reported as full after it last refused a new key.
 pub const FULL_FOR: Nanos = Nanos::from_secs(60);
 
-/// From this fullness on, the totals of an API raise an alarm.
+/// The utilization of an API's totals at which an alarm is raised.
 const NEARLY_FULL: f64 = 0.8;
 
-/// The most counters that a limit may have in a table for `keys_max`, unless its policy says
-/// otherwise.
+/// Returns the cap of a limit without `max_keys`, in a table of `keys_max` counters.
 pub fn default_limit_keys_max(keys_max: u64) -> u64 {
     (u128::from(keys_max) * u128::from(LIMIT_KEYS_PERCENT)).div_ceil(100) as u64
 }
 
-/// Sets the maximum for the counters of all inline limits together.
+/// Sets the cap that all inline limits share.
 pub(crate) fn cap_inline(table: &Table) {
     table.set_limit_cap(LimitId::INLINE, default_limit_keys_max(table.usage().keys_max));
 }
 
-/// Sets the maximum and the reserve of each limit. Each API gets an equal part of all reserves, and
-/// divides it equally among its limits. All inline limits together count as one more API.
+/// Sets the cap and the reserve of each limit in `policy`.
+///
+/// The part of the table beyond the default cap is divided equally among the APIs, with inline
+/// limits counting as one more API. Each API's part is divided equally among its limits that use
+/// counters.
 pub(crate) fn cap_limits(state: &State, policy: &Policy) {
     let table = state.table();
     let keys_max = table.usage().keys_max;
@@ -76,14 +79,16 @@ pub(crate) fn cap_limits(state: &State, policy: &Policy) {
     let limits: BTreeMap<_, _> = limits.map(|limit| (limit.id, limit)).collect();
     let reserves = keys.into_iter().map(|(id, keys)| match limits.get(&id) {
         Some(limit) => Reserve::new(id, keys, limit.kind(), limit.capacity.units_max()),
-        // Inline limits can be of any kind. Few have larger counters than this.
+        // Inline limits can be of any kind, but few have larger counters than a sliding window.
         None => Reserve::new(id, keys, Kind::Sliding, 1),
     });
     state.set_reserves(reserves.collect());
 }
 
-/// Makes the state keep the totals that a policy asks for, from `now` on. `was_charged` says
-/// whether a limit may have been charged before.
+/// Configures which limits retain usage totals from `now` on, and which of them fail closed without
+/// memory for a total.
+///
+/// `was_charged` tells whether a limit may have been charged before.
 pub(crate) fn configure_totals(
     state: &State,
     policy: &Policy,
@@ -123,32 +128,33 @@ pub(crate) fn configure_totals(
     state.update_billing_reserve();
 }
 
-/// Whether a limit denies the requests that can get no total.
+/// Whether `limit` denies a request whose usage total cannot be stored.
 fn fails_closed(limit: &Limit) -> bool {
     limit.retention.configured_keep().is_some() && limit.when_unavailable == WhenUnavailable::Deny
 }
 
-/// The limits that have kept totals so far, and that a policy no longer has.
+/// Returns the open series of totals that `policy` no longer has a limit for.
 fn removed_series(state: &State, policy: &Policy) -> Vec<Series> {
     let mut dropped = state.totals().head().series;
     for (_, limit) in policy.api_limits() {
         dropped.remove(&limit.series());
     }
 
-    // 0.3.0 marks no row after a rename, and all nodes must mark the same.
+    // Release 0.3.0 marks no rows after a rename, and all replicas must mark the same rows.
     let is_ending =
         |series: &Series| series.ended_at.is_none() && !state.totals().has_legacy_rules();
     dropped.into_values().filter(is_ending).collect()
 }
 
-/// For each limit, the keys that it has refused for lack of capacity. All operations are relaxed:
-/// each number is read by itself.
+/// Counts of the new keys that were refused for lack of capacity, indexed by limit id.
+///
+/// Relaxed ordering is enough: no other data is published through these values.
 pub(super) struct RefusedKeys(Box<[Refusals]>);
 
 #[derive(Default)]
 struct Refusals {
     count: AtomicU64,
-    /// The [`Timestamp`] of the last refusal, in nanoseconds.
+    /// The cluster time of the last refusal, in nanoseconds.
     last_at: AtomicU64,
 }
 
@@ -178,7 +184,7 @@ impl RefusedKeys {
     }
 }
 
-/// Tells which limits and APIs are short of room for counters or totals.
+/// A view of the service that reports on its capacity for counters and usage totals.
 #[derive(Clone, Copy)]
 pub struct Capacity<'a> {
     pub(super) core: &'a Core,
@@ -187,7 +193,7 @@ pub struct Capacity<'a> {
 }
 
 impl Capacity<'_> {
-    /// For each API, the used part of its capacity for totals. From 1 on, unknown customers get no
+    /// Returns how full each API's memory for totals is. At 1.0, unknown customers get no new
     /// totals.
     pub fn totals_utilization(self) -> Vec<(String, f64)> {
         let growth_budget = self.core.growth_budget();
@@ -212,7 +218,7 @@ impl Capacity<'_> {
         all
     }
 
-    /// The alarm of each API whose totals are short of memory.
+    /// Returns an alarm for each API whose memory for totals is full or nearly full.
     pub fn totals_alarms(self) -> Vec<String> {
         let loaded = self.core.loaded();
         let outgrowing = self.apis_near_capacity();
@@ -238,7 +244,7 @@ impl Capacity<'_> {
         alarms
     }
 
-    /// The APIs that may lack the memory to give each of their customers one more total.
+    /// Returns the APIs that may lack the memory for one more total per customer.
     fn apis_near_capacity(self) -> Vec<String> {
         let headroom = self.core.state.headroom(&self.core.state.table());
         let totals = self.core.state.totals();
@@ -254,18 +260,18 @@ impl Capacity<'_> {
         apis
     }
 
-    /// The [`default_limit_keys_max`] of this node's table.
     pub(crate) fn default_keys_max(self) -> u64 {
         default_limit_keys_max(self.core.state.table().usage().keys_max)
     }
 
-    /// How many keys a limit has refused since the start.
+    /// Returns how often `limit` has refused a new key.
     pub fn refused_keys(self, limit: LimitId) -> u64 {
         let refusals = self.refused_keys.0.get(usize::from(limit.0));
         refusals.map_or(0, |refusals| refusals.count.load(Ordering::Relaxed))
     }
 
-    /// What to tell operators if the budget of memory is too small for the reserves of all limits.
+    /// Returns a warning if the memory budget is too small for the limits' reserves. The warning
+    /// names the limit with the smallest reserve.
     pub fn reserve_shortfall_warning(self) -> Option<String> {
         let loaded = self.core.policy.load();
         let reserves = self.core.state.budget().reserves();
@@ -285,7 +291,8 @@ impl Capacity<'_> {
         })
     }
 
-    /// The alarm of each limit that is full: what happens, and what to do.
+    /// Returns each limit that refused a new key within [`FULL_FOR`], with an alarm that names the
+    /// setting to raise.
     pub fn full_limits(self) -> Vec<(LimitId, String)> {
         let loaded = self.core.policy.load();
         let table = self.core.state.table();

@@ -1,26 +1,29 @@
-//! The running limiter behind all frontends: the state, the policy in force, the clock
-//! and the counts for metrics. It opens no sockets and no files, and writes no log lines. `node`
-//! starts it, and does these things for it.
+//! The running rate limiter behind all frontends: the state, the current policy, the clock and the
+//! metric counters.
 //!
-//! | folder | what it does |
+//! This crate opens no sockets or files and writes no log lines. The `node` crate starts the
+//! service and does the I/O.
+//!
+//! | module | purpose |
 //! | --- | --- |
-//! | [`check`] | decides the requests of clients |
+//! | [`check`] | decides clients' requests |
 //! | [`operator`] | changes records: the policy, overrides, identities and principals |
-//! | [`observe`] | tells people what happens |
+//! | [`observe`] | reports to operators |
 //!
-//! Each of them imports only those below it. Beside them stands what they share: the policy in
-//! force (`loaded_policy.rs`), the cluster (`cluster.rs`), the [`budget`] of memory, the capacity
-//! of each limit in the table (`headroom.rs`), and the state for Redis clients (`redis_state.rs`).
+//! Each of these modules imports only those below it. They share the current policy
+//! (`loaded_policy.rs`), the interface to the cluster (`cluster.rs`), the memory [`budget`], each
+//! limit's capacity in the table (`headroom.rs`) and the state for Redis clients
+//! (`redis_state.rs`).
 //!
-//! A [`Service`] owns all of this, and hands out small parts that each do one job, such as
-//! [`check::DeferredWrites`] or [`operator::Policies`]. They build on its [`Core`]. A function takes the
-//! part that it needs, and the whole service only if it needs many.
+//! A [`Service`] owns all data, and provides small views that build on its [`Core`], such as
+//! [`check::DeferredWrites`] and [`operator::Policies`]. A function should take the view that it
+//! needs, and the whole service only if it needs many.
 //!
-//! The doc of an error may begin with who must act on it: `Caller:`, `Operator:`, or `Us:` for the
-//! developers.
+//! The documentation of an error may start with who must act on it: `Caller:`, `Operator:`, or
+//! `Us:` for Tollkeeper's developers.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
-// Fuzz builds include the helpers of unit tests, but use only some of them.
+// Fuzz builds include the unit tests' helpers, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 
 pub mod check;
@@ -123,10 +126,10 @@ pub use redis_state::{RedisNode, RedisState};
 pub use tollkeeper_redis::early::EarlyStore;
 pub use tollkeeper_redis::limiters::RedisLimiter;
 
-/// The running limiter, which all frontends share. It owns all data, and hands out its *parts*.
+/// One node's rate limiter, shared by all frontends. Dereferences to [`Core`].
 ///
-/// A part, such as [`Service::deferred_writes`], does one job and borrows only what that needs. It is cheap
-/// to make and to copy. The service dereferences to its [`Core`].
+/// Methods such as [`Service::deferred_writes`] return *views*. A view has one purpose, borrows
+/// only the data that it needs, and is cheap to create and copy.
 pub struct Service {
     core: Core,
     check: CheckContext,
@@ -140,10 +143,13 @@ pub struct Service {
 }
 
 impl Service {
-    /// A service with this state, under the policy of `loaded`.
+    /// Creates a service from existing state, such as a restored snapshot.
+    ///
+    /// `connections_max` applies to each protocol separately.
     ///
     /// # Errors
-    /// If the policy has more limits, APIs or classes than there are numbers for.
+    ///
+    /// Fails if the policy has more limits, APIs or classes than there are ids.
     pub fn with_state(
         state: State,
         connections_max: u64,
@@ -155,8 +161,8 @@ impl Service {
         let seed = *state.seed();
         cap_inline(&table);
 
-        // The counters of a restored table refer to limits by number. So the first policy must keep
-        // the numbers that it was compiled with.
+        // Restored counters refer to limits by id, so the first policy must keep the ids that it
+        // was compiled with.
         let operator = OperatorContext::new(&mut loaded)?;
         cap_limits(&state, &loaded.policy);
         state.credits().set_low_thresholds(loaded.policy.low_balance_thresholds());
@@ -185,27 +191,24 @@ impl Service {
         }))
     }
 
-    /// Identifies the counters: a service with another id has other counters.
+    /// Returns the id of this set of counters. A service with a different id has different
+    /// counters.
     pub fn id(&self) -> [u8; 16] {
         self.id
     }
 
-    /// What concerns limiters that were written for Redis.
     pub fn redis(&self) -> &RedisState {
         &self.redis
     }
 
-    /// The open connections of the frontend that speaks `protocol`.
     pub fn connections(&self, protocol: Protocol) -> &Arc<Connections> {
         &self.connections[protocol as usize]
     }
 
-    /// The budget of memory.
     pub fn memory(&self) -> MemoryBudget<'_> {
         MemoryBudget { core: &self.core, budget: &self.budget, redis: &self.redis }
     }
 
-    /// The room for counters and totals.
     pub fn capacity(&self) -> Capacity<'_> {
         Capacity { core: &self.core, memory: self.memory(), refused_keys: &self.refused_keys }
     }
@@ -220,82 +223,79 @@ impl Deref for Service {
     }
 }
 
-/// What nearly all parts of a [`Service`] need: the state, the policy in force, the clock and the
-/// cluster. It knows none of those parts.
+/// The state, policy, clock and cluster handles that nearly all views of a [`Service`] need. The
+/// core depends on no view.
 pub struct Core {
     state: State,
-    /// Operator changes replace it as a whole.
     policy: ArcSwap<LoadedPolicy>,
     clock: Arc<Clock>,
     cluster: ClusterHandles,
     draining: AtomicBool,
-    /// When the service started, by the system's raw clock.
+    /// A reading of the raw monotonic clock, in nanoseconds.
     started_at: u64,
 }
 
 impl Core {
-    /// All that requests change.
     #[inline]
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// The policy in force, with overrides and identities, for a short look.
+    /// Returns the current policy for brief use.
     #[inline]
     pub fn loaded(&self) -> Guard<Arc<LoadedPolicy>> {
         self.policy.load()
     }
 
-    /// As [`Core::loaded`], for a caller that keeps the policy while it waits.
+    /// Returns the current policy for callers that hold it for longer, such as across an await.
     pub fn loaded_arc(&self) -> Arc<LoadedPolicy> {
         self.policy.load_full()
     }
 
-    /// The clock that decides requests.
     #[inline]
     pub fn clock(&self) -> &Arc<Clock> {
         &self.clock
     }
 
-    /// The time by [`Core::clock`].
     #[inline]
     pub fn now(&self) -> Now {
         self.clock.now()
     }
 
-    /// The second of the calendar by which grants expire.
+    /// Returns the calendar time in Unix seconds, by which prepaid credits expire.
     pub fn credits_time(&self) -> u32 {
         to_epoch_secs(self.now().calendar())
     }
 
-    /// How long the service has run. Its own clock may be much older: a node that joins a cluster
-    /// takes over the cluster's time.
+    /// Returns the time since the service started. Cluster time is no substitute, because a joining
+    /// node adopts the cluster's time.
     pub fn uptime(&self) -> Nanos {
         Nanos::new(SystemClock::raw().saturating_sub(self.started_at))
     }
 
-    /// Tells the frontends to take no new work, because the node is stopping.
+    /// Tells the frontends to accept no new work, because the node is shutting down.
     pub fn drain(&self) {
+        // Pairs with the `Acquire` load in `is_draining`.
         self.draining.store(true, Ordering::Release);
     }
 
-    /// Whether [`Core::drain`] was called.
     #[inline]
     pub fn is_draining(&self) -> bool {
         self.draining.load(Ordering::Acquire)
     }
 
-    /// Whether the node takes new work, and can decide it.
+    /// Whether the node accepts new requests and is able to decide them.
     pub fn is_ready(&self) -> bool {
         !self.is_draining() && self.peers().unready_reason().is_none()
     }
 
-    /// The memory for totals and request ids, as this node sees it.
+    /// Returns this node's view of the memory available for totals and idempotency keys.
     fn growth_budget(&self) -> GrowthBudget {
         self.state.headroom(&self.state.table()).growth_budget()
     }
 
-    /// Looks which totals are final. In a cluster that goes by the time of the last entry.
+    /// Determines which usage totals are final. In a cluster, this depends on the time of the last
+    /// log entry.
     pub fn finality(&self) -> Finality {
         if !self.is_in_cluster() {
             self.state.expire(&mut self.clock.decision_clock());
@@ -303,7 +303,8 @@ impl Core {
         self.state.finality(self.now())
     }
 
-    /// Reads a counter in this node's table, and charges nothing. `None`: the engine refuses.
+    /// Reads a counter from this node's table without charging it. Returns `None` if the engine
+    /// rejects the charge.
     pub fn read_counter(&self, charge: Charge, now: Now) -> Option<Reading> {
         let table = self.state.table();
         let mut readings = Vec::new();
@@ -311,14 +312,14 @@ impl Core {
             self.state.peek(&[charge], &table.pin(), &mut DecisionClock::at(now), &mut readings);
         let mut reading = readings.pop()?;
         if !charge.is_payment() {
-            // It may be a link that is read outside its chain.
+            // The limit may belong to a fallback chain, and is read here without that chain.
             reading.count_as_used(self.state.held(&charge, &table.pin(), now));
         }
         Some(reading)
     }
 
-    /// Performs commands without operands, whose outcomes nobody needs: at once, or through the
-    /// cluster's log.
+    /// Applies commands that have no operands, directly or through the Raft log, and discards their
+    /// outcomes.
     pub fn execute_without_reply<F: FnMut() -> Now>(
         &self,
         commands: Vec<Command>,
@@ -337,8 +338,8 @@ impl Core {
     }
 }
 
-/// Locks a mutex, also if a thread has panicked with it. In a release build a panic ends the
-/// process, so no poisoned lock is met there.
+/// Locks `mutex`, ignoring poisoning. Release builds abort on panic, so they never see a poisoned
+/// lock.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,34 +1,33 @@
-//! The policy in force, together with what operators have changed: overrides, identities and
-//! principals.
+//! The policy in force, together with the operator records that requests are resolved against.
 
 use std::sync::Arc;
 
 use tollkeeper_engine::time::{Now, UtcTime};
 use tollkeeper_policy::{Context, Handle, Identities, OverrideIndex, Policy, Principals};
 
-/// A loaded policy with its overrides, identities and principals: everything by which requests are
-/// resolved. It never changes. Operator changes put a new one in force.
+/// A compiled policy with its identities, principals and overrides.
+///
+/// A published value is immutable. An operator change swaps in a modified copy, so a request sees a
+/// consistent view without locking.
 pub struct LoadedPolicy {
-    /// The policy. Shared, because a change of overrides or identities keeps it.
+    /// Shared with the copies that changes to overrides or identities make.
     pub policy: Arc<Policy>,
-    /// Where the policy came from, for people: a file, a directory, or the built-in example.
+    /// A human-readable source of the policy: a file, a directory or the built-in example.
     pub origin: String,
-    /// When the policy was loaded.
     pub loaded_at: UtcTime,
-    /// The accounts to which API keys and other identities belong, and their tiers.
+    /// The account and tier of each API key or other identity.
     pub identities: Identities,
-    /// The clients that are known by name. Another `Arc` tells connections that their client's
-    /// rights may have changed.
+    /// The known clients. A different `Arc` tells a connection that its permissions may have
+    /// changed.
     pub principals: Arc<Principals>,
-    /// Limits that an operator has changed for some keys.
     overrides: OverrideIndex,
-    /// For each handle, by its place, whether an override changes any of its limits. Empty if
+    /// Whether any limit of a handle has an override, indexed by `Handle::table_index`. Empty if
     /// there are no overrides.
     overridden: Vec<bool>,
 }
 
 impl LoadedPolicy {
-    /// A policy without overrides and identities.
+    /// Wraps `policy`, with no identities, principals or overrides.
     pub fn new(policy: Policy, origin: String, loaded_at: UtcTime) -> Self {
         Self {
             policy: Arc::new(policy),
@@ -41,7 +40,7 @@ impl LoadedPolicy {
         }
     }
 
-    /// Replaces the overrides. They must be compiled for this policy.
+    /// Replaces the overrides. `index` must have been compiled for this policy.
     pub(super) fn set_overrides(&mut self, index: OverrideIndex) {
         let overrides = index.compiled();
         self.overridden.clear();
@@ -58,7 +57,6 @@ impl LoadedPolicy {
         self.overrides = index;
     }
 
-    /// A copy, for the next operator change to modify and put in force.
     pub(super) fn copy(&self) -> Self {
         Self {
             policy: Arc::clone(&self.policy),
@@ -71,25 +69,25 @@ impl LoadedPolicy {
         }
     }
 
-    /// The overrides, compiled for this policy.
     pub fn overrides(&self) -> &OverrideIndex {
         &self.overrides
     }
 
-    /// Whether an override changes a limit of the handle with this number. The quota then depends
-    /// on the key.
+    /// Whether any limit of the handle `number` has an override, so that its quota may depend on
+    /// the key.
     #[inline]
     pub fn is_overridden(&self, number: u32) -> bool {
         self.overridden.get(Handle::table_index(number)).copied().unwrap_or(false)
     }
 
-    /// Whether there are any overrides. Overrides may expire, so resolving then needs the time.
+    /// Whether there are any overrides. Overrides can expire, so resolving a request then needs the
+    /// time.
     #[inline]
     pub fn has_overrides(&self) -> bool {
         !self.overridden.is_empty()
     }
 
-    /// What the policy needs to resolve a request at this time.
+    /// Returns the context for resolving a request at `now`.
     #[inline]
     pub fn context(&self, now: Now) -> Context<'_> {
         Context {
@@ -100,13 +98,13 @@ impl LoadedPolicy {
         }
     }
 
-    /// The most memory that identities, accounts and overrides take. Nodes with the same records
-    /// compute the same number.
+    /// Returns an upper bound on the memory of identities, accounts and overrides. Nodes with the
+    /// same records compute the same value.
     pub fn record_bytes(&self) -> u64 {
         self.identities.bytes() + self.overrides().bytes()
     }
 
-    /// The names of all APIs, with their numbers in the metrics.
+    /// Returns each API's name and its number in the metrics.
     pub fn apis(&self) -> impl Iterator<Item = (&str, usize)> {
         let apis = self.policy.handles().iter().filter(|handle| handle.class().is_none());
         apis.map(|handle| (handle.api(), handle.api_number()))

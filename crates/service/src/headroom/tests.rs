@@ -1,4 +1,4 @@
-//! A limit without room switches off no other limit, and takes no other limit's reserve.
+//! Tests that a full limit neither disables other limits nor takes their reserves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -189,7 +189,8 @@ fn a_full_limit_does_not_switch_off_the_reports_of_another() {
     }
 }
 
-/// The first request is charged by the first group. The second needs another group, which is stale.
+/// The first command batch charges the first request. The second request needs another batch, which
+/// is stale.
 #[tokio::test]
 async fn a_new_policy_between_two_batches_charges_each_request_once() {
     let policy =
@@ -197,7 +198,7 @@ async fn a_new_policy_between_two_batches_charges_each_request_once() {
     for (more, is_together, second, last) in [
         ("# Another version.", true, "allow", ["allow", "deny"]),
         ("[api.b.limit]\nanother = { level = 9 }", false, "allow", ["allow", "deny"]),
-        // As for a first group, the request does not pass if its handle has another layout.
+        // As with a first batch, the request fails if its handle's layout has changed.
         ("another = { level = 9 }", false, "STALE_HANDLE", ["allow", "allow"]),
         // The first answer of the batch names its limits by their places in the old policy.
         ("another = { level = 9 }", true, "allow", ["allow", "allow"]),

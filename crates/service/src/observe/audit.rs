@@ -1,9 +1,9 @@
-//! The audit log: who has changed what. `node` writes its lines.
+//! The audit log, which records who changed what. The `node` crate writes its lines.
 //!
-//! Each change of the policy, overrides, identities, principals, members or counters gets a line of
-//! its own, unless the queue is full. Gateways may correct thousands of charges a second, so a
-//! principal gets at most [`COUNTER_LINES_MAX`] lines about counters a minute. One more line then
-//! says how many of its changes got no line.
+//! Each change to the policy, overrides, identities, principals, members or counters gets a line,
+//! unless the queue is full. Gateways may correct thousands of charges per second, so a principal
+//! gets at most [`COUNTER_LINES_MAX`] lines about counters per minute. One more line then says how
+//! many were suppressed.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -13,65 +13,56 @@ use tokio::sync::Notify;
 
 use crate::lock;
 
-/// The most changes that wait in the queue to be written.
 const QUEUED_MAX: usize = 4096;
 
-/// The most lines about counters that each principal gets between two calls of
-/// [`AuditLog::drain_suppressed`].
+/// How many counter changes are logged per principal between calls to `drain_suppressed`.
 const COUNTER_LINES_MAX: u32 = 100;
 
-/// A longer text is cut.
+/// Longer texts are truncated.
 const TEXT_BYTES_MAX: usize = 1024;
 
-/// Who makes a change.
+/// The client that made a change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Author {
-    /// Name of the principal.
     pub principal: Arc<str>,
-    /// The address of its client.
     pub address: IpAddr,
 }
 
-/// A change that somebody has made.
+/// A change, with the values before and after it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuditEntry {
-    /// Who made it.
     pub author: Author,
-    /// What was changed.
     pub what: String,
-    /// What it was before.
     pub before: String,
-    /// What it is now.
     pub after: String,
 }
 
-/// One change, in words.
+/// An [`AuditEntry`] without its author.
 pub(crate) struct ChangeText {
-    /// The record or the counters that change.
     pub(crate) what: String,
     pub(crate) before: String,
     pub(crate) after: String,
 }
 
-/// The changes that are not in the log yet.
+/// The audit entries that have not been written yet.
 #[derive(Default)]
 pub struct AuditLog {
     state: Mutex<AuditState>,
-    /// Notified when there is something to write.
+    /// Notified when there is an entry to write.
     pub not_empty: Notify,
-    /// Notified when another policy is in force.
+    /// Notified when a new policy takes effect.
     pub policy_replaced: Notify,
 }
 
 #[derive(Default)]
 struct AuditState {
     waiting: Vec<AuditEntry>,
-    /// The counts of each principal, by its name. The map stays small, as principals are few.
+    /// Keyed by principal name. Principals are few, so the map stays small.
     principals: HashMap<Arc<str>, LineCounts>,
 }
 
-/// How many of a principal's changes got a line, and how many did not.
 struct LineCounts {
+    /// The principal's most recent address.
     address: IpAddr,
     logged: u32,
     suppressed: u64,
@@ -87,7 +78,7 @@ impl AuditState {
 }
 
 impl AuditLog {
-    /// Queues a change for a line of its own, or only counts it if the queue is full.
+    /// Queues an entry, or counts it as suppressed if the queue is full.
     pub fn push(&self, mut audit_entry: AuditEntry) {
         for text in [&mut audit_entry.what, &mut audit_entry.before, &mut audit_entry.after] {
             if text.len() > TEXT_BYTES_MAX {
@@ -106,11 +97,11 @@ impl AuditLog {
         self.not_empty.notify_one();
     }
 
-    /// Logs a change of counters. `describe` says what was changed, and how it was before and
-    /// after.
+    /// Queues an entry for a change to counters, unless the principal is throttled. `describe` is
+    /// not called for a suppressed entry.
     pub(crate) fn push_counters(&self, by: &Author, describe: impl FnOnce() -> ChangeText) {
         let mut state = lock(&self.state);
-        // The other half of the queue is kept for other kinds of changes.
+        // Half of the queue is reserved for other kinds of change.
         let has_capacity = state.waiting.len() < QUEUED_MAX / 2;
         let line_counts = state.line_counts(by);
         if line_counts.logged >= COUNTER_LINES_MAX || !has_capacity {
@@ -124,13 +115,12 @@ impl AuditLog {
         self.push(AuditEntry { author: by.clone(), what, before, after });
     }
 
-    /// The changes since the last call.
     pub fn drain(&self) -> Vec<AuditEntry> {
         core::mem::take(&mut lock(&self.state).waiting)
     }
 
-    /// Who has made changes without a line of their own since the last call, and how many. Must be
-    /// called once a minute.
+    /// Returns how many entries were suppressed for each principal, and resets the throttles. Call
+    /// it once per minute.
     pub fn drain_suppressed(&self) -> Vec<(Author, u64)> {
         let principals = core::mem::take(&mut lock(&self.state).principals).into_iter();
         let suppressed = principals.filter(|(_, line_counts)| line_counts.suppressed > 0);

@@ -1,118 +1,105 @@
-//! The status of a cluster, as operators see it.
+//! The cluster's status as one node sees it. The admin API serializes these types.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// The status of a cluster, as one node sees it. A node that waits to join sends only `node` and
-/// `state`.
+/// One node's view of the cluster. A node that is waiting to join sends only `node` and `state`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterStatus {
-    /// Id of the node that reports.
+    /// The id of the reporting node.
     pub node: u64,
-    /// Its Raft state: `leader`, `follower` and so on.
+    /// The Raft state, such as `leader` or `follower`.
     pub state: String,
-    /// Id of the leader, if it has a majority and the node hears from it.
+    /// The leader's id, if the leader has a quorum and this node is in contact with it.
     pub leader: Option<u64>,
-    /// Why the node cannot decide requests. `None`: it can.
+    /// Why the node cannot decide requests, or `None` if it can.
     pub problem: Option<String>,
-    /// The alarms that are raised, by name: what is wrong, and what to do.
+    /// The message of each raised alarm, by name.
     pub alarms: BTreeMap<String, String>,
-    /// The current Raft term.
     pub term: u64,
-    /// Index of the last log entry that this node has applied.
+    /// The index of the last applied log entry.
     pub applied: u64,
-    /// Cluster time, in nanoseconds.
     pub cluster_time_ns: u64,
-    /// Wall time, as clients are told it.
+    /// The wall time that clients are told.
     pub wall_time: String,
-    /// The time for calendar windows. While it is ahead of the wall time, those windows stand
-    /// still.
+    /// The time for calendar windows, which are paused while it is ahead of wall time.
     pub calendar_time: String,
-    /// By how much calendar time is ahead of the clocks of a majority of nodes, if a majority
-    /// answers.
+    /// How far calendar time is ahead of the clocks of a majority. `None` unless a majority
+    /// responds.
     pub clock_lead_seconds: Option<f64>,
-    /// Size of this node's log.
     pub log_bytes: u64,
-    /// The size to which the log may grow, if that is limited.
+    /// `None` if the log's size is unlimited.
     pub log_bytes_max: Option<u64>,
-    /// The free space on the disk with the log.
+    /// The free space on the log's disk.
     pub disk_free_bytes: Option<u64>,
-    /// Version of the policy in force.
+    /// The version of the current policy.
     pub policy: String,
-    /// Index of the last log entry in the newest snapshot.
+    /// The index of the last log entry in the newest snapshot.
     pub snapshot_index: Option<u64>,
-    /// Index of the last entry that was removed from the log.
+    /// The index of the last entry that compaction removed.
     pub purged_index: Option<u64>,
-    /// Whether this node's counters ever differed from another node's at the same log entry.
+    /// Whether this node's counters have ever differed from another node's at the same log index.
     pub diverged: bool,
-    /// The shareholders, in ascending order. The field has its released name.
+    /// The nodes that hold quota shares, in ascending order.
     pub holders: Vec<u64>,
-    /// How many shareholders the cluster has ever written off.
+    /// How many share holders the cluster has ever written off.
     pub write_offs: u64,
-    /// All members.
     pub nodes: Vec<MemberStatus>,
-    /// What this node has counted since it started.
     pub counts: ClusterCounts,
 }
 
-/// The status of one member.
+/// The status of one cluster member.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemberStatus {
-    /// Its node id.
     pub node: u64,
-    /// Its address for peers.
+    /// The address at which peers reach the member.
     pub peer: String,
     /// `voter` or `learner`.
     pub role: String,
-    /// Whether it answers.
     pub reachable: bool,
-    /// Index of the last log entry that it has applied.
+    /// The index of the last applied log entry.
     pub applied: Option<u64>,
-    /// How many log entries it has yet to apply.
+    /// How many log entries the member has yet to apply.
     pub lag: Option<u64>,
-    /// A hash of its counters. Two nodes must have the same hash at the same `state_hash_at`.
+    /// A hash of the member's counters. Members must have equal hashes at the same `state_hash_at`.
     pub state_hash: Option<String>,
-    /// Index of the log entry after which the hash was computed.
+    /// The index of the log entry after which the hash was computed.
     pub state_hash_at: Option<u64>,
-    /// How far its wall clock is ahead of this node's, in milliseconds.
+    /// How far the member's wall clock is ahead of the reporting node's.
     pub clock_offset_ms: Option<f64>,
-    /// The number of its counters.
+    /// The number of counters.
     pub keys: Option<u64>,
-    /// Whether it holds shares, so that it may answer from memory.
     pub holds_shares: bool,
-    /// Whether it runs with `--redis-reply early`.
+    /// Whether the member runs with `--redis-reply early`.
     pub replies_early: Option<bool>,
 }
 
-/// What a node has counted of its cluster since it started.
+/// One node's replication statistics since it started.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterCounts {
-    /// Log entries that it proposed as the leader.
+    /// Log entries proposed as the leader.
     pub entries: u64,
-    /// Groups of requests in these entries.
+    /// Command batches in the proposed entries.
     pub groups: u64,
-    /// Commands that it has applied from the log, whichever node proposed them.
+    /// Commands applied from the log, whichever node proposed them.
     pub commands: u64,
-    /// Size of the entries that it proposed, in bytes.
+    /// The total size of the proposed entries.
     pub entry_bytes: u64,
-    /// Groups and changes that it forwarded to the leader.
+    /// Command batches and operator changes forwarded to the leader.
     pub forwarded: u64,
-    /// Entries that it proposed again, because Raft had not appended them.
+    /// Entries proposed again because Raft had not appended them.
     pub resubmitted: u64,
-    /// Checks that it denied by its own counters, without a log entry.
+    /// Checks denied from this node's table, without a log entry.
     pub shortcut_denials: u64,
-    /// Entries that it proposed and then applied. The next three fields say how long that took.
+    /// Entries proposed and then applied. The next three fields are percentiles of that latency.
     pub commits: u64,
-    /// The median, in microseconds.
     pub commit_p50_us: u64,
-    /// The 99th percentile, in microseconds.
     pub commit_p99_us: u64,
-    /// The 99.9th percentile, in microseconds.
     pub commit_p999_us: u64,
-    /// Groups and changes that wait for their log entry.
+    /// Command batches and operator changes that are waiting for their log entry.
     pub waiting: usize,
 }

@@ -1,9 +1,8 @@
-//! Collects denials and wrong tokens for this node's log lines. In this file, "the log" is that
-//! text, not the log of a cluster.
+//! Sampled events for the server log: denials, wrong tokens and advice about misconfigured proxies.
 //!
-//! Many checks may be denied each second, so only one denial a second is logged for each limit or
-//! rule. Frontends push events to a queue and format no text; `node` takes them out and writes the
-//! lines.
+//! Logging every denial would flood the log during an attack, so each cause is logged at most once
+//! per second. Frontends push events to a bounded queue, and the `node` crate formats and writes
+//! the lines.
 
 use std::net::IpAddr;
 use std::sync::Mutex;
@@ -18,104 +17,97 @@ use tollkeeper_policy::{Context, Handle, Request, ValueProblem};
 
 use crate::lock;
 
-/// The most events that may wait. Further ones are dropped.
 const QUEUED_MAX: usize = 8192;
 
-/// Values of attributes are cut to this length in the log.
+/// Longer attribute values are truncated.
 const VALUE_BYTES_MAX: usize = 128;
 
-/// How many topics of advice come before those of attributes.
+/// The number of [`AdviceTopic`] variants other than `Attribute`.
 const FIXED_TOPICS: u16 = 6;
-/// The time in [`LogThrottles`] before the first line.
+/// The value of a throttle before its first event.
 const NEVER: u64 = 0;
 
-/// An event to be logged.
+/// An event for the node to write to its log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogEvent {
-    /// A request was denied.
     Denied(Denial),
-    /// A client has shown a wrong token. This stands for all since the last one that was logged.
+    /// A client presented a wrong token. Represents all such attempts since the last event.
     WrongToken(Protocol, IpAddr),
-    /// A proxy describes its requests badly. The text says what the operator can do.
+    /// A proxy's requests are misconfigured. The text tells the operator what to do.
     Advice(String),
 }
 
-/// What advice for the operator is about. For each topic one line a minute is logged.
+/// The subject of a piece of advice. Each topic is throttled separately.
 #[derive(Clone, Copy, Debug)]
 pub enum AdviceTopic {
     /// The header with the client's address is missing.
     NoAddress,
-    /// That header cannot be read.
+    /// The header with the client's address cannot be parsed.
     BadAddress,
-    /// Another header is missing, ambiguous or wrong.
+    /// Another header is missing, ambiguous or invalid.
     Header,
-    /// A limit with a `delay` denies, because the answer cannot be parked.
+    /// A limit with a `delay` denied a request, because the response could not be held back.
     Parking,
-    /// The proxy cannot pass on a header or the status of the policy.
+    /// The proxy cannot pass on a header or status that the policy specifies.
     Reply,
     /// The proxy does not seem to release permits.
     Permits,
-    /// The attribute with this number in the metrics is missing.
+    /// The attribute with this metric id is missing.
     Attribute(u16),
 }
 
-/// What denied a request. For each cause one denial a second is logged.
+/// The reason for a denial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Cause {
-    /// A limit. All inline limits count as one.
+    /// A limit denied the request. All inline limits count as one.
     Limit(LimitId),
-    /// A limit in shadow mode, which would have denied the request.
+    /// A limit in shadow mode would have denied the request.
     Shadow(LimitId),
-    /// A rule, by its number in the metrics.
+    /// The rule with this metric id denied the request.
     Rule(u16),
-    /// An attribute that a limit needs, and that was missing or could not be used. Attributes are
-    /// numbered together with the rules.
+    /// The attribute with this metric id was missing or invalid. Attributes and rules share one
+    /// range of ids.
     Attribute(u16),
 }
 
-/// A denial that stands for all those with the same cause since the last one that was logged.
+/// A denial that represents all denials with the same cause since the last one that was logged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Denial {
-    /// What denied the request, or would have.
     pub cause: Cause,
-    /// The same, as text for the log.
     pub by: DeniedBy,
 }
 
-/// The limit or rule that denied a request, as text for the log.
+/// The details of a logged denial.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeniedBy {
-    /// A limit or rule of a policy.
     Policy {
-        /// Name of the API.
         api: String,
-        /// Name of the limit, with its window if it has several. For a rule, its title.
+        /// The limit's name, with its window if it has several, or the rule's title.
         name: String,
-        /// The attribute that the limit needs, if it was missing or could not be used.
+        /// The attribute that was missing or invalid.
         missing: Option<String>,
-        /// Whether that attribute had a value, which could not be used.
+        /// Whether that attribute had a value.
         is_invalid: bool,
-        /// Version of the policy that denied the request.
+        /// The policy version.
         version: u64,
-        /// The attributes of the request that the policy allows to be logged, with their values.
+        /// The attributes that the policy allows to be logged.
         attributes: Vec<(String, String)>,
     },
-    /// An inline limit. It has no name, and its key is not logged because it belongs to the client.
+    /// An inline limit, which has no name. Its key belongs to the client, and is not logged.
     Inline(Reading),
 }
 
-/// A denial that should be logged now.
+/// A denial that has been selected for logging.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DueDenial {
-    /// What denied the request, or would have.
     pub cause: Cause,
-    /// Index of the limit or the rule in the handle. `None`: the router denied the request.
+    /// The position of the limit or rule in the handle. `None` if the router denied the request.
     pub index: Option<u16>,
-    /// The slot of the attribute that the limit needs, if it was missing or could not be used.
+    /// The slot of the missing or invalid attribute.
     pub missing: Option<u16>,
 }
 
-/// A queue of events to be logged.
+/// The queue of log events and their throttles.
 pub struct DenialLog {
     events: mpsc::Sender<LogEvent>,
     receiver: Mutex<Option<mpsc::Receiver<LogEvent>>>,
@@ -124,12 +116,12 @@ pub struct DenialLog {
     rules: LogThrottles,
     wrong_tokens: LogThrottles,
     advice: LogThrottles,
-    /// Tells missing attributes from invalid ones.
     pub attributes: AttributeDenials,
 }
 
-/// For each attribute, by its number in the metrics, what was wrong when it made a check fail.
-/// All accesses are relaxed, because each number is read by itself.
+/// When each attribute was last missing or invalid, by metric id. Times are accurate to a second.
+///
+/// Relaxed ordering is enough: no other data is published through these values.
 pub struct AttributeDenials {
     missing: LogThrottles,
     invalid: LogThrottles,
@@ -137,7 +129,7 @@ pub struct AttributeDenials {
 }
 
 impl AttributeDenials {
-    /// Records that an attribute has made a check fail. `is_due` is called only to store the time.
+    /// Records that `attribute` made a check fail. The throttles serve only to store the time.
     pub(crate) fn record(&self, attribute: u16, problem: ValueProblem, now: Timestamp) {
         if problem == ValueProblem::Missing {
             self.missing.try_acquire(attribute, now);
@@ -147,17 +139,14 @@ impl AttributeDenials {
         }
     }
 
-    /// When an attribute was last missing, to the second.
     pub fn missing_at(&self, attribute: u16) -> Option<Timestamp> {
         self.missing.last_logged_at(attribute)
     }
 
-    /// When an attribute last had a value that could not be used, to the second.
     pub fn invalid_at(&self, attribute: u16) -> Option<Timestamp> {
         self.invalid.last_logged_at(attribute)
     }
 
-    /// How often an attribute had a value that could not be used.
     pub fn invalid_count(&self, attribute: u16) -> u64 {
         self.invalid_counts
             .get(usize::from(attribute))
@@ -165,7 +154,10 @@ impl AttributeDenials {
     }
 }
 
-/// For each limit or each rule, the time of its last logged denial in nanoseconds, or [`NEVER`].
+/// The time of each throttle's last event in nanoseconds, or [`NEVER`].
+///
+/// Relaxed ordering is enough: one thread wins the exchange, and no other data is published through
+/// it.
 struct LogThrottles(Box<[AtomicU64]>);
 
 impl LogThrottles {
@@ -174,7 +166,6 @@ impl LogThrottles {
     }
 
     fn last_logged_at(&self, number: u16) -> Option<Timestamp> {
-        // Relaxed: the time is read by itself.
         let logged_at = self.0.get(usize::from(number))?.load(Ordering::Relaxed);
         (logged_at != NEVER).then(|| Timestamp::from_nanos(logged_at))
     }
@@ -184,14 +175,12 @@ impl LogThrottles {
         self.try_acquire_every(SECOND, number, now)
     }
 
-    /// Whether `nanos` have passed since the last line. If so, `now` becomes the time of the last
-    /// line.
+    /// Returns true at most once per `nanos` for each `number`, across all threads.
     #[inline]
     fn try_acquire_every(&self, nanos: u64, number: u16, now: Timestamp) -> bool {
         let Some(logged_at) = self.0.get(usize::from(number)) else { return false };
-        // Relaxed: only one thread wins the exchange, and logs. No other memory depends on it.
         let last = logged_at.load(Ordering::Relaxed);
-        // At least 1, because 0 is `NEVER`.
+        // 0 is reserved for `NEVER`.
         let now = now.as_nanos().max(1);
         if last != NEVER && now.saturating_sub(last) < nanos {
             return false;
@@ -219,13 +208,12 @@ impl DenialLog {
         }
     }
 
-    /// The receiver of all events. Only the first call returns it.
+    /// Returns the receiving end of the queue. Later calls return `None`.
     pub fn take_receiver(&self) -> Option<mpsc::Receiver<LogEvent>> {
         lock(&self.receiver).take()
     }
 
-    /// Whether a denial should be logged now. Returns true to one thread once a second for each
-    /// cause. That thread must then log it.
+    /// Returns true at most once per second for each cause. The caller must then log the denial.
     #[inline]
     pub fn should_log(&self, cause: Cause, now: Timestamp) -> bool {
         match cause {
@@ -235,12 +223,12 @@ impl DenialLog {
         }
     }
 
-    /// When a request was last logged that lacks the attribute with this number.
+    /// Returns when a denial for this attribute was last logged.
     pub fn last_missing(&self, attribute: u16) -> Option<Timestamp> {
         self.rules.last_logged_at(attribute)
     }
 
-    /// Logs a denial of a request of `handle`.
+    /// Queues a denial that `should_log` has selected.
     #[cold]
     pub fn log_denial(
         &self,
@@ -264,7 +252,7 @@ impl DenialLog {
         let context = Context { identities: Some(&loaded.identities), ..Context::default() };
         let by = DeniedBy::Policy {
             api: handle.api().to_owned(),
-            // All limits need the method and the path.
+            // The router's denials concern all limits, because each needs the method and the path.
             name: name.unwrap_or_else(|| "*".to_owned()),
             missing: due.missing.map(usize::from).and_then(attribute),
             is_invalid: due.missing.is_some_and(|slot| handle.has_value(slot, request, &context)),
@@ -274,21 +262,19 @@ impl DenialLog {
         self.push(LogEvent::Denied(Denial { cause: due.cause, by }));
     }
 
-    /// Logs a denial by an inline limit.
     #[cold]
     pub fn log_inline_denial(&self, reading: &Reading) {
         let cause = Cause::Limit(LimitId::INLINE);
         self.push(LogEvent::Denied(Denial { cause, by: DeniedBy::Inline(*reading) }));
     }
 
-    /// Logs that a client has shown a wrong token, at most once a second.
     pub(crate) fn log_wrong_token(&self, protocol: Protocol, client: IpAddr, now: Timestamp) {
         if self.wrong_tokens.try_acquire(0, now) {
             self.push(LogEvent::WrongToken(protocol, client));
         }
     }
 
-    /// Logs advice for the operator: at once, and then at most once a minute for each topic.
+    /// Queues advice, at most once per minute for each topic.
     pub fn advise(&self, topic: AdviceTopic, now: Timestamp, text: impl FnOnce() -> String) {
         let number = match topic {
             AdviceTopic::NoAddress => 0,
@@ -304,8 +290,8 @@ impl DenialLog {
         }
     }
 
-    /// Queues an event. If the queue is full the event is dropped, because no request should wait
-    /// for the log. Later lines have the count of all.
+    /// Queues `event`, or drops it if the queue is full, because a request must not wait for the
+    /// log. The counts in later lines include dropped events.
     fn push(&self, event: LogEvent) {
         let _ = self.events.try_send(event);
     }

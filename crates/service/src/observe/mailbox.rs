@@ -1,19 +1,22 @@
-//! How a thread that decides requests hands in what it has counted. It takes a tally for a batch,
-//! counts without a lock, and puts the tally back. A collector exchanges it for an empty one.
+//! Passes *tallies*, the statistics that each worker accumulates, to a collector without locking
+//! for each event.
+//!
+//! A worker takes its tally out of its mailbox on first use in a batch, and puts it back when the
+//! batch ends. The collector swaps in an empty tally, and does all allocation and merging outside
+//! the mailbox's lock.
 
 use std::sync::{Arc, Mutex};
 
 use crate::lock;
 
-/// Where a thread leaves its tally between two batches. The lock is held only to move a pointer.
 struct Mailbox<T> {
-    /// The tally for the next batch. `None` while the thread has it.
+    /// The tally for the worker's next batch. `None` while the worker has it.
     next: Option<Box<T>>,
-    /// The tally that the thread had when the collector came.
+    /// A tally that the worker returned after the collector had already supplied a new one.
     late: Option<Box<T>>,
 }
 
-/// The mailboxes of all threads.
+/// The collector's end, with one mailbox per worker.
 pub(super) struct Mailboxes<T>(Mutex<Vec<Arc<Mutex<Mailbox<T>>>>>);
 
 impl<T> Default for Mailboxes<T> {
@@ -22,15 +25,15 @@ impl<T> Default for Mailboxes<T> {
     }
 }
 
-/// A thread's end of its mailbox.
+/// A worker's end of its mailbox.
 pub(super) struct TallyHandle<T> {
     mailbox: Arc<Mutex<Mailbox<T>>>,
-    /// Taken when a batch first needs it. Most batches do not.
+    /// Taken lazily, because most batches do not need it.
     tally: Option<Box<T>>,
 }
 
 impl<T> TallyHandle<T> {
-    /// The tally of this batch. `None` if the mailbox has never had one.
+    /// Returns this batch's tally, or `None` if the collector has not supplied one.
     #[inline]
     pub(super) fn tally(&mut self) -> Option<&mut T> {
         if self.tally.is_none() {
@@ -44,13 +47,12 @@ impl<T> TallyHandle<T> {
         self.tally = lock(&self.mailbox).next.take();
     }
 
-    /// Whether this batch has taken the tally.
     #[inline]
     pub(super) fn is_taken(&self) -> bool {
         self.tally.is_some()
     }
 
-    /// Lets the collector have what a batch has counted.
+    /// Puts the tally back for the collector.
     #[inline]
     pub(super) fn end_batch(&mut self) {
         if let Some(tally) = self.tally.take() {
@@ -58,7 +60,8 @@ impl<T> TallyHandle<T> {
             if next.is_none() {
                 *next = Some(tally);
             } else {
-                // `collect` has filled `next`, and has emptied `late` at the same time.
+                // `collect` filled `next` and emptied `late` at the same time, so nothing is
+                // overwritten.
                 *late = Some(tally);
             }
         }
@@ -66,15 +69,15 @@ impl<T> TallyHandle<T> {
 }
 
 impl<T> Mailboxes<T> {
-    /// A mailbox for one more thread.
+    /// Adds a mailbox, which is never removed.
     pub(super) fn open(&self, first: Option<Box<T>>) -> TallyHandle<T> {
         let mailbox = Arc::new(Mutex::new(Mailbox { next: first, late: None }));
         lock(&self.0).push(Arc::clone(&mailbox));
         TallyHandle { mailbox, tally: None }
     }
 
-    /// Takes the tallies of all threads but those that `may_stay`. A tally that is in use comes
-    /// with the next call.
+    /// Visits each worker's tally and replaces it, unless `may_stay` returns true. A tally that is
+    /// in use is visited by the next call.
     pub(super) fn collect(
         &self,
         may_stay: impl Fn(&T) -> bool,
@@ -94,7 +97,6 @@ impl<T> Mailboxes<T> {
         }
     }
 
-    /// How many threads have a mailbox.
     #[cfg(test)]
     pub(super) fn count(&self) -> usize {
         lock(&self.0).len()

@@ -1,17 +1,18 @@
-//! Tells people what happens. It owns the stats of the console, and the queues from which `node`
-//! writes log lines and sends notices. No decision depends on it, and it changes no counter and no
-//! record.
+//! What the service reports to operators: the console's statistics, and the queues from which the
+//! `node` crate writes log lines and sends webhook events.
 //!
-//! | file | what it tells |
+//! No decision depends on this module, and it changes no counter or record.
+//!
+//! | module | reports |
 //! | --- | --- |
-//! | [`activity`] | how busy the limits are, who is denied most, and what is wrong |
-//! | `cluster_status.rs` | how the nodes of the cluster are doing |
-//! | `denial_log.rs` | which limit has denied whom |
-//! | [`denial_spans`] | who was denied when, for the history |
-//! | `unserved.rs` | which callers got no decision, and why |
-//! | `audit.rs` | who has changed what |
-//! | `notices.rs` | that a subject has used a percentage of its quota |
-//! | `redis.rs` | where Redis clients reach the nodes, and which of their keys are fullest |
+//! | [`activity`] | traffic per limit, the most denied keys and current problems |
+//! | `cluster_status` | the status of the cluster's nodes |
+//! | `denial_log` | samples of denials, for the server log |
+//! | [`denial_spans`] | the history of who was denied and when |
+//! | `unserved` | connections and calls that got no decision |
+//! | `audit` | who changed what |
+//! | `webhook_events` | subjects that reached a percentage of their quota |
+//! | `redis` | the nodes that serve Redis clients, and the most used Redis keys |
 
 pub mod activity;
 
@@ -46,7 +47,7 @@ use webhook_events::WebhookEvents;
 
 pub use redis::RedisOverview;
 
-/// What the service keeps to tell people.
+/// The part of a [`Service`] that this module owns.
 pub(super) struct ObserveContext {
     cells: Arc<Cells>,
     activity: Activity,
@@ -70,45 +71,38 @@ impl ObserveContext {
 }
 
 impl Service {
-    /// The counts for metrics.
+    /// Returns the per-worker metric counters.
     pub fn cells(&self) -> &Arc<Cells> {
         &self.observe.cells
     }
 
-    /// Denials that wait to be logged.
     #[inline]
     pub fn denials(&self) -> &DenialLog {
         &self.observe.denials
     }
 
-    /// Denials that wait for the history.
     pub fn denial_spans(&self) -> &DenialSpans {
         &self.observe.denial_spans
     }
 
-    /// Changes that wait to be logged.
     pub fn audit(&self) -> &AuditLog {
         &self.observe.audit
     }
 
-    /// Notices that wait to be delivered.
     #[inline]
     pub fn webhook_events(&self) -> &WebhookEvents {
         &self.observe.webhook_events
     }
 
-    /// What this node has seen of its traffic.
     #[inline]
     pub fn activity(&self) -> &Activity {
         &self.observe.activity
     }
 
-    /// How this node is doing.
     pub fn monitor(&self) -> Monitor<'_> {
         Monitor { service: self, activity: self.activity() }
     }
 
-    /// What all nodes together have seen.
     pub fn cluster_query(&self) -> ClusterQuery<'_> {
         ClusterQuery {
             core: &self.core,
@@ -117,12 +111,10 @@ impl Service {
         }
     }
 
-    /// Which limits and rules never apply.
     pub fn sampler(&self) -> Sampler<'_> {
         Sampler { core: &self.core, coverage: &self.activity().coverage, cells: self.cells() }
     }
 
-    /// The nodes and keys of Redis clients.
     pub fn redis_overview(&self) -> RedisOverview<'_> {
         RedisOverview { core: &self.core, redis: &self.redis }
     }

@@ -1,4 +1,4 @@
-//! Finds the nodes that Redis clients can use, and their fullest keys.
+//! Reports on the Redis frontend: the nodes that serve it, and its most used keys.
 
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::key::Key;
@@ -9,7 +9,7 @@ use crate::{Core, RedisNode, RedisState, lock};
 
 use super::activity::{PeerRequest, PeerResponse};
 
-/// Lists the nodes and the keys of Redis clients.
+/// A view of the service that reports on the Redis frontend.
 #[derive(Clone, Copy)]
 pub struct RedisOverview<'a> {
     pub(super) core: &'a Core,
@@ -17,7 +17,7 @@ pub struct RedisOverview<'a> {
 }
 
 impl RedisOverview<'_> {
-    /// Asks the other nodes where Redis clients reach them.
+    /// Refreshes the list of peers that serve Redis clients.
     pub async fn discover_nodes(self) {
         let peer_responses =
             self.core.peers().query_peers(PeerRequest::RedisNode).await.unwrap_or_default();
@@ -29,8 +29,8 @@ impl RedisOverview<'_> {
         *lock(&self.redis.others) = found.collect();
     }
 
-    /// The nodes that Redis clients can use. The leader comes first, or else this node. Empty if
-    /// this node is cut off, so that its clients ask another one.
+    /// Returns the nodes that serve Redis clients: the leader first, then this node. A partitioned
+    /// node returns none, so that its clients ask another node.
     pub fn nodes(self) -> Vec<RedisNode> {
         let mut nodes = lock(&self.redis.others).clone();
         let peers = self.core.peers();
@@ -43,8 +43,8 @@ impl RedisOverview<'_> {
         nodes
     }
 
-    /// The `count` keys with the highest usage, among those that `is_selected` accepts. It reads
-    /// all keys, but locks the store only to fetch each page.
+    /// Returns the `count` selected keys with the highest usage, highest first. Scans the whole
+    /// store, but locks it only to fetch each page.
     pub fn fullest_keys(
         self,
         count: usize,

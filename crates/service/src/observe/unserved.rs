@@ -1,8 +1,10 @@
-//! Callers that reach a port and get no decision. Gateways let requests pass then, and mostly say
-//! nothing. So each port counts these callers by cause, for the metrics, the log and the console.
+//! Counts and explains connections and calls that got no decision.
 //!
-//! A *detail* is the text that says what happened to a caller. The callers of one cause share a
-//! line in the log, but for some causes each detail has its own, such as each unknown command.
+//! Gateways usually fail open on these errors without saying so. Each port therefore counts them by
+//! cause, for the metrics, the server log and the console.
+//!
+//! A *detail* is the text that describes one error. Errors with the same cause share a log line,
+//! except that some causes have a line per detail, such as one for each unknown Redis command.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -13,56 +15,50 @@ use tollkeeper_platform::metrics::cells::Protocol;
 
 use crate::lock;
 
-/// The log has one line for a case in this many seconds.
 const LOG_INTERVAL_SECONDS: u32 = 10;
 
-/// The console shows a case for this many seconds.
+/// How long an error is listed as a current problem.
 const RECENT_SECONDS: u32 = 60;
 
-/// The most characters of a detail. A longer one is cut.
 const DETAIL_CHARS_MAX: usize = 160;
 
-/// The most details of one cause that are reported by themselves at a time. Others share a line.
+/// How many distinct details of one cause get their own log line.
 const DETAILS_MAX: usize = 16;
 
-/// The detail for a caller that has closed its connection, or reset its stream, too early.
+/// The detail for a client that closed its connection or reset its stream before the response.
 pub const DISCONNECTED_EARLY: &str = "a client has left before its answer";
 
-/// Why a caller got no decision.
+/// The reason why a connection or call got no decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnservedCause {
-    /// The handshake of TLS failed.
     TlsHandshake,
-    /// It does not speak TLS, but must.
+    /// The port requires TLS, but the client does not use it.
     NeedsTls,
-    /// It speaks TLS, but the port does not.
+    /// The client uses TLS, but the port does not.
     UnexpectedTls,
-    /// It speaks another protocol than the port.
     WrongProtocol,
-    /// The port has as many connections as it allows.
     TooManyConnections,
-    /// The process has no file descriptor for another connection.
+    /// The process is out of file descriptors.
     OpenFiles,
-    /// The server has reset its HTTP/2 stream.
+    /// The server reset an HTTP/2 stream.
     ResetStream,
-    /// It asked for a method, a path or an API that does not exist.
+    /// The method, path or API does not exist.
     NotFound,
-    /// It lacks a certificate, a token or a right.
+    /// The client lacks a certificate, token or permission.
     NotAllowed,
-    /// Its request is not valid.
     BadRequest,
-    /// It gave up before the decision.
+    /// The client gave up before the decision.
     CallerGone,
-    /// Its Lua script is not allowed, does not compile, or has exceeded its budget.
+    /// A Lua script is not allowed, does not compile, or exceeded its budget.
     RefusedScript,
-    /// Its command of Redis, or its script, ended with an error.
+    /// A Redis command or script returned an error.
     FailedCommand,
-    /// It sent a command of Redis that the server does not have.
+    /// The server does not implement a Redis command.
     UnknownCommand,
 }
 
 impl UnservedCause {
-    /// All causes, in the order of their numbers. The console shows them in this order, so the one
+    /// All causes, in the order of their discriminants. The console uses this order, so the cause
     /// that is often harmless comes last.
     pub const ALL: [Self; 14] = [
         Self::TlsHandshake,
@@ -81,7 +77,7 @@ impl UnservedCause {
         Self::UnknownCommand,
     ];
 
-    /// The value of the label in metrics.
+    /// Returns the label for metrics and logs.
     pub const fn name(self) -> &'static str {
         match self {
             Self::TlsHandshake => "tls_handshake",
@@ -101,13 +97,13 @@ impl UnservedCause {
         }
     }
 
-    /// Whether each detail is reported by itself. A harmless command that a client tries on
-    /// connecting must not hide the one that its limiter needs.
+    /// Whether each detail is reported separately. A harmless command that a client tries on
+    /// connecting must not hide one that its limiter needs.
     const fn has_line_per_detail(self) -> bool {
         matches!(self, Self::UnknownCommand | Self::RefusedScript | Self::FailedCommand)
     }
 
-    /// What the operator can do.
+    /// Returns advice for the operator.
     const fn help(self, protocol: Protocol) -> &'static str {
         match (self, protocol) {
             (Self::TlsHandshake, _) => {
@@ -164,62 +160,59 @@ impl UnservedCause {
     }
 }
 
-/// The callers of one port that got no decision.
+/// The errors of one port, by cause.
 #[derive(Default)]
 pub struct Unserved([Tally; UnservedCause::ALL.len()]);
 
 #[derive(Default)]
 struct Tally {
     count: AtomicU64,
-    /// Whether a caller was described since the last line of the log. Later ones are only counted,
-    /// so a flood takes no lock. It stays false for a cause with a line per detail.
+    /// Whether the next log line already has an example. Further errors are then only counted, so a
+    /// flood takes no lock. Always false for a cause with a line per detail.
     is_described: AtomicBool,
     groups: Mutex<ErrorGroups>,
 }
 
 #[derive(Default)]
 struct ErrorGroups {
-    /// The details that are reported by themselves, each with its count.
+    /// The groups for individual details, each with its count.
     by_detail: Vec<(ErrorGroup, u64)>,
-    /// All other callers.
+    /// The group for all remaining errors.
     other: ErrorGroup,
-    /// How many callers were counted in `by_detail`, also in cases that are forgotten.
+    /// The errors ever counted in `by_detail`, including groups that have expired.
     counted_by_detail: u64,
 }
 
-/// Callers that share a line in the log and a note in the console.
+/// Errors that share a log line.
 #[derive(Default)]
 struct ErrorGroup {
     client: Option<IpAddr>,
     detail: String,
-    /// The count at the last line of the log.
+    /// The count at the last log line.
     logged: u64,
-    /// Seconds until the log may have another line.
+    /// Seconds until the next line may be logged.
     quiet_seconds: u32,
-    /// Seconds until the console forgets the case.
+    /// Seconds until the group is no longer a current problem.
     recent_seconds: u32,
 }
 
-/// A line for the log or the console.
+/// A summary of similar errors.
 #[derive(Debug)]
 pub struct UnservedLine {
-    /// Why the callers got no decision.
     pub cause: UnservedCause,
-    /// How many there were.
     pub count: u64,
-    /// One of them, if its address is known.
+    /// The address of one affected client, if known.
     pub client: Option<IpAddr>,
-    /// What happened to it, and what helps.
+    /// What happened, and how to fix it.
     pub message: String,
 }
 
 impl Unserved {
-    /// Counts a caller. `detail` says what happened, and may contain what the caller has sent. For
-    /// commands and scripts, callers with the same detail are counted together.
+    /// Counts an error. `detail` may come from the client, so it is truncated and sanitized.
     #[cold]
     pub fn record(&self, cause: UnservedCause, client: Option<IpAddr>, detail: &dyn Display) {
         let tally = &self.0[cause as usize];
-        // The flag only saves work: the lock orders everything else.
+        // Relaxed is enough: the flag only saves work, and the lock orders everything else.
         if tally.is_described.load(Ordering::Relaxed) {
             tally.count.fetch_add(1, Ordering::Relaxed);
             return;
@@ -242,13 +235,12 @@ impl Unserved {
         tally.count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// How many callers got no decision for this cause.
     pub fn count(&self, cause: UnservedCause) -> u64 {
         self.0[cause as usize].count.load(Ordering::Relaxed)
     }
 
-    /// Lets a second pass. Returns the lines that are due in the log, each with the number of its
-    /// callers since the last one.
+    /// Returns the lines that are due, each with the count since its last line. Call it once per
+    /// second.
     pub fn tick(&self, protocol: Protocol) -> Vec<UnservedLine> {
         let mut lines = Vec::new();
         for (cause, tally) in UnservedCause::ALL.into_iter().zip(&self.0) {
@@ -264,7 +256,7 @@ impl Unserved {
         lines
     }
 
-    /// The cases of about the last minute, each with the number of its callers so far.
+    /// Returns the errors that occurred in the last minute, with cumulative counts.
     pub fn recent(&self, protocol: Protocol) -> Vec<UnservedLine> {
         let mut lines = Vec::new();
         for (cause, tally) in UnservedCause::ALL.into_iter().zip(&self.0) {
@@ -282,7 +274,8 @@ impl Unserved {
 }
 
 impl ErrorGroups {
-    /// Counts a caller in the case with this detail, unless there are too many. Returns its case.
+    /// Counts an error in the group for `detail`, and returns that group. Returns `other` if there
+    /// are too many groups.
     fn count_by_detail(&mut self, detail: &str) -> &mut ErrorGroup {
         let index = self.by_detail.iter().position(|(error_group, _)| error_group.detail == detail);
         let index = index.unwrap_or(self.by_detail.len());
@@ -299,7 +292,8 @@ impl ErrorGroups {
         error_group
     }
 
-    /// Each case with its count. `total` is that of the cause, read under the lock.
+    /// Returns each group with its count. `total` is the cause's count, and must be read under the
+    /// lock.
     fn with_counts(&mut self, total: u64) -> impl Iterator<Item = (&mut ErrorGroup, u64)> {
         let by_detail = self.by_detail.iter_mut().map(|(error_group, count)| (error_group, *count));
         by_detail.chain([(&mut self.other, total - self.counted_by_detail)])
@@ -307,7 +301,7 @@ impl ErrorGroups {
 }
 
 impl ErrorGroup {
-    /// Lets a second pass. If a line is due, returns how many callers it is about.
+    /// Advances by one second, and returns the number of new errors if a line is due.
     fn tick(&mut self, count: u64) -> Option<u64> {
         self.quiet_seconds = self.quiet_seconds.saturating_sub(1);
         self.recent_seconds = self.recent_seconds.saturating_sub(1);

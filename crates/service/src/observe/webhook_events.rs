@@ -1,12 +1,11 @@
-//! Notices that a [subject] has used a percentage of its quota: `notify` in a policy. Threads that
-//! decide requests queue them here, and `node` delivers them.
+//! Queues a webhook event when a [subject](tollkeeper_policy::Subject) reaches one of a limit's
+//! `notify` thresholds. The `node` crate delivers the events.
 //!
-//! Every request that finds the percentage used queues a notice, unless this node remembers having
-//! queued it. So if the queue is full, the subject's next request tries again. A notice's id
-//! depends only on the counter, its limit in units, the percentage and the window, so receivers can
-//! recognize repeats.
+//! Every request that finds a threshold reached queues an event, unless this node recently queued
+//! the same one. If the queue is full, the subject's next request therefore tries again.
 //!
-//! [subject]: tollkeeper_policy::Subject
+//! An event's id depends only on the key, quota, threshold and window. It is the same on all nodes
+//! and in every retry, so receivers can discard duplicates.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -21,64 +20,57 @@ use tollkeeper_policy::{Subject, window_secs};
 
 use crate::lock;
 
-/// The most notices that wait for the thread that delivers them.
 const QUEUED_MAX: usize = 4096;
 
-/// The node remembers this many sets of [`SET_IDS`] ids: 2 MiB.
+/// Recent ids are kept in a set-associative cache of this many sets of [`SET_IDS`] ids, which takes
+/// 2 MiB.
 const SETS: usize = 1 << 15;
 const SET_IDS: usize = 8;
 
-/// A limit without fixed windows notifies once in each period of wall time. A period is as long as
-/// the limit's window, but at least this many seconds.
+/// A limit without fixed windows notifies once per period of wall time. The period is the limit's
+/// window length, but at least this long.
 const PERIOD_SECONDS_MIN: u64 = 60;
 
-/// The period for limits that time does not refill.
+/// The period for limits that do not refill over time.
 const LEVEL_PERIOD_SECONDS: u64 = 86_400;
 
-/// A subject has used a percentage of its quota.
+/// A counter reached a threshold.
 #[derive(Clone, Copy, Debug)]
 pub struct WebhookEvent {
-    /// The same at all nodes, and whenever it is sent again.
     pub id: u128,
-    /// The percentage, as the policy has it.
+    /// The threshold, as a percentage of the quota.
     pub percent: u8,
-    /// Whose counter it is.
     pub subject: Subject,
-    /// The counter as the request found or left it.
     pub reading: Reading,
-    /// When it was read.
     pub at: UtcTime,
 }
 
-/// The queue of notices, and how their delivery goes.
+/// The queue of events for the webhook sender, and its delivery statistics.
 pub struct WebhookEvents {
     ids: KeySpace,
+    /// Set once a sender has subscribed.
     queue: OnceLock<EventQueue>,
     failure: Mutex<Option<String>>,
-    /// How often the queue was full, since [`WebhookEvents::take_overflowed`].
     overflowed: AtomicU64,
-    /// Notices that the receiver has taken.
+    /// Events that the receiver accepted.
     pub delivered: AtomicU64,
-    /// Attempts that have failed.
+    /// Failed delivery attempts.
     pub failed: AtomicU64,
-    /// Notices that were given up.
+    /// Events that were abandoned.
     pub dropped: AtomicU64,
 }
 
-/// The counts of [`WebhookEvents`] at one time.
+/// A snapshot of the delivery statistics in [`WebhookEvents`].
 #[derive(Clone, Copy, Debug)]
 pub struct WebhookCounts {
-    /// Notices that the receiver has taken.
     pub delivered: u64,
-    /// Attempts that have failed.
     pub failed: u64,
-    /// Notices that were given up.
     pub dropped: u64,
 }
 
 struct EventQueue {
     sender: SyncSender<WebhookEvent>,
-    /// The low 64 bits of the ids of notices that were queued. The high bits choose the set.
+    /// The high half of an id selects the set, which stores the low half, newest first.
     recent_ids: Box<[[AtomicU64; SET_IDS]]>,
 }
 
@@ -96,7 +88,7 @@ impl WebhookEvents {
         }
     }
 
-    /// Begins to queue notices. Only the receiver of the first call gets them.
+    /// Enables events, and returns their receiver. Only the first call's receiver gets events.
     pub fn subscribe(&self) -> Receiver<WebhookEvent> {
         let (sender, receiver) = sync_channel(QUEUED_MAX);
         self.queue.get_or_init(|| EventQueue {
@@ -106,7 +98,6 @@ impl WebhookEvents {
         receiver
     }
 
-    /// How the delivery has gone so far.
     pub fn counts(&self) -> WebhookCounts {
         WebhookCounts {
             delivered: self.delivered.load(Ordering::Relaxed),
@@ -115,31 +106,30 @@ impl WebhookEvents {
         }
     }
 
-    /// Why the last notice was not delivered, or `None` if it was delivered.
+    /// Returns why the last event was not delivered, or `None` if it was.
     pub fn failure(&self) -> Option<String> {
         lock(&self.failure).clone()
     }
 
-    /// Sets [`WebhookEvents::failure`].
     pub fn set_failure(&self, reason: Option<String>) {
         *lock(&self.failure) = reason;
     }
 
-    /// Returns how often a notice has found the queue full since the last call.
+    /// Returns how often the queue was full since the last call.
     pub fn take_overflowed(&self) -> u64 {
         self.overflowed.swap(0, Ordering::Relaxed)
     }
 
-    /// Forgets that a notice was queued, so that the subject's next request queues it again.
+    /// Removes `id` from the recent ids, so that a later request raises the event again.
     pub fn forget(&self, id: u128) {
         let Some(queue) = self.queue.get() else { return };
         for recent_ids in &queue.recent_ids[(id >> 64) as usize % SETS] {
-            // The exchange fails for a slot with another id, which must stay.
             let _ = recent_ids.compare_exchange(id as u64, 0, Ordering::Relaxed, Ordering::Relaxed);
         }
     }
 
-    /// Queues a notice for each of these percentages that a counter has reached.
+    /// Queues an event for each threshold that `reading` has reached, unless it was queued
+    /// recently.
     pub(crate) fn check_thresholds(
         &self,
         thresholds: &[u8],
@@ -148,13 +138,14 @@ impl WebhookEvents {
         now: Now,
         subject: &dyn Fn() -> Subject,
     ) {
-        // A link of a chain that the next link pays for is used up, although it denies nothing.
+        // In a fallback chain, a limit whose successor pays is exhausted, although it denies
+        // nothing.
         let is_passed_over = reading.is_on_standby() && !reading.fits;
         let notifies =
             !thresholds.is_empty() && (reading.effect == Effect::Enforce || is_passed_over);
         let Some(queue) = self.queue.get().filter(|_| notifies) else { return };
 
-        // Requests with large costs are denied before the last unit is used.
+        // A request with a large cost is denied before the last unit is used.
         let is_used_up = !reading.fits && reading.cost <= reading.limit();
         let used = reading.percent_used();
         for &percent in thresholds.iter().filter(|threshold| **threshold <= used || is_used_up) {
@@ -163,7 +154,7 @@ impl WebhookEvents {
             let [high, low] =
                 self.ids.key_of_one(words.map(u64::to_le_bytes).as_flattened()).to_words();
 
-            // Relaxed: if two threads race, a notice is sent twice, which is allowed.
+            // Relaxed is enough: a race only sends an event twice, which is allowed.
             let set = &queue.recent_ids[high as usize % SETS];
             if set.iter().any(|known| known.load(Ordering::Relaxed) == low) {
                 continue;
@@ -173,7 +164,7 @@ impl WebhookEvents {
             let webhook_event =
                 WebhookEvent { id, percent, subject: subject(), reading: *reading, at: now.utc };
             if queue.sender.try_send(webhook_event).is_ok() {
-                // The new id comes first, and the oldest one is forgotten.
+                // Insert the id at the front, evicting the oldest.
                 let mut moved = low;
                 for slot in set {
                     moved = slot.swap(moved, Ordering::Relaxed);
@@ -185,7 +176,7 @@ impl WebhookEvents {
     }
 }
 
-/// A number for the window that a counter is in. Kinds without windows get periods of wall time.
+/// Returns a number that identifies the current deduplication period.
 fn window_number(reading: &Reading, now: Now) -> u64 {
     if let Fill::Window { opened, .. } = reading.fill {
         return opened;

@@ -1,9 +1,11 @@
-//! Finds APIs whose limits deny nothing, because of the gateway or an override. Their checks all
-//! succeed, so nothing else would tell.
+//! Alarms for APIs whose limits are silently ineffective.
 //!
-//! An alarm needs an unusually long [`Streak`] of checks that match no limit, or whose result the
-//! gateway does not report. For example, after 1,000 checks with 100 reports the usual streak is
-//! 10, so an alarm needs a streak of 200 checks that has lasted a minute.
+//! A valid policy can deny nothing because of the gateway or an override. No check fails, so the
+//! mistake shows only in this node's metrics, for instance as an unusually long [`Streak`] of
+//! checks that match no limit or get no report.
+//!
+//! For example, after 1,000 checks with 100 reports the typical streak is 10, so an alarm needs a
+//! streak of 200 checks that has lasted a minute. All times are seconds of uptime.
 
 use std::collections::BTreeMap;
 
@@ -15,48 +17,48 @@ use tollkeeper_policy::{FindingKind, Handle, Limit, Mode, Override, Overrides};
 
 use crate::Service;
 
-/// An alarm needs this many checks in a row that match no limit, or that no report follows.
+/// The shortest streak that raises an alarm.
 const CHECKS_MIN: u64 = 50;
 
-/// The streak must also be this many times as long as the API's usual streak between two matches or
-/// reports. An API may limit only one rare route, and a gateway may report only failures.
+/// A streak must also be this many times the average number of checks per match. An API may limit
+/// only one rare route, and a gateway may report only failures.
 const TYPICAL_STREAK_FACTOR: u64 = 20;
 
-/// A few matches or reports say little about the usual streak. After only one, the usual streak is
-/// taken to be this many times as long as it was.
+/// An extra factor, divided by the number of matches, because an average of few matches is
+/// unreliable.
 const MARGIN_MAX: u64 = 5;
 
-/// The streak must have lasted this many seconds, because a report follows the answer.
+/// How long a streak must last before an alarm, because reports arrive only after the response.
 const SECONDS_MIN: u64 = 10;
 
-/// Replaces [`SECONDS_MIN`] if the API has had matches or reports before.
+/// Replaces [`SECONDS_MIN`] once there has been a match.
 const SECONDS_MIN_AFTER_MATCH: u64 = 60;
 
-/// An alarm about checks ends if there are none for this many seconds.
+/// An alarm clears after this long without a check.
 const IDLE_SECONDS_MAX: u64 = 600;
 
-/// While an alarm lasts, the log repeats it after this many seconds.
+/// How often a persisting alarm is logged again.
 const LOG_INTERVAL_SECONDS: u64 = 600;
 
-/// Why an API, or one of its limits, does not limit as it should.
+/// A reason why an API's limits may be ineffective.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ApiAlarm {
-    /// Its requests match no limit.
+    /// Requests match no limit.
     Unmatched,
-    /// Overrides have switched off its limits for all keys.
+    /// Overrides have disabled every limit for all keys.
     SwitchedOff,
-    /// A limit waits for reports, and none come.
+    /// A limit depends on reports, but the gateway sends none.
     NoReports,
-    /// A limit does not charge the costs that a gateway sends after the response.
+    /// A limit denies costs that the gateway sends after the response, so they are never charged.
     DroppedCosts,
-    /// See [`FindingKind::NoAttribute`].
+    /// Requests lack an attribute that the policy needs. See [`FindingKind::NoAttribute`].
     NoAttribute,
-    /// See [`FindingKind::ProxyAsClient`].
+    /// A proxy's address is treated as a client's. See [`FindingKind::ProxyAsClient`].
     ProxyAsClient,
 }
 
 impl ApiAlarm {
-    /// In the order in which the console lists them.
+    /// All alarms, in the order that the console lists them.
     pub const ALL: [Self; 6] = [
         Self::Unmatched,
         Self::SwitchedOff,
@@ -66,7 +68,7 @@ impl ApiAlarm {
         Self::ProxyAsClient,
     ];
 
-    /// The value of the label in metrics.
+    /// Returns the metric label.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Unmatched => "unmatched",
@@ -79,35 +81,32 @@ impl ApiAlarm {
     }
 }
 
-/// An alarm, and the number of its API.
+/// An alarm and an API number.
 type AlarmKey = (ApiAlarm, usize);
 
-/// The alarms of all APIs. Times are seconds of uptime.
 #[derive(Default)]
 pub(super) struct ApiAlarms {
-    /// Streaks of checks without a match, by the number of the API.
+    /// Keyed by API number.
     unmatched: BTreeMap<usize, Streak>,
     unreported: BTreeMap<LimitId, Streak>,
-    /// The sentences of the raised alarms, each with the time at which it was last logged.
+    /// The messages of each raised alarm, and when each was last logged.
     raised: BTreeMap<AlarmKey, BTreeMap<String, u64>>,
 }
 
-/// The checks since the last sign that all is well: a match, or a report.
+/// The checks since the last match. A match is the expected event: a limit applying, or a report
+/// arriving.
 #[derive(Default)]
 struct Streak {
-    /// How many matches or reports there have been.
     matches: u64,
-    /// The count of checks at the last sign.
     checks_at_last_match: u64,
-    /// The count of checks when the counts were last read.
     checks: u64,
-    /// The times of the streak's first and last check.
+    /// When the streak's first check was observed.
     first_at: Option<u64>,
     last_at: u64,
 }
 
 impl ApiAlarms {
-    /// Reads the counts. Returns the sentences that are due in the log.
+    /// Re-evaluates all alarms, and returns the messages that are due to be logged.
     pub(super) fn update(&mut self, service: &Service, now: u64) -> Vec<String> {
         let before = core::mem::take(&mut self.raised);
         let mut due = Vec::new();
@@ -149,12 +148,10 @@ impl ApiAlarms {
         due
     }
 
-    /// Whether an alarm was raised at the last update.
     pub(super) fn is_raised(&self, alarm: ApiAlarm, api: usize) -> bool {
         self.raised.contains_key(&(alarm, api))
     }
 
-    /// The sentences of the alarms that were raised at the last update.
     pub(super) fn messages(&self) -> impl Iterator<Item = String> {
         self.raised.values().flat_map(BTreeMap::keys).cloned()
     }
@@ -165,7 +162,7 @@ impl ApiAlarms {
             return None;
         }
 
-        // The API's own counts would not do: they include the probes that a rule lets pass.
+        // Use the limits' counters, because the API's include probes that a bypass rule allows.
         let matches = api.limits().iter().map(|Limit { id: LimitId(id), .. }| {
             cells.sum(|worker| &worker.limit(*id).allow)
                 + cells.sum(|worker| &worker.limit(*id).deny)
@@ -174,7 +171,7 @@ impl ApiAlarms {
 
         let streak = self.unmatched.entry(api.api_number()).or_default();
         if is_off {
-            // A limit that is off matches nothing, which is not the gateway's fault.
+            // A disabled limit matches nothing, which is not the gateway's fault.
             *streak = Streak {
                 matches: streak.matches,
                 checks_at_last_match: checks,
@@ -202,7 +199,7 @@ impl ApiAlarms {
 
             let checks = cells.sum(|worker| &worker.limit(limit.id.0).allow);
             let reports = cells.sum(|worker| worker.reports(api.api_number()));
-            // A counter shows that the limit is charged, if only through another node.
+            // A counter proves that the limit is charged, even if only through another node.
             let is_charged_elsewhere = reports == 0 && service.state.table().keys_of(limit.id) > 0;
             let streak = self.unreported.entry(limit.id).or_default();
 
@@ -224,16 +221,17 @@ impl ApiAlarms {
             }
         }
 
-        // The windows of a limit have one sentence.
+        // All windows of a limit produce the same message.
         sentences.dedup();
         sentences
     }
 }
 
 impl Streak {
-    /// Notes the counts since the start. Returns whether the streak is reason for an alarm.
+    /// Updates the streak from cumulative counts, and returns whether it is long enough for an
+    /// alarm.
     fn observe(&mut self, checks: u64, matches: u64, now: u64) -> bool {
-        // A count falls when its number passes to another name.
+        // A count decreases when its id is reused for another name.
         if matches != self.matches || checks < self.checks {
             *self = Self { matches, checks_at_last_match: checks, checks, ..Self::default() };
         } else if checks != self.checks {
@@ -242,7 +240,6 @@ impl Streak {
             self.last_at = now;
         }
 
-        // The margin falls from `MARGIN_MAX` to 1 as matches or reports (`signs`) add up.
         let margin = (MARGIN_MAX / matches.max(1)).max(1);
         let usual = (self.checks_at_last_match / matches.max(1)).saturating_mul(margin);
         let checks_min = CHECKS_MIN.max(usual.saturating_mul(TYPICAL_STREAK_FACTOR));
@@ -253,11 +250,11 @@ impl Streak {
     }
 }
 
-/// The sentences for the limits of an API that are among those `dropping` costs.
+/// Returns a message for each limit of `api` that is in `dropping`.
 fn dropped_costs(api: &Handle, dropping: &[LimitId]) -> Vec<String> {
     let mut sentences = Vec::new();
     for limit in api.limits() {
-        // A new policy may have brought the remedy.
+        // A new policy may already have fixed the limit.
         if !dropping.contains(&limit.id) || limit.charging.is_retroactive() {
             continue;
         }
@@ -270,15 +267,14 @@ fn dropped_costs(api: &Handle, dropping: &[LimitId]) -> Vec<String> {
             limit.name
         ));
     }
-    // The windows of a limit have one sentence.
+    // All windows of a limit produce the same message.
     sentences.dedup();
     sentences
 }
 
-/// The sentence for an API that has limits which can deny, but none with its overrides for all
-/// keys.
+/// Returns a message if the policy lets `api` deny requests, but overrides for all keys prevent it.
 fn switched_off(api: &Handle, overrides: &Overrides, now: UtcTime) -> Option<String> {
-    // A request reaches the later links of a chain only if the first would deny it.
+    // A request reaches a fallback limit only if the first limit of its chain would deny it.
     let limits = || api.limits().iter().filter(|limit| !limit.chain.is_fallback);
     let is_off = limits().any(|limit| can_deny(limit, None))
         && !limits().any(|limit| can_deny(limit, overrides.find_for_all(limit.id, now)));
@@ -292,7 +288,6 @@ fn switched_off(api: &Handle, overrides: &Overrides, now: UtcTime) -> Option<Str
     })
 }
 
-/// Whether a limit can deny a request, with this override or without one.
 fn can_deny(limit: &Limit, overridden: Option<Override>) -> bool {
     let Override { quota, mode, .. } = overridden.unwrap_or_default();
     let is_unlimited =

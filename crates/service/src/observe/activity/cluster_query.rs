@@ -1,4 +1,4 @@
-//! Asks all nodes one question, and combines their answers.
+//! Queries all nodes for their activity, and merges the responses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,18 +15,17 @@ use super::{
     ShareReport, ShareUsage, TopList,
 };
 
-/// How long a query waits for the store of denials of a node.
+/// How long to wait for a node's denial history store.
 pub const HISTORY_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The combined answers of all nodes.
+/// A result that is merged from the nodes that responded.
 pub struct ClusterResult<T> {
-    /// What the nodes that answered have found.
     pub value: T,
-    /// The nodes that have not answered. Their checks are missing.
+    /// The Raft node ids of the nodes that are missing from `value`.
     pub unresponsive: Vec<u64>,
 }
 
-/// The questions that operators can put to all nodes at once.
+/// A view of the service that queries all nodes, including this one.
 #[derive(Clone, Copy)]
 pub struct ClusterQuery<'a> {
     pub(in crate::observe) core: &'a Core,
@@ -35,7 +34,7 @@ pub struct ClusterQuery<'a> {
 }
 
 impl ClusterQuery<'_> {
-    /// What the store of denials of each node says, by its number. `None`: it has not answered.
+    /// Runs `query` on each node's denial history. A node that did not respond maps to `None`.
     pub async fn histories(self, query: StoreQuery) -> BTreeMap<u64, Option<HistoryResponse>> {
         let local_history = self.denial_spans.query(query.clone());
         let local_history = tokio::time::timeout(HISTORY_TIMEOUT, local_history);
@@ -54,7 +53,7 @@ impl ClusterQuery<'_> {
         others.chain([(self.core.peers().node(), local_history.ok())]).collect()
     }
 
-    /// The answers of all nodes, by their numbers. A node that runs alone has number 0.
+    /// Returns each node's response by Raft node id, which is 0 for a standalone node.
     async fn query_all(self, request: PeerRequest) -> ClusterResult<BTreeMap<u64, PeerResponse>> {
         let local_node = self.core.peers().node();
         let mut cluster_result = ClusterResult {
@@ -72,7 +71,6 @@ impl ClusterQuery<'_> {
         cluster_result
     }
 
-    /// How each node is doing, by its number.
     pub async fn reports(self) -> ClusterResult<BTreeMap<u64, NodeReport>> {
         let ClusterResult { value, unresponsive } = self.query_all(PeerRequest::Report).await;
         let reports = value.into_iter().filter_map(|(node, peer_response)| match peer_response {
@@ -82,7 +80,7 @@ impl ClusterQuery<'_> {
         ClusterResult { value: reports.collect(), unresponsive }
     }
 
-    /// The details of each node, by its number. A node of an older release does not answer.
+    /// Returns each node's details. Nodes of older releases do not respond.
     pub async fn details(self) -> BTreeMap<u64, NodeDetails> {
         let peer_responses = self.query_all(PeerRequest::Details).await.value;
         let details =
@@ -93,8 +91,8 @@ impl ClusterQuery<'_> {
         details.collect()
     }
 
-    /// For each API, what all nodes agree on that have had its checks. A node of an older release
-    /// does not answer.
+    /// Returns, for each API, the findings shared by all nodes that have had checks for it. Nodes
+    /// of older releases do not respond.
     pub async fn coverage(self) -> ClusterResult<Vec<ApiCoverage>> {
         let ClusterResult { value, unresponsive } =
             self.query_all(PeerRequest::PolicyCoverage).await;
@@ -111,8 +109,8 @@ impl ClusterQuery<'_> {
         ClusterResult { value: apis, unresponsive }
     }
 
-    /// What all nodes together have lately answered from memory. `None` if `policy` lets no node do
-    /// that. A node of an older release does not answer, and is left out.
+    /// Returns the cluster's recent use of quota shares, omitting nodes of older releases. `None`
+    /// on a standalone node, or if no limit uses shares.
     pub async fn share_report(self, policy: &Policy) -> Option<ShareReport> {
         if !self.core.is_in_cluster() || policy.shares().is_empty() {
             return None;
@@ -128,7 +126,7 @@ impl ClusterQuery<'_> {
         Some(ShareReport { percent, holders, write_offs })
     }
 
-    /// The worst offenders of one limit, or of all limits, at all nodes together.
+    /// Returns the cluster's top offenders, of one limit or of all.
     pub async fn offenders(
         self,
         lookback: Lookback,
@@ -142,7 +140,8 @@ impl ClusterQuery<'_> {
         .await
     }
 
-    /// The subject with this hash, once for each limit that lists it at any node.
+    /// Returns the subject with this hash, once for each limit that lists it as an offender on any
+    /// node.
     pub async fn find_subject(self, hash: u64) -> ClusterResult<Vec<Subject>> {
         let ClusterResult { value, unresponsive } =
             self.merged_offenders(PeerRequest::Subject(hash), Ranking::Nearest).await;
@@ -152,12 +151,12 @@ impl ClusterQuery<'_> {
         }
     }
 
-    /// How often each limit has denied the subject with this hash, as far as it is listed.
+    /// Returns how often each limit denied the subject with this hash, where the subject is listed
+    /// as an offender.
     pub async fn subject_denials(self, lookback: Lookback, hash: u64) -> Vec<Offender> {
         self.merged_offenders(PeerRequest::Denials(lookback, hash), Ranking::Denied).await.value
     }
 
-    /// Asks all nodes for a list of offenders, and merges their lists.
     async fn merged_offenders(
         self,
         request: PeerRequest,
@@ -170,7 +169,7 @@ impl ClusterQuery<'_> {
         });
         let mut value = TopList::merge(ranking, &lists.collect::<Vec<_>>()).offenders;
 
-        // A new policy may have removed a limit, or given it other keys.
+        // A new policy may have removed a limit or changed its keys.
         let loaded = self.core.policy.load();
         let limits: BTreeMap<_, _> =
             loaded.policy.api_limits().map(|(_, limit)| (limit.id, limit)).collect();

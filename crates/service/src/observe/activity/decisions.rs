@@ -1,5 +1,6 @@
-//! How fast a node has answered in the last seconds, and by which ways. All figures come from the
-//! counts for metrics, so they cost a check nothing.
+//! Which decision paths recent checks took, and how long they took.
+//!
+//! Both are computed from periodic samples of the metric counters, which adds no work to a check.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,53 +11,53 @@ use crate::{OutcomeCounts, RedisLimiter, Service};
 
 use super::traffic::{LOAD_SECONDS, check_counts};
 
-/// How a check got its answer. Nodes send the number of the variant.
+/// How a check was decided. Nodes exchange the variant's index, so do not reorder the variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DecisionPathLabel {
-    /// A node that runs alone decided it.
+    /// On a standalone node's table.
     Alone,
-    /// It went through the cluster's log.
+    /// Through the Raft log.
     Log,
-    /// A node allowed it from its share.
+    /// From a quota share.
     Memory,
-    /// A node denied it by its copy of the counters.
+    /// Denied from this node's table, without a log entry.
     TableDenial,
-    /// It needed no counter: a rule answered it, it lacked an attribute, or no limit matched.
+    /// Without a counter: a rule applied, an attribute was missing, or no limit matched.
     Policy,
-    /// It came from a Redis limiter.
+    /// By a Redis client's limiter.
     Redis,
-    /// The same, at a node that replies early.
+    /// By a Redis client's limiter, on a node that replies early.
     RedisEarly,
-    /// A node answered by itself, because there was no exact decision.
+    /// By local fallback.
     Local,
-    /// It got an error, or the fixed answer of `when_unavailable`.
+    /// Not decided: the check got an error, or the fixed response of `when_unavailable`.
     Undecided,
 }
 
-/// The answers of one node, or of several, in the last seconds.
+/// The decision paths and latencies of the last few seconds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RecentDecisions {
-    /// Checks a second, for each way that had any.
+    /// Checks per second for each path that was taken.
     pub ways: BTreeMap<DecisionPathLabel, f32>,
-    /// A histogram of requests, by the upper bound of each bucket in nanoseconds.
+    /// A histogram of requests, keyed by each bucket's upper bound in nanoseconds.
     durations: BTreeMap<u64, u64>,
 }
 
-/// The bucket of a histogram in which a duration lies.
+/// The bounds of a latency histogram bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DurationRange {
-    /// The duration is longer than this.
+    /// The exclusive lower bound.
     pub over_ns: u64,
-    /// It is at most this long. The last bucket has no such bound.
+    /// The inclusive upper bound, or `None` for the last bucket.
     pub at_most_ns: Option<u64>,
 }
 
-/// Stands for the upper bound of the last bucket.
+/// The upper bound of the last bucket.
 const UNBOUNDED: u64 = u64::MAX;
 
 impl RecentDecisions {
-    /// Adds the answers of another node.
+    /// Adds another node's decisions.
     pub fn merge(&mut self, other: &Self) {
         for (path, rate) in &other.ways {
             *self.ways.entry(*path).or_default() += rate;
@@ -67,7 +68,7 @@ impl RecentDecisions {
         }
     }
 
-    /// The time within which this percentage of the requests was decided. `None` without requests.
+    /// Returns the bucket that contains a latency percentile, or `None` if there were no requests.
     pub fn percentile(&self, percent: u8) -> Option<DurationRange> {
         let all: u128 = self.durations.values().copied().map(u128::from).sum();
         let rank = (all * u128::from(percent)).div_ceil(100).max(1);
@@ -86,15 +87,14 @@ impl RecentDecisions {
     }
 }
 
-/// A node's counts since its start.
+/// The cumulative counters at one point in time.
 pub(super) struct DecisionSample {
     uptime_nanos: u64,
     checks: u64,
-    /// The way of all checks that no other count has.
+    /// The path of all checks that no other counter accounts for.
     default_path: DecisionPathLabel,
     other_paths: BTreeMap<DecisionPathLabel, u64>,
-    /// The checks of each rule, and those that lacked each attribute, by their numbers. A new policy
-    /// may have other numbers.
+    /// The result of `rule_counts`. A new policy may use different ids.
     rules: BTreeMap<u16, u64>,
     durations: [u64; DURATION_BOUNDS.len() + 1],
 }
@@ -122,7 +122,7 @@ impl DecisionSample {
             (DecisionPathLabel::Policy, cells.total_checks(OutcomeLabel::Unmatched)),
             (redis_path, redis.allowed + redis.denied),
             (DecisionPathLabel::Local, local.allowed + local.denied),
-            // The metrics count a local allow as undecided.
+            // The metrics count an allow by local fallback as undecided.
             (DecisionPathLabel::Undecided, all.undecided.saturating_sub(local.allowed)),
         ]);
 
@@ -169,7 +169,7 @@ impl DecisionSample {
     }
 }
 
-/// By how much each count has grown that both samples have.
+/// Returns the increase of each counter that is in both maps.
 fn deltas<K: Copy + Ord>(
     then: &BTreeMap<K, u64>,
     now: &BTreeMap<K, u64>,
@@ -177,6 +177,7 @@ fn deltas<K: Copy + Ord>(
     now.iter().filter_map(|(key, count)| Some((*key, count.saturating_sub(*then.get(key)?))))
 }
 
+/// Returns how many checks each rule or required attribute has decided, by metric id.
 fn rule_counts(service: &Service) -> BTreeMap<u16, u64> {
     let loaded = service.loaded();
     let mut numbers = BTreeSet::new();
@@ -190,7 +191,7 @@ fn rule_counts(service: &Service) -> BTreeMap<u16, u64> {
         .collect()
 }
 
-/// The samples of the last seconds, the oldest first.
+/// The samples that span the last `LOAD_SECONDS`, oldest first.
 #[derive(Default)]
 pub(super) struct DecisionSamples(VecDeque<DecisionSample>);
 

@@ -1,18 +1,18 @@
-//! Finds limits that drop the costs which a gateway sends after the response.
+//! Detects limits that drop the costs that a gateway sends after the response.
 //!
-//! Such a gateway checks a request at cost 0 or 1, sends its tokens in a second check, and ignores
-//! that answer. A limit without `charge = "debt"` does not charge tokens that do not fit, so the
-//! next request passes too. Nothing marks the second check. So a denied cost starts a watch on its
-//! [subject], and the watch counts pairs of checks: a cheap check passes, and then a cost is
-//! denied.
+//! Some gateways check with a cost of 0 or 1 before a request. Afterwards they send the real cost,
+//! such as LLM tokens, in a second check whose result they ignore. Without `charge = "debt"`, a
+//! cost that does not fit is not charged, so the next request passes too.
 //!
-//! | a check that is no denied cost | takes |
+//! Nothing identifies a second check as such. A denied cost above 1 therefore starts a *watch* on
+//! its [subject](tollkeeper_policy::Subject), which counts pairs of an allowed cheap check followed
+//! by a denied costly one. The overhead for other checks is small:
+//!
+//! | check | overhead |
 //! | --- | --- |
-//! | of a limit without a watch | one atomic load |
-//! | of a limit with a watch | also a hash of its subject |
-//! | of a watched subject | also a lock, for which it never waits |
-//!
-//! [subject]: tollkeeper_policy::Subject
+//! | on a limit without a watch | one atomic load |
+//! | on a limit with a watch | also a hash of the subject |
+//! | of a watched subject | also a `try_lock` |
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -22,55 +22,53 @@ use tollkeeper_engine::charge::LimitId;
 
 use crate::lock;
 
-/// The most subjects that a node watches at one time.
+/// How many subjects can be watched at once.
 const WATCHES_MAX: usize = 32;
 
-/// A watch ends after this many seconds, so that other subjects get their turn.
+/// A watch expires after this long, to free its slot for other subjects.
 const WATCH_SECONDS_MAX: u64 = 600;
 
-/// An alarm ends this many seconds after the pattern was last seen.
+/// How long a limit is reported after the pattern was last seen.
 const ALARM_SECONDS: u64 = 600;
 
-/// An alarm needs this many pairs that begin at cost 0.
+/// How many pairs that open with cost 0 establish the pattern.
 const FREE_PAIRS_MIN: u64 = 5;
 
-/// It needs this many instead if they begin at cost 1, because a client with cheap and costly
-/// requests also has a few such pairs.
+/// How many pairs that open with cost 1 establish the pattern. Ordinary traffic also has checks of
+/// cost 1, so more evidence is needed.
 const PAID_PAIRS_MIN: u64 = 16;
 
-/// After a check at cost 1, a smaller cost is more likely the price of a request than its tokens.
+/// The minimum denied cost in a pair that opens with cost 1. A smaller cost is more likely a
+/// request's price than a token count.
 const TOKENS_MIN: u64 = 20;
 
-/// The subject of a slot without a watch.
 const NO_SUBJECT: u64 = 0;
 
-/// What a limit did with a check from a gateway.
+/// The outcome of a gateway's check on one limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GatewayCheck {
-    /// The limit that has decided.
     pub limit: LimitId,
-    /// The cost that the gateway sent.
     pub cost: u64,
-    /// Whether the limit let it pass.
     pub passed: bool,
 }
 
-/// The watches of a node. The atomics only say when to take the lock, so they need no ordering.
+/// A node's watches. The atomics only indicate when to take the lock, so relaxed ordering is
+/// enough.
 #[derive(Default)]
 pub(super) struct DroppedCosts {
-    /// The [`limit_bit`] of each limit that has a watch.
+    /// A bit filter of the limits with a watch, which lets most checks skip hashing their subject.
     limits: AtomicU64,
-    /// The subject in each slot, or [`NO_SUBJECT`].
+    /// The subject of each slot in `Findings::watches`, readable without the lock.
     subjects: [AtomicU64; WATCHES_MAX],
     findings: Mutex<Findings>,
 }
 
-/// What the watches have found so far. Times are seconds of uptime.
 #[derive(Default)]
 struct Findings {
     watches: [Option<CostWatch>; WATCHES_MAX],
-    /// When each limit last showed the pattern.
+    /// When each limit last showed the pattern, in seconds of uptime.
     seen_at: BTreeMap<LimitId, u64>,
+    /// The time of the last `expire_and_list`, which serves as the clock for checks.
     checked_at: u64,
 }
 
@@ -80,21 +78,20 @@ struct CostWatch {
     pairs: Pairs,
 }
 
-/// The checks of one subject since a cost was denied.
+/// One subject's checks since its watch started.
 #[derive(Default)]
 struct Pairs {
-    /// The cost of the last check, if it was 0 or 1.
+    /// The cost of the previous check, if it was 0 or 1.
     opening_cost: Option<u64>,
     cheap_checks: u64,
     costly_checks: u64,
-    /// Pairs that began at cost 0.
+    /// Pairs that opened with cost 0.
     free: u64,
-    /// Pairs that began at cost 1.
+    /// Pairs that opened with cost 1.
     paid: u64,
 }
 
 impl DroppedCosts {
-    /// Notes a check. `subject` returns a hash of who is limited.
     #[inline]
     pub(super) fn record(&self, check: GatewayCheck, subject: impl FnOnce() -> u64) {
         let is_watched = self.limits.load(Ordering::Relaxed) & limit_bit(check.limit) != 0;
@@ -103,7 +100,7 @@ impl DroppedCosts {
         }
     }
 
-    /// Ends old watches and alarms. Returns the limits that have an alarm.
+    /// Ends expired watches, and returns the limits that recently dropped costs.
     pub(super) fn expire_and_list(&self, now: u64) -> Vec<LimitId> {
         let mut findings = lock(&self.findings);
         findings.checked_at = now;
@@ -122,10 +119,9 @@ impl DroppedCosts {
         findings.seen_at.keys().copied().collect()
     }
 
-    /// Starts a watch on a subject, or counts the check in its watch.
     #[cold]
     fn watch(&self, check: GatewayCheck, hash: u64) {
-        // At least 1, because 0 is `NO_SUBJECT`.
+        // 0 is reserved for `NO_SUBJECT`.
         let subject = hash.wrapping_add(u64::from(check.limit.0)).max(1);
         let slot = (subject % WATCHES_MAX as u64) as usize;
         let watched = self.subjects[slot].load(Ordering::Relaxed);
@@ -134,7 +130,7 @@ impl DroppedCosts {
             return;
         }
 
-        // A check never waits for this lock. If the lock is taken, the check is not counted.
+        // Skip the observation rather than block a check.
         let Ok(mut findings) = self.findings.try_lock() else { return };
         let now = findings.checked_at;
         if starts_watch {
@@ -146,8 +142,8 @@ impl DroppedCosts {
         }
 
         let Some(watch) = &mut findings.watches[slot] else { return };
+        // A cheap check was denied, so the limit is effective. `expire_and_list` frees the slot.
         if check.cost <= 1 && !check.passed {
-            // The limit has stopped this subject. `expire_and_list` frees the slot.
             findings.watches[slot] = None;
             return;
         }
@@ -183,13 +179,14 @@ impl Pairs {
     }
 
     fn matches_pattern(&self) -> bool {
-        // Each request has one check of each sort, but some fail, still run, or reach other nodes.
+        // Each request has one cheap and one costly check, but some fail, are still in flight, or
+        // go to other nodes.
         let are_paired = self.cheap_checks.abs_diff(self.costly_checks) <= self.cheap_checks / 4;
         self.free >= FREE_PAIRS_MIN || (self.paid >= PAID_PAIRS_MIN && are_paired)
     }
 }
 
-/// Limits may share a bit, which only costs them a hash.
+/// Returns the limit's bit in the filter. A collision only costs an unnecessary hash.
 #[inline]
 fn limit_bit(limit: LimitId) -> u64 {
     1_u64 << (limit.0 % 64)

@@ -1,16 +1,16 @@
-//! Predicts when a counter will run out at the rate at which it is being used. It reads no clock
-//! and no table: callers pass the time and the counter's [`Reading`].
+//! Predicts when a counter will run out at its current rate of use. The caller supplies the time
+//! and the counter's [`Reading`].
 //!
-//! Counters have no history, so the rate comes from one of two sources:
+//! Counters have no history, so the rate has one of two sources:
 //!
-//! | when | rate |
+//! | condition | rate |
 //! | --- | --- |
-//! | usage has grown since a forecast was asked for in the last minute | that growth |
+//! | usage has grown since a forecast in the last minute | that growth |
 //! | otherwise, for fixed and calendar windows | the average since the window opened |
 //!
-//! Either rate can give `RunsOutNs` as soon as it is known. But for a finite quota, `Lasts` needs
-//! readings that span `WATCH_TIME_MIN`, and until then the answer is `Unknown`: the average of a
-//! month says nothing about a customer who began to hammer a minute ago.
+//! Either rate can yield `RunsOutNs` immediately. For a finite quota, `Lasts` needs readings that
+//! span `WATCH_TIME_MIN`, and the forecast is `Unknown` until then. A monthly average would hide a
+//! burst that started a minute ago.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -21,31 +21,29 @@ use tollkeeper_engine::kinds::{Fill, finite};
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::time::{Nanos, SECOND, Timestamp};
 
-/// The most counters whose earlier readings are kept.
 const WATCHED_MAX: usize = 1024;
 
-/// A reading is forgotten after this time.
 const SAMPLE_AGE_MAX: Nanos = Nanos::from_secs(60);
 
-/// Two readings must be at least this far apart to give a rate.
+/// The minimum time between two samples from which a rate is computed.
 const SAMPLE_GAP_MIN: Nanos = Nanos::from_secs(1);
 
-/// A counter must be watched for this long before it is said to last.
+/// How long a counter must be observed before it is predicted to last.
 const WATCH_TIME_MIN: Nanos = Nanos::from_secs(10);
 
-/// A smaller change is no trend. A bucket that is used at its own rate goes up and down by one.
+/// A smaller change is noise: a bucket that is used at its refill rate fluctuates by one unit.
 const CHANGE_MIN: u64 = 2;
 
-/// What becomes of a counter at the present rate.
+/// Whether a counter will run out at its current rate of use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Forecast {
-    /// The rate is not known yet. Ask again in some seconds.
+    /// The rate is not known yet. Retry in a few seconds.
     #[default]
     Unknown,
-    /// It does not run out.
+    /// The counter will not run out before it resets.
     Lasts,
-    /// It runs out after this many nanoseconds. Zero means that it has run out.
+    /// The counter runs out after this many nanoseconds, or has run out if 0.
     RunsOutNs(u64),
 }
 
@@ -56,18 +54,18 @@ struct CounterSample {
     limit: u64,
 }
 
-/// So many units were used in so many nanoseconds.
 struct UsageRate {
     units: u64,
     nanos: u64,
 }
 
-/// What operators have seen of some counters.
+/// Recent samples of each tracked counter, oldest first.
 #[derive(Default)]
 pub(super) struct Forecasts(HashMap<Key, VecDeque<CounterSample>>);
 
 impl Forecasts {
-    /// Records a reading of a counter, and returns its forecast.
+    /// Records `reading`, and extrapolates from the recent rate of use, or else from the window's
+    /// average rate.
     pub(super) fn record_and_predict(
         &mut self,
         key: Key,
@@ -98,19 +96,19 @@ impl Forecasts {
             _ => u64::MAX,
         };
         if runs_out_after < u128::from(resets_after) {
-            // At least 1, because 0 means that the counter has run out already.
+            // 0 would mean that the counter has already run out.
             Forecast::RunsOutNs((runs_out_after as u64).max(1))
         } else {
             lasts_or_unknown
         }
     }
 
-    /// Records a reading, and returns the earliest one that it can be compared with.
+    /// Records `sample`, and returns the oldest sample that a rate can be computed from.
     fn record_sample(&mut self, key: Key, sample: CounterSample) -> Option<CounterSample> {
         let age = |earlier: &CounterSample| sample.at.since(earlier.at);
         if self.0.len() >= WATCHED_MAX && !self.0.contains_key(&key) {
-            // This bounds the memory without an order of eviction. Little is lost: a counter that
-            // is still watched has enough readings again after `WATCH_TIME_MIN`.
+            // Clearing bounds the memory without an eviction order. A counter that is still watched
+            // has enough samples again after `WATCH_TIME_MIN`.
             self.0.clear();
         }
 
@@ -123,7 +121,7 @@ impl Forecasts {
     }
 }
 
-/// The rate since a counter's window opened.
+/// Returns the average rate since the window opened, for a fixed or calendar limit.
 fn average(reading: &Reading) -> Option<UsageRate> {
     let Fill::Window { used: used @ CHANGE_MIN.., ends_after, .. } = reading.fill else {
         return None;

@@ -1,4 +1,4 @@
-//! Compares the settings of forward-auth with a policy, and remembers what only that frontend sees.
+//! Diagnoses forward-auth setups in which the proxy does not supply what the policy needs.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,25 +9,27 @@ use tollkeeper_policy::{
     did_you_mean,
 };
 
-/// The most untrusted addresses of which it is remembered that they forward for others.
 const RELAYS_MAX: usize = 256;
 
-/// An address is a relay once it has forwarded for this many others.
+/// An untrusted address counts as a *relay* once it has forwarded for this many different
+/// addresses.
 const RELAYED_MIN: u32 = 3;
 
-/// The settings `http-trusted` and `http-headers`, and how proxies use them. Each atomic is read by
-/// itself, so all accesses are relaxed.
+/// The settings `--http-trusted` and `--http-headers`, and observations about the proxies that use
+/// forward-auth.
+///
+/// Relaxed ordering is enough: no other data is published through the atomics.
 #[derive(Debug)]
 pub struct ForwardAuth {
     trusted: TrustedProxies,
-    /// Attributes and costs, each with its header.
+    /// The `--http-headers` entries: an attribute or cost, and the name of its header.
     entries: Vec<(String, String)>,
-    /// What the headers of all others begin with.
+    /// The header prefix for attributes and costs that have no entry.
     prefix: Option<String>,
-    /// Whether a proxy has asked the API with this number.
+    /// Whether each API has had a forward-auth request.
     queried: [AtomicBool; APIS_MAX],
-    /// The upper half of each is the hash of an address. The lower has a bit for each address that
-    /// it has forwarded for.
+    /// A direct-mapped cache of addresses that forward for others. The high 32 bits are the
+    /// address's hash, and the low 32 bits are a bit set of the hashed origins.
     relays: [AtomicU64; RELAYS_MAX],
 }
 
@@ -38,7 +40,7 @@ impl Default for ForwardAuth {
 }
 
 impl ForwardAuth {
-    /// Settings under which no proxy has asked yet. Names of headers are in lower case.
+    /// Creates the settings. Header names must be in lower case.
     pub fn new(
         trusted: TrustedProxies,
         entries: Vec<(String, String)>,
@@ -49,7 +51,6 @@ impl ForwardAuth {
         Self { trusted, entries, prefix, queried, relays }
     }
 
-    /// Notes that a proxy asks an API.
     #[inline]
     pub fn record_request(&self, api: &Handle) {
         if !self.is_queried(api) {
@@ -57,7 +58,7 @@ impl ForwardAuth {
         }
     }
 
-    /// Notes that the address which counts as the client claims to forward for `origin`.
+    /// Records that `client`, the address treated as the client's, claims to forward for `origin`.
     pub fn record_relay(&self, client: IpAddr, origin: IpAddr) {
         let (place, known) = self.relay_slot(client);
         let more = known | (1 << (hash(origin) % u64::from(u32::BITS)));
@@ -71,8 +72,8 @@ impl ForwardAuth {
         self.queried[api.api_number().min(APIS_MAX - 1)].load(Ordering::Relaxed)
     }
 
-    /// Whether the settings show that the operator expects proxies. On a Unix socket, none are
-    /// needed.
+    /// Whether the settings show that the operator expects proxies. Proxies on a Unix socket need
+    /// no settings.
     pub(super) fn is_expected(&self) -> bool {
         !self.trusted.0.is_empty() || !self.entries.is_empty()
     }
@@ -86,7 +87,8 @@ impl ForwardAuth {
         if is_relay { AddressRole::Relay } else { AddressRole::Client }
     }
 
-    /// The place of an address among the relays, and what that says about it.
+    /// Returns the slot for `address` and its value, which has no origins if another address
+    /// occupies the slot.
     fn relay_slot(&self, address: IpAddr) -> (&AtomicU64, u64) {
         let hash = hash(address);
         let place = &self.relays[hash as usize % RELAYS_MAX];
@@ -94,12 +96,12 @@ impl ForwardAuth {
         (place, if known >> u32::BITS == hash { known } else { hash << u32::BITS })
     }
 
-    /// The header that an entry names for an attribute or a cost.
+    /// Returns the header that `--http-headers` maps to the attribute or cost `name`.
     pub(super) fn header(&self, name: &str) -> Option<&str> {
         self.entries.iter().find(|(known, _)| known == name).map(|(_, header)| &**header)
     }
 
-    /// What makes the attribute in a slot arrive.
+    /// Returns advice on how to supply the attribute in `slot`.
     pub(super) fn remedy(&self, api: &Handle, slot: usize) -> String {
         let name = &*api.slots()[slot].name;
         let dashed = name.replace(['_', '.'], "-");
@@ -137,7 +139,7 @@ impl ForwardAuth {
         format!("check the name, and have the proxy set or pass on the header `{header}`{hint}")
     }
 
-    /// A warning for each attribute of an API that no header can bring.
+    /// Returns a warning for each attribute that `api` needs and forward-auth has no source for.
     pub(super) fn unreachable_attributes(&self, api: &Handle) -> Vec<String> {
         let finds_account =
             api.identities().chain(["account"]).any(|name| self.can_supply(api, name));
@@ -171,7 +173,7 @@ impl ForwardAuth {
             || is_reported_status(api, name)
     }
 
-    /// A warning for each entry of `http-headers` that has no effect on any of these APIs.
+    /// Returns a warning for each `--http-headers` entry that has no effect.
     pub(super) fn unused_entries(&self, apis: &[&Handle]) -> Vec<String> {
         if self.entries.is_empty() {
             return Vec::new();
@@ -208,12 +210,12 @@ impl ForwardAuth {
     }
 }
 
-/// A proxy has the status in the path of its report.
+/// Whether `name` is the status, which a proxy sends in the path of its report.
 fn is_reported_status(api: &Handle, name: &str) -> bool {
     name == "status" && api.counts_reports()
 }
 
-/// The names under which an API reads entries of `http-headers`.
+/// Returns the names that `--http-headers` can usefully map for `api`.
 fn entry_names(api: &Handle) -> Vec<String> {
     let mut names: Vec<_> = api.meters().iter().map(|meter| format!("cost.{meter}")).collect();
     names.extend(api.meter(REQUESTS).map(|_| "cost".to_owned()));
@@ -228,7 +230,7 @@ fn entry_names(api: &Handle) -> Vec<String> {
     names
 }
 
-/// A hash of 32 bits. Whoever makes two collide can only delay a warning.
+/// Hashes an address to 32 bits. A deliberate collision can only delay a warning.
 fn hash(address: IpAddr) -> u64 {
     let bits = match address.to_canonical() {
         IpAddr::V4(address) => address.to_bits().into(),
@@ -237,7 +239,7 @@ fn hash(address: IpAddr) -> u64 {
     mix(bits)
 }
 
-/// Spreads similar numbers over 32 bits.
+/// Hashes `number` to 32 bits.
 pub(super) fn mix(number: u64) -> u64 {
     const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
     let product = number.wrapping_mul(GOLDEN_RATIO);

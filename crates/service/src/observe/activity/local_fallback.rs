@@ -1,23 +1,20 @@
-//! Tells the log and the console that this node [answers by itself](crate::check::FallbackDecider).
-//!
-//! The log here is the node's text output, not the log of a cluster.
+//! Reports in the server log and the console that this node uses [local
+//! fallback](crate::check::FallbackDecider). Times are seconds of uptime.
 
 use tollkeeper_engine::local::LocalStats;
 
 use crate::OutcomeCounts;
 
-/// The log has one line in this many seconds.
 const LOG_INTERVAL_SECONDS: u64 = 10;
 
-/// The console tells of a local answer for this many seconds.
+/// How long the alarm lasts after the last local decision.
 const RECENT_SECONDS: u64 = 60;
 
-/// What the log and the console say.
+/// The text of the alarm and the log line.
 pub const LOCAL_FALLBACK_MESSAGE: &str = "checks get local answers, so a limit may admit more than its \
                                  quota: look for a lost majority, distant nodes, a slow disk or \
                                  a full table";
 
-/// What the log and the console have said about local answers. Times are seconds of uptime.
 #[derive(Default)]
 pub(super) struct FallbackMonitor {
     seen: OutcomeCounts,
@@ -27,8 +24,7 @@ pub(super) struct FallbackMonitor {
 }
 
 impl FallbackMonitor {
-    /// Notes the counts. If a line is due in the log, returns the allows and denials since the last
-    /// one.
+    /// Returns the local decisions since the last log line, if a new line is due.
     pub(super) fn update(&mut self, stats: &LocalStats, now: u64) -> Option<OutcomeCounts> {
         let counts = OutcomeCounts { allowed: stats.allowed, denied: stats.denied, undecided: 0 };
         if core::mem::replace(&mut self.seen, counts) != counts {
@@ -44,7 +40,6 @@ impl FallbackMonitor {
         Some(counts.since(before))
     }
 
-    /// Whether the console should still show that this node has answered by itself.
     pub(super) fn is_recent(&self, now: u64) -> bool {
         now < self.recent_until
     }

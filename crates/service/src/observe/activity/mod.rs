@@ -1,23 +1,21 @@
-//! What is going on: the stats behind the console and `tollkeeper top`. No decision depends on
-//! them.
+//! Recent activity, for the console and `tollkeeper top`. No decision depends on these statistics.
 //!
-//! | file | question |
+//! Each node keeps statistics about the requests that it served, in memory only. [`Monitor`]
+//! updates and reports them. When an operator asks, [`ClusterQuery`] sends a [`PeerRequest`] to the
+//! other nodes and merges the responses.
+//!
+//! | module | reports |
 //! | --- | --- |
-//! | `traffic` | How many checks are there, and for which limits? |
-//! | `answers` | How fast are they answered, and by which ways? |
-//! | `offenders`, `summary` | Who is denied most, and who is nearest to a quota? |
-//! | `forecast` | When will a subject run out? |
-//! | `forward_auth` | Do the settings for proxies fit the policy? |
-//! | `liveness` | Which limits and rules never apply, and why? |
-//! | `api_alarms` | Which APIs have limits that deny nothing? |
-//! | `dropped_costs` | Which limits drop the tokens that a gateway sends afterwards? |
-//! | `local_answers` | Does this node answer by itself? |
-//! | `trouble` | What is wrong? |
-//! | `monitor` | What does this node answer to all that? |
-//! | `surveys` | What do all nodes answer together? |
-//!
-//! Each node counts the requests that it has answered, in memory only. When an operator looks, the
-//! node sends the others a [`PeerRequest`], and adds up their answers.
+//! | `traffic` | rates of checks, overall and per limit |
+//! | `decisions` | latencies and decision paths |
+//! | `offenders`, `summary` | the keys that are denied most or are closest to their quota |
+//! | `forecast` | when a counter will run out |
+//! | `forward_auth` | proxy settings that do not fit the policy |
+//! | `policy_coverage` | limits and rules that never apply |
+//! | `api_alarms` | APIs whose limits deny nothing |
+//! | `dropped_costs` | limits that drop costs sent after the response |
+//! | `local_fallback` | whether the node decides by local fallback |
+//! | `problems` | the node's current problems |
 
 mod traffic;
 
@@ -74,7 +72,7 @@ pub use policy_coverage::{ApiCoverage, Sampler, UnmatchedTarget};
 pub use summary::{Offender, Ranking, TopList};
 pub use traffic::{HISTORY_SECONDS, Rates, ShareUsage};
 
-/// What a node has seen.
+/// One node's statistics about recent requests.
 #[derive(Default)]
 pub struct Activity {
     offenders: offenders::Offenders,
@@ -87,80 +85,66 @@ pub struct Activity {
     local_fallback: Mutex<local_fallback::FallbackMonitor>,
 }
 
-/// What one node asks another. Its layout is the wire format, so a change needs a new variant.
+/// A query from one node to another. The layout is the wire format, so any change needs a new
+/// variant.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum PeerRequest {
-    /// How is it doing?
     Report,
-    /// Who are the offenders of the limit with this number, or of all?
+    /// The top offenders, of one limit id or of all limits.
     Offenders(Lookback, Ranking, Option<u16>),
-    /// Which limits list the subject with this hash?
+    /// The listed offenders whose subject has this hash.
     Subject(u64),
-    /// How often was the subject with this hash denied?
+    /// The denial counts of the subject with this hash.
     Denials(Lookback, u64),
-    /// Where do Redis clients reach it?
+    /// How Redis clients reach the node.
     RedisNode,
-    /// How many checks does it answer from memory?
+    /// How many checks the node decided from quota shares.
     MemoryUse,
-    /// How much memory does it have for the state?
+    /// The node's memory budget for the state.
     Budget,
-    /// What does its store of denials say? The answer takes a while.
+    /// A query of the node's denial history.
     History(Box<StoreQuery>),
-    /// Which limits and rules have not applied there?
     PolicyCoverage,
-    /// Which version does it run, how full is it, and how does it answer?
     Details,
 }
 
-/// The answer to a [`PeerRequest`].
+/// The response to a [`PeerRequest`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum PeerResponse {
-    /// How the node is doing.
     Report(NodeReport),
-    /// The offenders that were asked for.
     Offenders(TopList),
-    /// Where Redis clients reach it, if they do.
+    /// `None` if the node does not serve Redis clients.
     RedisNode(Option<RedisNode>),
-    /// How many checks it answers from memory.
     MemoryUse(ShareUsage),
-    /// How much memory it has for the state.
     Budget(MemberBudget),
-    /// What its store of denials says.
     History(HistoryResponse),
-    /// Which limits and rules have not applied there.
     PolicyCoverage(Vec<ApiCoverage>),
-    /// Its version, how full it is, and how it answers.
     Details(NodeDetails),
 }
 
-/// What a node tells beside its [`NodeReport`], from release 0.5.0 on.
+/// A supplement to [`NodeReport`], which nodes send since release 0.5.0.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NodeDetails {
-    /// Its version, and how full it is.
     pub profile: NodeProfile,
-    /// Its answers of the last seconds.
     pub answers: RecentDecisions,
-    /// The median time from proposing a log entry to applying it. `None` if it has never led.
+    /// The median time from proposing a log entry to applying it. `None` if the node has never been
+    /// the leader.
     pub commit_p50_nanos: Option<u64>,
 }
 
-/// Which version a node runs, and how full it is.
+/// A node's version and capacity.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NodeProfile {
-    /// The version of its program.
     pub version: String,
-    /// The memory that its counters and other state take.
     pub state_bytes: u64,
-    /// From here on, only limits within their reserves get new keys.
+    /// Beyond this size, only limits that are within their reserves get new keys.
     pub state_bytes_max: u64,
-    /// The number of its counters.
     pub keys: u64,
-    /// The most counters that its table takes.
     pub keys_max: u64,
 }
 
 impl NodeProfile {
-    /// How full the node is, by its memory or by its counters, whichever is nearer to its maximum.
+    /// Returns the utilization of memory or of the counter table, whichever is higher.
     pub fn percent_full(&self) -> u64 {
         let of_memory = self.state_bytes.saturating_mul(100).checked_div(self.state_bytes_max);
         let of_keys = self.keys.saturating_mul(100).checked_div(self.keys_max);
@@ -168,101 +152,100 @@ impl NodeProfile {
     }
 }
 
-/// How much memory a node has for the state, in bytes that all nodes count alike.
+/// A member's memory budget for the state, in bytes that all nodes account for in the same way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberBudget {
-    /// What its settings allow.
+    /// The budget according to the node's settings.
     pub planned: u64,
-    /// What it can take now.
+    /// The current budget: `planned`, minus the untracked memory that the node has observed.
     pub max: u64,
-    /// The bytes that each memory pool of the node's table has allocated. This is the table's
-    /// `Footprint`, in the form that nodes send.
+    /// The bytes allocated by each memory pool of the node's table. This is the wire form of the
+    /// table's `Footprint`.
     pub held: [u64; 6],
 }
 
-/// How one node is doing.
+/// A node's recent traffic and current problems.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NodeReport {
-    /// Its checks in each second, the oldest first.
+    /// One entry per second, oldest first.
     pub history: Vec<Rates>,
-    /// The load of its limits, by their numbers. Those that deny most come first, then the busiest.
+    /// Traffic by limit id, in the order of [`SortPriority`].
     pub loads: Vec<(u16, LimitTraffic)>,
-    /// What is wrong with it. Each sentence has the number of affected requests, or 0.
+    /// Current problems, each with a count of affected requests, or 0 if it has no count.
     pub trouble: Vec<(String, u64)>,
-    /// Its disk, if it is in a cluster.
+    /// `None` on a standalone node.
     pub disk: Option<DiskReport>,
 }
 
-/// The disk of a cluster's node.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DiskReport {
-    /// Size of the log.
     pub log_bytes: u64,
-    /// What is left on the disk.
     pub free_bytes: Option<u64>,
 }
 
-/// How busy a limit is.
+/// The recent traffic of one limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LimitTraffic {
-    /// The checks a second that the limit has decided.
     pub rates: Rates,
-    /// The most that a key has used of its quota in the last minute. 0: no key is known to be over
-    /// half.
+    /// The highest percentage of its quota that any key used in the last minute. 0 if no key is
+    /// known to be above half.
     pub peak_percent: u8,
 }
 
-/// Answers from memory in the whole cluster.
+/// The cluster's use of quota shares.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct ShareReport {
-    /// Their percentage of the checks that were allowed in ten seconds. `None` if there were none.
+    /// The percentage of the checks allowed in the last ten seconds that were decided from shares.
+    /// `None` if no check was allowed.
     pub percent: Option<f32>,
-    /// The shareholders, in ascending order. The field has its released name.
+    /// The nodes that hold shares, in ascending order.
     pub holders: Vec<u64>,
-    /// How many shareholders the cluster has ever written off.
+    /// How many share holders the cluster has ever written off.
     pub write_offs: u64,
 }
 
 impl ShareReport {
-    /// The percentage in words. It is rounded down, so `100%` means all.
+    /// Formats the percentage. It is rounded down, so `100%` means every check.
     pub fn percent_text(&self) -> String {
         self.percent.map_or("–".to_owned(), |percent| format!("{}%", percent.floor()))
     }
 }
 
 impl Activity {
-    /// A recorder with which one more thread counts its offenders.
     pub(crate) fn recorder(&self) -> OffenderRecorder {
         self.offenders.recorder()
     }
 
-    /// Removes the offenders of some limits from all lists.
+    /// Discards the offenders of removed limits, so that they do not appear under a reused limit
+    /// id.
     pub(crate) fn forget_offenders(&self, is_removed: &dyn Fn(LimitId) -> bool, uptime: Nanos) {
         self.offenders.collect(uptime.get() / SECOND);
         self.offenders.forget(is_removed);
     }
 
-    /// Notes a check for [`ApiAlarm::DroppedCosts`]. `subject` returns a hash of who is limited. It
-    /// is called only for limits that have lately denied a cost above 1.
+    /// Records a check for [`ApiAlarm::DroppedCosts`]. `subject` returns the subject's hash, and is
+    /// called only for limits that recently denied a cost above 1.
     #[inline]
     pub fn record_gateway_check(&self, check: GatewayCheck, subject: impl FnOnce() -> u64) {
         self.dropped_costs.record(check, subject);
     }
 
-    /// Whether the API with this number had an alarm at the last look.
+    /// Whether `alarm` was raised for the API with this number at the last update.
     pub fn has_api_alarm(&self, alarm: ApiAlarm, api: usize) -> bool {
         lock(&self.api_alarms).is_raised(alarm, api)
     }
 
-    /// When a counter will run out. Each call also records a sample, from which later calls get the
-    /// rate.
+    /// Predicts when a counter will run out. Also records `reading`, from which later calls
+    /// estimate the rate.
     pub fn forecast(&self, key: Key, reading: &Reading, now: Timestamp) -> Forecast {
         lock(&self.forecasts).record_and_predict(key, reading, now)
     }
 }
 
-/// The place of a limit in a list. Each field is a negated power of ten, so that higher rates come
-/// first: 2,500 checks a second give -3.
+/// A sort key that puts the limits with the most denials first, then those with the most allowed
+/// checks.
+///
+/// Each field is a rate's negated order of magnitude, such as -3 for 2,500 checks per second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SortPriority {
     by_denied: i32,
@@ -270,8 +253,8 @@ pub struct SortPriority {
 }
 
 impl LimitTraffic {
-    /// Sorts limits: first those that deny, then those that are busy. Only powers of ten count, so
-    /// that the rows of a table rarely change places.
+    /// Returns a key that compares only orders of magnitude, so that small fluctuations do not
+    /// reorder a list.
     pub fn sort_priority(&self) -> SortPriority {
         let [by_denied, by_allowed] =
             [self.rates.denied, self.rates.allowed].map(|rate| -rate.log10().floor() as i32);

@@ -1,4 +1,4 @@
-//! Watches this node once a second, and answers questions about it.
+//! Updates this node's activity statistics, and answers queries about them.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +15,14 @@ use super::{
     PeerResponse, Ranking, problems,
 };
 
-// An answer to a node of an older release may have 16 KiB. These maxima keep it below.
+// These maximums keep a response below 16 KiB, which is all that nodes of older releases accept.
 const LOADS_MAX: usize = 700;
 const MESSAGES_MAX: usize = 8;
 const MESSAGE_BYTES_MAX: usize = 400;
 const COVERAGE_BYTES_MAX: usize = 15 * 1024;
 
-/// Reports on this node. Any part may be in trouble, so it reads the whole service.
+/// A view that samples and reports this node's activity. It borrows the whole service, because any
+/// component can have a problem.
 #[derive(Clone, Copy)]
 pub struct Monitor<'a> {
     pub(in crate::observe) service: &'a Service,
@@ -29,7 +30,7 @@ pub struct Monitor<'a> {
 }
 
 impl Monitor<'_> {
-    /// Takes samples, and collects offenders. The node calls it once a second.
+    /// Samples the metrics and collects the workers' tallies. Call it once per second.
     pub fn observe(self) {
         let uptime = self.service.uptime();
         lock(&self.activity.traffic).observe(
@@ -45,21 +46,22 @@ impl Monitor<'_> {
         self.service.sampler().refill_budgets();
     }
 
-    /// Looks for APIs whose limits deny nothing, and returns the warnings that are due in the log.
-    /// The node calls it once a second.
+    /// Re-evaluates the API alarms, and returns the messages that are due to be logged. Call it
+    /// once per second.
     pub fn check_api_alarms(self) -> Vec<String> {
         lock(&self.activity.api_alarms).update(self.service, self.service.uptime().get() / SECOND)
     }
 
-    /// Looks for local answers. If a line is due in the log, returns the allows and the denials
-    /// since the last one. The node calls it once a second.
+    /// Returns the local fallback decisions since the last log line, if a new line is due. Call it
+    /// once per second.
     pub fn check_local_fallback(self) -> Option<OutcomeCounts> {
         let stats = self.service.local_fallback().stats();
         let now = self.service.uptime().get() / SECOND;
         lock(&self.activity.local_fallback).update(&stats, now)
     }
 
-    /// Answers a request of another node, or of this node's own console.
+    /// Answers a query from memory. History queries need the disk, and must go to
+    /// `DenialSpans::query` instead.
     pub fn handle_request(self, request: PeerRequest) -> PeerResponse {
         let offenders = &self.activity.offenders;
         match request {
@@ -139,14 +141,15 @@ impl Monitor<'_> {
         all
     }
 
-    /// The node's problems, except for a refused policy and missing attributes. Its status has
-    /// fields of their own for those two.
+    /// Returns this node's problems, except for a rejected policy and missing attributes, which
+    /// have their own fields in the status.
     pub fn alarms(self) -> Vec<String> {
         let unserved = problems::unserved(self.service).map(|(sentence, _)| sentence);
         problems::conditions(self.service).into_iter().chain(unserved).collect()
     }
 
-    /// The shareholders, in ascending order, and how many shareholders were ever written off.
+    /// Returns the sorted ids of the nodes that hold quota shares, and how many holders were ever
+    /// written off.
     pub fn share_holders_and_write_offs(self) -> (Vec<u64>, u64) {
         let registry = self.service.state.share_registry();
         let mut nodes: Vec<u64> =

@@ -1,10 +1,8 @@
-//! Who was denied most, and who came nearest to a quota: in the last minute, hour and day.
+//! Tracks *offenders*: the keys that are denied most often, or are closest to their quota.
 //!
-//! Each thread that decides requests counts in a tally of its own. Once a second the node collects
-//! the tallies, and adds them to the newest slice of each span of time.
-//!
-//! An *offender* is a key in one of these lists. A *tally* is what one thread has counted
-//! (`observe/mailbox.rs`), and a *slice* is a sixth of the minute, hour or day.
+//! Each worker records into its own tally (see `observe/mailbox.rs`). Once per second the tallies
+//! are merged into the current *slice*, a sixth of the minute, hour or day, of each [`Lookback`]. A
+//! query merges the slices of one lookback.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -21,37 +19,33 @@ use crate::observe::mailbox::{Mailboxes, TallyHandle};
 use super::lock;
 use super::summary::{LISTED_MAX, Offender, Ranking, Summary, TopList};
 
-/// A span has this many whole slices, and the current one. So "the last minute" is 60 to 70
-/// seconds.
+/// The number of complete slices per lookback. The current slice is kept too, so "the last minute"
+/// covers 60 to 70 seconds.
 const SLICES: u64 = 6;
 
 const RANKINGS: [Ranking; 2] = [Ranking::Denied, Ranking::Nearest];
 
-/// A summary for each of [`RANKINGS`].
+/// One summary per ranking, in the order of `RANKINGS`.
 type Tally = [Summary; 2];
 
 fn new_tally() -> Box<Tally> {
     Box::new(RANKINGS.map(Summary::preallocated))
 }
 
-/// How far a list of offenders looks back.
+/// How far back a query for offenders looks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Lookback {
-    /// The last minute.
     #[default]
     Minute,
-    /// The last hour.
     Hour,
-    /// The last day.
     Day,
 }
 
 impl Lookback {
-    /// All spans, the shortest first.
     pub const ALL: [Self; 3] = [Self::Minute, Self::Hour, Self::Day];
 
-    /// Its name in the console and in queries.
+    /// Returns the name used in the console and in queries.
     pub const fn name(self) -> &'static str {
         ["minute", "hour", "day"][self as usize]
     }
@@ -61,17 +55,18 @@ impl Lookback {
     }
 }
 
-/// Counts the offenders of one thread.
+/// One worker's handle for recording offenders.
 pub(crate) struct OffenderRecorder(TallyHandle<Tally>);
 
 impl OffenderRecorder {
-    /// Whether a counter may belong in a list. Most checks only pay for this.
+    /// Whether `reading` is worth recording. For most checks, this test is the only overhead.
     #[inline(always)]
     pub(crate) fn is_notable(reading: &Reading) -> bool {
         !reading.fits || reading.is_over_half()
     }
 
-    /// Notes a counter that [is notable](Self::is_notable).
+    /// Records a [notable](Self::is_notable) reading. `subject` is called only for a key that is
+    /// not yet listed.
     #[inline(never)]
     pub(crate) fn record(
         &mut self,
@@ -92,7 +87,6 @@ impl OffenderRecorder {
         }
     }
 
-    /// Notes a key of a Redis client.
     pub(crate) fn record_redis_key(&mut self, subject: &Subject, usage: QuotaUsage) {
         let Some([denied, nearest]) = self.0.tally() else { return };
         let percent = (usage.used.saturating_mul(100) / usage.quota.max(1)).min(100) as u8;
@@ -103,35 +97,33 @@ impl OffenderRecorder {
         }
     }
 
-    /// Lets the node collect what a batch has counted.
+    /// Returns the tally to its mailbox. Call it after each batch of requests.
     #[inline]
     pub(crate) fn end_batch(&mut self) {
         self.0.end_batch();
     }
 }
 
-/// The offenders of all threads.
 #[derive(Default)]
 pub(crate) struct Offenders {
     mailboxes: Mailboxes<Tally>,
-    /// For each span its slices, the oldest first.
+    /// The slices of each lookback, oldest first.
     spans: [Mutex<VecDeque<Slice>>; 3],
 }
 
-/// The offenders of one sixth of a span.
 struct Slice {
-    /// The node's uptime, divided by the length of a slice.
+    /// Uptime divided by the slice's length.
     number: u64,
     summaries: [Summary; 2],
 }
 
 impl Offenders {
-    /// A recorder for one more thread.
     pub(crate) fn recorder(&self) -> OffenderRecorder {
         OffenderRecorder(self.mailboxes.open(Some(new_tally())))
     }
 
-    /// Takes what the threads have counted up to this second of the node's uptime.
+    /// Merges the workers' tallies into the slices for `second` of uptime, and drops expired
+    /// slices.
     pub(super) fn collect(&self, second: u64) {
         let mut new = RANKINGS.map(Summary::new);
         let is_unused = |tally: &Tally| tally.iter().all(Summary::is_empty);
@@ -148,7 +140,6 @@ impl Offenders {
         }
     }
 
-    /// Removes the offenders of some limits.
     pub(super) fn forget(&self, is_removed: &dyn Fn(LimitId) -> bool) {
         for mut slices in self.spans.iter().map(lock) {
             for summary in slices.iter_mut().flat_map(|slice| &mut slice.summaries) {
@@ -165,7 +156,7 @@ impl Offenders {
         all
     }
 
-    /// The newest entry of each limit that has listed a subject.
+    /// Returns the newest entry of each limit that lists the subject with this hash.
     pub(super) fn find(&self, hash: u64) -> TopList {
         let mut offenders: Vec<Offender> = Vec::new();
         for slices in self.spans.iter().map(lock) {
@@ -182,7 +173,8 @@ impl Offenders {
         TopList { offenders, floor: 0 }
     }
 
-    /// For each listed key of the last minute, its limit and the most that it has used, in percent.
+    /// Returns the limit and the percentage used of each offender in the last minute. A denial
+    /// counts as 100%.
     pub(super) fn peaks(&self) -> Vec<(LimitId, u8)> {
         let nearest = self.summary(Lookback::Minute, Ranking::Nearest);
         let denied = self.summary(Lookback::Minute, Ranking::Denied);
@@ -197,7 +189,6 @@ impl Offenders {
         peaks
     }
 
-    /// The memory of all slices and tallies.
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
         let bytes = |all: &[Summary; 2]| all.iter().map(Summary::bytes).sum::<usize>();

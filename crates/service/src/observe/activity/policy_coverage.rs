@@ -1,13 +1,16 @@
-//! Keeps the [`PolicyCoverage`] of each API at this node, and chooses the checks that are examined for
-//! it.
+//! Finds limits and rules that never apply to real traffic, by keeping a [`PolicyCoverage`] for
+//! each API.
 //!
-//! | traffic of an API | what is examined |
+//! Working out why a limit was skipped is too slow to do for every check, so each API has a budget
+//! of samples:
+//!
+//! | traffic | checks sampled |
 //! | --- | --- |
-//! | within its allowance | each check |
-//! | beyond it | checks at uneven distances, which grow until the second is over |
+//! | within the budget | all |
+//! | beyond the budget | at random intervals, which grow until the next refill |
 //!
-//! So the work has a bound, and other checks pay one comparison. The exact counts of the metrics
-//! correct the samples: what has applied even once is not listed as never applied.
+//! The work is therefore bounded, and other checks cost one comparison. The exact metric counters
+//! correct the samples, so a limit or rule that has applied even once is not reported.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -24,25 +27,23 @@ use crate::{Core, lock};
 
 use super::forward_auth::{ForwardAuth, mix};
 
-/// The most checks of an API that are examined in a row.
+/// The capacity of an API's sample budget.
 const SAMPLE_BURST_MAX: u64 = 1000;
 
-/// What the allowances of all busy APIs together gain in a second.
+/// The refill rate of the sample budgets, divided among the APIs whose budget is not full.
 const SAMPLES_PER_SECOND: u64 = 20;
 
-/// Beyond the allowance, the greatest distance between samples grows by this much with each.
+/// How much the maximum distance between samples grows with each sample beyond the budget.
 const STRIDE_STEP: u64 = 128;
 
-/// A note about all checks needs this many.
+/// How many checks must have had cost 1 before a missing cost header is reported.
 const CHECKS_MIN: u64 = 20;
 
-/// The most warnings about the settings of forward-auth.
 const WARNINGS_MAX: usize = 20;
 
-/// What an entry takes in a message at most, besides its names and sentences.
+/// An upper bound on an entry's encoded size, excluding its names and messages.
 const ENTRY_BYTES: usize = 48;
 
-/// What a node knows about which limits and rules apply.
 #[derive(Default)]
 pub(in crate::observe) struct CoverageTracker {
     apis: Mutex<BTreeMap<Box<str>, WatchedApi>>,
@@ -51,16 +52,17 @@ pub(in crate::observe) struct CoverageTracker {
 }
 
 struct WatchedApi {
-    /// The version of the policy that the evidence is about.
+    /// The policy version that `coverage` describes.
     version: u64,
     coverage: PolicyCoverage,
-    /// [`exact_counts`] when that policy came into force. Empty for the first one.
+    /// The result of `exact_counts` when that policy took effect. Empty for the first policy.
     counts_before: Vec<u64>,
     sample_budget: u64,
-    /// The samples beyond the allowance in this second.
+    /// Samples taken beyond the budget since the last refill.
     excess: u64,
 }
 
+/// The forward-auth warnings already logged, and the state they were computed from.
 #[derive(Default)]
 struct LoggedWarnings {
     version: Option<u64>,
@@ -68,33 +70,31 @@ struct LoggedWarnings {
     messages: Vec<String>,
 }
 
-/// What the checks of one API have shown under the policy in force. Nodes send it to each other.
+/// The limits and rules of one API that have not applied under the current policy. Nodes exchange
+/// this type.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ApiCoverage {
-    /// Name of the API.
     pub api: String,
-    /// Its limits and rules that have not applied.
     pub never_applied: Vec<UnmatchedTarget>,
-    /// What may be a mistake, but is no reason for an alarm.
+    /// Informational findings, which raise no alarm.
     pub notes: Vec<String>,
 }
 
-/// A [`NeverApplied`] of an API.
+/// A limit or rule that has never applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnmatchedTarget {
-    /// Name of the API.
     pub api: String,
     /// `limit`, `deny` or `bypass`.
     pub kind: String,
-    /// The name of the limit, or the title of the rule.
+    /// The limit's name or the rule's title.
     pub name: String,
-    /// The requests that it has skipped for a missing attribute.
+    /// How many requests the limit or rule skipped because of a missing attribute.
     pub skipped: u64,
-    /// The likely cause.
+    /// The likely cause, in human-readable form.
     pub cause: String,
 }
 
-/// A check or a report whose cell asks for a sample.
+/// A check or report that has been selected for sampling.
 pub(crate) struct DueSample<'a> {
     pub(crate) policy: &'a Policy,
     pub(crate) handle: &'a Handle,
@@ -104,7 +104,7 @@ pub(crate) struct DueSample<'a> {
 }
 
 impl ApiCoverage {
-    /// Leaves out what does not fit into so many bytes of a message.
+    /// Drops entries from the end until the encoded size is about `bytes_max`.
     pub(super) fn truncate(&mut self, bytes_max: usize) {
         let mut bytes = ENTRY_BYTES + self.api.len();
         self.never_applied.retain(|UnmatchedTarget { api, name, cause, .. }| {
@@ -117,7 +117,8 @@ impl ApiCoverage {
         });
     }
 
-    /// Keeps what another node has found too.
+    /// Keeps only the entries that another node also reports, with the cause from the node that
+    /// skipped more checks.
     pub(super) fn intersect(&mut self, other: &Self) {
         self.notes.retain(|info| other.notes.contains(info));
         self.never_applied.retain_mut(|finding| {
@@ -136,7 +137,7 @@ impl ApiCoverage {
     }
 }
 
-/// Examines some checks, and finds the limits and rules that never apply.
+/// A view of the service that samples checks and reports policy coverage.
 #[derive(Clone, Copy)]
 pub struct Sampler<'a> {
     pub(in crate::observe) core: &'a Core,
@@ -145,8 +146,9 @@ pub struct Sampler<'a> {
 }
 
 impl Sampler<'_> {
-    /// Lets `examine` add a request to the evidence. A check never waits for the lock: if that is
-    /// taken, the next sample stands for this request too.
+    /// Calls `examine` to add a request to the coverage.
+    ///
+    /// Never blocks. If the lock is contended, the next sample represents this request too.
     pub(crate) fn sample(self, due: &DueSample<'_>, examine: &mut dyn FnMut(&mut PolicyCoverage)) {
         let DueSample { policy, handle, sample_kind: kind, worker, cell } = *due;
         let coverage = self.coverage;
@@ -181,7 +183,8 @@ impl Sampler<'_> {
         });
     }
 
-    /// Begins another second of samples.
+    /// Refills the sample budgets, and has the workers sample their next check. Call it once per
+    /// second.
     pub(super) fn refill_budgets(self) {
         let mut apis = lock(&self.coverage.apis);
         let policy = &self.core.loaded().policy;
@@ -202,7 +205,7 @@ impl Sampler<'_> {
         }
     }
 
-    /// A copy of an API's evidence, corrected by the exact counts. `None` if it has had no checks
+    /// Returns the sampled coverage corrected by the exact counters, or `None` without samples
     /// under this policy.
     fn api_coverage(self, policy: &Policy, api: &Handle) -> Option<PolicyCoverage> {
         let apis = lock(&self.coverage.apis);
@@ -217,7 +220,7 @@ impl Sampler<'_> {
             policy_coverage.record_rule_applied(rule);
         }
         for (place, limit) in (api.rules().len()..).zip(api.limits()) {
-            // Adjustments, settlements and reports at other nodes show only in the counters.
+            // Adjustments, settlements and reports at other nodes show only in the table.
             let is_charged_elsewhere = policy_coverage.awaits_units(api, limit)
                 && self.core.state.table().keys_of(limit.id) > 0;
             if has_grown(place) || is_charged_elsewhere {
@@ -227,7 +230,7 @@ impl Sampler<'_> {
         (policy_coverage.checks() > 0).then_some(policy_coverage)
     }
 
-    /// What speaks for a mistake in the checks of an API.
+    /// Returns the signs of misconfiguration in an API's checks.
     pub(super) fn findings(self, policy: &Policy, api: &Handle) -> Vec<Finding> {
         self.api_coverage(policy, api)
             .map_or(Vec::new(), |policy_coverage| self.findings_in(&policy_coverage, api))
@@ -254,7 +257,7 @@ impl Sampler<'_> {
         findings
     }
 
-    /// What this node has seen of each API that has had checks under the policy in force.
+    /// Returns this node's coverage of each API that has had checks.
     pub fn coverage(self) -> Vec<ApiCoverage> {
         let policy = &self.core.loaded_arc().policy;
         let mut all = Vec::new();
@@ -283,12 +286,12 @@ impl Sampler<'_> {
         all
     }
 
-    /// Tells the service that proxies can use forward-auth at this node.
+    /// Registers the forward-auth settings. Only the first call has an effect.
     pub fn watch_forward_auth(self, settings: Arc<ForwardAuth>) {
         self.coverage.forward_auth.get_or_init(|| settings);
     }
 
-    /// Where this node's settings for forward-auth do not fit the policy in force.
+    /// Returns warnings about mismatches between the forward-auth settings and the policy.
     pub fn forward_auth_warnings(self) -> Vec<String> {
         let Some(settings) = self.coverage.forward_auth.get() else {
             return Vec::new();
@@ -299,7 +302,7 @@ impl Sampler<'_> {
 
         let mut warnings = Vec::new();
         for api in &apis {
-            // If proxies ask only other APIs, the checks of this one come in another way.
+            // If proxies query only other APIs, this API's checks arrive through another frontend.
             let has_other_callers =
                 has_proxies && self.cells.checks(api.api_number(), OutcomeLabel::Allow) > 0;
             if settings.is_queried(api) || settings.is_expected() && !has_other_callers {
@@ -315,7 +318,7 @@ impl Sampler<'_> {
         warnings
     }
 
-    /// Those of [`Sampler::forward_auth_warnings`] that the log does not have for this policy yet.
+    /// Returns the forward-auth warnings that have not yet been logged under the current policy.
     pub fn new_forward_auth_warnings(self) -> Vec<String> {
         let coverage = self.coverage;
         let Some(settings) = coverage.forward_auth.get() else { return Vec::new() };
@@ -348,7 +351,8 @@ impl WatchedApi {
         }
     }
 
-    /// Starts anew if the policy has changed, because an edit may have killed a limit that worked.
+    /// Resets the coverage if the policy has changed, because an edit may have broken a limit that
+    /// used to apply.
     fn sync_policy(&mut self, policy: &Policy, api: &Handle, cells: &Cells) {
         if self.version != policy.version() {
             let earlier = core::mem::replace(self, Self::new(policy, api));
@@ -357,8 +361,8 @@ impl WatchedApi {
         }
     }
 
-    /// After how many checks the next sample is due. Even distances could keep missing one sort of
-    /// request in regular traffic.
+    /// Returns the number of checks until the next sample. The stride is pseudorandom, so that it
+    /// does not align with periodic traffic.
     fn next_stride(&mut self, nanos: u64) -> u64 {
         if self.sample_budget > 0 {
             self.sample_budget -= 1;
@@ -373,14 +377,15 @@ fn api_handles(policy: &Policy) -> impl Iterator<Item = &Handle> {
     policy.handles().iter().filter(|handle| handle.class().is_none())
 }
 
-/// For each rule and then each limit, a count that grows whenever it applies.
+/// Returns a counter for each rule and then each limit of `api`, which grows when that rule or
+/// limit applies.
 fn exact_counts(cells: &Cells, api: &Handle) -> Vec<u64> {
     let rules = api.rules().iter().map(|rule| cells.sum(|worker| worker.rule(rule.metric_id)));
     rules.chain(api.limits().iter().map(|limit| exact_count(cells, api, limit))).collect()
 }
 
-/// Checks without an amount are left out, and so are denials in shadow mode, which may be for a
-/// missing attribute.
+/// Returns a counter that grows when `limit` applies. It omits checks without an amount, and shadow
+/// denials, which may be due to a missing attribute.
 fn exact_count(cells: &Cells, api: &Handle, limit: &Limit) -> u64 {
     let id = limit.id.0;
     let mut count = cells.sum(|worker| &worker.limit(id).deny);

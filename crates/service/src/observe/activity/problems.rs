@@ -1,4 +1,4 @@
-//! What is wrong with a node right now, in sentences that say what to do.
+//! Collects a node's current problems, as messages that tell the operator what to do.
 
 use std::sync::atomic::Ordering;
 
@@ -11,13 +11,12 @@ use crate::{Service, lock};
 
 use super::local_fallback::LOCAL_FALLBACK_MESSAGE;
 
-/// Something that happened longer ago is no longer trouble.
+/// How long a missing or invalid attribute is reported after it last occurred.
 const RECENT: Nanos = Nanos::from_secs(60);
 
-/// From this percentage of its counters on, the table or a limit is nearly full.
 const NEARLY_FULL_PERCENT: u64 = 90;
 
-/// The node's problems, the worst first. Each has the number of affected requests, or 0.
+/// Returns the problems, most severe first. Each has a count of affected requests, or 0.
 pub(super) fn current_problems(service: &Service) -> Vec<(String, u64)> {
     let refused = service.reloads().last_failure();
     let refused =
@@ -26,7 +25,7 @@ pub(super) fn current_problems(service: &Service) -> Vec<(String, u64)> {
     alarms.chain(missing_attributes(service)).chain(unserved(service)).collect()
 }
 
-/// What a single node cannot save.
+/// Returns an alarm if a standalone node cannot save its data.
 fn disk_alarm(service: &Service) -> Option<&'static str> {
     let changes = service.change_queue();
     if changes.is_disk_full() {
@@ -49,7 +48,7 @@ fn disk_alarm(service: &Service) -> Option<&'static str> {
     }
 }
 
-/// The problems that do not concern single requests.
+/// Returns the alarms about the state of the node, as opposed to individual requests.
 pub(super) fn conditions(service: &Service) -> Vec<String> {
     let loaded = service.policy.load();
     let activity = &service.observe.activity;
@@ -90,7 +89,6 @@ fn is_nearly_full(used: u64, max: u64) -> bool {
     used.saturating_mul(100) >= max.saturating_mul(NEARLY_FULL_PERCENT)
 }
 
-/// The alarms for all parts of the state that are nearly full.
 fn capacity_alarms(service: &Service) -> Vec<String> {
     let loaded = service.policy.load();
     let table = service.state.table();
@@ -138,13 +136,15 @@ fn capacity_alarms(service: &Service) -> Vec<String> {
     alarms
 }
 
+/// Returns the recent reasons why callers got no decision, each with a count.
 pub(super) fn unserved(service: &Service) -> impl Iterator<Item = (String, u64)> {
-    // Redis clients come last, because each of their commands and scripts may have a sentence.
+    // Redis comes last, because each command and script may have its own message.
     let ports = [Protocol::Envoy, Protocol::Http, Protocol::Binary, Protocol::Resp];
     let recent = |protocol| service.connections(protocol).unserved.recent(protocol);
     ports.into_iter().flat_map(recent).map(|line| (line.message, line.count))
 }
 
+/// Returns the attributes that were recently missing or invalid, each with a count of requests.
 fn missing_attributes(service: &Service) -> Vec<(String, u64)> {
     let loaded = service.policy.load();
     let now = service.now().time;
@@ -158,7 +158,7 @@ fn missing_attributes(service: &Service) -> Vec<(String, u64)> {
         let is_missing = denials.missing_at(*metric_id).is_some_and(|at| now.since(at) < RECENT);
         let is_invalid = denials.invalid_at(*metric_id).is_some_and(|at| now.since(at) < RECENT);
 
-        // Only reports have a status, and a limit that cannot use a report denies nothing.
+        // Only reports have a status, and an unusable report causes no denial.
         let is_status = **name == *"status";
         let symptom = if is_status {
             format!("a limit cannot count reports to `{api}`")

@@ -1,19 +1,19 @@
-//! The keys with the highest scores of each limit, in fixed memory. Pure.
+//! A mergeable summary of each limit's top keys, in bounded memory. No I/O.
 //!
-//! This is Space-Saving (Metwally, Agrawal and El Abbadi, 2005), with one change: a full summary
-//! drops at least half of its keys at once. Each limit has a *floor*, the highest score that was
-//! dropped. So:
+//! Counting every key exactly would let an attacker exhaust memory. This module uses Space-Saving
+//! (Metwally, Agrawal and El Abbadi, 2005), except that a full summary evicts at least half of its
+//! keys at once. Each limit has a *floor*, the highest score that was evicted. These invariants
+//! hold, also after a merge:
 //!
-//! - No key that is missing has a score above the floor.
-//! - A key that comes back counts on from the floor. Its count is never too low, and is too high by
-//!   at most its `error`.
-//! - Both stay true after summaries are merged.
+//! - No unlisted key has a score above the floor.
+//! - A key's denial count restarts from the floor, so it is never too low, and is too high by at
+//!   most its `error`.
 //!
-//! Limits share the memory evenly. So an attack on one limit does not hide the offenders of
+//! For example, an unlisted key that is denied while the floor is 7 gets a score of 8 and an error
+//! of 7: it has had between 1 and 8 denials.
+//!
+//! Limits share the memory evenly, so an attack on one limit does not hide the offenders of
 //! another.
-//!
-//! For example, a key that is not listed is denied once while the floor is 7. It gets the score 8
-//! and the error 7, so it had between 1 and 8 denials.
 
 use core::cmp::Reverse;
 
@@ -22,17 +22,17 @@ use serde::{Deserialize, Serialize};
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_policy::Subject;
 
-/// What a list of offenders is sorted by.
+/// The order in which offenders are ranked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ranking {
-    /// How often the limit has denied the key. Scores add up.
+    /// By number of denials.
     Denied,
-    /// The largest percentage of its quota that the key has used. The highest score counts.
+    /// By the highest percentage of the quota used.
     Nearest,
 }
 
 impl Ranking {
-    /// The most keys that are left after a trim. A summary has capacity for twice as many.
+    /// Returns how many offenders survive a trim. A summary grows to twice as many between trims.
     const fn retained_max(self) -> usize {
         match self {
             Self::Denied => 512,
@@ -48,38 +48,39 @@ impl Ranking {
     }
 }
 
-/// A key and its score.
+/// A key that is often denied, or is close to its quota.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Offender {
     /// The short form of the counter's key.
     pub key: u64,
-    /// See [`Ranking`].
+    /// An upper bound on the number of denials, or the encoded usage for [`Ranking::Nearest`].
     pub score: u64,
-    /// By how much a count of denials may be too high.
+    /// The maximum amount by which a denial count is too high.
     pub error: u64,
-    /// Whose key it is.
     pub subject: Subject,
 }
 
 impl Offender {
-    /// The score of [`Ranking::Nearest`]. The key breaks ties: if many keys are at 100 %, a trim
-    /// would otherwise drop them all.
+    /// Encodes a usage as a score. The key breaks ties, so that a trim does not evict all keys with
+    /// the same percentage.
     fn usage_score(percent: u8, key: u64) -> u64 {
         u64::from(percent) << 32 | key >> 32
     }
 
-    /// The percentage in a score of [`Ranking::Nearest`].
+    /// Returns the percentage of the quota used. Meaningful only for [`Ranking::Nearest`].
     pub fn percent(&self) -> u8 {
         (self.score >> 32) as u8
     }
 
-    /// Whether at least a tenth of its score is certain. If a million keys are denied equally
-    /// often, the summary has those that came last, and nobody should blame them.
+    /// Whether at least a tenth of the score is certain.
+    ///
+    /// If a million keys are denied equally often, the summary merely lists the most recent ones,
+    /// and those should not be reported as offenders.
     pub fn is_significant(&self) -> bool {
         self.score.saturating_sub(self.error) >= self.score / 10
     }
 
-    /// Adds the denials that the key may have had while it was not listed.
+    /// Adds the denials that a summary with this `floor` may have evicted.
     fn with_error_bound(self, ranking: Ranking, floor: u64) -> Self {
         let unseen = if ranking == Ranking::Denied { floor } else { 0 };
         Self {
@@ -90,17 +91,14 @@ impl Offender {
     }
 }
 
-/// The offenders of all limits.
 #[derive(Clone)]
 pub(super) struct Summary {
     ranking: Ranking,
     offenders: Vec<Offender>,
-    /// For each key its index in `offenders`. Keys are secret hashes, so clients cannot choose
-    /// them.
+    /// Each key's position in `offenders`. Keys are keyed hashes, so clients cannot choose them.
     indexes: AHashMap<u64, usize>,
     floors: AHashMap<LimitId, u64>,
-    /// A buffer for [`Summary::trim`]. For each key: its rank within its limit, its score and the
-    /// limit.
+    /// Scratch space for `trim`: the rank within the limit, the score and the limit.
     ranks: Vec<(u16, Reverse<u64>, LimitId)>,
 }
 
@@ -115,7 +113,7 @@ impl Summary {
         }
     }
 
-    /// A summary with preallocated memory, for a thread that decides requests.
+    /// Creates a summary that does not need to allocate while recording.
     pub(super) fn preallocated(ranking: Ranking) -> Self {
         let mut summary = Self::new(ranking);
         let capacity = 2 * ranking.retained_max();
@@ -126,7 +124,6 @@ impl Summary {
         summary
     }
 
-    /// Removes the offenders of some limits.
     pub(super) fn forget(&mut self, is_removed: &dyn Fn(LimitId) -> bool) {
         self.floors.retain(|limit, _| !is_removed(*limit));
         let before = self.offenders.len();
@@ -148,7 +145,7 @@ impl Summary {
         self.floors.get(&limit).copied().unwrap_or_default()
     }
 
-    /// Counts a denial. Calls `subject` only for a key that is not listed.
+    /// Counts one denial. `subject` is called only for a key that is not listed.
     #[inline]
     pub(super) fn count(&mut self, limit: LimitId, key: u64, subject: &dyn Fn() -> Subject) {
         match self.indexes.get(&key) {
@@ -157,7 +154,6 @@ impl Summary {
         }
     }
 
-    /// Notes how much of its quota a key has used.
     #[inline(never)]
     pub(super) fn record_usage(
         &mut self,
@@ -188,7 +184,8 @@ impl Summary {
         self.offenders.push(offender);
     }
 
-    /// Adds what another thread, node or span of time has counted. Its subjects count as newer.
+    /// Adds `other` without trimming. For a key in both summaries, the subject comes from `other`,
+    /// which counts as newer.
     pub(super) fn merge(&mut self, other: &Self) {
         let ranking = self.ranking;
         for offender in
@@ -213,8 +210,8 @@ impl Summary {
         }
     }
 
-    /// Drops keys until few enough are left. First the best key of each limit is kept, then
-    /// the second best, and so on.
+    /// Evicts offenders and raises the floors. Keeps the top key of each limit first, then the
+    /// second of each, and so on.
     fn trim(&mut self) {
         let Self { ranking, offenders, indexes, floors, ranks } = self;
         if offenders.len() <= ranking.retained_max() {
@@ -225,7 +222,7 @@ impl Summary {
         ranks.extend(
             offenders.iter().map(|offender| (0, Reverse(offender.score), offender.subject.limit())),
         );
-        // With one limit, the scores alone give the order. That saves a sort during an attack.
+        // With a single limit, the scores alone give the order. That saves a sort during an attack.
         if ranks.iter().any(|(.., limit)| *limit != ranks[0].2) {
             ranks.sort_unstable_by_key(|(_, score, limit)| (*limit, *score));
             for of_limit in ranks.chunk_by_mut(|one, next| one.2 == next.2) {
@@ -248,7 +245,7 @@ impl Summary {
         indexes.extend(offenders.iter().map(|offender| offender.key).zip(0..));
     }
 
-    /// Trims a summary that was merged, and frees the memory that the merge took.
+    /// Trims the summary and releases spare memory.
     pub(super) fn shrink(&mut self) {
         self.trim();
         self.offenders.shrink_to_fit();
@@ -256,7 +253,7 @@ impl Summary {
         self.ranks = Vec::new();
     }
 
-    /// The worst offenders of one limit, or of all. They are sorted by score minus error.
+    /// Returns the top offenders of one limit or of all, sorted by score minus error.
     pub(super) fn top(self, limit: Option<LimitId>) -> TopList {
         let is_selected = |id: LimitId| limit.is_none_or(|limit| id == limit);
         let mut offenders = self.offenders;
@@ -273,34 +270,31 @@ impl Summary {
         TopList { offenders, floor: floor.unwrap_or_default() }
     }
 
-    /// The entries of one subject.
     pub(super) fn for_subject(mut self, hash: u64) -> TopList {
         self.offenders.retain(|offender| offender.subject.hash() == hash);
         self.top(None)
     }
 
-    /// The memory that it has.
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
-        // A map has 8 slots of 17 bytes for 7 entries.
+        // A hash map has 8 slots of 17 bytes for every 7 entries.
         let maps = (self.indexes.capacity() + self.floors.capacity()) * 17 * 8 / 7;
         self.offenders.capacity() * size_of::<Offender>() + self.ranks.capacity() * 16 + maps
     }
 }
 
-/// The most offenders in a list. This many fit into an answer to another node.
+/// The maximum length of a [`TopList`], chosen so that it fits in a response to a peer.
 pub(super) const LISTED_MAX: usize = 96;
 
-/// Offenders, the worst first.
+/// The top offenders of a summary, worst first, as sent between nodes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct TopList {
     pub(super) offenders: Vec<Offender>,
-    /// No other key has a higher score.
+    /// An upper bound on the score of any key that is not listed.
     pub(super) floor: u64,
 }
 
 impl TopList {
-    /// One list for several nodes.
     pub(super) fn merge(ranking: Ranking, lists: &[Self]) -> Self {
         let limits = || {
             lists.iter().flat_map(|list| &list.offenders).map(|offender| offender.subject.limit())

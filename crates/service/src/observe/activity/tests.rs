@@ -1,4 +1,4 @@
-//! Laws of offenders, forecasts and notices, at simulated times.
+//! Tests of offender tracking, traffic statistics, forecasts and webhook events, in simulated time.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! How many checks a node answers: in all for the last minutes, and by limit for the last seconds.
+//! Recent rates of checks, computed from samples of the metric counters taken once per second.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,26 +10,24 @@ use tollkeeper_policy::Policy;
 
 use crate::{OutcomeCounts, RedisLimiter, RedisState};
 
-/// How many seconds the history has.
+/// How much history of its overall rates a node keeps.
 pub const HISTORY_SECONDS: usize = 180;
 
-/// The load of a limit is the average of this many seconds.
+/// The period over which current rates are averaged.
 pub(super) const LOAD_SECONDS: usize = 10;
 
-/// Checks a second, by what became of them.
+/// Checks per second, by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Rates {
-    /// Checks that passed.
     pub allowed: f32,
-    /// Checks that a limit or a rule denied.
     pub denied: f32,
-    /// Checks that got an error, or the answer of `when_unavailable`. A local denial counts as
-    /// denied.
+    /// Checks that got an error or the response of `when_unavailable`. A denial by local fallback
+    /// counts as denied.
     pub undecided: f32,
 }
 
 impl Rates {
-    /// The average at the end of a history. It is steady enough for people to read.
+    /// Returns the average over the last ten seconds of `history`.
     pub fn recent(history: &[Self]) -> Self {
         let recent = &history[history.len().saturating_sub(LOAD_SECONDS)..];
         recent
@@ -38,7 +36,6 @@ impl Rates {
             .divided_by(recent.len().max(1) as f32)
     }
 
-    /// Checks a second, whatever became of them.
     pub fn total(self) -> f32 {
         self.allowed + self.denied + self.undecided
     }
@@ -52,7 +49,6 @@ impl Rates {
         }
     }
 
-    /// The rates at which counts have grown.
     fn between(then: OutcomeCounts, now: OutcomeCounts, nanos: u64) -> Self {
         let grown = now.since(then);
         let checks = Self {
@@ -76,18 +72,16 @@ impl core::ops::Add for Rates {
     }
 }
 
-/// Allowed checks of the last seconds, and how many of them were answered from memory.
+/// A node's recently allowed checks, and how many of them were decided from quota shares.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShareUsage {
-    /// All allowed checks.
     pub allowed: u64,
-    /// Those that were answered from memory.
     pub from_memory: u64,
 }
 
 impl ShareUsage {
-    /// The percentage of allowed checks that were answered from memory at these nodes together.
-    /// `None` if they allowed none.
+    /// Returns the percentage decided from shares across `nodes`, or `None` if no check was
+    /// allowed.
     pub fn percent(nodes: impl Iterator<Item = Self>) -> Option<f32> {
         let mut allowed = 0.0;
         let mut from_memory = 0.0;
@@ -96,11 +90,12 @@ impl ShareUsage {
             from_memory += node.from_memory as f64;
         }
 
-        // The two counts are not read at the same instant.
+        // The two counts are not read at the same instant, so the ratio can exceed 100%.
         (allowed > 0.0).then(|| (from_memory * 100.0 / allowed).min(100.0) as f32)
     }
 }
 
+/// The cumulative counters at one point in time.
 #[derive(Default)]
 struct TrafficSample {
     /// In nanoseconds.
@@ -110,15 +105,14 @@ struct TrafficSample {
     limits: BTreeMap<LimitId, OutcomeCounts>,
 }
 
-/// Turns the counts for metrics into rates.
 #[derive(Default)]
 pub(super) struct Traffic {
+    /// One entry per second, oldest first.
     pub(super) history: VecDeque<Rates>,
     samples: VecDeque<TrafficSample>,
 }
 
 impl Traffic {
-    /// Takes a sample. The node does so once a second.
     pub(super) fn observe(
         &mut self,
         cells: &Cells,
@@ -152,7 +146,6 @@ impl Traffic {
         self.samples.drain(..self.samples.len().saturating_sub(LOAD_SECONDS + 1));
     }
 
-    /// How many of the checks that were allowed lately were answered from memory.
     pub(super) fn share_usage(&self) -> ShareUsage {
         let ends = self.samples.front().zip(self.samples.back());
         ends.map_or_else(ShareUsage::default, |(then, now)| ShareUsage {
@@ -161,10 +154,10 @@ impl Traffic {
         })
     }
 
-    /// The limits that had checks lately. Those in shadow mode count what they would have denied.
+    /// Returns the average rates of each limit that has had recent checks.
     ///
-    /// They are averaged like [`Rates::recent`], also if a limit is younger than the samples. So no
-    /// limit seems to have more checks than the node.
+    /// As in [`Rates::recent`], the average covers the whole period, even for a limit that was
+    /// added during it. A limit therefore never appears to have more checks than the node.
     pub(super) fn loads(&self) -> Vec<(LimitId, Rates)> {
         let Some(last) = self.samples.back() else { return Vec::new() };
         let rates = last.limits.keys().map(|limit| (*limit, self.summed_rates(*limit)));
@@ -175,7 +168,7 @@ impl Traffic {
             .collect()
     }
 
-    /// The sum of a limit's rates between each two successive samples that have the limit.
+    /// Sums a limit's rates over all pairs of consecutive samples that contain the limit.
     fn summed_rates(&self, limit: LimitId) -> Rates {
         let mut sum = Rates::default();
         for (earlier, later) in self.samples.iter().zip(self.samples.iter().skip(1)) {
@@ -190,7 +183,7 @@ impl Traffic {
     }
 }
 
-/// All checks since the start, except those of Redis limiters.
+/// Returns the cumulative outcomes of all checks, except those of Redis clients' limiters.
 pub(super) fn check_counts(cells: &Cells) -> OutcomeCounts {
     let inline = limit_counts(cells, LimitId::INLINE);
     let checks = |outcome| cells.total_checks(outcome);
@@ -201,8 +194,7 @@ pub(super) fn check_counts(cells: &Cells) -> OutcomeCounts {
     }
 }
 
-/// The checks of a limit since the start. What it would have denied in shadow mode counts as
-/// denied.
+/// Returns a limit's cumulative outcomes. Shadow denials count as denials.
 fn limit_counts(cells: &Cells, LimitId(id): LimitId) -> OutcomeCounts {
     let denied = cells.sum(|worker| &worker.limit(id).deny)
         + cells.sum(|worker| &worker.limit(id).shadow_deny);

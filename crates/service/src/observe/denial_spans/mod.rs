@@ -1,14 +1,18 @@
-//! Who was denied when, and by what. A *denial span* is the denials of one [subject] by one cause,
-//! without a long pause between them. `docs/guides/history.md` explains it to users.
+//! Collects the history of who was denied, when and why. `docs/guides/history.md` describes it for
+//! users.
 //!
-//! Most denials never reach the log, so each node keeps its own. Threads count them in tallies
-//! (`tally.rs`). A thread of `node` collects those into a [`PendingDenials`], writes that to its store,
-//! and answers queries (`query.rs`). No check waits for that thread.
+//! Most denials never reach the Raft log, so each node records its own in the *store*, a SQLite
+//! database. A row per denial would fill the disk, so denials are aggregated. A *denial span*
+//! covers the denials of one [subject](tollkeeper_policy::Subject) by one cause (a limit, rule or
+//! attribute), without a long pause between them.
 //!
-//! A *cause* is a limit, a rule or an attribute. The *store* here is the node's SQLite database of
-//! denials.
+//! Each worker counts into a fixed-size tally (`tally.rs`). A thread in the `node` crate collects
+//! the tallies into [`PendingDenials`], writes those to the store and answers queries (`query.rs`).
+//! No check waits for that thread.
 //!
-//! [subject]: tollkeeper_policy::Subject
+//! Under a flood of new keys, spans are dropped, but their denials still count in the hourly
+//! totals. Part of each buffer is reserved for frequently denied subjects, so that a flood does not
+//! hide real customers.
 
 mod notifier;
 mod query;
@@ -40,43 +44,44 @@ pub use query::{
 pub(crate) use tally::DenialHit;
 use tally::{Sketch, Tally};
 
-/// The most queries that wait for the store.
+/// How many queries may wait for the store.
 const QUERIES_MAX: usize = 32;
 
-/// A query, and where its answer goes.
 pub type PendingQuery = (StoreQuery, oneshot::Sender<HistoryResponse>);
 
-/// What threads share with the store.
+/// The connection between the workers and the store of denial history.
 pub struct DenialSpans {
     mailboxes: Mailboxes<Tally>,
-    /// Tells which keys are denied often. It is set once the store has started.
+    /// Identifies frequently denied keys. Set once recording is enabled.
     sketch: Arc<OnceLock<Sketch>>,
+    /// Set once there is a store to query.
     queries: OnceLock<SyncSender<PendingQuery>>,
     notifier: Arc<Notifier>,
-    /// Hashes the names of subjects without a key.
+    /// Hashes the names of denials that have no counter key.
     names: KeySpace,
     failure: Mutex<Option<String>>,
 }
 
-/// Counts the denials of one thread.
+/// One worker's handle for recording denials.
 pub(crate) struct DenialRecorder {
     tallies: TallyHandle<Tally>,
     notifier: Arc<Notifier>,
     sketch: Arc<OnceLock<Sketch>>,
     names: KeySpace,
+    /// A reusable buffer.
     name: Vec<u8>,
 }
 
 impl DenialRecorder {
-    /// Counts a denial of a key that this thread has lately denied. Returns false if the caller
-    /// must call [`Self::record_key`] instead. Returns true also if denials are not counted at all.
+    /// Counts `hit` if the tally already has its key. Returns `false` if the caller must use
+    /// [`Self::record_key`] instead, which is never the case while recording is disabled.
     #[inline(always)]
     pub(crate) fn record_repeat(&mut self, hit: DenialHit) -> bool {
         self.tallies.tally().is_none_or(|tally| tally.count_existing(hit).is_ok())
     }
 
-    /// Counts a denial of a key. For the key's first denial, `describe` appends the subject's name
-    /// and returns its hash.
+    /// Counts a denial by its key. For a new entry, `describe` appends the subject's name and
+    /// returns its hash.
     pub(crate) fn record_key(
         &mut self,
         hit: DenialHit,
@@ -89,7 +94,7 @@ impl DenialRecorder {
         }
     }
 
-    /// Counts a denial of a request without a key of its own, whose name `write` appends.
+    /// Counts a denial that has no counter key, by the name that `write` produces.
     pub(crate) fn record_name(&mut self, hit: DenialHit, write: &mut dyn FnMut(&mut Vec<u8>)) {
         let Some(sketch) = self.sketch.get() else { return };
         let Some(tally) = self.tallies.tally() else { return };
@@ -103,7 +108,7 @@ impl DenialRecorder {
         });
     }
 
-    /// Lets the store collect what a batch has counted.
+    /// Returns the tally to its mailbox, and wakes the store. Call it after each batch of requests.
     #[inline]
     pub(crate) fn end_batch(&mut self) {
         if self.tallies.is_taken() {
@@ -113,76 +118,70 @@ impl DenialRecorder {
     }
 }
 
-/// A denial span that waits for the store.
+/// A span that has not been written yet.
 #[derive(Clone, Debug)]
 pub struct PendingDenialSpan {
-    /// The name of the API that has denied.
     pub api: Arc<str>,
-    /// The denials so far. Later tallies may add to them.
     pub denial_span: DenialSpan,
-    /// Whether its subject is denied often. Such a denial span is dropped last.
+    /// Whether the subject is denied often. Such spans are dropped last.
     pub is_frequent: bool,
 }
 
-/// The sums of one API and one cause in one hour, since the last write.
+/// The denials by one cause in one hour, since the last write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HourTotals {
-    /// Denials in that hour, whether a span has them or not.
+    /// All denials, including the dropped ones.
     pub denials: u64,
-    /// Denials that are in no span, because memory or the store was full, or a write failed.
+    /// Denials that are in no span, because a buffer or the store was full, or a write failed.
     pub dropped: u64,
 }
 
-/// What has denied, in words.
+/// A [`Cause`] that is identified by names instead of ids.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NamedCause {
-    /// The name of the API.
     pub api: Arc<str>,
-    /// Whether it is a limit, a rule or an attribute.
     pub kind: DenierKind,
-    /// The name of that limit, rule or attribute.
     pub name: Arc<str>,
 }
 
-/// The denials that were collected, and are not written yet.
+/// The denials that have been collected but not yet written.
 #[derive(Default)]
 pub struct PendingDenials {
-    /// By cause, subject, version of the policy and hour.
+    /// Keyed by cause, subject, policy version and hour.
     denial_spans: HashMap<(Cause, u64, u64, u32), PendingDenialSpan>,
-    /// By their hours and causes.
+    /// Keyed by hour and cause.
     sums: HashMap<(u32, Cause), HourTotals>,
     bytes: usize,
-    /// The most bytes of its denial spans. Frequent ones may take as much again.
     bytes_max: usize,
-    /// The causes of all policies so far, and the version of the last one.
+    /// The names of the causes in all policies so far. Tallies have only ids.
     causes: HashMap<Cause, NamedCause>,
+    /// The version of the last policy that was added to `causes`.
     policy: u64,
 }
 
 impl PendingDenials {
-    /// Pending spans may take the node's memory divided by this, within the next two bounds.
+    /// `bytes_max` is the node's memory budget divided by this, clamped to the next two constants.
     const BUDGET_DIVISOR: u64 = 128;
     const BYTES_MIN: u64 = 1 << 20;
     const BYTES_MAX: u64 = 8 << 20;
 
-    /// What a denial span takes besides its texts.
+    /// The estimated memory of a span, excluding its name.
     const DENIAL_SPAN_BYTES: usize = 256;
-    /// Frequent spans are accepted until all spans take this many times `bytes_max`.
+    /// Spans of frequent subjects are accepted up to this multiple of `bytes_max`.
     const FREQUENT_FACTOR: usize = 2;
 
-    /// An empty collection, for a node whose whole memory budget is `budget` bytes.
+    /// Creates a buffer that is sized for a node with a memory budget of `budget` bytes.
     pub fn new(budget: u64) -> Self {
         let bytes_max =
             (budget / Self::BUDGET_DIVISOR).clamp(Self::BYTES_MIN, Self::BYTES_MAX) as usize;
         Self { bytes_max, ..Self::default() }
     }
 
-    /// Whether so much has been collected that the store should write it now.
     pub fn should_flush(&self) -> bool {
         self.bytes > self.bytes_max / 4
     }
 
-    /// Takes the denial spans in the store's order, and the sums by their hours and causes.
+    /// Removes and returns the spans, sorted by id, and the totals by hour and cause.
     pub fn drain(&mut self) -> (Vec<PendingDenialSpan>, BTreeMap<(u32, NamedCause), HourTotals>) {
         let mut denial_spans: Vec<_> =
             core::mem::take(&mut self.denial_spans).into_values().collect();
@@ -200,8 +199,6 @@ impl PendingDenials {
         (denial_spans, named)
     }
 
-    /// Remembers the names of a policy's limits, rules and attributes. Tallies have only their
-    /// numbers.
     fn register_causes(&mut self, policy: &Policy) {
         if core::mem::replace(&mut self.policy, policy.log_version()) == policy.log_version() {
             return;
@@ -275,12 +272,10 @@ impl PendingDenials {
     }
 }
 
-/// Which tallies [`DenialSpans::collect`] takes from the threads.
+/// Which tallies to collect.
 #[derive(Clone, Copy, Debug)]
 pub enum CollectMode {
-    /// All that have counted something.
     All,
-    /// Only those that are filling up.
     NearlyFull,
 }
 
@@ -297,7 +292,6 @@ impl DenialSpans {
         }
     }
 
-    /// A recorder for one more thread.
     pub(crate) fn recorder(&self) -> DenialRecorder {
         DenialRecorder {
             tallies: self.mailboxes.open(self.sketch.get().map(|_| Tally::new())),
@@ -308,44 +302,42 @@ impl DenialSpans {
         }
     }
 
-    /// The queries for the store, without counting denials. Only the first call's receiver gets
-    /// them.
+    /// Enables queries without enabling recording, and returns their receiver. Only the first
+    /// call's receiver gets queries.
     pub fn take_queries(&self) -> Receiver<PendingQuery> {
         let (sender, receiver) = sync_channel(QUERIES_MAX);
         self.queries.get_or_init(|| sender);
         receiver
     }
 
-    /// Begins to count denials, and returns the queries for the store.
+    /// Enables recording and queries, and returns the receiver of the queries.
     pub fn subscribe(&self) -> Receiver<PendingQuery> {
         self.sketch.get_or_init(Sketch::new);
-        // This only gives a first tally to each thread that has none.
+        // Supply a first tally to each worker that has none.
         self.mailboxes.collect(|_| true, Tally::new, |_| {});
         self.take_queries()
     }
 
-    /// Parks the store's thread for at most `time_max`, until there is a denial or a query since
-    /// the last call.
+    /// Blocks until there are new denials or queries, or `time_max` has passed.
     pub fn wait_for_work(&self, time_max: Duration) {
         self.notifier.wait(time_max);
     }
 
-    /// Why the store does not work. `None`: it does.
+    /// Returns why the store is failing, if it is.
     pub fn failure(&self) -> Option<String> {
         lock(&self.failure).clone()
     }
 
-    /// Sets [`DenialSpans::failure`].
     pub fn set_failure(&self, reason: Option<String>) {
         *lock(&self.failure) = reason;
     }
 
-    /// Asks this node's store.
+    /// Sends `query` to this node's store immediately, and returns a future for the response.
     pub fn query(&self, query: StoreQuery) -> impl Future<Output = HistoryResponse> + Send + use<> {
         let (reply, answer) = oneshot::channel();
         let is_on = match self.queries.get() {
             Some(queries) => {
-                // If the queue is full, `reply` is dropped, which ends the wait below.
+                // If the queue is full, `reply` is dropped, which resolves the future below.
                 let _ = queries.try_send((query, reply));
                 self.notifier.notify();
                 true
@@ -364,7 +356,7 @@ impl DenialSpans {
         }
     }
 
-    /// Adds the tallies of threads to `pending`.
+    /// Moves the workers' tallies into `pending`.
     pub fn collect(&self, policy: &Policy, pending: &mut PendingDenials, tallies: CollectMode) {
         let Some(sketch) = self.sketch.get() else { return };
         pending.register_causes(policy);

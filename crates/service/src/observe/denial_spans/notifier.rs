@@ -1,11 +1,11 @@
-//! Lets the store's thread sleep while there are neither denials nor queries.
+//! Lets the store's thread sleep while there are no denials or queries.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, Thread};
 use std::time::Duration;
 
-/// Any thread may ring it, and one thread waits for it.
+/// A wakeup flag with a single waiting thread.
 #[derive(Default)]
 pub(super) struct Notifier {
     is_notified: AtomicBool,
@@ -13,7 +13,7 @@ pub(super) struct Notifier {
 }
 
 impl Notifier {
-    /// Ends the wait, or else the next one. Until then, further calls only read a flag.
+    /// Ends the current wait, or else the next one. Until then, further calls only read the flag.
     #[inline]
     pub(super) fn notify(&self) {
         if !self.is_notified.load(Ordering::SeqCst) {
@@ -24,9 +24,11 @@ impl Notifier {
         }
     }
 
-    /// Parks this thread for at most `time_max`, unless the bell has rung since the last call.
+    /// Blocks until notified or for `time_max`, and may return early. Always call it from the same
+    /// thread.
     pub(super) fn wait(&self, time_max: Duration) {
         self.waiter.get_or_init(thread::current);
+        // Pairs with the load and store in `notify`.
         if !self.is_notified.swap(false, Ordering::SeqCst) {
             thread::park_timeout(time_max);
         }

@@ -1,92 +1,88 @@
-//! What a node's store of denials is asked, and what it answers. Nodes send these to each other, so
-//! a change needs a new variant.
+//! Queries of the denial history, and their responses. Times are Unix seconds.
+//!
+//! Nodes exchange these types, so any change needs a new variant.
 
 use serde::{Deserialize, Serialize};
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_policy::name_matches;
 
-/// A pause of more than this many seconds between two denials ends a span.
+/// A span ends after more than this many seconds without a denial.
 pub const PAUSE_MAX: u32 = 60;
 
-/// The seconds of an hour. The store is ordered by hours, and a span ends with its hour.
+/// Seconds per hour. The store is ordered by hour, and a span ends with its hour.
 pub const HOUR: u32 = 3600;
 
-/// The customer that a query is about.
+/// A filter that matches a customer by any of its hashes or attribute sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CustomerFilter {
-    /// The hashes of its keys.
+    /// The hashes of the customer's keys.
     pub hashes: Vec<u64>,
-    /// A subject is also this customer if its name has all attributes of one of these lists.
+    /// A subject also matches if its name has all attributes of one of these lists.
     pub attributes: Vec<Vec<(String, String)>>,
 }
 
 impl CustomerFilter {
-    /// Whether a key with this hash and name is the customer's.
     pub fn matches(&self, hash: u64, name: &[u8]) -> bool {
         self.hashes.contains(&hash)
             || self.attributes.iter().any(|wanted| name_matches(name, wanted))
     }
 }
 
-/// What has denied a request.
+/// The kind of cause of a denial.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum DenierKind {
-    /// A limit.
     #[default]
     Limit = 0,
-    /// A limit in shadow mode. The request has passed it.
+    /// A limit in shadow mode, which let the request pass.
     Shadow = 1,
-    /// A rule.
     Rule = 2,
-    /// An attribute that was missing or not valid.
+    /// A missing or invalid attribute.
     Attribute = 3,
 }
 
 impl DenierKind {
-    /// All of them, in the order of their numbers.
+    /// All kinds, in the order of their discriminants.
     pub const ALL: [Self; 4] = [Self::Limit, Self::Shadow, Self::Rule, Self::Attribute];
 
-    /// Its name in the API and in exports.
+    /// Returns the name used in the admin API and in exports.
     pub const fn name(self) -> &'static str {
         ["limit", "shadow", "rule", "attribute"][self as usize]
     }
 }
 
-/// Identifies a denial span of an API. Denial spans are listed in this order.
+/// The identity of a span within an API. Spans are listed in this order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DenialSpanId {
-    /// The hour in which it began, counted from the epoch.
+    /// The hour in which the span starts, counted from the Unix epoch.
     pub hour: u32,
-    /// The hash by which people know its subject. It is signed, because SQLite orders it so.
+    /// The subject's hash, as shown to operators. Signed in order to sort as it does in SQLite.
     pub subject: i64,
-    /// What has denied.
     pub denier: DenierKind,
-    /// The name of that limit, rule or attribute.
+    /// The name of the limit, rule or attribute.
     pub by: String,
-    /// The version of the policy, which is signed for the same reason.
+    /// The policy version, signed for the same reason as `subject`.
     pub policy: i64,
-    /// The second of its first denial.
+    /// The time of the first denial.
     pub first: u32,
 }
 
-/// Denials of one subject by one cause, without a long pause between them.
+/// A run of denials of one subject by one cause.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DenialSpan {
-    /// Who, by what, and from when.
     pub id: DenialSpanId,
-    /// The second of its last denial.
+    /// The time of the last denial.
     pub last: u32,
-    /// How many denials there were.
     pub count: u64,
-    /// The subject's name, see [`name_attributes`](tollkeeper_policy::name_attributes).
+    /// The subject's encoded attributes. See
+    /// [`name_attributes`](tollkeeper_policy::name_attributes).
     pub name: Vec<u8>,
 }
 
 impl DenialSpan {
-    /// Adds a later span to this one if it continues it, and returns whether it did.
+    /// Absorbs `later` if it continues this span, and returns whether it did.
     pub fn try_merge(&mut self, later: &Self) -> bool {
         let continues = self.id.eq_ignoring_start(&later.id)
             && later.id.first <= self.last.saturating_add(PAUSE_MAX);
@@ -99,7 +95,6 @@ impl DenialSpan {
 }
 
 impl DenialSpanId {
-    /// Whether they differ at most in their first second.
     pub fn eq_ignoring_start(&self, other: &Self) -> bool {
         (self.hour, self.subject, self.denier, self.policy)
             == (other.hour, other.subject, other.denier, other.policy)
@@ -107,83 +102,75 @@ impl DenialSpanId {
     }
 }
 
-/// Which denial spans to list.
+/// A request for one page of spans.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SpanFilter {
-    /// The API.
     pub api: String,
-    /// Only those of this customer.
+    /// `None` selects all customers.
     pub whom: Option<CustomerFilter>,
-    /// Only those of limits in shadow mode.
+    /// Selects only the spans of limits in shadow mode.
     pub is_shadow: bool,
-    /// Those that end at this second or later.
+    /// Selects spans that end at or after this time.
     pub from: u32,
-    /// Those that begin before this second.
+    /// Selects spans that start before this time.
     pub to: u32,
-    /// Where the page begins.
+    /// The cursor at which the page starts.
     pub start: DenialSpanId,
-    /// The most denial spans of the page.
+    /// The maximum number of spans.
     pub most: u32,
 }
 
-/// A query for the store of each node.
+/// A request to a node's store of denial history.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum StoreQuery {
-    /// A page of denial spans.
     DenialSpans(SpanFilter),
-    /// The sums of all APIs. The numbers are the first hour, and the hours that each sum covers.
+    /// The sums of all APIs, given the first hour and the number of hours per sum.
     Sums(u32, u32),
-    /// Removes the denial spans of a customer of this API.
+    /// Erases a customer's spans in the named API.
     Erase(String, CustomerFilter),
 }
 
-/// The denials by one cause in some hours.
+/// The number of denials by one cause in a period of one or more hours.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HourSum {
-    /// The first of those hours.
+    /// The period's first hour.
     pub hour: u32,
-    /// The API.
     pub api: String,
-    /// What has denied.
     pub denier: DenierKind,
-    /// The name of that limit, rule or attribute.
     pub by: String,
-    /// How many denials there were, with those that no denial span has.
+    /// Includes denials that are in no span.
     pub denials: u64,
 }
 
-/// A page of one node's denial spans, or of those of all nodes.
+/// One page of spans, sorted by id.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct DenialSpanPage {
-    /// In the order of their ids.
     pub denial_spans: Vec<DenialSpan>,
-    /// Where the next page begins.
+    /// The cursor for the next page, or `None` on the last page.
     pub next: Option<DenialSpanId>,
-    /// How many denials of the API in those hours are in no span, because memory or the store was
+    /// The API's denials in these hours that are in no span, because a buffer or the store was
     /// full, or a write failed.
     pub dropped: u64,
-    /// The second from which on the store has denials.
+    /// When the history starts.
     pub since: u32,
 }
 
-/// The answer to a [`StoreQuery`].
+/// The response to a [`StoreQuery`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum HistoryResponse {
-    /// Answers [`StoreQuery::DenialSpans`].
     DenialSpans(DenialSpanPage),
-    /// Answers [`StoreQuery::Sums`].
     Sums(Vec<HourSum>),
-    /// How many spans [`StoreQuery::Erase`] has removed.
+    /// The number of spans that were erased.
     Erased(u64),
-    /// The node is not meant to keep denials.
+    /// The node keeps no history.
     Off,
-    /// Its store does not work, for this reason.
+    /// The store cannot answer, for the given reason.
     Unavailable(String),
 }
 
 impl DenialSpanPage {
-    /// Merges the pages of all nodes into one with at most `most` spans. Spans of several nodes
-    /// that continue each other become one.
+    /// Merges the pages of several nodes into one page of at most `max_spans` spans, joining spans
+    /// that continue each other.
     pub fn merged(pages: Vec<Self>, max_spans: usize) -> Self {
         let mut merged = Self::default();
         for page in pages {
@@ -194,8 +181,9 @@ impl DenialSpanPage {
         }
         merged.denial_spans.cold_sort_by(|one, other| one.id.cmp(&other.id));
 
+        // The result is complete only up to the lowest cursor. Move all parts of that cursor's span
+        // to the next page, unless this page would then be empty.
         if let Some(next) = &mut merged.next {
-            // Move all parts of a span to the next page, unless that would leave this one empty.
             let first = merged.denial_spans.first();
             if first.is_some_and(|first| first.id < *next && !first.id.eq_ignoring_start(next)) {
                 next.first = 0;

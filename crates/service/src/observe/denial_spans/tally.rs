@@ -1,8 +1,8 @@
-//! The denials of one thread, until they are collected. Counting one allocates nothing.
+//! A worker's denials until they are collected. Counting a denial never allocates.
 //!
-//! Callers can make up keys, so a tally can fill up. Its last entries are kept for *frequent* keys:
-//! those that a count-min sketch of all threads has seen often. So a flood does not hide a customer
-//! who is denied again and again.
+//! Callers can make up keys, so a tally can fill up. Its last entries are reserved for *frequent*
+//! keys, which a count-min sketch has seen often across all workers. A flood therefore does not
+//! hide a customer who is denied repeatedly.
 
 use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 
@@ -10,33 +10,32 @@ use tollkeeper_engine::billing::totals::NAME_BYTES_MAX;
 
 use crate::observe::denial_log::Cause;
 
-/// The most entries of a tally, and the most bytes of their names.
 const ENTRIES_MAX: usize = 16_384;
 const NAMES_BYTES_MAX: usize = 1 << 20;
 
-/// The slots of a tally's hash index.
+/// The size of a tally's hash index, which is thus at most half full.
 const SLOTS: usize = 2 * ENTRIES_MAX;
 
-/// Keys that are not frequent may fill this many eighths of a tally.
+/// How many eighths of a tally rarely denied keys may fill. The rest is reserved for frequent keys.
 const RARE_EIGHTHS: usize = 7;
 
-/// A tally is collected early once it has more than its maximum divided by this.
+/// A tally is collected early once it exceeds its capacity divided by this.
 const NEARLY_FULL_DIVISOR: usize = 8;
 
-/// The most causes for which a tally counts dropped denials. Further ones count for the last.
+/// How many causes have their own count of dropped denials. Further causes are added to the last.
 const CAUSES_MAX: usize = 16;
 
-/// A key is frequent after this many denials.
 const FREQUENT_DENIALS_MIN: u8 = 20;
 
-/// The cells of the sketch. Each key has two.
+/// The size of the sketch. Each key maps to two cells.
 const CELLS: usize = 1 << 21;
 
-/// All cells are halved after this many denials. Keys that came once then leave 4 to 8 in each.
+/// The sketch's cells are halved after this many additions. Keys that occur only once then keep
+/// each cell between 4 and 8.
 const DECAY_AFTER: u32 = 2 * CELLS as u32;
 
-/// Counts about how often each key was denied. All accesses are relaxed, and a race may lose a
-/// count.
+/// A count-min sketch of denials per key, shared by all workers. All accesses are relaxed, and a
+/// race may lose a count.
 pub(super) struct Sketch {
     cells: Box<[AtomicU8]>,
     added: AtomicU32,
@@ -47,15 +46,13 @@ impl Sketch {
         Self { cells: (0..CELLS).map(|_| AtomicU8::new(0)).collect(), added: AtomicU32::new(0) }
     }
 
-    /// Counts some denials. Returns whether their key is frequent.
+    /// Adds `denials`, and returns whether the key is now frequent.
     fn add(&self, id: u64, denials: u8) -> bool {
-        // Two ranges of the id's bits choose its two cells.
         let first = self.increment(id >> 16, denials);
         let second = self.increment(id >> 40, denials);
         first.min(second) >= FREQUENT_DENIALS_MIN
     }
 
-    /// Adds to the cell that `bits` choose, and returns its count.
     fn increment(&self, bits: u64, denials: u8) -> u8 {
         let cell = &self.cells[bits as usize % CELLS];
         let count = cell.load(Ordering::Relaxed).saturating_add(denials);
@@ -63,8 +60,7 @@ impl Sketch {
         count
     }
 
-    /// Counts `added` more denials, and halves all cells when there were enough, so that old ones
-    /// fade.
+    /// Records `added` additions, and halves all cells when that is due.
     pub(super) fn decay(&self, added: u32) {
         if self.added.fetch_add(added, Ordering::Relaxed).saturating_add(added) >= DECAY_AFTER {
             self.added.store(0, Ordering::Relaxed);
@@ -75,20 +71,20 @@ impl Sketch {
     }
 }
 
-/// One denial.
+/// A single denial.
 #[derive(Clone, Copy)]
 pub(crate) struct DenialHit {
     pub(crate) cause: Cause,
-    /// A hash that tells its subject from others, and that callers cannot choose.
+    /// A hash that identifies the subject, and that callers cannot choose.
     pub(crate) key: u64,
-    /// The version of the policy.
+    /// The policy version.
     pub(crate) policy: u64,
-    /// When it happened, in seconds since the epoch.
+    /// Unix time in seconds.
     pub(crate) second: u32,
 }
 
 impl DenialHit {
-    /// Equal for the denials that one entry counts.
+    /// Returns a hash that is equal for all denials of one entry.
     #[inline]
     fn id(&self) -> u64 {
         let cause = match self.cause {
@@ -100,40 +96,41 @@ impl DenialHit {
     }
 }
 
-/// The denials of one subject by one cause.
+/// The denials of one key by one cause, within one tally.
 pub(super) struct Entry {
     id: u64,
     pub(super) first: DenialHit,
     pub(super) last: u32,
     pub(super) count: u64,
-    /// The hash by which people know the subject. `None`: it has no key, and is known by its name.
+    /// The subject's hash, as shown to operators. `None` if the subject has no key and is
+    /// identified by its name.
     pub(super) subject: Option<u64>,
     is_frequent: bool,
-    /// Where its name ends in the tally's `names`. It begins where that of the entry before ends.
+    /// Where the name ends in `Tally::names`. The name starts where the previous one ends.
     name_end: u32,
 }
 
 impl Entry {
-    /// Tells the sketch of all denials after the first. Returns whether the key is frequent with
-    /// these denials counted.
+    /// Adds the denials after the first to `sketch`, and returns whether the key is frequent. Call
+    /// it once.
     pub(super) fn finish(&self, sketch: &Sketch) -> bool {
         let later = u8::try_from(self.count - 1).unwrap_or(u8::MAX);
         (later > 0 && sketch.add(self.id, later)) || self.is_frequent
     }
 }
 
+/// A fixed-size hash table of denials.
 pub(super) struct Tally {
-    /// A hash table with linear probing, at most half full. A slot has an entry's index plus 1, or
-    /// 0.
+    /// Positions in `entries` plus one, with linear probing. 0 marks an empty slot.
     index: [u16; SLOTS],
     entries: Vec<Entry>,
     names: Vec<u8>,
-    /// For each cause, the first denial that found the tally full, and how many did.
+    /// For each cause, the first denial that did not fit, and the number of such denials.
     pub(super) dropped: Vec<(DenialHit, u64)>,
 }
 
 impl Tally {
-    /// An empty tally. The system gives it memory only as it is used.
+    /// Creates an empty tally. The OS commits its memory only as it is used.
     pub(super) fn new() -> Box<Self> {
         Box::new(Self {
             index: [0; SLOTS],
@@ -152,7 +149,7 @@ impl Tally {
             || self.names.len() > NAMES_BYTES_MAX / NEARLY_FULL_DIVISOR
     }
 
-    /// Counts a denial if it has an entry already. Otherwise the error is a free slot of the index.
+    /// Counts `hit` if it has an entry, and otherwise returns the empty slot for one.
     #[inline(always)]
     pub(super) fn count_existing(&mut self, hit: DenialHit) -> Result<(), usize> {
         let id = hit.id();
@@ -169,8 +166,8 @@ impl Tally {
         Err(slot)
     }
 
-    /// Counts a denial. For a new entry, `describe` appends the name, and returns
-    /// [`Entry::subject`].
+    /// Counts `hit` in an existing entry, in a new entry, or as dropped. For a new entry,
+    /// `describe` appends the name and returns [`Entry::subject`].
     pub(super) fn count(
         &mut self,
         hit: DenialHit,
@@ -197,7 +194,7 @@ impl Tally {
                 is_frequent,
                 name_end,
             });
-            // The new entry's index plus 1. It is at most `ENTRIES_MAX`, which fits 16 bits.
+            // The length is at most `ENTRIES_MAX`, which fits in 16 bits.
             self.index[slot] = self.entries.len() as u16;
             return;
         }
@@ -210,7 +207,7 @@ impl Tally {
         }
     }
 
-    /// The entries, each with its name.
+    /// Returns each entry with its name.
     pub(super) fn entries(&self) -> impl Iterator<Item = (&Entry, &[u8])> {
         let mut start = 0;
         self.entries.iter().map(move |entry| {
@@ -219,7 +216,7 @@ impl Tally {
         })
     }
 
-    /// How many denials it has added to the sketch.
+    /// Returns how many additions this tally has made to the sketch.
     pub(super) fn sketch_count(&self) -> u32 {
         let dropped: u64 = self.dropped.iter().map(|(_, count)| count).sum();
         u32::try_from(dropped + self.entries.len() as u64).unwrap_or(DECAY_AFTER)

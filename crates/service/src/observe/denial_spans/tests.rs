@@ -1,4 +1,4 @@
-//! Denials under a flood, and on the pages of several nodes.
+//! Tests of collecting denials under a flood, and of merging the pages of several nodes.
 
 use proptest::prelude::*;
 use tollkeeper_engine::charge::LimitId;
