@@ -1,23 +1,25 @@
-//! Pays the [arrears] of a cluster's node, and keeps the file that tells its next run of them.
+//! Keeps a cluster node's deferred writes across restarts.
 //!
-//! | the node | the file has |
+//! Deferred writes are the charges and refunds that a node has yet to replicate, for example after
+//! local fallback. They are queued in memory, so a crash would lose them and silently leave usage
+//! totals wrong. No request may wait for the disk, so the writes are not synced as they occur.
+//! Instead, a file tells the next incarnation which totals need a
+//! [gap](tollkeeper_engine::billing::totals::Gap):
+//!
+//! | State of the node | Contents of the file |
 //! | --- | --- |
-//! | runs, and no total depends on what only it knows | nothing: there is no file |
-//! | runs in arrears | the gaps that its crash would leave |
-//! | has stopped in order | the arrears themselves |
+//! | Running, with no totals at risk | None: the file does not exist |
+//! | Running, with deferred writes | The gaps that a crash would leave |
+//! | Shut down gracefully | The deferred writes themselves |
 //!
-//! No request waits for the file. A start replaces stored arrears by their gaps before it pays any,
-//! so nothing is paid twice. On a full disk, `spare_file.rs` takes the place of the file. A crash
-//! may leave both, but then one of them has only gaps. While the spare file is in use, the file is
-//! empty. 0.4.0 knows no spare file, takes an empty file for a damaged one, and so leaves a gap.
+//! At startup, the stored writes are replaced on disk by their gaps before any is flushed, so that
+//! no write is replicated twice. The node also announces its start and its shutdown in the Raft
+//! log, which updates its `MemberSyncState`.
 //!
-//! If arrears are lost, the [totals] of customers lack units, and get a [gap] that says so. To sign
-//! on or off is to change the [standing] of this node in the log.
-//!
-//! [arrears]: Service::deferred_writes
-//! [totals]: tollkeeper_engine::billing::totals
-//! [gap]: tollkeeper_engine::billing::totals::Gap
-//! [standing]: tollkeeper_engine::billing::totals::Standing
+//! If the disk is full, the preallocated file of `spare_file` takes over. A crash may leave both
+//! files in use, but then one of them holds only gaps. While the spare file is in use, the main
+//! file is left empty. Release 0.4.0, which does not read the spare file, treats an empty file as
+//! corrupt and so still records a gap.
 
 mod spare_file;
 
@@ -42,29 +44,30 @@ use tollkeeper_service::check::run_flusher;
 
 use crate::small_file;
 
-/// Operators filter the events of this file by this name.
+/// Operators filter logs by this name, so it must not change.
 const LOG_TARGET: &str = "tollkeeper::node::debts";
 
-/// The name is from a release that called arrears debts.
+/// The released name of the file, which must not change.
 const FILE: &str = "debts";
 
-/// A larger file counts as damaged. A node has far less memory for its arrears.
+/// A larger file is treated as corrupt. A node has far less memory than this for deferred writes.
 const BYTES_MAX: u64 = 1 << 30;
 
-/// How often a node in arrears looks whether the file still says so.
+/// How often a node with deferred writes checks that the stored gaps still cover them.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long it waits after a write has failed.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The gaps in the file reach so many seconds beyond the latest arrears, so that writes are rare.
+/// How far a stored gap extends beyond the latest deferred write, so that the file is rarely
+/// rewritten.
 const GAP_LOOKAHEAD_SECONDS: u32 = 3;
 
-/// How long a node that stops tries to pay, and how long it waits for its disk.
+/// How long shutdown waits for deferred writes to be replicated.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(3);
+/// How long shutdown then waits for the remaining writes to reach the disk.
 const STORE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// The tasks that pay a node's arrears, and that keep the file.
+/// The background tasks that replicate and persist deferred writes.
 pub(super) struct DeferredWriteTasks {
     service: Arc<Service>,
     announce_task: JoinHandle<()>,
@@ -76,13 +79,14 @@ pub(super) struct DeferredWriteTasks {
 struct DeferredWritesFile {
     service: Arc<Service>,
     path: PathBuf,
-    /// The gaps that it has.
+    /// The gaps that the next start would record if the node crashed now.
     written_gaps: BTreeMap<LimitId, Span>,
+    /// Whether the last write to the file failed.
     is_failing: bool,
 }
 
 impl DeferredWriteTasks {
-    /// Takes over the arrears of the last run, and begins to pay.
+    /// Queues the writes that the previous incarnation left on disk, and starts the tasks.
     pub(super) async fn start(data: &Path, service: &Arc<Service>) -> Self {
         let mut file = DeferredWritesFile {
             service: Arc::clone(service),
@@ -92,8 +96,8 @@ impl DeferredWriteTasks {
         };
         file.resume().await;
         service.deferred_writes().set_background_runtime(tokio::runtime::Handle::current());
-        // If this node was leaving the cluster when it stopped, the service must learn that before
-        // the ports open.
+        // If this node was leaving the cluster when it stopped, the service must know before it
+        // serves requests.
         service.absence_detector().tick();
 
         let starting = Arc::clone(service);
@@ -109,7 +113,8 @@ impl DeferredWriteTasks {
         }
     }
 
-    /// Pays what the log takes now, and stores the rest. The frontends must have ended.
+    /// Flushes the deferred writes, and stores those that cannot be replicated in time. The
+    /// frontends must have stopped.
     pub(super) async fn stop(self) {
         self.announce_task.abort();
         let paid = async {
@@ -130,7 +135,7 @@ impl DeferredWriteTasks {
 }
 
 impl DeferredWritesFile {
-    /// Hands the stored arrears to the service, and leaves only their gaps in the file.
+    /// Moves the stored writes into the queue, and replaces them on disk with gaps.
     async fn resume(&mut self) {
         let files = read_main_and_spare(&self.path);
         if files.is_empty() {
@@ -144,10 +149,11 @@ impl DeferredWritesFile {
         }
 
         let at_risk = self.service.deferred_writes().totals_at_risk();
-        // If the gaps cannot be written, the file is removed, which works even on a full disk.
+        // If the gaps cannot be written, remove the file, which works even on a full disk.
         let are_off_disk = self.write_gaps(at_risk.clone()).await || self.write(Vec::new()).await;
         if !are_off_disk {
-            // The next start may find the same arrears, so this run must not pay them.
+            // The next start may find the same writes, so this incarnation must replicate only
+            // their gaps.
             self.service.deferred_writes().drain();
             self.service
                 .deferred_writes()
@@ -155,8 +161,8 @@ impl DeferredWritesFile {
         }
     }
 
-    /// What stands for a file that cannot be read: a gap since this node's last entry, or since it
-    /// was missed.
+    /// Returns the substitute for an unreadable file: a gap for every limit, going back at least to
+    /// this node's last applied entry, or to when the node lost contact.
     fn unknown_writes_gap(&self) -> CommandBatch {
         logging::error!(
             target: LOG_TARGET,
@@ -176,14 +182,14 @@ impl DeferredWritesFile {
             .fold(head.last_applied_second.min(written).min(now), u32::min);
 
         let loaded = self.service.loaded();
-        // The inline limit stands for those that were removed since.
+        // `LimitId::INLINE` stands in for limits that have since been removed from the policy.
         let limits = loaded.policy.limits().iter().map(|limit| limit.id).chain([LimitId::INLINE]);
         self.service.deferred_writes().crash_recovery_batch(
             &limits.map(|limit| (limit, Span { from: since, to: now })).collect(),
         )
     }
 
-    /// Keeps the file up to date until the node stops.
+    /// Keeps the stored gaps up to date until `stopped` fires, then stores the unflushed writes.
     async fn run(mut self, mut stopped: oneshot::Receiver<()>) {
         let path = self.path.with_file_name(spare_file::FILE);
         if let Ok(Err(error)) = spawn_blocking(move || spare_file::allocate(&path)).await {
@@ -211,7 +217,7 @@ impl DeferredWritesFile {
         self.persist_unflushed().await;
     }
 
-    /// Stores the arrears themselves, or else their gaps.
+    /// Stores the queued writes for the next start, or gaps if the writes do not fit.
     async fn persist_unflushed(&mut self) {
         let at_risk = self.service.deferred_writes().totals_at_risk();
         let deferred_writes = self.service.deferred_writes().drain();
@@ -229,14 +235,15 @@ impl DeferredWritesFile {
         }
     }
 
-    /// Whether the file has these gaps with a second to spare, and none for other limits.
+    /// Returns whether the stored gaps name exactly the limits in `at_risk`, and cover their spans
+    /// with a second to spare.
     fn covers(&self, at_risk: &BTreeMap<LimitId, Span>) -> bool {
         let mut spans = self.written_gaps.values().zip(at_risk.values());
         self.written_gaps.keys().eq(at_risk.keys())
             && spans.all(|(gap, span)| gap.from <= span.from && gap.to > span.to)
     }
 
-    /// Writes the gaps that a crash would leave. Returns whether that has worked.
+    /// Replaces the file's contents with gaps for `at_risk`. Returns `false` on failure.
     async fn write_gaps(&mut self, mut at_risk: BTreeMap<LimitId, Span>) -> bool {
         for span in at_risk.values_mut() {
             span.to = span.to.saturating_add(GAP_LOOKAHEAD_SECONDS);
@@ -250,7 +257,8 @@ impl DeferredWritesFile {
         is_written
     }
 
-    /// Replaces the file, or removes it if there are no arrears. Returns whether that has worked.
+    /// Replaces the file's contents, or removes the file if `deferred_writes` is empty. Returns
+    /// `false` on failure.
     async fn write(&mut self, deferred_writes: Vec<CommandBatch>) -> bool {
         let path = self.path.clone();
         let written = spawn_blocking(move || replace(&path, &deferred_writes)).await;
@@ -265,7 +273,7 @@ impl DeferredWritesFile {
     }
 }
 
-/// The bytes of the file and of the spare file, as far as they are in use.
+/// Returns the contents of the main file and the spare file, omitting a file that holds nothing.
 fn read_main_and_spare(path: &Path) -> Vec<io::Result<Vec<u8>>> {
     let spare = spare_file::read(&path.with_file_name(spare_file::FILE)).transpose();
     let stored = match fs::metadata(path) {
@@ -277,6 +285,8 @@ fn read_main_and_spare(path: &Path) -> Vec<io::Result<Vec<u8>>> {
     stored.into_iter().chain(spare).collect()
 }
 
+/// Durably replaces the stored batches, and falls back to the spare file if the main file cannot be
+/// written.
 fn replace(path: &Path, deferred_writes: &[CommandBatch]) -> io::Result<()> {
     let spare = path.with_file_name(spare_file::FILE);
     if deferred_writes.is_empty() {
@@ -287,7 +297,7 @@ fn replace(path: &Path, deferred_writes: &[CommandBatch]) -> io::Result<()> {
     let bytes = stored_batches::encode(deferred_writes);
     if let Err(error) = small_file::replace(path, &bytes) {
         spare_file::write(&spare, &bytes).map_err(|_| error)?;
-        // An empty file takes no block. Even so, there may be no room for its name.
+        // An empty file needs no data block, but there may be no space for its directory entry.
         return truncate(path).or_else(|_| remove(path));
     }
     small_file::sync_parent(path)?;

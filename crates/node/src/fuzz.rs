@@ -1,8 +1,8 @@
-//! Fuzz target for the requests that nodes send each other on behalf of operators, and for the
+//! The fuzz target for the requests that nodes send each other on behalf of operators, and for the
 //! responses.
 //!
-//! The service defines these messages and the cluster encodes them. Neither crate depends on the
-//! other, so the cluster's target `peers` cannot decode them.
+//! The service crate defines these messages and the cluster crate encodes them. Neither crate
+//! depends on the other, so the cluster's `peers` target cannot cover them.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -11,7 +11,8 @@ use tollkeeper_service::observe::activity::{
     NodeDetails, PeerRequest, PeerResponse, RecentDecisions,
 };
 
-/// Decodes the input both as a request and as a response.
+/// Decodes `input` as both a request and a response. Any message that decodes must survive a round
+/// trip.
 pub(crate) fn peer_requests(input: &[u8]) {
     round_trip::<PeerRequest>(input);
     if let Some(PeerResponse::Details(details)) = round_trip(input) {
@@ -19,8 +20,8 @@ pub(crate) fn peer_requests(input: &[u8]) {
     }
 }
 
-/// Decodes a message, and checks that its encoding is stable. The first encoding may differ from
-/// the input, because decoding sorts maps and removes duplicate keys.
+/// Decodes a message and checks that its encoding is stable. The first encoding may differ from
+/// `input`, because decoding sorts maps and removes duplicate keys.
 fn round_trip<T: Serialize + DeserializeOwned>(input: &[u8]) -> Option<T> {
     let message: T = decode_host_message(input)?;
     let encoded = encode_host_message(&message).expect("a decoded message encodes");
@@ -29,7 +30,7 @@ fn round_trip<T: Serialize + DeserializeOwned>(input: &[u8]) -> Option<T> {
     Some(message)
 }
 
-/// Combines the details of two nodes, as the admin API does.
+/// Merges the details of two nodes as the admin API does. Arbitrary values must not cause a panic.
 fn aggregate(details: &NodeDetails) {
     details.profile.percent_full();
     let mut all = RecentDecisions::default();

@@ -1,4 +1,4 @@
-//! The fuzz targets of this crate.
+//! The list of this crate's fuzz targets.
 
 tollkeeper_engine::fuzz_targets! {
     /// Requests between nodes on behalf of operators, and their responses.

@@ -1,14 +1,15 @@
-//! Tells the clock that the process runs, so that deadlines count the time for which it stood
-//! still. This has a thread of its own, because a tick that other work delays would look like a
-//! pause. It does not stop while no client is connected: one may connect during a pause, and its
-//! expired check would be charged.
+//! Lets the clock detect process pauses, so that deadlines include the time spent paused.
+//!
+//! The ticks come from a dedicated thread, because a tick delayed by other work would look like a
+//! pause. They continue while no client is connected: a client may connect during a pause, and its
+//! expired check must not be charged.
 
 use std::sync::{Arc, mpsc};
 use std::thread;
 
 use tollkeeper_service::Core;
 
-/// Starts the thread, and waits for its first tick. Nobody would notice a pause before that.
+/// Starts the thread and waits for its first tick, before which a pause would go undetected.
 pub(super) fn start(core: &Core) {
     let clock = Arc::downgrade(core.clock());
     let (has_ticked, first_tick) = mpsc::channel::<()>();
@@ -21,7 +22,7 @@ pub(super) fn start(core: &Core) {
             thread::sleep(until_next);
         }
     };
-    // Without the thread, deadlines only count from the read.
+    // If the thread cannot be spawned, deadlines just count from the socket read.
     let _ = thread::Builder::new().name("pulse".to_owned()).spawn(tick);
     let _ = first_tick.recv();
 }

@@ -1,8 +1,11 @@
-//! The thread that keeps the history of denials: it collects them, writes them to the store
-//! (`history/store.rs`), and answers queries.
+//! Records who was denied and when, so that operators can look it up later.
 //!
-//! Nothing that happens to the store stops the node. A damaged one is replaced by an empty one. If
-//! it cannot be written, the denials are counted as dropped, and it is opened again a little later.
+//! Most denials never reach the Raft log, so each node keeps its own history. The service tallies
+//! denials in memory. A dedicated thread collects the tallies, writes them to the SQLite database
+//! in `store`, and serves queries, so no check waits for the disk.
+//!
+//! A failure of the store never stops the node. A corrupt store is replaced with an empty one. If a
+//! write fails, its denials are counted as dropped, and the store is reopened later.
 
 pub(crate) mod crash_marker;
 mod store;
@@ -31,38 +34,37 @@ use crate::config::Config;
 
 use store::{HistoryRetention, HistoryStore, StoreError};
 
-/// The folder in the data directory.
 const DIRECTORY: &str = "history";
 
-/// How often the thread looks for tallies that are filling up, while there are denials.
+/// How often the thread checks for nearly full tallies while there are denials.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often denials are written. A tally that is in use is collected a moment later, and may wait
-/// for one more write, so a crash loses less than twice this.
+/// How often denials are written. A tally that is in use is collected slightly later and may miss
+/// one write, so a crash loses less than twice this interval.
 const WRITE_INTERVAL_NANOS: u64 = 4 * SECOND;
 
-/// The most sums that wait for a store that cannot be written.
+/// The maximum number of hourly totals to keep in memory while the store is failing.
 const UNWRITTEN_MAX: usize = 4096;
 
-/// The running thread.
 pub(super) struct HistoryThread {
     stop_requested: Arc<AtomicBool>,
     thread: JoinHandle<()>,
 }
 
-/// What the thread works with.
 struct HistoryWorker {
     service: Arc<Service>,
     path: PathBuf,
     retention: HistoryRetention,
+    /// `None` until first use, and after an error.
     store: Option<HistoryStore>,
     pending: PendingDenials,
-    /// The sums of denials that could not be written.
+    /// The hourly totals of failed writes, which the next write includes.
     unwritten: BTreeMap<(u32, NamedCause), HourTotals>,
 }
 
+/// Creates the history directory, but only once the data directory has its `instance` file. A node
+/// refuses to start from a directory that has a history and no instance.
 fn create_directory(directory: &Path) -> std::io::Result<()> {
-    // No node starts from a directory that has this folder and no instance.
     if !directory.parent().is_some_and(has_instance) {
         return Err(std::io::Error::other("the data directory has no file `instance` yet"));
     }
@@ -70,7 +72,8 @@ fn create_directory(directory: &Path) -> std::io::Result<()> {
 }
 
 impl HistoryThread {
-    /// Starts the thread, if the node keeps denials, or has kept some that may have to be erased.
+    /// Starts the thread if the node keeps a history, or has an old one from which a customer may
+    /// have to be erased.
     pub(super) fn start(config: &Config, service: &Arc<Service>) -> Option<Self> {
         let path = config.settings.data.as_deref()?.join(DIRECTORY).join("denials.sqlite");
         let queries = match config.history.days {
@@ -98,8 +101,9 @@ impl HistoryThread {
         Some(Self { stop_requested, thread: thread.ok()? })
     }
 
-    /// Writes the last denials, and ends the thread.
+    /// Writes the pending denials and waits for the thread to exit.
     pub(super) fn stop(self) {
+        // Pairs with the `Acquire` load in `HistoryWorker::run`.
         self.stop_requested.store(true, Ordering::Release);
         self.thread.thread().unpark();
         let _ = self.thread.join();
@@ -110,6 +114,7 @@ impl HistoryWorker {
     fn run(mut self, queries: &Receiver<PendingQuery>, stops: &AtomicBool) {
         let mut write_at = 0;
         let mut may_rest = false;
+        // Pairs with the `Release` store in `HistoryThread::stop`.
         while !stops.load(Ordering::Acquire) {
             if may_rest {
                 self.sleep_until(write_at);
@@ -117,6 +122,7 @@ impl HistoryWorker {
             let received = queries.recv_timeout(CHECK_INTERVAL).ok();
             may_rest = received.is_none();
 
+            // Write before every query, so that the result includes the latest denials.
             let is_due = received.is_some() || SystemClock::raw() >= write_at;
             self.service.denial_spans().collect(
                 &self.service.loaded().policy,
@@ -143,11 +149,12 @@ impl HistoryWorker {
         self.write();
     }
 
-    /// Sleeps until a denial or a query comes, or the next look is due for the raw time `write_at`.
+    /// Sleeps until there is a denial or a query, or until shortly before the monotonic time
+    /// `write_at`.
     fn sleep_until(&mut self, write_at: u64) {
         let left = Duration::from_nanos(write_at.saturating_sub(SystemClock::raw()));
         self.service.denial_spans().wait_for_work(left.saturating_sub(CHECK_INTERVAL));
-        // This learns the names of the policy that has denied, which may soon be replaced.
+        // Collect now to capture the names from the policy that denied, which may soon be replaced.
         self.service.denial_spans().collect(
             &self.service.loaded().policy,
             &mut self.pending,
@@ -158,6 +165,8 @@ impl HistoryWorker {
         }
     }
 
+    /// Writes the pending denials. On failure the spans are lost, and their denials are counted as
+    /// dropped.
     fn write(&mut self) {
         if self.retention.days == 0 {
             return;
@@ -193,7 +202,8 @@ impl HistoryWorker {
         answer.unwrap_or_else(|error| HistoryResponse::Unavailable(error.to_string()))
     }
 
-    /// Runs `work` on the store, and on a new one if that is damaged.
+    /// Runs `work` on the store, and publishes the store's health. A corrupt store is replaced with
+    /// an empty one, and `work` is retried.
     fn with_store<T>(
         &mut self,
         work: impl Fn(&mut HistoryStore) -> Result<T, StoreError>,
@@ -219,7 +229,7 @@ impl HistoryWorker {
         result
     }
 
-    /// After an error the store is closed.
+    /// Runs `work`, opening the store first if necessary. An error closes the store.
     fn with_open_store<T>(
         &mut self,
         work: &dyn Fn(&mut HistoryStore) -> Result<T, StoreError>,

@@ -1,5 +1,11 @@
-//! Applies the cluster's log to the service: replaces the policy, makes operator changes, and
-//! stores and restores all of that in snapshots.
+//! Connects the service to the cluster layer.
+//!
+//! The cluster layer replicates policies and operator changes as opaque bytes. [`ServiceHost`]
+//! implements its [`Host`] trait: it applies those changes to the service, and saves and restores
+//! their results in snapshots.
+//!
+//! Compiling a policy is slow and would stall the apply loop. A policy is therefore announced in
+//! one log entry, compiled in the background, and activated by a later entry.
 
 mod error;
 pub(crate) mod saved_state;
@@ -34,31 +40,34 @@ use crate::{StartError, load_policy};
 use error::HostError;
 use saved_state::{NO_POLICY, SavedState, encode_saved_state};
 
-/// Lets the cluster's log change the service.
+/// An adapter that applies the Raft log to a [`Service`].
 pub struct ServiceHost {
-    /// What the log changes.
     pub service: Arc<Service>,
     identity: InstanceIdentity,
-    /// A policy that was compiled before the change that puts it in force. Locked while compiling.
+    /// Stays locked during a compilation.
     precompiled: Arc<Mutex<Option<PrecompiledPolicy>>>,
+    /// False until the log or a snapshot supplies a policy. The service's policy is only a
+    /// placeholder until then.
     has_policy: AtomicBool,
     audit: Option<Arc<dyn Audit>>,
 }
 
-/// The files of a policy, and what they and the overrides compile to.
+/// The result of compiling a policy, and the overrides for it, before its activation.
 struct PrecompiledPolicy {
     sources: PolicySources,
     policy: Result<PreparedPolicy, HostError>,
 }
 
-/// A change, as the log has it.
+/// A decoded change from the Raft log.
 pub(crate) enum LoggedChange {
+    /// Activates a policy.
     Policy(PolicySources),
+    /// Announces a policy, so that nodes can compile it in advance.
     Announcement(PolicySources),
     Operator(OperatorChange),
 }
 
-/// The policy in a snapshot, and what operators changed beside it.
+/// The policy and operator records of a snapshot, ready to activate.
 struct SavedPolicy {
     policy: PreparedPolicy,
     sources: PolicySources,
@@ -66,7 +75,7 @@ struct SavedPolicy {
 }
 
 impl ServiceHost {
-    /// The host of a node that runs alone, for its snapshots.
+    /// Wraps the service of a standalone node, in order to take snapshots.
     pub(crate) fn standalone(service: Arc<Service>, identity: InstanceIdentity) -> Self {
         Self {
             service,
@@ -77,7 +86,7 @@ impl ServiceHost {
         }
     }
 
-    /// A host with a new service, whose state and policy are to come from a log or a snapshot.
+    /// Creates a host with no counters and no policy, to be filled from a snapshot or the log.
     pub fn empty(
         identity: InstanceIdentity,
         keys_max: u64,
@@ -90,37 +99,36 @@ impl ServiceHost {
         let state = State::new(keys_max, &seed);
         let service = Service::with_state(state, connections_max, identity.id, clock, loaded)
             .map_err(|error| StartError::Policy(error.to_string()))?;
+        // The leader enforces the cap before proposing. Apply must not, or replicas could diverge.
         service.state().table().disable_cap_enforcement();
         Ok(Self { has_policy: false.into(), ..Self::standalone(service, identity) })
     }
 
-    /// Calls `audit` with the outcomes of each group.
+    /// Makes the host pass the outcomes of each command batch to `audit`.
     pub(crate) fn with_audit(self, audit: Arc<dyn Audit>) -> Self {
         Self { audit: Some(audit), ..self }
     }
 
-    /// The id and the seed of the cluster.
     pub(crate) fn identity(&self) -> InstanceIdentity {
         self.identity
     }
 
-    /// Whether the log has brought a policy.
     pub(crate) fn has_policy(&self) -> bool {
+        // Pairs with the `Release` store in `activate_policy`.
         self.has_policy.load(Ordering::Acquire)
     }
 
-    /// The files of the policy in force, once the log has brought one.
     fn sources(&self) -> Option<PolicySources> {
         self.has_policy().then(|| PolicySources::from_loaded(&self.service.loaded()))
     }
 
-    /// The numbers for the next policy. They begin with the first policy of the log, because each
-    /// node may have started with another one.
+    /// Returns the id registry for the next policy. Ids start with the log's first policy, because
+    /// each node may have started with a different local one.
     fn ids(&self) -> IdRegistry {
         if self.has_policy() { self.service.policies().ids() } else { IdRegistry::default() }
     }
 
-    /// The work of compiling a policy, and the overrides for it, ahead of its change.
+    /// Returns a job that compiles `sources` and caches the result for `get_or_compile`.
     fn precompile(&self, sources: PolicySources) -> impl FnOnce() + Send + use<> {
         let compiled = Arc::clone(&self.precompiled);
         let service = Arc::clone(&self.service);
@@ -141,10 +149,10 @@ impl ServiceHost {
         }
     }
 
-    /// Announces a policy, see [`PolicyStep::Announce`].
+    /// Starts compiling `sources` in the background. If a compilation is already in progress, the
+    /// policy is compiled at its activation instead.
     fn announce(&self, sources: PolicySources) -> ChangeResult {
         let version = sources.version();
-        // Only one policy is compiled ahead at a time. Any other is compiled when its change comes.
         if self.precompiled.try_lock().is_ok() {
             let thread = std::thread::Builder::new().name("compile policy".to_owned());
             let _ = thread.spawn(self.precompile(sources));
@@ -152,7 +160,6 @@ impl ServiceHost {
         ChangeResult::Policy(version)
     }
 
-    /// The policy, if it was compiled ahead. Otherwise compiles it now.
     fn get_or_compile(&self, sources: &PolicySources) -> Result<PreparedPolicy, HostError> {
         let ahead = take_precompiled(&mut lock(&self.precompiled), sources);
         ahead.unwrap_or_else(|| prepare_policy(sources, &self.service, self.ids()))
@@ -167,11 +174,13 @@ impl ServiceHost {
     ) -> Result<ChangeResult, ReplaceError> {
         let version = policy.version();
         self.service.policies().replace(policy, sources.origin, now.utc, id_registry)?;
+        // Pairs with the `Acquire` load in `has_policy`.
         self.has_policy.store(true, Ordering::Release);
         Ok(ChangeResult::Policy(version))
     }
 
-    /// Decodes the bytes of [`Host::save_records`]. `None`: the log had brought no policy yet.
+    /// Decodes and compiles the output of [`Host::save_records`]. Returns `None` if the log had not
+    /// yet supplied a policy.
     fn decode_saved(&self, bytes: &[u8]) -> Result<Option<SavedPolicy>, HostError> {
         let Some(SavedState { sources, ids, changes }) = SavedState::decode(bytes)? else {
             return Ok(None);
@@ -186,7 +195,6 @@ impl ServiceHost {
     }
 }
 
-/// Compiles a policy, and the overrides of a service for it.
 fn prepare_policy(
     sources: &PolicySources,
     service: &Service,
@@ -196,9 +204,10 @@ fn prepare_policy(
     Ok(service.policies().prepare(policy, id_registry)?)
 }
 
-/// Takes what these files were compiled to. If that failed for lack of free [`IdRegistry`], it returns
-/// `None`, and the caller compiles again. Each node has compiled ahead at another moment, but all
-/// must judge the change by the state at its entry.
+/// Takes the cached result if it is for `sources`.
+///
+/// A failure to allocate ids is discarded, so that the caller compiles again. Nodes precompile at
+/// different times, but all must accept or refuse the change based on the state at its log entry.
 fn take_precompiled(
     compiled: &mut Option<PrecompiledPolicy>,
     sources: &PolicySources,
@@ -220,7 +229,7 @@ pub(crate) fn decode_logged_change(bytes: &[u8]) -> Result<LoggedChange, HostErr
     }
 }
 
-/// The names of all limits that have a number, as snapshots store them.
+/// Returns the name of each limit id, for a snapshot.
 pub(crate) fn limit_names(id_registry: &IdRegistry) -> Vec<LimitName> {
     let name_of = |(id, kind, names): (LimitId, Kind, &[Box<str>; 3])| {
         let [api, name, window] = names.each_ref().map(ToString::to_string);
@@ -243,7 +252,7 @@ impl Host for ServiceHost {
     }
 
     fn policy_version(&self) -> u64 {
-        // Until the log brings a policy, no request may be resolved.
+        // No request may be resolved until the log has supplied a policy.
         if self.has_policy() { self.service.loaded().policy.log_version() } else { 0 }
     }
 
@@ -294,7 +303,8 @@ impl Host for ServiceHost {
                 if let OperatorChange::Credits(orders) = &mut change {
                     orders.at = to_epoch_secs(now.calendar());
                 }
-                // The change is in the log, so there is no need to wait until it is saved.
+                // The change is already durable in the log, so there is no need to wait for it to
+                // be saved.
                 let (applied, _) =
                     self.service.records().apply_change(change).map_err(invalid_change)?;
                 Ok(applied)
@@ -356,8 +366,8 @@ impl Host for ServiceHost {
         let PeerRequest::History(query) = wire::decode_host_message(request)? else {
             return None;
         };
-        // This request shares a connection with votes, which takes only a few requests at a time.
-        // So it must end even if the store of denials hangs.
+        // This request shares a connection with Raft votes, and that connection allows only a few
+        // requests at a time. So the request must finish even if the history store hangs.
         let peer_response =
             tokio::time::timeout(HISTORY_TIMEOUT, self.service.denial_spans().query(*query));
         Some(Box::pin(async {

@@ -1,13 +1,14 @@
-//! Starts and stops a node, and connects its parts. Every part that needs a socket, a file or a
-//! thread gets it here.
+//! A Tollkeeper node: starts, connects and stops the other components, and gives them their
+//! sockets, files and threads.
 //!
-//! **Start:** open the data directory, load the policy, restore the last snapshot and the operator
-//! changes since, open the frontends, and then start the threads that save snapshots and changes. A
-//! node of a cluster restores its state from the log instead (`cluster.rs`).
+//! **Startup.** [`run`] opens the data directory, loads the policy, and restores the latest
+//! snapshot and the operator changes made since. It then opens the frontends, and starts the
+//! threads that save snapshots and changes. A cluster node restores its state from the Raft log
+//! instead (see `cluster.rs`).
 //!
-//! **Stop**, on SIGTERM or SIGINT: let the frontends finish what clients have asked, and meanwhile
-//! transfer leadership. Close the admin frontend last so that `/readyz` can report the drain, and
-//! save a last snapshot. A second signal ends the process at once.
+//! **Shutdown.** On SIGTERM or SIGINT, the frontends finish their in-flight requests while the node
+//! transfers leadership. The admin frontend closes last, so that `/readyz` can report the drain. A
+//! standalone node then writes a final snapshot. A second signal exits the process immediately.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 
@@ -97,26 +98,27 @@ use restore::RestoreOutcome;
 use setup::{Setup, warn_if_exposed};
 use signals::{ShutdownSignals, listen_for};
 
-/// How often the wall clock is slewed towards the system's.
 const SLEW_INTERVAL: Duration = Duration::from_secs(1);
 
-// The default must be the number that the protocol promises to clients.
+// The default must equal the number that the protocol promises to clients.
 const _: () =
     assert!(config::CONNECTIONS_MAX == tollkeeper_protocol::limits::CONNECTIONS_MAX as u64);
 
-/// Exit code of a cluster's node that cannot write its log.
+/// The exit code of a cluster node that cannot write its Raft log.
 pub const EXIT_LOG_FAILED: u8 = 3;
 
-/// Exit code of a cluster's node whose Raft has ended with an error.
+/// The exit code of a cluster node whose Raft instance has stopped with an error.
 pub const EXIT_RAFT_ENDED: u8 = 4;
 
-/// Exit code of a cluster's node that has started from an older copy of its data, or is a clone.
+/// The exit code of a cluster node that started from an older copy of its data, or is a clone of
+/// another node. Also used if a node fails to re-execute itself.
 pub const EXIT_REPLACE: u8 = 5;
 
-/// Random bytes from the operating system.
+/// Returns secure random bytes from the operating system.
 ///
 /// # Errors
-/// If it cannot provide them.
+///
+/// Fails if the operating system cannot provide them.
 pub fn random_bytes() -> Result<[u8; 16], StartError> {
     let random = ring::rand::generate(&ring::rand::SystemRandom::new());
     random.map(ring::rand::Random::expose).map_err(|_| StartError::System {
@@ -125,11 +127,13 @@ pub fn random_bytes() -> Result<[u8; 16], StartError> {
     })
 }
 
-/// Runs a node until a signal ends it. With a data directory it continues from a snapshot. Calls
-/// `ready` once all frontends are open.
+/// Runs a node until it receives SIGTERM or SIGINT. Calls `ready` once all frontends are open.
+///
+/// A node with a data directory resumes from its saved state.
 ///
 /// # Errors
-/// See [`StartError`].
+///
+/// Returns a [`StartError`] if the node cannot start.
 pub fn run(config: &Config, restore: RestoreFrom, ready: fn(&ReadyNode)) -> Result<(), StartError> {
     let secrets = [
         &config.settings.data,
@@ -163,7 +167,8 @@ fn run_standalone(
         cluster::ensure_standalone(data)?;
     }
 
-    // Both times go on from this reading. Otherwise wall time would skip the time of the restore.
+    // Cluster time and wall time both continue from this one reading. Otherwise wall time would
+    // miss the duration of the restore.
     let started = clock::SystemClock::read_consistent();
     let wall = UtcTime::from_nanos(started.wall);
     if wall.as_nanos() > clock::WALL_NANOS_MAX {
@@ -247,13 +252,14 @@ fn run_in_cluster(
     cluster::run(setup, cluster, ready)
 }
 
-/// `[::]` stands for all addresses of both families, also on a kernel without IPv6.
+/// Replaces `[::]` with `0.0.0.0` if the kernel has no IPv6, so that `[::]` always means all
+/// addresses.
 fn with_ipv4_fallback(config: Config) -> Config {
     let has_ipv6 = std::net::UdpSocket::bind("[::]:0").is_ok();
     if has_ipv6 { config } else { config.without_ipv6() }
 }
 
-/// Opens the ports, serves until a signal comes, and then drains.
+/// Opens the ports, serves until a shutdown signal arrives, and shuts down gracefully.
 async fn serve(
     setup: &Setup<'_>,
     service: Arc<Service>,
@@ -284,7 +290,7 @@ async fn serve(
     let OpenFrontends { listeners, binary, addresses } =
         open_frontends(setup, &service, &admin.port)?;
 
-    // Started before the frontends answer, so that the first change is already saved.
+    // Start these before the frontends serve, so that even the first operator change is saved.
     let threads = data_directory.map(|(data_directory, restore_outcome)| {
         PersistenceThreads::start(config, &service, data_directory, restore_outcome)
     });
@@ -308,7 +314,7 @@ async fn serve(
     let mut admin = admin.frontend;
     let drained = async {
         drain_and_leave(&mut frontends, deferred_writes, cluster.as_ref()).await;
-        // The admin frontend closes last. Until then `/readyz` reports that the node drains.
+        // The admin frontend closes last, so that `/readyz` can report the drain.
         admin.begin_drain();
         admin.drained().await;
         let data = config.settings.data.clone();
@@ -326,7 +332,8 @@ async fn serve(
     Ok(())
 }
 
-/// Waits until a node of a cluster has replayed its log and has a policy.
+/// Waits until a cluster node has replayed its log and has a policy. Returns `None` for a
+/// standalone node.
 async fn await_replay(
     cluster: Option<cluster::StartReceiver>,
     monitor: &admin::NodeMonitor,
@@ -336,12 +343,13 @@ async fn await_replay(
     let cluster = starting.await.map_err(stopped)??;
     monitor.is_replaying.store(false, Ordering::Release);
 
-    // A node that has just joined would tell clients that their APIs do not exist.
+    // Without a policy, a node that has just joined would tell clients that their APIs do not
+    // exist.
     cluster.wait_for_policy().await;
     Ok(Some(cluster))
 }
 
-/// Starts the regular work of a node. The caller aborts the tasks once the node has drained.
+/// Starts the node's periodic tasks. The caller aborts them once the node has drained.
 fn start_background_tasks(
     setup: &Setup<'_>,
     service: &Arc<Service>,
@@ -368,7 +376,6 @@ fn start_background_tasks(
     Ok(tasks)
 }
 
-/// The line with which a node tells people that it serves.
 fn ready_line(setup: &Setup<'_>, core: &Core, addresses: &str) -> String {
     format!(
         "tollkeeper {} ready · {addresses} · policy: {} · at most {} keys and {} · {}",
@@ -380,8 +387,8 @@ fn ready_line(setup: &Setup<'_>, core: &Core, addresses: &str) -> String {
     )
 }
 
-/// Waits for the frontends to drain while the node leaves its cluster. One after the other, the two
-/// could take too long.
+/// Drains the frontends and flushes deferred writes while the node leaves the cluster. Doing both
+/// in sequence could take too long.
 async fn drain_and_leave(
     frontends: &mut RunningFrontends,
     deferred_writes: Option<deferred_writes::DeferredWriteTasks>,
@@ -399,7 +406,6 @@ async fn drain_and_leave(
     }
 }
 
-/// Saves what is left, and ends the threads that write to the data directory.
 fn stop_persistence(
     threads: Option<PersistenceThreads>,
     history: Option<HistoryThread>,
@@ -413,16 +419,16 @@ fn stop_persistence(
     }
 }
 
-/// Ends the process at a second signal: the operator does not want to wait for open connections.
+/// Exits on a second signal, which means that the operator will not wait for open connections.
 fn exit_immediately() -> ! {
     std::process::exit(1)
 }
 
-/// Regular work: slews the wall clock, takes samples for the admin frontend, logs unserved callers,
-/// ends overrides and emergency answers, and gives free memory back.
+/// Runs housekeeping once per second: slews wall time, samples statistics, logs warnings, expires
+/// overrides and releases free memory.
 async fn run_maintenance(service: Arc<Service>, monitor: Arc<admin::NodeMonitor>) {
     let mut slews = ticks::aligned_interval(SLEW_INTERVAL);
-    // Samples must be a second apart, even if that takes them off the common ticks.
+    // Samples must be a second apart, even if that breaks the alignment with other tasks' ticks.
     slews.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         slews.tick().await;

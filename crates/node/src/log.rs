@@ -1,5 +1,5 @@
-//! Writes a log line for each reported denial, each change that somebody makes, new policies, wrong
-//! tokens, and callers that got no decision.
+//! Writes the service's events to the server log: denials, operator changes, policy reloads,
+//! invalid tokens, alarms, and callers that got no decision.
 
 use std::collections::HashMap;
 use std::fmt::Write;
@@ -17,22 +17,23 @@ use tollkeeper_service::{
     UnservedLine,
 };
 
-/// How often changes without a line of their own are counted, see `service/src/observe/audit.rs`.
+/// How often to log the number of suppressed audit entries. See `service/src/observe/audit.rs`.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often to look for limits that are full.
+/// How often to check for limits that are out of capacity.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The most changes and warnings of a new policy that are logged, each in a line.
+/// The maximum number of changes or warnings of each kind to log for one policy.
 const CHANGES_MAX: usize = 20;
 
-/// Characters of such a line. A longer one is cut.
+/// A longer description of a policy change is truncated.
 const CHANGE_CHARS_MAX: usize = 400;
 
-/// Inline limits have this name for their API and their limit, as in the metrics.
+/// The API and limit name of inline limits, as in the metrics.
 const INLINE: &str = "inline";
 
-/// Writes log lines until the task is aborted. Then [`log_changes`] writes the rest.
+/// Logs events until the task is aborted. Call `log_changes` afterwards to log the remaining
+/// changes.
 pub(super) async fn run(service: Arc<Service>) {
     let mut minutes = tokio::time::interval(SUMMARY_INTERVAL);
     let changes = async {
@@ -46,7 +47,7 @@ pub(super) async fn run(service: Arc<Service>) {
     tokio::join!(changes, log_policies(&service), log_denials(&service), log_full_limits(&service));
 }
 
-/// Writes a line when a limit runs out of capacity, and another each minute while that lasts.
+/// Logs an alarm when a limit runs out of capacity, and repeats it every minute while that lasts.
 async fn log_full_limits(service: &Service) {
     let mut seconds = ticks::aligned_interval(CHECK_INTERVAL);
     let mut logged_at = HashMap::new();
@@ -66,7 +67,7 @@ async fn log_full_limits(service: &Service) {
     }
 }
 
-/// Writes the lines of all changes that have none yet.
+/// Logs the queued audit entries, and the number suppressed for each author.
 pub(super) fn log_changes(service: &Service) {
     write_changes(service);
     for (Author { principal, address }, count) in service.audit().drain_suppressed() {
@@ -80,7 +81,6 @@ fn write_changes(service: &Service) {
     }
 }
 
-/// Writes a line for each emergency answer that has ended.
 pub(super) fn log_expired_outage_overrides(service: &Service) {
     for (api, answer) in service.outage_overrides().drain_expired() {
         let answer = answer.name();
@@ -92,13 +92,12 @@ pub(super) fn log_expired_outage_overrides(service: &Service) {
     }
 }
 
-/// Writes the line of a change.
 pub(super) fn log_change(audit_entry: AuditEntry) {
     let AuditEntry { author: Author { principal, address }, what, before, after } = audit_entry;
     logging::info!(who = &*principal, from = %address, what, before, after, "changed");
 }
 
-/// Writes the lines that are due about callers that got no decision. Call it once a second.
+/// Logs the connections and calls that got no decision. Call this once per second.
 pub(super) fn log_unserved(service: &Service) {
     for protocol in Protocol::ALL {
         for line in service.connections(protocol).unserved.tick(protocol) {
@@ -111,8 +110,8 @@ pub(super) fn log_unserved(service: &Service) {
     }
 }
 
-/// Writes the lines that are due about APIs whose limits deny nothing, and about local answers.
-/// Call it once a second.
+/// Logs warnings about APIs whose limits deny nothing, and about local fallback. Call this once per
+/// second.
 pub(super) fn log_check_warnings(service: &Service) {
     log_forward_auth_warnings(service);
     for warning in service.monitor().check_api_alarms() {
@@ -123,15 +122,17 @@ pub(super) fn log_check_warnings(service: &Service) {
     }
 }
 
-/// Says once for each policy where the settings of forward-auth do not fit it.
+/// Warns, once per policy, about forward-auth settings that do not match the policy.
 pub(super) fn log_forward_auth_warnings(service: &Service) {
     for warning in service.sampler().new_forward_auth_warnings() {
         logging::warn!("{warning}");
     }
 }
 
+/// Logs the warnings and changes of each newly activated policy.
 async fn log_policies(service: &Arc<Service>) {
-    // In a cluster the log brings the first policy, so there is none to compare it with.
+    // A cluster node gets its first policy from the log, so there is nothing to compare that policy
+    // with.
     let mut policy = (!service.is_in_cluster()).then(|| Arc::clone(&service.loaded().policy));
     if let Some(policy) = &policy {
         log_warnings(policy);
@@ -144,7 +145,7 @@ async fn log_policies(service: &Arc<Service>) {
         let new = Arc::clone(&service.loaded().policy);
         let old = policy.replace(Arc::clone(&new)).unwrap_or_else(|| Arc::clone(&new));
         let service = Arc::clone(service);
-        // To compare large policies takes long, and this thread also answers metrics.
+        // Comparing large policies is slow, and this thread also serves metrics.
         let work = move || log_policy(&service, &old, &new);
         let _ = tokio::task::spawn_blocking(work).await;
     }
@@ -168,7 +169,6 @@ async fn log_denials(service: &Service) {
     }
 }
 
-/// Logs what a policy probably does not mean as it is written.
 fn log_warnings(policy: &Policy) {
     for warning in policy.warnings().iter().take(CHANGES_MAX) {
         let help = warning.help.as_deref().unwrap_or_default();
@@ -176,7 +176,7 @@ fn log_warnings(policy: &Policy) {
     }
 }
 
-/// Logs what a new policy changes, and which overrides do not fit it.
+/// Logs what a new policy changes, and which overrides are incompatible with it.
 fn log_policy(service: &Service, old: &Policy, new: &Policy) {
     log_warnings(new);
     log_forward_auth_warnings(service);
@@ -206,7 +206,8 @@ fn log_policy(service: &Service, old: &Policy, new: &Policy) {
     }
 }
 
-/// Writes one line for all denials with the same cause since its last line.
+/// Logs one line for all denials with this cause since its previous line. `logged` holds each
+/// cause's total at that line.
 fn log_denial(service: &Service, denial: &Denial, logged: &mut HashMap<Cause, u64>) {
     let Denial { cause, by } = denial;
     let all = service.cells().sum(|worker| match cause {
@@ -234,7 +235,6 @@ fn log_denial(service: &Service, denial: &Denial, logged: &mut HashMap<Cause, u6
     let mut text = String::new();
     for (name, value) in attributes {
         let gap = if text.is_empty() { "" } else { " " };
-        // Writing to a `String` cannot fail.
         let _ = write!(text, "{gap}{name}={}", printable_quoted(value));
     }
     let attributes = text;
@@ -260,8 +260,8 @@ fn log_denial(service: &Service, denial: &Denial, logged: &mut HashMap<Cause, u6
         Cause::Rule(_) => {
             logging::info!(api, rule = name, policy, denials, attributes, "denied");
         }
-        // A warning, because it does not end until somebody changes the gateway, a client or the
-        // policy.
+        // This is a warning because it persists until the gateway, a client or the policy is
+        // changed.
         Cause::Attribute(_) => {
             logging::warn!(
                 api,

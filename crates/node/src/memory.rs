@@ -1,5 +1,8 @@
-//! Chooses the node's budget of memory, and keeps the service told of what concerns it: how much
-//! the process really has, and what the other members of a cluster can take.
+//! Chooses the node's memory budget at startup, and monitors memory afterwards.
+//!
+//! The budget is `--max-memory`, or else a safe fraction of the tightest limit that `memory_limit`
+//! finds. The service enforces the budget. This module tells the service how much memory the
+//! process really uses, and how much the other cluster members have.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -20,30 +23,29 @@ use crate::config::{Config, KEYS_MAX};
 use super::memory_limit::{self, MemoryLimit};
 use super::{StartError, allocator};
 
-/// The file in the data directory with a line for each other member: its id, and the bytes that it
-/// has for the state. So a member's budget also applies if it is down when this node starts.
+/// The file that remembers the other members' budgets, so that a budget applies even if its member
+/// is down when this node starts. Each line has a member's id and its bytes for the state.
 const BUDGETS_FILE: &str = "budgets";
 
-/// How often the node looks at its memory, and how often once the state has half of its capacity.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Used once the state fills half of its capacity.
 const PRESSURE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// By default, a node has at most one thread of a frontend for so much of its budget.
+/// By default, a node runs at most one frontend thread per this many bytes of budget.
 const BYTES_PER_THREAD: u64 = 8_000_000;
 
-/// The budget without a limit. Sums of its parts cannot overflow.
+/// Effectively unlimited, but small enough that sums do not overflow.
 const BUDGET_BYTES_MAX: u64 = u64::MAX / 4;
 
-/// No counter takes this many times as much in memory as in a snapshot.
+/// An upper bound on the ratio of a snapshot's size in memory to its size on disk.
 const LOAD_FACTOR_MAX: u64 = 8;
 
-/// Little memory does not lower the default number of workers below this.
+/// A shortage of memory never lowers the default number of workers below this.
 const WORKERS_MIN: usize = 2;
 
-/// While an alarm lasts, it is logged once in so many seconds.
+/// How often a persistent alarm is logged.
 const ALARM_SECONDS: u32 = 60;
 
-/// `--max-memory` is less than any node with these settings needs.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "`max-memory` must be at least {}MB for this node's ports and --workers, but is {bytes} bytes",
@@ -54,22 +56,22 @@ struct BudgetTooLow {
     bytes_min: u64,
 }
 
-/// The budget of this node.
 #[derive(Debug)]
 pub(super) struct NodeBudget {
     pub(super) plan: MemoryPlan,
-    /// Where it comes from, for people.
+    /// Where the budget comes from, for messages.
     source: String,
     warning: Option<String>,
-    /// The lowest limit of the system.
+    /// The lowest limit on the process, if any was found.
     ceiling: Option<MemoryLimit>,
 }
 
 impl NodeBudget {
-    /// Chooses the budget, and logs it. Call it before any thread starts.
+    /// Chooses the budget and logs any warning about it. Call this before spawning any thread.
     ///
     /// # Errors
-    /// `--max-memory` is too low for any node with these settings.
+    ///
+    /// Fails if `--max-memory` is below the minimum for these settings.
     pub(super) fn choose(config: &Config) -> Result<Self, StartError> {
         let threads = threads(config, config.capacity.workers.get());
         let limits = memory_limit::limits(threads);
@@ -86,6 +88,8 @@ impl NodeBudget {
         Ok(budget)
     }
 
+    /// Chooses a budget. `setting` is `--max-memory`, which is ignored with a warning unless it is
+    /// below every limit.
     fn from_limits(
         setting: Option<u64>,
         limits: &[MemoryLimit],
@@ -135,12 +139,11 @@ impl NodeBudget {
         Ok(Self { plan, source, warning, ceiling: ceiling.cloned() })
     }
 
-    /// The budget and where it comes from, for people.
     pub(super) fn describe(&self) -> String {
         format!("{} of memory, by {}", format_megabytes(self.plan.total), self.source)
     }
 
-    /// Puts the budget in force, before any port opens.
+    /// Applies the budget to the service. Call this before opening any port.
     pub(super) fn enforce(&self, config: &Config, service: &Service) {
         service.set_budget(self.plan, self.source.clone(), config.settings.tls.is_some());
         if let Some(path) = budgets_file(config) {
@@ -148,11 +151,12 @@ impl NodeBudget {
         }
     }
 
-    /// Checks that the last snapshot can be loaded at all. One that only exceeds the budget is
-    /// loaded, because no counter may be lost.
+    /// Checks that the latest snapshot can be loaded at all. A snapshot that merely exceeds the
+    /// budget is accepted, because no counter may be lost.
     ///
     /// # Errors
-    /// The system would end the node.
+    ///
+    /// Fails if the snapshot's counters alone would exceed the process's memory limit.
     pub(super) fn ensure_snapshot_fits(
         &self,
         data_directory: &DataDirectory,
@@ -160,7 +164,7 @@ impl NodeBudget {
         let Some(limit) = &self.ceiling else { return Ok(()) };
         let Some(number) = data_directory.latest_number() else { return Ok(()) };
 
-        // A small file surely fits. So only a large one is read here, and again when it is loaded.
+        // A small file is certain to fit, so only a large file is read an extra time here.
         let bytes =
             std::fs::metadata(data_directory.snapshot_path(number)).map_or(0, |file| file.len());
         let verified = (bytes > limit.bytes / LOAD_FACTOR_MAX)
@@ -180,13 +184,14 @@ impl NodeBudget {
     }
 }
 
-/// The threads of all frontends. The admin port has only one.
+/// Returns the number of frontend threads: one for the admin port, and `workers` for each other
+/// port.
 fn threads(config: &Config, workers: usize) -> u64 {
     ((config.ports().count() - 1) * workers + 1) as u64
 }
 
-/// The settings, with fewer workers than the default if their threads would take much of the
-/// memory. Call it before any thread starts.
+/// Lowers the default number of workers to fit the available memory. An explicit `--workers` is
+/// kept. Call this before spawning any thread.
 pub(super) fn cap_workers_to_memory(config: &Config) -> Config {
     let fits = |workers| !config.capacity.has_default_workers || has_memory_for(config, workers);
 
@@ -201,19 +206,19 @@ fn has_memory_for(config: &Config, workers: usize) -> bool {
     threads * BYTES_PER_THREAD <= config.capacity.memory_max.or(safe_bytes).unwrap_or(u64::MAX)
 }
 
-/// The most workers that fit, up to `most`. It does not go below [`WORKERS_MIN`].
 fn max_workers(max_workers: NonZeroUsize, fits: impl Fn(usize) -> bool) -> NonZeroUsize {
     let workers =
         (1..=max_workers.get()).rev().find(|workers| *workers <= WORKERS_MIN || fits(*workers));
     workers.and_then(NonZeroUsize::new).unwrap_or(max_workers)
 }
 
-/// Where a cluster's node keeps the budgets of the others.
+/// Returns `None` for a standalone node.
 pub(super) fn budgets_file(config: &Config) -> Option<PathBuf> {
     config.cluster.as_ref().and(config.settings.data.as_ref()).map(|data| data.join(BUDGETS_FILE))
 }
 
-/// Without the file, the node learns the budgets from the members that answer.
+/// Returns an empty map if the file is unreadable. The node then learns the budgets from the
+/// members that respond.
 fn read_budgets(path: &Path) -> BTreeMap<u64, u64> {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let pairs = text.lines().filter_map(|line| line.split_once(' '));
@@ -230,7 +235,7 @@ fn write_budgets(path: &Path, members: &BTreeMap<u64, u64>) -> io::Result<()> {
     std::fs::rename(unfinished, path)
 }
 
-/// Runs until the task is aborted. `budgets` is from [`budgets_file`].
+/// Monitors memory until the task is aborted. `budgets` is the result of `budgets_file`.
 pub(super) async fn run(service: Arc<Service>, budgets: Option<PathBuf>) {
     tokio::join!(
         watch_process(&service),
@@ -241,6 +246,7 @@ pub(super) async fn run(service: Arc<Service>, budgets: Option<PathBuf>) {
     );
 }
 
+/// Reports the process's actual memory use to the service, more often under memory pressure.
 async fn watch_process(service: &Service) {
     let mut seconds = ticks::aligned_interval(CHECK_INTERVAL);
     loop {
@@ -251,7 +257,7 @@ async fn watch_process(service: &Service) {
         };
         let mut is_tight = sample();
         if service.memory().has_untracked() {
-            // The allocator may keep memory that was freed. That must not make the node refuse
+            // The allocator may be holding on to freed memory, which must not make the node refuse
             // keys.
             allocator::release_free_memory();
             is_tight = sample();
@@ -279,7 +285,8 @@ async fn log_alarms(alarms: impl Fn() -> Vec<String>) {
     }
 }
 
-/// Says once for each policy that the budget is too small for its reserves.
+/// Logs once per policy if the budget is too small for the counters that are reserved for each
+/// limit.
 async fn log_insufficient_reserves(service: &Service) {
     let mut seconds = ticks::aligned_interval(CHECK_INTERVAL);
     let mut logged_for = None;
@@ -292,7 +299,7 @@ async fn log_insufficient_reserves(service: &Service) {
         let Some(text) = service.capacity().reserve_shortfall_warning() else { continue };
 
         logged_for = version;
-        // Few budgets have room for as many counters as the default allows.
+        // Few budgets fit the default `--max-keys`, so that case is not worth a warning.
         if service.state().table().usage().keys_max == KEYS_MAX {
             logging::info!("{text}");
         } else {
@@ -301,6 +308,7 @@ async fn log_insufficient_reserves(service: &Service) {
     }
 }
 
+/// Polls the budgets of the cluster's members, and saves them for the next start.
 async fn watch_members(service: &Service, path: Option<PathBuf>) {
     let Some(path) = path else { return };
     let mut saved = read_budgets(&path);

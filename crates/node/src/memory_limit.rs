@@ -1,4 +1,8 @@
-//! How much memory the system allows this process, and which part of it is safe to use.
+//! Finds the memory limits that apply to this process.
+//!
+//! A node that outgrows its limit can be OOM-killed or fail to allocate, so it has to size its
+//! memory budget at startup. A limit can come from a cgroup, an rlimit or the machine's physical
+//! memory. Each counts different things, so each needs a different amount of headroom.
 
 use std::path::{Path, PathBuf};
 
@@ -6,33 +10,36 @@ use rustix::process::{Resource, getrlimit};
 
 use super::allocator;
 
-/// The stack of a thread. It is hardly touched, but resource limits count all of it.
+/// Rust's default stack size for a spawned thread.
 const STACK_BYTES: u64 = 2 << 20;
 
-/// The threads of a node besides those of its frontends, the ones that run for a moment included.
+/// How many threads a node runs besides the frontend threads, including short-lived ones.
 const OTHER_THREADS: u64 = 12;
 
-/// One limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct MemoryLimit {
-    /// What sets it, for people.
+    /// How log messages refer to this limit.
     pub(super) name: String,
     pub(super) bytes: u64,
-    /// The budget that leaves headroom for what the limit counts besides.
+    /// The largest memory budget that leaves enough headroom under this limit.
     pub(super) safe_bytes: u64,
-    /// Whether the node ends at it. The machine's memory is only shared with others.
+    /// True for a cgroup limit or an rlimit, which the kernel enforces on this process. False for
+    /// physical memory, which is only a guide because other processes share it.
     pub(super) is_hard: bool,
 }
 
 impl MemoryLimit {
-    /// A limit of this process. Of what `aside` leaves of it, `percent` are safe to use.
+    /// Creates a hard limit whose safe budget is `percent` of what is left after subtracting
+    /// `aside`.
     fn hard(name: &str, bytes: u64, aside: u64, percent: u64) -> Self {
         let safe_bytes = bytes.saturating_sub(aside) / 100 * percent;
         Self { name: name.to_owned(), bytes, safe_bytes, is_hard: true }
     }
 }
 
-/// All limits of a process with so many threads of frontends. Also fits the allocator to them.
+/// Returns every limit that can be found, for a node with this many frontend threads.
+///
+/// Also tunes the allocator if an rlimit is set.
 pub(super) fn limits(threads: u64) -> Vec<MemoryLimit> {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
     let data = getrlimit(Resource::Data).current;
@@ -42,13 +49,14 @@ pub(super) fn limits(threads: u64) -> Vec<MemoryLimit> {
     let stacks = (threads + OTHER_THREADS) * STACK_BYTES;
     let mapped = process_status_bytes(&["VmSize"]).unwrap_or_default();
 
-    // A cgroup also counts the buffers of sockets, and files that are not yet written.
+    // A cgroup is also charged for socket buffers and dirty file pages.
     let mut all: Vec<MemoryLimit> = cgroup_limits(&read)
         .into_iter()
         .map(|(file, bytes)| MemoryLimit::hard(&format!("the cgroup's {file}"), bytes, 0, 75))
         .collect();
 
-    // These count what is mapped and not yet used, and the second one also mapped snapshots.
+    // Rlimits count memory that is mapped, even if it is never touched, such as whole stacks. The
+    // address space limit also counts memory-mapped snapshots.
     all.extend(
         data.map(|bytes| MemoryLimit::hard("the limit of data (ulimit -d)", bytes, stacks, 80)),
     );
@@ -63,7 +71,7 @@ pub(super) fn limits(threads: u64) -> Vec<MemoryLimit> {
     all
 }
 
-/// The memory of this process that is no file.
+/// Returns this process's anonymous memory, resident or swapped out. `None` without `/proc`.
 pub(super) fn anonymous_resident_bytes() -> Option<u64> {
     process_status_bytes(&["RssAnon", "VmSwap"])
 }
@@ -73,13 +81,14 @@ fn process_status_bytes(fields: &[&str]) -> Option<u64> {
     Some(fields.iter().filter_map(|name| field_bytes(&status, name)).sum())
 }
 
-/// Parses a line such as `MemTotal: 1000 kB`.
+/// Parses a line such as `MemTotal: 16384 kB` and returns the value in bytes.
 fn field_bytes(text: &str, name: &str) -> Option<u64> {
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
     value.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// The limits of this process's cgroups and of their parents, in both versions, with their names.
+/// Returns the name and value of each memory limit on this process's cgroup (v1 or v2) and on its
+/// ancestors, whose limits apply too.
 fn cgroup_limits(read: &dyn Fn(&Path) -> Option<String>) -> Vec<(&'static str, u64)> {
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
     let mounts = read(Path::new("/proc/self/mountinfo")).unwrap_or_default();
@@ -88,11 +97,12 @@ fn cgroup_limits(read: &dyn Fn(&Path) -> Option<String>) -> Vec<(&'static str, u
     for (top, directory) in mounts.lines().filter_map(|mount| find_cgroup(mount, &groups)) {
         for directory in directory.ancestors().take_while(|ancestor| ancestor.starts_with(&top)) {
             for file in ["memory.max", "memory.high", "memory.limit_in_bytes"] {
+                // "max" means unlimited. It fails to parse and is skipped.
                 let bytes = read(&directory.join(file)).and_then(|text| text.trim().parse().ok());
                 limits.extend(bytes.map(|bytes: u64| (file, bytes)));
             }
         }
-        // The first version also tells of parents that a container does not see.
+        // cgroup v1 also reports the limits of ancestors that are not visible in the mount.
         let name = "hierarchical_memory_limit";
         let stat = read(&directory.join("memory.stat")).unwrap_or_default();
         let bytes = stat.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
@@ -101,8 +111,11 @@ fn cgroup_limits(read: &dyn Fn(&Path) -> Option<String>) -> Vec<(&'static str, u
     limits
 }
 
-/// If this line of `mountinfo` is of cgroups with memory: where they are mounted, and the directory
-/// of this process's group. See proc_pid_mountinfo(5) and cgroups(7).
+/// Returns the mount point and the directory of this process's cgroup under it, or `None` if the
+/// mount is not a cgroup hierarchy that can limit memory.
+///
+/// `mount` is one line of `/proc/self/mountinfo`. `groups` is all of `/proc/self/cgroup`. See
+/// proc_pid_mountinfo(5) and cgroups(7).
 fn find_cgroup(mount: &str, groups: &str) -> Option<(PathBuf, PathBuf)> {
     let (location, system) = mount.split_once(" - ")?;
     let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
@@ -122,7 +135,8 @@ fn find_cgroup(mount: &str, groups: &str) -> Option<(PathBuf, PathBuf)> {
     let mut fields = location.split(' ').skip(3);
     let root = fields.next()?;
     let top = PathBuf::from(fields.next()?);
-    // A container may see its own group as the top, under another name.
+    // A container may see its own cgroup as the root, under a different path. If the prefix does
+    // not match, use the mount point itself.
     let directory = top.join(Path::new(group).strip_prefix(root).unwrap_or("".as_ref()));
     Some((top, directory))
 }

@@ -1,6 +1,8 @@
-//! Raises the limit of open files, and divides it. A node that cannot open the next file of its log
-//! must end. So clients only get the file descriptors that the log, snapshots, peers and probes
-//! leave.
+//! Raises the limit on open files, and divides the file descriptors among the ports.
+//!
+//! A node that cannot open its next log segment must exit, so a flood of connections must not
+//! exhaust the descriptors. Those for the log, snapshots, peers and the admin port are set aside
+//! first. Each client port then gets a reserved number, and the client ports share the rest.
 
 use std::sync::Arc;
 
@@ -12,63 +14,62 @@ use tollkeeper_platform::logging;
 
 use crate::config::{Config, LOG_BYTES_MAX};
 
-/// A higher limit than this changes nothing: all ports together take far fewer connections.
+/// A higher limit makes no difference, because all ports together accept far fewer connections.
 const LIMIT_MAX: usize = 1 << 24;
 
-/// For standard streams, listeners, the node's own threads, snapshots, policies and certificates.
+/// Descriptors for standard streams, listeners, background threads, snapshots, policies and
+/// certificates.
 const NODE_FILES: usize = 64;
 
-/// For the event loop of each thread of a port.
+/// Descriptors for each frontend thread's event loop.
 const THREAD_FILES: usize = 4;
 
-/// For ten connections with each of eight peers, and for the handshakes at the port for peers.
+/// Descriptors for ten connections to each of eight peers, and for handshakes on the peer port.
 const PEER_FILES: usize = 128;
 
-/// The most connections of the admin port.
+/// The maximum number of connections to the admin port.
 const ADMIN_MAX: usize = 256;
 
-/// The most sockets of one thread that are neither let in nor turned away yet.
+/// The maximum number of pending sockets per thread. A socket is pending until it is admitted or
+/// rejected.
 const PENDING_MAX: usize = 512;
 
 /// Each port gets this many connections, however low the limit is.
 const CONNECTIONS_MIN: usize = 4;
 
-/// The descriptors of all ports.
 pub(super) struct OpenFiles {
     ports: Vec<(&'static str, FileDescriptors)>,
-    /// The most connections to each port for clients: the setting, or fewer.
+    /// The maximum number of connections on one client port: `--max-connections`, or fewer if
+    /// descriptors are scarce.
     pub(super) connections_max: u64,
 }
 
-/// What the node needs.
 #[derive(Clone, Copy, Debug)]
 struct FdRequirements {
-    /// Ports for clients, without the admin port.
+    /// The number of ports, excluding the admin port.
     ports: usize,
-    /// Threads of each.
+    /// Threads per port.
     threads: usize,
-    /// Descriptors for files and peers.
+    /// Descriptors for everything except the ports.
     files: usize,
 }
 
-/// How the limit is divided.
 #[derive(Clone, Copy, Debug)]
 struct FdAllocation {
-    /// Connections of the admin port.
+    /// Connections to the admin port.
     admin: usize,
-    /// Its sockets that are neither let in nor turned away yet.
     admin_pending: usize,
-    /// Such sockets at each port for clients.
+    /// Pending sockets per client port.
     pending: usize,
-    /// Connections that each port for clients has for itself.
+    /// Connections guaranteed to each client port.
     reserved: usize,
-    /// Connections that any port for clients may take.
+    /// Further connections, which any client port may use.
     shared: usize,
 }
 
 impl OpenFiles {
-    /// Raises the soft limit to the hard one, and divides it. Warns if it is too low for the
-    /// settings.
+    /// Raises the limit on open files and divides it. Warns if the limit is too low for
+    /// `--max-connections`.
     pub(super) fn raise(config: &Config) -> Self {
         let limit = raise_limit();
         let fd_requirements = FdRequirements::from_config(config);
@@ -95,17 +96,16 @@ impl OpenFiles {
         Self { ports: ports.collect(), connections_max }
     }
 
-    /// The descriptors of a port.
     pub(super) fn for_port(&self, name: &str) -> FileDescriptors {
         let found = self.ports.iter().find(|(port, _)| *port == name);
         found.map(|(_, descriptors)| descriptors.clone()).unwrap_or_default()
     }
 }
 
-/// Returns the limit that applies afterwards.
+/// Raises the soft limit as far as allowed, and returns the resulting limit.
 fn raise_limit() -> usize {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    // The hard limit of macOS is usually none, but its kernel has a maximum of its own.
+    // On macOS the hard limit is usually unlimited, but the kernel has its own maximum.
     let current = maximum
         .into_iter()
         .chain(tollkeeper_platform::macos::sysctl_u64("kern.maxfilesperproc"))
@@ -119,8 +119,9 @@ fn raise_limit() -> usize {
 impl FdRequirements {
     fn from_config(config: &Config) -> Self {
         let of_cluster = config.cluster.as_ref().map_or(0, |cluster| {
-            // Each segment of the log is open. A small log has small segments, and as many as one
-            // of the default size. Twice as many, because the log can exceed its budget.
+            // Every log segment stays open. A small log has smaller segments, so it needs as many
+            // as a log of the default size. Allow twice as many, because the log can exceed its
+            // budget.
             let bytes = cluster.log_bytes_max.unwrap_or(0).max(LOG_BYTES_MAX);
             PEER_FILES + (bytes / SEGMENT_BYTES * 2).min(LIMIT_MAX as u64) as usize
         });
@@ -134,8 +135,9 @@ impl FdRequirements {
     fn allocate(self, limit: usize) -> FdAllocation {
         let Self { ports, threads, files } = self;
         let left = limit.saturating_sub(ports * threads * THREAD_FILES);
-        // The node's own files come first. With a high limit they get a sixteenth of it, because a
-        // log that is never purged needs ever more. With a tiny one, a quarter stays for clients.
+        // The node's own files come first. Under a high limit they get a sixteenth, because a log
+        // that is never purged keeps growing. Under a very low limit, a quarter remains for
+        // clients.
         let left = left - files.max(left / 16).min(left * 3 / 4);
 
         let admin = (left / 8).clamp(CONNECTIONS_MIN, ADMIN_MAX);

@@ -1,4 +1,5 @@
-//! Starts and stops the two threads that save a single node's state to its data directory.
+//! Starts and stops the two threads that write a standalone node's state to disk: one for snapshots
+//! and one for operator changes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +14,6 @@ use crate::history::crash_marker;
 use crate::restore::RestoreOutcome;
 use crate::snapshotter::Snapshotter;
 
-/// The threads that write snapshots and operator changes.
 pub(super) struct PersistenceThreads {
     snapshotter: Snapshotter,
     change_writer: ChangeWriter,
@@ -51,13 +51,15 @@ impl PersistenceThreads {
         )
         .map_err(failed("thread for snapshots"))?;
         if service.change_queue().is_disk_full() {
-            // Its failure shows in the metrics, also while no request arrives.
+            // Attempt a snapshot, so that the full disk shows in the metrics even if no request
+            // arrives.
             drop(service.snapshots().request());
         }
         Ok(Self { snapshotter, change_writer })
     }
 
-    /// Saves what is left, and ends the threads.
+    /// Writes the final snapshot and stops both threads. The shutdown is recorded as clean only if
+    /// the state was saved.
     pub(super) fn stop(self, data: Option<&Path>) {
         let is_saved = self.snapshotter.stop();
         self.change_writer.stop();

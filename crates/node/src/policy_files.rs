@@ -1,4 +1,4 @@
-//! Reads a policy from its files, and compiles it.
+//! Reads a policy from a file or a directory of files, and compiles it.
 
 use std::io;
 use std::path::Path;
@@ -9,14 +9,15 @@ use tollkeeper_policy::{self as policy, Policy, Source};
 
 use crate::StartError;
 
-/// The maximum size of a policy, in all its files together.
+/// The maximum combined size of a policy's files.
 const POLICY_BYTES_MAX: u64 = policy::maxima::POLICY_BYTES_MAX as u64;
 
-/// Reads and compiles a policy: one file, or all `*.toml` of a directory in the order of their
-/// names, or the built-in example. Returns it with its origin, for people.
+/// Compiles the policy file or directory at `path`, or the built-in policy if `path` is `None`.
+/// Also returns a human-readable origin.
 ///
 /// # Errors
-/// If a file cannot be read, or the policy is not valid.
+///
+/// Fails if a file cannot be read or the policy is invalid.
 pub fn load_policy(path: Option<&Path>, seed: &Seed) -> Result<(Policy, String), StartError> {
     let Some(path) = path else {
         let policy = Policy::compile(&[policy::BUILT_IN], seed);
@@ -34,12 +35,12 @@ pub fn load_policy(path: Option<&Path>, seed: &Seed) -> Result<(Policy, String),
     }
 }
 
-/// The origin of the built-in policy.
 pub(crate) fn built_in_origin() -> String {
     format!("built-in example \"{}\"", policy::BUILT_IN.name)
 }
 
-/// Reads the files of a policy. Returns their names and texts.
+/// Returns the name and text of the file at `path`, or of each `*.toml` file in that directory,
+/// sorted by name.
 pub fn read_policy(path: &Path) -> io::Result<Vec<(String, String)>> {
     let mut paths = vec![path.to_owned()];
     if path.is_dir() {
@@ -67,7 +68,7 @@ pub fn read_policy(path: &Path) -> io::Result<Vec<(String, String)>> {
     Ok(files)
 }
 
-/// Reads a file, unless it is larger than a policy may be.
+/// Reads a text file, unless it exceeds the maximum size of a policy.
 pub fn read_text(path: &Path) -> io::Result<String> {
     let bytes = std::fs::metadata(path)?.len();
     if bytes > POLICY_BYTES_MAX {

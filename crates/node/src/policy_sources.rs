@@ -1,4 +1,5 @@
-//! The files of a policy as texts, and their bytes in the log and in snapshots.
+//! A policy's source text, as stored in log entries and snapshots. Each node compiles the text for
+//! itself.
 
 use bytes::{Buf, BufMut, Bytes};
 use tollkeeper_cluster::change::{PolicyChange, PolicyStep};
@@ -7,16 +8,16 @@ use tollkeeper_engine::key::Seed;
 use tollkeeper_policy::{LoadErrors, Policy, Source};
 use tollkeeper_service::LoadedPolicy;
 
-/// The files of a policy.
+/// The source files of a policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicySources {
-    /// Where the policy comes from, for people.
+    /// Where the policy came from, for messages.
     pub origin: String,
-    /// Names and texts of the files.
+    /// The name and text of each file.
     pub texts: Vec<(String, String)>,
 }
 
-/// A policy does not fit into one entry of the log.
+/// A policy does not fit in one log entry.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("a cluster's policy may have at most {CHANGE_BYTES_MAX} bytes, but has {bytes}")]
 pub struct PolicyTooLong {
@@ -24,30 +25,27 @@ pub struct PolicyTooLong {
 }
 
 impl PolicySources {
-    /// The files of a policy that is in force.
     pub(crate) fn from_loaded(loaded: &LoadedPolicy) -> Self {
         Self { origin: loaded.origin.clone(), texts: loaded.policy.sources().to_vec() }
     }
 
-    /// The version that the policy has if it compiles.
+    /// Returns the version that the policy will have, without compiling it.
     pub(crate) fn version(&self) -> u64 {
         Policy::version_of(self.texts.iter().map(|(_, text)| text.as_str()))
     }
 
-    /// Compiles the policy.
-    ///
-    /// # Errors
-    /// What is wrong with it, for people.
     pub(crate) fn compile(&self, seed: &Seed) -> Result<Policy, LoadErrors> {
         let texts: Vec<Source<'_>> =
             self.texts.iter().map(|(name, text)| Source { name, text }).collect();
         Policy::compile(&texts, seed)
     }
 
-    /// Encodes a change with this policy, which needs `language`.
+    /// Encodes the policy as a change for the Raft log. `language` is the version of the policy
+    /// language that the policy needs.
     ///
     /// # Errors
-    /// If the policy is too large for a log entry.
+    ///
+    /// Fails if the change does not fit in one log entry.
     pub fn to_change(&self, step: PolicyStep, language: u8) -> Result<Bytes, PolicyTooLong> {
         let mut files = Vec::new();
         self.encode(&mut files);
@@ -58,7 +56,8 @@ impl PolicySources {
         Ok(change)
     }
 
-    /// Refuses a policy that fits no log entry, whatever its language. This does not compile it.
+    /// Checks that the policy fits in a log entry, without compiling it. The language does not
+    /// affect the result.
     pub(crate) fn check_length(&self) -> Result<(), PolicyTooLong> {
         self.to_change(PolicyStep::Activate, 1).map(drop)
     }
@@ -72,6 +71,8 @@ impl PolicySources {
         }
     }
 
+    /// Decodes the sources and advances `bytes` past them. Returns `None` if the input is
+    /// malformed.
     pub(crate) fn decode(bytes: &mut &[u8]) -> Option<Self> {
         let origin = read_text(bytes)?;
         let count = bytes.try_get_u32_le().ok()?;
@@ -83,6 +84,7 @@ impl PolicySources {
     }
 }
 
+/// Appends the length of `text` as a little-endian `u32`, then its bytes.
 pub(crate) fn put_text(out: &mut Vec<u8>, text: &str) {
     out.put_u32_le(text.len() as u32);
     out.put_slice(text.as_bytes());

@@ -1,5 +1,5 @@
-//! Who may use which port: the addresses, the certificates, and the principals from the token file
-//! and the password file. Operators add all other principals while the node runs.
+//! Derives each port's access rules from the settings: its address, the certificates, and the
+//! principals from the token and password files. Operators add all other principals at run time.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,15 +11,16 @@ use tollkeeper_policy::{Permissions, Principal, Principals, parse_token};
 use super::setup::Setup;
 use super::{StartError, text_file};
 
-/// The default rights at the ports that have nothing for administrators.
+/// What an unauthenticated client may do on a trusted port, other than the admin and Redis ports.
 const DEFAULT_PERMISSIONS: Permissions =
     Permissions::ALL.difference(Permissions::ADMIN).difference(Permissions::CREDITS);
 
 impl Setup<'_> {
-    /// Who may use a port, and what for.
+    /// Returns who may use `port`, and with which permissions.
     ///
     /// # Errors
-    /// A file with a token or a password cannot be used.
+    ///
+    /// Fails if the token file or the password file is unusable.
     pub(super) fn port_access(&self, port: &str) -> Result<Arc<PortAccess>, StartError> {
         let config = self.config;
         let is_open = config.is_trusted(port);
@@ -34,10 +35,12 @@ impl Setup<'_> {
 
         let is_admin_exposed = is_open && !config.settings.admin.ip().is_loopback();
         let permissions = match (port, &config.settings.resp_password_file) {
-            // Read-only: there is an admin token, or anybody in the network can connect.
+            // Unauthenticated clients are read-only if there is an admin token, or if anyone on the
+            // network can connect.
             ("admin", _) if local_principals.have_tokens() || is_admin_exposed => Permissions::PEEK,
             ("admin", _) => Permissions::ALL,
-            // Here `admin` only lists the keys of Redis clients, which limiters do to reset them.
+            // On this port, the admin permission only allows listing Redis clients' keys, which
+            // limiters do in order to reset them.
             ("resp", Some(path)) => {
                 local_principals.put(principal("default", &read_password(path)?, Permissions::ALL));
                 Permissions::NONE
@@ -58,7 +61,7 @@ fn principal(name: &str, token: &str, permissions: Permissions) -> Principal {
     Principal { name: name.into(), token, permissions, apis: Box::default() }
 }
 
-/// Reads the password of Redis clients. It may be shorter than a token, so that clients can keep
+/// Reads the password for Redis clients. It may be shorter than a token, so that clients can keep
 /// the password that they used with Redis.
 fn read_password(path: &Path) -> Result<String, StartError> {
     let wrong = |reason: String| StartError::Password { path: path.to_owned(), reason };

@@ -1,4 +1,4 @@
-//! Opens a node's ports for clients and operators, on TCP or on Unix sockets, and drains them.
+//! Binds the node's TCP ports and Unix sockets, and starts and drains their frontends.
 
 use std::io;
 use std::path::Path;
@@ -18,7 +18,7 @@ use crate::ready::BoundPort;
 use crate::setup::Setup;
 use crate::{StartError, log, redis_nodes};
 
-/// Frontends that serve their ports, and that stop together.
+/// A set of listeners that shut down together.
 pub(crate) struct RunningFrontends {
     stop: watch::Sender<bool>,
     tasks: Vec<JoinHandle<()>>,
@@ -37,6 +37,7 @@ impl RunningFrontends {
         Self { stop, tasks }
     }
 
+    /// Starts a graceful shutdown of the listeners. `drained` waits for it to finish.
     pub(crate) fn begin_drain(&self) {
         let _ = self.stop.send(true);
     }
@@ -48,7 +49,8 @@ impl RunningFrontends {
     }
 }
 
-/// The admin frontend. It opens first, so that it answers probes while the node replays its log.
+/// The admin frontend. It starts first, so that probes get a response while the node replays its
+/// log.
 pub(crate) struct AdminPort {
     pub(crate) frontend: RunningFrontends,
     pub(crate) vitals: Arc<admin::NodeMonitor>,
@@ -79,15 +81,14 @@ impl AdminPort {
     }
 }
 
-/// The ports for clients, open but not served yet.
+/// The client frontends, bound but not yet serving.
 pub(crate) struct OpenFrontends {
     pub(crate) listeners: Vec<Listener>,
     pub(crate) binary: BoundPort,
-    /// The addresses of all ports, for people.
+    /// The addresses of all ports, formatted for the ready line.
     pub(crate) addresses: String,
 }
 
-/// Opens the ports for clients.
 pub(crate) fn open_frontends(
     setup: &Setup<'_>,
     service: &Arc<Service>,
@@ -126,7 +127,6 @@ pub(crate) fn open_frontends(
     Ok(OpenFrontends { listeners, binary, addresses })
 }
 
-/// Opens the frontend for Redis clients, if it has an address.
 fn open_redis(
     setup: &Setup<'_>,
     service: &Arc<Service>,
@@ -142,7 +142,6 @@ fn open_redis(
     Ok(Some((listener, address)))
 }
 
-/// Opens the HTTP frontend, if it has an address.
 fn open_http(
     setup: &Setup<'_>,
     service: &Arc<Service>,
@@ -170,7 +169,6 @@ fn open_http(
     open_port(config, "HTTP", address, open).map(Some)
 }
 
-/// Opens the frontend for Envoy, if it has an address.
 fn open_envoy(
     setup: &Setup<'_>,
     service: &Arc<Service>,
@@ -184,8 +182,8 @@ fn open_envoy(
     open_port(config, "Envoy", address, open).map(Some)
 }
 
-/// Listens at `address`, and opens a frontend there. Also returns the address that it has taken:
-/// the port may have been 0.
+/// Binds `address` and passes the sockets to `open`. Also returns the bound address, in which port
+/// 0 is replaced by the actual port.
 pub(crate) fn open_port(
     config: &Config,
     frontend: &'static str,
@@ -213,7 +211,7 @@ pub(crate) fn open_socket(config: &Config, path: &Path) -> Result<SocketFile, St
         .map_err(|source| StartError::Socket { path: path.to_owned(), source })
 }
 
-/// Reads the names by which clients may address the HTTP frontends.
+/// Parses the host names that clients may use to address the HTTP frontends.
 pub(crate) fn allowed_hosts(config: &Config) -> Result<AllowedHosts, StartError> {
     AllowedHosts::parse(&config.settings.allowed_hosts)
         .map_err(|error| StartError::Http(error.to_string()))

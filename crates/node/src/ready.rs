@@ -1,30 +1,29 @@
-//! What a node tells its caller once it serves.
+//! What a node reports to its caller once it is serving.
 
 use crate::config::PortAddress;
 
-/// A node whose ports are all open.
+/// A description of a node that has started serving.
 pub struct ReadyNode {
-    /// One line for people. Scripts read the addresses from it.
+    /// A human-readable summary of the node. Scripts parse the addresses from this line.
     pub line: String,
-    /// The port of the binary protocol.
+    /// The port for the binary protocol.
     pub binary: BoundPort,
-    /// The port of the console and the admin API.
+    /// The port for the console and the admin API.
     pub admin: BoundPort,
-    /// Whether the built-in policy is in force, and no file or applied policy.
     pub runs_built_in_policy: bool,
 }
 
-/// A port on which a node listens.
+/// The address of a port after binding, and how to connect to it.
 #[derive(Clone)]
 pub struct BoundPort {
-    /// The address that it has taken, so never with the port number 0.
+    /// The bound address, so the port number is never 0.
     pub address: PortAddress,
-    /// Whether clients on TCP must speak TLS.
+    /// Whether TCP clients must use TLS.
     pub needs_tls: bool,
 }
 
 impl BoundPort {
-    /// The scheme of its URLs, if it speaks HTTP.
+    /// Returns the URL scheme for HTTP requests to this port.
     pub fn scheme(&self) -> &'static str {
         if self.needs_tls { "https" } else { "http" }
     }

@@ -1,4 +1,4 @@
-//! Maintains the list of nodes that Redis clients get, so that they can fail over.
+//! Maintains the list of nodes that Redis clients use to fail over.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,12 +9,14 @@ use tollkeeper_service::{RedisNode, Service};
 
 use crate::config::{Config, host_and_port};
 
-/// How often this node asks the others for their addresses. Clients see a new leader without this
-/// delay.
+/// How often this node asks its peers for their addresses. Clients learn of a new leader without
+/// this delay.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Starts to maintain the list. `address` is where this node listens for Redis clients. A node
-/// with only a Unix socket has none, and is not listed unless it advertises one.
+/// Publishes this node's Redis address and, in a cluster, starts polling the peers for theirs.
+///
+/// `address` is `None` if the Redis frontend has only a Unix socket. The node is then listed only
+/// if it advertises an address.
 pub(super) fn start(config: &Config, address: Option<SocketAddr>, service: Arc<Service>) {
     let specific = address.filter(|address| !address.ip().is_unspecified());
     let listened = specific.map(|address| (address.ip().to_string(), address.port()));
@@ -30,11 +32,11 @@ pub(super) fn start(config: &Config, address: Option<SocketAddr>, service: Arc<S
     }
 }
 
-/// Asks the other nodes for their addresses until this one, which has `number`, drains.
+/// Refreshes the peers' addresses until the node drains. `number` is this node's Raft node id.
 async fn poll_peers(service: Arc<Service>, number: u64, address: Option<SocketAddr>) {
     let mut ticks = ticks::aligned_interval(POLL_INTERVAL);
     while !service.is_draining() {
-        // This node listens on all its addresses. Clients get the one that its peers use.
+        // This node listens on a wildcard address, so give clients the host that its peers use.
         if service.redis().local_node.get().is_none()
             && let Some(address) = address
             && let Ok(status) = service.peers().status().await

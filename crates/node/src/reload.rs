@@ -1,5 +1,7 @@
-//! Reloads the policy: on SIGHUP, and when the contents of its files have changed. A node of a
-//! cluster gets its policy from the log, and only warns then.
+//! Reloads a standalone node's policy when its files change, or on SIGHUP.
+//!
+//! An invalid policy is reported, and the current policy stays in force. A cluster node gets its
+//! policy from the Raft log, so it only warns if its files differ.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,10 +16,9 @@ use tollkeeper_service::{Core, Service};
 use super::applied_policy::AppliedPolicy;
 use super::watcher::Watcher;
 
-/// Names and contents of the files, or the reason why they cannot be read.
+/// The name and text of each policy file.
 type PolicyTexts = Result<Vec<(String, String)>, UnreadablePolicy>;
 
-/// The files of the policy cannot be read.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("cannot read policy {}: {source}", path.display())]
 struct UnreadablePolicy {
@@ -25,14 +26,15 @@ struct UnreadablePolicy {
     source: Arc<io::Error>,
 }
 
-/// The watcher reports a failure again only if its message has changed.
+// Compares messages, so that the watcher reports a failure again only if its message changes.
 impl PartialEq for UnreadablePolicy {
     fn eq(&self, other: &Self) -> bool {
         self.to_string() == other.to_string()
     }
 }
 
-/// Reloads the policy until the task is aborted. A node of a cluster has no `applied`.
+/// Watches the policy files at `path` until the task is aborted. `applied` is `None` on a cluster
+/// node.
 pub(super) async fn run(
     path: Option<PathBuf>,
     applied: Option<Arc<AppliedPolicy>>,
@@ -51,7 +53,7 @@ pub(super) async fn run(
     };
 
     let mut current = read(&path);
-    // The files may have changed since the node has loaded them.
+    // If the files have changed since startup, make the watcher report them as new.
     if version(&current) != Some(applied.local_version()) {
         current = Ok(Vec::new());
     }
@@ -63,13 +65,13 @@ pub(super) async fn run(
         let texts = files.changed().await.clone();
         let applied = Arc::clone(&applied);
         let service = Arc::clone(&service);
-        // Compiling takes long, and this thread also sweeps the table and answers metrics.
+        // Compiling is slow, and this thread also sweeps the table and serves metrics.
         let work = move || reload(&path, texts, &applied, &service);
         let _ = tokio::task::spawn_blocking(work).await;
     }
 }
 
-/// Says that the files are not in force: at the start, and whenever they change.
+/// Warns if the files differ from the cluster's policy, at startup and whenever they change.
 async fn warn_of_ignored_files(path: PathBuf, core: &Core, hang_up: Signal) {
     let name = path.display().to_string();
     let mut files = Watcher::new(Ok(Vec::new()), hang_up, move || read(&path));
@@ -93,7 +95,6 @@ fn version(texts: &PolicyTexts) -> Option<u64> {
     Some(Policy::version_of(texts.iter().map(|(_, text)| text.as_str())))
 }
 
-/// Compiles the policy and puts it in force, or logs what is wrong with it.
 fn reload(path: &Path, texts: PolicyTexts, applied: &AppliedPolicy, service: &Service) {
     let now = clock::wall_now();
     let failed = |reason: String| service.reloads().record_failure(reason, now);

@@ -1,6 +1,9 @@
-//! What a node restores when it starts: counters, time and sessions from a snapshot, and the
-//! operator changes made since. It also continues the numbers of permits and sessions, so that none
-//! is used twice.
+//! Restores a standalone node's state at startup, from its snapshot and its file of operator
+//! changes.
+//!
+//! The policy may have been edited while the node was down, so counters are matched to limits by
+//! name. Time advances by the downtime. Permit and session serial numbers skip ahead, so that an id
+//! issued after the snapshot never names something new.
 
 use std::collections::BTreeSet;
 
@@ -19,46 +22,47 @@ use tollkeeper_service::check_balances;
 use super::StartError;
 use super::snapshotter::series_ids;
 
-/// A restart skips this many numbers, because permits and sessions that were created after the
-/// snapshot may have them. No node creates so many between two snapshots, and there are enough
-/// numbers for a million restarts.
+/// How many serial numbers a restart skips, because permits and sessions created after the snapshot
+/// may have used them. No node uses this many between two snapshots, and the range suffices for a
+/// million restarts.
 const RESTART_SERIAL_SKIP: u64 = 1 << 36;
 
-/// Without a snapshot, numbers continue from the wall clock, at this many for each second.
+/// Converts wall time to a minimum serial number, so that numbers are not reused even without a
+/// snapshot.
 const SERIALS_PER_SECOND: u64 = 1 << 24;
 
-/// A new instance with the state of another one skips this many numbers: the other one may have
-/// used them since, and may even go on. No instance uses so many before an operator notices.
+/// How many serial numbers a new instance skips when it takes over another instance's state. The
+/// old instance may have used further numbers, and may even still be running. It cannot use this
+/// many before an operator notices.
 const NEW_INSTANCE_SERIAL_SKIP: u64 = 1 << 40;
 
-/// What was restored besides the state.
+/// What a restore yields besides the contents of `State`. The default describes a first start.
 #[derive(Default)]
 pub(super) struct RestoreOutcome {
-    /// Cluster time now: that of the snapshot or of the last change, plus the time since.
+    /// The cluster time at which to resume: that of the snapshot or the last change, plus the
+    /// downtime.
     pub(super) time: Timestamp,
-    /// When the snapshot was taken.
     pub(super) taken_at: UtcTime,
-    /// Number of the last operator change.
+    /// The sequence number of the last operator change.
     pub(super) last_change: u64,
-    /// Changes that set counters or order credits, and that may not be in every snapshot.
+    /// Changes to counters and credits that may be missing from a retained snapshot.
     pub(super) counter_changes: Vec<ChangeRecord>,
-    /// What operators have recorded.
     pub(super) records: OperatorRecords,
-    /// The series of totals in the snapshot.
+    /// The series of totals that the snapshot contains.
     pub(super) series: BTreeSet<SeriesId>,
-    /// The time in the snapshot.
     snapshot_time: Now,
 }
 
 impl RestoreOutcome {
-    /// The time from which the clock goes on: cluster time now, and windows as far as they had
-    /// come.
+    /// Returns the time from which the clock resumes. Cluster time includes the downtime, and
+    /// windows are as in the snapshot.
     pub(super) fn now(&self) -> Now {
         Now { time: self.time.max(Timestamp::from_nanos(1)), ..self.snapshot_time }
     }
 }
 
-/// Restores the state from a data directory, which may be new.
+/// Loads the snapshot into `state`, and replays the operator changes on top of it. The directory
+/// may be new.
 pub(super) fn restore(
     data_directory: &mut DataDirectory,
     source: RestoreFrom,
@@ -89,7 +93,7 @@ pub(super) fn restore(
     Ok(restore_outcome)
 }
 
-/// Returns `None` if there is no snapshot yet.
+/// Returns `None` if the directory has no snapshot.
 fn load_snapshot(
     data_directory: &mut DataDirectory,
     source: RestoreFrom,
@@ -128,7 +132,8 @@ fn load_snapshot(
     )))
 }
 
-/// The id that a limit of the snapshot has in this policy, if it is still there.
+/// Returns the id that `policy` gives to a limit from the snapshot, or `None` if the limit no
+/// longer exists.
 fn current_id(policy: &Policy, old: &LimitName) -> Option<LimitId> {
     let is_same = |new: &&LimitInfo| {
         (new.kind, &*new.api, &*new.name, &*new.window)
@@ -137,16 +142,16 @@ fn current_id(policy: &Policy, old: &LimitName) -> Option<LimitId> {
     policy.limits().iter().find(is_same).map(|new| new.id)
 }
 
-/// How long the node was down, if it stopped when the system's wall clock showed `then`.
+/// Returns how long the node was down, if it stopped when the system clock read `then`.
 ///
-/// A clock that was set back says nothing about that until it has caught up with the `saved`
-/// calendar. Otherwise limits would refill each time that it is set forward again.
+/// If the clock was set back, no time counts until it has caught up with the calendar in `saved`.
+/// Otherwise limits would refill each time the clock was set forward again.
 fn downtime(saved: Now, then: UtcTime, wall: UtcTime) -> Nanos {
     wall - Now { utc: then, ..saved }.calendar()
 }
 
-/// Reads the file of operator changes, and sets the counters again that were set after the
-/// snapshot.
+/// Replays the file of operator changes. Changes to counters and credits are applied only if they
+/// are newer than the snapshot.
 fn restore_changes(
     data_directory: &DataDirectory,
     restore_outcome: &mut RestoreOutcome,
@@ -165,8 +170,8 @@ fn restore_changes(
 
     let last = read.last();
     restore_outcome.last_change = last.number.max(last_in_snapshot);
-    // The downtime counts from the later of the snapshot and the last change. Otherwise a step of
-    // the wall clock between the two would be taken for downtime.
+    // Count the downtime from the later of the snapshot and the last change. Otherwise a step of
+    // the system clock between the two would be mistaken for downtime.
     if last.time > restore_outcome.snapshot_time.time {
         restore_outcome.time =
             last.time.after(downtime(restore_outcome.snapshot_time, last.wall, wall));
@@ -216,8 +221,8 @@ fn restore_changes(
     Ok(())
 }
 
-/// Sets counters again as an operator had set them, as of the original time. Returns false if the
-/// table is full.
+/// Replays an operator's change to counters, as of its original time. Returns `false` if the table
+/// is full.
 fn reapply_counters(set: &SetCounters, policy: &Policy, state: &State) -> bool {
     let apply = |charges: &[Charge], id| {
         let command =
@@ -225,21 +230,24 @@ fn reapply_counters(set: &SetCounters, policy: &Policy, state: &State) -> bool {
         let operands = Operands { charges, ..Operands::default() };
         state.apply_at(command, operands, set.now, &mut CommandDetails::default())
     };
-    // The request is marked as done by itself, because a session that was opened after the snapshot
-    // is lost, and its counters must be set all the same.
+    // Record the idempotency key separately. If its session was opened after the snapshot, the
+    // session is lost, but the counters must still be set.
     apply(&[], set.id);
     let charges: Vec<Charge> =
         set.counters.iter().map(|counter| counter.to_charge(policy)).collect();
     matches!(apply(&charges, None), Outcome::Amended(_))
 }
 
-/// The number from which numbers continue by the wall clock.
+/// Returns the minimum serial number at this wall time.
 fn serial_at(wall: UtcTime) -> u64 {
     (wall.as_nanos() / Nanos::from_secs(1).get()).saturating_mul(SERIALS_PER_SECOND)
 }
 
-/// A number for a new instance, which no other instance with the same past has used. `next` is the
-/// next number of their common state. The time tells apart two instances that begin with it.
+/// Returns a serial number for a new instance that no other instance with the same history has
+/// used.
+///
+/// `next` is the next number in their common state. The wall time separates two instances that both
+/// start from that state.
 pub(super) fn unused_serial(next: u64, wall: UtcTime) -> u64 {
     next.max(serial_at(wall)).saturating_add(NEW_INSTANCE_SERIAL_SKIP)
 }

@@ -1,4 +1,5 @@
-//! What a node prepares from its settings before it starts any thread.
+//! What a node prepares before it spawns any thread: file descriptors, a memory budget and TLS
+//! certificates.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -15,10 +16,9 @@ use super::StartError;
 use super::memory::NodeBudget;
 use super::open_files::OpenFiles;
 
-/// Operators filter the events of this file by this name.
+/// Operators filter logs by this name, so it must not change.
 const LOG_TARGET: &str = "tollkeeper::node";
 
-/// The settings, the certificates that they name, the limit of open files, and the memory budget.
 pub(super) struct Setup<'c> {
     pub(super) config: &'c Config,
     pub(super) tls: Option<Arc<Tls>>,
@@ -27,11 +27,12 @@ pub(super) struct Setup<'c> {
 }
 
 impl<'c> Setup<'c> {
-    /// Raises the limit of open files, chooses the budget of memory, and loads the certificates.
+    /// Raises the limit on open files, chooses the memory budget and loads the certificates.
     ///
     /// # Errors
-    /// `--max-memory` is too low, the certificates cannot be used, or no client could connect to
-    /// one of the ports.
+    ///
+    /// Fails if `--max-memory` is too low, the certificates are unusable, or there is a port that
+    /// no client could access.
     pub(super) fn load(config: &'c Config) -> Result<Self, StartError> {
         let open_files = OpenFiles::raise(config);
         let memory = NodeBudget::choose(config)?;
@@ -59,7 +60,7 @@ impl<'c> Setup<'c> {
         Ok(Self { config, tls: Some(Arc::new(tls)), open_files, memory })
     }
 
-    /// How to connect to the other nodes of a cluster.
+    /// Returns the transport for connections between nodes.
     pub(super) fn peer_network(&self, cluster: &ClusterConfig) -> Tcp {
         let tls = self.tls.clone().filter(|_| cluster.peer_tls != PeerTls::Off);
         Tcp {
@@ -70,21 +71,22 @@ impl<'c> Setup<'c> {
     }
 }
 
-/// The name that this node's certificate must have, if the node speaks TLS to its peers.
+/// Returns the name that this node's certificate must have, or `None` if the node does not use TLS
+/// with peers.
 fn peer_node_name(config: &Config) -> Option<NodeName> {
     let cluster = config.cluster.as_ref()?;
     let uses_tls = cluster.peer_tls != PeerTls::Off;
     uses_tls.then(|| NodeName { cluster: cluster.name.clone(), node_id: cluster.node_id })
 }
 
-/// Whether a certificate is the only way for a client to get in at this port.
+/// Returns whether a client certificate is the only way to access `port`.
 fn needs_certificates(config: &Config, port: &str) -> bool {
     let has_other_access = config.is_trusted(port) || config.accepts_secrets(port);
     !has_other_access
 }
 
-/// Warns if other users can read a file or directory with secrets. It is no error, because
-/// containers often mount them so.
+/// Warns if other users can access a file or directory that holds secrets. This is not an error,
+/// because containers often mount secrets that way.
 pub(super) fn warn_if_exposed(path: &Path) {
     let mode = std::fs::metadata(path).map_or(0, |metadata| metadata.permissions().mode());
     let rights_of_others = mode & 0o007;

@@ -1,10 +1,11 @@
-//! Signals that end the process.
+//! Handles SIGTERM and SIGINT without losing a signal when the process re-executes itself (see
+//! `cluster/retirement.rs`).
 //!
-//! A node may replace its program while it runs (`cluster/retirement.rs`), and a signal that a
-//! handler took just before would be lost. So all threads but one block these signals. Once that
-//! one has ended too, the system keeps a signal for the next program.
+//! A signal that a handler receives just before `exec` is lost, whereas a blocked signal stays
+//! pending for the new program. Both signals are therefore blocked in every thread but one, and
+//! that thread is stopped before `exec`.
 
-// No library that the program has can block signals.
+// None of our dependencies has a safe API for blocking signals.
 #![allow(unsafe_code)]
 
 use std::sync::mpsc;
@@ -16,25 +17,28 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::StartError;
 
-/// Long enough for the event loop to look once whether a handler has run.
+/// Long enough for the event loop to check once whether a handler has run.
 const POLL_GRACE: Duration = Duration::from_millis(10);
 
-/// Listens for SIGTERM and SIGINT. Create this once, and keep it until the process ends: these
-/// signals no longer end the process by themselves, so a signal that nobody waits for here is lost.
+/// A listener for SIGTERM and SIGINT.
+///
+/// Create one and keep it until the process exits. The signals no longer terminate the process, so
+/// a signal that is not awaited here is lost.
 pub(super) struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
     received: bool,
-    /// The thread on which the handlers run. It ends when the sender is dropped.
+    /// The only thread with the signals unblocked. Dropping the sender stops the thread.
     receiver: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
 }
 
 impl ShutdownSignals {
-    /// Starts to listen. Must be called within a runtime. Threads that exist already still take
-    /// signals.
+    /// Installs the handlers. Must be called inside a runtime. Threads spawned later inherit the
+    /// signal mask, but existing threads still receive the signals.
     ///
     /// # Errors
-    /// If the operating system refuses.
+    ///
+    /// Fails if a handler or the thread cannot be created.
     pub(super) fn listen() -> Result<Self, StartError> {
         set_mask(libc::SIG_BLOCK);
         let terminate = listen_for(SignalKind::terminate())?;
@@ -50,7 +54,7 @@ impl ShutdownSignals {
         Ok(Self { terminate, interrupt, received: false, receiver: Some((stop, thread)) })
     }
 
-    /// Waits for the next signal. One that came since the last call counts.
+    /// Waits for a signal. Returns immediately if one has arrived since the last call.
     pub(super) async fn next(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
@@ -59,19 +63,19 @@ impl ShutdownSignals {
         self.received = true;
     }
 
-    /// Whether [`ShutdownSignals::next`] has ever returned.
+    /// Returns whether `next` has ever completed.
     pub(super) fn was_received(&self) -> bool {
         self.received
     }
 
-    /// Leaves all later signals to the next program of this process. Returns `false` if one has
-    /// come already, so that the process must end instead.
+    /// Stops handling the signals, so that later ones stay pending across `exec`. Returns `false`
+    /// if a signal has already arrived, in which case the caller must exit instead.
     pub(super) async fn hand_over_to_exec(mut self) -> bool {
         if let Some((stop, thread)) = self.receiver.take() {
             drop(stop);
             let _ = thread.join();
         }
-        // The first wait may end before the event loop has looked, if the process stands still.
+        // If the process is paused, the first wait may time out before the event loop has polled.
         for _ in 0..2 {
             let _ = tokio::time::timeout(POLL_GRACE, self.next()).await;
         }
@@ -79,10 +83,11 @@ impl ShutdownSignals {
     }
 }
 
-/// Blocks or unblocks SIGTERM and SIGINT for this thread, and for the threads that it starts.
+/// Blocks or unblocks SIGTERM and SIGINT in the calling thread, and in threads that it spawns
+/// later.
 fn set_mask(how: libc::c_int) {
-    // Safety: zeros are a valid `sigset_t`, each pointer is to that set or may be null, and a mask
-    // has no effect on memory.
+    // SAFETY: All zeroes is a valid `sigset_t`, and `signals` outlives every call that takes its
+    // address. `pthread_sigmask` accepts null for the old mask.
     unsafe {
         let mut signals: libc::sigset_t = mem::zeroed();
         libc::sigemptyset(&raw mut signals);
@@ -92,7 +97,6 @@ fn set_mask(how: libc::c_int) {
     }
 }
 
-/// Listens for one kind of signal.
 pub(super) fn listen_for(kind: SignalKind) -> Result<Signal, StartError> {
     let resource = "signal handler";
     signal(kind).map_err(|source: io::Error| StartError::System { resource, source })

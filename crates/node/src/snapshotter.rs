@@ -1,14 +1,11 @@
-//! The thread that writes snapshots of the table: at intervals, and when an operator asks.
+//! The thread that writes a standalone node's snapshots: periodically, on request and at shutdown.
 //!
-//! A limit that begins to keep [totals] gets a snapshot at once. Otherwise a crash could lose its
-//! whole [series]. Then no [gap] could tell operators that units are missing.
+//! A periodic snapshot is skipped if nothing has changed and the previous one is intact. When a
+//! limit starts to keep usage totals, a snapshot is written immediately. Otherwise a crash could
+//! lose the limit's whole series, and there would be nowhere to record the gap.
 //!
-//! It works in short steps, and after each one it rests for as long as the step took
-//! ([`pacer`]). So on a busy machine no worker waits for it longer than a step.
-//!
-//! [totals]: tollkeeper_engine::billing::totals
-//! [series]: tollkeeper_engine::billing::totals::Series
-//! [gap]: tollkeeper_engine::billing::totals::Gap
+//! The thread works in short steps, and sleeps after each for about as long as the step took (see
+//! [`pacer`]). On a busy machine, a worker therefore never waits for the CPU longer than one step.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -35,24 +32,25 @@ use super::host::ServiceHost;
 type Reply = oneshot::Sender<Result<TakenSnapshot, SnapshotFailure>>;
 
 enum SnapshotRequest {
-    /// Write a snapshot now, and reply with it.
+    /// Writes a snapshot now, and replies with it.
     Now(Reply),
-    /// Write a last snapshot if anything may have changed, and end.
+    /// Writes a last snapshot if necessary, and stops the thread.
     Final,
 }
 
-/// The thread that writes snapshots.
 pub(super) struct Snapshotter {
     commands: Sender<SnapshotRequest>,
     thread: JoinHandle<bool>,
 }
 
 impl Snapshotter {
-    /// Starts the thread, and lets frontends ask for snapshots. `saved_series` are those of the
-    /// last snapshot.
+    /// Starts the thread, and lets frontends request snapshots. First writes a snapshot if the
+    /// state has a series of totals that is not in `saved_series`, the series of the latest
+    /// snapshot.
     ///
     /// # Errors
-    /// If the operating system cannot start a thread.
+    ///
+    /// Fails if the thread cannot be spawned.
     pub(super) fn start(
         data_directory: DataDirectory,
         service: &Arc<Service>,
@@ -63,7 +61,7 @@ impl Snapshotter {
         let sender = commands.clone();
         let request_snapshot = move || {
             let (reply, answer) = oneshot::channel();
-            // If the thread has ended, the reply is dropped, and the caller sees that.
+            // If the thread has exited, `reply` is dropped, which the caller observes.
             let _ = sender.send(SnapshotRequest::Now(reply));
             answer
         };
@@ -76,7 +74,7 @@ impl Snapshotter {
             last_changes: VecDeque::new(),
         };
         if !series_ids(service.state()).is_subset(saved_series) {
-            // A failure is logged, and tried again after the interval.
+            // A failure is logged, and retried after the interval.
             let _ = writer.save(&mut std::thread::yield_now);
         }
 
@@ -85,8 +83,9 @@ impl Snapshotter {
         Ok(Self { commands, thread })
     }
 
-    /// Waits until the thread has written a last snapshot and ended. The caller must make sure that
-    /// no more requests are decided. Returns whether the disk has the whole state.
+    /// Writes the final snapshot and stops the thread. Returns whether the whole state is on disk.
+    ///
+    /// The caller must ensure that no more requests are decided.
     pub(super) fn stop(self) -> bool {
         let _ = self.commands.send(SnapshotRequest::Final);
         self.thread.join().unwrap_or_else(|_| {
@@ -98,18 +97,17 @@ impl Snapshotter {
     }
 }
 
-/// The series of totals that a state has.
 pub(super) fn series_ids(state: &State) -> BTreeSet<SeriesId> {
     state.totals().lock_head().series.keys().copied().collect()
 }
 
-/// Waits for a snapshot if a new policy has added to the series that were there `before`. This
-/// blocks.
+/// Requests a snapshot and blocks until it is written, if the state has a series of totals that is
+/// not in `before`.
 pub(super) fn save_new_series(service: &Service, before: &BTreeSet<SeriesId>) {
     if !series_ids(service.state()).is_subset(before)
         && let Some(snapshot) = service.snapshots().request()
     {
-        // A failure is logged, and tried again after the interval.
+        // A failure is logged, and retried after the interval.
         let _ = snapshot.blocking_recv();
     }
 }
@@ -117,21 +115,21 @@ pub(super) fn save_new_series(service: &Service, before: &BTreeSet<SeriesId>) {
 struct SnapshotSaver {
     data_directory: DataDirectory,
     service: Arc<Service>,
-    /// [`activity`] at the last snapshot.
+    /// The value of `activity` when the last successful snapshot began.
     saved_activity: u64,
-    /// For each of the last snapshots of this run, the number of the last operator change in it.
+    /// The sequence number of the last operator change in each recent snapshot of this incarnation,
+    /// oldest first.
     last_changes: VecDeque<u64>,
 }
 
-/// A snapshot that is on disk.
 struct SavedSnapshot {
     report: SnapshotReport,
-    /// The time of its state.
     now: Now,
+    /// How many slots were copied because they changed during the write.
     pre_images: u64,
 }
 
-/// The number of answered requests, except probes of the admin port. While it stays the same, no
+/// Returns the number of requests served, excluding probes. While the number stays the same, no
 /// request has changed a counter.
 fn activity(service: &Service) -> u64 {
     service.cells().sum(|worker| &worker.requests)
@@ -142,7 +140,7 @@ fn write_failure(error: impl core::fmt::Display) -> SnapshotFailure {
 }
 
 impl SnapshotSaver {
-    /// Writes snapshots until the node stops. Returns whether the disk then has the whole state.
+    /// Serves requests until shutdown. Returns whether the state is on disk.
     fn run(mut self, interval: Duration, received: &Receiver<SnapshotRequest>) -> bool {
         Priority::Low.apply_to_current_thread();
         loop {
@@ -160,19 +158,19 @@ impl SnapshotSaver {
             }
         }
 
-        // A connection that closes releases its tied permits without a request. So here probes
-        // count too: one more snapshot at the end costs little.
+        // Closing a connection releases the permits that are tied to it, without any request. So
+        // even probes count here: one extra snapshot at shutdown is cheap.
         let was_probed = self.service.cells().sum(|worker| &worker.probes) > 0;
-        // Totals may have a new gap without any request.
+        // Totals can gain a gap without any request.
         let has_changed = was_probed
             || self.service.state().totals().is_in_use()
             || activity(&self.service) != self.saved_activity
             || self.is_damaged();
-        // The workers have stopped, so there is no need to rest.
+        // The workers have stopped, so there is no need to throttle the write.
         !has_changed || self.save(&mut std::thread::yield_now).is_ok()
     }
 
-    /// Whether the last snapshot has been damaged since it was written. It is logged then.
+    /// Verifies the latest snapshot, and logs an error if it is corrupt.
     fn is_damaged(&self) -> bool {
         let verified = self
             .data_directory
@@ -186,6 +184,7 @@ impl SnapshotSaver {
         true
     }
 
+    /// Writes a snapshot and returns its contents.
     fn take_snapshot(&mut self) -> Result<TakenSnapshot, SnapshotFailure> {
         let report = self.save(&mut pacer())?;
         let bytes = self
@@ -198,6 +197,8 @@ impl SnapshotSaver {
         Ok(TakenSnapshot { report, bytes: Box::new(bytes) })
     }
 
+    /// Writes a snapshot and updates the metrics. `pace` is called regularly, to throttle the
+    /// write.
     fn save(&mut self, pace: &mut dyn FnMut()) -> Result<SnapshotReport, SnapshotFailure> {
         let began = SystemClock::raw();
         let saved_activity = activity(&self.service);
@@ -241,12 +242,12 @@ impl SnapshotSaver {
     fn write(&mut self, pace: &mut dyn FnMut()) -> Result<SavedSnapshot, SnapshotFailure> {
         let service = &self.service;
         let point = || {
-            // With this lock, the snapshot has the counters that operators have set up to
-            // `last_change`, and no later ones.
+            // The lock ensures that the snapshot includes the operator changes up to `last_change`,
+            // and no later ones.
             let lock = service.change_queue().lock();
             let last_change = lock.as_ref().map_or(0, ChangeLock::last);
-            // A counter that is charged between now and the capture is newer than the snapshot
-            // says. It refills later than it should, never earlier.
+            // A counter that is charged between this point and the capture is newer than the
+            // snapshot's timestamp. It refills late after a restore, never early.
             (SnapshotPoint::standalone(service.now(), clock::wall_now(), last_change), lock)
         };
         let host = ServiceHost::standalone(Arc::clone(service), self.data_directory.identity());
@@ -257,10 +258,9 @@ impl SnapshotSaver {
         let last_change = snapshot.applied.index;
         let written = self.data_directory.write(snapshot, pace).map_err(write_failure)?;
 
+        // An operator change may be discarded only once every retained snapshot includes it.
         self.last_changes.push_back(last_change);
         if self.last_changes.len() >= SNAPSHOTS_RETAINED {
-            // The oldest snapshot on disk has the counters set up to this change, and so do all
-            // newer ones.
             let oldest = self.last_changes.pop_front().unwrap_or_default();
             service.change_queue().set_snapshotted_through(oldest);
         }

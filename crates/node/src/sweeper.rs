@@ -1,5 +1,7 @@
-//! Removes counters that equal fresh ones from the table, in small steps. On a node without a
-//! cluster, it also ends reservations, and notes when wall time skips.
+//! Reclaims counters that equal fresh ones, in small steps.
+//!
+//! On a standalone node, the sweeper also expires reservations and records steps of wall time. To
+//! save CPU, it slows down when the table is small or idle, unless capacity is short.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,42 +12,39 @@ use tollkeeper_engine::time::Now;
 use tollkeeper_platform::clock::ticks;
 use tollkeeper_service::Service;
 
-/// The time between two steps.
 const STEP_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The same while the table has only a few counters and much headroom, and so is swept in
-/// about a second.
+/// The interval for a small table with ample capacity, which is still swept in about a second.
 const SMALL_STEP_INTERVAL: Duration = Duration::from_millis(100);
 const SMALL_KEYS_MAX: u64 = 50_000;
 
-/// The same while there is much headroom, and for [`IDLE_AFTER_STEPS`] steps the number of keys has
-/// stayed the same.
+/// The interval once capacity is ample and nothing has changed for `IDLE_AFTER_STEPS` steps.
 const IDLE_STEP_INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_AFTER_STEPS: u32 = 10;
 
-/// The pause between two steps that free cleared keys of Redis clients, or expire many grants.
+/// The interval while there is a backlog of cleared Redis keys to free, or of grants to expire.
 const CLEAR_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The table has much headroom if any limit can take this many more counters.
+/// Capacity is ample if any limit could add this many counters.
 const HEADROOM_KEYS: u64 = 200_000;
 
-/// A step uses a time that is this much earlier than now. A batch of checks uses the time at which
-/// it began, and no batch takes this long.
+/// How far the sweeper's time lags behind the clock. A batch of checks uses the time at which it
+/// began, and no batch takes this long.
 const LAG_NANOS: u64 = 1_000_000_000;
 
-/// What a step has seen. While that stays the same, no new keys are coming.
+/// A sample of the node's state. If consecutive samples are equal, no new keys are arriving.
 #[derive(Clone, Copy, PartialEq)]
 struct Activity {
-    /// How many things the state has.
     size: u64,
-    /// Only while a store may refuse new keys, so that its size does not show that they come.
+    /// Sampled only while a store may be refusing new keys, in which case `size` does not reveal
+    /// their arrival.
     traffic: Option<Traffic>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
 struct Traffic {
     requests: u64,
-    /// In a cluster, each entry of the log moves this time. So it shows the other nodes' requests.
+    /// Every log entry advances this time, so in a cluster it reveals the other nodes' requests.
     log_time: Option<Now>,
 }
 
@@ -62,7 +61,6 @@ impl Activity {
     }
 }
 
-/// Runs until the task is aborted.
 pub(super) async fn run(service: Arc<Service>) {
     let mut usual = ticks::aligned_interval(STEP_INTERVAL);
     let mut small = ticks::aligned_interval(SMALL_STEP_INTERVAL);
@@ -73,7 +71,7 @@ pub(super) async fn run(service: Arc<Service>) {
     let mut last_activity = None;
     let mut unchanged_steps = 0_u32;
     loop {
-        // In a cluster the log moves the time, and ends reservations.
+        // In a cluster, applying the log advances time and expires reservations.
         let is_standalone = !service.is_in_cluster();
         if is_standalone {
             state.observe_time(service.clock().now());
@@ -98,7 +96,7 @@ pub(super) async fn run(service: Arc<Service>) {
             || (state.table().is_tight() && !is_idle)
             || state.table().is_shrinking()
             || (is_standalone && state.reservations().retained_count() > 0);
-        // The keys of Redis clients have a budget of their own.
+        // The state must hold only counters, because Redis keys have a separate budget.
         let is_small = activity.size <= keys && keys <= SMALL_KEYS_MAX;
 
         let ticks = if is_urgent {

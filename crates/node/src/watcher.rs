@@ -1,9 +1,9 @@
-//! Finds out when files have changed, or when SIGHUP asks to load them again.
+//! Detects changes to files by polling their contents once per second.
 //!
-//! Once a second the files are read and compared with the last contents. So it does not matter how
-//! they were changed: an editor may write in place, a file may replace another, or a symbolic link
-//! may lead to another directory. New contents may be half written, so they count only if they are
-//! still the same a second later.
+//! Comparing contents works however a file is changed: written in place, replaced, or reached
+//! through a symbolic link that now points elsewhere. New contents may be half written, so they are
+//! reported only once two consecutive reads agree. SIGHUP reports the current contents immediately,
+//! even if they are unchanged.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,20 +11,21 @@ use std::time::Duration;
 use tokio::signal::unix::Signal;
 use tokio::time::{Interval, MissedTickBehavior};
 
-/// How often the files are read.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Watches files. A `T` has their contents, or the reason why they cannot be read.
+/// A watcher of files. `T` holds their contents, or the reason why they cannot be read.
 pub(super) struct Watcher<T> {
     read: Arc<dyn Fn() -> T + Send + Sync>,
     current: T,
+    /// New contents that have been read once, and await confirmation.
     candidate: Option<T>,
     hang_up: Signal,
     ticks: Interval,
 }
 
 impl<T: PartialEq + Send + 'static> Watcher<T> {
-    /// Watches what `read` reads. `current` is already loaded.
+    /// Creates a watcher that compares the results of `read` with `current`, the contents that are
+    /// already loaded. `read` may block.
     pub(super) fn new(
         current: T,
         hang_up: Signal,
@@ -35,7 +36,7 @@ impl<T: PartialEq + Send + 'static> Watcher<T> {
         Self { read: Arc::new(read), current, candidate: None, hang_up, ticks }
     }
 
-    /// Waits until the files must be loaded again, and returns their contents.
+    /// Waits for a change or SIGHUP, and returns the contents.
     pub(super) async fn changed(&mut self) -> &T {
         loop {
             let is_signalled = tokio::select! {

@@ -1,9 +1,10 @@
-//! Delivers notices (a subject has reached a `notify` threshold, or a balance is low) to
-//! `--webhook`.
+//! Sends events to `--webhook` when a customer reaches a `notify` threshold or a balance runs low.
 //!
-//! A notice waits in the [`outbox`] until the receiver has taken it. One thread keeps the outbox,
-//! and each attempt has a thread of its own. With a data directory the outbox is also a file, so it
-//! survives a restart.
+//! A slow or unreachable receiver must not delay checks or grow memory without bound. A dedicated
+//! thread therefore moves events from the service into a bounded outbox, where they stay until the
+//! receiver accepts them. Each delivery attempt runs on its own thread, and a failed event is
+//! retried for a day. If the node has a data directory, the outbox is saved there and survives a
+//! restart.
 
 mod delivery;
 mod low_balance;
@@ -33,35 +34,34 @@ use delivery::{DeliveryError, Webhook};
 pub(super) use outbox::ATTEMPTS_MAX;
 use outbox::{EVENTS_MAX, Message, Outbox, SLOW_NANOS};
 
-/// The file of the outbox, in the data directory. Each line is the body of a notice.
+/// The saved outbox, with one JSON body per line.
 const OUTBOX: &str = "notices.jsonl";
 
-/// At most this many bytes of the file are read.
+/// At most this much of the file is read.
 const OUTBOX_BYTES_MAX: u64 = 32 << 20;
 
-/// The stack of an attempt's thread.
+/// The stack size of a delivery thread.
 const STACK_BYTES: usize = 512 << 10;
 
-/// How often new notices are fetched during an attempt.
+/// How often new events are fetched during an attempt.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How often low balances are fetched while nothing else happens.
+/// How often low balances are fetched while the thread is idle.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A notice that was displaced from the outbox can be queued again after this long, or once the
-/// outbox is empty. If it could be at once, notices would displace each other without end.
+/// An evicted event can be raised again after this long, or once the outbox is empty. Without the
+/// delay, events would evict each other endlessly.
 const REQUEUE_DELAY_NANOS: u64 = 60 * SECOND;
 
-/// The most displaced notices that wait for that.
 const EVICTED_MAX: usize = 1 << 16;
 
-/// A notice that still fails at this age is dropped.
+/// An event older than this is dropped when its next attempt fails.
 const AGE_MAX: Nanos = Nanos::from_secs(86_400);
 
-/// The least time between two writes of the file.
+/// The minimum time between two saves of the outbox.
 const SAVE_INTERVAL_NANOS: u64 = SECOND / 5;
 
-/// Starts the thread that delivers notices. It ends with the process.
+/// Validates the webhook settings and starts the thread, which runs until the process exits.
 pub(super) fn start(config: &Config, service: &Arc<Service>) -> Result<(), StartError> {
     let webhook = match (&config.settings.webhook, &config.settings.webhook_secret_file) {
         (None, _) => None,
@@ -86,7 +86,7 @@ pub(super) fn start(config: &Config, service: &Arc<Service>) -> Result<(), Start
         .map_err(|source| StartError::System { resource: "thread for webhooks", source })
 }
 
-/// Counts and reports the notices of a server that has no receiver.
+/// Counts and discards all events, on a node without `--webhook`.
 fn drop_all(service: &Service, webhook_events: &Receiver<WebhookEvent>) {
     loop {
         let reached = u64::from(webhook_events.recv_timeout(IDLE_POLL_INTERVAL).is_ok());
@@ -105,7 +105,8 @@ fn drop_all(service: &Service, webhook_events: &Receiver<WebhookEvent>) {
     }
 }
 
-/// Records for the console whether delivery fails. Logs when it begins or stops failing.
+/// Publishes the current failure, if any, for the console. Logs when delivery starts failing or
+/// recovers.
 fn report_delivery_status(service: &Service, failure: Option<String>) {
     match (service.webhook_events().failure(), &failure) {
         (None, Some(why)) => logging::warn!(why, "notices are not delivered"),
@@ -115,23 +116,25 @@ fn report_delivery_status(service: &Service, failure: Option<String>) {
     service.webhook_events().set_failure(failure);
 }
 
-/// Moves notices from the service through the outbox to the receiver. Its times are raw
-/// nanoseconds.
+/// The loop that moves events from the service, through the outbox, to the receiver. Its times are
+/// monotonic nanoseconds.
 struct WebhookSender {
     service: Arc<Service>,
+    /// `None` if the node has no data directory.
     file: Option<PathBuf>,
     outbox: Outbox,
     is_saved: bool,
-    /// What was reported when the file first could not be written.
+    /// The failure that was reported when saving began to fail.
     save_failure: Option<String>,
-    /// The file is not written again before this time.
+    /// The earliest time for the next save.
     save_at: u64,
-    /// The dropped notices that have no log line yet, by reason.
+    /// Drops since the last log line, by reason.
     unlogged_drops: BTreeMap<&'static str, DroppedEvents>,
     log_at: u64,
-    /// Notices that lost their slot in the outbox. The service still counts them as queued.
+    /// The ids of events that were evicted from the outbox, but that the service still treats as
+    /// queued.
     evicted: Vec<u128>,
-    /// When the service may queue these again.
+    /// When the service may raise the evicted events again.
     release_at: u64,
 }
 
@@ -142,6 +145,7 @@ struct DroppedEvents {
 }
 
 impl WebhookSender {
+    /// Creates a sender with the events that the previous incarnation saved.
     fn load(service: Arc<Service>, file: Option<PathBuf>) -> Self {
         let read = |file| io::read_to_string(std::fs::File::open(file)?.take(OUTBOX_BYTES_MAX));
         let text = file.as_deref().filter(|file| file.exists()).map(read);
@@ -174,7 +178,7 @@ impl WebhookSender {
     }
 
     fn run(mut self, webhook_events: &Receiver<WebhookEvent>, webhook: &Arc<Webhook>) {
-        // It buffers at most one outcome for each attempt.
+        // The channel is unbounded, but holds at most one outcome per attempt.
         let (ended, outcomes) = mpsc::channel();
         loop {
             let first = if self.outbox.is_sending() {
@@ -209,7 +213,6 @@ impl WebhookSender {
         }
     }
 
-    /// Whether anything is still to be sent, saved or logged.
     fn has_pending_work(&self) -> bool {
         self.outbox.len() > 0 || !self.is_saved || !self.unlogged_drops.is_empty()
     }
@@ -225,8 +228,9 @@ impl WebhookSender {
         }
     }
 
-    /// Adds notices of low balances, but leaves room in the outbox, so that other notices do not
-    /// displace them. Unlike those, a notice of a low balance is not made again by a later request.
+    /// Moves low-balance events into the outbox, but leaves capacity so that other events do not
+    /// evict them. Unlike a quota event, a low-balance event is not raised again by a later
+    /// request.
     fn enqueue_low_balances(&mut self) {
         let events = self.service.low_balances().drain(self.outbox.backlog_capacity());
         if events.dropped > 0 {
@@ -254,7 +258,7 @@ impl WebhookSender {
         self.evicted.push(id);
     }
 
-    /// Lets the next requests of their subjects queue the displaced notices again.
+    /// Lets the next request of each affected customer raise the evicted event again.
     fn release_evicted(&mut self) {
         for id in self.evicted.drain(..) {
             self.service.webhook_events().forget(id);
@@ -288,7 +292,7 @@ impl WebhookSender {
         unlogged_drops.last_id = id;
     }
 
-    /// Saves the outbox, logs what was dropped, and releases displaced notices, each if it is due.
+    /// Logs drops, releases evicted ids and saves the outbox, each when due.
     fn run_maintenance(&mut self) {
         let now = SystemClock::raw();
         if let count @ 1.. = self.service.webhook_events().take_overflowed() {
@@ -310,15 +314,16 @@ impl WebhookSender {
         }
     }
 
-    /// Saves the outbox. After a failure it stays unsaved, so it is tried again.
+    /// Saves the outbox. After a failure the outbox stays marked as unsaved, so the save is
+    /// retried.
     fn save_and_report(&mut self) {
         let failure = self.save().err().map(|error| format!("cannot write {OUTBOX}: {error}"));
         let pause = if failure.is_some() { SECOND } else { SAVE_INTERVAL_NANOS };
         self.save_at = SystemClock::raw() + pause;
         self.is_saved = failure.is_none();
 
-        // The console shows one failure, either of saving or of delivery. A successful save must
-        // clear only the first kind.
+        // The console shows one failure, of either saving or delivery. A successful save must not
+        // clear a delivery failure.
         let is_over = self.is_saved && self.service.webhook_events().failure() == self.save_failure;
         let is_new = !self.is_saved && self.save_failure.is_none();
         if is_new || is_over {
@@ -329,10 +334,9 @@ impl WebhookSender {
         }
     }
 
-    /// Replaces the file.
     fn save(&self) -> io::Result<()> {
         let Some(path) = &self.file else { return Ok(()) };
-        // No node starts from a directory that has this file and no instance.
+        // A node refuses to start from a directory that has this file and no `instance` file.
         if !path.parent().is_some_and(has_instance) {
             return Err(io::Error::other("the data directory has no file `instance` yet"));
         }
@@ -342,14 +346,14 @@ impl WebhookSender {
     }
 }
 
-/// `None`: this is not the body of a notice.
+/// Returns `None` if the body lacks a valid id or timestamp.
 fn message_from_body(body: Value) -> Option<Message> {
     let id = u128::from_str_radix(body["id"].as_str()?, 16).ok()?;
     let created_at = parse_time(body["timestamp"].as_str()?)?;
     Some(Message { id, created_at, body: body.to_string().into() })
 }
 
-/// What the receiver gets. `None`: a new policy has removed the limit.
+/// Returns the body of a `quota.reached` event, or `None` if the policy no longer has the limit.
 fn body(webhook_event: &WebhookEvent, policy: &Policy) -> Option<Value> {
     let WebhookEvent { id, percent, subject, reading, at } = webhook_event;
     let (api, limit) = policy.api_limits().find(|(_, limit)| limit.id == subject.limit())?;

@@ -1,7 +1,8 @@
-//! A spare file, which takes a node's arrears when the disk has no room for a new file.
+//! A preallocated file that takes deferred writes when the disk is full.
 //!
-//! It gets its blocks at the start, and is then overwritten in place. It has a length, and that
-//! many bytes in the format of the usual file. Their checksum shows a torn write.
+//! The file is overwritten in place. It holds a little-endian `u32` length, which is 0 if the file
+//! is unused, and then that many bytes in the format of the main file. That format's checksum
+//! detects a torn write.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -10,13 +11,13 @@ use std::path::Path;
 
 use crate::small_file;
 
-/// The name is from a release that called arrears debts.
+/// The released name of the file, which must not change.
 pub(super) const FILE: &str = "debts-reserve";
 
-/// Enough for a gap on each of the most limits that a policy can have.
+/// Enough for one gap per limit in the largest possible policy.
 const BYTES: u64 = 256 << 10;
 
-/// Gives the file its blocks, and keeps what it has.
+/// Extends the file to its full size, and keeps its contents.
 pub(super) fn allocate(path: &Path) -> io::Result<()> {
     let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
     let length = file.metadata()?.len();
@@ -29,7 +30,7 @@ pub(super) fn allocate(path: &Path) -> io::Result<()> {
     small_file::sync_parent(path)
 }
 
-/// What was last written. `None`: that was nothing, or there is no file.
+/// Returns the stored bytes, or `None` if the file is missing or unused.
 pub(super) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     let mut bytes = Vec::new();
     match File::open(path) {
@@ -45,7 +46,8 @@ pub(super) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// Replaces what the file has. If the bytes do not fit, it stays as it is.
+/// Overwrites the stored bytes and syncs them. If `bytes` does not fit, fails and leaves the file
+/// unchanged.
 pub(super) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let record = [&(bytes.len() as u32).to_le_bytes(), bytes].concat();
     let file = File::options().write(true).open(path)?;

@@ -1,4 +1,8 @@
-//! The empty file by which a single node knows that its last run has crashed.
+//! Detects that a standalone node has crashed, so that usage totals report a gap.
+//!
+//! A crash loses the charges since the last snapshot. An empty marker file exists while the node
+//! runs, and a graceful shutdown renames it. Finding the marker at startup therefore means that the
+//! previous incarnation crashed.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -12,17 +16,16 @@ use tollkeeper_service::{Core, Service};
 
 use super::{DIRECTORY, create_directory};
 
-/// Operators filter the events of this file by this name.
+/// Operators filter logs by this name, so it must not change.
 const LOG_TARGET: &str = "tollkeeper::node::history";
 
-/// This file is there while a single node runs. If it is there at the start, the node has crashed.
 const RUNNING_MARKER: &str = "running";
 
-/// The name of that file after a clean stop. To rename it takes no space on a full disk.
+/// The marker's name after a graceful shutdown. The file is kept because renaming it back needs no
+/// space on a full disk.
 const STOPPED_MARKER: &str = "stopped";
 
-/// Notes that a single node runs. If it has not stopped cleanly, its totals lack what it charged
-/// after its last snapshot.
+/// Records a gap if the previous incarnation crashed, and otherwise creates the marker.
 pub(crate) fn record_start(data: &Path, service: &Service) {
     match fs::metadata(data.join(DIRECTORY).join(RUNNING_MARKER)) {
         Ok(running) => record_crash_gap(service, running.mtime() as u32),
@@ -30,7 +33,8 @@ pub(crate) fn record_start(data: &Path, service: &Service) {
     }
 }
 
-/// Gives totals the gap of a crash. If no snapshot has them, all since `started_at` is lost.
+/// Records a gap for the usage that a crash may have lost. If no snapshot contains totals, the gap
+/// goes back to `started_at`, in Unix seconds.
 fn record_crash_gap(core: &Core, started_at: u32) {
     let limit_counts = core.state().totals();
     let now = core.now();
@@ -41,14 +45,14 @@ fn record_crash_gap(core: &Core, started_at: u32) {
 
     let span = Span::at(started_at).union(Span::at(to_epoch_secs(now.calendar())));
     let gap = Gap { cause: GapCause::Crash, span };
-    // The inline limit stands for those that were removed since.
+    // `LimitId::INLINE` stands in for limits that have since been removed from the policy.
     let loaded = core.loaded();
     for limit in loaded.policy.limits().iter().map(|limit| limit.id).chain([LimitId::INLINE]) {
         limit_counts.record_gap(GapScope::all(limit), gap, now, &GrowthBudget::NONE);
     }
 }
 
-/// Leaves the file by which the next start can tell a crash. Its time is that of this start.
+/// Creates the marker durably. Its modification time records when this incarnation started.
 pub(crate) fn mark_running(data: &Path) {
     let directory = data.join(DIRECTORY);
     let running = directory.join(RUNNING_MARKER);
@@ -60,11 +64,11 @@ pub(crate) fn mark_running(data: &Path) {
     }
 }
 
-/// Notes that a single node has written its last snapshot.
+/// Clears the marker. Call this only once the final snapshot is on disk.
 pub(crate) fn record_clean_stop(data: &Path) {
-    // If the file stays, some totals count as incomplete although they are not.
     let directory = data.join(DIRECTORY);
     let running = directory.join(RUNNING_MARKER);
+    // If this fails, the next start merely reports a gap in totals that are in fact complete.
     let _ =
         fs::rename(&running, directory.join(STOPPED_MARKER)).or_else(|_| fs::remove_file(&running));
 }

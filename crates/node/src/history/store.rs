@@ -1,15 +1,17 @@
-//! The [denial spans](DenialSpan) of one node, in SQLite.
+//! One node's [denial spans](DenialSpan) in SQLite, bounded in age and size.
 //!
-//! | table | a row for each |
+//! | Table | One row per |
 //! | --- | --- |
-//! | `episodes` | denial span, in the order of API and hour, so that a write changes few pages |
-//! | `hours` | hour and cause, with the number of all denials and of those that were dropped |
-//! | `shares` | hour and API, with the bytes of its denial spans. The name is from a release |
+//! | `episodes` | Denial span. Ordered by API and hour, so that a write touches few pages |
+//! | `hours` | Hour and cause, with the numbers of all denials and of dropped denials |
+//! | `shares` | Hour and API, with the size of its spans. Unrelated to quota shares |
 //!
-//! A subject is *frequent* if it is denied often, and otherwise *rare*. A flood of denials must not
-//! push others out. So one API may fill only a fraction of the store in one hour, and frequent
-//! subjects as much again. When the store is full, it drops the rare subjects of the fullest hour
-//! first, and the oldest hour only once no rare ones are left.
+//! The table names are part of the released format.
+//!
+//! A flood of denials must not evict the rest of the history. A subject is *frequent* if it is
+//! denied often, and otherwise *rare*. In one hour, an API's rare subjects may fill only a fraction
+//! of the store, and its frequent subjects as much again. A full store evicts the rare subjects of
+//! the fullest hour first, and the oldest hour only once no rare subjects remain.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -45,39 +47,39 @@ const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS store (id INT PRIMARY KEY, since INT);
 ";
 
-/// The rare subjects of one API may fill one in so many parts of the store in an hour.
+/// An API's hourly budget for each kind of subject is the size limit divided by this.
 const HOURLY_DIVISOR: u64 = 8;
 
-/// The file stays below this part of the maximum. The rest is for the journal of a write.
+/// The part of the size limit that the database file may use. The rest is for SQLite's rollback
+/// journal.
 const FILE_PERCENT: u64 = 65;
 
-/// About what a denial span takes besides its texts.
+/// The estimated size of a span, excluding its strings.
 const DENIAL_SPAN_BYTES: usize = 64;
 
-/// The most denial spans that one page reads, and about the most bytes that it has.
+/// The maximum number of rows to scan for one page.
 const READ_MAX: usize = 100_000;
 const PAGE_BYTES_MAX: usize = 192 << 10;
 
-/// The most sums in an answer. The largest ones are kept.
+/// The maximum number of sums in a response. The largest sums are kept.
 const SUMS_MAX: u32 = 1000;
 
-/// Why the store has failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StoreError {
-    /// Operator: the file is damaged, or the disk is full.
+    /// The file is corrupt or the disk is full.
     #[error(transparent)]
     Database(#[from] rusqlite::Error),
-    /// Operator: the folder cannot be used.
     #[error(transparent)]
     Directory(#[from] std::io::Error),
 }
 
 impl StoreError {
-    /// Whether only a new file helps.
+    /// Returns whether the database is corrupt, so that retrying cannot help.
     pub(super) fn is_damage(&self) -> bool {
         use ErrorCode::{ConstraintViolation, DatabaseCorrupt, NotADatabase, Unknown};
         let Self::Database(error) = self else { return false };
-        // Errors without a code are values of the wrong type, and `Unknown` is a wrong table.
+        // An error without a code means a value of the wrong type, and `Unknown` means a wrong
+        // schema.
         let code = error.sqlite_error_code();
         code.is_none_or(|code| {
             matches!(code, DatabaseCorrupt | NotADatabase | ConstraintViolation | Unknown)
@@ -85,7 +87,6 @@ impl StoreError {
     }
 }
 
-/// How much the store keeps.
 #[derive(Clone, Copy)]
 pub(super) struct HistoryRetention {
     pub(super) days: u32,
@@ -95,11 +96,11 @@ pub(super) struct HistoryRetention {
 pub(super) struct HistoryStore {
     database: Connection,
     retention: HistoryRetention,
-    /// The hour in which old denial spans were last removed.
+    /// In hours since the Unix epoch.
     last_pruned_hour: u32,
 }
 
-/// The bytes of one API's denial spans in one hour, by the kind of their subjects.
+/// The estimated size of one API's spans in one hour.
 #[derive(Default)]
 struct UsedBytes {
     rare: u64,
@@ -140,22 +141,22 @@ fn read_name<'r>(row: &'r Row<'_>, column: usize) -> rusqlite::Result<&'r [u8]> 
 }
 
 impl HistoryStore {
-    /// Opens the store, or makes an empty one that begins at the second `now`.
+    /// Opens the database, or creates one whose history begins at `now`, in Unix seconds.
     pub(super) fn open(
         path: &Path,
         retention: HistoryRetention,
         now: u32,
     ) -> Result<Self, StoreError> {
         let database = Connection::open(path)?;
-        // Otherwise SQLite plans a statement again for each of its values, which costs ten times as
-        // much.
+        // Without this, SQLite replans a statement for each set of bound values, which is ten times
+        // slower.
         database.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
         database.execute_batch(SCHEMA)?;
         database.execute("INSERT OR IGNORE INTO store VALUES (0, ?)", [now])?;
         Ok(Self { database, retention, last_pruned_hour: 0 })
     }
 
-    /// Adds denial spans and sums, and removes what is too old at the second `now`, or too much.
+    /// Adds spans and hourly totals in one transaction, and enforces the retention limits.
     pub(super) fn write(
         &mut self,
         denial_spans: &[PendingDenialSpan],
@@ -215,7 +216,6 @@ impl HistoryStore {
         Ok(())
     }
 
-    /// The bytes of an API's rare and frequent denial spans in an hour.
     fn used_bytes(&self, hour: u32, api: &str) -> rusqlite::Result<UsedBytes> {
         let select = "SELECT rare, frequent FROM shares WHERE hour = ? AND api = ?";
         let found = self.database.query_row(select, params![hour, api], |row| {
@@ -224,7 +224,8 @@ impl HistoryStore {
         Ok(found.optional()?.unwrap_or_default())
     }
 
-    /// Continues a denial span, or adds it. Returns false if its API has no room left in that hour.
+    /// Extends the preceding span or inserts a new one. Returns `false` if the span was dropped
+    /// because the hour's budget is spent.
     fn add(&self, pending: &PendingDenialSpan, used: &mut UsedBytes) -> rusqlite::Result<bool> {
         let PendingDenialSpan {
             api,
@@ -233,8 +234,8 @@ impl HistoryStore {
         } = pending;
         let used = if *is_frequent { &mut used.frequent } else { &mut used.rare };
         let has_capacity = *used < self.retention.bytes / HOURLY_DIVISOR;
-        // Without room, a span could still extend a stored one. But in a flood, it would take too
-        // long to look that up for each rare subject.
+        // Even without capacity, a span could extend a stored one. But during a flood, a lookup for
+        // every rare subject would be too slow.
         let is_worth_a_lookup = has_capacity || *is_frequent;
         if !is_worth_a_lookup {
             return Ok(false);
@@ -264,7 +265,8 @@ impl HistoryStore {
                  WHERE (api, hour, subject, denier, cause, policy) = (?1, ?2, ?3, ?4, ?5, ?6) AND first <= ?7
              ) AND last + ?11 >= ?7",
         )?;
-        // The update takes the same values, but the longest pause in place of the name.
+        // The update takes the same parameters as the insert, with `PAUSE_MAX` in place of the
+        // name.
         let continued: Vec<_> = values[..10].iter().copied().chain([&PAUSE_MAX as _]).collect();
         if extend.execute(&*continued)? > 0 {
             return Ok(true);
@@ -283,7 +285,8 @@ impl HistoryStore {
         self.database.query_row(select, [], |row| read_count(row, 0))
     }
 
-    /// Drops some denial spans. Returns false if there are none.
+    /// Evicts the rare spans of the API and hour that has the most, or else the whole oldest hour.
+    /// Returns `false` if nothing is left to evict.
     fn evict_spans(&self) -> rusqlite::Result<bool> {
         let select = "SELECT hour, api FROM shares WHERE rare > 0 ORDER BY rare DESC, hour LIMIT 1";
         let fullest = self
@@ -310,7 +313,8 @@ impl HistoryStore {
         transaction.commit().map(|()| true)
     }
 
-    /// Removes all that is older than this hour, an hour at a time so that the journal stays small.
+    /// Deletes everything older than `hour`. Spans are deleted an hour at a time, to keep the
+    /// journal small.
     fn prune_before(&self, hour: u32) -> rusqlite::Result<()> {
         let mut select = self.database.prepare("SELECT hour, api FROM shares WHERE hour < ?")?;
         let old = select
@@ -327,7 +331,7 @@ impl HistoryStore {
             .map(drop)
     }
 
-    /// A page of denial spans.
+    /// Returns one page of the spans that match the filter, in id order.
     pub(super) fn denial_spans(
         &self,
         span_filter: &SpanFilter,
@@ -341,7 +345,7 @@ impl HistoryStore {
             start,
             most: max_spans,
         } = span_filter;
-        // The last denial span of an hour can reach a few seconds into the next.
+        // The last span of an hour can extend a few seconds into the next hour.
         let first_hour = from.saturating_sub(PAUSE_MAX) / HOUR;
         let last_hour = to.saturating_sub(1) / HOUR;
         let first = DenialSpanId { hour: first_hour, subject: i64::MIN, ..DenialSpanId::default() };
@@ -408,7 +412,8 @@ impl HistoryStore {
         Ok(page)
     }
 
-    /// The sums from an hour on, over `step` hours each.
+    /// Returns the largest denial totals since the hour `from`, grouped into periods of `step`
+    /// hours.
     pub(super) fn sums(&self, from: u32, step: u32) -> Result<Vec<HourSum>, StoreError> {
         let mut select = self.database.prepare_cached(
             "SELECT hour - (hour - ?1) % ?2 AS span, api, denier, cause, sum(denials) AS total FROM hours
@@ -423,8 +428,8 @@ impl HistoryStore {
         Ok(sums.collect::<Result<_, _>>()?)
     }
 
-    /// Removes the denial spans of a customer, and overwrites their bytes. Returns how many there
-    /// were.
+    /// Deletes a customer's spans and overwrites their bytes on disk. Returns the number of spans
+    /// deleted.
     pub(super) fn erase(&self, api: &str, filter: &CustomerFilter) -> Result<u64, StoreError> {
         let mut select =
             self.database.prepare("SELECT hour, subject, name FROM episodes WHERE api = ?")?;

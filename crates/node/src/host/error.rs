@@ -1,15 +1,14 @@
-//! Why the host refuses a change or a snapshot.
+//! Errors from decoding or compiling the contents of a log entry or snapshot.
 
 use tollkeeper_cluster::change::ChangeDecodeError;
 use tollkeeper_disk::DecodeChangeError;
 use tollkeeper_policy::{IdAllocationError, LoadErrors};
 
-/// Why the bytes of a change or of a snapshot cannot be put in force.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HostError {
     #[error(transparent)]
     UndecodableChange(#[from] ChangeDecodeError),
-    /// [`tollkeeper_disk::decode_change`] has refused an operator change.
+    /// An operator change that [`tollkeeper_disk::decode_change`] rejected.
     #[error("{0}")]
     MalformedChange(DecodeChangeError),
     #[error("the policy in the snapshot is incomplete")]

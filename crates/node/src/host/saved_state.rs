@@ -1,4 +1,8 @@
-//! The bytes in which a snapshot has the policy, its numbers, and what operators have changed.
+//! The encoding of the policy, its ids and the operator records in a snapshot.
+//!
+//! The first byte is `NO_POLICY` or `HAS_POLICY`. The latter is followed by the policy sources, the
+//! id assignments, the length-prefixed operator changes and an optional format trailer. Integers
+//! are little-endian.
 
 use bytes::{Buf, BufMut};
 use tollkeeper_disk::{Format, decode_change, put_framed_change};
@@ -12,11 +16,10 @@ use crate::policy_sources::{PolicySources, put_text, read_text};
 
 use super::error::HostError;
 
-// The first byte.
 pub(crate) const NO_POLICY: u8 = 0;
 const HAS_POLICY: u8 = 1;
 
-// The first byte of each `IdAssignment`.
+// The tag byte of each `IdAssignment`.
 const LIMIT: u8 = 1;
 const API: u8 = 2;
 const CLASS_HANDLE: u8 = 3;
@@ -24,14 +27,15 @@ const API_HANDLE: u8 = 4;
 const EPOCH: u8 = 5;
 const LIMIT_WITH_EPOCHS: u8 = 6;
 
-/// The bytes of [`tollkeeper_cluster::Host::save_records`] as values.
+/// The decoded output of [`tollkeeper_cluster::Host::save_records`].
 pub(crate) struct SavedState<'a> {
     pub(crate) sources: PolicySources,
     pub(crate) ids: IdRegistry,
     pub(crate) changes: SavedChanges<'a>,
 }
 
-/// The changes in a snapshot. There may be millions, so each is decoded when it is needed.
+/// An iterator over the operator changes in a snapshot. There may be millions, so they are decoded
+/// lazily.
 pub(crate) struct SavedChanges<'a>(&'a [u8]);
 
 impl Iterator for SavedChanges<'_> {
@@ -54,7 +58,7 @@ impl Iterator for SavedChanges<'_> {
 }
 
 impl<'a> SavedState<'a> {
-    /// `None`: the log had brought no policy yet.
+    /// Returns `None` if the snapshot has no policy.
     pub(crate) fn decode(mut bytes: &'a [u8]) -> Result<Option<Self>, HostError> {
         if bytes.try_get_u8().map_err(|_| HostError::IncompleteSavedPolicy)? != HAS_POLICY {
             return Ok(None);
@@ -65,7 +69,6 @@ impl<'a> SavedState<'a> {
     }
 }
 
-/// Encodes what [`SavedState::decode`] reads.
 pub(crate) fn encode_saved_state(
     sources: &PolicySources,
     id_registry: &IdRegistry,
@@ -117,7 +120,7 @@ fn put_ids(out: &mut Vec<u8>, id_registry: &IdRegistry) {
     }
 }
 
-/// A number from 1 to `max`.
+/// Reads an id, which must be in `1..=max`.
 fn read_id(bytes: &mut &[u8], max: usize) -> Option<u32> {
     let number = bytes.try_get_u32_le().ok()?;
     (1..=max).contains(&(number as usize)).then_some(number)

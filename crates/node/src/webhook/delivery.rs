@@ -1,4 +1,4 @@
-//! Sends one notice to the receiver, signed as the Standard Webhooks specification says.
+//! Signs and posts one webhook event, as the Standard Webhooks specification describes.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,21 +16,20 @@ use crate::text_file;
 
 use super::outbox::{ATTEMPTS_MAX, Message, SLOW_NANOS};
 
-/// Operators filter the events of this file by this name.
+/// Operators filter logs by this name, so it must not change.
 const LOG_TARGET: &str = "tollkeeper::node::webhook";
 
-/// How long the receiver may take.
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(5);
 
-// Attempts that hang never take all slots.
+// Attempts time out before they can reach `ATTEMPTS_MAX`, so a hanging receiver cannot block new
+// events.
 const _: () = assert!(RESPONSE_TIME_MAX.as_nanos() < (ATTEMPTS_MAX as u64 * SLOW_NANOS) as u128);
 
-/// The fewest bytes of the secret, as in the specification.
+/// The minimum from the Standard Webhooks specification.
 const SECRET_BYTES_MIN: usize = 24;
 
 const SECRET_HELP: &str = "make one with `openssl rand -base64 32`";
 
-/// Why the settings of the webhook cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WebhookSettingsError {
     #[error("--webhook must be a URL that begins with https:// or http://")]
@@ -46,7 +45,6 @@ pub(super) enum WebhookSettingsError {
     InvalidSecret(PathBuf),
 }
 
-/// Why one attempt to deliver a notice has failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DeliveryError {
     #[error("the webhook answers {0}")]
@@ -57,9 +55,9 @@ pub(super) enum DeliveryError {
     Thread(io::Error),
 }
 
-/// The receiver.
+/// An HTTP client for the webhook's receiver.
 pub(super) struct Webhook {
-    /// It may contain a secret, so it must not appear in errors or logs.
+    /// May contain a secret, so it must not appear in errors or logs.
     url: Uri,
     key: hmac::Key,
     agent: ureq::Agent,
@@ -100,6 +98,7 @@ impl Webhook {
         Ok(Self { url, key, agent: config.build().new_agent() })
     }
 
+    /// Makes one blocking delivery attempt. Only a 2xx status counts as success.
     pub(super) fn send(&self, message: &Message) -> Result<(), DeliveryError> {
         let id = &format!("{:032x}", message.id);
         let body = &*message.body;
@@ -120,8 +119,10 @@ impl Webhook {
     }
 }
 
+/// Parses a base64 secret, ignoring whitespace and a `whsec_` prefix. Returns `None` if the secret
+/// is malformed or too short.
 fn parse_secret(secret: &str) -> Option<hmac::Key> {
-    // `openssl rand -base64` breaks a long secret into lines.
+    // `openssl rand -base64` wraps a long secret over several lines.
     let secret: String = secret.split_whitespace().collect();
     let bytes = BASE64_STANDARD.decode(secret.trim_start_matches("whsec_")).ok()?;
     (bytes.len() >= SECRET_BYTES_MIN).then(|| hmac::Key::new(hmac::HMAC_SHA256, &bytes))

@@ -1,4 +1,5 @@
-//! The notice that a prepaid balance has fallen to the `low` of its limit.
+//! The `credits.low` webhook event, which reports that a prepaid balance has dropped to its limit's
+//! `low` threshold.
 
 use serde_json::{Map, Value, json};
 use tollkeeper_engine::billing::credits::LowBalanceEvent;
@@ -6,7 +7,7 @@ use tollkeeper_engine::billing::totals::from_epoch_secs;
 use tollkeeper_policy::{format_time, name_attributes};
 use tollkeeper_service::Service;
 
-/// What the receiver gets. `None`: the balance was given up.
+/// Returns `None` if the limit or the balance no longer exists.
 pub(super) fn body(service: &Service, event: &LowBalanceEvent) -> Option<Value> {
     let loaded = service.loaded();
     let prepaid =

@@ -1,48 +1,48 @@
-//! The notices that wait for the receiver, and the rules for which is sent when. Pure: times are
-//! arguments, in nanoseconds of a monotonic clock.
+//! Queues webhook events and schedules their delivery.
 //!
-//! | rule | so that |
+//! In a single FIFO queue, one event that the receiver rejects or hangs on would delay all the
+//! others. The outbox follows these rules instead:
+//!
+//! | Rule | Effect |
 //! | --- | --- |
-//! | one attempt at a time, but one that has become slow no longer counts | a quick receiver gets notices in order, and one that hangs delays the next by [`SLOW_NANOS`] |
-//! | each notice has its own pause after a failure, and those with fewer failures go first | rejected notices do not delay others |
-//! | the oldest goes first, but in a backlog the newest | a flood does not delay what comes after it |
-//! | a full outbox drops the notice with the most failures | rejected notices do not keep others out |
+//! | One attempt runs at a time, not counting slow attempts | A fast receiver gets events in order, and a hung attempt delays the next by only `SLOW_NANOS` |
+//! | Each event has its own backoff, and events with fewer failures go first | Rejected events do not delay others |
+//! | The oldest event goes first, but in a backlog the newest | A flood does not delay later events |
+//! | A full outbox evicts the event with the most failures | Rejected events do not crowd out others |
+//!
+//! This module does no I/O. Times are passed in, as monotonic nanoseconds.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use tollkeeper_engine::time::{SECOND, UtcTime};
 
-/// The most notices in the outbox.
 pub(super) const EVENTS_MAX: usize = 4096;
 
-/// The most attempts at a time. It is more than can become slow before the first one times out.
+/// The maximum number of concurrent attempts. This is more than can become slow before the first
+/// one times out.
 pub(crate) const ATTEMPTS_MAX: usize = 56;
 
-/// The most attempts at a time with notices that have failed before.
+/// The maximum number of concurrent attempts that are retries.
 const RETRIES_MAX: usize = 4;
 
-/// An attempt is slow after this long. It is also the pause between a retry that fails and the
-/// next.
+/// Once an attempt has run for this long, the next may start alongside it. This is also the pause
+/// between a failed retry and the next retry.
 pub(super) const SLOW_NANOS: u64 = SECOND / 10;
 
-/// There is a backlog if a notice has been due for this long.
+/// A queue whose oldest message is overdue by more than this is served newest first.
 const BACKLOG_NANOS: u64 = SECOND / 4;
 
-/// The pause of a notice in seconds, by the number of its failures. The last one also applies to
-/// more.
+/// The delay before an attempt, indexed by the number of earlier failures. The last delay repeats.
 const BACKOFF_SECS: [u64; 8] = [0, 1, 2, 4, 8, 16, 32, 60];
 
-/// A notice, ready to be sent.
 #[derive(Clone, Debug)]
 pub(super) struct Message {
     pub(super) id: u128,
     pub(super) created_at: UtcTime,
-    /// The body of the request.
     pub(super) body: Arc<str>,
 }
 
-/// A message that waits for its next attempt.
 struct QueuedMessage {
     due_at: u64,
     message: Message,
@@ -51,20 +51,17 @@ struct QueuedMessage {
 struct Attempt {
     id: u64,
     message: Message,
-    /// How often the message has failed before.
     failures: usize,
     started_at: u64,
 }
 
 #[derive(Default)]
 pub(super) struct Outbox {
-    /// A queue for each number of failures, so `waiting[0]` has the untried messages. In each
-    /// queue, the one that is due first comes first.
+    /// Indexed by the number of failures. Each queue is sorted by due time.
     queues: [VecDeque<QueuedMessage>; BACKOFF_SECS.len()],
     attempts: Vec<Attempt>,
-    /// The number of the last attempt.
     last_attempt_id: u64,
-    /// No retry begins before this time.
+    /// The earliest time for the next retry.
     retry_at: u64,
 }
 
@@ -73,14 +70,15 @@ impl Outbox {
         self.attempts.len() + self.queues.iter().map(VecDeque::len).sum::<usize>()
     }
 
-    /// How many messages may be added that could as well wait elsewhere, as low balances can in the
-    /// service. They displace no message, and fill at most half of the outbox with untried ones.
+    /// Returns how many messages to accept from a source that can hold them, as the service does
+    /// for low balances. That many evict nothing, and fill at most half of the outbox with untried
+    /// messages.
     pub(super) fn backlog_capacity(&self) -> usize {
         let untried = self.queues[0].len();
         (EVENTS_MAX / 2).saturating_sub(untried).min(EVENTS_MAX.saturating_sub(self.len()))
     }
 
-    /// All messages, also those that are being sent.
+    /// Returns all messages, including those in flight.
     pub(super) fn messages(&self) -> impl Iterator<Item = &Message> {
         let queues = self.queues.iter().rev().flatten().map(|queued| &queued.message);
         self.attempts.iter().map(|attempt| &attempt.message).chain(queues)
@@ -90,7 +88,6 @@ impl Outbox {
         !self.attempts.is_empty()
     }
 
-    /// Whether any of the messages has failed.
     pub(super) fn has_failures(&self) -> bool {
         self.queues[1..].iter().any(|queue| !queue.is_empty()) || self.retries() > 0
     }
@@ -99,7 +96,8 @@ impl Outbox {
         self.attempts.iter().filter(|attempt| attempt.failures > 0).count()
     }
 
-    /// Adds a message. If the outbox is full, returns the one that it has displaced.
+    /// Adds a message. If the outbox is full, evicts and returns the message that has failed most
+    /// often.
     pub(super) fn enqueue(&mut self, message: Message, now: u64) -> Option<Message> {
         self.queues[0].push_back(QueuedMessage { due_at: now, message });
         if self.len() <= EVENTS_MAX {
@@ -108,7 +106,8 @@ impl Outbox {
         self.queues.iter_mut().rev().find_map(VecDeque::pop_front).map(|queued| queued.message)
     }
 
-    /// Begins the next attempt, if one is due. The caller must pass its number to [`Outbox::finish_attempt`].
+    /// Starts an attempt if one is due, and returns its id and message. The caller must pass the id
+    /// to `finish_attempt`.
     pub(super) fn begin_attempt(&mut self, now: u64) -> Option<(u64, Message)> {
         let is_busy = self.attempts.last().is_some_and(|last| now < last.started_at + SLOW_NANOS);
         if is_busy || self.attempts.len() >= ATTEMPTS_MAX {
@@ -131,7 +130,8 @@ impl Outbox {
         Some((id, message))
     }
 
-    /// Ends an attempt. Its message is tried again if `stays` says so, and is returned otherwise.
+    /// Ends the attempt with the id `number`. Queues its message for a retry if `stays` returns
+    /// true, and otherwise removes and returns the message.
     pub(super) fn finish_attempt(
         &mut self,
         number: u64,

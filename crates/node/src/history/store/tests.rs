@@ -1,4 +1,4 @@
-//! The store against a plain model, and at its bounds.
+//! Tests the store against a simple model, and at its limits of size and age.
 
 use proptest::prelude::*;
 
