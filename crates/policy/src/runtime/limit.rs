@@ -1,7 +1,7 @@
-//! A limit in the form that requests need.
+//! A compiled limit, which turns a request into a charge on one counter.
 //!
-//! A limit with several windows, such as `fixed = "5/min, 50/day"`, becomes one [`Limit`] for each
-//! of them.
+//! A limit with several windows, such as `fixed = "5/min, 50/day"`, compiles to one [`Limit`] per
+//! window.
 
 pub(crate) mod key;
 
@@ -54,99 +54,84 @@ use pricing::Pricing;
 /// One window of a limit, or the whole limit if its kind has no windows.
 #[derive(Clone)]
 pub struct Limit {
-    /// Name of the limit.
     pub name: Box<str>,
-    /// Name of the window; empty for kinds that have none.
+    /// The window's name. Empty for kinds without windows.
     pub window: Box<str>,
-    /// The quota, if it is the same for all requests. Otherwise one of those in its tables.
+    /// The quota if it is the same for all requests, and otherwise one of those in `capacity`.
     pub quota: Quota,
-    /// Number under which the table counts this limit's keys.
+    /// The id under which the table counts this limit's keys.
     pub id: LimitId,
-    /// Its position among the limits of the API, sorted by name. All its windows have the same.
+    /// The limit's position among the API's limits, sorted by name. All its windows share the
+    /// number.
     pub(crate) number: u16,
-    /// Whether the limit is in force.
     pub mode: Mode,
-    /// HTTP status of a denial by this limit.
+    /// The HTTP status of a denial.
     pub status: u16,
-    /// What to answer during an outage, when the limit cannot be decided.
     pub when_unavailable: WhenUnavailable,
-    /// What one node of a cluster may admit from memory on each counter. `None`: checks use the
-    /// log.
+    /// Each node's quota share, or `None` if the limit always uses the log.
     pub share: Option<Share>,
-    /// Which requests it is for.
     pub(crate) scope: Scope,
-    /// How it makes the keys of its counters.
     pub keys: KeyScheme,
-    /// How many units it allows, and in which window.
     pub capacity: Capacity,
-    /// How many units a request costs here.
     pub pricing: Pricing,
-    /// When it takes units, and how requests wait for them.
     pub charging: Charging,
-    /// Where it stands in a chain.
     pub chain: ChainRole,
-    /// When it tells people that its units run out.
     pub alerts: Alerts,
-    /// How long it keeps totals.
     pub retention: Retention,
 }
 
-/// When a limit takes units, and how requests wait for them.
+/// When and how a limit is charged.
 #[derive(Clone)]
 pub struct Charging {
-    /// What the limit, or else its API, asks for. Only [`Limit::share`] says whether it gets
-    /// answers from memory.
+    /// What the limit or its API asks for. Only [`Limit::share`] says whether shares are actually
+    /// used.
     pub(crate) answer: AnswerFrom,
-    /// Which requests are charged.
     pub(crate) on: ChargeOn,
-    /// For [`ChargeOn::Report`], the reports that count; `None` is all of them.
+    /// The reports that are charged. `None` means all, if the limit counts reports.
     pub(crate) reports: Option<Matcher>,
-    /// The reports that empty the counter.
+    /// The reports that reset the counter.
     pub(crate) clears: Option<Matcher>,
-    /// What becomes of a reservation that expires.
     pub(crate) unsettled: UnsettledAction,
-    /// How long a denied request is told to wait, for kinds where time alone frees nothing.
+    /// The wait that a denial advises, for kinds where time alone frees no units.
     pub(crate) retry_after: Option<Nanos>,
-    /// How long a request may wait for its [turn](tollkeeper_engine::delay) at a bucket.
+    /// How long a bucket may [delay](tollkeeper_engine::delay) a request instead of denying it.
     pub delay: Option<Nanos>,
 }
 
-/// Where a limit stands in a [chain](tollkeeper_engine::chain).
+/// A limit's part in a fallback chain.
 #[derive(Clone)]
 pub struct ChainRole {
-    /// Whether its chain may [split a cost](tollkeeper_engine::billing::payment) among its links. A prepaid
-    /// balance without a chain counts as such a link, too.
+    /// Whether the links of the chain may split a request's cost. Also true for a prepaid balance
+    /// on its own.
     pub is_split: bool,
-    /// The [number](Limit::number) of the limit that pays if this one lacks the units.
+    /// The number of the fallback limit.
     pub(crate) otherwise: Option<u16>,
-    /// Whether another limit names it in `otherwise`. It then applies only in that role.
+    /// Whether another limit names this one in `otherwise`. A fallback applies only in that role.
     pub is_fallback: bool,
-    /// With `otherwise`: for each request, whether its quota is the word `block`.
+    /// Whether a request's quota is `block` rather than 0. Only set with `otherwise`.
     pub(crate) is_blocked: Option<Values<bool>>,
 }
 
-/// When a limit tells people that its units run out.
 #[derive(Clone)]
 pub struct Alerts {
-    /// From this percentage of the quota on, replies warn.
+    /// The percentage of the quota from which responses carry a warning.
     pub(crate) warn: Option<u8>,
-    /// At these percentages of the quota, a notice is sent. Ascending.
+    /// The percentages of the quota at which webhook events are sent, in ascending order.
     pub notify: Box<[u8]>,
-    /// When a balance falls to so many units, a notice is sent.
+    /// The prepaid balance at which a webhook event is sent.
     pub low_balance_threshold: Option<u64>,
 }
 
-/// How long a limit keeps [totals](tollkeeper_engine::billing::totals).
+/// How a limit's usage totals are retained.
 #[derive(Clone)]
 pub struct Retention {
-    /// For how long its totals are kept after their windows have ended. See also
-    /// [`Retention::configured_keep`].
+    /// How long a total is kept after its window ends. See also [`Retention::configured_keep`].
     pub keep: Option<Nanos>,
-    /// How long after its window's end such a total is final, if the policy says so.
+    /// How long after its window ends a total becomes final, if the policy sets this.
     pub final_after: Option<Nanos>,
 }
 
-/// A value that a limit cannot use.
+/// An attribute value that a limit cannot use as its scale, time zone or anchor.
 #[derive(Debug, thiserror::Error)]
 #[error("limit `{limit}` needs {expected}, but the value is `{value}`")]
 pub struct UnusableValue {
@@ -155,30 +140,30 @@ pub struct UnusableValue {
     expected: &'static str,
 }
 
-/// The name of the limit in `plan` or `plan.day`.
+/// Returns the `LIMIT` of `LIMIT.WINDOW`.
 pub(crate) fn strip_window(text: &str) -> &str {
     text.split_once('.').map_or(text, |(name, _)| name)
 }
 
 impl Limit {
-    /// The kind of limit.
     pub const fn kind(&self) -> Kind {
         self.quota.kind()
     }
 
-    /// Whether it goes on with the counters of a limit that had its name in an earlier policy.
+    /// Returns whether this limit keeps the counters of `old`, which had its name in an earlier
+    /// policy.
     pub(crate) fn inherits_counters_from(&self, old: &Self) -> bool {
         old.kind() == self.kind()
             && old.capacity.window_identity == self.capacity.window_identity
             && old.keys.names == self.keys.names
     }
 
-    /// Whether its units are money: it keeps totals for an invoice, or is a prepaid balance.
+    /// Returns whether the limit's units are money: it keeps totals for invoices, or is a prepaid
+    /// balance.
     pub fn is_billed(&self) -> bool {
         self.retention.configured_keep().is_some() || self.kind() == Kind::Prepaid
     }
 
-    /// Checks a value that operators give to the attribute in a slot.
     pub(crate) fn check_value(&self, slot: u16, value: &str) -> Result<(), UnusableValue> {
         if self.capacity.is_scaled_by(slot) && is_malformed_number(value.as_bytes()) {
             let expected = "a whole number";
@@ -202,7 +187,7 @@ impl Limit {
         Err(UnusableValue { value: value.to_owned(), limit: self.name.clone(), expected })
     }
 
-    /// Its name, with that of the window if it has one: `plan.day`.
+    /// Returns a name such as `plan.day`, or just `plan` if the limit has no windows.
     pub fn qualified_name(&self) -> String {
         let mut name = String::with_capacity(self.name.len() + 1 + self.window.len());
         name.push_str(&self.name);
@@ -213,13 +198,13 @@ impl Limit {
         name
     }
 
-    /// Whether `text` means this limit: `plan` means all windows of a limit, `plan.day` one.
+    /// Returns whether `text` is this limit's name, with or without its window.
     pub fn is_named(&self, text: &str) -> bool {
         let rest = text.strip_prefix(&*self.name);
         rest.is_some_and(|rest| rest.is_empty() || rest.strip_prefix('.') == Some(&*self.window))
     }
 
-    /// Its quota for people. If it has several, the smallest and the largest: `5/min to 90/min`.
+    /// Formats the smallest and largest quotas as "A to B", or as one quota if they are equal.
     pub fn quota_range(&self) -> String {
         let smallest =
             self.capacity.quotas.all().iter().flatten().min_by_key(|quota| quota.limit());
@@ -230,7 +215,6 @@ impl Limit {
         ends.join(" to ")
     }
 
-    /// Writes a quota of this limit for people: `60/min burst 120`, `25GB`.
     pub fn format_quota(&self, quota: &Quota) -> String {
         match quota {
             Quota::Blocked(_) if self.chain.is_in_chain() && !self.is_prepaid() => "0".to_owned(),
@@ -238,7 +222,6 @@ impl Limit {
         }
     }
 
-    /// Everything that says which requests it is for, or which of them it counts.
     pub(crate) fn matchers(&self) -> impl Iterator<Item = &Matcher> + Clone {
         self.scope
             .on
@@ -248,7 +231,6 @@ impl Limit {
             .chain(&self.charging.clears)
     }
 
-    /// Whether its verdict counts.
     pub(crate) fn effect(&self) -> Effect {
         match self.mode {
             Mode::Shadow => Effect::Shadow,
@@ -258,26 +240,26 @@ impl Limit {
 }
 
 impl ChainRole {
-    /// Whether it is part of a chain. A balance alone is a chain of one link.
+    /// Returns whether the limit is in a chain. A prepaid balance on its own is a chain of one
+    /// link.
     pub fn is_in_chain(&self) -> bool {
         self.otherwise.is_some() || self.is_fallback || self.is_split
     }
 }
 
 impl Charging {
-    /// Whether a cost is past use, and so is charged even if it does not fit. The released word
-    /// for this in policies is `charge = "debt"`.
+    /// Returns whether costs are charged after the fact, even if they exceed the quota
+    /// (`charge = "debt"`).
     pub fn is_retroactive(&self) -> bool {
         self.on == ChargeOn::Retroactive
     }
 
-    /// Whether only reports charge it. In a *report*, a caller says how a request has ended after
-    /// it was answered: that a login has failed, for example.
+    /// Returns whether only reports charge the limit. A *report* gives the outcome of a request
+    /// that was already served, such as a failed login.
     pub fn counts_reports(&self) -> bool {
         self.on == ChargeOn::Report
     }
 
-    /// Whether some reports empty its counters.
     pub fn is_cleared_by_reports(&self) -> bool {
         self.clears.is_some()
     }

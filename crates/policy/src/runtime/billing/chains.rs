@@ -1,10 +1,14 @@
-//! Follows `otherwise`: gives a request the charges of the limits that may pay in place of its own.
-//! The [engine](tollkeeper_engine::chain) chooses among them.
+//! Resolves fallback chains into charges.
 //!
-//! A chain ends before a link that is for other requests, is off, has no value in its tables, or
-//! needs an attribute that the request lacks. Nobody gains by leaving such an attribute out. It
-//! ends after a link that is blocked, and after one for which the request is
-//! [free](crate::runtime::resolving::zero_cost). A split chain also ends after a link in shadow mode.
+//! With `otherwise = "LIMIT"`, the named limit pays when this limit has too few units. The limits
+//! of a chain are its *links*. Only the counters show which link can pay, so this module adds a
+//! charge for every link that the request can reach, tagged with its position in the chain. The
+//! [engine](tollkeeper_engine::chain) then chooses the payer in the same decision.
+//!
+//! A chain ends *before* a link that does not match the request, is off, has no quota for the
+//! request, or needs an attribute that is missing. Omitting such an attribute therefore gains the
+//! caller nothing. A chain ends *after* a link that is blocked or on which the request is free. A
+//! split chain also ends after a link in shadow mode.
 
 use core::ops::Range;
 
@@ -20,7 +24,7 @@ use crate::runtime::limit::Limit;
 use crate::runtime::limit::charge::{ChargeError, Context, RequestCache, RequestCharges};
 
 impl RequestCharges<'_> {
-    /// The index in the handle of the limit at a position.
+    /// Returns the limit index of this request's charge at `position`.
     fn limit(&self, position: usize) -> usize {
         self.limits[self.limits.len() - self.count + position].into()
     }
@@ -30,7 +34,6 @@ impl RequestCharges<'_> {
         &mut self.charges[first + position]
     }
 
-    /// Makes a chain split.
     fn mark_split(&mut self, chain_number: u8, sharing: CostSharing) {
         let first = self.charges.len() - self.count;
         let chain_charges = &mut self.charges[first..];
@@ -39,6 +42,7 @@ impl RequestCharges<'_> {
         }
     }
 
+    /// Keeps the first `count` charges of this request.
     fn truncate(&mut self, count: usize) {
         self.charges.truncate(self.charges.len() - self.count + count);
         self.limits.truncate(self.limits.len() - self.count + count);
@@ -47,8 +51,8 @@ impl RequestCharges<'_> {
 }
 
 impl Limit {
-    /// Whether this is a link that has paid for an allowed request. In a split chain, a link in
-    /// shadow mode that lacks the units has not.
+    /// Returns whether this limit is in a chain and paid for an allowed request. In a split chain,
+    /// a link in shadow mode that lacks the units does not count as a payer.
     pub(in crate::runtime) fn has_paid_as_link(&self, reading: &Reading) -> bool {
         if !self.chain.is_in_chain() {
             return false;
@@ -62,8 +66,8 @@ fn is_in_chain(charge: &Charge, chain_number: u8) -> bool {
 }
 
 impl Limit {
-    /// Whether a charge has its quota from the word `block`, which unlike a quota of 0 ends a
-    /// chain.
+    /// Returns whether `charge` has a zero quota because of a `block`. A block ends a chain,
+    /// whereas a plain quota of 0 falls through to the next link.
     pub(in crate::runtime) fn is_blocked(
         &self,
         charge: &Charge,
@@ -84,13 +88,13 @@ impl Limit {
 }
 
 impl Limits {
-    /// The windows of the limit that a limit names in `otherwise`, each with its index.
+    /// Returns each window of the limit that `limit` names in `otherwise`, with its index.
     pub fn fallback_of(&self, limit: &Limit) -> impl Iterator<Item = (u16, &Limit)> {
         let next = limit.chain.otherwise;
         (0..).zip(self).filter(move |(_, other)| Some(other.number) == next)
     }
 
-    /// Whether one of the limits with these indexes falls back on `link`, directly or not.
+    /// Returns whether `link` comes later in the chain of any limit in `indexes`.
     pub(crate) fn reaches(&self, indexes: &[u16], link: &Limit) -> bool {
         let names_it = |limit: &Limit| limit.chain.otherwise == Some(link.number);
         let mut limits = indexes.iter().filter_map(|index| self.get(usize::from(*index)));
@@ -98,8 +102,8 @@ impl Limits {
             .any(|limit| names_it(limit) || self.fallback_of(limit).any(|(_, next)| names_it(next)))
     }
 
-    /// The last link that has paid in each chain of a decision. `limits` has the limit of each
-    /// reading.
+    /// Returns the name of the last link that paid in each chain, without duplicates. Empty if the
+    /// request was not allowed. `limits` has the limit index of each reading.
     pub fn payers<'a>(
         &'a self,
         limits: &'a [u16],
@@ -117,15 +121,14 @@ impl Limits {
         })
     }
 
-    /// The name of the limit at a position, if it is the last link that has paid in its chain.
     fn payer_at(&self, position: usize, limits: &[u16], readings: &[Reading]) -> Option<&str> {
         let limit = self.get(usize::from(limits[position]))?;
         let has_paid = limit.has_paid_as_link(readings.get(position)?);
         (has_paid && !self.has_later_payer(position, limits, readings)).then_some(&*limit.name)
     }
 
-    /// Makes the request's own limits the first links of their chains, and appends the others.
-    /// Returns whether the request is free for one of those.
+    /// Appends a charge for each fallback that the request can reach, and tags every link with its
+    /// chain position. Returns whether the request is free on any link.
     #[inline(never)]
     pub(in crate::runtime) fn append_links(
         &self,
@@ -140,7 +143,7 @@ impl Limits {
         let mut has_free = false;
 
         while from < first_links_end {
-            // The windows of one limit stand side by side, and together they are one link.
+            // The windows of a limit are adjacent, and together form one link.
             let first_link = &self[request_charges.limit(from)];
             let end = (from..first_links_end).find(|position| {
                 self[request_charges.limit(*position)].number != first_link.number
@@ -185,9 +188,8 @@ impl Limits {
         Ok(has_free)
     }
 
-    /// Appends the later links of the split chains that count a
-    /// [report](crate::runtime::limit::Charging::counts_reports). Each such link has only one
-    /// window.
+    /// Extends the charges of a report with the fallbacks of their split chains. Each link of such
+    /// a chain has a single window, and gets the cost of the first link.
     #[inline(never)]
     pub(in crate::runtime) fn append_reported_links(
         &self,
@@ -221,7 +223,8 @@ impl Limits {
         Ok(())
     }
 
-    /// Appends the charges of the link after `limit`, and returns their positions.
+    /// Appends a charge for each window of the fallback of `limit`, and returns their positions.
+    /// The range is empty if the chain ends here.
     fn append_fallback(
         &self,
         limit: &Limit,
@@ -241,6 +244,7 @@ impl Limits {
                     request_charges.limits.push(index);
                     request_charges.count += 1;
                 }
+                // A missing attribute ends the chain instead of failing the request.
                 Err(ChargeError::Value(BadSlot { problem: ValueProblem::Missing, .. })) => {
                     request_charges.truncate(from);
                     break;

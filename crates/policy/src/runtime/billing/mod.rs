@@ -1,8 +1,8 @@
-//! Billing: fallback chains, payments, prepaid balances and usage totals.
+//! The billing side of request resolution: fallback chains, prepaid balances and usage totals.
 //!
-//! A plain rate-limit check does not need this code. It applies to limits that have `otherwise` or
-//! `keep`, or are prepaid. No other module of the runtime imports it; they only call the methods
-//! that it adds to `Handle`, `Limits` and `Limit`.
+//! Only limits that have `otherwise` or `keep`, or are prepaid, need this code. The rest of the
+//! runtime does not import it, and only calls the methods that it adds to `Handle`, `Limits` and
+//! `Limit`.
 
 mod chains;
 

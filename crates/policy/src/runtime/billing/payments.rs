@@ -1,5 +1,5 @@
-//! What the users of a handle need to know about [payments](tollkeeper_engine::billing::payment), which
-//! charge split [chains](tollkeeper_engine::chain) and prepaid balances.
+//! Queries about limits that are charged by [payments](tollkeeper_engine::billing::payment):
+//! prepaid balances and the links of split chains.
 
 use tollkeeper_engine::billing::totals::UNLISTED_KEEP;
 use tollkeeper_engine::charge::CostSharing;
@@ -11,19 +11,18 @@ use crate::runtime::handle::limits::Limits;
 use crate::runtime::limit::{Limit, Retention};
 
 impl Limit {
-    /// Whether its counters are prepaid balances.
     pub fn is_prepaid(&self) -> bool {
         self.kind() == Kind::Prepaid
     }
 
-    /// Whether it is split or prepaid, so that the table cannot decide it alone.
+    /// Returns whether this limit is prepaid or split, so that the counter table alone cannot
+    /// decide it.
     pub fn is_payment(&self) -> bool {
         self.chain.is_split || self.is_prepaid()
     }
 
-    /// How the links of its chain divide a cost. If only
-    /// [reports](crate::runtime::limit::Charging::counts_reports) charge the chain, a check counts
-    /// as past use of 0 units.
+    /// Returns how the links of this limit's chain divide a cost. If only reports charge the chain,
+    /// a check counts as a retroactive charge of 0 units.
     pub(in crate::runtime) fn sharing(&self) -> CostSharing {
         if !self.chain.is_split {
             CostSharing::Whole
@@ -36,16 +35,17 @@ impl Limit {
 }
 
 impl Retention {
-    /// The `keep` that the policy gives it. Payments have totals without one, which nobody is
-    /// shown.
+    /// Returns the retention period that the policy sets with `keep`. Payment limits have internal
+    /// totals even without one.
     pub fn configured_keep(&self) -> Option<Nanos> {
         self.keep.filter(|keep| whole_seconds(*keep) != UNLISTED_KEEP)
     }
 }
 
 impl Limits {
-    /// The first links of chains that have totals and do not split, although a request may cost
-    /// several units.
+    /// Returns the first links of chains that keep totals, can cost more than one unit per request,
+    /// and are not split. Such a chain bills a whole request to the fallback although included
+    /// units are left.
     pub fn unsplit_billed_chains(&self) -> Vec<&str> {
         let mut names = Vec::new();
         for (index, first_link) in (0..).zip(self) {
@@ -69,7 +69,8 @@ impl Limits {
         names
     }
 
-    /// Whether the reading at a position is of a split chain in which a later link has paid.
+    /// Returns whether the charge at `position` is in a split chain in which a later link also
+    /// paid.
     pub(in crate::runtime) fn has_later_payer(
         &self,
         position: usize,
@@ -81,7 +82,7 @@ impl Limits {
             return false;
         }
 
-        // Where the same limit comes again, another request of the check begins.
+        // A second occurrence of the same limit belongs to the next request of the check.
         let later = limits.iter().zip(readings).skip(position + 1);
         later.take_while(|(index, _)| **index != position_limit).any(|(index, reading)| {
             let link = self.get(usize::from(*index));

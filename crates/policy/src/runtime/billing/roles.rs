@@ -1,4 +1,7 @@
-//! Says which link of each chain would pay for a customer's next unit, by the customer's counters.
+//! Determines which of a customer's counters would pay for the next request.
+//!
+//! An exhausted counter in a fallback chain does not mean that the customer is denied, so usage
+//! reports show each counter's role.
 
 use tollkeeper_engine::chain;
 use tollkeeper_engine::charge::{ChainPosition, Charge, ChargeOn, CostSharing};
@@ -8,21 +11,20 @@ use crate::runtime::handle::limits::Limits;
 use crate::runtime::inspect::usage::CounterUsage;
 use crate::runtime::limit::Limit;
 
-/// What a counter would do for the customer's next unit. Several chains may share a link, and it
-/// has the greatest of its roles then.
+/// The part that a counter would play in the customer's next request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CounterRole {
-    /// It neither pays nor denies, because another link decides or no chain reaches it.
+    /// The counter neither pays nor denies, because another link decides or no chain reaches it.
     Standby,
-    /// It is in no chain, or it denies for its chain.
+    /// The counter is not in a chain, or is the link that would deny the request.
     Decides,
-    /// It pays for its chain.
+    /// The counter is the link that would pay.
     Pays,
 }
 
 impl Limits {
-    /// The role of each of a customer's counters. `readings` has their readings, where those are
-    /// known.
+    /// Returns the role of each counter in `usages`. `readings` is parallel to `usages`, with
+    /// `None` for an unknown reading.
     pub fn roles(&self, usages: &[CounterUsage], readings: &[Option<Reading>]) -> Vec<CounterRole> {
         let limits = usages.iter().map(|counter| &self[usize::from(counter.limit)]);
         let counters = CustomerCounters { limits: limits.collect(), usages, readings };
@@ -45,31 +47,31 @@ impl Limits {
     }
 }
 
-/// The counters of one customer. Each list has an entry for each counter.
+/// The counters of one customer, as parallel lists.
 struct CustomerCounters<'a> {
     limits: Vec<&'a Limit>,
     usages: &'a [CounterUsage],
     readings: &'a [Option<Reading>],
 }
 
-/// One chain as the engine would see it for the next unit.
+/// The charges and readings of one chain, for a hypothetical request of cost 1.
 #[derive(Default)]
 struct ChainDryRun {
-    /// The position in [`CustomerCounters`] of each charge and reading.
+    /// The index of each charge in [`CustomerCounters::usages`].
     positions: Vec<usize>,
     charges: Vec<Charge>,
     readings: Vec<Reading>,
 }
 
 impl CustomerCounters<'_> {
-    /// The known counters of the chain that begins at this position.
+    /// Collects the readable counters of the chain that starts at the position `first_link`.
     fn chain_from(&self, first_link: usize) -> ChainDryRun {
         let mut chain_dry_run = ChainDryRun::default();
         let mut next = Some(self.limits[first_link].number);
 
         for rank in 0..chain::LINKS_MAX {
             let Some(number) = next.take() else { break };
-            // One unit cannot be split.
+            // A cost of 1 cannot be split.
             let on = ChargeOn::Chain(ChainPosition { chain: 0, rank, sharing: CostSharing::Whole });
 
             let mut is_blocked = false;
@@ -96,7 +98,7 @@ impl CustomerCounters<'_> {
 }
 
 impl ChainDryRun {
-    /// Lets the engine choose a link, and raises the roles of that link's counters.
+    /// Chooses the link as the engine would. A counter in several chains keeps its highest role.
     fn raise_roles(mut self, roles: &mut [CounterRole]) {
         chain::choose_links(&self.charges, &mut self.readings);
         let role = if self.readings.iter().all(Reading::passes) {
@@ -113,7 +115,8 @@ impl ChainDryRun {
     }
 }
 
-/// A link with a counter for each route has its own for the route of the first link.
+/// Returns whether `counter` serves the route of `first_link`. A link may have one counter per
+/// route.
 fn is_for_same_route(counter: &CounterUsage, first_link: &CounterUsage) -> bool {
     counter.label == first_link.label || counter.label.is_none() || first_link.label.is_none()
 }

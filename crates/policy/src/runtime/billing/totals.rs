@@ -1,15 +1,13 @@
-//! Finds the [totals](tollkeeper_engine::billing::totals) that a request concerns in unusual cases: when a
-//! limit is off or blocked, or is cut off from its [chain](tollkeeper_engine::chain). A limit has
-//! totals if its [`Retention`](crate::runtime::limit::Retention) has `keep`.
+//! Maps requests to the usage [totals](tollkeeper_engine::billing::totals) that limits with `keep`
+//! retain for billing.
 //!
-//! It also has the methods of [`Handle`] that [payments](super::payments) need, and those that
-//! write the [names](crate::runtime::limit::name) in totals.
+//! The engine identifies a total only by series, key and window. This module supplies what needs
+//! the policy:
 //!
-//! # Changes of the billing period
-//!
-//! The calendar windows that an account is in when an operator changes its anchor or zone, and the
-//! records of their [transitions](crate::runtime::limit::transition). The caller finds out what was
-//! used.
+//! - The totals that a request affects when a limit is off, blocked, skipped or cut from its chain.
+//! - The customer names that are stored with totals.
+//! - The windows that move when an account's anchor or time zone changes, and the records of their
+//!   transitions. The caller looks up the usage in those windows.
 
 use tollkeeper_engine::billing::totals::{
     Customer, GapScope, RetainedLimit, Series, SeriesId, SeriesRecord, UNLISTED_KEEP, Window,
@@ -39,13 +37,14 @@ use crate::text::keywords::Mode;
 
 use super::payments::whole_seconds;
 
-/// What an attribute and its value usually take in a name.
+/// The estimated size of one attribute and its value in a customer's name.
 const TYPICAL_PAIR_BYTES: u64 = 32;
 
 const DAY: u64 = 86_400 * SECOND;
 
 impl Limit {
-    /// Whether it keeps totals or falls back on a limit that may, and is off for a request.
+    /// Returns whether this limit is off for the request, although the limit or a fallback may keep
+    /// totals.
     #[inline]
     pub(in crate::runtime) fn may_miss_totals(
         &self,
@@ -56,7 +55,7 @@ impl Limit {
             && self.mode_for(facts, context) == Mode::Off
     }
 
-    /// Whether the policy alone, without overrides, lets it pay for a request.
+    /// Returns whether the policy lets this limit pay for the request, ignoring overrides.
     fn could_pay(&self, facts: &Facts<'_>) -> bool {
         self.mode != Mode::Off
             && self.applies_to(facts)
@@ -64,7 +63,8 @@ impl Limit {
             && self.keys.key_for(facts).is_some()
     }
 
-    /// What it keeps for each customer in [totals](tollkeeper_engine::billing::totals), if it has `keep`.
+    /// Estimates the memory that one customer's totals need. Returns `None` if the limit keeps no
+    /// totals.
     pub fn retained_size(&self) -> Option<RetainedSize> {
         let days = match self.capacity.calendar.as_ref()?.period {
             Period::Day => 1,
@@ -74,66 +74,66 @@ impl Limit {
             Period::Year => 365,
         };
 
-        // One more for the running window, and one for rounding.
+        // Add one for the current window and one for rounding.
         let totals = self.retention.keep?.get() / DAY / days + 2;
         let name = TYPICAL_PAIR_BYTES * u64::from(self.keys.shown_parts.count_ones());
         Some(RetainedSize { totals, bytes: Customer::bytes_with(totals) + name })
     }
 
-    /// What identifies its keys in the totals.
+    /// Returns the id of this limit's series of totals.
     pub fn series(&self) -> SeriesId {
         SeriesId(self.keys.subject_hash(Key::NONE))
     }
 }
 
-/// The most memory that the [totals](tollkeeper_engine::billing::totals) of one customer take.
+/// The maximum size of one customer's totals for one limit.
 #[derive(Clone, Copy, Debug)]
 pub struct RetainedSize {
-    /// How many there are.
+    /// The number of windows retained.
     pub totals: u64,
-    /// Their memory, with a name of usual length.
+    /// Assumes a name of typical length.
     pub bytes: u64,
 }
 
-/// An attribute of an account that gets another value.
+/// A planned change to an attribute that is recorded for an account.
 #[derive(Clone, Copy, Debug)]
 pub struct AttributeChange<'a> {
-    /// Name of the account, in normal form.
+    /// The account's normalized name.
     pub account: &'a [u8],
-    /// Name of the attribute.
     pub attribute: &'a str,
-    /// `None` removes the value, so that the default counts.
+    /// The new value. `None` removes the value, so that the default applies.
     pub value: Option<&'a str>,
 }
 
-/// The window that an account is in, for all limits with the same period, zone and anchor.
+/// An account's current calendar window, shared by all limits with the same period, time zone and
+/// anchor.
 #[derive(Clone, Debug)]
 pub struct CurrentWindow {
-    /// The qualified names of those limits.
+    /// The qualified names of the limits that use this window.
     pub limits: Vec<String>,
-    /// Charges that read the account's counters.
+    /// Charges that read the account's counters in this window.
     pub counters: Vec<Charge>,
-    /// The limits whose keys need more than is recorded for the account.
+    /// Limits whose keys cannot be derived from the account's records alone.
     pub unreadable: Vec<LimitId>,
     window: ProratedWindow,
     previous_transition: Option<Transition>,
-    /// The record of a transition, without its text.
+    /// The record that stores the transition, without its value.
     blank_record: Identity,
 }
 
 impl CurrentWindow {
-    /// When it has opened, and when it ends.
     pub fn boundaries(&self) -> Boundaries {
         self.window.boundaries
     }
 
-    /// When the last window before an earlier change ends, if there was one.
+    /// Returns when the last window before an earlier change ends, in Unix seconds.
     pub fn previous_end(&self) -> Option<u32> {
         self.previous_transition.map(|previous_transition| previous_transition.ends_at)
     }
 
-    /// The record of the transition for an account whose last window with usage ends at this
-    /// second. It is stored as an [`Identity`], with its text in the place of the tier.
+    /// Returns the record to store with the change: an [`Identity`] whose tier field holds the
+    /// encoded transition. `used_until` is the end of the account's last window with usage, in Unix
+    /// seconds.
     pub fn transition_record(&self, used_until: u32) -> Identity {
         let transition = if used_until > self.window.boundaries.opens_at {
             Transition::after_window(self.window)
@@ -147,7 +147,8 @@ impl CurrentWindow {
 }
 
 impl Handle {
-    /// Whether an operator has recorded the account of a request, or one of its identities.
+    /// Returns whether an operator has recorded the request's account, or an identity that maps to
+    /// it.
     #[cold]
     pub fn has_recorded_account(&self, request: &Request<'_>, context: &Context<'_>) -> bool {
         let Some(slots) = &self.account else { return false };
@@ -165,9 +166,11 @@ impl Handle {
             || identities.find(&slots.accounts, account).is_some()
     }
 
-    /// A quota that counts a request in the right window of a limit with totals, and never denies.
-    /// The quotas `block` and 0 have no windows, so this stands in for them when units were served
-    /// already.
+    /// Returns a quota that counts units in the request's current window of `limit`, and never
+    /// denies.
+    ///
+    /// It replaces `block` or a quota of 0, which have no window, when units have already been
+    /// served. Returns `None` if the limit keeps no totals or the window is unknown.
     #[cold]
     pub fn counting_quota(
         &self,
@@ -190,15 +193,15 @@ impl Handle {
         };
 
         if limit.is_prepaid() {
-            // A calendar quota would count the units in the table, and miss the balance.
+            // A calendar quota would charge the counter table instead of the balance.
             return Quota::prepaid(calendar.period, window).ok();
         }
         Quota::calendar(UNLIMITED, calendar.period, window).ok()
     }
 
-    /// A link with totals that may have paid for an earlier request like this one, and that an
-    /// override has since cut off from its chain. `reached` has the limits that the request has
-    /// now.
+    /// Returns a fallback with totals that may have paid for an earlier request like this one, but
+    /// that an override has since cut from its chain. `reached` has the limits that the request
+    /// reaches now.
     #[cold]
     pub fn unreached_payer(
         &self,
@@ -224,7 +227,7 @@ impl Handle {
         None
     }
 
-    /// The totals that a request would have reached if their limits were not off for it.
+    /// Returns the totals that miss the units of `part` because a limit is off.
     #[cold]
     pub fn unbilled_totals(
         &self,
@@ -250,11 +253,11 @@ impl Handle {
             }
         }
 
-        // No later link of a chain pays while the first one is off.
+        // While the first link is off, its fallbacks do not pay either.
         self.totals_of_chains(&off, &facts, context, calendars)
     }
 
-    /// Returns the totals that a report may have missed because the report skipped these limits.
+    /// Returns the totals that a report may have missed because it skipped the limits in `skipped`.
     #[cold]
     pub fn skipped_totals(
         &self,
@@ -269,8 +272,8 @@ impl Handle {
         let indexes: Vec<u16> = skipped.iter().map(|skipped| skipped.limit).collect();
         let mut totals = self.totals_of_chains(&indexes, &facts, context, calendars);
 
-        // Without a key, the report could belong to any customer.
         let limits = indexes.iter().filter_map(|index| self.limits.get(usize::from(*index)));
+        // Without a key the customer is unknown, so the gap covers all of the limit's totals.
         let lacks_key =
             |limit: &&Limit| !limit.scope.skip_missing && limit.keys.key_for(&facts).is_none();
         for first in limits.filter(lacks_key) {
@@ -283,7 +286,7 @@ impl Handle {
         totals
     }
 
-    /// Returns the request's totals in the limits with these indexes, and in their fallbacks.
+    /// Returns the request's totals on `first_links` and on their fallbacks.
     fn totals_of_chains(
         &self,
         first_links: &[u16],
@@ -311,8 +314,8 @@ impl Handle {
         unbilled
     }
 
-    /// Makes a state keep the totals that this handle's payments need, and no others. It is for
-    /// those who run a policy without a server.
+    /// Makes `state` keep totals for this handle's payment limits, and for no others. For callers
+    /// that run a policy without a server.
     pub fn configure_payment_totals(&self, state: &State, now: UtcTime) {
         if !self.limits.has_payments() {
             return;
@@ -340,7 +343,7 @@ impl Handle {
         state.totals().set_retained_limits(kept, to_epoch_secs(now));
     }
 
-    /// The key that a request's attributes have at a limit, whatever its route is.
+    /// Returns the request's key on `limit`, ignoring the route.
     pub(crate) fn key_by_attributes(
         &self,
         limit: &Limit,
@@ -350,8 +353,11 @@ impl Handle {
         limit.keys.key_for(&self.subject_facts(request, context))
     }
 
-    /// The link after one of a split chain, with its index, whatever overrides say. A refund must
-    /// reach it even if a block has ended the chain since it paid.
+    /// Returns the index of the link after `charge` in its split chain, and a charge with that
+    /// link's [counting quota](Self::counting_quota).
+    ///
+    /// Overrides are ignored, because a refund must reach a link even if a block has ended the
+    /// chain since that link paid.
     #[cold]
     pub fn next_link(
         &self,
@@ -370,7 +376,8 @@ impl Handle {
         Some((index, Charge { key, quota, on, limit: next.id, ..*charge }))
     }
 
-    /// Appends the name of the key that a request has at a limit.
+    /// Appends the name of the request's counter on `limit` to `name`. Only key parts that may be
+    /// shown are included.
     pub fn write_key_name(
         &self,
         limit: &Limit,
@@ -394,7 +401,7 @@ impl Handle {
         }
     }
 
-    /// Appends the name of a request that has no key: all attributes that may be logged.
+    /// Appends the name of a request that has no key, which consists of all its logged attributes.
     pub fn write_request_name(
         &self,
         request: &Request<'_>,
@@ -411,7 +418,8 @@ impl Handle {
         }
     }
 
-    /// Whether an attribute of accounts is the anchor or the zone of some limit.
+    /// Returns whether `attribute` is recorded for accounts and is the time zone or anchor of a
+    /// calendar limit.
     pub fn moves_windows(&self, attribute: &str) -> bool {
         let Some(slot) = self.slot(attribute) else { return false };
         let mut calendars = self.limits.iter().filter_map(|limit| limit.capacity.calendar.as_ref());
@@ -419,7 +427,8 @@ impl Handle {
             && calendars.any(|calendar| calendar.reads(slot as u16))
     }
 
-    /// The windows that a change would move. `context` has the records before the change.
+    /// Returns the account's current windows that `change` would move. `context` must have the
+    /// records from before the change.
     pub fn current_windows(
         &self,
         change: AttributeChange<'_>,
@@ -464,7 +473,7 @@ impl Handle {
         all
     }
 
-    /// `None` if the account's records and the defaults do not make a window.
+    /// Returns `None` if the account's records and the defaults do not determine a window.
     fn current_window(
         &self,
         calendar: &CalendarWindow,
@@ -485,7 +494,7 @@ impl Handle {
             api: self.api.clone(),
             attribute: calendar.identity_index_name.clone(),
             value: attribute.hasher.hash(facts.account?).into(),
-            // The record outlasts all others of the account, so it must not have its name.
+            // This record outlives the account's other records, so it must not name the account.
             account: Account { account: "".into(), tier: None },
         };
 

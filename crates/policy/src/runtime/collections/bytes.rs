@@ -1,17 +1,16 @@
-//! Compares and shows the values of attributes, most of which are a few bytes long.
+//! Helpers for attribute values, most of which are only a few bytes long.
 
-/// Whether two values are equal.
+/// Compares two byte strings, without calling `memcmp` if they have at most 16 bytes.
 ///
-/// Short values are compared without a call to the C library. That call takes as long as the rest
-/// of checking a condition, and 100 ns for an empty vector, since it does a masked load from the
-/// vector's dangling address.
+/// That call takes as long as the rest of evaluating a condition. For an empty vector it takes 100
+/// ns, because of a masked load from the vector's dangling pointer.
 #[inline]
 pub(crate) fn bytes_equal(a: &[u8], b: &[u8]) -> bool {
     if a.len() != b.len() {
         return false;
     }
 
-    // In a value of up to two words, the first and the last word cover all bytes.
+    // The first and last words cover every byte of a value of up to 16 bytes.
     if let Some(a_ends) = first_and_last::<8>(a)
         && let Some(b_ends) = first_and_last::<8>(b)
     {
@@ -27,7 +26,7 @@ pub(crate) fn bytes_equal(a: &[u8], b: &[u8]) -> bool {
     }
 }
 
-/// The first and the last `N` bytes. They may overlap.
+/// Returns the first and last `N` bytes, which may overlap.
 #[inline]
 fn first_and_last<const N: usize>(text: &[u8]) -> Option<[[u8; N]; 2]> {
     Some([*text.first_chunk()?, *text.last_chunk()?])

@@ -1,10 +1,9 @@
-//! Lets a struct that wraps a list be used like a slice.
+//! Lets a struct that wraps a list be used as a slice.
 //!
-//! For example, [`Rules`](crate::runtime::matching::rules::Rules) has the rules of an API in its
-//! field `list`, beside other fields. After `deref_to_slice!(Rules, Rule)`, callers can write
-//! `rules[0]`, `rules.len()` and `for rule in &rules`.
+//! After `deref_to_slice!(Rules, Rule)`, callers can write `rules[0]`, `rules.len()` and
+//! `for rule in &rules`.
 
-/// Implements `Deref` and `IntoIterator` for `$wrapper`, whose field `list` has the `$element`s.
+/// Implements `Deref` and `IntoIterator` for a struct, by delegating to its `list` field.
 macro_rules! deref_to_slice {
     ($wrapper:ty, $element:ty) => {
         impl core::ops::Deref for $wrapper {

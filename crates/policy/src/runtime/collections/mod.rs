@@ -1,4 +1,4 @@
-//! Data structures and byte helpers that know nothing about policies.
+//! Data structures and helpers that know nothing about policies.
 
 pub(crate) mod bit_set;
 

@@ -1,27 +1,28 @@
-//! An ordered map from numbers of 128 bits to short slices, whose clones share their data.
+//! A persistent ordered map from 128-bit keys to short slices.
 //!
-//! A clone costs nothing. A change copies one leaf, and those branches above it that a clone still
-//! uses. So checks and snapshots read the version that they have without a lock, and a change costs
-//! about the same among millions of entries as among a few.
+//! Checks and snapshots read their own version of a map, without locking. Copying millions of
+//! entries for each change would be too slow, so versions share structure: cloning takes constant
+//! time, and a change copies one leaf and the shared branches above it.
 //!
-//! Each branch tells keys apart by four more bits. It exists exactly while more than [`LEAF_MAX`]
-//! entries are below it, so removals give their memory back.
+//! Each branch consumes the next four bits of the key, most significant first. A subtree is a
+//! branch if and only if it has more than [`LEAF_MAX`] entries, so removals free memory. Leaves are
+//! searched by interpolation, which is fast because most keys are hashes.
 
 use std::sync::Arc;
 
-/// The most entries of a leaf.
+/// The maximum number of entries in a leaf.
 const LEAF_MAX: usize = 64;
 
-/// Bits of a key that choose a child of a branch.
+/// The number of key bits that each branch consumes.
 const BITS: u32 = 4;
 
-/// An entry's part of leaves and branches, if they are as empty as they can be with even keys.
+/// An entry's share of the leaf and branch overhead, at the lowest occupancy that uniform keys
+/// allow.
 const OVERHEAD_BYTES: usize = 32;
 
-/// Bits of a key by which a leaf guesses where it is.
+/// The number of key bits used to estimate a position in a leaf.
 const INTERPOLATION_BITS: u32 = 16;
 
-/// A map from keys to slices of `T`.
 #[derive(Clone, Debug)]
 pub(crate) struct Trie<T> {
     root: Node<T>,
@@ -37,20 +38,23 @@ enum Node<T> {
 
 #[derive(Clone, Debug)]
 struct Branch<T> {
+    /// The number of entries in this subtree.
     count: usize,
     children: [Node<T>; 1 << BITS],
 }
 
-/// Entries, sorted by key. Their values are next to each other, so a copy follows no pointers.
 #[derive(Debug)]
 struct Leaf<T> {
+    /// Sorted by key.
     slots: Box<[Slot]>,
+    /// The values, concatenated in the order of `slots`, so that copying a leaf follows no
+    /// pointers.
     items: Box<[T]>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Slot {
-    /// As bytes, because the alignment of `u128` would waste 12 of them.
+    /// Stored as bytes, because the alignment of `u128` would add 12 bytes of padding.
     key: [u8; 16],
     /// Where the value ends in [`Leaf::items`].
     end: u32,
@@ -63,7 +67,6 @@ impl<T> Default for Trie<T> {
 }
 
 impl<T: Copy> Trie<T> {
-    /// The number of entries.
     pub(crate) fn len(&self) -> usize {
         self.root.len()
     }
@@ -73,12 +76,13 @@ impl<T: Copy> Trie<T> {
         matches!(self.root, Node::Empty)
     }
 
-    /// The sum of [`Trie::bytes_of`] for all entries.
+    /// Returns the sum of [`Self::bytes_of`] over all entries.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The most memory that an entry with so many items takes. The allocator may add a quarter.
+    /// Returns an upper bound on the memory of an entry with this many items, allowing 25% for the
+    /// allocator.
     pub(crate) const fn bytes_of(items: usize) -> u64 {
         ((size_of::<Slot>() + items * size_of::<T>()) * 5 / 4 + OVERHEAD_BYTES) as u64
     }
@@ -102,7 +106,6 @@ impl<T: Copy> Trie<T> {
         }
     }
 
-    /// Sets the value of a key.
     pub(crate) fn insert(&mut self, key: u128, value: &[T]) {
         let before = self.root.set(0, key, Some(value));
         self.bytes = self.bytes + Self::bytes_of(value.len()) - before.map_or(0, Self::bytes_of);
@@ -112,7 +115,7 @@ impl<T: Copy> Trie<T> {
         self.bytes -= self.root.set(0, key, None).map_or(0, Self::bytes_of);
     }
 
-    /// The entries from this key on, in ascending order.
+    /// Returns the entries at or after `key`, in ascending order.
     pub(crate) fn iter_from(&self, key: u128) -> impl Iterator<Item = (u128, &[T])> {
         let mut next = self.root.first_from(key, key);
         core::iter::from_fn(move || {
@@ -127,7 +130,6 @@ impl<T: Copy> Trie<T> {
         })
     }
 
-    /// All entries, in descending order.
     pub(crate) fn iter_rev(&self) -> impl Iterator<Item = (u128, &[T])> {
         let mut nodes = vec![&self.root];
         let leaves = core::iter::from_fn(move || {
@@ -142,8 +144,8 @@ impl<T: Copy> Trie<T> {
         leaves.flat_map(|leaf| leaf.entries().rev())
     }
 
-    /// Calls `each` with the entries that `other` lacks, or has with another value. It skips what
-    /// the two share, so it costs in proportion to the changes since one was a clone of the other.
+    /// Calls `each` for every entry that `other` lacks or has with a different value. Shared
+    /// subtrees are skipped, so the cost is proportional to the changes since the two were cloned.
     pub(crate) fn for_each_difference(&self, other: &Self, mut each: impl FnMut(u128, &[T]))
     where
         T: PartialEq,
@@ -156,14 +158,14 @@ impl<T: Copy> Trie<T> {
     }
 }
 
-/// The child of a branch that has a key. `rest` is the key without the bits of the branches above.
+/// Returns the child to descend into. `rest` is the key with the consumed bits shifted out.
 #[inline]
 fn child_index(rest: u128) -> usize {
     (rest >> (u128::BITS - BITS)) as usize
 }
 
 impl<T: Copy> Node<T> {
-    /// The node for these sorted entries, below branches that have used so many bits.
+    /// Builds a subtree from sorted entries whose keys share their first `used` bits.
     fn from_entries(entries: &[(u128, &[T])], used: u32) -> Self {
         match entries.len() {
             0 => Self::Empty,
@@ -188,7 +190,8 @@ impl<T: Copy> Node<T> {
         }
     }
 
-    /// Sets or removes a value, and returns the length of the one before.
+    /// Inserts or replaces an entry, or removes it if `value` is `None`. Returns the length of the
+    /// previous value.
     fn set(&mut self, used: u32, key: u128, value: Option<&[T]>) -> Option<usize> {
         let rest = key.unbounded_shl(used);
         match self {
@@ -228,7 +231,7 @@ impl<T: Copy> Node<T> {
         }
     }
 
-    /// The leaf with the first entry from this key on, and the position of that entry.
+    /// Returns the leaf and position of the first entry at or after `key`.
     fn first_from(&self, key: u128, rest: u128) -> Option<(&Leaf<T>, usize)> {
         match self {
             Self::Empty => None,
@@ -244,7 +247,8 @@ impl<T: Copy> Node<T> {
         }
     }
 
-    /// Calls `each` with all entries in ascending order, except those in nodes that `other` shares.
+    /// Calls `each` for the entries of every leaf that is not shared with `other`, in ascending
+    /// order.
     fn for_each_unshared<'a>(&'a self, other: &Self, each: &mut impl FnMut(u128, &'a [T])) {
         match (self, other) {
             (Self::Empty, _) => {}
@@ -281,7 +285,7 @@ impl<T: Copy> Leaf<T> {
         Self { slots: slots.into(), items: items.into() }
     }
 
-    /// A copy in which `entry` takes the place of some entries.
+    /// Returns a copy in which `entry` replaces the entries at the positions `replaced`.
     fn splice(&self, replaced: core::ops::Range<usize>, entry: Option<(u128, &[T])>) -> Self {
         let from = self.start(replaced.start);
         let to = self.start(replaced.end);
@@ -299,8 +303,8 @@ impl<T: Copy> Leaf<T> {
         Self { slots: slots.into(), items: items.into() }
     }
 
-    /// The position of the first entry from this key on. Most keys are hashes, so their next bits
-    /// say about where that is.
+    /// Returns the position of the first entry at or after `key`, by scanning from an interpolated
+    /// estimate.
     #[inline]
     fn position(&self, key: u128, rest: u128) -> usize {
         let key_at =

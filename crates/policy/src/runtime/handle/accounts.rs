@@ -1,28 +1,28 @@
-//! Where the requests of a handle say which account they belong to.
+//! Finds a request's account and tier.
 //!
-//! A request either names its account, as in `account=acme`, or brings an identity such as
-//! `api_key=k1`, which an operator has recorded for `acme` in [`Identities`].
+//! A request either names its account (`account=acme`), or has an *identity* (`api_key=k1`) that an
+//! operator has mapped to an account in [`Identities`].
 
 use crate::runtime::attributes::identities::{
     AccountAttribute, AccountRef, Identities, IdentityHasher,
 };
 use crate::runtime::attributes::request::{NO_SLOT, Request};
 
-/// The slots that tell which account a request belongs to.
+/// The slots from which a handle determines a request's account.
 #[derive(Clone)]
 pub(crate) struct AccountSlots {
-    /// Slot of the attribute `account`, or [`NO_SLOT`] if the account only gives the tier.
+    /// The slot of `account`, or [`NO_SLOT`] if the account only determines the tier.
     pub(crate) account: u16,
-    /// Hashes the names of accounts.
+    /// Hashes an account name to look up the account's own record.
     pub(crate) accounts: IdentityHasher,
     pub(crate) identities: Box<[IdentitySlot]>,
-    /// Slot of the attribute `ip`, if its values are addresses.
+    /// The slot of `ip`, if its values are addresses.
     pub(crate) address: Option<u16>,
     pub(crate) attributes: Box<[AccountAttribute]>,
 }
 
 impl AccountSlots {
-    /// The account of the request's first identity that is recorded.
+    /// Returns the account of the request's first identity that has a record.
     #[inline]
     pub(in crate::runtime) fn identify<'i>(
         &self,
@@ -39,7 +39,8 @@ impl AccountSlots {
         })
     }
 
-    /// The tier that is recorded for an account, or else with the identity that was found for it.
+    /// Returns the tier in the account's own record, or else the tier of `identified` if that
+    /// identity belongs to `account`.
     #[inline]
     pub(in crate::runtime) fn recorded_tier<'i>(
         &self,
@@ -48,8 +49,8 @@ impl AccountSlots {
         identities: &'i Identities,
     ) -> Option<&'i [u8]> {
         let tier_of_account = identities.find(&self.accounts, account).and_then(|found| found.tier);
-        // Earlier releases, which recorded tiers with identities, used them only with a slot for
-        // accounts.
+        // Earlier releases recorded tiers with identities, and used them only if the handle had an
+        // `account` slot.
         if tier_of_account.is_some() || self.account == NO_SLOT {
             return tier_of_account;
         }
@@ -59,7 +60,7 @@ impl AccountSlots {
     }
 }
 
-/// An attribute that identifies an account, such as `api_key`.
+/// An attribute, such as an API key, whose values can be mapped to accounts.
 #[derive(Clone)]
 pub(crate) struct IdentitySlot {
     pub(crate) slot: u16,

@@ -1,4 +1,4 @@
-//! The limits of one handle, and which features any of them uses. A check skips the others.
+//! The limits of a handle.
 
 use tollkeeper_engine::charge::{Charge, ChargeOn};
 use tollkeeper_engine::delay::MaxDelay;
@@ -9,7 +9,8 @@ use crate::runtime::collections::bit_set::BitSet;
 use crate::runtime::collections::deref_to_slice::deref_to_slice;
 use crate::runtime::limit::Limit;
 
-/// All limits that may apply to the requests of a handle, ordered by name and window.
+/// A handle's limits, with one entry per window, ordered by name and window. Precomputed flags let
+/// a check skip the features that no limit uses.
 #[derive(Clone)]
 pub struct Limits {
     pub(crate) list: Box<[Limit]>,
@@ -20,7 +21,7 @@ pub struct Limits {
     has_shares: bool,
     has_chains: bool,
     has_payments: bool,
-    /// For each limit of the API its index in this handle.
+    /// Maps a limit's index in the whole API to its index in this handle.
     pub(crate) by_api_index: Box<[Option<u16>]>,
 }
 
@@ -39,7 +40,8 @@ impl Limits {
         }
     }
 
-    /// The indexes of the limits that a client means by `name`, see [`Limit::is_named`].
+    /// Returns the indexes of the limits that `name` selects: all windows for `LIMIT`, or one for
+    /// `LIMIT.WINDOW`.
     pub fn named(&self, name: &str) -> impl Iterator<Item = u16> {
         let limits = self.iter().zip(0..);
         limits
@@ -47,40 +49,34 @@ impl Limits {
             .map(|(_, index)| index)
     }
 
-    /// Whether some limit has `keep`.
     #[inline(always)]
     pub fn has_totals(&self) -> bool {
         self.has_totals
     }
 
-    /// Whether some limit has `notify`.
     #[inline]
     pub fn has_notifications(&self) -> bool {
         self.has_notifications
     }
 
-    /// Whether some limit has a [share](Limit::share), so that a cluster may answer from memory.
     #[inline]
     pub fn has_shares(&self) -> bool {
         self.has_shares
     }
 
-    /// Whether some limit has calendar windows, so that [`Handle::resolve`](crate::Handle::resolve)
-    /// needs the time.
+    /// Returns whether any limit has calendar windows, so that resolving a request needs the time.
     #[inline]
     pub fn follows_calendar(&self) -> bool {
         self.follows_calendar
     }
 
-    /// Whether some limit has a `delay`.
     #[inline]
     pub fn has_delays(&self) -> bool {
         self.has_delays
     }
 
-    /// Lets the charges of a resolved check wait for their turn, each for its limit's `delay` and
-    /// at most for `max_delay`. Without this they deny like any other. `limits` has the index of
-    /// each charge's limit.
+    /// Lets charges on limits with `delay` wait for that long, but at most `max_delay`. Without
+    /// this call they deny like any other charge. `limits` has the limit index of each charge.
     pub fn apply_delays(&self, max_delay: Nanos, charges: &mut [Charge], limits: &[u16]) {
         for (charge, index) in charges.iter_mut().zip(limits) {
             let Some(limit) = self.get(usize::from(*index)) else { continue };
@@ -90,13 +86,12 @@ impl Limits {
         }
     }
 
-    /// Whether some limit has `otherwise`, is named by one, or is prepaid.
+    /// Returns whether any limit is in a chain. A prepaid balance counts as a chain.
     #[inline]
     pub fn has_chains(&self) -> bool {
         self.has_chains
     }
 
-    /// Whether some limit is split or prepaid.
     #[inline]
     pub fn has_payments(&self) -> bool {
         self.has_payments

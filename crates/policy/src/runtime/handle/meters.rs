@@ -1,9 +1,9 @@
-//! Where the requests of a handle have their amounts.
+//! The meters of a handle. A meter is a quantity that limits count, such as requests or tokens.
 
 use crate::runtime::collections::deref_to_slice::deref_to_slice;
 use crate::text::document::REQUESTS;
 
-/// The names of the meters that a request may bring amounts of, in the order of those amounts.
+/// Meter names, in the order in which a request lists its amounts.
 #[derive(Clone)]
 pub struct Meters {
     pub(crate) list: Box<[Box<str>]>,
@@ -15,15 +15,16 @@ impl Meters {
         self.iter().position(|meter| **meter == *name)
     }
 
-    /// The cost of each meter for a request that does not name it: 1 for `requests`, otherwise 0.
+    /// Returns the amounts of a request that names none: 1 for `requests`, and 0 for other meters.
     pub fn default_costs(&self) -> Vec<u64> {
         self.iter().map(|meter| u64::from(&**meter == REQUESTS)).collect()
     }
 
-    /// Puts amounts that a client has named into `all`, which is indexed by meter.
+    /// Writes the `named` amounts into `all`, which is indexed by meter.
     ///
     /// # Errors
-    /// The first name that is no meter of this handle.
+    ///
+    /// Returns the first name that is not a meter of this handle.
     pub fn by_meter<'n>(
         &self,
         mut all: Vec<u64>,
@@ -35,10 +36,12 @@ impl Meters {
         Ok(all)
     }
 
-    /// The `at_least` of [`Meters::begin_reservation`], from the amounts that a client has named.
+    /// Returns the minimums for [`Meters::begin_reservation`], with `u64::MAX` for meters that are
+    /// not named.
     ///
     /// # Errors
-    /// As [`Meters::by_meter`].
+    ///
+    /// Returns the first name that is not a meter of this handle.
     pub fn minimums<'n>(&self, named: &'n [(impl AsRef<str>, u64)]) -> Result<Vec<u64>, &'n str> {
         self.by_meter(vec![u64::MAX; self.len()], named)
     }

@@ -1,8 +1,8 @@
-//! Charges that are prepared when a policy is loaded.
+//! Charges that are precomputed for each tier and limit when a policy is loaded.
 //!
-//! Most limits depend on nothing but the customer's tier. So each handle has a charge for each
-//! limit and tier, complete but for the key, the cost and the calendar window. The table in
-//! [`charge`](crate::runtime::limit::charge) says when these charges are used.
+//! For most limits, the tier alone determines the quota and the unit cost. Resolving a request then
+//! only has to copy a prepared charge and fill in the key, cost and calendar window. The
+//! [`charge`](crate::runtime::limit::charge) module compares this path with the others.
 
 use tollkeeper_engine::charge::{Charge, ChargeOn};
 use tollkeeper_engine::key::{Key, KeyMask};
@@ -15,59 +15,54 @@ use crate::runtime::limit::charge::{Context, RequestCache, cost_of};
 use crate::runtime::limit::key::KeyPart;
 use crate::text::keywords::Mode;
 
-/// The most charges that a handle prepares. If it would need more, it prepares none.
+/// A handle that would need more prepared charges than this gets none.
 const PREPARED_MAX: usize = 1024;
 
-/// The prepared charges of a handle.
 #[derive(Clone, Default)]
 pub(crate) struct PreparedCharges {
-    /// A row for each tier, and a last one for requests without a tier. Each row has a charge for
-    /// each limit, so 3 limits and 2 tiers make 9.
+    /// One row per tier, and a last row for requests without a tier.
     charges: Box<[PreparedCharge]>,
-    /// The number of limits, which is the length of a row.
+    /// The length of a row.
     limits: usize,
 }
 
-/// The charge of one limit for customers of one tier.
 #[derive(Clone)]
 pub(crate) struct PreparedCharge {
-    /// Its cost is that of one unit of the meter.
+    /// Its cost is the cost of one unit of the meter.
     pub(in crate::runtime) charge: Charge,
     pub(in crate::runtime) missing: MissingFields,
     pub(in crate::runtime) mask: KeyMask,
-    /// Copies of [`KeyScheme::group`](crate::runtime::limit::key_scheme::KeyScheme::group) and
-    /// [`Pricing::meter`](crate::runtime::limit::pricing::Pricing::meter).
+    /// A copy of the limit's `keys.group`.
     key_group: u16,
     pub(in crate::runtime) meter: u16,
-    /// The cost of a request that names no amount of the meter.
+    /// The cost if the request has no amount for the meter.
     pub(in crate::runtime) default_cost: u64,
-    /// Whether the charge needs no value but the one in `key_slot`, as the request has it.
+    /// Whether the charge needs nothing but the verbatim value in `key_slot`.
     pub(in crate::runtime) is_fast_path: bool,
-    /// The slot of the only attribute in the key. It means nothing unless `is_plain` is set and the
-    /// limit has a counter.
+    /// The slot of the key's only attribute. Meaningful only if `is_fast_path` is set and the limit
+    /// has a counter.
     pub(in crate::runtime) key_slot: u16,
 }
 
-/// What a charge still lacks, besides its cost.
+/// The fields of a prepared charge, besides the cost, that depend on the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::runtime) enum MissingFields {
-    /// Everything: [`Limit::charge`] makes it.
+    /// The charge could not be prepared.
     Everything,
-    /// Nothing: the limit has no counter.
+    /// The limit is a cap without a key.
     Nothing,
     Key,
-    /// The key, and the window of the calendar with this `spec`.
+    /// Holds the calendar's `spec_hash`.
     KeyAndWindow(u64),
 }
 
 impl PreparedCharges {
-    /// How many charges a handle with so many limits and tiers prepares.
+    /// Returns how many charges would be prepared.
     pub(crate) fn count(limits: usize, tiers: usize) -> usize {
         let count = limits.saturating_mul(tiers + 1);
         if count <= PREPARED_MAX { count } else { 0 }
     }
 
-    /// Prepares the charges of a handle's limits, for an API with so many tiers.
     pub(crate) fn new(limits: &[Limit], tiers: usize) -> Self {
         if Self::count(limits.len(), tiers) == 0 {
             return Self::default();
@@ -78,14 +73,14 @@ impl PreparedCharges {
         Self { charges: tiers.flat_map(of_tier).collect(), limits: limits.len() }
     }
 
-    /// Gives each charge the number that its limit has now.
+    /// Updates the charges after the ids of `limits` have changed.
     pub(crate) fn renumber(&mut self, limits: &[Limit]) {
         for (prepared, limit) in self.charges.iter_mut().zip(limits.iter().cycle()) {
             prepared.charge.limit = limit.id;
         }
     }
 
-    /// The charges for a tier, or for none, by the index of the limit. Empty if none are prepared.
+    /// Returns one charge per limit, or an empty slice if none were prepared.
     #[inline]
     pub(crate) fn for_tier(&self, tier: Option<u16>) -> &[PreparedCharge] {
         let end = match tier {
@@ -155,8 +150,10 @@ impl PreparedCharge {
         }
     }
 
-    /// Appends the charge for a request to which the limit applies. Returns `false` if it cannot,
-    /// and appends nothing: then [`Limit::charge`] has the charge, or the error.
+    /// Completes this charge and appends it. The limit must apply to the request.
+    ///
+    /// Returns `false` and appends nothing if the caller must use [`Limit::charge`], which also
+    /// reports any error.
     #[inline]
     pub(crate) fn append_to(
         &self,

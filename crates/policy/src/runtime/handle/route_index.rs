@@ -1,39 +1,39 @@
-//! Finds the limits that may apply to a request by its route sets, so that resolving looks at no
-//! others.
+//! An index from a request's matched route sets to the limits that apply.
+//!
+//! Testing every limit's `on` and `except` is slow for an API with many routes. The index instead
+//! stores, for each route set, bit masks of the limits that the set includes and excludes. Only
+//! limits with other conditions still need a test. Fallback limits are left out, because they are
+//! reached only through their chains.
 
 use crate::runtime::limit::Limit;
 use crate::runtime::matching::router::RouteSetId;
 
-/// For each route set, the limits that it includes and excludes. Each limit is one bit in a list of
-/// 64-bit words.
 #[derive(Clone, Debug)]
 pub(crate) struct RouteIndex {
-    /// Limits that need no route set to include them.
+    /// The limits that are candidates on every route.
     any_route: Box<[u64]>,
-    /// Limits that also have conditions, which must be checked for each request.
+    /// The limits whose scope must still be tested against the request.
     conditional: Box<[u64]>,
-    /// The changes of all route sets, one set after the other.
     changes: Box<[WordChange]>,
-    /// For each route set, where its changes begin. One more entry says where the last ones end.
+    /// Route set `n` has the changes `offsets[n]..offsets[n + 1]`.
     offsets: Box<[u32]>,
-    /// The first word of limits for the route sets that all requests of the handle are in.
+    /// The first 64 candidates for the route sets that are known at compile time.
     known_word: u64,
-    /// Whether all limits are for all requests in these sets.
+    /// Whether every limit applies unconditionally on the known route sets, and none is in a chain.
     pub(crate) all_apply_to_known: bool,
 }
 
-/// What a route set changes in one word of limits.
+/// The effect of one route set on one word of the bit set of limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct WordChange {
     word: usize,
-    /// Limits whose `on` names the set.
     includes: u64,
-    /// Limits whose `except` names the set. This wins over `includes`.
+    /// Takes precedence over `includes`.
     excludes: u64,
 }
 
 impl RouteIndex {
-    /// Builds the index for a handle's limits. All its requests are in the route sets `known`.
+    /// Builds the index. `known` has the route sets that every request of the handle is in.
     pub(crate) fn new(limits: &[Limit], known: &[u64]) -> Self {
         let nothing = vec![0; limits.len().div_ceil(64)].into_boxed_slice();
         let mut any_route = nothing.clone();
@@ -87,15 +87,14 @@ impl RouteIndex {
         }
     }
 
-    /// The limits that may apply to a request in these route sets, in order. `true` beside a limit
-    /// means that it has conditions, so the caller must ask
-    /// [`Scope::includes`](crate::runtime::matching::scope::Scope::includes). The others apply.
+    /// Returns the candidates for a request in the route sets `matched`, in index order.
     #[inline]
     pub(crate) fn limits<'r>(&'r self, matched: &'r [u64]) -> ApplicableLimits<'r> {
         self.limits_from(self.word(0, matched), matched)
     }
 
-    /// The same for the route sets that [`RouteIndex::new`] was given.
+    /// Returns the same as [`Self::limits`], but faster. `known` must be what was passed to
+    /// [`Self::new`].
     #[inline]
     pub(crate) fn limits_of_known<'r>(&'r self, known: &'r [u64]) -> ApplicableLimits<'r> {
         self.limits_from(self.known_word, known)
@@ -117,7 +116,7 @@ impl RouteIndex {
         self.conditional.get(word).copied().unwrap_or(0)
     }
 
-    /// The limits of one word that may apply to the request.
+    /// Returns one word of the bit set of candidates.
     #[inline]
     fn word(&self, word: usize, matched: &[u64]) -> u64 {
         let mut left = self.any_route.get(word).copied().unwrap_or(0);
@@ -146,7 +145,7 @@ impl RouteIndex {
     }
 }
 
-/// What a route set changes in a word. It is added if it is new. Words must come in order.
+/// Returns the change of `set` for `word`. Words must be visited in ascending order.
 fn find_or_add_change(
     of_sets: &mut Vec<Vec<WordChange>>,
     set: RouteSetId,
@@ -160,22 +159,19 @@ fn find_or_add_change(
     changes.push_mut(known.unwrap_or(WordChange { word, ..WordChange::default() }))
 }
 
-/// A limit that may apply to a request, as far as its route says.
+/// A limit that may apply to a request.
 pub(crate) struct Candidate {
-    /// Its index among the limits of the handle.
     pub(crate) index: usize,
-    /// Whether it has further conditions, which the caller must still test.
+    /// Whether the caller must still test the limit's scope.
     pub(crate) has_conditions: bool,
 }
 
-/// The [`Candidate`]s for one request.
 pub(crate) struct ApplicableLimits<'r> {
     route_index: &'r RouteIndex,
     matched: &'r [u64],
     word: usize,
-    /// Limits of the current word that are still to come.
+    /// The candidates in the current word that have not been returned yet.
     remaining: u64,
-    /// Limits of the current word that have conditions.
     conditional: u64,
 }
 

@@ -1,4 +1,4 @@
-//! What a handle makes of methods and paths.
+//! The part of a handle that maps a request's method and path to limits.
 
 use std::sync::Arc;
 
@@ -10,29 +10,27 @@ use crate::runtime::matching::router::Router;
 
 use super::route_index::{Candidate, RouteIndex};
 
-/// Leads from the route of a request to the limits that may apply to it.
 #[derive(Clone)]
 pub struct Routing {
-    /// Finds the limits that are for a request by its route sets.
     pub(crate) index: RouteIndex,
-    /// `None` for most classes: the caller knows the class, and nothing else depends on the route.
+    /// `None` for most classes, because the caller knows the class and nothing else depends on the
+    /// route.
     pub(crate) router: Option<Arc<Router>>,
     /// Without a router, the route sets that every request of this handle is in.
     pub(crate) known_sets: BitSet,
-    /// Whether some key has an endpoint in it.
+    /// Whether any limit is keyed by endpoint.
     pub(crate) has_endpoint_keys: bool,
     pub(crate) endpoint_case: Case,
 }
 
 impl Routing {
-    /// The method of a request as conditions and keys have it.
     pub(crate) fn normalize_method<'m>(&self, method: &'m [u8]) -> &'m [u8] {
         self.router
             .as_ref()
             .map_or(normalize_method(method), |router| router.normalize_method(method))
     }
 
-    /// The method and the path in normal form, with `:id` for each segment that looks like an id.
+    /// Returns the endpoint of a request, such as `GET /users/:id`.
     pub fn endpoint(&self, method: &[u8], path: &[u8]) -> Vec<u8> {
         let mut endpoint = Vec::new();
         write_endpoint(
@@ -44,7 +42,6 @@ impl Routing {
         endpoint
     }
 
-    /// The limits that may apply to a request in these route sets.
     #[inline(always)]
     pub(in crate::runtime) fn limits_of_route<'a>(
         &'a self,

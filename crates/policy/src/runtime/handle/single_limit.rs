@@ -1,5 +1,7 @@
-//! The fastest way to a charge, for classes that have only one limit, with one attribute in `per`.
-//! [`charge`](crate::runtime::limit::charge) compares it with the other ways.
+//! The fastest path to a charge, for a class with one unconditional limit that is keyed by one
+//! attribute.
+//!
+//! The [`charge`](crate::runtime::limit::charge) module compares this path with the others.
 
 use tollkeeper_engine::charge::{ChargeOn, LimitId};
 use tollkeeper_engine::key::{Key, LimitSpace};
@@ -10,27 +12,21 @@ use crate::runtime::limit::Limit;
 use crate::runtime::limit::key::KeyPart;
 use crate::text::keywords::Mode;
 
-/// The only limit that a check of a class can be charged on. It has one attribute in `per`, so
-/// resolving a check means hashing one value.
+/// The only limit that a class's checks can be charged on. Resolving a check takes one hash.
 #[derive(Clone, Copy)]
 pub struct SingleLimit {
-    /// Index in [`Handle::slots`](super::Handle::slots) of that attribute.
+    /// The slot that the key is made from.
     pub slot: u16,
-    /// Index in [`Handle::limits`](super::Handle::limits).
     pub limit_index: u16,
-    /// Number under which the table counts this limit's keys.
     pub limit: LimitId,
-    /// Cost of a check that names no amount.
+    /// The cost of a request that names no amount.
     pub cost: u64,
-    /// The quota, which is the same for all requests.
     pub quota: Quota,
     space: LimitSpace,
-    /// Whether the attribute is an address.
     is_address: bool,
 }
 
 impl SingleLimit {
-    /// The key of the counter for this value of the attribute.
     #[inline(always)]
     pub fn key(&self, value: &[u8]) -> Key {
         if self.is_address {
@@ -44,7 +40,7 @@ impl SingleLimit {
         self.space.key(self.space.hash_one(address::canonicalize(value, &mut [0; TEXT_BYTES])))
     }
 
-    /// The only limit that is charged, if there is exactly one and it is simple enough.
+    /// Returns `None` if the limits do not qualify for the fast path.
     pub(crate) fn from_limits(limits: &[Limit]) -> Option<Self> {
         let mut charged = limits
             .iter()

@@ -1,4 +1,5 @@
-//! Where the requests of a handle have their attributes.
+//! The attribute slots of a handle. A request carries the value of each attribute at its slot's
+//! index.
 
 use alloc::borrow::Cow;
 
@@ -6,43 +7,40 @@ use crate::runtime::collections::deref_to_slice::deref_to_slice;
 use crate::runtime::limit::Limit;
 use crate::text::attribute::{AttributeText, Origin};
 
-/// The attributes that a request brings. A *slot* is the position of one among its values.
 #[derive(Clone)]
 pub struct Slots {
     pub(crate) list: Box<[AttributeSlot]>,
-    /// For each slot what `attribute` says about it. Empty if no value can be unclear.
+    /// Each slot's `attribute` declaration. Empty if no value needs preprocessing.
     pub(crate) declared: Box<[Option<AttributeText>]>,
-    /// Slots of the attributes that are compared with ranges.
+    /// The slots that are compared with numeric ranges.
     pub(crate) range_slots: Box<[u16]>,
-    /// Slot of the attribute `ip`, if a condition or a table reads it.
+    /// The slot of `ip`, if a condition or a table reads it.
     pub(crate) address: Option<u16>,
-    /// Slots of the attributes that may be logged when a request is denied.
+    /// The slots whose values may be logged when a request is denied.
     pub(crate) logged: Box<[u16]>,
-    /// For each attribute of the API its slot in this handle.
+    /// Maps each attribute of the API to its slot in this handle.
     pub(crate) by_attribute: Box<[Option<u16>]>,
-    /// Whether the first two are the method and the path.
+    /// Whether the first two slots are the method and the path.
     pub(crate) has_route: bool,
 }
 
 impl Slots {
-    /// The slot of an attribute.
     #[inline]
     pub(crate) fn index_of(&self, attribute: &str) -> Option<usize> {
         self.iter().position(|slot| *slot.name == *attribute)
     }
 
-    /// Slots of the attributes that may be logged when a request is denied.
     pub fn logged(&self) -> impl Iterator<Item = usize> {
         self.logged.iter().map(|slot| usize::from(*slot))
     }
 
-    /// Whether requests must pass [`Slots::write_value`] before they are resolved.
+    /// Returns whether values must go through [`Slots::write_value`] before a request is resolved.
     #[inline]
     pub fn declares_attributes(&self) -> bool {
         !self.declared.is_empty()
     }
 
-    /// Where the attribute in a slot comes from, if the policy says so.
+    /// Returns where in an HTTP request the slot's value comes from, if the policy declares it.
     pub fn origin(&self, slot: usize) -> Option<&Origin> {
         self.declaration_at(slot)?.origin.as_ref()
     }
@@ -51,25 +49,23 @@ impl Slots {
         self.declared.get(slot)?.as_ref()
     }
 
-    /// What the policy declares for the attribute with this name.
     pub(crate) fn declaration(&self, attribute: &str) -> Option<&AttributeText> {
         self.declaration_at(self.index_of(attribute)?)
     }
 
-    /// A value of an attribute in the normal form that the policy declares.
+    /// Normalizes `value` as the declaration of `attribute` specifies, if there is one.
     pub fn normalize_value<'v>(&self, attribute: &str, value: &'v [u8]) -> Cow<'v, [u8]> {
         self.declaration(attribute)
             .map_or(value.into(), |declared| declared.normalized(value).into())
     }
 
-    /// The attributes that choose among the quotas of a limit.
+    /// Returns the attributes that select the quota of `limit`.
     pub fn quota_attributes(&self, limit: &Limit) -> impl Iterator<Item = &str> {
         let slots =
             limit.capacity.quotas.attributes().filter_map(|slot| self.get(usize::from(slot)));
         slots.map(|slot| &*slot.name)
     }
 
-    /// Whether a condition of a limit looks at an attribute.
     pub fn is_in_condition(&self, limit: &Limit, attribute: &str) -> bool {
         let mut slots = limit.matchers().flat_map(|matcher| matcher.attributes());
         slots.any(|slot| Some(slot.into()) == self.index_of(attribute))
@@ -78,53 +74,49 @@ impl Slots {
 
 deref_to_slice!(Slots, AttributeSlot);
 
-/// One attribute that a request brings.
+/// An attribute that a handle reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AttributeSlot {
-    /// Name of the attribute.
     pub name: Box<str>,
-    /// What the attribute is needed for.
     pub slot_use: SlotUse,
-    /// Whether requests must have it.
     pub requirement: Requirement,
-    /// Its index in metrics. Requests that lack it are counted as if a rule denied them: see
-    /// [`RuleMetricIds`](crate::RuleMetricIds).
+    /// The index in metrics. Requests that lack the attribute are counted like a rule's denials:
+    /// see [`RuleMetricIds`](crate::RuleMetricIds).
     pub metric_id: u16,
 }
 
 impl AttributeSlot {
-    /// Whether it is for a part of the request that has attributes in it, such as `@cookie`.
+    /// Returns whether the slot holds a part of the request from which attributes are extracted,
+    /// such as `@cookie`.
     pub fn is_carrier(&self) -> bool {
         self.name.starts_with('@')
     }
 }
 
-/// Whether requests must have an attribute.
+/// Whether a request must supply an attribute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Requirement {
-    /// A limit needs it, and denies requests without it.
+    /// A limit denies requests that lack the attribute.
     Required,
-    /// A limit needs it, but an operator may have recorded it for an identity of the request.
+    /// A limit needs the attribute, but a record for one of the request's identities can supply it.
     Recorded,
-    /// No limit needs it.
     Optional,
 }
 
-/// What an attribute is needed for.
+/// What a handle uses an attribute for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SlotUse {
-    /// The method or the path, which the router needs.
+    /// The method or the path.
     Route,
-    /// It is part of a key.
+    /// Part of a counter's key.
     Key,
-    /// It selects limits, or values from a limit's tables.
+    /// Selects limits, quotas or costs.
     Select,
-    /// It is only shown in replies.
+    /// Only appears in responses.
     Text,
 }
 
 impl SlotUse {
-    /// The name of this use.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Route => "route",

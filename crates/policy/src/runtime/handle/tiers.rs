@@ -1,4 +1,4 @@
-//! Finds the tier that a request names.
+//! The tiers (customer plans) of an API.
 
 use std::sync::Arc;
 
@@ -6,13 +6,12 @@ use crate::runtime::attributes::request::Request;
 use crate::runtime::collections::bytes::bytes_equal;
 use crate::runtime::collections::deref_to_slice::deref_to_slice;
 
-/// The tiers of an API.
 #[derive(Clone)]
 pub(crate) struct Tiers {
     pub(crate) list: Arc<[Tier]>,
-    /// Slot of the attribute `tier`, if anything depends on it.
+    /// The slot of `tier`, if the handle reads it.
     pub(crate) slot: Option<u16>,
-    /// Index of the tier of a request that names none.
+    /// The tier of a request that names none.
     pub(crate) default: Option<u16>,
 }
 
@@ -22,7 +21,8 @@ impl Tiers {
         index.map(|index| index as u16)
     }
 
-    /// The tier that the request names, or else the default tier.
+    /// Returns the tier that the request names, or the default if it names none. Records are not
+    /// consulted.
     pub(crate) fn tier_of(&self, request: &Request<'_>) -> Option<u16> {
         match request.value(self.slot?) {
             Some(name) => self.index_of(name),
@@ -33,10 +33,9 @@ impl Tiers {
 
 deref_to_slice!(Tiers, Tier);
 
-/// A customer plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Tier {
     pub(crate) name: Box<str>,
-    /// The name that replies show to people.
+    /// The name that responses show.
     pub(crate) display: Box<str>,
 }

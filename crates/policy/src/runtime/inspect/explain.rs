@@ -1,20 +1,8 @@
-//! Explains how a request would be resolved: whether each limit applies, with which key and which
-//! quota. It uses the same code as [`Handle::resolve`].
+//! Explains how a request is resolved: whether each limit applies, and with which key and quota.
 //!
-//! # Deny rules
-//!
-//! Finds the [rules](crate::runtime::matching::rules::Rule) that deny a customer. An operator names
-//! only some attributes, such as `user=ann`. The customer's requests may have any route and any
-//! other attribute, so they are only [`PartialRequest`].
-//!
-//! # Customers in replays
-//!
-//! Names the customer of a request, such as `user=ann`, for the report of a replay of logs. Unlike
-//! a server, a replay has the values of all attributes, and may show them.
-//!
-//! # Error messages
-//!
-//! Says in words why a request could not be resolved.
+//! Explanations use the same code as [`Handle::resolve`]. This module also finds the rules that
+//! deny a customer, formats resolution errors, and names customers in replays of access logs.
+//! Unlike a server, a replay may show the value of any attribute.
 
 use core::fmt;
 
@@ -42,61 +30,50 @@ use crate::runtime::matching::rules::RuleScope;
 use crate::runtime::resolving::partial_request::{PartialRequest, Truth, UnknownPart};
 use crate::text::keywords::{AnswerFrom, Mode, RuleEffect};
 
-/// How a request would be resolved.
+/// How a handle resolves one request.
 #[derive(Clone, Debug)]
 pub struct Explanation {
-    /// Index in [`Handle::rules`] of the rule that answers the request.
+    /// The index of the rule that decides the request, if any.
     pub rule: Option<u16>,
-    /// Name of the customer's tier, if one was found.
     pub tier: Option<String>,
-    /// The account, if the API maps identities to accounts.
+    /// `None` unless the API maps identities to accounts.
     pub account: Option<String>,
-    /// All limits, in the order of [`Handle::limits`].
+    /// One entry for each limit of the handle, in order.
     pub limits: Vec<LimitExplanation>,
 }
 
-/// How a cluster would answer a request.
+/// Whether a cluster decides a request from quota shares or through the log, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AnswerExplanation {
-    /// How it would be allowed. `None` if the request charges no counter.
+    /// `None` if the request charges no counter.
     pub from: Option<AnswerFrom>,
-    /// The same in words, with the reason: `through the log, because …`.
     pub reason: String,
 }
 
-/// What one limit would do with a request.
 #[derive(Clone, Debug)]
 pub struct LimitExplanation {
-    /// Index in [`Handle::limits`].
     pub limit: u16,
-    /// Whether it applies, or why it does not.
     pub applicability: Applicability,
-    /// The names in `per`, each with its value.
+    /// The name and value of each key part.
     pub key: Vec<(String, String)>,
-    /// The override for this key.
     pub active_override: Option<Override>,
 }
 
 /// Whether a limit applies to a request, or why it does not.
 #[derive(Clone, Debug)]
 pub enum Applicability {
-    /// It applies, with this charge.
     Charged(Charge),
-    /// It is for other requests.
+    /// `on` does not match.
     NotMatched,
-    /// Its `except` leaves the request out.
     Excepted,
-    /// It is off.
     Off,
-    /// Its tables have no value for the request.
+    /// The quota table has no entry for the request.
     NoValue,
-    /// The request lacks an attribute, and the limit lets such requests pass.
+    /// The request is free, or has an unusable attribute that does not cause a denial.
     Skipped(String),
-    /// The request lacks an attribute that the limit needs, so it is denied.
+    /// The request is denied because an attribute is missing or invalid.
     MissingAttribute(String),
-    /// It pays only in place of other limits, and the request's chains end before it.
     FallbackNotReached,
-    /// The cost is above the maximum.
     CostTooLarge,
 }
 
@@ -118,20 +95,21 @@ impl fmt::Display for Applicability {
     }
 }
 
-/// The titles of the rules that deny a customer's requests.
+/// The titles of the deny rules that affect a customer.
 #[derive(Clone, Debug)]
 pub struct DenyingRules {
-    /// The first one that denies all of them.
+    /// The first rule that matches every request of the customer.
     pub denies_all: Option<String>,
-    /// If there is none, those that may deny some.
+    /// Rules that may match some requests. Empty if `denies_all` is set.
     pub may_deny: Vec<String>,
 }
 
 impl Handle {
-    /// Explains a request.
+    /// Explains how `request` would be resolved.
     ///
     /// # Errors
-    /// If the router cannot use the request's method or path, or an attribute is unclear.
+    ///
+    /// Fails if the method or path cannot be routed, or if an attribute's value is indeterminate.
     pub fn explain(
         &self,
         request: &Request<'_>,
@@ -142,9 +120,9 @@ impl Handle {
             .with_attributes(request, |request| self.explain_values(request, context, scratch))
     }
 
-    /// The slots of the attributes that a request lacks and that a limit for it needs, also if the
-    /// limit lets such requests pass. The request has its
-    /// [attributes](crate::Slots::with_attributes) already.
+    /// Returns one missing slot for each limit that matches the request but lacks an attribute,
+    /// even if the limit skips such requests. The request's
+    /// [attributes](crate::Slots::with_attributes) must already be extracted.
     pub fn missing_slots(
         &self,
         request: &Request<'_>,
@@ -203,7 +181,7 @@ impl Handle {
         })
     }
 
-    /// What a limit would do with a request, if it were in no chain.
+    /// Returns how `limit` treats the request, regardless of whether a chain reaches the limit.
     fn applicability(
         &self,
         limit: &Limit,
@@ -239,7 +217,8 @@ impl Handle {
         }
     }
 
-    /// The rules that deny the customer with these attributes.
+    /// Returns the deny rules that affect the customer whom `request` partially describes, such as
+    /// `user=ann`. The customer's requests may have any route and any other attributes.
     pub fn denying_rules(&self, request: &Request<'_>, context: &Context<'_>) -> DenyingRules {
         self.slots.with_attributes(request, |request| self.find_denying_rules(request, context))
     }
@@ -265,7 +244,7 @@ impl Handle {
         DenyingRules { denies_all: None, may_deny }
     }
 
-    /// Whether a request has a value in this slot, usable or not. A recorded tier is one, too.
+    /// Returns whether the request or a record supplies a value for `slot`, even an unusable one.
     pub fn has_value(&self, slot: u16, request: &Request<'_>, context: &Context<'_>) -> bool {
         let facts = self.subject_facts(request, context);
         if self.tiers.slot == Some(slot) {
@@ -275,8 +254,10 @@ impl Handle {
         }
     }
 
-    /// Writes the [name](crate::name_attributes) of the customer at a limit. Without a limit, or if
-    /// all callers share its counter, that is the name at any other limit, or else the address.
+    /// Replaces `name` with the name of the request's customer.
+    ///
+    /// The name comes from the key of `limit`, or else from the first key whose attributes the
+    /// request has, or else from `ip`.
     pub fn write_customer(
         &self,
         limit: Option<&Limit>,
@@ -298,12 +279,11 @@ impl Handle {
         }
     }
 
-    /// The tier of a request.
     pub fn tier_name(&self, resolved: &Resolved) -> Option<&str> {
         self.tiers().nth(resolved.tier?.into())
     }
 
-    /// Whether an override gives the request's counter at a limit another quota.
+    /// Returns whether an override sets the quota of the counter `key`.
     pub fn is_overridden(
         &self,
         limit: &Limit,
@@ -318,7 +298,6 @@ impl Handle {
         found.is_some_and(|found| found.quota.is_some())
     }
 
-    /// Says in words what is wrong with the value in a slot.
     pub(crate) fn describe_problem(&self, slot: u16, found: ValueProblem) -> String {
         let name = self.slots.get(usize::from(slot)).map_or("?", |slot| &*slot.name);
         let origin =
@@ -357,8 +336,7 @@ impl Handle {
 }
 
 impl Limits {
-    /// Gives links their positions in chains, and takes the charges from those that the request
-    /// does not reach.
+    /// Gives the links their chain positions, and marks the fallbacks that no chain reaches.
     fn explain_chains(
         &self,
         facts: &Facts<'_>,
@@ -400,7 +378,8 @@ impl Limits {
         }
     }
 
-    /// Explains how a cluster with this many nodes would answer a check without a request id.
+    /// Explains whether a cluster of `nodes` nodes could decide the check from quota shares,
+    /// assuming that it has no idempotency key.
     pub fn explain_answer(&self, explained: &Explanation, nodes: u64) -> AnswerExplanation {
         let mut shares = Vec::new();
         let mut reasons = Vec::new();
@@ -443,8 +422,8 @@ impl Limits {
 }
 
 impl KeyScheme {
-    /// Writes the attributes of the caller that its key has. `false` if it has none, or the request
-    /// lacks one.
+    /// Replaces `name` with the key's attributes. Returns `false` if the key has none or one is
+    /// missing.
     fn write_customer(&self, facts: &Facts<'_>, name: &mut Vec<u8>) -> bool {
         name.clear();
         for (part, attribute) in self.parts.iter().zip(&self.names) {
@@ -470,12 +449,11 @@ impl KeyScheme {
 }
 
 impl ResolveError {
-    /// The error in words. `handle` must be the one that returned it.
+    /// Returns a human-readable message. `handle` must be the one that returned this error.
     pub fn describe<'a>(&'a self, handle: &'a Handle) -> impl fmt::Display + 'a {
         ResolveErrorDisplay { error: self, handle }
     }
 
-    /// The attribute that the request lacks, if that is the problem.
     pub fn missing_attribute<'h>(&self, handle: &'h Handle) -> Option<&'h str> {
         match *self {
             Self::BadAttribute { slot, problem: ValueProblem::Missing, .. } => {

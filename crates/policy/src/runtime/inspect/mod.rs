@@ -1,4 +1,7 @@
-//! Answers the queries of operators from the same tables as requests. No decision depends on it.
+//! Answers operators' queries: how a request is resolved, which counters a customer has, and which
+//! limits never apply.
+//!
+//! Queries use the same compiled policy as requests. No decision depends on this module.
 
 pub(crate) mod explain;
 

@@ -1,7 +1,8 @@
-//! Who a counter belongs to, as far as operators may see it.
+//! Describes whom a counter belongs to, as far as operators may see.
 //!
-//! The table knows keys only as hashes. A [`Subject`] has enough to show a counter to an operator,
-//! and to find it again. It keeps only the values of attributes that `log_attrs` lists.
+//! Counter keys are hashes, so the table cannot name a customer. A *subject* is captured from a
+//! request, and keeps enough to display the counter and to look it up again. It keeps the values of
+//! only those attributes that `log_attrs` lists.
 
 use serde::{Deserialize, Serialize};
 use tollkeeper_engine::charge::LimitId;
@@ -14,39 +15,40 @@ use crate::runtime::limit::key::attribute_in;
 use crate::runtime::limit::key_scheme::KeyScheme;
 use crate::runtime::limit::name::name_attributes;
 
-/// Stands for all attributes of a key, as in `@hash=5f0c2a9be17d4c33`. No attribute has this name.
+/// The pseudo-attribute that replaces all attributes of a key, as in `@hash=5f0c2a9be17d4c33`.
 pub const HASH: &str = "@hash";
 
-/// Reads the value of [`HASH`].
+/// Parses the value of [`HASH`].
 ///
 /// # Errors
-/// The text is not 16 hexadecimal digits.
+///
+/// Fails unless `text` is 16 hexadecimal digits.
 pub fn parse_hash(text: &[u8]) -> Result<u64, ParseHashError> {
     hex::parse(text).map(u64::from_be_bytes).ok_or(ParseHashError)
 }
 
-/// A value of [`HASH`] is malformed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{HASH}` must be 16 hexadecimal digits, as `tollkeeper top` shows them")]
 pub struct ParseHashError;
 
-/// The owner of one counter. It has a fixed size, so that making one allocates nothing.
+/// The owner of one counter. Its size is fixed, so creating one does not allocate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subject {
     pub(super) limit: u16,
     pub(super) tier: Option<u16>,
     pub(super) hash: [u64; 2],
-    /// The quota of its request, as [`Quota::to_words`](tollkeeper_engine::quota::Quota::to_words)
-    /// encodes it. `None` if the tier alone says which it is, or if an override has set it.
+    /// The request's quota, encoded by `Quota::to_words`. `None` if the tier alone determines the
+    /// quota, or an override set it.
     pub(super) quota: Option<(u8, [u64; 3])>,
-    /// For each entry of `per`, a length byte and then the value. The length is 0 if the value is
-    /// secret or does not fit. This is one buffer of 72 bytes. It is nested because serde supports
-    /// arrays of at most 32 elements.
+    /// The value of each key part, prefixed with a length byte. The length is 0 if the value may
+    /// not be logged or does not fit.
+    ///
+    /// This is one buffer of 72 bytes, nested because serde supports arrays of at most 32 elements.
     pub(super) values: [[u8; 24]; 3],
 }
 
 impl Subject {
-    /// The owner of a Redis client's key. It keeps as much of the name as fits.
+    /// Creates the subject of a Redis key. A long `name` is truncated.
     pub fn from_name(limit: LimitId, key: Key, name: &[u8]) -> Self {
         let mut subject = Self { limit: limit.0, hash: key.to_words(), ..Self::default() };
         for (to, byte) in subject.values.as_flattened_mut().iter_mut().zip(name) {
@@ -55,7 +57,7 @@ impl Subject {
         subject
     }
 
-    /// The owner of a key, by the name that its totals have.
+    /// Creates a subject from the encoded name that is stored with a customer's totals.
     pub fn from_customer(limit: &Limit, key: Key, name: &[u8]) -> Self {
         let attributes = name_attributes(name);
         let mut subject =
@@ -71,7 +73,8 @@ impl Subject {
         subject
     }
 
-    /// Writes a value at an offset if it fits, and returns the offset of the next one.
+    /// Writes `value` at the offset `at`, and returns the next offset. A value that does not fit is
+    /// left empty.
     #[inline]
     pub(super) fn put_value(&mut self, at: usize, value: &[u8]) -> usize {
         let values = self.values.as_flattened_mut();
@@ -83,38 +86,37 @@ impl Subject {
         at + 1 + value.len()
     }
 
-    /// The name that [`Subject::from_name`] has kept, in printable characters.
+    /// Returns the escaped name of a subject from [`Self::from_name`].
     pub fn name(&self) -> String {
         let name = self.values.as_flattened().split(|byte| *byte == 0).next();
         name.unwrap_or_default().escape_ascii().to_string()
     }
 
-    /// The limit that has the counter.
     pub fn limit(&self) -> LimitId {
         LimitId(self.limit)
     }
 
-    /// The hash that operators see. A subject has the same hash in all limits with the same `per`.
+    /// Returns the hash that operators see. It is the same on all limits with the same `per`.
     pub fn hash(&self) -> u64 {
         self.hash[1]
     }
 
-    /// The same, as the value of [`HASH`].
     pub fn hash_text(&self) -> String {
         format!("{:016x}", self.hash())
     }
 
-    /// The key of its counter for a limit.
+    /// Returns the key of this subject's counter on `limit`.
     pub fn key(&self, limit: &Limit) -> Key {
         limit.keys.space.key(limit.keys.values_hash(self.hash))
     }
 
-    /// The same subject for people who may not see the keys of customers.
+    /// Returns the subject without its attribute values, for callers who may not see customers'
+    /// keys.
     pub fn redacted(self) -> Self {
         Self { values: Default::default(), ..self }
     }
 
-    /// The attributes of its key that are known, with their values.
+    /// Returns the names and values of the key parts that were captured.
     pub fn attributes<'a>(&'a self, limit: &'a Limit) -> impl Iterator<Item = (&'a str, &'a str)> {
         let mut rest = self.values.as_flattened();
         limit.keys.names.iter().filter_map(move |name| {
@@ -126,8 +128,8 @@ impl Subject {
         })
     }
 
-    /// Its key in the form that an override takes: all attributes if they are known, or else the
-    /// hash.
+    /// Returns the key in the form that an override takes: all its attributes if they are known,
+    /// and otherwise the hash.
     pub(super) fn named_key(&self, limit: &Limit) -> Vec<(String, String)> {
         let known = self.attributes(limit).map(|(name, value)| (name.into(), value.into()));
         let known: Vec<_> = known.collect();
@@ -140,7 +142,8 @@ impl Subject {
 }
 
 impl KeyScheme {
-    /// Whether the subject has one key at most, and none of `names` leaves a part of it open.
+    /// Returns whether the subject has at most one key, and none of `names` leaves a part of that
+    /// key open.
     pub(super) fn is_determined_by(
         &self,
         names: &[Vec<(String, String)>],
@@ -156,7 +159,8 @@ impl KeyScheme {
         fitting.all(|name| name.len() == self.parts.len() && self.key_for(facts).is_some())
     }
 
-    /// Whether a key needs no route, and has more than entries that the request leaves open.
+    /// Returns whether the key needs no route, and has a part other than table entries that the
+    /// request leaves open.
     pub(super) fn needs_only_attributes(&self, facts: &Facts<'_>) -> bool {
         let has_named_part = self
             .parts
@@ -166,18 +170,18 @@ impl KeyScheme {
             && self.parts.iter().all(|part| part.slot().is_some() || part.entries().is_some())
     }
 
-    /// The hash by which people know the subject of a key.
     pub fn subject_hash(&self, key: Key) -> u64 {
         self.subject_words(key)[1]
     }
 
-    /// The names in `per` are mixed in, because `user=42` and `team=42` are different subjects.
+    /// Mixes the names in `per` into the key's values hash, because `user=42` and `team=42` are
+    /// different subjects.
     pub(super) fn subject_words(&self, key: Key) -> [u64; 2] {
         let [high, low] = self.space.values_hash(key).to_words();
         [high, low ^ self.fingerprint]
     }
 
-    /// The hash of a subject's values alone, from which its key is made.
+    /// Inverts [`Self::subject_words`].
     pub(crate) fn values_hash(&self, [high, low]: [u64; 2]) -> ValuesHash {
         ValuesHash::from_words([high, low ^ self.fingerprint])
     }

@@ -1,10 +1,13 @@
-//! Finds the counters of one customer, so that an operator can see what was used.
+//! Finds the counters of a customer, for usage queries.
 //!
-//! The table knows keys only as hashes, so the keys are built from what the caller knows. Routes
-//! and classes in a key are no problem: the policy lists them, and there is one row for each. Where
-//! the key contains the method, the path or a segment of it, the caller must name them.
+//! Counter keys are hashes, so the table cannot be searched by customer. A query is instead a
+//! partial request, which typically has the customer's attributes but no route. This module
+//! enumerates the counters that such requests could be charged on, and returns a charge that reads
+//! each one. The policy lists all routes and classes, so keys that contain them can be enumerated.
+//! If a key contains the method, the path or a path segment, the query must supply it.
 //!
-//! It also makes the [`Subject`] of a counter, and finds the counters of known subjects again.
+//! This module also captures the [`Subject`] of a counter, and finds the counters of known
+//! subjects.
 
 mod unknown;
 
@@ -40,57 +43,51 @@ use super::subject::Subject;
 
 pub use unknown::UnknownCounter;
 
-/// Stands for the route in the key of a request that matches none of a limit's routes.
+/// The label of the counter for requests that are in none of the key's route sets.
 const NO_ROUTE: &str = "*";
 
-/// Why a limit has no counter for the route that the caller named.
 const OTHER_ROUTES: &str = "is for other methods and paths";
 
 /// One counter of a customer, or a limit whose counter could not be found.
 #[derive(Clone, Debug)]
 pub struct CounterUsage {
-    /// Index in [`Handle::limits`].
+    /// The limit's index in the handle.
     pub limit: u16,
-    /// What tells this counter from the customer's others in the same limit: a route such as `POST
-    /// /orders`, a class, or an entry of a table. `None` if the limit has only one.
+    /// The route, class or table entry that distinguishes this counter from the customer's others
+    /// on the limit. `None` if there is only one.
     pub label: Option<String>,
-    /// The names in `per`, each with its value, or `?` if that is unknown.
+    /// The name and value of each key part, with `?` for an unknown value.
     pub key: Vec<(String, String)>,
-    /// The charge that finds the counter, with a cost of 0. Otherwise why there is none.
+    /// A charge of cost 0 that reads the counter.
     pub charge: Result<Charge, UnknownCounter>,
-    /// The override for this key.
     pub active_override: Option<Override>,
-    /// Whether its quota is the word `block`, so that no fallback pays.
+    /// Whether the quota is `block`, so that no fallback pays.
     pub is_blocked: bool,
 }
 
-/// The counters of one customer.
 #[derive(Clone, Debug)]
 pub struct Usage {
-    /// Name of the customer's tier, if one was found.
     pub tier: Option<String>,
-    /// The account, if the API maps identities to accounts.
+    /// `None` unless the API maps identities to accounts.
     pub account: Option<String>,
-    /// Ordered by limit. A limit whose counter could not be found has one entry, too.
+    /// Ordered by limit.
     pub counters: Vec<CounterUsage>,
 }
 
-/// What the caller says about the route of the requests.
+/// The normalized method and path of a query. Either is empty if the query omits it.
 struct GivenRoute<'a> {
-    /// Empty if unknown.
     method: &'a [u8],
-    /// In normal form. Empty if unknown.
     path: &'a [u8],
-    /// Empty if method or path are unknown.
+    /// Empty unless both the method and the path are known.
     endpoint: Vec<u8>,
-    /// The route sets that such requests can be in. There are several entries if the method is
-    /// unknown and makes a difference.
+    /// The route sets that such a request can be in. There are several entries if the method is
+    /// unknown and affects the match.
     matched: Vec<Vec<u64>>,
 }
 
 impl Handle {
-    /// Finds the counters of the customer with these attributes. It is called on an API's own
-    /// handle. The request may lack both method and path.
+    /// Returns the counters of the customer whom `request` partially describes. The method and path
+    /// are optional. Call this on the API's own handle.
     pub fn usage(
         &self,
         request: &Request<'_>,
@@ -101,8 +98,9 @@ impl Handle {
             .with_attributes(request, |request| self.usage_by_values(request, context, scratch))
     }
 
-    /// Like [`Handle::usage`], but for all routes, and without counters that several customers use.
-    /// The method and the path are ignored, but attributes are still read from the query.
+    /// Returns the customer's readable counters on all routes, without those that several customers
+    /// share. The method and path are ignored, but attributes are still extracted from the query
+    /// string.
     pub fn customer_usage(
         &self,
         request: &Request<'_>,
@@ -150,8 +148,8 @@ impl Handle {
                     for counter in &mut more {
                         limit.keys.append_entry_labels(counter);
                     }
-                    // An entry that only another tier's table has leads to one of the customer's
-                    // own counters, which must not be listed twice.
+                    // An entry that exists only in another tier's table resolves to one of the
+                    // customer's own counters, which must not be listed twice.
                     more.retain(|new| counters[first..].iter().all(|old| old.key != new.key));
                 }
                 counters.extend(more);
@@ -169,11 +167,7 @@ impl Handle {
         }
     }
 
-    /// The counters of one limit.
-    ///
-    /// If the key contains the method, the path or a segment, the caller must have named them.
-    /// Otherwise there is one counter for each class or route in the key. Its quota may still
-    /// depend on method and path.
+    /// Returns the customer's counters on one limit.
     fn counters_of(
         &self,
         index: usize,
@@ -190,13 +184,11 @@ impl Handle {
             return vec![limit.keys.unknown_counter(index, None, customer, unknown)];
         }
 
-        // The length of a bit set that has one bit for each route set.
         let set_words = self.routing.router.as_ref().map_or(0, |router| router.words());
         if !limit.scope.may_apply_to(self, customer, set_words) {
             return Vec::new();
         }
 
-        // Requests with the method and path that the caller named.
         let GivenRoute { method, path, endpoint, matched } = given_route;
         let on_given_route =
             matched.iter().map(|matched| Facts { matched, method, path, endpoint, ..*customer });
@@ -245,7 +237,7 @@ impl Handle {
         counters
     }
 
-    /// The owner of a counter that a request has charged.
+    /// Captures the subject of `charge`, which was resolved from `request`.
     pub fn subject(
         &self,
         charge: &Charge,
@@ -262,7 +254,8 @@ impl Handle {
         let needs_more =
             !limit.capacity.quotas.depends_only_on_tier() || limit.capacity.calendar.is_some();
         if needs_more {
-            // An override may end before anybody looks, so its quota is not kept.
+            // An override's quota is not captured, because the override may expire before the
+            // subject is read.
             let overridden = context
                 .overrides
                 .and_then(|all| limit.find_override(all, charge.key, &facts, context.now));
@@ -283,16 +276,17 @@ impl Handle {
         subject
     }
 
-    /// The hashes of the subject with these attributes: one for each `per` that needs no other
+    /// Returns the customer's subject hashes: one for each `per` that needs only the request's
     /// attributes.
     pub fn hashes_of(&self, request: &Request<'_>, context: &Context<'_>) -> BTreeSet<u64> {
         self.slots.with_attributes(request, |request| self.hashes_by_values(request, context))
     }
 
-    /// The keys that the subject with these attributes can have at each limit with totals.
+    /// Returns the keys that the customer can have in each series of totals.
     ///
-    /// A key is also the subject's if it has all attributes of one of `names`. If those are only
-    /// a part of a limit's `per`, they fit any number of keys, and the limit is left out.
+    /// A key also belongs to the customer if it has all attributes of one of `names`. If those
+    /// cover only part of a limit's `per`, any number of keys can match, and that series is
+    /// omitted.
     pub fn keys_of(
         &self,
         request: &Request<'_>,
@@ -332,13 +326,12 @@ impl Handle {
         hashes
     }
 
-    /// The tier with which this API has seen a subject.
     pub fn observed_tier(&self, seen: &[Subject]) -> Option<&str> {
         let mut subjects = seen.iter().filter(|subject| self.limit(subject.limit()).is_some());
         subjects.find_map(|subject| self.tiers().nth(subject.tier?.into()))
     }
 
-    /// The values of a request, as far as the lists of offenders know them.
+    /// Returns the attribute values that were captured in `seen`, by slot.
     pub fn observed_values<'a>(&'a self, seen: &'a [Subject]) -> Vec<Option<&'a [u8]>> {
         let tier = self.observed_tier(seen);
         let seen = seen.iter().filter_map(|subject| Some((subject, self.limit(subject.limit())?)));
@@ -352,8 +345,8 @@ impl Handle {
         values
     }
 
-    /// Like [`Handle::usage`], for a subject that is known by its hash. `seen` has one entry for
-    /// each limit that lists the subject as an offender.
+    /// Returns the counters of a customer who is known only by a subject hash. `seen` has one
+    /// subject for each limit that lists the customer as an offender.
     pub fn usage_of(&self, seen: &[Subject], context: &Context<'_>) -> Usage {
         let values = self.observed_values(seen);
         let seen =
@@ -397,10 +390,9 @@ impl Handle {
     }
 }
 
-/// Collects the counters that one customer has in one limit.
+/// The state of a search for one customer's counters on one limit.
 struct CounterSearch<'a> {
     handle: &'a Handle,
-    /// The index of `limit` in [`Handle::limits`].
     index: usize,
     limit: &'a Limit,
     customer: &'a Facts<'a>,
@@ -408,12 +400,13 @@ struct CounterSearch<'a> {
     context: &'a Context<'a>,
     scratch: &'a mut Scratch,
     counters: Vec<CounterUsage>,
-    /// Whether counters were left out because they are not for the route that the caller named.
+    /// Whether the limit has counters that the given route does not select.
     has_other_routes: bool,
 }
 
 impl CounterSearch<'_> {
-    /// Adds the counter of a request with these facts, unless it is listed already.
+    /// Adds the counter that a request with `facts` would be charged on, unless it is already
+    /// listed.
     fn add(&mut self, facts: &Facts<'_>, label: Option<String>) {
         let Self { handle, index, limit, customer, context, .. } = *self;
         let mut cache = RequestCache::new(&mut self.scratch.calendars);
@@ -434,7 +427,7 @@ impl CounterSearch<'_> {
 
         let key = limit.keys.named_values(facts);
         match self.counters.iter_mut().find(|known| known.label == label && known.key == key) {
-            // The method is unknown, and the quota depends on it.
+            // The quota depends on the method, which is unknown.
             Some(known) if quota_of(&known.charge) != quota_of(&charge) => {
                 known.charge = Err(handle.slots.missing_route(limit, customer, vec!["method"]));
             }
@@ -455,7 +448,7 @@ impl CounterSearch<'_> {
         }
     }
 
-    /// Adds the counters of a limit whose key has the method, but not the path.
+    /// Adds the counters of a limit that is keyed by method, for a query without a path.
     fn add_by_method(&mut self, set_words: usize) {
         let Self { handle, index, limit, customer, given_route, .. } = *self;
         for RouteScope { sets, name: place } in limit.keys.route_scopes(set_words) {
@@ -470,8 +463,8 @@ impl CounterSearch<'_> {
         }
     }
 
-    /// Adds the counters of a limit whose key has neither method nor path. `on_given_route` has the
-    /// requests with the route that the caller named.
+    /// Adds the counters of a limit whose key does not read the method or path. `on_given_route`
+    /// has the matching requests on the query's route.
     fn add_by_route_set(&mut self, on_given_route: &[Facts<'_>], set_words: usize) {
         let Self { handle, index, limit, customer, given_route, .. } = *self;
         for RouteScope { sets, name: place } in limit.keys.route_scopes(set_words) {
@@ -509,14 +502,14 @@ impl CounterSearch<'_> {
 }
 
 impl KeyScheme {
-    /// Whether a counter is one customer's. Everybody who sends an empty value has the same one.
+    /// Returns whether `counter` belongs to one customer. All callers who send an empty value share
+    /// a counter.
     fn identifies_customer(&self, counter: &CounterUsage) -> bool {
         let mut parts =
             self.customer_parts.iter().filter_map(|position| counter.key.get(*position));
         parts.any(|(_, value)| !value.is_empty())
     }
 
-    /// Adds to the place of a counter the entries of tables that tell it from others.
     fn append_entry_labels(&self, counter: &mut CounterUsage) {
         let parts =
             self.parts.iter().zip(&counter.key).filter(|(part, _)| part.entries().is_some());
@@ -525,7 +518,7 @@ impl KeyScheme {
         counter.label = Some(label.join(" "));
     }
 
-    /// The classes or routes that tell the limit's counters apart, with their names.
+    /// Returns the route sets that have separate counters, in match order.
     fn named_sets(&self) -> &[(RouteSetId, Box<[u8]>)] {
         let sets = self.parts.iter().find_map(|part| match part {
             KeyPart::Set(sets) => Some(&**sets),
@@ -534,7 +527,6 @@ impl KeyScheme {
         sets.unwrap_or_default()
     }
 
-    /// The parts of the route that the key needs and the caller has not named.
     fn missing_route_parts(&self, given_route: &GivenRoute<'_>) -> Vec<&'static str> {
         let needs_method =
             self.parts.iter().any(|part| matches!(part, KeyPart::Method | KeyPart::Endpoint));
@@ -553,9 +545,7 @@ impl KeyScheme {
         unknown
     }
 
-    /// The classes or routes that tell the counters apart, each as bits of one route set, and one
-    /// entry for requests in none of them. If nothing tells counters apart, there is one entry
-    /// without a name.
+    /// Returns a scope for each named route set, and a last one for all other requests.
     fn route_scopes(&self, set_words: usize) -> Vec<RouteScope> {
         let mut all = Vec::new();
         for (set, name) in self.named_sets() {
@@ -569,7 +559,6 @@ impl KeyScheme {
         all
     }
 
-    /// The name of the [`RouteScope`] that counts a request in these route sets.
     fn route_label(&self, matched: &[u64]) -> Option<String> {
         let sets = self.named_sets();
         let first = sets.iter().find(|(set, _)| has_bit(*set, matched));
@@ -577,7 +566,7 @@ impl KeyScheme {
         Some(place).filter(|_| !sets.is_empty())
     }
 
-    /// An entry for a limit whose counter could not be found.
+    /// Returns a counter that cannot be read, with `?` for each unknown key part.
     fn unknown_counter(
         &self,
         index: usize,
@@ -614,11 +603,10 @@ impl KeyScheme {
     }
 }
 
-/// A class or route that has a counter of its own.
+/// The requests that share one counter of a limit.
 struct RouteScope {
-    /// Its route set, as bits.
     sets: Vec<u64>,
-    /// See [`CounterUsage::label`].
+    /// `None` if the limit is not keyed by route set.
     name: Option<String>,
 }
 
@@ -627,12 +615,11 @@ fn quota_of(charge: &Result<Charge, UnknownCounter>) -> Option<Quota> {
 }
 
 impl Limit {
-    /// Whether the quota is the same for all requests of one class or route, whichever other route
-    /// sets they are in.
+    /// Returns whether the quota and table entries are the same for all routes in the scope named
+    /// `place`.
     fn has_one_quota(&self, place: Option<&str>, facts: &Facts<'_>) -> bool {
         let named = self.keys.named_sets();
-        // The first set that a request is in names its counter, so it is in none of the earlier
-        // ones.
+        // The first matching set names the counter, so its requests are in no earlier set.
         let own_name = place.map(str::as_bytes);
         let earlier = named.iter().take_while(|(_, name)| Some(&**name) != own_name);
         let earlier = BitSet::new(earlier.map(|(set, _)| *set));
@@ -644,8 +631,8 @@ impl Limit {
 }
 
 impl Scope {
-    /// Whether the limit is for some path in these route sets, with some values of unnamed
-    /// attributes.
+    /// Returns whether `on` matches for some path in these route sets and some values of the
+    /// unspecified attributes.
     fn may_apply(&self, handle: &Handle, facts: &Facts<'_>) -> bool {
         let Some(on) = &self.on else { return true };
         if on.matches(facts) || on.reads_path() || on.reads_limits() {
@@ -657,14 +644,14 @@ impl Scope {
         lacks_attribute && known.matches(on) != Truth::No
     }
 
-    /// Whether the limit is for any request of the customer at all.
+    /// Returns whether the limit could apply to this customer on any route.
     fn may_apply_to(&self, handle: &Handle, facts: &Facts<'_>, set_words: usize) -> bool {
         let all = vec![u64::MAX; set_words];
         let none = vec![0; set_words];
         let any_route = Facts { matched: &all, ..*facts };
         let nowhere = Facts { matched: &none, ..*facts };
 
-        // The operator may not have named an attribute that the customer's requests have.
+        // The query may omit an attribute that the customer's requests have.
         let is_named = |slot| facts.value(slot).is_some();
         let known = PartialRequest { handle, facts: &nowhere, unknown: UnknownPart::Unspecified };
         let is_excepted = self.except.matches(&nowhere)
@@ -675,7 +662,6 @@ impl Scope {
 }
 
 impl Routing {
-    /// Finds the route sets, as far as method and path are known.
     fn given_route<'a>(&self, request: &Request<'a>, scratch: &'a mut Vec<u8>) -> GivenRoute<'a> {
         let method = self.normalize_method(request.value(METHOD_SLOT).unwrap_or_default());
         let path = match request.value(PATH_SLOT) {
@@ -697,7 +683,8 @@ impl Routing {
 }
 
 impl Limit {
-    /// The charge that finds the counter of a subject. It costs nothing.
+    /// Returns a charge that reads the subject's counter. Uses the captured quota if the tier does
+    /// not determine one.
     fn charge_for_subject(
         &self,
         subject: &Subject,
@@ -713,7 +700,7 @@ impl Limit {
             return Ok(Charge { cost: 0, ..charge });
         }
 
-        // The subject may come from another node, so its quota is checked.
+        // The subject may come from another node, so its quota is validated.
         let quota = subject.quota.and_then(|(code, words)| Quota::from_words(code, words));
         let seen = quota.filter(|quota| subject.limit() == self.id && quota.kind() == self.kind());
         let key = subject.key(self);
@@ -738,8 +725,10 @@ impl Limit {
 }
 
 impl Slots {
-    /// Whether a subject has the name of its entry. That is no secret, but alone it would make all
-    /// customers look alike. And a subject does not know its route.
+    /// Returns whether a subject includes the name of its table entry.
+    ///
+    /// The name is not secret, but by itself it would make all customers look alike. It also must
+    /// not depend on the route, which a subject does not know.
     fn shows_entry(&self, limit: &Limit, entries: &Entries) -> bool {
         let mut slots = limit.keys.parts.iter().filter_map(KeyPart::slot);
         let identifies_customer =

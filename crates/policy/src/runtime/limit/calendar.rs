@@ -1,8 +1,10 @@
-//! Finds the calendar window of a request: the day, week, month, quarter or year in its time zone.
+//! Finds a request's calendar window: the day, week, month, quarter or year in its time zone.
 //!
 //! With the [`Anchor`] 15, a request on 3 May is in the month from 15 April to 15 May. That is its
-//! *regular* window. After an account's anchor or zone has changed, a [`Transition`] may displace
-//! it.
+//! *regular* window, which a [`Transition`] may displace after the account's anchor or time zone
+//! has changed.
+//!
+//! Calendar arithmetic is too slow to run per request, so windows are cached until they end.
 
 use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::kinds::{Boundaries, Period};
@@ -17,32 +19,31 @@ use crate::runtime::collections::bytes::bytes_equal;
 
 use super::transition::{ProratedWindow, Transition};
 
-/// How a limit's windows follow the calendar.
+/// The definition of a limit's calendar windows.
 #[derive(Clone, Debug)]
 pub(crate) struct CalendarWindow {
-    /// A hash of period, zone and anchor. If the request brings the zone or the anchor, the name of
-    /// the attribute is hashed. So limits of one handle with equal hashes have the same window in a
-    /// request.
+    /// A hash of the period, time zone and anchor, using the attribute's name for a setting that is
+    /// not fixed. Limits of one handle with equal hashes have the same window for a request.
     pub(crate) spec_hash: u64,
     pub(crate) period: Period,
     pub(crate) zone: Setting<Zone>,
     pub(crate) anchor: Setting<Anchor>,
-    /// The name under which the transitions of accounts are recorded. Files have it.
+    /// The name under which accounts' transitions are recorded. It is stored on disk.
     pub(crate) identity_index_name: Box<str>,
     /// The number of that identity index.
     pub(crate) identity_index: u64,
 }
 
-/// What places the windows of one request. A value that the policy fixes is empty.
+/// A request's unparsed time zone and anchor. Each is empty if the setting is fixed.
 #[derive(Clone, Copy)]
 pub(in crate::runtime) struct CalendarValues<'a> {
     zone: &'a [u8],
     anchor: &'a [u8],
-    /// The text of the account's transition.
+    /// The account's encoded [`Transition`], if any.
     pub(in crate::runtime) transition: Option<&'a [u8]>,
 }
 
-/// A setting that the policy fixes, or that the request brings in an attribute.
+/// A value that is fixed in the policy or read from an attribute.
 #[derive(Clone, Debug)]
 pub(crate) enum Setting<T> {
     Fixed(T),
@@ -50,7 +51,6 @@ pub(crate) enum Setting<T> {
 }
 
 impl<T> Setting<T> {
-    /// The slot of that attribute.
     pub(crate) fn slot(&self) -> Option<u16> {
         match self {
             Self::Fixed(_) => None,
@@ -64,7 +64,6 @@ impl<T> Setting<T> {
         }
     }
 
-    /// What the request has for it. Empty if the policy fixes it.
     #[inline(always)]
     fn text_in<'f>(&self, facts: &Facts<'f>) -> Result<&'f [u8], WindowError> {
         match *self {
@@ -74,16 +73,13 @@ impl<T> Setting<T> {
     }
 }
 
-/// The windows that one thread found last. A check in a known window does no calendar arithmetic.
-///
-/// Each window has one entry, by its hash. If two share an entry, the cache keeps the later one.
+/// A direct-mapped cache of one thread's recent windows, allocated on first use.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CalendarCache {
-    /// Empty before the first use, then [`CACHE_ENTRIES`] long.
     entries: Vec<Option<CachedWindow>>,
 }
 
-/// Enough for a few zones with all days of a month as anchors.
+/// Enough for a few time zones, each with every day of the month as an anchor.
 const CACHE_ENTRIES: usize = 256;
 
 #[derive(Clone, Debug)]
@@ -98,7 +94,7 @@ impl CalendarCache {
     #[inline]
     fn index(spec: u64, zone: &[u8], anchor: &[u8]) -> usize {
         if zone.is_empty() && anchor.is_empty() {
-            // The policy fixes both, and `spec` is a hash already.
+            // Both settings are fixed, and `spec` is already a hash.
             return spec as usize % CACHE_ENTRIES;
         }
 
@@ -107,7 +103,6 @@ impl CalendarCache {
         hash.finish() as usize % CACHE_ENTRIES
     }
 
-    /// The window at this index, if it was found for the same values.
     #[inline(always)]
     fn get(&self, index: usize, spec: u64, zone: &[u8], anchor: &[u8]) -> Option<Boundaries> {
         let entries = self.entries.get(index)?.as_ref()?;
@@ -126,48 +121,44 @@ impl CalendarCache {
     }
 }
 
-/// Why a request has no regular calendar window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WindowError {
-    /// The slot has no value.
+    /// The slot of the time zone or anchor has no value.
     Missing(u16),
-    /// The value in the slot is not a time zone, or not an anchor.
+    /// The value in this slot cannot be parsed.
     Invalid(u16),
-    /// The time is later than the calendar goes.
+    /// The time is beyond the supported calendar range.
     OutOfRange,
-    /// Its account has changed its anchor or zone: see [`CalendarWindow::transition_window`].
+    /// A transition displaces the regular window. Use [`CalendarWindow::transition_window`].
     InTransition,
 }
 
 impl CalendarWindow {
-    /// The version of the policy language that it needs.
+    /// Returns the oldest version of the policy language that supports this calendar.
     pub(crate) fn required_language(&self) -> u8 {
         let is_new = matches!(self.anchor, Setting::Fixed(Anchor::Minute(..) | Anchor::Date(..)));
         if is_new || self.period.is_long() { 5 } else { 1 }
     }
 
-    /// Puts the attributes in their slots of a handle.
     pub(crate) fn remap_slots(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
         self.zone.remap_slot(&slot_of);
         self.anchor.remap_slot(&slot_of);
     }
 
-    /// The slots of the attributes that give its zone and its anchor.
     pub(crate) fn slots(&self) -> impl Iterator<Item = u16> {
         self.zone.slot().into_iter().chain(self.anchor.slot())
     }
 
-    /// Whether the attribute in this slot is its anchor or its zone.
     pub(crate) fn reads(&self, slot: u16) -> bool {
         [self.zone.slot(), self.anchor.slot()].contains(&Some(slot))
     }
 
-    /// The slot of the attribute by whose hashes its transitions are recorded.
+    /// Returns the slot of the attribute whose hashes key the transition records.
     pub(in crate::runtime) fn main_slot(&self) -> Option<u16> {
         self.anchor.slot().or(self.zone.slot())
     }
 
-    /// The window that is open at `now`.
+    /// Returns the regular window that contains `now`.
     pub(crate) fn window_at(
         &self,
         facts: &Facts<'_>,
@@ -186,7 +177,7 @@ impl CalendarWindow {
         Ok(regular)
     }
 
-    /// The window of an account for which [`Self::at`] says [`WindowError::InTransition`].
+    /// Returns the window to use when [`Self::window_at`] fails with [`WindowError::InTransition`].
     #[cold]
     pub(in crate::runtime) fn transition_window(
         &self,
@@ -197,7 +188,7 @@ impl CalendarWindow {
         let values = self.values(facts).ok()?;
         let now = to_epoch_secs(now);
         Transition::decode(values.transition?, now)?.window_at(now, |second| {
-            // With the same hash, it would push the present window out of the cache.
+            // Vary the cache key, so that these lookups do not replace the current window.
             let spec_hash = self.spec_hash ^ u64::from(second);
             self.regular_window(
                 spec_hash,
@@ -226,7 +217,8 @@ impl CalendarWindow {
         Ok(CalendarValues { zone, anchor, transition: None })
     }
 
-    /// The values of an account. `None` if one is missing, or if the request brings one itself.
+    /// Returns the account's recorded values and transition. Returns `None` if a value is missing,
+    /// or the request sends one itself.
     #[inline(never)]
     fn recorded_values<'f>(&self, facts: &Facts<'f>) -> Option<CalendarValues<'f>> {
         let recorded = facts.recorded.as_ref()?;
@@ -249,7 +241,7 @@ impl CalendarWindow {
         })
     }
 
-    /// The window that zone and anchor alone give. The cache has it under the hash `spec`.
+    /// Returns the window that contains `now`, ignoring any transition.
     #[inline(always)]
     fn regular_window(
         &self,
@@ -297,7 +289,7 @@ impl CalendarWindow {
 
         let at = datetime::boundaries(&parsed_zone, self.period, parsed_anchor, now)
             .ok_or(WindowError::OutOfRange)?;
-        // The engine must be able to take the boundaries, too.
+        // Check that the engine accepts these boundaries.
         Quota::calendar(1, self.period, at).map(|_| at).map_err(|_| WindowError::OutOfRange)
     }
 }

@@ -1,4 +1,4 @@
-//! The quotas of a limit, and their window.
+//! The quotas and windows of a limit.
 
 use tollkeeper_engine::billing::totals::Window;
 use tollkeeper_engine::kinds::Boundaries;
@@ -13,59 +13,54 @@ use crate::text::quota::{QuotaContext, WindowKind};
 use super::calendar::{CalendarWindow, Setting};
 use super::scale::{Scale, scale_quota};
 
-/// How many units a limit allows, and in which window.
 #[derive(Clone)]
 pub struct Capacity {
-    /// The quota for each request. `None` where the tables leave this window out.
+    /// A `None` value means that this window does not apply to the request.
     pub(crate) quotas: Values<Option<Quota>>,
-    /// What multiplies that quota.
     pub(crate) scale: Option<Scale>,
-    /// Slot of the attribute `tier`, if values depend on it.
+    /// The slot of `tier`, if any value depends on the tier.
     pub(crate) tier_slot: u16,
-    /// For calendar limits, how the windows lie.
     pub(crate) calendar: Option<CalendarWindow>,
-    /// Which window of the limit it is.
     pub(crate) window_kind: WindowKind,
-    /// What tells the window's counters from others, besides the kind and `per`.
+    /// Identifies the window's counters across policy changes, together with the kind and `per`.
     pub(crate) window_identity: Box<str>,
-    /// What the text of a quota means for this limit. Overrides need it.
+    /// How to parse and format this limit's quotas, such as those of overrides.
     pub(crate) quota_context: QuotaContext,
 }
 
 impl Capacity {
-    /// Whether the attribute in a slot multiplies its quota.
     pub(in crate::runtime) fn is_scaled_by(&self, slot: u16) -> bool {
         self.scale.is_some_and(|scale| scale.slot == slot)
     }
 
-    /// The largest quota that the policy gives a request.
+    /// Returns the largest quota at the maximum scale.
     pub(crate) fn largest_quota(&self) -> Option<Quota> {
         let largest = *self.quotas.all().iter().flatten().max_by_key(|quota| quota.limit())?;
         self.scale.map_or(Some(largest), |scale| scale_quota(largest, scale.max))
     }
 
-    /// The quota of all requests. `None` if it depends on the request.
+    /// Returns the unscaled quota if it is the same for all requests.
     pub fn common_quota(&self) -> Option<Quota> {
         self.quotas.as_constant().copied().flatten()
     }
 
-    /// The units of its largest quota that keeps a counter, or zero.
+    /// Returns the units of the largest quota that keeps a counter, at the maximum scale, or 0 if
+    /// there is none.
     pub fn units_max(&self) -> u64 {
         let units = self.counted_quotas().map(Quota::limit).max().unwrap_or_default();
         self.scale.map_or(units, |scale| units.saturating_mul(scale.max))
     }
 
-    /// Those of its quotas that keep a counter.
     pub(super) fn counted_quotas(&self) -> impl Iterator<Item = &Quota> {
         self.quotas.all().iter().flatten().filter(|quota| keeps_counter(quota))
     }
 
-    /// Longer than any of its calendar windows.
+    /// Returns an upper bound on the length of a calendar window, or `None` without a calendar.
     pub fn longest_window(&self) -> Option<Nanos> {
         Some(self.calendar.as_ref()?.period.max_length())
     }
 
-    /// Its calendar window at `now`, unless that depends on the request.
+    /// Returns the calendar window at `now`, if it is the same for all customers.
     pub fn common_window(&self, now: UtcTime) -> Option<Boundaries> {
         let calendar = self.calendar.as_ref()?;
         let Setting::Fixed(zone) = &calendar.zone else { return None };
@@ -75,7 +70,7 @@ impl Capacity {
         Quota::calendar(1, calendar.period, window).is_ok().then_some(window)
     }
 
-    /// When a month begins and ends in its time zone, unless that depends on the request.
+    /// Returns the bounds of `month` in the limit's time zone, if that zone is fixed.
     pub fn month_in_zone(&self, month: Month) -> Option<Window> {
         let Setting::Fixed(zone) = &self.calendar.as_ref()?.zone else { return None };
         month.in_zone(zone)

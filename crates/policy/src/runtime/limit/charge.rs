@@ -1,14 +1,14 @@
-//! What one limit charges one request: which counter, which quota, how many units.
+//! Computes the charge of one request on one limit: its key, quota, window and cost.
 //!
-//! There are four ways to a charge. They give the same result, and tests compare them. For each
-//! limit the first way that fits is taken. An override of the limit rules out all but the last.
+//! Four paths produce a charge, and tests check that they agree. Each limit takes the first path
+//! that applies. A limit with an override always takes the last.
 //!
-//! | way | when it fits | work for each request |
+//! | path | when it applies | work per request |
 //! | --- | --- | --- |
-//! | [`SingleLimit`] | the class has only one limit, by one attribute | one hash |
-//! | `Handle::resolve_fast` | all are prepared, each by one attribute | key, window, cost |
-//! | [`PreparedCharge`] | quota and cost depend only on the tier | the same, and conditions |
-//! | [`Limit::charge`] | always; it also finds the errors | everything |
+//! | [`SingleLimit`] | the class has one limit, keyed by one attribute | one hash |
+//! | `Handle::resolve_fast` | all are prepared, with one-attribute keys | key, window, cost |
+//! | [`PreparedCharge`] | quota and cost depend only on the tier | the same, plus conditions |
+//! | [`Limit::charge`] | always; it also reports the errors | everything |
 //!
 //! [`SingleLimit`]: crate::runtime::handle::single_limit::SingleLimit
 //! [`PreparedCharge`]: crate::runtime::handle::prepared::PreparedCharge
@@ -28,36 +28,32 @@ use super::overrides::{Override, Overrides};
 use super::sum::weighted_sum;
 use super::{Limit, key};
 
-/// What resolving a request needs besides the policy.
+/// The inputs to resolution other than the policy and the request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Context<'a> {
-    /// The time now, for overrides that end.
+    /// The time against which overrides expire.
     pub now: UtcTime,
-    /// The time for calendar windows. A charge knows the window that is open then, and the next
-    /// one.
+    /// The time that selects calendar windows. A charge carries the window that is open then, and
+    /// the next one.
     pub calendar: UtcTime,
-    /// Which accounts the identities in requests belong to.
     pub identities: Option<&'a Identities>,
-    /// Limits that an operator has changed.
     pub overrides: Option<&'a Overrides>,
 }
 
 impl Context<'_> {
-    /// A time, without identities and overrides.
+    /// Returns a context without identities or overrides.
     pub const fn at(now: UtcTime) -> Self {
         Self { now, calendar: now, identities: None, overrides: None }
     }
 }
 
-/// What one limit has computed for a request and the next limits may need again.
+/// The most recent key hash and calendar window of one request, which consecutive limits often
+/// share.
 pub(crate) struct RequestCache<'c> {
     pub(in crate::runtime) calendars: &'c mut CalendarCache,
-    /// The last hash of key values, with the
-    /// [`KeyScheme::group`](super::key_scheme::KeyScheme::group) that it is for.
+    /// The key group and its hash.
     pub(in crate::runtime) values_hash: Option<(u16, ValuesHash)>,
-    /// The last calendar window, with its [`CalendarWindow::spec_hash`].
-    ///
-    /// [`CalendarWindow::spec_hash`]: super::calendar::CalendarWindow::spec_hash
+    /// The calendar's `spec_hash` and its window.
     window: Option<(u64, Boundaries)>,
 }
 
@@ -66,10 +62,10 @@ impl<'c> RequestCache<'c> {
         Self { calendars, values_hash: None, window: None }
     }
 
-    /// The hash of the values that make a limit's key. `None` if one is missing or wrong.
+    /// Returns the hash of the limit's key values, or `None` if a value is missing or invalid.
     ///
-    /// `key_group` is that of the limit. The caller passes it, so that a known hash takes no look
-    /// at the limit's memory.
+    /// `key_group` must be the limit's. It is passed separately so that a cache hit does not touch
+    /// the limit's memory.
     #[inline]
     pub(crate) fn values_hash(
         &mut self,
@@ -97,9 +93,10 @@ impl<'c> RequestCache<'c> {
         Some(hash)
     }
 
-    /// The calendar window of a limit at `now`, which must be the same for all limits of a request.
-    /// `None` if the limit follows no calendar. `spec` is that of the limit's calendar, passed for
-    /// the same reason as `key_group` above.
+    /// Returns the limit's calendar window, or `None` if the limit has no calendar.
+    ///
+    /// `now` must be the same for all limits of a request. `spec` must be the calendar's
+    /// `spec_hash`, and is passed separately so that a cache hit does not touch the limit's memory.
     #[inline]
     pub(crate) fn window(
         &mut self,
@@ -130,24 +127,22 @@ impl<'c> RequestCache<'c> {
     }
 }
 
-/// The charges of one request, which are the last ones in their buffers.
+/// The charges of one request, which are the last `count` elements of two shared vectors.
 pub(in crate::runtime) struct RequestCharges<'a> {
     pub(in crate::runtime) charges: &'a mut Vec<Charge>,
-    /// The index in the handle of each charge's limit.
+    /// The limit index of each charge.
     pub(in crate::runtime) limits: &'a mut Vec<u16>,
     pub(in crate::runtime) count: usize,
 }
 
-/// Why a limit has no charge for a request.
 pub(crate) enum ChargeError {
-    /// A value is missing or wrong.
     Value(BadSlot),
-    /// This amount of the meter costs more than [`UNITS_MAX`].
+    /// Holds the amount whose cost exceeds [`UNITS_MAX`].
     CostTooLarge(u64),
 }
 
-/// The cost of an amount of the meter, at `each` units for one. Without an amount it is
-/// `default_cost`. Fails with the amount if the cost is above [`UNITS_MAX`].
+/// Returns `amount * each`, or `default_cost` without an amount. Fails with the amount if the cost
+/// exceeds [`UNITS_MAX`].
 #[inline]
 pub(crate) fn cost_of(amount: Option<&u64>, each: u64, default_cost: u64) -> Result<u64, u64> {
     let Some(amount) = amount else { return Ok(default_cost) };
@@ -155,13 +150,13 @@ pub(crate) fn cost_of(amount: Option<&u64>, each: u64, default_cost: u64) -> Res
 }
 
 impl Limit {
-    /// Whether the limit is for this request, and its tables do not leave the request out.
+    /// Returns whether the request is in scope and has a quota. The mode is ignored.
     pub(in crate::runtime) fn applies_to(&self, facts: &Facts<'_>) -> bool {
         self.scope.includes(facts) && matches!(self.capacity.quotas.find(facts), Ok(Some(Some(_))))
     }
 
-    /// The charge for a request to which the limit applies. `None` if the limit is off, or if its
-    /// tables have no value for the request.
+    /// Returns the request's charge, or `None` if the limit is off or has no quota for the request.
+    /// The caller must have tested the scope.
     pub(crate) fn charge(
         &self,
         facts: &Facts<'_>,
@@ -183,7 +178,7 @@ impl Limit {
         };
 
         let key = match quota {
-            // A cap has no counter, and only an override would need its key.
+            // A cap has no counter, so only an override needs its key.
             Quota::Cap(_) if self.keys.parts.is_empty() && overrides.is_none() => Key::NONE,
             _ => match cache.values_hash(self.keys.group, self, facts) {
                 Some(hash) => self.keys.space.key(hash),
@@ -219,12 +214,11 @@ impl Limit {
                 .map_err(ChargeError::Value)?;
         }
 
-        // A check takes nothing from a limit that reports charge.
+        // A check costs nothing on a limit that reports charge.
         let cost = if self.charging.on == ChargeOn::Report { 0 } else { self.cost(facts)? };
         Ok(Some(Charge { key, quota, cost, limit: self.id, effect, on: self.charging.on }))
     }
 
-    /// Gives a quota the calendar window that the request is in.
     #[inline(always)]
     fn move_to_window(
         &self,
@@ -248,13 +242,12 @@ impl Limit {
             Some(Err(WindowError::Invalid(slot))) => {
                 return Err(BadSlot { slot, problem: ValueProblem::Invalid });
             }
-            // The engine refuses a quota whose window was not set, and `when_unavailable` answers.
+            // The engine rejects a quota without a window, and `when_unavailable` then applies.
             Some(Err(WindowError::OutOfRange)) | None => {}
         }
         Ok(())
     }
 
-    /// What the request costs.
     fn cost(&self, facts: &Facts<'_>) -> Result<u64, ChargeError> {
         let each = self.pricing.costs.find(facts);
         let each =
@@ -269,8 +262,9 @@ impl Limit {
         cost_of(amount, each, self.pricing.default_cost(each)).map_err(ChargeError::CostTooLarge)
     }
 
-    /// The charge for a report of a request that was answered. `None` if the limit does not count
-    /// the report. It ignores `on` and `except`, since a caller may name the limit.
+    /// Returns the charge of a report, which clears the counter or adds to it, or `None` if this
+    /// limit ignores the report. `on` and `except` are not tested, because a caller may name the
+    /// limit.
     pub(crate) fn charge_for_report(
         &self,
         facts: &Facts<'_>,
@@ -278,13 +272,14 @@ impl Limit {
         cache: &mut RequestCache<'_>,
     ) -> Result<Option<Charge>, ChargeError> {
         if self.charging.clears.as_ref().is_some_and(|clears| clears.matches(facts)) {
-            // A free request has passed even if the counter was full, so it must not empty it.
+            // A free request passes even if the counter is exhausted, so it must not clear the
+            // counter.
             let is_free = self.pricing.is_zero_cost_for(facts);
             let charge = if is_free { None } else { self.charge(facts, context, cache)? };
             return Ok(charge.map(|charge| Charge { cost: 0, on: ChargeOn::Clear, ..charge }));
         }
 
-        // A later link of a chain gets its part from the first.
+        // A fallback gets its cost from the first link of its chain.
         let counts = self.charging.on == ChargeOn::Report
             && !self.chain.is_fallback
             && self.charging.reports.as_ref().is_none_or(|reports| reports.matches(facts))
@@ -297,7 +292,8 @@ impl Limit {
         Ok(Some(Charge { cost: self.cost(facts)?, ..charge }))
     }
 
-    /// The override for a request. If a value of its key is missing, only one for all keys counts.
+    /// Returns the override for the request. If the key is unknown, only an override for all keys
+    /// is found.
     #[cold]
     pub(crate) fn active_override(
         &self,
@@ -311,18 +307,18 @@ impl Limit {
         }
     }
 
-    /// The limit's mode for a request: that of an override, or else the policy's.
+    /// Returns the limit's mode for the request, after overrides.
     pub(crate) fn mode_for(&self, facts: &Facts<'_>, context: &Context<'_>) -> Mode {
         self.active_override(facts, context).and_then(|found| found.mode).unwrap_or(self.mode)
     }
 
-    /// The limit's mode for a key: that of an override, or else the policy's.
     pub fn mode_of_key(&self, key: Key, context: &Context<'_>) -> Mode {
         let overridden = context.overrides.and_then(|all| all.find(self.id, key, context.now));
         overridden.and_then(|found| found.mode).unwrap_or(self.mode)
     }
 
-    /// The limit's mode for a request with a problem. If it ignores such requests, that is `Off`.
+    /// Returns the mode for a request with an unusable attribute. With `skip_missing`, a missing
+    /// attribute turns the limit off.
     pub(crate) fn mode_on_problem(
         &self,
         problem: ValueProblem,

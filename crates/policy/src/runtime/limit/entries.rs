@@ -1,7 +1,7 @@
-//! A part of a key such as `model/entry`: the entry of a table to which a request falls.
+//! A key part such as `model/entry`, which gives each entry of a limit's table its own counter.
 //!
-//! Its value is the entry's key as the policy writes it, such as `haiku-*`. So a counter does not
-//! depend on the other entries, or on their order.
+//! The part's value is the entry's key as written in the policy, such as `haiku-*`. A counter
+//! therefore does not depend on the other entries or on their order.
 
 use std::sync::Arc;
 
@@ -14,23 +14,21 @@ use crate::text::value_tree::DEFAULT_KEY;
 /// Follows the attribute and a `/` in `per`.
 pub(crate) const ENTRY_SUFFIX: &str = "entry";
 
-/// The entries of a limit's tables by one attribute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entries {
-    /// The slot of the attribute.
+    /// The attribute that selects the entry.
     pub(crate) slot: u16,
-    /// The limit's tables, with the name of the entry in place of each value.
+    /// The quota table, with each quota replaced by the name of its entry.
     pub(crate) names: Values<Arc<[u8]>>,
 }
 
 impl Entries {
-    /// The name of the entry for a request.
     #[inline(never)]
     pub(crate) fn name_for(&self, facts: &Facts<'_>) -> &[u8] {
         self.names.find(facts).ok().flatten().map_or(DEFAULT_KEY.as_bytes(), |name| name)
     }
 
-    /// The names of all entries, sorted, but with `*` last.
+    /// Returns the distinct entry names, sorted, with the default entry last.
     pub(crate) fn all(&self) -> Vec<&[u8]> {
         let mut names: Vec<&[u8]> = self.names.all().iter().map(|name| &**name).collect();
         names.cold_sort_by_key(|name| (*name == DEFAULT_KEY.as_bytes(), *name));
@@ -38,14 +36,14 @@ impl Entries {
         names
     }
 
-    /// The entry that an operator means by a text: the one with this name, or else the one to which
-    /// this value falls in every table.
+    /// Returns the entry that an operator means by `text`: the entry with that name, or else the
+    /// one that this value selects in every table.
     pub(crate) fn resolve_name(&self, text: &[u8]) -> Option<Vec<u8>> {
         if self.names.all().iter().any(|name| **name == *text) {
             return Some(text.to_vec());
         }
         let mut found = self.names.keys_for(self.slot, text);
-        // A name with `*` is meant as an entry, which the tables may have lost.
+        // Text that ends in `*` names an entry, which the tables may no longer have.
         let first = found.next().filter(|_| !text.ends_with(DEFAULT_KEY.as_bytes()))?;
         found.all(|other| other == first).then_some(first)
     }

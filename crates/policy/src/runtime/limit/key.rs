@@ -1,4 +1,4 @@
-//! The parts of a limit's key: attributes, and what is known of the request's route.
+//! The parts of a counter key, and how their values are hashed.
 
 use core::cmp::Reverse;
 use std::sync::Arc;
@@ -15,45 +15,42 @@ use crate::segment::Parameter;
 
 use super::entries::Entries;
 
-/// Route sets with their names, the narrowest first. Handles share them.
+/// Route sets with their names, narrowest first.
 pub(crate) type NamedSets = Arc<[(RouteSetId, Box<[u8]>)]>;
 
-/// One part of a key, an entry of `per`.
+/// One element of a limit's `per`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum KeyPart {
-    /// The value of the attribute in this slot.
+    /// An attribute's value, verbatim.
     Slot(u16),
-    /// The same for `ip`, where an address counts in its usual spelling.
+    /// The `ip` attribute, in canonical form if it is an address.
     Ip(u16),
-    /// The first bits of the IP address in this slot.
+    /// The network prefix of an address.
     Address { slot: u16, bits: KeyBits },
-    /// The name of the customer's tier. The slot is that of the attribute `tier`.
+    /// The name of the customer's tier. `slot` is that of the attribute `tier`.
     Tier { slot: u16 },
-    /// The name of the entry to which the request falls in the limit's tables by an attribute.
+    /// The name of the quota table entry that the request selects.
     Entry(Box<Entries>),
-    /// The method.
     Method,
-    /// The path in normal form.
     Path,
-    /// The method and the path, in which `:id` stands for each segment that looks like an id.
+    /// The method and the path, with ids replaced. See [`write_endpoint`].
     Endpoint,
-    /// The name of the first of these route sets that the request is in: a class, or a route.
+    /// The name of the first of these classes or routes that the request is in.
     Set(NamedSets),
-    /// One parameter of the path. The first of these routes that the request matches says which.
+    /// A path parameter. The first of these routes that matches determines which.
     Segment(Arc<[(RouteSetId, Parameter)]>),
 }
 
-/// A part of a key that stands for all addresses of a network.
+/// A key part that an override matches by network instead of by exact address. Longer prefixes sort
+/// first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct NetworkPart {
-    /// The bits of the network. Narrow ones are ordered first.
     pub(crate) prefix: Reverse<u8>,
-    /// Its position in `per`.
+    /// The part's index in the key.
     pub(crate) position: u8,
 }
 
 impl NetworkPart {
-    /// It is ordered before all others.
     pub(crate) const FIRST: Self = Self { prefix: Reverse(u8::MAX), position: 0 };
 
     pub(crate) fn bits(self) -> KeyBits {
@@ -61,11 +58,11 @@ impl NetworkPart {
     }
 }
 
-/// Stands for the route in the key of a request that matches none of a limit's routes.
+/// The value of a route part if none of its route sets matches.
 const NO_ROUTE: &[u8] = b"*";
 
 impl KeyPart {
-    /// The value of this part in the request. For an address it is the text as the request has it.
+    /// Returns this part's value, before addresses are canonicalized.
     pub(crate) fn value<'a>(&'a self, facts: &Facts<'a>) -> Result<&'a [u8], BadSlot> {
         let is_in = |set: RouteSetId| has_bit(set, facts.matched);
         match self {
@@ -96,12 +93,10 @@ impl KeyPart {
         }
     }
 
-    /// Whether its value is an address.
     pub(crate) fn is_address(&self) -> bool {
         matches!(self, Self::Address { .. } | Self::Ip(_))
     }
 
-    /// A value of this part as people see it: an address has its usual spelling.
     pub(crate) fn canonical_value<'a>(
         &self,
         value: &'a [u8],
@@ -110,7 +105,7 @@ impl KeyPart {
         if self.is_address() { address::canonicalize(value, out) } else { value }
     }
 
-    /// What is wrong with the value in the request, if anything is.
+    /// Returns why this part cannot be hashed, if it cannot.
     pub(crate) fn problem(&self, facts: &Facts<'_>) -> Option<BadSlot> {
         match (self.value(facts), self) {
             (Err(bad), _) => Some(bad),
@@ -121,12 +116,10 @@ impl KeyPart {
         }
     }
 
-    /// Its entries, if it is the entry of a table.
     pub(crate) fn entries(&self) -> Option<&Entries> {
         if let Self::Entry(entries) = self { Some(entries) } else { None }
     }
 
-    /// The slot of the attribute that it needs.
     pub(crate) fn slot(&self) -> Option<u16> {
         match self {
             Self::Slot(slot)
@@ -137,7 +130,6 @@ impl KeyPart {
         }
     }
 
-    /// Route sets that it names.
     pub(crate) fn sets(&self) -> Vec<RouteSetId> {
         match self {
             Self::Set(sets) => sets.iter().map(|(set, _)| *set).collect(),
@@ -146,12 +138,11 @@ impl KeyPart {
         }
     }
 
-    /// Whether it reads the method or the path themselves.
+    /// Returns whether the value is taken from the method or the path.
     pub(crate) fn reads_path(&self) -> bool {
         matches!(self, Self::Method | Self::Path | Self::Endpoint | Self::Segment(_))
     }
 
-    /// Moves its attribute to its slot of a handle.
     pub(crate) fn remap_slot(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
         if let Self::Entry(entries) = self {
             entries.slot = slot_of(entries.slot).unwrap_or(NO_SLOT);
@@ -167,7 +158,6 @@ impl KeyPart {
     }
 }
 
-/// A value, unless it is too long for a key.
 #[inline(always)]
 fn check_length(slot: u16, value: &[u8]) -> Result<&[u8], BadSlot> {
     if value.len() > KEY_VALUE_BYTES_MAX {
@@ -177,13 +167,12 @@ fn check_length(slot: u16, value: &[u8]) -> Result<&[u8], BadSlot> {
     Ok(value)
 }
 
-/// The attribute in an entry of `per`: `ip` for `ip/64`.
+/// Returns the attribute of a `per` element, such as `ip` for `ip/24`.
 pub(crate) fn attribute_in(entry: &str) -> &str {
     entry.split('/').next().unwrap_or_default()
 }
 
-/// Writes method and path as [`KeyPart::Endpoint`] has them: `GET /users/:id/posts`. The path must
-/// be in normal form.
+/// Replaces `out` with an endpoint such as `GET /users/:id/posts`. `path` must be normalized.
 pub(crate) fn write_endpoint(method: &[u8], path: &[u8], case: Case, out: &mut Vec<u8>) {
     out.clear();
     out.extend_from_slice(method);
@@ -194,7 +183,8 @@ pub(crate) fn write_endpoint(method: &[u8], path: &[u8], case: Case, out: &mut V
     }
 
     if case == Case::Insensitive {
-        // Escapes stay in upper case, so a path in lower case has the same key in both ways.
+        // Percent escapes stay in upper case, so that a lower-case path has the same key under
+        // either setting.
         for (index, part) in out[method.len()..].split_mut(|byte| *byte == b'%').enumerate() {
             let escaped = if index == 0 { 0 } else { part.len().min(2) };
             part[escaped..].make_ascii_lowercase();
@@ -202,9 +192,8 @@ pub(crate) fn write_endpoint(method: &[u8], path: &[u8], case: Case, out: &mut V
     }
 }
 
-/// Whether most characters of a segment are digits, or it has at least 16 with a digit among them,
-/// or it ends with `-` and a number: `7`, `2024-05-03`, a UUID, a token, `ABC-12`. Words and
-/// versions do not.
+/// Returns true for segments such as `7`, `2024-05-03`, `ABC-12`, a UUID or a token, and false for
+/// words and versions.
 fn looks_like_id(segment: &[u8]) -> bool {
     let digits = segment.iter().filter(|byte| byte.is_ascii_digit()).count();
     let number = segment.rsplit(|byte| *byte == b'-').next().unwrap_or_default();
@@ -215,18 +204,17 @@ fn looks_like_id(segment: &[u8]) -> bool {
     is_mostly_digits || is_long_code || is_numbered
 }
 
-/// From this length on, a segment with a digit looks like an id.
+/// A path segment of at least this length counts as an id if it contains a digit.
 const ID_BYTES_MIN: usize = 16;
 
-/// Hashes the values that these parts have in a request, for limits of `space`. `None` if one of
-/// them is missing or wrong.
+/// Hashes the values of `parts`. Returns `None` if a value is missing or invalid.
 #[inline(always)]
 pub(crate) fn hash_parts(
     space: &LimitSpace,
     parts: &[KeyPart],
     facts: &Facts<'_>,
 ) -> Option<ValuesHash> {
-    // Most keys have one value, and a loop over one value costs more than its hash.
+    // Most keys have one value, for which the loop would cost more than the hash.
     if let [KeyPart::Slot(slot)] = *parts {
         let value = facts.value(slot).filter(|value| value.len() <= KEY_VALUE_BYTES_MAX)?;
         return Some(space.hash_one(value));
@@ -234,8 +222,8 @@ pub(crate) fn hash_parts(
     hash_parts_general(space, parts, facts, None)
 }
 
-/// Like [`hash_parts`], for any parts. With `network`, one of them counts as the network that its
-/// address is in.
+/// Hashes any key. With `network`, the address at that position is first masked to the network's
+/// prefix.
 #[inline(never)]
 pub(super) fn hash_parts_general(
     space: &LimitSpace,
@@ -255,7 +243,6 @@ pub(super) fn hash_parts_general(
     Some(hash_values(space, values.get(..parts.len())?))
 }
 
-/// Hashes values after it has put the addresses among them into the form that keys have.
 fn hash_with_addresses(
     space: &LimitSpace,
     parts: &[KeyPart],
@@ -280,18 +267,18 @@ fn hash_with_addresses(
     Some(hash_values(space, values.get(..parts.len())?))
 }
 
-/// Hashes values that are already in the form that keys have.
+/// Hashes values that are already in canonical form.
 #[inline]
 pub(crate) fn hash_values(space: &LimitSpace, values: &[&[u8]]) -> ValuesHash {
     match values {
-        // All keys of a space have the same number of values, so a single one needs no length
-        // before it.
+        // All keys of a limit have the same number of values, so a single value needs no length
+        // prefix.
         [value] => space.hash_one(value),
         values => space.hash_values(values.iter().copied()),
     }
 }
 
-/// Whether an entry of `per` has this name. For `ip/64` the name `ip` is enough.
+/// Returns whether `name` is the `per` element `part`, or its attribute.
 pub(crate) fn matches_name(part: &str, name: &str) -> bool {
     part == name || part.split_once('/').is_some_and(|(attribute, _)| attribute == name)
 }

@@ -1,8 +1,8 @@
-//! The compiled `per` of a limit.
+//! How a limit derives counter keys from requests.
 //!
-//! With `per = ["user", "method"]`, each pair of a user and a method has its own counter. Each
-//! entry becomes a [`KeyPart`], and the [`Key`] of a counter is a hash of their values in the
-//! [`LimitSpace`] of the limit.
+//! With `per = ["user", "method"]`, each pair of user and method has its own counter. Each element
+//! of `per` becomes a [`KeyPart`], and a counter's [`Key`] is a hash of their values in the limit's
+//! [`LimitSpace`].
 
 use tollkeeper_engine::key::{Key, LimitSpace};
 
@@ -14,47 +14,47 @@ use crate::runtime::collections::bytes::lossy_text;
 use super::entries::Entries;
 use super::key::{self, KeyPart, matches_name};
 
-/// How a limit makes the keys of its counters.
+/// The compiled form of a limit's `per`.
 #[derive(Clone)]
 pub struct KeyScheme {
-    /// The parts of its key that the history names, one bit each.
+    /// A bit for each part whose value may be stored in a customer's name.
     pub shown_parts: u16,
-    /// What makes the key.
     pub(crate) parts: Box<[KeyPart]>,
-    /// The positions in `per` of the parts that name a customer. Empty if customers may share a
+    /// The positions of the parts that identify the customer. Empty if customers may share a
     /// counter.
     pub(crate) customer_parts: Box<[usize]>,
-    /// Whether none of those parts is sure to name a customer.
+    /// Whether none of those parts is certain to identify a customer.
     pub is_customer_guessed: bool,
-    /// Limits of one handle in the same group have the same `per`, so they need only one hash.
+    /// Limits of one handle in the same group have the same `per`, so a request hashes their values
+    /// once.
     pub(crate) group: u16,
-    /// The entries of `per`, as the policy names them.
+    /// The name of each part, as in `per`.
     pub(crate) names: Box<[Box<str>]>,
-    /// A fingerprint of these names.
+    /// A fingerprint of `names`.
     pub(crate) fingerprint: u64,
     pub(crate) space: LimitSpace,
 }
 
 impl KeyScheme {
-    /// The entries of `per`, as the policy names them.
     pub fn names(&self) -> &[Box<str>] {
         &self.names
     }
 
-    /// The entries of `per` that name a customer. If there is none, customers are not shown its
-    /// counters.
+    /// Returns the elements of `per` that identify a customer. If there are none, the limit's
+    /// counters are not shown to customers.
     pub fn customer_names(&self) -> impl Iterator<Item = &str> {
         self.customer_parts.iter().map(|position| &*self.names[*position])
     }
 
-    /// The parts of its key that are entries of tables.
     pub(crate) fn entries(&self) -> impl Iterator<Item = &Entries> {
         self.parts.iter().filter_map(KeyPart::entries)
     }
 
-    /// The values of a request, once for each counter that it may mean. With `model/entry` in `per`
-    /// and a table with three entries, a request without `model` gives three copies. Each has the
-    /// name of one entry as its model.
+    /// Returns a copy of `values` for each counter that they could select, up to
+    /// [`OVERRIDE_COUNTERS_MAX`].
+    ///
+    /// With `model/entry` in `per` and a table of three entries, a request without `model` gives
+    /// three copies, each with an entry's name as its model.
     pub(in crate::runtime) fn expand_entries<'v>(
         &'v self,
         values: &[Option<&'v [u8]>],
@@ -80,12 +80,12 @@ impl KeyScheme {
         all
     }
 
-    /// The key of the request's counter. `None` if a value is missing or wrong.
+    /// Returns `None` if a value is missing or invalid.
     pub(crate) fn key_for(&self, facts: &Facts<'_>) -> Option<Key> {
         Some(self.space.key(key::hash_parts(&self.space, &self.parts, facts)?))
     }
 
-    /// The names in `per`, each with its value in a request, or `?`.
+    /// Returns the name and value of each part, with `?` for an unusable value.
     pub(crate) fn named_values(&self, facts: &Facts<'_>) -> Vec<(String, String)> {
         let parts = self.parts.iter().zip(&self.names);
         let shown = parts.map(|(part, name)| {
@@ -95,12 +95,11 @@ impl KeyScheme {
         shown.collect()
     }
 
-    /// Whether its counters belong to customers, and not to all callers of a tier or a route.
+    /// Returns whether counters belong to customers, rather than to all callers of a tier or route.
     pub fn is_per_customer(&self) -> bool {
         self.parts.iter().any(|part| part.slot().is_some() && !matches!(part, KeyPart::Tier { .. }))
     }
 
-    /// The parts that an operator means by a name.
     pub(crate) fn parts_named(&self, name: &str) -> impl Iterator<Item = &KeyPart> + Clone {
         let parts = self.parts.iter().zip(&self.names);
         parts.filter(move |(_, entry)| matches_name(entry, name)).map(|(part, _)| part)

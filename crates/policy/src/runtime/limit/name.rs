@@ -1,8 +1,9 @@
-//! The name of a customer, as its history stores it: attributes with their values.
+//! The encoding of customer names, which are stored with usage history because keys are only
+//! hashes.
 //!
-//! Unlike a [`Subject`](crate::runtime::inspect::subject::Subject), a name can be read without the
-//! policy. It is a list of texts, each after its length in two bytes: an attribute, its value, the
-//! next attribute, and so on. Of what a caller has sent, it has only what `log_attrs` lists.
+//! A name is a sequence of attribute and value pairs. Each string is prefixed with its length as a
+//! little-endian `u16`. Unlike a `Subject`, a name can be read without the policy. Of the values
+//! that a caller sends, it contains only those that `log_attrs` lists.
 
 use tollkeeper_engine::billing::totals::NAME_BYTES_MAX;
 
@@ -10,13 +11,13 @@ use crate::runtime::collections::bytes::lossy_text;
 
 use super::key::KeyPart;
 
-/// A longer value is cut to so many bytes.
+/// Longer values are truncated.
 pub const NAME_VALUE_BYTES_MAX: usize = 256;
 
-/// The bytes before each text, which say its length.
 const LENGTH_BYTES: usize = size_of::<u16>();
 
-/// Appends an attribute to the name that begins at `start`, if there is room.
+/// Appends a pair to the name that begins at `start`. The pair is omitted if the name would exceed
+/// [`NAME_BYTES_MAX`].
 pub(crate) fn append(name: &mut Vec<u8>, start: usize, attribute: &str, value: &[u8]) {
     let value = &value[..value.len().min(NAME_VALUE_BYTES_MAX)];
     let pair_bytes = 2 * LENGTH_BYTES + attribute.len() + value.len();
@@ -38,12 +39,11 @@ fn read_text<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     rest.split_off(..usize::from(length))
 }
 
-/// The attributes in a name, with their values.
 pub fn name_attributes(name: &[u8]) -> Vec<(String, String)> {
     pairs(name).map(|(attribute, value)| (lossy_text(attribute), lossy_text(value))).collect()
 }
 
-/// Whether a name has all these attributes, with these values. An empty list matches no name.
+/// Returns whether `name` contains every pair in `wanted`. An empty `wanted` matches nothing.
 pub fn name_matches(name: &[u8], wanted: &[(String, String)]) -> bool {
     if wanted.is_empty() {
         return false;
@@ -54,8 +54,8 @@ pub fn name_matches(name: &[u8], wanted: &[(String, String)]) -> bool {
     })
 }
 
-/// The parts of a key that a name has, one bit each. `is_logged` says whether `log_attrs` lists the
-/// part at a position.
+/// Returns a bit for each key part that may appear in a name. `is_logged` says whether `log_attrs`
+/// lists the part at a position.
 pub(crate) fn shown_parts(per: &[KeyPart], is_logged: impl Fn(usize) -> bool) -> u16 {
     let mut shown = 0;
     for (position, part) in per.iter().take(u16::BITS as usize).enumerate() {

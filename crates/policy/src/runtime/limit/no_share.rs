@@ -1,5 +1,6 @@
-//! Says in words why a limit, or one of its charges, cannot be answered from memory. It decides
-//! nothing: the engine does.
+//! Explains why a limit or a charge cannot be decided from quota shares (`answer = "memory"`).
+//!
+//! This module only produces messages. The engine makes the decision.
 
 use tollkeeper_engine::charge::{Charge, ChargeOn};
 use tollkeeper_engine::quota::{Align, Kind, Quota};
@@ -11,26 +12,24 @@ use crate::text::keywords::AnswerFrom;
 use super::Limit;
 use super::overrides::Override;
 
-/// Why a limit has no share.
+/// Why a limit has no quota share, with advice for the policy's author.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NoShareReason {
-    /// The reason, as a clause about the limit: ``it has `block` ``.
+    /// A clause about the limit, such as "it has `block`".
     pub reason: String,
-    /// What it would need.
     pub help: String,
 }
 
 impl Limit {
-    /// Why it stays on the log although its API has `answer = "memory"`. `None` if it does not ask
-    /// for answers from memory, has them, or keeps no counter.
+    /// Returns the reason if this limit asks for a share, keeps counters, and has no share.
     pub fn unmet_share_request(&self) -> Option<NoShareReason> {
         let wants_share = self.charging.answer == AnswerFrom::Memory
             && self.capacity.counted_quotas().next().is_some();
         if wants_share { self.no_share_reason() } else { None }
     }
 
-    /// Why a charge that keeps a counter always uses the log of a cluster with this many nodes.
-    /// `None` if it may be answered from memory.
+    /// Returns why `charge`, which must keep a counter, always goes through the log in a cluster of
+    /// `nodes` nodes. Returns `None` if a share can cover it.
     pub(in crate::runtime) fn log_required_reason(
         &self,
         charge: &Charge,
@@ -71,7 +70,7 @@ impl Limit {
         })
     }
 
-    /// Why it has no share. `None` if it has one.
+    /// Returns `None` if the limit has a share.
     pub(crate) fn no_share_reason(&self) -> Option<NoShareReason> {
         const NEEDS_NOTHING: &str =
             "remove `answer`: the other limits can answer from memory without it";
@@ -119,7 +118,6 @@ impl Limit {
         Some(NoShareReason { reason: reason.to_owned(), help: help.to_owned() })
     }
 
-    /// Why the largest quota of a limit has no share, although its kind can have one.
     fn too_small_reason(&self, largest: &Quota) -> NoShareReason {
         let quota = self.format_quota(largest);
         let Some(units_min) = Share::quota_min(largest) else {

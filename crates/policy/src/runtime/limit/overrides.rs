@@ -1,7 +1,11 @@
-//! Overrides as requests find them: limits that are changed for one key or for all, until a date.
+//! The lookup of overrides, which replace a limit's quota or mode at run time.
 //!
-//! `compile/overrides.rs` makes them from what an operator sets. They are valid for one compiled
-//! policy.
+//! The most specific active override wins: one for the exact key, then one for the narrowest
+//! network, then one for all keys. Among overrides for the same target the highest rank wins, and
+//! the next takes over when it expires.
+//!
+//! `compile/overrides.rs` builds these from what an operator sets. They are valid for only one
+//! compiled policy.
 
 use std::collections::BTreeMap;
 
@@ -19,27 +23,25 @@ use super::Limit;
 use super::key::{self, NetworkPart};
 use super::key_scheme::KeyScheme;
 
-/// What replaces a limit for some of its keys.
+/// A replacement for a limit's quota, its mode, or both. A `None` field keeps the policy's value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Override {
-    /// The new quota; `None` keeps that of the policy.
     pub quota: Option<Quota>,
-    /// The new mode; `None` keeps that of the policy.
     pub mode: Option<Mode>,
-    /// When the override ends by itself.
+    /// When the override expires. `None` means never.
     pub until: Option<UtcTime>,
-    /// Whether the quota is the word `block`, which unlike a quota of 0 ends a chain.
+    /// Whether the quota is `block`, which unlike a quota of 0 does not fall through to a fallback.
     pub blocks: bool,
-    /// Whether it was set on top. Without a quota of its own, it then has that of the one below.
+    /// Whether the override inherits the quota of the one below it if it sets none.
     pub is_stacked: bool,
 }
 
-/// What an override does to one counter, to those of a network, or to all counters of a limit.
+/// An override together with the counters that it applies to.
 pub(crate) struct OverrideTarget {
     pub(crate) limit: LimitId,
-    /// `None` is every key.
+    /// `None` means all keys of the limit.
     pub(crate) key: Option<Key>,
-    /// If this is set, the key has a network in place of an address.
+    /// The part of `key` that is a network, if any.
     pub(crate) network: Option<NetworkPart>,
     pub(crate) value: Override,
 }
@@ -49,7 +51,6 @@ impl Override {
         self.until.is_none_or(|until| now < until)
     }
 
-    /// The override of a limit in words, for people: `600/min burst 1200 until …`.
     pub fn describe(&self, limit: &Limit) -> String {
         let mut description = Vec::new();
         if let Some(quota) = &self.quota {
@@ -69,29 +70,26 @@ impl Override {
     }
 }
 
-/// All overrides, by the limit numbers of one compiled policy. Clones share their data.
+/// An index of overrides by limit and key. Clones share most of their memory.
 #[derive(Clone, Debug, Default)]
 pub struct Overrides {
-    /// For each limit, how many entries it has in `all` and `keyed`.
+    /// The number of targets with an override, by limit id.
     counts: Vec<u32>,
-    /// The overrides for all keys of a limit.
+    /// Overrides for all keys of a limit.
     all: Trie<RankedOverride>,
-    /// The overrides for one key or one network.
+    /// Overrides for one key or network.
     keyed: Trie<RankedOverride>,
-    /// For each limit, how many of those entries are for networks of each size, the narrowest
-    /// first.
+    /// The number of targets for each prefix length in use. A lookup hashes the key once for each.
     networks: BTreeMap<(LimitId, NetworkPart), u32>,
 }
 
-/// An override and its rank. Those of one counter are sorted, the highest rank first: it counts,
-/// and the next one takes over when it ends.
 #[derive(Clone, Copy, Debug)]
 struct RankedOverride {
     rank: u64,
     value: Override,
 }
 
-// Where the fields of an entry's key begin. The last two are 0 unless it is for a network.
+/// The bit offsets of the fields in a trie key. The prefix and position are 0 except for a network.
 const COUNTER_SHIFT: u32 = 64;
 
 const LIMIT_SHIFT: u32 = 48;
@@ -100,21 +98,22 @@ const PREFIX_SHIFT: u32 = 40;
 
 const POSITION_SHIFT: u32 = 32;
 
-/// The key of an entry. It has only [`Key::short`], because the hash of a subject tells no more.
+/// Returns a target's key in the trie. It uses only [`Key::short`], because a subject hash provides
+/// no more of the key.
 #[inline]
 fn entry_key(limit: LimitId, key: Option<Key>) -> u128 {
     u128::from(key.map_or(0, Key::short)) << COUNTER_SHIFT | u128::from(limit.0) << LIMIT_SHIFT
 }
 
-/// The bits of an entry's key that tell networks from each other, and from addresses.
 fn network_bits(network: Option<NetworkPart>) -> u128 {
     let Some(NetworkPart { prefix, position }) = network else { return 0 };
     (u128::from(prefix.0) + 1) << PREFIX_SHIFT | u128::from(position) << POSITION_SHIFT
 }
 
-/// What the overrides of one counter come to at `now`. The highest that has not ended counts. If it
-/// is on top and sets only a mode, it takes the quota from below: `shadow` on top of `500/min` is
-/// 500 a minute in shadow mode.
+/// Returns the highest-ranked active override of one target. `ranked` is sorted by descending rank.
+///
+/// A stacked override without a quota inherits the one below: `shadow` on top of `500/min` is 500
+/// per minute in shadow mode.
 #[inline]
 fn effective_override(ranked: Option<&[RankedOverride]>, now: UtcTime) -> Option<Override> {
     let running = ranked?.iter().map(|ranked| ranked.value).filter(|value| value.is_active(now));
@@ -125,8 +124,7 @@ fn effective_override(ranked: Option<&[RankedOverride]>, now: UtcTime) -> Option
 }
 
 impl Limit {
-    /// The override that is in force for a request with this key. One for the key itself comes
-    /// first, then one for the narrowest network, then one for all keys.
+    /// Returns the most specific active override for the request's counter `key`.
     #[inline]
     pub(crate) fn find_override(
         &self,
@@ -144,7 +142,6 @@ impl Limit {
             .or_else(|| overrides.find_for_all(self.id, now))
     }
 
-    /// The override for the narrowest network that has the request's address.
     fn find_network_override(
         &self,
         overrides: &Overrides,
@@ -164,39 +161,37 @@ impl Limit {
 }
 
 impl Overrides {
-    /// The most memory that the override of one counter takes.
+    /// An upper bound on the memory for one counter's override.
     pub(crate) const COUNTER_BYTES: u64 = Trie::<RankedOverride>::bytes_of(1);
 
-    /// The override that is in force for this key at `now`. One for the key itself wins over one
-    /// for all keys. A key alone does not tell its network: see [`Limit::find_override`].
+    /// Returns the active override for `key`, or else for all keys. A key does not reveal its
+    /// network, so network overrides need [`Limit::find_override`].
     #[inline]
     pub(crate) fn find(&self, limit: LimitId, key: Key, now: UtcTime) -> Option<Override> {
         let of_key = effective_override(self.keyed.get(entry_key(limit, Some(key))), now);
         of_key.or_else(|| self.find_for_all(limit, now))
     }
 
-    /// The override that is in force for all keys at `now`.
     pub fn find_for_all(&self, limit: LimitId, now: UtcTime) -> Option<Override> {
         effective_override(self.all.get(entry_key(limit, None)), now)
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.all.is_empty() && self.keyed.is_empty()
     }
 
-    /// Whether the limit has an override. Its quota may then depend on the key.
+    /// Returns whether `limit` has any override, even an expired one.
     #[inline]
     pub fn has_override(&self, limit: LimitId) -> bool {
         self.counts.get(usize::from(limit.0)).is_some_and(|count| *count > 0)
     }
 
-    /// The most memory that they take.
+    /// Returns an upper bound on the memory in use.
     pub(crate) fn bytes(&self) -> u64 {
         self.all.bytes() + self.keyed.bytes()
     }
 
-    /// Sets the override of this rank for a target, or removes it.
+    /// Sets the override of `target` at `rank`, or removes it if `value` is `None`.
     pub(crate) fn set(&mut self, target: &OverrideTarget, rank: u64, value: Option<Override>) {
         let entries = if target.key.is_some() { &mut self.keyed } else { &mut self.all };
         let key = entry_key(target.limit, target.key) | network_bits(target.network);

@@ -1,4 +1,4 @@
-//! A quota from an attribute: the limit's own, multiplied by a number such as the customer's seats.
+//! Quotas that are multiplied by an attribute, such as the number of seats.
 
 use tollkeeper_engine::kinds::UNLIMITED;
 use tollkeeper_engine::quota::{Quota, UNITS_MAX};
@@ -6,19 +6,19 @@ use tollkeeper_engine::quota::{Quota, UNITS_MAX};
 use crate::range::parse_unsigned;
 use crate::runtime::attributes::request::{BadSlot, Facts, ValueProblem};
 
-/// The `scale` of a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Scale {
-    /// The slot of the attribute.
     pub(crate) slot: u16,
-    /// The factor of a request without a value.
+    /// The factor if the attribute is missing or empty.
     pub(crate) default: u64,
-    /// The largest factor. The compiler has checked that each quota can have it.
+    /// Larger factors are clamped to this. The compiler has checked that every quota can be scaled
+    /// by it.
     pub(crate) max: u64,
 }
 
 impl Scale {
-    /// The quota of a request. What is recorded for its account wins over what it says.
+    /// Multiplies `quota` by the request's factor. A recorded value takes precedence over the
+    /// request's own.
     #[inline(never)]
     pub(in crate::runtime) fn apply(
         &self,
@@ -34,7 +34,8 @@ impl Scale {
     }
 }
 
-/// A quota with `factor` times the units and the burst. `None` if no quota can have so many.
+/// Multiplies `quota` by `factor`, including a bucket's rate. Returns `None` if the result is out
+/// of range.
 pub(crate) fn scale_quota(quota: Quota, factor: u64) -> Option<Quota> {
     if quota.limit() == UNLIMITED {
         return Some(quota);

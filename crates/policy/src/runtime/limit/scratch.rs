@@ -1,19 +1,19 @@
-//! The buffers with which resolving a request allocates nothing.
+//! Reusable memory that lets requests be resolved without allocating.
 
 use super::calendar::CalendarCache;
 
-/// Buffers that one thread uses for all its requests.
+/// Buffers and caches that one thread reuses for all its requests.
 #[derive(Clone, Debug, Default)]
 pub struct Scratch {
     pub(crate) route: RouteBuffers,
     pub(crate) calendars: CalendarCache,
 }
 
-/// What a handle writes down about the route of a request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RouteBuffers {
-    /// The path in normal form, if the request has another.
+    /// The normalized path, if it differs from the request's.
     pub(in crate::runtime) path: Vec<u8>,
     pub(in crate::runtime) endpoint: Vec<u8>,
+    /// A bit for each route set that the request is in.
     pub(crate) matched: Vec<u64>,
 }

@@ -1,6 +1,7 @@
-//! The summands of a meter that is a weighted sum.
+//! Meters that are weighted sums of other meters.
 //!
-//! With `meter.price = { input = 1, output = 6 }`, 100 of input and 10 of output come to 160.
+//! With `meter.price = { input = 1, output = 6 }`, an input of 100 and an output of 10 amount
+//! to 160.
 
 use tollkeeper_engine::reservation::Weight;
 
@@ -8,17 +9,17 @@ use crate::runtime::attributes::request::Facts;
 use crate::runtime::matching::values::Values;
 use crate::text::document::REQUESTS;
 
-/// One meter in a sum.
+/// One meter of a weighted sum.
 #[derive(Clone)]
 pub(crate) struct Summand {
     pub(crate) name: Box<str>,
-    /// Its index in the meters of the handle.
     pub(crate) meter: u16,
     pub(crate) weights: Values<Weight>,
 }
 
 impl Summand {
-    /// The weight for a request. Each table of weights has `"*"`, so there always is one.
+    /// Returns the request's weight. Every table of weights has a `"*"` entry, so the lookup cannot
+    /// fail.
     pub(in crate::runtime) fn weight(&self, facts: &Facts<'_>) -> Weight {
         self.weights.find(facts).ok().flatten().copied().unwrap_or(Weight::MAX)
     }
@@ -29,7 +30,7 @@ impl Summand {
     }
 }
 
-/// The sum for a request, rounded up.
+/// Returns the request's sum, rounded up.
 #[inline(never)]
 pub(in crate::runtime) fn weighted_sum(summands: &[Summand], facts: &Facts<'_>) -> u64 {
     Weight::sum(summands.iter().map(|summand| (summand.weight(facts), summand.amount(facts))))

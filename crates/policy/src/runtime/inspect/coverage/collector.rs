@@ -1,8 +1,7 @@
-//! Adds up what the requests of one API show. To examine a request allocates nothing.
+//! Accumulates the coverage statistics of one API, without allocating per request.
 //!
-//! Suppose that a limit has `per = ["user"]`, but the gateway sends `user_id`. For each limit and
-//! rule, [`PolicyCoverage`] remembers the nearest [`MatchLevel`] of any request: here, that the key lacks
-//! `user`. A value is *real* unless it is a [stand-in](is_dummy_value), such as `${user}`.
+//! For each limit and rule, [`PolicyCoverage`] keeps the best [`MatchLevel`] of any request. A
+//! value is *real* unless it is a [dummy value](is_dummy_value), such as `${user}`.
 
 use core::mem::take;
 use core::net::IpAddr;
@@ -22,44 +21,42 @@ use super::dummy_value::{is_dummy_value, is_probe};
 use super::match_level::{AttributeReads, AttributeSet, MatchLevel, ObservedRequest, SampleKind};
 use super::stats::{AddressRole, AttributeStats, ClientStats, CommonPrefix, Excerpt};
 
-/// The slots of the method and the path.
+/// The first two slots of an API are the method and the path.
 pub(super) const ROUTE_SLOTS: usize = 2;
 
-/// The set of these two slots, which come first.
 const METHOD_AND_PATH: AttributeSet = (1 << ROUTE_SLOTS) - 1;
 
-/// A rule, or a limit with all its windows.
+/// A rule or limit, by its index in the API's own handle. A limit includes all its windows, and has
+/// the index of the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CoverageTarget {
-    /// By its index in [`Handle::rules`].
     Rule(usize),
-    /// By the index of its first window in the API's own handle.
     Limit(usize),
 }
 
-/// A check or a report that is examined, perhaps in place of several.
+/// The metadata of one sampled request.
 #[derive(Clone, Copy)]
 pub struct Sample<'a> {
-    /// Which of the two it is.
     pub kind: SampleKind,
-    /// How many it stands for.
+    /// The number of requests that this sample represents.
     pub weight: u64,
-    /// Its time, in seconds from any beginning.
+    /// The time in seconds, from an arbitrary epoch.
     pub now: u64,
-    /// Tells proxies from clients.
     pub role_of: &'a dyn Fn(IpAddr) -> AddressRole,
 }
 
-/// What the requests of one API have shown under one policy. For each [`Sample`], call
-/// [`observe`](Self::observe) with all its parts, and then [`finish_sample`](Self::finish_sample). An
-/// argument `api` is always the API's own handle.
+/// The coverage statistics of one API under one policy.
+///
+/// Call [`observe`](Self::observe) for each part of a [`Sample`], and then
+/// [`finish_sample`](Self::finish_sample) once. An `api` argument must be the API's own handle.
 #[derive(Clone, Default)]
 pub struct PolicyCoverage {
     pub(super) checks: u64,
-    /// Whether some requests were not examined.
+    /// Whether some requests were not sampled.
     pub(super) is_partial: bool,
-    /// The rules, and then the limits by their numbers.
+    /// The rules, followed by the limits in order of their numbers.
     pub(super) targets: Vec<TargetStats>,
+    /// Indexed by the slots of the API's handle.
     pub(super) attributes: Vec<AttributeStats>,
     pub(super) methods: CommonPrefix,
     pub(super) paths: CommonPrefix,
@@ -70,32 +67,28 @@ pub struct PolicyCoverage {
 
 #[derive(Clone, Default)]
 pub(super) struct TargetStats {
-    /// `None` for a limit that is off, or only pays for another.
+    /// `None` for a limit that is off or is a fallback.
     pub(super) target: Option<CoverageTarget>,
-    /// The nearest that any request has come to it.
+    /// The closest that any request came to applying.
     pub(super) best_match: MatchLevel,
     pub(super) reads: AttributeReads,
-    /// The requests to which it has applied.
     pub(super) applied: u64,
-    /// The requests that it has skipped for a missing attribute.
+    /// The estimated number of requests that skipped the target for lack of an attribute.
     pub(super) skipped: u64,
-    /// The nearest fit of the parts of the current sample.
+    /// The best match among the parts of the current sample.
     sample_match: MatchLevel,
 }
 
-/// What the parts of a sample have shown so far.
+/// What the parts of the current sample have shown so far.
 #[derive(Clone, Copy, Default)]
 struct CurrentSample {
-    /// The attributes that a limit or a rule has looked at.
     read: AttributeSet,
-    /// The attributes that had a real value.
     present: AttributeSet,
-    /// The client's address, with the bit of its attribute.
+    /// The client's address, and the bit of the `ip` attribute.
     client: Option<(IpAddr, AttributeSet)>,
 }
 
 impl PolicyCoverage {
-    /// No evidence yet.
     pub fn new(api: &Handle) -> Self {
         let rules = api.rules.len();
         let limits = api.limits.iter().map(|limit| usize::from(limit.number) + 1).max();
@@ -117,8 +110,8 @@ impl PolicyCoverage {
         Self { targets, attributes: attributes.collect(), ..Self::default() }
     }
 
-    /// Takes over from an earlier policy what is still true: what was seen of clients, and of
-    /// attributes that have kept their source.
+    /// Carries over the previous policy's statistics of clients, and of attributes whose origin is
+    /// unchanged.
     pub fn inherit(&mut self, earlier: Self) {
         self.clients = earlier.clients;
         for old in earlier.attributes {
@@ -131,18 +124,18 @@ impl PolicyCoverage {
         }
     }
 
-    /// The number of checks that the samples stand for.
+    /// Returns the estimated number of checks.
     pub fn checks(&self) -> u64 {
         self.checks
     }
 
-    /// Whether some request has counted as more or less than one.
+    /// Returns whether any request had an amount of `requests` other than 1.
     pub fn has_costs(&self) -> bool {
         self.has_costs
     }
 
-    /// Looks at a request of the API or of one of its classes. It has its
-    /// [attributes](crate::Slots::with_attributes) already.
+    /// Records one part of the current sample. `handle` may be the API's or that of a class. The
+    /// request's [attributes](crate::Slots::with_attributes) must already be extracted.
     pub fn observe(
         &mut self,
         handle: &Handle,
@@ -174,8 +167,8 @@ impl PolicyCoverage {
         self.has_costs |= cost.is_some_and(|cost| *cost != 1);
     }
 
-    /// Ends a sample. The weight of a check is added to [`checks`](Self::checks). `on_skip` is
-    /// called with each limit or rule that has skipped the sample for a missing attribute.
+    /// Adds the current sample to the statistics. Calls `on_skip` for each target that was skipped
+    /// for lack of an attribute.
     pub fn finish_sample(&mut self, sample: &Sample<'_>, on_skip: &mut dyn FnMut(CoverageTarget)) {
         let Sample { kind, weight, now, role_of } = *sample;
         self.is_partial |= weight > 1;
@@ -208,7 +201,7 @@ impl PolicyCoverage {
         self.clients.has_address = true;
         match role_of(address) {
             AddressRole::Client => self.clients.record_client(address, now),
-            // A proxy's address does no harm if no limit or rule has read it.
+            // A proxy's address is harmless if no limit or rule reads it.
             _ if read & bit == 0 => {}
             role => {
                 self.clients.reset_if_all_proxies(role_of);
@@ -217,17 +210,17 @@ impl PolicyCoverage {
         }
     }
 
-    /// Notes that a rule has answered a request, which may not have been examined.
+    /// Records that a rule is known to have applied, even if no sample showed it.
     pub fn record_rule_applied(&mut self, index: usize) {
         self.targets[index].best_match = MatchLevel::Applies;
     }
 
-    /// Notes that a limit has counted a request, which may not have been examined.
+    /// Records that a limit is known to have applied, even if no sample showed it.
     pub fn record_limit_applied(&mut self, api: &Handle, limit: &Limit) {
         self.targets[target_index(api, limit)].best_match = MatchLevel::Applies;
     }
 
-    /// Whether a limit has matched requests, and only lacks an amount or a report.
+    /// Returns whether requests match `limit`, but none has had anything to charge.
     pub fn awaits_units(&self, api: &Handle, limit: &Limit) -> bool {
         matches!(
             self.targets[target_index(api, limit)].best_match,
@@ -235,8 +228,7 @@ impl PolicyCoverage {
         )
     }
 
-    /// Translates the slots of a handle to those of the API. If `user` has slot 0 in a class and
-    /// slot 3 in the API, entry 0 is `1 << 3`.
+    /// Maps each slot of `handle` to the bit of the same attribute in the API's handle.
     fn attribute_bits(&self, handle: &Handle) -> [AttributeSet; SLOTS_MAX] {
         let mut bits = [0; SLOTS_MAX];
         for (bit, slot) in bits.iter_mut().zip(&handle.slots) {
@@ -246,7 +238,7 @@ impl PolicyCoverage {
         bits
     }
 
-    /// Returns the attributes that have a real value.
+    /// Records the attribute values, and returns the attributes that have a real value.
     fn record_values(
         &mut self,
         handle: &Handle,
@@ -276,7 +268,8 @@ impl PolicyCoverage {
         real
     }
 
-    /// Returns the attributes that were read. `named` are the limits that the caller picked.
+    /// Matches the request against every target, and returns the attributes that were read. `named`
+    /// has the limits that the caller selected, if any.
     fn record_matches(
         &mut self,
         request: &ObservedRequest<'_>,
@@ -317,7 +310,7 @@ impl PolicyCoverage {
     }
 }
 
-/// The index of a limit among the guards. It is the same for all handles of an API.
+/// Returns the limit's index in `targets`, which is the same for all handles of an API.
 fn target_index(handle: &Handle, limit: &Limit) -> usize {
     handle.rules.len() + usize::from(limit.number)
 }

@@ -1,4 +1,6 @@
-//! Puts evidence into words. No sentence has a count, so it stays the same while its cause lasts.
+//! Turns coverage statistics into messages for operators.
+//!
+//! Messages contain no counts, so a message stays the same for as long as its cause lasts.
 
 use crate::runtime::attributes::request::PATH_SLOT;
 use crate::runtime::handle::Handle;
@@ -9,47 +11,43 @@ use super::match_level::{AttributeSet, MatchLevel};
 use super::stats::{AddressRole, CommonPrefix, Excerpt};
 use super::streak::{LOW_TRAFFIC_REQUESTS_MIN, Streak};
 
-/// The most segments of a path that are shown. Later ones are likelier to name a customer.
+/// The maximum number of path segments in a message. Later segments are more likely to identify a
+/// customer.
 const SEGMENTS_MAX: usize = 2;
 
-/// Says how the attribute in a slot should arrive, if the caller knows that better than the policy.
+/// Returns advice on how to supply the attribute in a slot, or `None` for the generic advice.
 type Remedy<'a> = &'a dyn Fn(usize) -> Option<String>;
 
-/// A limit that has counted no request, or a rule that has answered none.
+/// A limit or rule that has not applied to any request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NeverApplied {
     /// `limit`, `deny` or `bypass`.
     pub kind: &'static str,
-    /// The name of the limit, or the title of the rule.
     pub name: String,
-    /// The requests that it has skipped for a missing attribute.
+    /// The estimated number of requests that skipped it for lack of an attribute.
     pub skipped: u64,
-    /// The likely cause.
     pub cause: String,
 }
 
-/// Something about the requests of an API that its policy does not seem to expect.
+/// A sign that the gateway does not send what the policy needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// How sure it is a mistake, and which.
     pub kind: FindingKind,
-    /// What was seen, and what to do.
+    /// What was observed, and what to do about it.
     pub message: String,
 }
 
-/// What a [`Finding`] is evidence of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FindingKind {
-    /// An attribute that a limit or a rule needs does not arrive.
+    /// Requests consistently lack an attribute that a limit or rule needs.
     NoAttribute,
-    /// A proxy counts as the client of all requests.
+    /// Requests consistently have a proxy's address as their `ip`.
     ProxyAsClient,
-    /// It may be a mistake, but right setups show it too.
+    /// A possible mistake that correct setups can show too.
     Info,
 }
 
 impl Finding {
-    /// Makes it a note, unless its streak is evidence.
     fn downgrade_unless_confirmed(self, streak: &Streak, now: u64) -> Self {
         if streak.is_confirmed(now) {
             return self;
@@ -76,7 +74,8 @@ impl CoverageTarget {
 }
 
 impl PolicyCoverage {
-    /// The limits and rules that have not applied so far, those that came nearest to it first.
+    /// Returns the limits and rules that have never applied. Those whose routes had no requests
+    /// come last.
     pub fn never_applied(&self, api: &Handle) -> Vec<NeverApplied> {
         let reached = self.targets.iter().filter(|seen| seen.best_match != MatchLevel::OtherRoute);
         let others = self.targets.iter().filter(|seen| seen.best_match == MatchLevel::OtherRoute);
@@ -91,7 +90,7 @@ impl PolicyCoverage {
         all
     }
 
-    /// What speaks for a mistake at the time `now`.
+    /// Returns the current findings. `now` is in seconds, on the same clock as the samples.
     pub fn findings(&self, api: &Handle, now: u64, remedy: Remedy<'_>) -> Vec<Finding> {
         let mut findings = Vec::from_iter(self.proxy_as_client_finding(api, now));
         let has_proxy = !findings.is_empty();
@@ -112,7 +111,8 @@ impl PolicyCoverage {
         findings
     }
 
-    /// Why a guard has never applied, by the nearest fit of any request. `None` if it has.
+    /// Explains why a target whose best match is `nearest` has not applied. Returns `None` if it
+    /// has.
     fn cause(
         &self,
         api: &Handle,
@@ -190,7 +190,7 @@ impl PolicyCoverage {
         })
     }
 
-    /// What requests have in place of an attribute, as the end of a sentence about them.
+    /// Returns a phrase that completes "requests ...", such as "lack `user`".
     fn describe_missing(&self, api: &Handle, slot: usize) -> String {
         let seen = &self.attributes[slot];
         let name = match &seen.origin {
@@ -212,7 +212,7 @@ impl PolicyCoverage {
         }
     }
 
-    /// For the slot of `account`, that of the identity which arrives most.
+    /// Returns the slot of the most frequently sent identity, if `slot` is that of `account`.
     fn identity_for(&self, api: &Handle, slot: usize) -> Option<usize> {
         api.slot("account").filter(|account| *account == slot)?;
         let identities = api.identities().filter_map(|name| api.slot(name));
@@ -220,7 +220,7 @@ impl PolicyCoverage {
         identities.min_by_key(|identity| core::cmp::Reverse(self.attributes[*identity].value_count))
     }
 
-    /// What the routes of all requests have in common, as the end of a sentence.
+    /// Returns a message suffix with the method and path prefix that all requests shared, if any.
     fn describe_common_route(&self, api: &Handle) -> String {
         let CommonPrefix {
             prefix: Some(path),
@@ -255,8 +255,8 @@ impl PolicyCoverage {
         self.targets.iter().find(|seen| predicate(seen))?.target
     }
 
-    /// The attributes without which a guard does not work. A rule is meant for few requests, so if
-    /// it answers most, all that it reads is suspect.
+    /// Returns the attributes without which a target is ineffective. Rules are meant for few
+    /// requests, so if a rule decides most of them, every attribute that it reads is suspect.
     fn needed_by(&self, seen: &TargetStats) -> AttributeSet {
         match seen.target {
             Some(CoverageTarget::Rule(_)) if seen.applied > self.checks / 2 => seen.reads.all,
@@ -264,7 +264,7 @@ impl PolicyCoverage {
         }
     }
 
-    /// Whether the exact counts show that a guard applies, although the samples have missed it.
+    /// Returns whether the target has applied, but only to requests that were not sampled.
     fn is_missed_by_samples(&self, seen: &TargetStats) -> bool {
         self.is_partial && seen.applied == 0 && seen.best_match == MatchLevel::Applies
     }
@@ -290,7 +290,7 @@ impl PolicyCoverage {
         let coverage_target =
             needing.or(self.find_target(|coverage_target| coverage_target.reads.all & bit != 0))?;
 
-        // It may be right that no customer has a record, or another tier than the default.
+        // It may be correct that no customer has a record or a tier other than the default.
         let has_default = seen.origin.is_none()
             && seen.dummy_value.is_none_or(|text| text.bytes().is_empty())
             && (api.tiers.slot == Some(slot as u16) || api.is_account_attribute(slot as u16));
@@ -343,7 +343,8 @@ impl PolicyCoverage {
         )
     }
 
-    /// What is odd about the values of an attribute that arrives.
+    /// Describes values that may make a limit ineffective: always the same, never repeated, or
+    /// never listed in a table.
     fn describe_suspicious_values(&self, api: &Handle, slot: usize) -> Option<String> {
         let seen = &self.attributes[slot];
         let name = &*seen.name;
@@ -388,12 +389,12 @@ impl PolicyCoverage {
     }
 }
 
-/// The slot of the first attribute in a set that is not empty.
+/// Returns the lowest slot in `attributes`, which must not be empty.
 fn first_slot(attributes: AttributeSet) -> usize {
     attributes.trailing_zeros() as usize
 }
 
-/// A client's bytes as text that may stand between backticks.
+/// Converts a client's bytes to text that is safe to put between backticks.
 fn display_bytes(bytes: &[u8]) -> String {
     printable(&String::from_utf8_lossy(bytes)).replace('`', "'")
 }

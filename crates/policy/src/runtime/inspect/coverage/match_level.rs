@@ -1,6 +1,5 @@
-//! How near one request comes to a limit or a rule, and which attributes decide that.
-//!
-//! Results name attributes by their slots in the API's own handle, also for a request of a class.
+//! Determines how close one request comes to being subject to a limit or rule, and which attributes
+//! that depends on.
 
 use crate::maxima::SLOTS_MAX;
 use crate::runtime::attributes::request::{Facts, Request};
@@ -15,93 +14,90 @@ use crate::runtime::matching::values::{Choice, Values};
 use crate::text::attribute::Origin;
 use crate::text::keywords::{Mode, RuleEffect};
 
-/// A set of attributes: one bit for each slot of the API's own handle.
+/// A bit set of attributes, indexed by the slots of the API's own handle even for the request of a
+/// class.
 pub(super) type AttributeSet = u32;
 
 const _: () = assert!(SLOTS_MAX <= AttributeSet::BITS as usize);
 
-/// Why a request was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SampleKind {
-    /// It asks for a decision.
     Check,
-    /// It has been answered.
     Report,
 }
 
-/// What keeps a limit or a rule from applying. A later variant is nearer to that, so the greatest
-/// of all requests is the likely cause.
+/// The step at which a request stopped matching a limit or rule. Later variants are closer to
+/// applying, so the maximum over all requests is the likely cause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum MatchLevel {
-    /// It is for other routes.
+    /// The method, path or class does not match.
     #[default]
     OtherRoute,
-    /// Its condition needs these attributes, which the request lacks.
+    /// A condition failed because these attributes are missing.
     ConditionNeeds(AttributeSet),
-    /// Its condition is for requests without these attributes.
+    /// A condition requires these attributes to be absent.
     ConditionForbids(AttributeSet),
-    /// Its condition is for other values of these attributes.
+    /// These attributes have values that do not match.
     OtherValue(AttributeSet),
-    /// `except` or `unless` leaves the request out.
+    /// `except` or `unless` matches.
     Excepted,
-    /// The rule with this index has answered first.
+    /// The rule with this index decided the request first.
     PreemptedByRule(u16),
-    /// Its tables need these attributes, which the request lacks.
+    /// The quota table needs these attributes, which are missing.
     TableNeeds(AttributeSet),
-    /// Its tables have no entry for the request.
+    /// The quota table has no entry for the request.
     NoEntry,
-    /// An override has switched it off.
+    /// An override turns the limit off.
     Off,
-    /// Its key needs these attributes, so it skips the request.
+    /// The limit was skipped because these attributes are missing.
     KeyNeeds(AttributeSet),
-    /// The request is denied for lack of these attributes.
+    /// The request was denied because these attributes are missing.
     DeniedForMissing(AttributeSet),
-    /// It counts reports, and this is a check.
+    /// The limit counts only reports, and the request is a check.
     NoReport,
-    /// Its `charge` needs these attributes, which the report lacks.
+    /// The report lacks these attributes, which `charge` tests.
     ReportNeeds(AttributeSet),
-    /// Its `charge` is for other reports.
+    /// The report does not match `charge`.
     OtherReport,
-    /// The request costs nothing.
+    /// The cost is 0.
     NoAmount,
     Applies,
 }
 
-/// The attributes that a limit or a rule has looked at.
+/// The attributes that a limit or rule read, by purpose.
 #[derive(Clone, Copy, Default)]
 pub(super) struct AttributeReads {
     pub(super) all: AttributeSet,
-    /// Those that usual requests must have, if it is to work.
+    /// Attributes that typical requests must have for the target to be effective.
     pub(super) needed: AttributeSet,
-    /// Those that tell its counters apart.
+    /// Attributes that were part of a key.
     pub(super) keys: AttributeSet,
-    /// Those that its tables look up, and those for which they had an entry.
+    /// Attributes whose values were looked up in a table.
     pub(super) looked_up: AttributeSet,
+    /// Attributes whose values had their own entry in a table.
     pub(super) found: AttributeSet,
 }
 
-/// A request under examination.
 pub(super) struct ObservedRequest<'a> {
     pub(super) handle: &'a Handle,
     pub(super) facts: &'a Facts<'a>,
     pub(super) context: &'a Context<'a>,
     pub(super) kind: SampleKind,
-    /// For each slot of the handle, the bit of its attribute.
+    /// The bit of each slot of `handle`.
     pub(super) bits: [AttributeSet; SLOTS_MAX],
-    /// The attributes that have a real value.
+    /// The attributes that have a real value, as opposed to a dummy value.
     pub(super) present: AttributeSet,
-    /// The rule that answers it.
+    /// The rule that decides the request, if any.
     pub(super) rule: Option<u16>,
 }
 
-/// What a matcher makes of a request.
 #[derive(Clone, Copy, Default)]
 struct MatcherResult {
     level: MatchLevel,
     read: AttributeSet,
-    /// The attributes that must be there for a match.
+    /// The attributes whose absence or value prevented a match.
     required: AttributeSet,
-    /// The same, without conditions that ask for something that only odd requests may bring.
+    /// `required`, without conditions that are meant for atypical requests.
     typically_required: AttributeSet,
 }
 
@@ -111,7 +107,7 @@ impl MatcherResult {
 }
 
 impl MatchLevel {
-    /// Whether the request was skipped for a missing attribute.
+    /// Returns whether the target was skipped for lack of an attribute.
     pub(super) fn is_skip(self) -> bool {
         matches!(
             self,
@@ -148,7 +144,7 @@ impl ObservedRequest<'_> {
 
         reads.all |= when.read;
         if when.level != MatchLevel::Applies {
-            // Few callers have what earns a bypass.
+            // A bypass rule is not expected to match typical requests.
             if self.handle.rules[index].effect == RuleEffect::Deny {
                 reads.require(when.typically_required);
             }
@@ -183,7 +179,7 @@ impl ObservedRequest<'_> {
         }
     }
 
-    /// The fit of a limit whose conditions match, or that the caller has named.
+    /// Matches a limit that the request's route or the caller has already selected.
     pub(super) fn match_selected_limit(
         &self,
         limit: &Limit,
@@ -201,7 +197,7 @@ impl ObservedRequest<'_> {
         };
 
         if let Some(scale) = &limit.capacity.scale {
-            // Its table has no entries, and takes every number.
+            // A scale accepts any number, so its value always counts as listed.
             reads.found |= self.bit(scale.slot);
         }
 
@@ -232,7 +228,7 @@ impl ObservedRequest<'_> {
         match limit.mode_for(facts, self.context) {
             Mode::Off if missing == 0 => MatchLevel::Off,
             _ if missing == 0 => self.match_amount(limit, reads),
-            // Such denials have their own count and their own warning.
+            // These denials have their own metric and warning.
             Mode::Enforce if !limit.scope.skip_missing => MatchLevel::DeniedForMissing(missing),
             _ => {
                 reads.require(missing);
@@ -266,7 +262,7 @@ impl ObservedRequest<'_> {
         if amount == 0 { MatchLevel::NoAmount } else { MatchLevel::Applies }
     }
 
-    /// Notes and returns the attributes by which the request passes through tables.
+    /// Records the attributes by which `values` is looked up for this request, and returns them.
     fn record_lookups<T>(&self, values: &Values<T>, reads: &mut AttributeReads) -> AttributeSet {
         let mut looked_up = 0;
         for choice in values.choices_for(self.facts) {
@@ -287,7 +283,7 @@ impl ObservedRequest<'_> {
         looked_up
     }
 
-    /// Whether the request would get another entry without its value in a slot.
+    /// Returns whether the value in `slot` selects a different entry than no value would.
     fn has_entry<T>(&self, values: &Values<T>, slot: u16) -> bool {
         let others: [_; SLOTS_MAX] = core::array::from_fn(|other| {
             self.facts.value(other as u16).filter(|_| other != usize::from(slot))
@@ -300,7 +296,8 @@ impl ObservedRequest<'_> {
         specific != general
     }
 
-    /// Without a matcher, every request matches.
+    /// Evaluates a matcher, where `None` matches everything. If no condition matches, the level is
+    /// that of the closest.
     fn evaluate(&self, matcher: Option<&Matcher>) -> MatcherResult {
         let Some(matcher) = matcher.filter(|matcher| !self.facts.is_in(&matcher.sets)) else {
             return MatcherResult::MATCH;
@@ -359,7 +356,8 @@ impl ObservedRequest<'_> {
         }
     }
 
-    /// Whether a clause only asks that an attribute is there, or looks into the query.
+    /// Returns whether `clause` only tests that an attribute is present, or tests a query
+    /// parameter. Most requests are expected to fail such a clause.
     fn targets_atypical_requests(&self, clause: &Clause) -> bool {
         let (Clause::Attribute(slot, patterns) | Clause::Claim(slot, patterns)) = clause else {
             return false;
@@ -384,7 +382,7 @@ impl ObservedRequest<'_> {
     }
 }
 
-/// The fit of a condition for a request that a rule has answered before.
+/// Returns the match level of a target for a request that `rule` has already decided.
 fn after_rule(match_level: MatchLevel, rule: u16) -> MatchLevel {
     match match_level {
         MatchLevel::Applies => MatchLevel::PreemptedByRule(rule),

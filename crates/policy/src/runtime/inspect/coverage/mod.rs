@@ -1,13 +1,17 @@
-//! Finds out from requests which limits and rules never apply, and why. A server and a replay both
-//! collect this [`PolicyCoverage`]. No decision depends on it.
+//! Finds limits and rules that never apply to real traffic.
 //!
-//! | file | question |
+//! A valid policy can still be ineffective, for example if a limit is keyed by `user` and the
+//! gateway sends `user_id`. [`PolicyCoverage`] observes requests in a server or a replay, records
+//! how close each limit and rule came to applying, and reports the likely cause and remedy. No
+//! decision depends on it.
+//!
+//! | module | question |
 //! | --- | --- |
-//! | `stand_in` | Is this a real value? |
-//! | `streak` | Has something been wrong for long enough? |
-//! | `fit` | How near does one request come to a limit or a rule? |
-//! | `seen`, `evidence` | What have all requests shown so far? |
-//! | `findings` | What does that mean, in words? |
+//! | `dummy_value` | Is this a real value? |
+//! | `streak` | Has a problem lasted long enough to report? |
+//! | `match_level` | How close does one request come to a limit or rule? |
+//! | `stats`, `collector` | What have all requests shown so far? |
+//! | `findings` | What should the operator be told? |
 
 mod dummy_value;
 mod streak;

@@ -1,5 +1,5 @@
-//! What requests have brought: their attributes, their routes and their clients' addresses. All of
-//! it has a fixed size.
+//! Fixed-size statistics about the attribute values, routes and client addresses of sampled
+//! requests.
 
 use core::net::IpAddr;
 
@@ -9,70 +9,69 @@ use crate::text::attribute::Origin;
 use super::dummy_value::DUMMY_VALUE_BYTES_MAX;
 use super::streak::{LOW_TRAFFIC_REQUESTS_MIN, Streak};
 
-/// A balancer has at most this many addresses.
+/// A load balancer is assumed to have at most this many addresses.
 const PROXIES_MAX: usize = 16;
 
-/// A balancer usually has an address in each of up to three zones.
+/// A load balancer typically has one address in each of up to three availability zones.
 const ZONES_MAX: usize = 3;
 
-/// How many of an attribute's first values are remembered, to see whether one comes again.
+/// The number of distinct values that are remembered per attribute, to detect repeats.
 const FIRST_VALUES_MAX: usize = 32;
 
-/// What is known about the address that counts as a request's client.
+/// What is known about an address that appears as a request's `ip`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AddressRole {
-    /// Nothing speaks against a client.
     #[default]
     Client,
-    /// The operator has named it as a proxy.
+    /// An address within `--http-trusted`.
     Trusted,
-    /// It is not trusted, but says that it forwards for several others.
+    /// An untrusted address that forwards requests for several others.
     Relay,
 }
 
-/// The values of one attribute.
 #[derive(Clone, Default)]
 pub(super) struct AttributeStats {
     pub(super) name: Box<str>,
     pub(super) origin: Option<Origin>,
-    /// A request is bad if the attribute was read, and had no real value.
+    /// A request is bad if the attribute is read and has no real value.
     pub(super) absence: Streak,
-    /// The first stand-in since the last real value.
+    /// The first dummy value since the last real value.
     pub(super) dummy_value: Option<Excerpt>,
+    /// The number of real values sampled, including duplicates.
     pub(super) value_count: u64,
-    /// Whether at least two different values have come.
     pub(super) varies: bool,
-    /// Whether one of the first values has come again.
+    /// Whether any of the first values has been seen again.
     repeats: bool,
-    /// A value may be a secret, so only its hash is kept.
+    /// Only hashes are kept, because a value may be a secret.
     first_hashes: [Option<u64>; FIRST_VALUES_MAX],
 }
 
-/// The beginning of a value.
+/// The first bytes of a value, stored inline.
 #[derive(Clone, Copy)]
 pub(super) struct Excerpt {
     bytes: [u8; DUMMY_VALUE_BYTES_MAX],
     length: usize,
 }
 
-/// What all values so far begin with: `/v1/` after `/v1/orders` and `/v1/users`.
+/// The longest common prefix of all recorded values.
 #[derive(Clone, Default)]
 pub(super) struct CommonPrefix {
     pub(super) prefix: Option<Excerpt>,
-    /// Whether some value goes on after that.
+    /// Whether any value was longer than the prefix.
     pub(super) is_partial: bool,
     pub(super) value_count: u64,
 }
 
-/// The addresses of clients.
 #[derive(Clone, Default)]
 pub(super) struct ClientStats {
-    /// A request is bad if its client is a proxy.
+    /// A request is bad if its `ip` is a proxy's address.
     pub(super) proxied: Streak,
-    /// The first proxies of that streak.
+    /// The distinct proxies seen since the last real client.
     pub(super) proxies: [Option<(IpAddr, AddressRole)>; PROXIES_MAX],
-    /// The first addresses that were taken for clients. A relay is known only after some requests.
+    /// The first addresses that were taken for clients. A relay is recognized only after a few
+    /// requests.
     first_clients: [Option<IpAddr>; PROXIES_MAX],
+    /// Whether any `ip` was a valid address.
     pub(super) has_address: bool,
 }
 
@@ -93,12 +92,10 @@ impl AttributeStats {
         }
     }
 
-    /// Whether many requests have had it, all with the same value.
     pub(super) fn is_constant(&self) -> bool {
         !self.varies && self.value_count >= LOW_TRAFFIC_REQUESTS_MIN
     }
 
-    /// Whether many requests have had it, and none of the first values has come again.
     pub(super) fn is_always_unique(&self) -> bool {
         !self.repeats && self.value_count >= 2 * FIRST_VALUES_MAX as u64
     }
@@ -139,7 +136,7 @@ impl ClientStats {
         insert(&mut self.proxies, (address, role));
     }
 
-    /// The first client, if all clients so far may be one balancer in a private network.
+    /// Returns the first client if all clients so far are a few private addresses.
     pub(super) fn likely_balancer(&self) -> Option<IpAddr> {
         let are_private = self.first_clients.iter().flatten().all(|address| match address {
             IpAddr::V4(address) => address.is_private() || address.is_loopback(),
@@ -149,10 +146,11 @@ impl ClientStats {
         self.first_clients[0].filter(|_| are_private && are_few)
     }
 
-    /// Starts anew if all clients so far have turned out to be proxies.
+    /// Resets the statistics if every address that was taken for a client has turned out to be a
+    /// proxy.
     pub(super) fn reset_if_all_proxies(&mut self, role_of: &dyn Fn(IpAddr) -> AddressRole) {
         let mut clients = self.first_clients.iter().flatten();
-        // A list that has no room left may have missed a real client.
+        // A full list may have missed a real client.
         let knows_all_clients = matches!(self.first_clients, [Some(_), .., None]);
         if knows_all_clients && clients.all(|client| role_of(*client) != AddressRole::Client) {
             *self = Self { has_address: true, ..Self::default() };
@@ -160,7 +158,7 @@ impl ClientStats {
     }
 }
 
-/// Adds an item to a set, unless that is full.
+/// Adds `item` to a fixed-size set, unless the set is full.
 fn insert<T: Copy + PartialEq>(set: &mut [Option<T>], item: T) {
     if let Some(place) = set.iter_mut().find(|place| place.is_none_or(|known| known == item)) {
         *place = Some(item);

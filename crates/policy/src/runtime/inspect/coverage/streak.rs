@@ -1,40 +1,44 @@
-//! Decides when bad requests in a row are evidence of a mistake. Times are seconds.
+//! Decides when a run of bad requests is evidence of a misconfiguration.
 //!
-//! The caller says what is bad, such as a request without the attribute `user`. If no request has
-//! ever been good, 50 bad ones are evidence after 10 seconds, and so are 20 that span 40 seconds.
-//! After good requests it takes more: these must have been the usual case, and bad ones must have
-//! come for 60 seconds, at half their rate or more.
+//! The caller defines what is bad, such as a request without `user`. A few bad requests prove
+//! nothing, so a streak must be *confirmed*:
+//!
+//! - If no request was ever good, by 50 bad requests after 10 seconds, or by 20 that span 40
+//!   seconds.
+//! - Otherwise good requests must have been the norm, and bad ones must have arrived for 60 seconds
+//!   at no less than half their rate.
+//!
+//! Times are in seconds.
 
-/// A streak is evidence with this many requests, once it is this old.
+/// If no request was ever good, this many bad requests confirm a streak after [`SECONDS_MIN`].
 pub(super) const REQUESTS_MIN: u64 = 50;
 const SECONDS_MIN: u64 = 10;
 
-/// Under light traffic, fewer requests are enough if they are spread over this time.
+/// With little traffic, this many bad requests suffice if they span [`LOW_TRAFFIC_SECONDS_MIN`].
 pub(super) const LOW_TRAFFIC_REQUESTS_MIN: u64 = 20;
 const LOW_TRAFFIC_SECONDS_MIN: u64 = 40;
 
-/// After good requests, a streak must last this long.
+/// The minimum duration of a streak that follows good requests.
 const REGRESSION_SECONDS_MIN: u64 = 60;
 
-/// Good requests were usual if there were this many for each bad one.
+/// Good requests count as typical if there are this many for each sporadic bad request.
 const HEALTHY_RATIO: u64 = 4;
 
-/// So few good requests may have been trials by hand.
+/// Up to this many good requests may have been manual tests.
 const MANUAL_REQUESTS_MAX: u64 = 5;
 
-/// A streak is no evidence any more if it has not grown for this long.
+/// A streak is not reported after this long without a bad request.
 const IDLE_SECONDS_MAX: u64 = 600;
 
-/// The bad requests since the last good one.
 #[derive(Clone, Default)]
 pub(super) struct Streak {
     good: RequestSpan,
+    /// The bad requests since the last good one.
     bad: RequestSpan,
-    /// The requests of earlier streaks that were no evidence.
+    /// The number of bad requests in unconfirmed streaks between good requests.
     sporadic: u64,
 }
 
-/// Some requests, with the times of the first and the last.
 #[derive(Clone, Copy, Default)]
 struct RequestSpan {
     requests: u64,
@@ -59,7 +63,8 @@ impl Streak {
         self.good.requests > 0
     }
 
-    /// Whether it is evidence, or would be without a few good requests, such as an operator's own.
+    /// Returns whether the streak is confirmed, or would be without a few good requests that may
+    /// have been manual tests.
     pub(super) fn is_suspect(&self, now: u64) -> bool {
         let without_good = Self { bad: self.bad, ..Self::default() };
         let good_were_trials = self.good.requests <= MANUAL_REQUESTS_MAX;
@@ -78,7 +83,7 @@ impl Streak {
         }
 
         let was_usual = good.requests >= REQUESTS_MIN.max(sporadic.saturating_mul(HEALTHY_RATIO));
-        // At night the good requests end too, but no bad ones take their place.
+        // Good requests also stop at night, but then no bad ones replace them.
         let has_replaced_them = bad.requests_per_hour() >= good.requests_per_hour() / 2;
         let is_long = bad.requests >= REQUESTS_MIN && bad.seconds() >= REGRESSION_SECONDS_MIN;
         was_usual && has_replaced_them && is_long

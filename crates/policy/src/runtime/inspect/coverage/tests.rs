@@ -1,4 +1,4 @@
-//! Policies with one mistake each, and right ones that must stay quiet.
+//! Tests that coverage names the right cause for an ineffective limit, and raises no false alarms.
 
 use core::net::IpAddr;
 

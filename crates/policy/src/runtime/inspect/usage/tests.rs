@@ -1,4 +1,4 @@
-//! Tests that the counters of a customer are found, or that the operator is told what to add.
+//! Tests that a usage query finds every counter of a customer, or says what is missing.
 
 use super::*;
 use proptest::prelude::*;

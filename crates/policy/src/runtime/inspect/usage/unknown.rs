@@ -1,17 +1,15 @@
-//! Tells an operator what to add so that a counter can be found, as in "depends on path: add
-//! path=…".
+//! Explains why a usage query cannot read a counter.
 
 use crate::runtime::attributes::request::{Facts, ValueProblem};
 use crate::runtime::handle::slots::Slots;
 use crate::runtime::limit::Limit;
 use crate::runtime::limit::key::KeyPart;
 
-/// Why a counter could not be found.
+/// The reason why a counter cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnknownCounter {
-    /// The reason, as a text for people.
     pub reason: String,
-    /// What the caller must add to find it: attributes, `method`, `path`.
+    /// The attributes to add to the query. Empty if adding attributes would not help.
     pub needs: Vec<String>,
 }
 
@@ -22,8 +20,7 @@ impl UnknownCounter {
 }
 
 impl Slots {
-    /// Says that a counter depends on these parts of the route, and lists them with all missing
-    /// attributes.
+    /// Asks for the missing parts of the route, and for any other missing key attributes.
     pub(super) fn missing_route(
         &self,
         limit: &Limit,
@@ -41,7 +38,6 @@ impl Slots {
         UnknownCounter { reason, needs }
     }
 
-    /// The attribute that a part of a key needs, if the request lacks it.
     fn missing_attribute(&self, part: &KeyPart, facts: &Facts<'_>) -> Option<String> {
         let slot = part.slot()?;
         let is_there = match part {
@@ -52,7 +48,8 @@ impl Slots {
         name.filter(|_| !is_there)
     }
 
-    /// All attributes that a limit needs and the request lacks.
+    /// Returns every missing key attribute and that of `slot`. Empty unless the problem is a
+    /// missing value.
     pub(super) fn missing_attributes(
         &self,
         limit: &Limit,
