@@ -1,6 +1,8 @@
-//! The program's allocator: mimalloc, because it is quicker than the system's. But it maps a
-//! gigabyte that it may never touch, and that counts against `ulimit -v` and `ulimit -d`. So under
-//! a low limit the program uses the system's allocator, and the memory stays for counters.
+//! The global allocator: mimalloc, or the system allocator under a low rlimit.
+//!
+//! mimalloc is faster, but maps a gigabyte that it may never touch, which counts against
+//! `ulimit -v` and `ulimit -d`. Under a low limit, the system allocator leaves more memory for
+//! counters.
 
 #![allow(unsafe_code)]
 
@@ -10,32 +12,34 @@ use std::sync::LazyLock;
 use libmimalloc_sys as mi;
 use rustix::process::{Resource, getrlimit};
 
-/// A lower limit of address space or of data is too tight for mimalloc.
+/// The lowest rlimit on data or address space under which mimalloc is used.
 const LIMIT_BYTES_MIN: u64 = 16 << 30;
 
-/// The address space that mimalloc may map and never use.
+/// The address space to allow for what mimalloc maps but does not use.
 const MIMALLOC_WASTE_BYTES: u64 = 2 << 30;
 
-/// The address space of one arena of glibc.
+/// The address space that glibc reserves for each arena.
 const ARENA_BYTES: u64 = 64 << 20;
 
-/// It is decided at the first allocation and never changes. Deciding allocates nothing.
+/// Decided on the first allocation, so the initializer must not allocate.
 static USES_MIMALLOC: LazyLock<bool> = LazyLock::new(|| {
     let limits = [Resource::As, Resource::Data].map(|resource| getrlimit(resource).current);
     limits.into_iter().flatten().all(|bytes| bytes >= LIMIT_BYTES_MIN)
 });
 
-/// The allocator for the program.
+/// An allocator that forwards to mimalloc or to the system allocator, depending on the rlimits.
 pub struct Allocator;
 
-/// mimalloc aligns every block to this. Asking it for an alignment takes longer.
+/// The alignment that mimalloc guarantees for every block. Its aligned functions are slower.
 const DEFAULT_ALIGN: usize = 8;
 
-// Safety: both allocators keep the contract, and a process uses only one of them.
+// SAFETY: Both allocators meet the contract of `GlobalAlloc`. `USES_MIMALLOC` never changes, so a
+// block is always resized and freed by the allocator that returned it.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // Safety: the caller's conditions are those of the allocators.
+        // SAFETY: The caller guarantees a non-zero size, and a layout's alignment is a power of
+        // two.
         unsafe {
             match (*USES_MIMALLOC, layout.align()) {
                 (false, _) => System.alloc(layout),
@@ -47,7 +51,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // Safety: as for `alloc`.
+        // SAFETY: As in `alloc`.
         unsafe {
             match (*USES_MIMALLOC, layout.align()) {
                 (false, _) => System.alloc_zeroed(layout),
@@ -59,7 +63,8 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
-        // Safety: the block is from the same allocator, and has this layout.
+        // SAFETY: The caller guarantees that `block` came from this allocator with `layout`, and
+        // that `bytes` is a valid size.
         unsafe {
             match (*USES_MIMALLOC, layout.align()) {
                 (false, _) => System.realloc(block, layout, bytes),
@@ -71,25 +76,25 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // Safety: as for `realloc`.
+        // SAFETY: The caller guarantees that `block` came from this allocator with `layout`.
         unsafe {
             if *USES_MIMALLOC { mi::mi_free(block.cast()) } else { System.dealloc(block, layout) }
         }
     }
 }
 
-/// Keeps glibc's allocator within a low limit, and returns the address space that it may still
-/// waste. Call it before the second thread starts.
+/// Tunes glibc's allocator for an rlimit of `limit` bytes. Returns the bytes of address space that
+/// the active allocator may still waste. Must be called before a second thread starts.
 ///
-/// glibc gives threads arenas of their own. Each reserves 64 MiB, and none uses what another has
-/// freed.
+/// glibc gives threads their own arenas. Each arena reserves 64 MiB, and cannot reuse memory that
+/// was freed in another.
 pub(super) fn constrain_to_limit(limit: u64) -> u64 {
-    // One more arena for each GiB of the limit.
+    // Allow one extra arena per GiB.
     let more_arenas = limit.min(LIMIT_BYTES_MIN) >> 30;
     #[cfg(target_env = "gnu")]
     if !*USES_MIMALLOC {
         use std::ffi::c_int;
-        // Safety: this is glibc's declaration, and the function checks its arguments.
+        // SAFETY: The signature matches glibc's, and `mallopt` validates its arguments.
         unsafe extern "C" {
             safe fn mallopt(setting: c_int, value: c_int) -> c_int;
         }
@@ -98,7 +103,8 @@ pub(super) fn constrain_to_limit(limit: u64) -> u64 {
         const M_ARENA_MAX: c_int = -8;
 
         mallopt(M_ARENA_MAX, 1 + more_arenas as c_int);
-        // By default both rise with the largest block that was freed, and that memory stays.
+        // By default, both thresholds grow with the largest freed block, so that freed memory is
+        // not returned.
         mallopt(M_MMAP_THRESHOLD, 1 << 20);
         mallopt(M_TRIM_THRESHOLD, 2 << 20);
     }
@@ -106,25 +112,27 @@ pub(super) fn constrain_to_limit(limit: u64) -> u64 {
     if *USES_MIMALLOC { MIMALLOC_WASTE_BYTES } else { more_arenas * ARENA_BYTES }
 }
 
-/// Gives back the pages that have been free for a second, whichever thread has freed them. mimalloc
-/// does so by itself only while threads allocate, so an idle node would keep all that a burst has
-/// needed.
+/// Returns pages that have been free for a second to the operating system, whichever thread freed
+/// them.
+///
+/// mimalloc does this itself only while threads allocate, so an idle node would otherwise stay at
+/// its peak memory.
 pub(super) fn release_idle_pages() {
     if *USES_MIMALLOC {
-        // Safety: it has no conditions. Any thread may call it.
+        // SAFETY: `mi_collect` has no preconditions, and may be called from any thread.
         unsafe { mi::mi_collect(false) }
     }
 }
 
-/// Gives back all memory that is free, with either allocator.
+/// Returns as much free memory as possible to the operating system.
 pub(super) fn release_free_memory() {
     if *USES_MIMALLOC {
-        // Safety: as in `give_back_idle_pages`.
+        // SAFETY: As in `release_idle_pages`.
         unsafe { mi::mi_collect(true) }
     }
     #[cfg(target_env = "gnu")]
     if !*USES_MIMALLOC {
-        // Safety: this is its declaration in `malloc.h`, and it has no conditions.
+        // SAFETY: The signature matches `malloc.h`, and `malloc_trim` has no preconditions.
         unsafe extern "C" {
             safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
         }

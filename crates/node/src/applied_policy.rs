@@ -1,5 +1,9 @@
-//! `tollkeeper policy apply` on a node that runs alone. The applied policy takes the place of the
-//! node's own files until those change. With a data directory it also outlasts a restart.
+//! Implements `tollkeeper policy apply` on a standalone node.
+//!
+//! A standalone node has two sources of policy: its *local files* (`--policy`), and the *applied
+//! policy*, which an operator sent through the admin API. The applied policy stays in force until
+//! the local files change. If the node has a data directory, the applied policy also survives a
+//! restart.
 
 use std::fs;
 use std::io;
@@ -19,35 +23,36 @@ use super::config::Config;
 use super::policy_sources::PolicySources;
 use super::snapshotter::{save_new_series, series_ids};
 
-/// The name of its file in the data directory.
 const FILE_NAME: &str = "applied-policy";
 
-/// Stands for the version of the node's own files if it has none, and so runs the built-in policy.
+/// Stands in for the version of the local files if the node runs the built-in policy.
 ///
-/// It must never follow the built-in text: an upgrade would then look like an operator's edit, and
-/// remove the applied policy. It is the version of that text in 0.3.0 and 0.4.0, which store and
-/// expect this number.
+/// This is the built-in policy's version in releases 0.3.0 and 0.4.0, which store and expect this
+/// number. It must never change, or an upgrade would look like an edit and discard the applied
+/// policy.
 const VERSION_WITHOUT_FILES: u64 = 0x84f0_0053_f338_ebb9;
 
-/// Says which policy is in force: that of the files, or an applied one.
+/// The store for the applied policy, which also serializes policy changes.
 pub(super) struct AppliedPolicy {
+    /// `None` without a data directory.
     file: Option<PathBuf>,
-    /// Has the format of the data directory.
+    /// Records the format of the data directory.
     instance: Option<Arc<InstanceFile>>,
-    /// Locked while the policy in force changes.
+    /// Locked for the duration of a policy change.
     local_files: Mutex<LocalFiles>,
 }
 
-/// The policy files with which the node was started.
 struct LocalFiles {
+    /// The policy version of the local files when they were last loaded.
     version: u64,
-    /// Whether an applied policy is in force in their place.
+    /// Whether an applied policy is in force instead.
     are_replaced: bool,
 }
 
-/// What the file has: the version of the node's own files at that time, the version of the applied
-/// policy, which shows whether it is whole, and that policy.
+/// The contents of the file: `local_version` and the policy's version as little-endian `u64`s,
+/// followed by the policy's sources.
 struct SavedAppliedPolicy {
+    /// The version of the local files that the policy replaced.
     local_version: u64,
     policy: PolicySources,
 }
@@ -59,6 +64,7 @@ impl SavedAppliedPolicy {
         out
     }
 
+    /// Returns `None` if the file is damaged. The policy's version serves as the checksum.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (local_version, bytes) = bytes.split_first_chunk()?;
         let (version, mut bytes) = bytes.split_first_chunk()?;
@@ -70,7 +76,6 @@ impl SavedAppliedPolicy {
     }
 }
 
-/// Why a policy was not put in force.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ApplyError {
     #[error("{0}")]
@@ -86,8 +91,8 @@ pub(super) enum ApplyError {
 }
 
 impl AppliedPolicy {
-    /// Replaces `own`, the policy of the node's files and its origin, by the applied policy. It
-    /// does so only if those files are still as they were when that policy was applied.
+    /// Replaces `local_policy`, a policy and its origin, with the saved policy, unless the local
+    /// files have changed since that policy was applied. Writes nothing.
     pub(super) fn open(
         config: &Config,
         instance: Option<Arc<InstanceFile>>,
@@ -125,8 +130,10 @@ impl AppliedPolicy {
         Ok(Self { local_files: Mutex::new(LocalFiles { version, are_replaced: true }), ..applied })
     }
 
-    /// Removes an applied policy that changed files have replaced. A start that refuses those files
-    /// must not get here, because the balances may need the applied policy.
+    /// Deletes the saved policy if `open` found that the local files have changed.
+    ///
+    /// Must not be called if startup rejects those files, because existing balances may need the
+    /// applied policy.
     pub(super) fn remove_superseded(&self) -> Result<(), StartError> {
         let is_in_force = lock(&self.local_files).are_replaced;
         if is_in_force || !self.file.as_ref().is_some_and(|path| path.exists()) {
@@ -136,12 +143,11 @@ impl AppliedPolicy {
         self.save(None).map_err(|error| StartError::Refused(ApplyError::Disk(error).to_string()))
     }
 
-    /// The version of the node's own files, as it has last loaded them.
     pub(super) fn local_version(&self) -> u64 {
         lock(&self.local_files).version
     }
 
-    /// Lets operators apply policies to the service.
+    /// Installs the handler for `policy apply` in `service`.
     pub(super) fn register(self: &Arc<Self>, service: &Arc<Service>) {
         let applied = Arc::clone(self);
         let weak = Arc::downgrade(service);
@@ -157,7 +163,7 @@ impl AppliedPolicy {
         }));
     }
 
-    /// Puts a policy in force, and returns its version. This blocks.
+    /// Compiles, saves and activates a policy, and returns its version. Blocks on disk I/O.
     fn apply(
         &self,
         service: &Service,
@@ -190,8 +196,8 @@ impl AppliedPolicy {
             clock::wall_now(),
             service.policies().ids(),
         ) {
-            // A balance that the new policy does not allow has had its first grant since the check
-            // above. The old policy stays in force, so the next start must find it again.
+            // A balance that the new policy does not permit got its first grant after
+            // `check_balances`. The previous policy stays in force, so restore the file.
             let policy = PolicySources::from_loaded(&service.loaded());
             self.save(
                 local_files
@@ -206,8 +212,8 @@ impl AppliedPolicy {
         Ok(version)
     }
 
-    /// Puts the policy of the node's own files in force. But an applied policy stays if the files
-    /// have not changed.
+    /// Activates `policy`, which was read from the local files. If the files are unchanged, an
+    /// applied policy stays in force.
     pub(super) fn reload(
         &self,
         service: &Service,
@@ -226,14 +232,14 @@ impl AppliedPolicy {
         let before =
             core::mem::replace(&mut *local_files, LocalFiles { version, are_replaced: false });
         if before.are_replaced {
-            // If this fails, the next start finds that the files have changed.
+            // A failure is harmless, because the next start sees that the local files have changed.
             let _ = self.save(None);
         }
         save_new_series(service, &series);
         Ok(())
     }
 
-    /// Writes the file, or removes it.
+    /// Durably replaces the file, or deletes it if `saved` is `None`.
     fn save(&self, saved: Option<SavedAppliedPolicy>) -> io::Result<()> {
         let Some(path) = &self.file else { return Ok(()) };
         match saved {

@@ -1,5 +1,4 @@
-//! Loads this node's certificates again when their files change, and warns before
-//! they expire.
+//! Reloads TLS certificates while the node runs, and warns before they expire.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +12,8 @@ use super::watcher::Watcher;
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// Reloads the certificates, and warns before they expire, until the task is aborted.
+/// Reloads the certificates when their files change or on SIGHUP, and checks their expiry daily.
+/// Never returns.
 pub(super) async fn watch(tls: Arc<Tls>, hang_up: Signal) {
     tokio::join!(reload(Arc::clone(&tls), hang_up), warn_daily(&tls));
 }

@@ -1,6 +1,11 @@
-//! The thread that writes operator changes to disk, and then replies to the callers.
+//! Persists a standalone node's operator changes, which must be durable before they are
+//! acknowledged.
 //!
-//! It writes all changes that wait and syncs once for all of them. Checks never wait for it.
+//! A dedicated thread appends all queued changes to the change file, syncs once, and then replies.
+//! Checks never wait for this thread. If an append fails or the file needs compaction, the thread
+//! rewrites the file from the records in force. *Counter changes*, which set counters or change
+//! credits, cannot be derived from those records, so they are retained until every snapshot that a
+//! restart may load contains them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,29 +19,27 @@ use tollkeeper_platform::logging;
 use tollkeeper_policy::OperatorChange;
 use tollkeeper_service::{ChangeBatch, NotSaved, OperatorState, Service, SnapshotReply};
 
-/// How long to wait after a failed write before trying again.
+/// How often an idle writer retries a failed write.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Counters that an operator has set stay in the file until all snapshots contain them. If there
-/// are this many, a snapshot is requested.
+/// A snapshot is requested once the retained changes affect this many counters.
 const SNAPSHOT_COUNTERS: usize = 50_000;
 
-/// If there are this many, no more counters can be set until a snapshot is written.
+/// New counter changes are refused once the retained changes affect this many counters.
 const COUNTERS_MAX: usize = 200_000;
 
-/// The thread that writes operator changes.
+/// A handle to the writer thread.
 pub(super) struct ChangeWriter {
     service: Arc<Service>,
     thread: JoinHandle<()>,
 }
 
 impl ChangeWriter {
-    /// Rewrites the file with the restored changes, and starts the thread. The next change gets the
-    /// number after `last`. If the disk is full, changes are refused until the thread has written
-    /// the file, and it then calls `on_disk_space`.
+    /// Rewrites `file` and starts the thread. `last` is the number of the last restored change, and
+    /// `counter_changes` are the restored counter changes.
     ///
-    /// # Errors
-    /// If the file cannot be written for another reason, or the thread cannot be started.
+    /// A full disk is not an error. The node then refuses operator changes until a write succeeds,
+    /// at which point `on_disk_space` is called.
     pub(super) fn start(
         file: ChangeFile,
         service: &Arc<Service>,
@@ -75,8 +78,8 @@ impl ChangeWriter {
         Ok(Self { service, thread })
     }
 
-    /// Waits until the thread has written all changes and ended. The caller must make sure that no
-    /// more changes are made.
+    /// Writes the queued changes and joins the thread. The caller must ensure that no more changes
+    /// are made.
     pub(super) fn stop(self) {
         self.service.change_queue().close();
         if self.thread.join().is_err() {
@@ -87,16 +90,17 @@ impl ChangeWriter {
     }
 }
 
+/// The state of the writer thread.
 struct ChangeSaver {
     file: ChangeFile,
     service: Arc<Service>,
-    /// Changes that set counters, and that are not in every snapshot that a restart may load.
+    /// The counter changes that a rewrite must preserve, oldest first.
     counter_changes: VecDeque<ChangeRecord>,
-    /// The number of counters in `counter_changes`.
+    /// How many counters `counter_changes` affect.
     counters: usize,
-    /// What to call once the file is written, if the node has started on a full disk.
+    /// Set only if the disk was full at startup.
     on_disk_space: Option<Box<dyn FnOnce() + Send>>,
-    /// Receives the result of the snapshot that was requested last.
+    /// The reply to the writer's latest snapshot request.
     snapshot: Option<SnapshotReply>,
 }
 
@@ -108,7 +112,7 @@ impl ChangeSaver {
             if !batch.changes.is_empty() {
                 self.write(batch);
             } else if !self.file.is_open() {
-                // The last write has failed. There may be space on the disk now.
+                // Retry a failed write, in case the disk has space again.
                 self.rewrite_and_reply(batch);
             }
             self.compact_if_needed();
@@ -118,7 +122,6 @@ impl ChangeSaver {
         }
     }
 
-    /// Appends a batch to the file and replies. If appending fails, rewrites the file.
     fn write(&mut self, mut batch: ChangeBatch) {
         let stamp = self.meta(batch.last);
         let changes = std::mem::take(&mut batch.changes);
@@ -133,7 +136,7 @@ impl ChangeSaver {
         }
     }
 
-    /// Returns whether it has worked.
+    /// Returns `false` if the append failed.
     fn append(&mut self, records: &[ChangeRecord]) -> bool {
         let added = self.file.append(records);
         if let Err(error) = &added {
@@ -145,7 +148,6 @@ impl ChangeSaver {
         added.is_ok()
     }
 
-    /// Rewrites the whole file, and replies.
     fn rewrite_and_reply(&mut self, batch: ChangeBatch) {
         let (rewritten, mut batch) = self.rewrite(batch);
         let was_failing = self.service.change_queue().is_failing();
@@ -168,15 +170,13 @@ impl ChangeSaver {
             if let Some(on_disk_space) = self.on_disk_space.take() {
                 on_disk_space();
             }
-            // The snapshots have probably failed too.
+            // Snapshots have probably been failing too.
             drop(self.service.snapshots().request());
         }
         self.service.change_queue().record_write(saved);
         batch.reply(saved);
     }
 
-    /// Remembers changes that set counters, until the snapshots contain them. Other changes need
-    /// not be remembered, because the service has their records.
     fn retain_counter_changes(&mut self, records: impl IntoIterator<Item = ChangeRecord>) {
         for record in records {
             if let count @ 1.. = counter_count(&record.change) {
@@ -186,9 +186,10 @@ impl ChangeSaver {
         }
     }
 
-    /// Rewrites the file with the records in force, and the counters that snapshots do not contain
-    /// yet. Also takes the changes that were waiting, and returns the batch with their callers
-    /// added.
+    /// Rewrites the file with the retained counter changes and the records in force.
+    ///
+    /// The records may already reflect changes that are still queued. Those changes join the
+    /// returned batch, to which the caller must reply.
     fn rewrite(&mut self, mut batch: ChangeBatch) -> (std::io::Result<()>, ChangeBatch) {
         let OperatorState { records: in_force, unsaved } =
             self.service.records().drain_for_saving();
@@ -203,7 +204,7 @@ impl ChangeSaver {
         (self.file.rewrite(stamp, records), batch)
     }
 
-    /// Forgets counters that all snapshots contain.
+    /// Drops the counter changes that all snapshots contain.
     fn prune_counter_changes(&mut self) {
         let in_snapshots = self.service.change_queue().snapshotted_through();
         let is_in_snapshots = |record: &mut ChangeRecord| record.number <= in_snapshots;
@@ -212,7 +213,7 @@ impl ChangeSaver {
         }
     }
 
-    /// Keeps the file and the remembered counters small.
+    /// Bounds the size of the file and the number of retained counter changes.
     fn compact_if_needed(&mut self) {
         self.prune_counter_changes();
         if self.file.needs_rewrite() {
@@ -234,8 +235,7 @@ impl ChangeSaver {
     }
 }
 
-/// How many counters a change sets. An order for credits counts as one, because snapshots have its
-/// result too.
+/// Returns how many counters or balances `change` affects, or 0 if it is not a counter change.
 fn counter_count(change: &OperatorChange) -> usize {
     match change {
         OperatorChange::SetCounters(set) => set.counters.len(),
@@ -244,7 +244,7 @@ fn counter_count(change: &OperatorChange) -> usize {
     }
 }
 
-/// Changes as records of the file, with the time of writing.
+/// Adds the given timestamps to numbered changes.
 fn to_records(
     ChangeMeta { time, wall, .. }: ChangeMeta,
     changes: impl IntoIterator<Item = (u64, OperatorChange)>,

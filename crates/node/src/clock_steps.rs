@@ -1,4 +1,5 @@
-//! Makes a node without a cluster follow steps of its machine's clock, and logs them.
+//! Makes a standalone node follow steps of the system clock and suspends of the machine, and logs
+//! them.
 
 use tollkeeper_engine::time::{SECOND, WindowOffset};
 use tollkeeper_platform::clock::{ClockStep, WINDOW_OFFSET_NANOS_MIN};
@@ -6,7 +7,8 @@ use tollkeeper_platform::logging;
 use tollkeeper_policy::format_time;
 use tollkeeper_service::Service;
 
-/// Must be called about once a second.
+/// Compares wall time with the system clock, and handles any step. Must be called about once per
+/// second.
 pub(super) fn sync_clock(service: &Service) {
     let Some(step) = service.wall_time().follow_system_clock() else { return };
     let (span, description) = match step {
@@ -27,12 +29,13 @@ pub(super) fn sync_clock(service: &Service) {
     warn_of_window_offset(service);
 
     if span.get() > WINDOW_OFFSET_NANOS_MIN {
-        // So that the node knows after a crash how far its windows have come. A failure is logged.
+        // Persist how far the windows have advanced, in case of a crash. The snapshotter logs any
+        // failure.
         drop(service.snapshots().request());
     }
 }
 
-/// Logs what to do if windows are ahead of the system's clock.
+/// Logs a warning if windows run ahead of wall time.
 pub(super) fn warn_of_window_offset(service: &Service) {
     if let Some(alarm) =
         service.wall_time().alarm().filter(|_| service.now().window_offset != WindowOffset::NONE)

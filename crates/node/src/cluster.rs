@@ -1,11 +1,16 @@
-//! Starts a node of a cluster.
+//! Starts and runs a node as a member of a cluster.
 //!
-//! A node that has not joined a cluster yet waits until `tollkeeper cluster init` or `cluster add`
-//! names it (`join.rs`, `founding.rs`), and then remembers its cluster in the data directory
-//! (`node_file.rs`). It opens its log, and starts Raft on a thread of its own (`thread.rs`). From
-//! then on the service decides through the log (`control.rs`), and the log changes the service
-//! ([`ServiceHost`]). With `--self-replace` it can become empty again (`retirement.rs`).
-//! `docs/internals/lifecycle.md` has all these states.
+//! `tollkeeper_cluster` implements Raft and the peer protocol. This module connects that crate to
+//! the data directory, the service and the process. A node goes through these stages, which
+//! `docs/internals/lifecycle.md` describes in full:
+//!
+//! 1. With an empty data directory, the node waits for `cluster init` (`bootstrap`) or
+//!    `cluster add` (`join`), and records its cluster in the node file (`node_file`).
+//! 2. As a member, the node replays its log and runs Raft on a dedicated thread (`thread`). The
+//!    service proposes commands through `control`, and committed entries reach the service through
+//!    [`ServiceHost`].
+//! 3. With `--self-replace`, a removed or damaged node gives up its Raft node id, and restarts
+//!    empty (`retirement`).
 
 mod node_file;
 
@@ -71,14 +76,13 @@ use retirement::{Retirement, reexec, wait_for_retirement};
 
 pub(super) use thread::ClusterThread;
 
-/// The folder of the log, in the data directory.
 const LOG_DIRECTORY: &str = "log";
 
-/// Resolves once the node has replayed its log.
+/// A receiver that yields the cluster thread once the log is replayed.
 pub(super) type StartReceiver = oneshot::Receiver<Result<ClusterThread, StartError>>;
 
-/// Checks that the data directory of a node that runs alone does not belong to a cluster. The node
-/// would have none of the cluster's counters.
+/// Fails if `data` belongs to a cluster member. A standalone node would start without any of the
+/// cluster's counters.
 pub(super) fn ensure_standalone(data: &Path) -> Result<(), StartError> {
     let Some(NodeFile { node, name, .. }) = NodeFile::read(data)? else { return Ok(()) };
     let stable_id = stable_node_id(node);
@@ -90,8 +94,7 @@ pub(super) fn ensure_standalone(data: &Path) -> Result<(), StartError> {
     )))
 }
 
-/// Checks that a node which has not joined a cluster has an empty data directory. Otherwise it
-/// would join, and then fail.
+/// Fails unless `data` is empty. Without this check, the node would join and only then fail.
 fn ensure_empty(data: &Path, cluster: &ClusterConfig) -> Result<(), StartError> {
     if !has_instance(data) {
         return lock_empty(data).map(drop).map_err(StartError::from);
@@ -109,8 +112,8 @@ fn system_error(resource: &'static str) -> impl FnOnce(io::Error) -> StartError 
     move |source| StartError::System { resource, source }
 }
 
-/// Runs a node of a cluster until a signal ends it. If it has not joined yet, it first waits to
-/// join.
+/// Runs a cluster node until shutdown. If the node retires, the process re-executes itself instead
+/// of returning.
 pub(super) fn run(
     setup: &Setup<'_>,
     cluster: &ClusterConfig,
@@ -135,7 +138,7 @@ pub(super) fn run(
 
     let _inside = runtime.enter();
     let mut shutdown = ShutdownSignals::listen()?;
-    // Otherwise this signal would end a node that waits or replays.
+    // Without a handler, SIGHUP would kill a node that is waiting or replaying.
     let _hang_up = listen_for(SignalKind::hangup())?;
 
     let retired = runtime.block_on(run_until_retired(setup, cluster, data, &mut shutdown, ready));
@@ -151,7 +154,7 @@ pub(super) fn run(
     if runtime.block_on(shutdown.hand_over_to_exec()) { reexec() } else { Ok(()) }
 }
 
-/// Returns why the node must give up its number, or `None` if a signal has ended it.
+/// Joins a cluster if necessary, and then serves. Returns `None` on shutdown.
 async fn run_until_retired(
     setup: &Setup<'_>,
     cluster: &ClusterConfig,
@@ -163,7 +166,8 @@ async fn run_until_retired(
         Some(joined) => Some(joined),
         None => {
             ensure_empty(data, cluster)?;
-            // A cluster that began with a wrong policy would never be ready.
+            // Validate the policy before joining, because a cluster whose first policy is invalid
+            // never becomes ready. The real seed is not known yet.
             load_policy(setup.config.settings.policy.as_deref(), &Seed::new([0; 16]))?;
             join(setup, cluster, data, shutdown).await?
         }
@@ -180,7 +184,8 @@ async fn run_until_retired(
     }
 }
 
-/// Begins to replay the log of a node that has joined.
+/// Creates the service, and starts replaying the log into it on another thread, so that probes and
+/// signals are handled meanwhile.
 fn start_member(
     setup: &Setup<'_>,
     cluster: &ClusterConfig,
@@ -221,7 +226,6 @@ fn start_member(
         retire,
     };
 
-    // The replay has a thread of its own, so that probes and signals are answered meanwhile.
     let (started, starting) = oneshot::channel();
     let replay = std::thread::Builder::new().name("replay".to_owned());
     replay
@@ -230,7 +234,7 @@ fn start_member(
     Ok((service, starting))
 }
 
-/// What the thread of the replay takes along.
+/// The inputs of the replay thread.
 struct MemberStart {
     data: PathBuf,
     cluster: ClusterConfig,
@@ -238,15 +242,15 @@ struct MemberStart {
     data_directory: DataDirectory,
     host: Arc<ServiceHost>,
     net: Arc<Tcp>,
-    /// The bytes of recent entries that the log keeps in memory.
+    /// The size of the log's in-memory cache of recent entries.
     log_cache_bytes: u64,
-    /// Is put in force if the cluster has no policy yet.
+    /// Proposed only if the cluster has no policy yet.
     policy: PolicySources,
     retire: oneshot::Sender<Retirement>,
 }
 
 impl MemberStart {
-    /// Opens the log, replays it, and connects the service to the cluster. This blocks.
+    /// Opens and replays the log, starts Raft, and connects the service to the cluster. Blocks.
     fn replay(self) -> Result<ClusterThread, StartError> {
         let Self {
             data,
@@ -265,6 +269,7 @@ impl MemberStart {
         let bytes_max = log_bytes_max(&data, &cluster);
         let data_directory = SharedStorage::new(Mutex::new(data_directory));
         let volume = data.clone();
+        // From here on, `node_id` is the Raft node id rather than the stable node id.
         let cluster = ClusterConfig { node_id: node_file.node, ..cluster };
         let parts = NodeParts {
             local: LocalNode::new(node_file.node, identity.id, cluster.name.clone())
@@ -304,6 +309,7 @@ impl MemberStart {
     }
 }
 
+/// Logs a warning when the node is removed, if usage totals are in use.
 async fn warn_of_removal(node: Arc<ClusterNode>, service: Arc<Service>) {
     node.wait_removed().await;
     if service.state().totals().is_in_use() {

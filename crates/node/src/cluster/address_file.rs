@@ -1,5 +1,5 @@
-//! The file `addresses` in the data directory. With it, a node finds its peers even if it starts
-//! while DNS is down.
+//! Persists the peers' last known IP addresses, so that a restarted node can reach its peers while
+//! DNS is down.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -8,13 +8,12 @@ use std::path::Path;
 use tollkeeper_cluster::peer::AddressBook;
 use tollkeeper_platform::logging;
 
-/// The name of the file.
 const FILE_NAME: &str = "addresses";
 
-/// At most this many bytes of the file are read.
 const BYTES_MAX: u64 = 64 << 10;
 
-/// Returns a book with the addresses in the file, which saves its changes there.
+/// Loads the address book, which saves later updates to the same file. A missing or unreadable file
+/// gives an empty book.
 pub(super) fn open(data: &Path) -> AddressBook {
     let path = data.join(FILE_NAME);
     let text = File::open(&path).and_then(|file| io::read_to_string(file.take(BYTES_MAX)));

@@ -1,11 +1,10 @@
-//! `cluster init`: an empty node creates a cluster.
+//! Implements `tollkeeper cluster init` on the empty node that receives the command.
 //!
-//! 1. It invites all other members, again and again, until all accept in one round. They save
-//!    nothing.
-//! 2. It writes its file `node`. Now the cluster exists.
-//! 3. It confirms that to the others, which then write theirs.
+//! 1. The node invites the other members until all accept in the same round. They persist nothing.
+//! 2. The node writes its node file. This is the commit point.
+//! 3. The node confirms the invitations, and the other members write their node files.
 //!
-//! So a command that fails has changed no directory, and can be repeated at any node.
+//! A failed command has therefore changed no data directory, and can be retried on any node.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,7 +25,6 @@ use super::invite::{InviteError, JOIN_RETRY_INTERVAL, JOIN_TIME_MAX, invite_all,
 use super::node_file::NodeFile;
 use super::retirement::quarantine_directory;
 
-/// Why no cluster was created.
 #[derive(Debug, thiserror::Error)]
 enum InitError {
     #[error(
@@ -47,27 +45,26 @@ enum InitError {
     Save(io::Error),
 }
 
-/// What `cluster init` needs of the node that waits.
+/// The handler for `cluster init` on a node that is waiting to join a cluster.
 pub(super) struct Bootstrapper {
     pub(super) cluster: ClusterConfig,
     pub(super) data: PathBuf,
     pub(super) peers: Peers,
     pub(super) state: Arc<WaitingState>,
-    /// It is the same for all attempts, because nodes before 0.4.0 join as soon as they are
-    /// invited.
+    /// The identity of the new cluster. All attempts use the same one, because releases before
+    /// 0.4.0 join as soon as they are invited.
     pub(super) identity: InstanceIdentity,
-    /// Notified once the file `node` is written, and the others were told.
+    /// Notified once the node file is written and the invitations are confirmed.
     pub(super) created: Arc<Notify>,
 }
 
 impl Bootstrapper {
-    /// The function that the admin port calls.
     pub(super) fn into_command(self) -> InitCluster {
         self.peers.local().set_cluster(self.identity.id);
         let bootstrapper = Arc::new(self);
         Box::new(move |by, members| {
             let bootstrapper = Arc::clone(&bootstrapper);
-            // A task of its own, so that it goes on to its end if the operator hangs up.
+            // Spawned so that a client that disconnects cannot cancel the bootstrap halfway.
             let task = tokio::spawn(async move { bootstrapper.create(by, members).await });
             Box::pin(async move {
                 let created = task.await.unwrap_or(Err(Refusal::Done.into()));
@@ -101,7 +98,7 @@ impl Bootstrapper {
         let saved = self.invite_and_save(bootstrap, &others, &file).await;
         if saved.is_ok() {
             confirm(&self.peers, &Vec::from_iter(others.into_keys())).await;
-            // This closes the admin port, so nothing may wait between it and the answer.
+            // This closes the admin port, so nothing may await between here and the response.
             self.created.notify_one();
         }
         self.peers.retain_members(|_| false);
@@ -116,7 +113,8 @@ impl Bootstrapper {
         Ok(NewCluster { cluster: name, id: format_id(self.identity.id), members: addresses })
     }
 
-    /// Waits for an earlier command to end, because it may fail.
+    /// Begins a bootstrap. Waits up to `JOIN_TIME_MAX` for a pending invitation or an earlier
+    /// bootstrap, since either may still fail.
     async fn begin_bootstrap(&self) -> Result<ClusterBootstrap<'_>, Refusal> {
         let free = async {
             loop {
@@ -131,6 +129,7 @@ impl Bootstrapper {
         timeout(JOIN_TIME_MAX, free).await.unwrap_or_else(|_| self.state.begin_bootstrap())
     }
 
+    /// Invites `others` and then writes the node file, unless the bootstrap is refused meanwhile.
     async fn invite_and_save(
         &self,
         bootstrap: ClusterBootstrap<'_>,

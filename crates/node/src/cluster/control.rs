@@ -1,10 +1,8 @@
-//! Connects the service to the cluster: decisions go through the log, and operators can command the
-//! cluster.
+//! Connects the service to the cluster, so that decisions go through the log and operators can run
+//! cluster commands.
 //!
-//! [`Consensus`], [`Peers`] and [`ClusterControl`] explain the methods. A change must wait until
-//! all members know its [rules], and a node keeps its [seat](stable_node_id) when it gets a new number.
-//!
-//! [rules]: tollkeeper_cluster::versions
+//! The methods are documented on [`Consensus`], [`Peers`] and [`ClusterControl`]. A change is
+//! accepted only once all members support its [apply version](tollkeeper_cluster::versions).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -49,7 +47,7 @@ use super::invite::{self, InviteError, ensure_memory, invite_all};
 use super::policy_change::activate;
 use super::status::{alarms, status, write_metrics};
 
-/// Makes the service decide, change and save its state through the cluster.
+/// Routes the commands, operator changes and snapshot requests of `service` to the cluster.
 pub(super) fn connect(
     service: &Arc<Service>,
     thread: &ClusterThread,
@@ -66,11 +64,12 @@ pub(super) fn connect(
     service.snapshots().set_request_fn(snapshots);
 }
 
-/// Sends the service's groups to the log, and runs its peer requests and commands for the cluster.
+/// The service's interface to the cluster.
 struct ClusterBridge {
     node: Arc<ClusterNode>,
     service: Arc<Service>,
     host: Arc<ServiceHost>,
+    /// The runtime of the cluster thread.
     runtime: tokio::runtime::Handle,
     self_replace: bool,
 }
@@ -141,7 +140,7 @@ impl Consensus for ClusterBridge {
     }
 }
 
-/// Why an operator's command for the cluster has failed.
+/// The reason that an operator's cluster command failed.
 #[derive(Debug, thiserror::Error)]
 enum CommandError {
     #[error("node {0} is a member already, and node ids cannot be used again; choose another")]
@@ -178,6 +177,7 @@ enum CommandError {
 }
 
 impl ClusterBridge {
+    /// Proposes an encoded change, unless a member is too old to apply it.
     fn submit_change(&self, change: Bytes) -> ChangeReply {
         if let Err(older) = self.node.check_change_supported(&change) {
             return Box::pin(core::future::ready(Ok(Err(NodeReason::new(older)))));
@@ -193,7 +193,7 @@ impl ClusterBridge {
         })
     }
 
-    /// Runs `work` with the node on the cluster's thread.
+    /// Spawns `work` on the cluster thread. Dropping the returned future does not cancel the work.
     fn on_cluster_thread<T, F>(&self, work: impl FnOnce(Arc<ClusterNode>) -> F) -> ClusterFuture<T>
     where
         T: Send + 'static,
@@ -325,6 +325,7 @@ impl ClusterControl for ClusterBridge {
                 return Err(CommandError::AlreadyMember(node));
             }
 
+            // A replacement node may have this stable node id under another Raft node id.
             let mut members = running.raft_status().members.into_iter();
             match members.find(|other| other.node != node && stable_node_id(other.node) == node) {
                 Some(other) if !other.is_voter && other.peer == peer => return Ok(other.node),
@@ -345,6 +346,7 @@ impl ClusterControl for ClusterBridge {
             }
 
             match running.learner(node) {
+                // Adding the same learner again is idempotent.
                 Some(member) if member.peer == peer => {}
                 Some(member) => {
                     return Err(CommandError::AlreadyLearner { node, address: member.peer });
@@ -412,7 +414,6 @@ impl ClusterControl for ClusterBridge {
     }
 }
 
-/// Returns what takes a snapshot of this node.
 fn snapshot_requester(
     node: Arc<ClusterNode>,
     storage: SharedStorage,
@@ -423,13 +424,13 @@ fn snapshot_requester(
         let storage = Arc::clone(&storage);
         let (reply, answer) = oneshot::channel();
         runtime.spawn(async move {
-            // The caller may have gone.
             let _ = reply.send(take_snapshot(&node, storage).await);
         });
         answer
     })
 }
 
+/// Takes a snapshot on this node, and returns it with the contents of its file.
 async fn take_snapshot(
     node: &ClusterNode,
     storage: SharedStorage,
@@ -441,7 +442,7 @@ async fn take_snapshot(
         .map_err(|error| SnapshotFailure::NotWritten(NodeReason::new(error)))?;
     let seconds = SystemClock::raw().saturating_sub(began) as f64 / 1e9;
 
-    // Another snapshot may be written now, and keeps the lock.
+    // Another snapshot may hold the lock for as long as it is being written.
     let read = tokio::task::spawn_blocking(move || {
         let storage = storage.lock().unwrap_or_else(PoisonError::into_inner);
         (storage.snapshot_path(number), storage.read_unverified(number))

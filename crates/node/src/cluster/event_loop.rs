@@ -1,9 +1,12 @@
-//! The event loop of the cluster's thread. Whenever it has nothing else to do, it writes the batch
-//! that the log has left to it. That saves two hand-overs between threads for each entry.
+//! The event loop of the cluster thread, which also writes the Raft log whenever it is idle.
 //!
-//! The log leaves only batches that should be quick, but a disk can stall at any time. So a second
-//! thread stands by. If a write lasts, it runs the loop until that write has ended. Heartbeats and
-//! deadlines thus never wait long for a disk.
+//! A separate writer thread costs two thread handoffs per entry. Writing inline avoids the
+//! handoffs, but blocks the loop. The log selects only batches that should be quick for inline
+//! writes, yet a disk can stall at any time. A *standby* thread therefore monitors the writes, and
+//! drives the runtime until a slow write ends, so heartbeats and deadlines never wait long for the
+//! disk.
+//!
+//! Writes happen outside `block_on`, which leaves the runtime free for the standby thread.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -15,26 +18,26 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Notify;
 
-/// How often the second thread looks at the first. It takes over a write that it finds twice.
+/// How often the standby thread checks for a write. It takes over if it sees the same write twice.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// An event loop, and the blocking work that its thread does in the loop's pauses.
+/// A single-threaded runtime that alternates between its tasks and a blocking write.
 pub(super) struct EventLoop<W> {
     runtime: Runtime,
-    /// Notified when the loop has nothing to do, and a write waits.
+    /// Notified when the runtime is about to park with a write pending.
     write_due: Arc<Notify>,
     write: W,
-    /// Counts the starts and the ends of writes, so it is odd during one.
+    /// Incremented before and after each write, so it is odd during a write.
     write_sequence: AtomicU64,
-    /// Notified at the end of each write.
     write_finished: Notify,
-    /// Whether the second thread waits to be unparked, because there were no writes.
     is_standby_parked: AtomicBool,
 }
 
 impl<W: Fn() -> Option<C> + Sync, C: FnOnce()> EventLoop<W> {
-    /// A loop that calls `write` in a pause if `has_write` says so. What that returns is called
-    /// inside the loop, where it wakes tasks without a system call.
+    /// Creates an event loop that calls `write` whenever it is idle and `has_write` returns true.
+    ///
+    /// `write` may return a completion callback. The callback runs inside the runtime, where waking
+    /// a task needs no system call.
     pub(super) fn new(
         has_write: impl Fn() -> bool + Send + Sync + 'static,
         write: W,
@@ -59,15 +62,12 @@ impl<W: Fn() -> Option<C> + Sync, C: FnOnce()> EventLoop<W> {
         })
     }
 
-    /// For spawning tasks on the loop.
     pub(super) fn handle(&self) -> Handle {
         self.runtime.handle().clone()
     }
 
-    /// Runs the loop on this thread until `work` is done. Does not wait for blocking tasks then.
-    ///
-    /// # Errors
-    /// The second thread cannot be started.
+    /// Runs on this thread until `work` completes, and then shuts down without waiting for blocking
+    /// tasks. Fails only if the standby thread cannot be spawned.
     pub(super) fn run(self, work: impl Future<Output = ()>) -> io::Result<()> {
         let has_ended = AtomicBool::new(false);
         let ran = thread::scope(|scope| {
@@ -77,6 +77,8 @@ impl<W: Fn() -> Option<C> + Sync, C: FnOnce()> EventLoop<W> {
             let mut work = pin!(work);
             let mut call_back = None::<C>;
             while self.run_until_write_is_due(work.as_mut(), call_back.take()) {
+                // `SeqCst` pairs with the store and the load before `park` in `run_standby`: either
+                // this thread sees the flag, or the standby thread sees the new sequence number.
                 self.write_sequence.fetch_add(1, Ordering::SeqCst);
                 if self.is_standby_parked.swap(false, Ordering::SeqCst) {
                     standby.thread().unpark();
@@ -94,7 +96,8 @@ impl<W: Fn() -> Option<C> + Sync, C: FnOnce()> EventLoop<W> {
         ran
     }
 
-    /// Returns false if `work` is done instead. `call_back` is that of the last write.
+    /// Calls the previous write's callback, and then runs tasks. Returns `false` once `work` has
+    /// completed.
     fn run_until_write_is_due(
         &self,
         work: Pin<&mut impl Future<Output = ()>>,
@@ -119,12 +122,14 @@ impl<W: Fn() -> Option<C> + Sync, C: FnOnce()> EventLoop<W> {
             thread::sleep(CHECK_INTERVAL);
             let was_writing = seen % 2 == 1;
             if was_writing {
-                // The notification may be that of an earlier write.
+                // The notification may be left over from an earlier write.
                 while write_sequence() == seen {
                     self.runtime.block_on(self.write_finished.notified());
                 }
             } else if write_sequence() == seen {
-                // The flag before the second look: a write that begins later sees it.
+                // There were no writes for a whole interval, so park until the next one. The second
+                // check pairs with the increment and the swap in `run`, and prevents a lost
+                // wake-up.
                 self.is_standby_parked.store(true, Ordering::SeqCst);
                 if write_sequence() == seen {
                     thread::park();

@@ -1,6 +1,7 @@
-//! Reads the data directory of a node that is not running. Reports what its log contains, replays
-//! the log, and reports the result. Changes nothing in the directory, except that opening it
-//! deletes unfinished snapshots.
+//! Implements `tollkeeper log inspect`, which replays a stopped node's log and reports what it
+//! contains.
+//!
+//! The node's state is not modified, but opening the data directory deletes unfinished snapshots.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -27,81 +28,73 @@ use super::legacy::format_2::prepare_upgrade;
 use super::node_file::NodeFile;
 use super::{LOG_DIRECTORY, system_error};
 
-/// Called with each command that is replayed.
 pub type CommandCallback = Box<dyn FnMut(ReplayedCommand) + Send + Sync>;
 
-/// What to replay.
+/// Options for [`inspect`].
 #[derive(Default)]
 pub struct InspectOptions {
-    /// Index of the last entry to replay. `None`: the last one that is known to be committed.
+    /// The index of the last entry to replay. Defaults to the last entry known to be committed.
     pub to: Option<u64>,
-    /// Called with each command.
+    /// Called for each replayed command, in log order.
     pub on_command: Option<CommandCallback>,
 }
 
-/// A replayed command and its outcome.
+/// A command from the log, with its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplayedCommand {
-    /// Index of its log entry.
+    /// The index of the log entry.
     pub index: u64,
-    /// Its position in that entry, from 0. Answers to clients have both numbers.
+    /// The command's zero-based position in the entry. Responses to clients include both numbers.
     pub position: u32,
-    /// The kind of command.
     pub command: &'static str,
-    /// The kind of outcome.
     pub outcome: &'static str,
-    /// The names of its limits, and how many units it costs on each. A flush has the sum of its
-    /// counters for each limit.
+    /// The limit name and cost of each charge. The charges of a flush are summed by limit.
     pub charges: Vec<(String, u64)>,
 }
 
-/// What is in the data directory, and the result of the replay.
+/// A summary of a node's log, and of the state that results from replaying it.
 #[derive(Default)]
 pub struct InspectReport {
-    /// The node's id.
     pub node: u64,
     /// The cluster's name.
     pub cluster: String,
     /// The cluster's id.
     pub id: String,
-    /// How many segments the log has.
     pub segments: usize,
-    /// Their size.
+    /// The total size of the segments.
     pub bytes: u64,
-    /// How many records were ever written.
+    /// The number of records ever written.
     pub records: u64,
-    /// Index of the first entry.
+    /// The index of the first entry that is still in the log.
     pub first: Option<u64>,
-    /// The last entry. If all are purged, the last one purged.
+    /// The last entry, or the last purged entry if none remains.
     pub last: Option<Position>,
-    /// The last entry that was purged.
+    /// The last entry that compaction removed.
     pub purged: Option<Position>,
-    /// The last entry that is known to be committed.
+    /// The last entry known to be committed.
     pub committed: Option<Position>,
-    /// The last vote of the node.
     pub vote: Option<Vote>,
     /// An incomplete record that the next start will remove.
     pub torn_tail: Option<IncompleteRecord>,
-    /// Whether the end of the log may be missing. The node does not start then.
+    /// Whether a power loss may have removed acknowledged records from the end of the log. If so,
+    /// the node refuses to start.
     pub may_be_truncated: bool,
-    /// The state after the replay.
     pub replayed: ReplayReport,
-    /// Counts of the replayed commands.
     pub commands: CommandCounts,
-    /// Totals of each limit that applied to a check, or was in a flush.
+    /// The limits that appear in a replayed check or flush.
     pub limits: Vec<LimitTotals>,
-    /// Counters in the table after the replay.
+    /// The number of counters and live Redis keys after the replay.
     pub keys: u64,
-    /// Version of the policy after the replay.
+    /// The policy version after the replay.
     pub policy: u64,
-    /// The nodes that have shares after the replay, in ascending order.
+    /// The nodes that hold quota shares after the replay, in ascending order.
     pub holders: Vec<u64>,
-    /// How many shareholders the cluster had ever written off by then.
+    /// How many times the cluster has ever forfeited a node's shares, as of the end of the replay.
     pub write_offs: u64,
 }
 
 impl InspectReport {
-    /// Whether the state or the replayed commands show that a node has had shares.
+    /// Returns whether the state or the replayed commands show any use of quota shares.
     pub fn has_share_holders(&self) -> bool {
         let CommandCounts { awaited_flush, flushes, share_holder_commands, ignored, .. } =
             self.commands;
@@ -110,72 +103,63 @@ impl InspectReport {
     }
 }
 
-/// A record at the end of the log that was not written whole.
+/// A partially written record at the end of the log.
 pub struct IncompleteRecord {
-    /// The path of its segment.
+    /// The path of the segment.
     pub file: String,
-    /// Where it begins in that file.
     pub offset: u64,
-    /// What it is, in words.
     pub detail: String,
 }
 
-/// Counts of commands by outcome.
+/// The number of replayed commands, by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CommandCounts {
-    /// Checks that were allowed.
     pub allowed: u64,
-    /// Checks that were denied.
     pub denied: u64,
-    /// Requests with an id that were done before.
     pub idempotent_replays: u64,
-    /// Commands that the engine or the leader refused, also because of their request id.
+    /// Commands that the engine or the leader refused, including for a bad idempotency key.
     pub refused: u64,
-    /// Amendments, and reservations that were prolonged, settled or cancelled.
+    /// Amendments, and reservations that were extended, finalized or cancelled.
     pub amended: u64,
-    /// Permits that clients released, including those that had expired.
+    /// Permit releases, including those of expired permits.
     pub released: u64,
-    /// Permits that clients tried to renew, including those that had expired.
+    /// Attempts to renew a permit, including an expired one.
     pub renewed: u64,
-    /// Sessions that were opened.
     pub sessions_opened: u64,
-    /// Commands and transactions on the keys of Redis clients.
+    /// Redis commands and transactions.
     pub redis_calls: u64,
-    /// Commands that did nothing but wait for the shareholders. Their nodes submit them again.
+    /// Commands that only waited for share holders to flush. The origin node resubmits such a
+    /// command.
     pub awaited_flush: u64,
-    /// Flushes of shareholders that took effect. The output calls them reports.
+    /// Flushes that took effect. The output calls them reports.
     pub flushes: u64,
-    /// Other commands of shareholders, or about them, that took effect. The output has this name.
+    /// Other commands from or about share holders that took effect.
     pub share_holder_commands: u64,
-    /// Commands of shareholders, or about them, that had no effect: they came twice, or out of
-    /// order.
+    /// Commands from or about share holders that were duplicated or out of order.
     pub ignored: u64,
 }
 
-/// Totals of the checks of one limit.
+/// The replayed usage of one limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LimitTotals {
-    /// Its name.
     pub name: String,
-    /// Its kind.
     pub kind: &'static str,
-    /// Checks to which it applied.
     pub checks: u64,
-    /// How many of these checks were allowed.
+    /// How many of `checks` were allowed.
     pub allowed: u64,
-    /// Units that the allowed checks were charged, and those in `reported`.
+    /// The cost of the allowed checks, plus `flushed_units`.
     pub units: u64,
-    /// Units that shareholders allowed from memory, and flushed. The log does not have their
-    /// checks.
+    /// Units that were admitted from quota shares and flushed afterwards. Their checks are not in
+    /// the log.
     pub flushed_units: u64,
 }
 
-/// The files of a cluster's node that is not running. Its data directory is locked.
+/// The files of a cluster node that is not running, locked so that it cannot start.
 pub(super) struct StoppedNode {
     pub(super) node_file: NodeFile,
     pub(super) storage: SharedStorage,
     pub(super) log: ReadOnlyLog,
-    /// Locks the log.
+    /// The lock on the log's directory.
     pub(super) lock: Directory,
 }
 
@@ -204,21 +188,22 @@ impl StoppedNode {
     }
 }
 
-/// A host without state, for the log or a snapshot of an instance that is not running.
+/// Creates an empty host for loading the log or snapshot of a stopped instance.
 pub(super) fn empty_host(identity: InstanceIdentity) -> Result<ServiceHost, StartError> {
-    // The largest possible table, so that it is never full. If the cluster's table was full, the
-    // leader refused the request, and the log records that.
+    // Use the largest table, so that it never fills. If the cluster's table was full, the log
+    // already records the leader's refusal.
     ServiceHost::empty(identity, config::KEYS_MAX_HIGHEST, 1)
 }
 
-/// Reads a data directory and replays its log.
+/// Replays the snapshot and log in `data`.
 ///
 /// # Errors
-/// If it is not the directory of a cluster's node, or another process uses it; if the log or a
-/// snapshot is damaged; or if an entry cannot be applied.
+///
+/// Fails if `data` is in use or does not belong to a cluster node, if the log or a snapshot is
+/// damaged, or if an entry cannot be applied.
 pub fn inspect(data: &Path, inspect_options: InspectOptions) -> Result<InspectReport, StartError> {
     finish_upgrade(data)?;
-    // A directory of data format 2 is read from a converted copy, which is removed afterwards.
+    // A format 2 directory is read from a converted copy, which is deleted afterwards.
     if let Some((copy, _)) = prepare_upgrade(data)? {
         return inspect(&copy.staging_directory(), inspect_options);
     }
@@ -272,15 +257,14 @@ pub fn inspect(data: &Path, inspect_options: InspectOptions) -> Result<InspectRe
     Ok(inspect_report)
 }
 
-/// What the replay has found so far.
 #[derive(Default)]
 struct ReplayStats {
     commands: CommandCounts,
     limits: BTreeMap<LimitId, LimitCounts>,
-    /// The limits whose numbers have passed to others.
+    /// The final counts of limits whose ids have been reused.
     retired_limits: Vec<LimitTotals>,
+    /// The limit names as of `version` and `limit_id_epoch`.
     names: BTreeMap<LimitId, LimitName>,
-    /// The version and the edition of the policy that `names` belong to.
     version: u64,
     limit_id_epoch: LimitIdEpoch,
     on_command: Option<CommandCallback>,
@@ -294,6 +278,7 @@ struct LimitCounts {
     flushed_units: u64,
 }
 
+/// An observer that collects statistics during the replay.
 struct Auditor {
     service: Arc<Service>,
     stats: Mutex<ReplayStats>,
@@ -322,7 +307,8 @@ impl Audit for Auditor {
 }
 
 impl ReplayStats {
-    /// Reads the names again if the log has brought a new policy.
+    /// Updates the limit names if the policy has changed. Limits whose ids were reused are retired
+    /// first, under their old names.
     fn sync_policy(&mut self, service: &Service) {
         let policy = &service.loaded().policy;
         if self.version != policy.log_version() {
@@ -334,6 +320,7 @@ impl ReplayStats {
         }
     }
 
+    /// Moves the counts of the selected limits to `retired_limits`.
     fn retire_limits(&mut self, is_finished: impl Fn(LimitId) -> bool) {
         let limits: Vec<_> = self.limits.extract_if(.., |limit, _| is_finished(*limit)).collect();
         for (limit, LimitCounts { checks, allowed, units, flushed_units }) in limits {
@@ -431,15 +418,14 @@ fn outcome_name(command: &Command, outcome: &Outcome) -> &'static str {
         },
         Outcome::Replayed(_) => "repeated",
         Outcome::Refused(_) | Outcome::BadLease(_) | Outcome::BadId(_) => "refused",
-        // A recall has this outcome too, but has done its work.
+        // A command that asks share holders to flush has this outcome too, but has taken effect.
         Outcome::AwaitingFlush(_) if !is_share_holder_command(command) => "waited",
         Outcome::Ignored => "ignored",
         _ => "done",
     }
 }
 
-/// The limits of a command, with their costs. A flush has many counters of a limit, which are
-/// added up.
+/// Returns the limit and cost of each charge. The charges of a flush are summed by limit.
 fn costs(command: &Command, charges: &[Charge]) -> Vec<(LimitId, u64)> {
     if !is_flush(command) {
         return charges.iter().map(|charge| (charge.limit, charge.cost)).collect();
@@ -452,7 +438,7 @@ fn costs(command: &Command, charges: &[Charge]) -> Vec<(LimitId, u64)> {
     sums.into_iter().collect()
 }
 
-/// All limits that ever had a number.
+/// Returns every limit that has had an id, including limits that the policy no longer defines.
 fn collect_limit_names(service: &Service) -> BTreeMap<LimitId, LimitName> {
     limit_names(&service.policies().ids()).into_iter().map(|limit| (limit.id, limit)).collect()
 }
@@ -463,6 +449,7 @@ fn qualified_name(limit: &LimitName) -> String {
     format!("{api}.{name}{dot}{window}")
 }
 
+/// Names a limit whose id is not in `ReplayStats::names`.
 fn placeholder_name(limit: LimitId) -> String {
     match limit {
         LimitId::INLINE => "inline".to_owned(),

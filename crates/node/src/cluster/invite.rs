@@ -1,4 +1,4 @@
-//! Invites empty nodes to a cluster, for `cluster init` and `cluster add`.
+//! Invites waiting nodes into a cluster, for `cluster init` and `cluster add`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,14 +12,11 @@ use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_service::budget::{STATE_BYTES_MIN, format_megabytes};
 use tollkeeper_service::observe::activity::{PeerRequest, PeerResponse};
 
-/// How long an invited node may take to accept. Another cluster's invitation binds it for less
-/// time.
+/// How long invitations are retried. An invitation from another cluster expires sooner than this.
 pub(super) const JOIN_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// How often an invitation is repeated until then.
 pub(super) const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Why a node did not join.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum InviteError {
     #[error("name the node by its --node-id, which is {0}")]
@@ -41,7 +38,7 @@ pub(super) enum InviteError {
     InsufficientMemory { node: NodeId, planned: u64, used: u64 },
 }
 
-/// Checks the number and the address that an operator gives for a new member.
+/// Checks that `node` is a stable node id and that `address` has the form `HOST:PORT`.
 pub(super) fn validate_member(node: NodeId, address: &str) -> Result<Member, InviteError> {
     if node != stable_node_id(node) {
         return Err(InviteError::InvalidStableNodeId(stable_node_id(node)));
@@ -55,8 +52,8 @@ pub(super) fn validate_member(node: NodeId, address: &str) -> Result<Member, Inv
     Ok(Member { peer: address.to_owned(), clients: String::new() })
 }
 
-/// Invites these nodes until all accept in the same round. A node that starts again forgets its
-/// invitation, so an earlier round does not count.
+/// Invites `members` until all accept in the same round, or `JOIN_TIME_MAX` has passed. Earlier
+/// rounds do not count, because a node forgets its invitation when it restarts.
 pub(super) async fn invite_all(
     peers: &Peers,
     members: &BTreeMap<NodeId, Member>,
@@ -78,8 +75,8 @@ pub(super) async fn invite_all(
         for (node, answer) in nodes.iter().zip(answers) {
             match answer {
                 Ok(()) => _ = reasons.remove(node),
-                // Requests also time out between two attempts to connect. That must not hide why
-                // these fail.
+                // Requests also time out between connection attempts, which must not mask the
+                // connection error.
                 Err(cause) if cause.kind() == io::ErrorKind::TimedOut => {
                     reasons.entry(*node).or_insert(cause);
                 }
@@ -95,8 +92,10 @@ pub(super) async fn invite_all(
     }
 }
 
-/// Checks that a node which was just invited has memory for a state of `used` bytes. The request
-/// makes it join. One of an older release does not tell, and is taken as it is.
+/// Fails if the memory budget of the invited `node` cannot hold `used` bytes of state.
+///
+/// The query also causes the node to join. A node of an older release does not report its budget,
+/// and passes.
 pub(super) async fn ensure_memory(
     peers: &Peers,
     node: NodeId,

@@ -1,6 +1,8 @@
-//! How a node joins a cluster. It waits for an operator to start a new cluster at this node
-//! (`cluster init`) or to restore one to its directory, or for a node of an existing cluster to
-//! invite it.
+//! Runs a node that has an empty data directory until it becomes a cluster member.
+//!
+//! The node opens only its peer and admin ports, and waits for an invitation, `cluster init` or a
+//! restore into its data directory. It never forms a cluster unprompted, because losing every disk
+//! looks the same as a first start.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -29,11 +31,10 @@ use super::node_file::NodeFile;
 use super::retirement::quarantine_directory;
 use super::{ensure_empty, random_number, system_error, timing};
 
-/// Time for the last answers to reach the operator and the peers before the ports close.
+/// How long the ports stay open after joining, so that the last responses are sent.
 const FINAL_RESPONSE_GRACE: Duration = Duration::from_millis(100);
 
-/// Waits until the node has its file `node`, and returns that. Returns `None` if a signal came
-/// first.
+/// Waits until this node is a member, and returns its node file. Returns `None` on shutdown.
 pub(super) async fn join(
     setup: &Setup<'_>,
     cluster: &ClusterConfig,
@@ -83,7 +84,8 @@ pub(super) async fn join(
         () = shutdown.next() => None,
     };
     state.close();
-    // The cluster counts on a node that has joined, even if a signal came at the same time.
+    // The cluster relies on a node that has joined, so persist the invitation even if a signal
+    // arrived at the same time.
     if let Some(Invitation { node, identity }) = invitation.or_else(|| invited.try_recv().ok()) {
         let name = cluster.name.clone();
         let file = NodeFile { identity, node, name, members: BTreeMap::new() };
@@ -105,7 +107,7 @@ pub(super) async fn join(
     }
 }
 
-/// Waits until `tollkeeper restore` has filled the directory.
+/// Waits until `tollkeeper restore` has filled `data` and released its lock.
 async fn wait_for_restore(data: &Path) {
     while !has_instance(data) || lock(data).is_err() {
         tokio::time::sleep(JOIN_RETRY_INTERVAL).await;
@@ -120,6 +122,7 @@ fn new_identity() -> Result<InstanceIdentity, StartError> {
     })
 }
 
+/// Opens a reduced admin port, which serves probes and `cluster init`.
 fn open_admin(setup: &Setup<'_>, bootstrapper: Bootstrapper) -> Result<Listener, StartError> {
     let config = setup.config;
     let init_by = bootstrapper.cluster.init_by.clone().filter(|_| !config.is_trusted("admin"));
@@ -135,8 +138,8 @@ fn open_admin(setup: &Setup<'_>, bootstrapper: Bootstrapper) -> Result<Listener,
     Ok(open_port(config, "admin", &config.settings.admin.into(), open)?.0)
 }
 
-/// The ports for clients open only once the node has joined. A socket that cannot be opened must
-/// not wait until then to end it.
+/// Checks that the Unix sockets can be opened. Client ports open only after joining, which is too
+/// late to fail.
 fn check_sockets(setup: &Setup<'_>) -> Result<(), StartError> {
     for path in setup.config.ports().filter_map(|port| port.address.socket) {
         open_socket(setup.config, &path)?;
@@ -144,7 +147,8 @@ fn check_sockets(setup: &Setup<'_>) -> Result<(), StartError> {
     Ok(())
 }
 
-/// The certificate that `--init-by` names may do all. Other certificates may only look.
+/// Grants all permissions to the certificate named `init_by`, and read-only access to other
+/// clients.
 fn principals_for(init_by: &str) -> Principals {
     let principal = |name: &str, permissions| Principal {
         name: name.into(),
@@ -157,7 +161,8 @@ fn principals_for(init_by: &str) -> Principals {
         .collect()
 }
 
-/// Says what the node waits for. It cannot know whether it is new, or has lost its data.
+/// Logs what the operator should do next. The node cannot tell whether it is new or has lost its
+/// data.
 fn log_waiting(setup: &Setup<'_>, cluster: &ClusterConfig, data: &Path) {
     let config = setup.config;
     let what_next = match (quarantine_directory(data), cluster.self_replace) {

@@ -1,4 +1,4 @@
-//! Sizes and opens this node's log, and refuses one that may have lost its end.
+//! Opens this node's Raft log with the configured durability and disk budget.
 
 use std::io;
 use std::path::Path;
@@ -12,15 +12,17 @@ use crate::{EXIT_LOG_FAILED, StartError};
 
 use super::{random_number, system_error};
 
-/// Operators filter the events of this file by this name.
+/// The name by which operators filter this file's log events.
 const LOG_TARGET: &str = "tollkeeper::node::cluster";
 
-/// The budget of the log. By default, it leaves most of a small disk to snapshots.
+/// Returns the log's disk budget. The default leaves most of a small disk for snapshots.
 pub(super) fn log_bytes_max(data: &Path, cluster: &ClusterConfig) -> u64 {
     let quarter_of_disk = DiskSpace::for_path(data).map_or(u64::MAX, |disk| disk.total / 4);
     cluster.log_bytes_max.unwrap_or(quarter_of_disk.clamp(LOG_BYTES_MAX_LOWEST, LOG_BYTES_MAX))
 }
 
+/// Opens the log, and fails if a power loss may have removed acknowledged records. Any later write
+/// error exits the process.
 pub(super) fn open_log(
     path: &Path,
     identity: InstanceIdentity,
@@ -32,7 +34,8 @@ pub(super) fn open_log(
     let salt = random_number()?;
     let mut settings = Settings::new(identity.id, path.display().to_string(), boot, salt);
     settings.recent_bytes = cache_bytes as usize;
-    // The log grows and shrinks by whole segments.
+    // The log grows and shrinks by whole segments, so a segment must be small relative to the
+    // budget.
     settings.segment_bytes = (bytes_max / 16).clamp(LOG_BYTES_MAX_LOWEST / 8, SEGMENT_BYTES);
     settings.durability = match cluster.fsync {
         Fsync::Always => Durability::Always,
@@ -41,7 +44,8 @@ pub(super) fn open_log(
     };
 
     settings.on_failure = Some(Box::new(|error| {
-        // Nobody knows what is on disk after a failed write, so no answer may rely on it.
+        // After a failed write the contents of the disk are unknown, so no response may rely on the
+        // log.
         logging::error!(
             target: LOG_TARGET,
             %error,

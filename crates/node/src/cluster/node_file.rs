@@ -1,5 +1,7 @@
-//! The file `node` in the data directory. It says to which cluster the directory belongs, and to
-//! which node.
+//! The file `node`, which marks a data directory as belonging to a cluster member.
+//!
+//! The file is text. Its first three lines are the Raft node id, the cluster's name and the
+//! cluster's identity in hex. Each further line is `ID HOST:PORT` for an initial member.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,22 +13,23 @@ use tollkeeper_disk::{InstanceIdentity, NODE_FILE, replacement_remedy};
 use crate::StartError;
 use crate::config::ClusterConfig;
 
-/// The contents of the file.
 pub(super) struct NodeFile {
     pub(super) identity: InstanceIdentity,
+    /// The Raft node id, which differs from the stable node id after a replacement.
     pub(super) node: NodeId,
+    /// The cluster's name.
     pub(super) name: String,
-    /// The members of a new cluster, on the node that starts it. Empty on all others.
+    /// The initial membership. Empty except on the node that ran `cluster init`.
     pub(super) members: BTreeMap<NodeId, Member>,
 }
 
 impl NodeFile {
-    /// Reads the file. Returns `None` if there is none, because the node has not joined a cluster.
+    /// Returns `None` if there is no file, which means that the node has not joined a cluster.
     pub(super) fn read(data: &Path) -> Result<Option<Self>, StartError> {
         Self::read_at(&data.join(NODE_FILE))
     }
 
-    /// Whether the file at this path is such a file, under whatever name.
+    /// Returns whether the file at `path` parses as a node file, whatever its name.
     pub(super) fn is_node_file(path: &Path) -> bool {
         path.is_file() && matches!(Self::read_at(path), Ok(Some(_)))
     }
@@ -59,7 +62,8 @@ impl NodeFile {
         Ok(Some(Self { identity, node, name, members }))
     }
 
-    /// Reads the file, and checks that it belongs to the node that is being started.
+    /// Reads the node file, and fails if its stable node id or cluster name differs from the
+    /// settings.
     pub(super) fn read_for(
         data: &Path,
         cluster: &ClusterConfig,
@@ -78,6 +82,7 @@ impl NodeFile {
         Ok(Some(joined))
     }
 
+    /// Writes the file atomically and durably, creating `data` if necessary.
     pub(super) fn write(&self, data: &Path) -> io::Result<()> {
         use std::fmt::Write as _;
         use std::os::unix::fs::DirBuilderExt;
@@ -87,7 +92,7 @@ impl NodeFile {
             let _ = writeln!(text, "{node} {}", member.peer);
         }
 
-        // The directory has the cluster's secret seed, so only its owner may read it.
+        // The directory holds the cluster's secret seed, so only its owner may read it.
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(data)?;
         let path = data.join(NODE_FILE);
         crate::small_file::replace(&path, text.as_bytes())?;
@@ -95,14 +100,12 @@ impl NodeFile {
     }
 }
 
-/// Parses a line such as `2 db2:7441`.
 fn parse_member(line: &str) -> Option<(NodeId, Member)> {
     let (node, peer) = line.split_once(' ')?;
     let member = Member { peer: peer.to_owned(), clients: String::new() };
     Some((node.parse().ok()?, member))
 }
 
-/// An error about the file `node`.
 fn invalid_file_error(path: &Path, reason: String) -> StartError {
     let source = io::Error::other(format!("{}: {reason}", path.display()));
     StartError::System { resource: "data directory", source }

@@ -1,4 +1,9 @@
-//! Puts a policy in force through the log: the first one of a cluster, or an operator's.
+//! Replicates a cluster's first policy, or an operator's new one, through the log.
+//!
+//! All nodes switch policy at the same log index. A large policy takes a second to compile, so
+//! compiling it during apply would stall every check. A change therefore takes two entries. The
+//! *announcement* makes each node compile the policy in the background, and the *activation*
+//! switches to it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,13 +25,14 @@ use crate::host::ServiceHost;
 use crate::policy_files::built_in_origin;
 use crate::policy_sources::{PolicySources, PolicyTooLong};
 
-/// Operators filter the events of this file by this name.
+/// The name by which operators filter this file's log events.
 const LOG_TARGET: &str = "tollkeeper::node::cluster";
 
-/// How often a leader checks whether the log contains a policy yet.
+/// How often a node checks whether it should propose the first policy.
 const PROPOSE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Reads the policy for a new cluster. It is used if this node is the first leader.
+/// Reads the policy that this node proposes to a cluster that has none: the files at `path`, or
+/// else the built-in policy.
 pub(super) fn first_policy(path: Option<&Path>) -> Result<PolicySources, StartError> {
     let Some(path) = path else {
         let tollkeeper_policy::Source { name, text } = tollkeeper_policy::BUILT_IN;
@@ -38,7 +44,6 @@ pub(super) fn first_policy(path: Option<&Path>) -> Result<PolicySources, StartEr
     Ok(PolicySources { origin: path.display().to_string(), texts })
 }
 
-/// Why a cluster has not put a policy in force.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PolicyRefusal {
     #[error(transparent)]
@@ -47,17 +52,13 @@ pub(super) enum PolicyRefusal {
     Invalid(LoadErrors),
     #[error(transparent)]
     OutdatedMember(OutdatedMember),
-    /// The nodes refused the change when they applied the log.
+    /// The change was committed, but refused during apply.
     #[error(transparent)]
     NotApplied(ChangeRefusal),
 }
 
-/// Puts a policy in force on all nodes at one entry of the log.
-///
-/// Compiling a large policy takes a second, and no check should wait for it. So this node compiles
-/// it first, and proposes nothing if it has errors, or does not fit the smallest member. Then it
-/// announces the policy, and all nodes compile it while they go on. This one does so again, and so
-/// knows how long the others take.
+/// Announces and activates `policy`. Proposes nothing if the policy is invalid, or does not fit in
+/// the memory of the smallest member.
 pub(super) async fn activate(
     node: &ClusterNode,
     host: &ServiceHost,
@@ -80,22 +81,22 @@ pub(super) async fn activate(
     if let Some(compile) = host.prepare(&activation) {
         let began = SystemClock::read().raw;
         tokio::task::spawn_blocking(compile).await.map_err(stopped)?;
-        // Leaves time to nodes that are half as fast.
+        // This node's compile time estimates that of the others. Wait as long again, for nodes that
+        // are half as fast.
         tokio::time::sleep(Duration::from_nanos(SystemClock::read().raw - began)).await;
     }
     let result = propose(node, activation).await?;
-    // So that no node answers from memory by the old policy once the operator hears of the new one.
+    // Once the operator gets the response, no node may still decide from a share under the old
+    // policy.
     node.share_holder.wait_for_all_flushes().await;
     Ok(result.map_err(PolicyRefusal::NotApplied))
 }
 
-/// The two entries by which the log brings a policy.
 struct PolicyChanges {
     announcement: Bytes,
     activation: Bytes,
 }
 
-/// Compiles a policy. Returns its announcement, and the change that puts it in force.
 fn build_changes(
     service: &Service,
     policy: &PolicySources,
@@ -118,9 +119,9 @@ async fn propose(
     node.proposals.submit_change(change).await.unwrap_or(Err(SubmitError::UnknownOutcome))
 }
 
-/// Writes the first policy to the log, if this node leads and the log has none.
-///
-/// A policy in a newer language waits until all members are connected and know that language.
+/// Proposes `policy` whenever this node is the leader, until the cluster has a policy or `policy`
+/// is refused. A policy in a newer language version waits until all members are connected and
+/// support that version.
 pub(super) async fn propose_first_policy(
     node: Arc<ClusterNode>,
     host: Arc<ServiceHost>,

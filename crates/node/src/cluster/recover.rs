@@ -1,10 +1,11 @@
-//! Creates a new instance (a single server, or a cluster) from the state of an old one: from a
-//! backup (`tollkeeper restore`), or from the only node that is left of a cluster
-//! (`tollkeeper cluster recover`).
+//! Creates a new instance (a standalone node or a cluster) from a backup, or from the last
+//! surviving node of a cluster. The commands are `tollkeeper restore` and
+//! `tollkeeper cluster recover`.
 //!
-//! Both load the state as a node does, and write it to a new data directory. The new instance keeps
-//! the seed, because all keys derive from it. It gets a new id, by which nodes and clients of the
-//! old instance notice the change. It never reuses the number of a permit or session.
+//! Both commands load the old state, write it to a staging directory, and then move the files into
+//! place. The new instance has a new id, by which old peers and clients detect the change. It keeps
+//! the hash seed, from which all keys derive, and never reuses the serial number of a session or
+//! permit.
 
 use std::fmt::Display;
 use std::io;
@@ -34,53 +35,49 @@ use super::legacy::format_2::{upgrade, upgrade_section};
 use super::node_file::NodeFile;
 use super::system_error;
 
-/// The folder to which `cluster recover` moves the files of the old cluster.
+/// Where recovery moves the node's old files.
 const BACKUP_DIRECTORY: &str = "before-recovery";
 
-/// The folder with the policy files of a node that runs alone. In a cluster the log has the policy.
+/// Where a standalone restore writes the backup's policy files.
 const POLICY_DIRECTORY: &str = "policy";
 
-/// Who continues with the state of another instance.
+/// The kind of instance to create.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RestoreTarget {
-    /// A node that runs alone.
     Standalone,
-    /// The first node of a new cluster.
+    /// A new cluster with a single member.
     Cluster {
-        /// The cluster's name.
         name: String,
-        /// The node's number.
         node: u64,
-        /// The address at which other nodes reach it.
+        /// The member's peer address, as `HOST:PORT`.
         peer: String,
     },
 }
 
-/// An instance that can be started now.
+/// The result of a restore or recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewInstance {
-    /// Its id.
     pub id: String,
-    /// How many counters it has.
     pub counters: u64,
-    /// The time of its state.
+    /// The wall time of the new instance's state.
     pub state_at: UtcTime,
-    /// The folder with its policy, if it runs alone and the backup has one.
+    /// The directory to pass as `--policy`. `None` for a cluster, or if the backup has no policy.
     pub policy: Option<PathBuf>,
 }
 
-/// The state of an instance that does not run.
 struct LoadedState {
     host: Arc<ServiceHost>,
+    /// The time of the state.
     now: Now,
-    /// The system's wall clock at that time.
+    /// The system clock when the state was saved.
     wall: UtcTime,
 }
 
-/// Restores a backup to an empty directory.
+/// Creates a new instance from `backup` in `data`.
 ///
 /// # Errors
-/// The backup is damaged, or the directory is not empty.
+///
+/// Fails if the backup is damaged, or `data` is not empty.
 pub fn restore_backup(
     backup: &Path,
     data: &Path,
@@ -104,10 +101,11 @@ pub fn restore_backup(
     Ok(new)
 }
 
-/// The seed, the identities and the overrides in a backup.
+/// Reads the hash seed, identities and overrides from `backup`.
 ///
 /// # Errors
-/// It is damaged, or is a snapshot of data format 2, which has no such records.
+///
+/// Fails if the backup is damaged, or is a standalone format 2 snapshot, which has no such records.
 pub fn read_backup_records(
     backup: &Path,
 ) -> Result<(Seed, Identities, OverrideRecords), StartError> {
@@ -132,7 +130,7 @@ fn verify_backup(backup: &Path) -> Result<VerifiedSnapshot, StartError> {
         .map_err(|damage| backup_error(backup, format!("damaged: {damage}")))
 }
 
-/// Loads a backup that has a policy.
+/// Loads a backup, which must contain a policy.
 fn load_backup(backup: &Path, verified: &VerifiedSnapshot) -> Result<LoadedState, StartError> {
     let SnapshotHeader { instance: id, seed, wall, .. } = verified.outline().header;
     let host = empty_host(InstanceIdentity { id, seed, created_at: wall })?;
@@ -145,7 +143,7 @@ fn load_backup(backup: &Path, verified: &VerifiedSnapshot) -> Result<LoadedState
     })
 }
 
-/// Loads a snapshot, and converts it first if it has data format 2.
+/// Loads a snapshot, first converting it in memory if it has format 2.
 fn load_snapshot(verified: &VerifiedSnapshot, host: &ServiceHost) -> io::Result<LoadedSnapshot> {
     if !verified.outline().is_format_2 {
         return LoadedSnapshot::load(verified, host);
@@ -160,8 +158,8 @@ fn load_snapshot(verified: &VerifiedSnapshot, host: &ServiceHost) -> io::Result<
     LoadedSnapshot::load(&upgraded, host)
 }
 
-/// Like [`prepare`], from a snapshot that a single node wrote in data format 2. That has counters,
-/// permits and sessions, but neither the policy nor overrides and identities.
+/// Stages a standalone format 2 snapshot by copying it under a new header. Such a snapshot has
+/// counters, permits and sessions, but no policy, overrides or identities.
 fn prepare_without_policy(
     data: &Path,
     snapshot: &VerifiedSnapshot,
@@ -188,12 +186,16 @@ fn prepare_without_policy(
     Ok(NewInstance { id: format_id(identity.id), counters, state_at: old.utc, policy: None })
 }
 
-/// Makes a new cluster of a stopped node, whose other nodes are `lost` for good. With `before`, it
-/// leaves out that log entry and all later ones.
+/// Turns the stopped node in `data` into the only member of a new cluster. With `before`, the log
+/// entry with that index and all later ones are discarded.
+///
+/// `lost` confirms that the other members are permanently stopped. It may name them by Raft node id
+/// or stable node id.
 ///
 /// # Errors
-/// The node's log or a snapshot is damaged, or `lost` does not name all other nodes. The text says
-/// what the node lacks, and which nodes must be named.
+///
+/// Fails if the log or a snapshot is damaged, or `lost` omits a member. In the latter case, the
+/// message says what may be lost and which nodes to name.
 pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInstance, StartError> {
     finish_recovery(data)?;
     ensure_no_earlier_recovery(data)?;
@@ -203,12 +205,12 @@ pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInst
     let NodeFile { identity, node, name, .. } = node_file;
     let host = Arc::new(empty_host(identity)?);
 
-    // The node does not know whether the last entries were committed. It replays them too, because
-    // clients may have got answers for them.
+    // Replay even the entries that are not known to be committed, because clients may have received
+    // responses for them.
     let to = log.last().map(|last| last.index.min(before.unwrap_or(u64::MAX).saturating_sub(1)));
     let input = ReplayInput {
         node,
-        // A clone, because the original keeps the directory locked until the end.
+        // The original keeps the directory locked until this function returns.
         storage: Arc::clone(&storage),
         log,
         host: Arc::clone(&host) as Arc<dyn Host>,
@@ -252,9 +254,10 @@ pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInst
     Ok(new)
 }
 
+/// Fails if a recovery would overwrite the files that an earlier one set aside.
 fn ensure_no_earlier_recovery(data: &Path) -> Result<(), StartError> {
     let old = data.join(BACKUP_DIRECTORY);
-    // A recovered node gets its log when it starts.
+    // A recovered node has no log until its first start.
     if has_instance(&old) && has_instance(data) && !has_log(data) {
         let reason = format!("{} is recovered already: start the node", data.display());
         return Err(StartError::Refused(reason));
@@ -266,7 +269,7 @@ fn ensure_no_earlier_recovery(data: &Path) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Finishes a recovery that was interrupted while it moved files, if there is one.
+/// Completes a recovery that was interrupted while swapping files.
 pub(crate) fn finish_recovery(data: &Path) -> Result<(), StartError> {
     let is_interrupted = || {
         let directories = [BACKUP_DIRECTORY, STAGING_DIRECTORY];
@@ -277,15 +280,15 @@ pub(crate) fn finish_recovery(data: &Path) -> Result<(), StartError> {
         return Ok(());
     }
     let _lock = lock(data)?;
-    // The command may have been at work until this process got the lock.
+    // Check again, because the command may have been running until the lock was acquired.
     if is_interrupted() {
         swap_files(data).map_err(system_error("data directory"))?;
     }
     Ok(())
 }
 
-/// Moves the old files out and the new ones in. This can be repeated after a crash, because `node`
-/// is the last of the old files to go.
+/// Moves the old files aside and installs the staged ones. Can be repeated after a crash, because
+/// the node file is the last old file to be moved.
 fn swap_files(data: &Path) -> io::Result<()> {
     let old = data.join(BACKUP_DIRECTORY);
     if !old.join(disk::NODE_FILE).exists() {
@@ -297,7 +300,7 @@ fn swap_files(data: &Path) -> io::Result<()> {
     install_staged(data)
 }
 
-/// Writes the data directory of a new instance to [`STAGING_DIRECTORY`].
+/// Writes `state` to the staging directory under a new instance id.
 fn prepare(
     data: &Path,
     restore_target: &RestoreTarget,
@@ -311,9 +314,8 @@ fn prepare(
     let identity = InstanceIdentity { id: random_bytes()?, seed, created_at: today };
     let mut data_directory = DataDirectory::open(&directory, identity)?;
 
-    // The old cluster's windows may have been ahead of its machines' clocks: a `WindowOffset`. The new
-    // instance has no lead, so it must choose a time between the two. It takes the one nearest to
-    // this machine's clock.
+    // The old cluster's windows may have run ahead of wall time. The new instance has no window
+    // offset, so choose the time between the two that is closest to this machine's clock.
     let old = *now;
     let now = Now::new(now.time, today.clamp(now.utc, now.aligned()));
     if old.window_offset != WindowOffset::NONE
@@ -355,7 +357,7 @@ fn prepare(
     Ok(NewInstance { id: format_id(identity.id), counters, state_at: now.utc, policy })
 }
 
-/// Writes what a single node keeps outside its snapshots: operator changes, and the policy.
+/// Writes the operator changes and the policy, which a standalone node reads from separate files.
 fn write_standalone_files(
     service: &Service,
     data_directory: &DataDirectory,
@@ -373,7 +375,8 @@ fn write_standalone_files(
         .map_err(system_error("policy"))
 }
 
-/// Writes the files of a policy. Their names may be paths of another machine.
+/// Durably writes each source as a `.toml` file. A source's name may be a path on another machine,
+/// so only its stem is used.
 fn write_policy(directory: &Path, sources: &[(String, String)]) -> io::Result<()> {
     std::fs::create_dir(directory)?;
     for (number, (name, text)) in (1..).zip(sources) {

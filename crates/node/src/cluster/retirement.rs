@@ -1,9 +1,9 @@
-//! With `--self-replace`, a node gives up its number and becomes empty again: when the leader says
-//! that it was removed, and when its files are damaged. So its [seat](stable_node_id) can be used again.
+//! Turns a removed or damaged member back into an empty node, for `--self-replace`.
 //!
-//! The node renames its file `node`, which decides the matter, and starts its program again. That
-//! start clears the directory, and a crash at any step only makes the next start go on. It touches
-//! only files that a node writes.
+//! A node *retires* by giving up its Raft node id for good, which frees its stable node id for
+//! reuse. It renames its node file to a marker, which is the atomic commit point, and re-executes
+//! itself. The new process finds the marker, and deletes or quarantines the old files. After a
+//! crash, the next start resumes the cleanup. Only files that a node writes are touched.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -24,30 +24,28 @@ use crate::{EXIT_REPLACE, StartError};
 use super::node_file::NodeFile;
 use super::system_error;
 
-/// The file `node` has this name from a removal until the data is deleted.
+/// The node file's name while the node's files await deletion.
 const REMOVED_MARKER: &str = "removed";
 
-/// The file `node` has this name from the finding of damage until the data is set aside.
+/// The node file's name while the node's files await quarantine.
 const QUARANTINE_MARKER: &str = "setting-aside";
 
-/// The folder with the files of the last run that found them damaged.
+/// Holds the files from the most recent time that damage was found.
 const QUARANTINE_DIRECTORY: &str = "damaged";
 
-/// A node that has a new number, but nothing of the log after this long, was dropped before it knew
-/// any peer.
+/// How long a replacement node waits for its first log entry. After that, the node assumes that it
+/// was removed before it learned of any peer.
 const FIRST_ENTRY_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// Why a node gives up its number.
+/// The reason that a node retires.
 pub(super) enum Retirement {
-    /// This leader has refused it as removed.
+    /// The leader `by` reported that this node was removed.
     Removed { by: u64 },
-    /// It has never had any state.
+    /// The node was given a new Raft node id, but no leader sent it the log.
     NeverSynced,
-    /// It cannot start from its files.
     Damaged(DiskError),
 }
 
-/// Waits until a running node must give up its number.
 pub(super) async fn wait_for_retirement(node: Arc<ClusterNode>) -> Retirement {
     let is_forgotten = async {
         sleep(FIRST_ENTRY_TIME_MAX).await;
@@ -61,7 +59,7 @@ pub(super) async fn wait_for_retirement(node: Arc<ClusterNode>) -> Retirement {
 }
 
 impl Retirement {
-    /// Notes on disk that the next start must clear the directory.
+    /// Logs the reason, and durably renames the node file to a marker.
     pub(super) fn record(&self, data: &Path) -> io::Result<()> {
         let marker = match self {
             Self::Removed { by } => {
@@ -88,15 +86,15 @@ impl Retirement {
             }
         };
 
-        // Files that were set aside after earlier damage can go. A leader has taken the node in
-        // since then, so the cluster has all that was in them.
+        // The node has rejoined since any earlier quarantine, so the cluster has everything that
+        // those files held.
         delete_quarantined(data)?;
         fs::rename(data.join(NODE_FILE), data.join(marker))?;
         sync_directory(data)
     }
 }
 
-/// Replaces this process by a new run of the program.
+/// Replaces this process with a new one that has the same arguments, or exits if that fails.
 pub(super) fn reexec() -> ! {
     let mut arguments = env::args_os();
     let name = arguments.next().unwrap_or_default();
@@ -108,9 +106,10 @@ pub(super) fn reexec() -> ! {
     process::exit(EXIT_REPLACE.into());
 }
 
-/// Clears the directory of a node that has given up its number.
+/// Deletes or quarantines the node's files if `data` has a marker. Call it at startup, before
+/// opening the directory.
 pub(crate) fn clear_if_retired(data: &Path) -> Result<(), StartError> {
-    // Somebody else's file may have such a name.
+    // An unrelated file may have the same name, so check the contents too.
     let is_marker = |name: &&str| NodeFile::is_node_file(&data.join(name));
     let marker = [REMOVED_MARKER, QUARANTINE_MARKER].into_iter().find(is_marker);
     let Some(marker) = marker.filter(|_| !data.join(NODE_FILE).exists()) else { return Ok(()) };
@@ -118,14 +117,16 @@ pub(crate) fn clear_if_retired(data: &Path) -> Result<(), StartError> {
     clear(data, marker).map_err(system_error("the files of this node's last number"))
 }
 
-/// The folder with the damaged files of this node, if it has one.
+/// Returns the quarantine directory, if it holds a node's files.
 pub(super) fn quarantine_directory(data: &Path) -> Option<PathBuf> {
     let directory = data.join(QUARANTINE_DIRECTORY);
     NodeFile::is_node_file(&directory.join(NODE_FILE)).then_some(directory)
 }
 
+/// Removes the marker last, so that an interrupted cleanup is repeated.
 fn clear(data: &Path, marker: &str) -> io::Result<()> {
-    // If the file `node` came back after a loss of power, the node would go on without its log.
+    // Make the rename durable first. If a power loss brought the node file back, the node would run
+    // without its log.
     sync_directory(data)?;
     let damaged = data.join(QUARANTINE_DIRECTORY);
     if marker == REMOVED_MARKER {
@@ -143,7 +144,7 @@ fn clear(data: &Path, marker: &str) -> io::Result<()> {
 fn delete_quarantined(data: &Path) -> io::Result<()> {
     let Some(directory) = quarantine_directory(data) else { return Ok(()) };
     delete_node_files(&directory)?;
-    // It stays if it has somebody else's files.
+    // The directory stays if it contains unrelated files.
     let _ = fs::remove_dir(directory);
     Ok(())
 }

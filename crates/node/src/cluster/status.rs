@@ -1,16 +1,14 @@
-//! Describes the cluster as this node sees it, for metrics and for `cluster status`.
+//! Reports the cluster as this node sees it, as metrics and for `tollkeeper cluster status`.
 //!
-//! This file only copies numbers. [`NodeCounts`] explains those of the log, and [`NodeStatus`] what
-//! each member says of itself. The others are about [shareholders and write-offs][memory],
-//! [recalls], [early replies], the [lateness] of the log, and the [lead] of the cluster's clock.
+//! This module only copies values. They are documented at their sources:
 //!
-//! [`NodeCounts`]: tollkeeper_cluster::NodeCounts
-//! [`NodeStatus`]: tollkeeper_cluster::NodeStatus
-//! [memory]: tollkeeper_engine::memory
-//! [recalls]: tollkeeper_engine::memory::Recall
-//! [early replies]: tollkeeper_cluster::EarlyReplies
-//! [lateness]: tollkeeper_cluster::LateLogReport
-//! [lead]: tollkeeper_engine::time::WindowOffset
+//! - [`NodeCounts`](tollkeeper_cluster::NodeCounts) for the log's statistics.
+//! - [`NodeStatus`](tollkeeper_cluster::NodeStatus) for what each member reports about itself.
+//! - [`tollkeeper_engine::shares`] for share holders, write-offs and flush waits.
+//! - [`EarlyReplies`](tollkeeper_cluster::EarlyReplies) for early replies.
+//! - [`LateLogReport`](tollkeeper_cluster::LateLogReport) for commit latency that exceeds callers'
+//!   timeouts.
+//! - [`WindowOffset`](tollkeeper_engine::time::WindowOffset) for the window offset.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -22,7 +20,6 @@ use tollkeeper_service::{ClusterCounts, ClusterStatus, MemberStatus, Service};
 
 const NANOS_PER_MICRO: u64 = 1000;
 
-/// Writes the cluster metrics.
 pub(super) fn write_metrics(page: &mut MetricsPage, node: &ClusterNode, service: &Service) {
     let raft = node.raft_status();
     let counts = &node.stats.counts;
@@ -82,8 +79,8 @@ pub(super) fn write_metrics(page: &mut MetricsPage, node: &ClusterNode, service:
     page.write_rows(&catalog::CLUSTER_ALARM, alarms);
 }
 
-/// The name of each alarm, and its text if it is raised. The cluster raises all but the one for
-/// [emergencies](Service::outage_overrides).
+/// Returns the name of every alarm, with a description if the alarm is raised. The service raises
+/// `emergency`, for outage overrides, and the cluster raises the rest.
 pub(super) fn alarms(
     node: &ClusterNode,
     service: &Service,
@@ -91,7 +88,8 @@ pub(super) fn alarms(
     node.alarms().into_iter().chain([("emergency", service.outage_overrides().describe())])
 }
 
-/// The status of the cluster, as this node sees it. `problem` says why the node is not ready.
+/// Returns the cluster's status as this node sees it. `problem` is the reason that the node is not
+/// ready.
 pub(super) fn status(
     node: &ClusterNode,
     service: &Service,
@@ -150,7 +148,6 @@ pub(super) fn status(
         purged_index: raft.purged,
         diverged: counts.diverged.load(Ordering::Relaxed),
         nodes,
-        // The released JSON calls shareholders holders.
         holders: share_holders,
         write_offs,
         counts: ClusterCounts {

@@ -1,4 +1,4 @@
-//! The thread that runs Raft and the connections to other nodes.
+//! The thread that runs Raft and the peer connections, and its graceful shutdown.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,36 +15,40 @@ use crate::{EXIT_RAFT_ENDED, EXIT_REPLACE, StartError};
 use super::event_loop::EventLoop;
 use super::system_error;
 
-/// How long a stopping leader waits for another node to take over. It does not grow with the
-/// election timeout, because the process must exit in time.
+/// How long a stopping leader waits for another node to take over. This does not scale with the
+/// election timeout, because the process must exit on time.
 const TRANSFER_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// How long a stopping node waits for the log to take its last report.
+/// How long a stopping node tries to flush and release its quota shares.
 const FINAL_FLUSH_TIME_MAX: Duration = Duration::from_millis(2500);
 
-/// How long Raft may take to stop. Nothing is lost if it takes longer: the log is always complete.
+/// How long `drop` waits for Raft to stop. Giving up loses nothing, because the log is always
+/// complete.
 const STOP_TIME_MAX: Duration = Duration::from_millis(300);
 
-/// How long after a signal the last snapshot may end. The process must exit within 4 seconds.
+/// The deadline for all of `leave`, whose last step is a snapshot. The process must exit within 4
+/// seconds of the signal.
 const SNAPSHOT_TIME_MAX: Duration = Duration::from_millis(3300);
 
-/// Less of the log than this is replayed faster than a snapshot is written.
+/// A stopping node skips its snapshot if there is less log than this to replay, because replay is
+/// then faster.
 const REPLAY_BYTES_MIN: u64 = 1 << 20;
 
-/// How often to look whether the log has brought a policy.
 const POLICY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The thread that runs Raft and the connections to other nodes.
+/// A handle to the cluster thread. Dropping the handle stops the thread.
 pub(crate) struct ClusterThread {
     pub(super) node: Arc<ClusterNode>,
     pub(super) runtime: tokio::runtime::Handle,
     host: Arc<dyn Host>,
     stop: watch::Sender<bool>,
-    /// Closes when the thread ends.
+    /// Disconnected when the thread ends. Unlike a join, this can be awaited with a timeout.
     ended: mpsc::Receiver<()>,
 }
 
 impl ClusterThread {
+    /// Spawns the thread, and blocks until the node has started. If `members` is not empty, the
+    /// node initializes a new cluster with that membership.
     pub(super) fn start(
         parts: NodeParts,
         members: BTreeMap<NodeId, Member>,
@@ -79,14 +83,13 @@ impl ClusterThread {
         Ok(Self { node, runtime: handle, host, stop, ended })
     }
 
-    /// Waits until the node knows the policy of its cluster.
+    /// Waits until the node has applied a policy.
     pub(crate) async fn wait_for_policy(&self) {
         while self.host.policy_version() == 0 {
             tokio::time::sleep(POLICY_INTERVAL).await;
         }
     }
 
-    /// If this node leads, transfers leadership to another one.
     async fn transfer_leadership(&self) {
         let node = Arc::clone(&self.node);
         if node.leader() != Some(node.proposals.node()) {
@@ -108,7 +111,6 @@ impl ClusterThread {
         }
     }
 
-    /// Reports what this node has answered from memory, and gives up its shares.
     async fn release_shares(&self) {
         let node = Arc::clone(&self.node);
         let result = self.runtime.spawn(async move { node.release_shares().await });
@@ -117,8 +119,8 @@ impl ClusterThread {
         }
     }
 
-    /// Prepares to stop: gives up its shares, transfers the leadership, and takes a snapshot so
-    /// that the next start has little to replay.
+    /// Prepares for shutdown: stops early replies, releases quota shares, transfers leadership and
+    /// takes a snapshot, as far as time allows. The node remains a member.
     pub(crate) async fn leave(&self) {
         let node = Arc::clone(&self.node);
         let leave = async {
@@ -142,7 +144,8 @@ impl Drop for ClusterThread {
     }
 }
 
-/// Starts the node, reports that to `started`, and runs it until it is told to stop.
+/// Starts the node, reports the result to `started`, and runs until stopped. Exits the process if
+/// Raft fails or a peer reports that this node is a clone or has lost data.
 async fn run_node(
     parts: NodeParts,
     members: BTreeMap<NodeId, Member>,
@@ -171,8 +174,6 @@ async fn run_node(
     }
 }
 
-/// Ends the process: without Raft the node cannot decide anything. The exit code tells a
-/// supervisor.
 fn exit_on_raft_failure(node: NodeId, why: &str) -> ! {
     logging::error!(
         why,
@@ -183,7 +184,7 @@ fn exit_on_raft_failure(node: NodeId, why: &str) -> ! {
     std::process::exit(EXIT_RAFT_ENDED.into());
 }
 
-/// Ends the process, because the peer `by` knows that this is not the node that it was.
+/// Exits because the peer `by` knows that this node is a clone or has lost data.
 fn exit_on_member_fault(node: NodeId, by: NodeId, fault: &MemberFault) -> ! {
     match fault {
         MemberFault::Duplicate(_) => logging::error!(

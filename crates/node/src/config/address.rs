@@ -1,5 +1,4 @@
-//! Where a port listens, as an operator writes it: `127.0.0.1:6379`, `unix:/run/resp.sock`, or both
-//! with a comma between them.
+//! Parses the addresses that a node listens on.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -8,16 +7,14 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, de};
 
-/// Where a port for clients listens. It has a TCP address, a Unix socket, or both.
+/// A TCP address, a Unix socket, or both, written as `IP:PORT,unix:/PATH`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortAddress {
-    /// Its TCP address.
     pub tcp: Option<SocketAddr>,
-    /// The path of its Unix socket.
     pub socket: Option<PathBuf>,
 }
 
-/// Operator: an address cannot be used. The parser of flags or of the file names the setting.
+/// An invalid address. The flag or file parser adds the name of the setting.
 #[derive(Debug, thiserror::Error)]
 pub enum AddressError {
     #[error("invalid socket address `{0}`: write IP:PORT, such as 127.0.0.1:7440 or [::1]:7440")]
@@ -36,7 +33,7 @@ pub enum AddressError {
 }
 
 impl PortAddress {
-    /// Whether only this machine can connect.
+    /// Returns whether only this machine can connect.
     pub fn is_local(&self) -> bool {
         self.tcp.is_none_or(|address| address.ip().is_loopback())
     }
@@ -73,8 +70,8 @@ impl<'de> Deserialize<'de> for PortAddress {
     }
 }
 
-/// Prints `127.0.0.1:6379 and unix:/run/resp.sock`. No comma touches the TCP address, because
-/// scripts read it from the line that a ready server prints.
+/// Formats as `127.0.0.1:6379 and unix:/run/resp.sock`. Scripts extract the TCP address from the
+/// line that a ready server prints, so no comma may be adjacent to the address.
 impl fmt::Display for PortAddress {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let tcp = self.tcp.iter().map(SocketAddr::to_string);
@@ -83,10 +80,11 @@ impl fmt::Display for PortAddress {
     }
 }
 
-/// Parses the address of a port that takes no Unix socket.
+/// Parses the address of a port that does not support Unix sockets.
 ///
 /// # Errors
-/// It is anything but `IP:PORT`.
+///
+/// Fails unless `text` is `IP:PORT`.
 pub fn parse_tcp_address(text: &str) -> Result<SocketAddr, AddressError> {
     if text.split(',').map(str::trim).any(looks_like_socket) {
         return Err(AddressError::OnlyTcp);
@@ -94,14 +92,14 @@ pub fn parse_tcp_address(text: &str) -> Result<SocketAddr, AddressError> {
     text.parse().map_err(|_| AddressError::Tcp(text.to_owned()))
 }
 
-/// [`parse_tcp_address`] for the config file.
 pub(super) fn deserialize_tcp_address<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<SocketAddr>, D::Error> {
     parse_tcp_address(&String::deserialize(deserializer)?).map(Some).map_err(de::Error::custom)
 }
 
-/// Whether the operator means a Unix socket, even if its form is wrong.
+/// Returns whether `text` was probably meant as a Unix socket, even if it is malformed. This
+/// selects the more helpful error.
 fn looks_like_socket(text: &str) -> bool {
     let is_path = text.starts_with(['/', '.', '~', '@']) || text.ends_with(".sock");
     is_path || text.starts_with("unix:")

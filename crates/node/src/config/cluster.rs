@@ -1,6 +1,4 @@
-//! The settings that only a cluster's node has.
-//!
-//! Each comes from its flag, else from the config file, else from its default.
+//! The settings that apply only to a cluster node.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,42 +8,39 @@ use super::error::ConfigError;
 use super::parse;
 use super::settings::Settings;
 
-/// The settings of a cluster's node.
+/// A cluster node's validated settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterConfig {
-    /// The cluster's name. Nodes refuse connections from a cluster with another name.
+    /// Nodes refuse peers whose cluster has another name.
     pub name: String,
-    /// The node's id, from 1. The id of a removed node must not be used again.
+    /// The stable node id (`--node-id`), from 1. A removed node's id must not be reused, except
+    /// through `self_replace`.
     pub node_id: u64,
-    /// Address on which the node listens for other nodes.
     pub peer_listen: SocketAddr,
-    /// Whether the nodes speak TLS with each other.
     pub peer_tls: PeerTls,
-    /// When a node acknowledges a log entry.
     pub fsync: Fsync,
-    /// Whether the log is never purged.
+    /// Whether log compaction is disabled (`--keep-log`).
     pub retains_log: bool,
-    /// The maximum size of the log. `None`: it depends on the size of the disk.
+    /// The log's disk budget. `None` derives it from the size of the disk.
     pub log_bytes_max: Option<u64>,
-    /// The shortest election timeout. The node's other waits for its peers follow from it.
+    /// The minimum election timeout, from which the other peer timeouts derive.
     pub election_timeout: Duration,
-    /// When the share of a silent node counts as spent.
     pub write_off: WriteOffMode,
-    /// Whether the leader answers Redis clients before the log has committed their writes.
+    /// Whether the leader replies to Redis commands before they are committed.
     pub early_replies: bool,
-    /// Whether a node that has lost its data comes back by itself.
+    /// Whether an empty or damaged node rejoins automatically, under a new Raft node id.
     pub self_replace: bool,
-    /// The name of the certificate that may create a cluster on the node while it is empty.
+    /// The name of the certificate that may run `cluster init`.
     pub init_by: Option<String>,
 }
 
-/// When the share that a silent node may have admitted from memory counts as spent.
+/// When an unresponsive node's quota shares are forfeited and count as spent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WriteOffMode {
-    /// Once the node has been silent for some time.
+    /// Once the node has been unresponsive for some time.
     #[default]
     AfterTimeout,
-    /// Only when the node starts again or is removed.
+    /// Only when the node restarts or is removed. For machines whose clock stops during a suspend.
     OnRestart,
 }
 
@@ -61,15 +56,14 @@ impl WriteOffMode {
     }
 }
 
-/// Whether the nodes of a cluster speak TLS with each other.
+/// Whether peer connections use TLS.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PeerTls {
-    /// No TLS.
     #[default]
     Off,
-    /// TLS with the nodes that support it, and plain TCP with the others.
+    /// Uses TLS with the peers that support it and plain TCP with the rest, so that a cluster can
+    /// enable TLS in a rolling restart.
     Accept,
-    /// Only TLS. A node without a certificate is refused.
     Require,
 }
 
@@ -100,20 +94,20 @@ impl PeerTls {
     }
 }
 
-/// When a node acknowledges a log entry to the leader.
+/// When the log is synced to disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Fsync {
-    /// When the entry is on disk.
+    /// Before an entry is acknowledged.
     #[default]
     Always,
-    /// When the operating system has the entry. The log is synced to disk at this interval.
+    /// Periodically. An entry is acknowledged once the operating system has it.
     Interval(Duration),
-    /// When the operating system has the entry. The log is never synced explicitly.
+    /// Never explicitly. An entry is acknowledged once the operating system has it.
     Os,
 }
 
 impl ClusterConfig {
-    /// Returns `None` for a single node, which has neither `cluster` nor `node-id`.
+    /// Returns `None` for a standalone node.
     pub(super) fn resolve(settings: &Settings) -> Result<Option<Self>, ConfigError> {
         let early_replies = match settings.redis_reply.as_deref() {
             None | Some("committed") => false,

@@ -1,4 +1,4 @@
-//! What can be wrong with the settings of a node.
+//! Errors in the settings.
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -10,10 +10,10 @@ use tollkeeper_policy::{PrincipalError, ValueTextError, format_duration};
 
 use super::defaults::{CLUSTER_NAME_BYTES_MAX, LOG_BYTES_MAX_LOWEST, PORT_NAMES};
 
-/// Operator: a setting is not valid. The message says which, and what is allowed.
+/// An invalid setting, or an invalid combination of settings.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// `message` is the parser's, and shows the line of the file.
+    /// `message` comes from the TOML parser, and quotes the offending line.
     #[error("{name}: {}", message.trim_end())]
     File { name: String, message: String },
     #[error("`{setting}` must be {allowed}, but is `{found}`")]
@@ -28,9 +28,11 @@ pub enum ConfigError {
     )]
     Duration {
         setting: &'static str,
+        /// The accepted forms, such as "a duration".
         forms: &'static str,
         allowed: RangeInclusive<Duration>,
         found: String,
+        /// `None` if the text is a valid duration that is out of range.
         cause: Option<Box<ValueTextError>>,
     },
     #[error(
@@ -69,7 +71,6 @@ pub enum ConfigError {
         "`peer-tls` must be accept or require, because others can connect to `peer-listen` {0}"
     )]
     PeerTlsOff(SocketAddr),
-    /// `member` has the cluster's name and this node's id, unless the node runs alone.
     #[error(
         "`{setting}` is {address}, where others can connect, so it needs certificates. {}\n\n\
          If you trust everybody in that network, start with `--insecure {}` instead",
@@ -79,7 +80,9 @@ pub enum ConfigError {
     ExposedClientPort {
         setting: &'static str,
         address: SocketAddr,
+        /// The names of all exposed ports.
         ports: Vec<&'static str>,
+        /// The cluster's name and the stable node id, for a cluster node.
         member: Option<(String, u64)>,
     },
     #[error(
@@ -101,6 +104,7 @@ fn duration_text(duration: Duration) -> String {
     format_duration(Nanos::new(duration.as_nanos() as u64))
 }
 
+/// Returns the commands that create certificates for this node.
 fn certificate_hint(member: Option<&(String, u64)>) -> String {
     let (node, directory) = match member {
         None => ("HOST".to_owned(), "node".to_owned()),

@@ -1,7 +1,7 @@
-//! The macro that generates the flag, variable, config file key and value of each setting.
+//! A macro that lets each setting be declared once.
 
-/// Generates two structs from one list of settings: `RawSettings`, which clap and serde fill in,
-/// and `Settings`, which merges two of those. `settings.rs` describes the syntax.
+/// Generates `RawSettings`, which clap and serde fill in, and `Settings`, which merges two
+/// `RawSettings`. See `settings.rs` for the syntax.
 macro_rules! settings {
     ($(
         $(#[doc = $help:tt])+
@@ -21,8 +21,7 @@ macro_rules! settings {
             )+
         }
 
-        /// The value of each setting: from its flag or variable, else from the config file, else
-        /// its default.
+        /// The settings from all sources, with defaults applied but not yet validated.
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub struct Settings {
             $(
@@ -32,6 +31,7 @@ macro_rules! settings {
         }
 
         impl Settings {
+            // Takes each setting from `flags`, or else from `file`, or else uses its default.
             pub(super) fn merge(flags: RawSettings, file: RawSettings) -> Self {
                 Self {
                     $($name: settings!(@merge flags.$name, file.$name, $outer $(= $default)?),)+
@@ -45,7 +45,7 @@ macro_rules! settings {
     (@type Option<$inner:ty>) => { Option<$inner> };
     (@type bool) => { bool };
 
-    // The value of that field.
+    // The value of a field of `Settings`.
     (@merge $flag:expr, $file:expr, Option = $default:expr) => {
         $flag.or($file).unwrap_or($default)
     };

@@ -1,7 +1,8 @@
-//! The settings of a node, validated. Each comes from the first of these that has it: a flag, a
-//! `TOLLKEEPER_*` environment variable, the config file, the default.
+//! The settings of `tollkeeper serve`.
 //!
-//! `settings.rs` declares all settings, and explains how to add one.
+//! In order of precedence, a setting comes from a flag, a `TOLLKEEPER_*` environment variable, the
+//! configuration file or its default. [`Config::resolve`] merges these sources, and parses and
+//! validates the result. `settings.rs` declares the settings, and explains how to add one.
 
 mod address;
 mod cluster;
@@ -36,42 +37,37 @@ pub use parse::host_and_port;
 pub use sections::{CapacityConfig, HistoryConfig, HttpConfig, RedisConfig, SocketConfig};
 pub use settings::{RawSettings, Settings, StartSnapshot};
 
-/// The settings of a node.
+/// A node's validated configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The settings that are used as written. The other fields hold parsed or validated values.
+    /// The merged settings. Those that need further parsing are private, and appear in the fields
+    /// below.
     pub settings: Settings,
-    /// The port for Redis clients.
     pub resp: RedisConfig,
-    /// The HTTP port.
     pub http: HttpConfig,
-    /// The files of Unix sockets.
     pub sockets: SocketConfig,
-    /// How many denials are kept.
     pub history: HistoryConfig,
-    /// How much of its machine the node may use.
     pub capacity: CapacityConfig,
-    /// How long checks on the HTTP and Redis ports wait for the cluster. `None`: for as long as it
-    /// may answer.
+    /// How long an HTTP or Redis check waits for the cluster (`--answer-within`). With `None`, a
+    /// check waits for as long as the cluster may still respond.
     pub decision_timeout: Option<Duration>,
-    /// How long request ids are remembered.
     pub idempotency_ttls: IdempotencyTtls,
-    /// How often a snapshot is written.
     pub snapshot_interval: Duration,
     /// How long clients have to finish and disconnect at shutdown.
     pub drain_grace: Duration,
-    /// Settings for the cluster. `None`: the node runs alone.
+    /// `None` for a standalone node.
     pub cluster: Option<ClusterConfig>,
-    /// Whether clients may reset the node and move its clock.
+    /// Whether clients may reset the server and move its clock (`--for-tests`).
     pub is_test_mode: bool,
 }
 
 impl Config {
-    /// Combines the settings from flags and environment with those from the config file and the
-    /// defaults.
+    /// Merges and validates the settings. `flags` include the environment, and take precedence over
+    /// `file`.
     ///
     /// # Errors
-    /// If a value is out of range, or a setting needs another one that is missing.
+    ///
+    /// Fails if a value is invalid, or a setting requires another that is missing.
     pub fn resolve(flags: RawSettings, file: RawSettings) -> Result<Self, ConfigError> {
         let settings = Settings::merge(flags, file);
 
@@ -129,10 +125,12 @@ impl Config {
         Ok(config)
     }
 
-    /// The same for a server that tests may reset.
+    /// Enables test mode.
     ///
     /// # Errors
-    /// It could be one that serves real clients.
+    ///
+    /// Fails if the node could be serving real clients: it has a data directory, or a port that
+    /// other machines can reach.
     pub fn into_test_mode(self) -> Result<Self, ConfigError> {
         if self.settings.data.is_some() || self.ports().any(|port| !port.address.is_local()) {
             return Err(ConfigError::UnsafeForTestMode);

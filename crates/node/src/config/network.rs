@@ -1,25 +1,25 @@
-//! Which ports the network can reach, and what their clients need. A loopback address or a Unix
-//! socket needs nothing. On any other address, clients need TLS and must show who they are, unless
-//! the operator names the port as `insecure`.
+//! Determines which ports the network can reach, and what their clients must present.
+//!
+//! Clients of a loopback address or a Unix socket are trusted. On any other address, clients must
+//! use TLS and authenticate, unless `--insecure` lists the port.
 
 use std::net::Ipv4Addr;
 
 use super::defaults::PORT_NAMES;
 use super::{Config, ConfigError, PortAddress};
 
-/// A port for clients.
+/// A port for clients or operators, as opposed to peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientPort {
-    /// Its name in `insecure`, and in the line that a ready server prints.
+    /// The port's name in `--insecure`, and in the line that a ready server prints.
     pub name: &'static str,
-    /// The setting with its address.
+    /// The setting that holds the address.
     pub setting: &'static str,
-    /// Its address.
     pub address: PortAddress,
 }
 
 impl Config {
-    /// The ports on which the node listens for clients.
+    /// Returns the enabled client ports, including the admin port.
     pub fn ports(&self) -> impl Iterator<Item = ClientPort> {
         // Both arrays are in the order of `PORT_NAMES`.
         let settings = ["listen", "admin", "resp", "http", "rls"];
@@ -37,7 +37,7 @@ impl Config {
         })
     }
 
-    /// These settings with `0.0.0.0` in place of each `[::]`.
+    /// Replaces `[::]` with `0.0.0.0` in every listen address, for a machine without IPv6.
     #[must_use]
     pub fn without_ipv6(mut self) -> Self {
         let peers = self.cluster.as_mut().map(|cluster| &mut cluster.peer_listen);
@@ -56,20 +56,20 @@ impl Config {
         self
     }
 
-    /// Whether clients of a port need neither TLS nor a certificate.
+    /// Returns whether clients of the port `name` need neither TLS nor a certificate.
     pub fn is_trusted(&self, name: &str) -> bool {
         let is_local = |port: ClientPort| port.name == name && port.address.is_local();
         self.settings.insecure.iter().any(|insecure| insecure == name) || self.ports().any(is_local)
     }
 
-    /// Whether the settings name a token or password for a port, so that its clients need no
-    /// certificate.
+    /// Returns whether a token or password is configured for the port `name`, so that its clients
+    /// need no certificate.
     pub fn accepts_secrets(&self, name: &str) -> bool {
         self.settings.admin_token_file.is_some()
             || (name == "resp" && self.settings.resp_password_file.is_some())
     }
 
-    /// Refuses settings in which two ports have the same Unix socket.
+    /// Fails if two ports have the same Unix socket.
     pub(super) fn check_sockets(&self) -> Result<(), ConfigError> {
         for (index, port) in self.ports().enumerate() {
             let Some(path) = port.address.socket else { continue };
@@ -86,7 +86,8 @@ impl Config {
         Ok(())
     }
 
-    /// Refuses to open a port to the network without TLS.
+    /// Fails if `--insecure` names an unknown port, or if a node without TLS has an untrusted
+    /// client port or a non-loopback peer port.
     pub(super) fn check_ports(&self) -> Result<(), ConfigError> {
         if let Some(found) =
             self.settings.insecure.iter().find(|name| !PORT_NAMES.contains(&name.as_str()))

@@ -1,7 +1,7 @@
-//! Parses single settings, and checks their ranges.
+//! Parses and validates individual settings. Most functions are named after their setting.
 //!
-//! Most sizes are read like amounts in a policy. [`parse_amount`] wants the name of a meter, so it
-//! gets a made-up meter of bytes, such as `log_bytes`.
+//! Durations and most sizes have the same syntax as in a policy. [`parse_amount`] takes the name of
+//! a meter, so sizes pass a dummy meter of bytes, such as `log_bytes`.
 
 use std::num::NonZeroUsize;
 use std::ops::RangeInclusive;
@@ -23,17 +23,15 @@ use super::legacy;
 use super::settings::Settings;
 use super::size;
 
-/// Parses the time between snapshots, such as `500ms`, `60s` or `1h`.
 pub(super) fn snapshot_interval(text: &str) -> Result<Duration, ConfigError> {
     let allowed = SNAPSHOT_INTERVAL_MIN..=SNAPSHOT_INTERVAL_MAX;
     duration("snapshot-interval", "a duration", &legacy::snapshot_interval(text), allowed)
 }
 
-/// Checks the name of the certificate that may create a cluster.
+/// Validates the name of the certificate that may create a cluster.
 pub(super) fn init_by(name: String) -> Result<String, ConfigError> {
-    // A DNS name, such as that of a pod, can be longer than a principal's name. So each part
-    // between dots is checked by itself, as the name of a principal that is made only for this
-    // check.
+    // A DNS name, such as a pod's, can be longer than a principal's name, so each label is
+    // validated separately.
     for label in name.split('.') {
         let principal = Principal {
             name: label.into(),
@@ -51,7 +49,6 @@ pub(super) fn init_by(name: String) -> Result<String, ConfigError> {
     Ok(name)
 }
 
-/// Parses a setting that says how long an answer may wait.
 pub(super) fn timeout(
     name: &'static str,
     text: Option<&str>,
@@ -60,7 +57,6 @@ pub(super) fn timeout(
     text.map(|text| duration(name, "a duration", text, allowed)).transpose()
 }
 
-/// Parses the settings that say how long request ids are remembered.
 pub(super) fn idempotency_ttls(settings: &Settings) -> Result<IdempotencyTtls, ConfigError> {
     let requests = settings.request_id_ttl.as_ref();
     let adjustments = settings.adjustment_id_ttl.as_ref();
@@ -71,32 +67,29 @@ pub(super) fn idempotency_ttls(settings: &Settings) -> Result<IdempotencyTtls, C
     })
 }
 
+/// Parses a TTL, rounded down to whole seconds.
 fn ttl(name: &'static str, text: Option<&String>, default: Nanos) -> Result<Nanos, ConfigError> {
     let Some(text) = text else { return Ok(default) };
     let allowed = Duration::from_secs(1)..=Duration::from_secs(90 * 86_400);
     duration(name, "a duration", text, allowed).map(|found| Nanos::from_secs(found.as_secs()))
 }
 
-/// The shortest and the longest interval at which a log may be synced.
 const FSYNC_INTERVAL: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(10);
 
-/// Parses the interval at which a log is synced.
 pub(super) fn fsync_interval(text: &str) -> Result<Duration, ConfigError> {
     duration("fsync", "always, os, or a duration", text, FSYNC_INTERVAL)
 }
 
-/// Parses the shortest election timeout.
 pub(super) fn election_timeout(text: &str) -> Result<Duration, ConfigError> {
     duration("election-timeout", "a duration", text, ELECTION_TIMEOUT..=ELECTION_TIMEOUT_MAX)
 }
 
-/// Parses the maximum size of the log.
 pub(super) fn log_bytes_max(text: &str) -> Result<u64, ConfigError> {
     let bytes = parse_amount("log_bytes", text).ok().filter(|bytes| *bytes >= LOG_BYTES_MAX_LOWEST);
     bytes.ok_or_else(|| ConfigError::LogSize(text.to_owned()))
 }
 
-/// Parses a duration, written as in a policy. `forms` tells the operator what the setting may be.
+/// Parses a duration within `allowed`. `forms` describes the accepted values in the error message.
 fn duration(
     setting: &'static str,
     forms: &'static str,
@@ -123,7 +116,7 @@ pub(super) fn in_range(
     Err(ConfigError::OutOfRange { setting: name, found, min, max })
 }
 
-/// Splits `HOST:PORT`. An IPv6 address loses its brackets.
+/// Splits `HOST:PORT`, and removes the brackets from an IPv6 address.
 pub fn host_and_port(text: &str) -> Option<(String, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let is_host =
@@ -131,8 +124,8 @@ pub fn host_and_port(text: &str) -> Option<(String, u16)> {
     is_host.then(|| host.trim_matches(['[', ']']).to_owned()).zip(port.parse().ok())
 }
 
-/// Parses the permissions of Unix sockets. They are at least 600, because the owner needs access to
-/// a socket to tell whether it is stale.
+/// Requires at least mode 600, because the owner needs access to a socket to tell whether it is
+/// stale.
 pub(super) fn socket_mode(text: Option<&str>) -> Result<u32, ConfigError> {
     let Some(text) = text else { return Ok(SOCKET_MODE) };
     match u32::from_str_radix(text, 8) {
@@ -155,6 +148,7 @@ pub(super) fn resp_bytes_max(text: &str) -> Result<u64, ConfigError> {
         .map_err(|_| ConfigError::invalid_value("resp-max-bytes", "a size such as 500MB", text))
 }
 
+/// Defaults to one worker per CPU.
 pub(super) fn workers(count: Option<usize>) -> Result<NonZeroUsize, ConfigError> {
     let Some(count) = count else {
         return Ok(std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN));

@@ -1,55 +1,49 @@
-//! The groups of settings in a [`Config`](super::Config).
+//! Groups of related settings within [`Config`](crate::config::Config).
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use tollkeeper_policy::AllowedScripts;
 
-/// The port for Redis clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedisConfig {
-    /// The host and port that this node advertises to Redis clients.
+    /// The host and port at which Redis clients reach this node after a failover.
     pub advertise: Option<(String, u16)>,
-    /// The most memory for the keys of Redis clients.
+    /// The maximum memory for Redis keys.
     pub bytes_max: u64,
-    /// The Lua scripts that Redis clients may load and run.
     pub scripts: AllowedScripts,
 }
 
-/// The HTTP port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpConfig {
-    /// The longest that the HTTP port parks an answer, set by `--http-hold`. `None`: it parks none.
+    /// How long a response may be held for a limit with `delay`. With `None`, such requests are
+    /// denied.
     pub parking_max: Option<Duration>,
 }
 
-/// The files of Unix sockets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SocketConfig {
-    /// The permissions of the files of Unix sockets.
+    /// The permission bits of Unix sockets.
     pub mode: u32,
 }
 
-/// How many denials are kept.
+/// Retention of the on-disk history of denials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HistoryConfig {
-    /// For how many days denials are kept. 0: they are not.
+    /// 0 disables the history.
     pub days: u32,
-    /// The most bytes of those denials on disk.
     pub bytes_max: u64,
 }
 
-/// How much of its machine the node may use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CapacityConfig {
-    /// The most memory of the node. `None`: a safe part of what the system allows.
+    /// In bytes. `None` derives the budget from the process's memory limits.
     pub memory_max: Option<u64>,
-    /// The most counters in the table.
     pub keys_max: u64,
-    /// Threads of each frontend. The admin frontend has one.
+    /// The maximum number of threads per frontend. The admin frontend always has one.
     pub workers: NonZeroUsize,
-    /// Whether that is the default, which a node with little memory lowers.
+    /// True if `--workers` is not set, in which case `workers` may be reduced to fit in memory.
     pub has_default_workers: bool,
-    /// The most connections of each frontend. The admin frontend has a maximum of its own.
+    /// The maximum number of connections per frontend. The admin frontend has its own maximum.
     pub connections_max: u64,
 }

@@ -309,12 +309,14 @@ pub enum StartSnapshot {
 }
 
 impl RawSettings {
-    /// Parses the text of the config file `name`.
+    /// Parses the TOML `text` of the configuration file `name`.
+    ///
+    /// The derived deserializer is large and runs once. `#[inline]` moves its code generation into
+    /// the binary crate, which is compiled without optimization.
     ///
     /// # Errors
-    /// If the text is not valid. The message shows the line.
-    // Its derived code is large and runs once. `inline` leaves it to the program, which is compiled
-    // without optimization.
+    ///
+    /// Fails if `text` is invalid. The message quotes the offending line.
     #[inline]
     pub fn parse(name: &str, text: &str) -> Result<Self, ConfigError> {
         let settings = DeTable::parse(text).and_then(|mut table| {
@@ -329,14 +331,14 @@ impl RawSettings {
         })
     }
 
-    /// Whether the text of a config file sets this key.
+    /// Returns whether `text` is valid TOML with the top-level key `key`.
     pub fn has_key(text: &str, key: &str) -> bool {
         DeTable::parse(text).is_ok_and(|table| table.get_ref().contains_key(key))
     }
 }
 
-/// Keys that the error for an unknown key lists elsewhere than `--help` does, each with the key that
-/// it follows there. A new setting needs no entry.
+/// Keys that the error for an unknown key lists in a different order than `--help`, each with the
+/// key that precedes it there. A new setting needs no entry.
 const REORDERED_KEYS: [(&str, &str); 4] = [
     ("`history_days`", "`resp_max_bytes`"),
     ("`history_max_bytes`", "`history_days`"),
@@ -344,7 +346,7 @@ const REORDERED_KEYS: [(&str, &str); 4] = [
     ("`keep_log`", "`fsync`"),
 ];
 
-/// Formats an error in the config file, and applies [`REORDERED_KEYS`] if it lists the valid keys.
+/// Formats `error`, applying `REORDERED_KEYS` to its list of expected keys.
 fn error_message(error: &toml::de::Error) -> String {
     let unknown_key = error.message().strip_prefix("unknown field ");
     let Some((_, list)) = unknown_key.and_then(|rest| rest.rsplit_once("expected one of ")) else {

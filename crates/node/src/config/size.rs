@@ -1,9 +1,9 @@
-//! Sizes of memory, as people write them for Docker, Kubernetes, systemd or Redis.
+//! Parses memory sizes as they are written for Docker, Kubernetes, systemd or Redis.
 
 use serde::{Deserialize, Deserializer};
 
-/// Parses a size such as `512MB`, `512m`, `1.5 GiB`, `2Gi` or `268435456`. Units with an `i` are
-/// powers of 1,024, and all others are powers of 1,000.
+/// Parses a size such as `512MB`, `512m`, `1.5 GiB`, `2Gi` or `268435456` into bytes. Units with an
+/// `i` are powers of 1024, and all others are powers of 1000.
 pub(super) fn parse(text: &str) -> Option<u64> {
     let text = text.trim().replace('_', "").to_ascii_lowercase();
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
@@ -12,7 +12,7 @@ pub(super) fn parse(text: &str) -> Option<u64> {
     let (prefix, base) = unit.strip_suffix('i').map_or((unit, 1000_u128), |prefix| (prefix, 1024));
     let power = ["", "k", "m", "g", "t"].iter().position(|known| *known == prefix)?;
 
-    // For `1.5GiB`, `digits` is 15 and `scale` is 10, so the size is 15 * 1024^3 / 10.
+    // For `1.5GiB`, `digits` is 15 and `scale` is 10, which gives `15 * 1024^3 / 10`.
     let number = number.trim_end();
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits = u128::from([whole, fraction].concat().parse::<u64>().ok()?);
@@ -20,7 +20,7 @@ pub(super) fn parse(text: &str) -> Option<u64> {
     u64::try_from(digits * base.pow(power as u32) / scale).ok()
 }
 
-/// Reads a size in the config file, which may be a text or a number of bytes.
+/// Deserializes a string or an unsigned integer as a string.
 pub(super) fn text_or_number<'de, D: Deserializer<'de>>(
     from: D,
 ) -> Result<Option<String>, D::Error> {

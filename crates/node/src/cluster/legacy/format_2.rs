@@ -1,6 +1,9 @@
-//! Upgrades a data directory of format 2, of a single node or of a cluster's node. `disk` converts
-//! and swaps the files. This file converts what only the node can read, and makes sure that the
-//! node can start afterwards.
+//! Upgrades a data directory from format 2, which stores API keys in plain text, to format 3, which
+//! stores their hashes.
+//!
+//! `tollkeeper_disk` converts the files into a staging directory and swaps them in. This module
+//! converts the parts that only the node can decode, and checks that the node will be able to start
+//! afterwards. It handles both standalone and cluster nodes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,19 +28,20 @@ use crate::host::{LoggedChange, decode_logged_change};
 use crate::policy_sources::PolicySources;
 use crate::{StartError, load_policy};
 
-/// From this language on, braces in a route are a parameter. The release of format 2 takes them as
-/// text.
+/// The policy language version in which `{name}` in a route became a parameter.
 const BRACES_LANGUAGE: u8 = 8;
 
-/// How much was converted.
 #[derive(Default)]
 pub(crate) struct ConversionCounts {
     files: UpgradedFiles,
+    /// The number of log entries.
     entries: u64,
 }
 
-/// Upgrades the directory if it is of format 2. A single node names its `policy`. If that does not
-/// load, the directory stays as it is, so that the old program can go on.
+/// Upgrades `data` if it has format 2, or completes an interrupted upgrade.
+///
+/// A standalone node passes its `policy`. If that policy does not load, the directory is left
+/// unchanged, so that the old binary can still run.
 pub(crate) fn upgrade(data: &Path, policy: Option<&Path>) -> Result<(), StartError> {
     let old_files = data.join(BACKUP_DIRECTORY).display().to_string();
     if finish_upgrade(data)? {
@@ -60,8 +64,8 @@ pub(crate) fn upgrade(data: &Path, policy: Option<&Path>) -> Result<(), StartErr
     Ok(())
 }
 
-/// The same for a single node. On a full disk it starts from the old files, and upgrades them
-/// later.
+/// Calls [`upgrade`] for a standalone node. If the disk is full, the node starts from the old files
+/// and upgrades later.
 pub(crate) fn upgrade_unless_disk_full(
     data: &Path,
     policy: Option<&Path>,
@@ -80,7 +84,8 @@ pub(crate) fn upgrade_unless_disk_full(
     }
 }
 
-/// Writes the new files of a directory of format 2, and changes no old one.
+/// Writes a converted copy of `data` to the staging directory, without committing it. Returns
+/// `None` if no upgrade is needed.
 pub(crate) fn prepare_upgrade(
     data: &Path,
 ) -> Result<Option<(Upgrade, ConversionCounts)>, StartError> {
@@ -95,7 +100,7 @@ pub(crate) fn prepare_upgrade(
     Ok(Some((upgrade, ConversionCounts { files, entries })))
 }
 
-/// Converts the cluster's section of a snapshot.
+/// Converts a snapshot's cluster section, hashing the API keys in it.
 pub(crate) fn upgrade_section(section: &[u8], seed: [u8; 16]) -> io::Result<Vec<u8>> {
     format_2::upgrade_section(section, |bytes| {
         let Some(saved) = SavedState::decode(bytes).map_err(io::Error::other)? else {
@@ -108,7 +113,8 @@ pub(crate) fn upgrade_section(section: &[u8], seed: [u8; 16]) -> io::Result<Vec<
     })
 }
 
-/// Converts the log, and returns the number of its entries.
+/// Writes a converted copy of the log, and returns the number of entries. Fails if replay would
+/// need a policy that this version rejects.
 fn convert_log(data: &Path, upgrade: &Upgrade) -> Result<u64, StartError> {
     let from = data.join(LOG_DIRECTORY);
     let to = upgrade.staging_directory().join(LOG_DIRECTORY);
@@ -160,7 +166,7 @@ fn convert_log(data: &Path, upgrade: &Upgrade) -> Result<u64, StartError> {
     }
 }
 
-/// Hashes the API keys in an action. `policies` is there if the next start replays the action.
+/// Hashes the API keys in `action`. `check` is `None` for an entry that the latest snapshot covers.
 fn convert_action(action: &mut Action, seed: &Seed, check: Option<&mut PolicyReplayCheck>) {
     match (action, check) {
         (Action::Batches(batches), Some(check)) => {
@@ -179,16 +185,18 @@ fn convert_action(action: &mut Action, seed: &Seed, check: Option<&mut PolicyRep
     }
 }
 
-/// Finds out whether a replay needs a policy that does not compile. It would skip all requests
-/// under that policy, and so forget their charges. The log also has the policies that the old
-/// program refused; the requests after those name another version.
+/// A check that replay needs no policy that this version rejects or interprets differently.
+///
+/// Replay would skip the requests under a rejected policy, and lose their charges. The log also
+/// contains policies that the old binary refused. Those are harmless, and can be recognized because
+/// the batches that follow name another version.
 #[derive(Default)]
 struct PolicyReplayCheck {
-    /// The errors of the policies that do not compile, by version.
+    /// The errors of each such policy, by version.
     errors: BTreeMap<u64, String>,
-    /// The last policy, until a request shows which one was in force.
+    /// The most recent policy, until a command batch shows which policy was in force.
     last: Option<u64>,
-    /// A policy that does not compile, and was in force.
+    /// The first policy in `errors` that was in force.
     needed: Option<u64>,
 }
 
@@ -206,6 +214,7 @@ impl PolicyReplayCheck {
         self.errors.insert(sources.version(), errors);
     }
 
+    /// Records that the snapshot or a command batch used the policy `version`.
     fn record_active(&mut self, version: u64) {
         self.last = None;
         self.needed = self.needed.or(self.errors.contains_key(&version).then_some(version));

@@ -1,3 +1,3 @@
-//! What only the data directories of old releases need.
+//! Support for data that older releases wrote.
 
 pub(crate) mod format_2;
