@@ -1,14 +1,15 @@
-//! The node's budget of memory: how `--max-memory` is divided, and how much of it the state may
-//! take.
+//! Keeps a node within its memory budget (`--max-memory`).
 //!
-//! [`MemoryPlan`] sets aside what the program, connections, a cluster's queues and a snapshot need. The
-//! rest is the maximum of the state, to which
-//! [`Headroom`](tollkeeper_engine::state::headroom::Headroom) keeps. Two things lower it while the
-//! node runs: a member of the cluster that has less, and memory that the process occupies although
-//! nothing counts it, such as what an allocator cannot give back.
+//! A [`MemoryPlan`] sets memory aside for the process itself, connections, Raft and snapshots. The
+//! remainder is the maximum size of the *state*, which is everything that requests and operators
+//! create. The engine's [`Headroom`](tollkeeper_engine::state::headroom::Headroom) enforces that
+//! maximum, and gives each limit a *reserve*: capacity for counters that no other limit can take.
 //!
-//! The *state* is all that requests and operators create. A limit's *reserve* is the capacity for
-//! counters that no other limit can take (`headroom.rs`).
+//! [`MemoryBudget`] lowers the maximum at run time in two cases:
+//!
+//! - Another member has less memory. Every replica must be able to hold the whole state.
+//! - The process has *untracked* memory, which the accounting does not explain. An example is freed
+//!   memory that the allocator cannot return to the OS.
 
 pub(super) mod connections;
 mod sizing;
@@ -31,63 +32,55 @@ use connections::ConnectionMemory;
 
 pub use sizing::memory_for_customers;
 
-/// What the program takes with its policy, its metrics and an empty table.
+/// The memory of a process with a policy, metrics and an empty table.
 const PROGRAM_BYTES: u64 = 12_000_000;
 
-/// The part of [`PROGRAM_BYTES`] for a policy. A policy of this size is accepted however full the
-/// state is.
+/// The part of [`PROGRAM_BYTES`] for the policy. A policy of this size is accepted even if the
+/// state is full.
 const POLICY_BYTES: u64 = 6_000_000;
 
-/// What a thread of a frontend takes with its stack and its buffers.
+/// The stack and buffers of one frontend thread.
 const THREAD_BYTES: u64 = 300_000;
 
-/// What Raft takes before it has done anything: nearly all of it is tables for openraft's
-/// histograms.
+/// The memory of an idle Raft node. Nearly all of it is openraft's histograms.
 const RAFT_BYTES: u64 = 28_000_000;
 
-/// From this part of the state's capacity on, the process's memory is measured often.
+/// From this percentage of the state's maximum, resident memory is sampled more often.
 const WATCH_PERCENT: u64 = 50;
 
-/// The fewest bytes that a budget must give to the state.
+/// The smallest state budget that a node can run with.
 pub const STATE_BYTES_MIN: u64 = 2_000_000;
 
-/// How a budget is divided, in bytes.
+/// The division of a node's memory budget. All sizes are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryPlan {
-    /// The whole budget.
     pub total: u64,
-    /// The program, its threads, private counters, and in a cluster Raft, its queues and the cache
-    /// of the log.
+    /// Memory that does not depend on load: the process, its threads, `fallback_counters`,
+    /// `log_cache`, and Raft with its queues.
     pub fixed: u64,
-    /// The private counters of local answers.
     pub fallback_counters: u64,
-    /// The recent entries of a cluster's log.
+    /// The cache of recent Raft log entries.
     pub log_cache: u64,
-    /// The open connections of clients.
+    /// The base cost of open client connections.
     pub connections: u64,
-    /// What connections borrow for long requests and replies. The admin port may borrow as much
-    /// again.
+    /// The pool that connections borrow from for large requests and responses. The admin port has a
+    /// second pool of this size.
     pub buffers: u64,
-    /// The counters, the records, and all else that requests and operators create.
+    /// The remainder, for counters, operators' records and all other state.
     pub state: u64,
-    /// Whether the plan is for a node of a cluster.
     pub is_cluster: bool,
 }
 
-/// Whether a node runs alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Topology {
-    /// It is in no cluster.
     SingleNode,
-    /// It is in a cluster, and so needs memory for the log too.
     Cluster,
 }
 
 impl MemoryPlan {
-    /// Divides `total` bytes for a node whose frontends have `threads` threads.
+    /// Divides `total` bytes for a node with `threads` frontend threads.
     pub fn new(total: u64, threads: u64, topology: Topology) -> Self {
         let is_cluster = topology == Topology::Cluster;
-        // For example, `fraction(32, 64)` is a 32nd of the total, but at most 64 MiB.
         let fraction =
             |divisor: u64, mebibytes_max: u64| (total / divisor).min(mebibytes_max << 20);
         let log_cache = if is_cluster { fraction(32, 64) } else { 0 };
@@ -97,14 +90,14 @@ impl MemoryPlan {
         let connections = total / 8;
         let buffers = fraction(24, 1024);
 
-        // `buffers` counts twice: once for clients, and once for the admin port.
         let left = total.saturating_sub(fixed + connections + 2 * buffers);
-        // A replica's state counts twice, and that covers its snapshots.
+        // A replica needs no extra memory for snapshots, because its state is counted twice.
         let state = if is_cluster { left } else { left - left / (SNAPSHOT_DIVISOR + 1) };
         Self { total, fixed, fallback_counters, log_cache, connections, buffers, state, is_cluster }
     }
 
-    /// The smallest plan that works, in whole megabytes.
+    /// Returns the smallest plan, in whole megabytes, that leaves [`STATE_BYTES_MIN`] for the
+    /// state.
     pub fn minimum(threads: u64, topology: Topology) -> Self {
         let mut plan = Self::new(0, threads, topology);
         while plan.state < STATE_BYTES_MIN {
@@ -114,49 +107,48 @@ impl MemoryPlan {
     }
 }
 
-/// What the service knows of the budget.
 #[derive(Default)]
 pub(super) struct BudgetState {
-    /// Unset in tests and in commands, which have no budget.
+    /// Unset in tests and CLI commands, which have no budget.
     local: OnceLock<LocalBudget>,
     observed: Mutex<ObservedMemory>,
 }
 
 struct LocalBudget {
     plan: MemoryPlan,
+    /// Where the budget came from, in human-readable form.
     source: String,
-    /// The memory of the connections to all ports but the admin port.
+    /// Shared by all ports except the admin port.
     client_pool: Arc<ConnectionMemory>,
     admin_pool: Arc<ConnectionMemory>,
 }
 
 #[derive(Default)]
 struct ObservedMemory {
-    /// What the process occupies beyond all that is counted.
+    /// Resident bytes that the accounting does not explain. They reduce the state's maximum.
     untracked: u64,
-    /// The last answer of each other member that has ever given one.
+    /// The last budget that each other member reported, by Raft node id.
     members: BTreeMap<u64, MemberBudget>,
 }
 
-/// The budget and its use, for operators.
+/// The state's memory usage, in bytes. All zero if the node has no budget.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemoryStats {
-    /// This node's budget.
+    /// The budget of the whole process.
     pub budget: u64,
-    /// Where the budget comes from, for people.
+    /// Where the budget came from, in human-readable form.
     pub source: String,
-    /// What the state counts.
     pub used: u64,
-    /// What the state occupies besides, until the table has shrunk. Only counters of the same kind
-    /// can use it.
+    /// Allocated but unused until the table shrinks. Only counters of the same kind can reuse this
+    /// memory.
     pub idle: u64,
-    /// From here on, only limits within their reserves get new keys.
+    /// The usage from which only limits within their reserves get new keys.
     pub max: u64,
-    /// The other member from which `max` comes.
+    /// The member with the smallest budget, if that budget is smaller than this node's.
     pub smallest_node: Option<u64>,
 }
 
-/// Operator: the budget has no memory for more records.
+/// The error for identities or overrides that do not fit in the memory budget.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "there is no memory for more identities and overrides{}: {} of {} are used, and they may take \
@@ -169,11 +161,11 @@ pub struct NoMemoryForRecords {
     bytes: u64,
     used: u64,
     max: u64,
-    /// See [`MemoryStats::setting`].
     setting: String,
 }
 
-/// Says how much memory records of this size need, unless that is little.
+/// Returns the clause of the error message that says how much memory the records need. The clause
+/// is empty for small sizes.
 fn need_clause(bytes: u64) -> String {
     if bytes < 1_000_000 {
         return String::new();
@@ -181,12 +173,12 @@ fn need_clause(bytes: u64) -> String {
     format!(", which need {}", format_megabytes(2 * bytes))
 }
 
-/// A size for people.
+/// Formats `bytes` as decimal megabytes, rounded to the nearest.
 pub fn format_megabytes(bytes: u64) -> String {
     format!("{} MB", bytes.saturating_add(500_000) / 1_000_000)
 }
 
-/// Keeps the state within the memory that this node and the other members have.
+/// The part of the service that tracks the memory budget.
 #[derive(Clone, Copy)]
 pub struct MemoryBudget<'a> {
     pub(super) core: &'a Core,
@@ -195,8 +187,9 @@ pub struct MemoryBudget<'a> {
 }
 
 impl MemoryBudget<'_> {
-    /// Notes how much memory the process really has, files aside. Returns whether the state has
-    /// taken half of its capacity, so that this should be done often.
+    /// Records the process's anonymous resident bytes, and deducts untracked memory from the
+    /// state's maximum. Returns `true` if usage has reached `WATCH_PERCENT`, in which case the
+    /// caller should sample more often.
     pub fn record_resident(self, resident: u64) -> bool {
         let Some(LocalBudget { plan, client_pool, admin_pool, .. }) = self.budget.local.get()
         else {
@@ -205,7 +198,7 @@ impl MemoryBudget<'_> {
         self.core.state.budget().set_record_bytes(self.core.loaded().record_bytes());
 
         let table = self.core.state.table();
-        // The old values of counters that have changed while a snapshot is written.
+        // Before-images are the old values of counters that change while a snapshot is written.
         let before_images = table.before_images_allocated();
         let connections = client_pool.bytes() + admin_pool.bytes();
         let counted =
@@ -219,14 +212,14 @@ impl MemoryBudget<'_> {
         headroom.used() >= headroom.unreserved(WATCH_PERCENT)
     }
 
-    /// Whether the process occupies memory that nothing counts, so that the state gets less.
     pub fn has_untracked(self) -> bool {
         lock(&self.budget.observed).untracked > 0
     }
 
-    /// Asks the other members for their budgets. One that does not answer keeps its last one.
-    /// Returns the maximum that each has planned for the state, or `None` if there is no cluster to
-    /// ask.
+    /// Queries the other members for their budgets, and updates the state's maximum. A member that
+    /// does not respond keeps its last known budget.
+    ///
+    /// Returns each member's planned state size, or `None` if there is no cluster to query.
     pub async fn fetch_member_budgets(self) -> Option<BTreeMap<u64, u64>> {
         let peer_responses = self.core.peers().query_peers(PeerRequest::Budget).await.ok()?;
 
@@ -238,8 +231,7 @@ impl MemoryBudget<'_> {
             if let Some(PeerResponse::Budget(budget)) = peer_response {
                 observed_memory.members.insert(node, budget);
             } else if let Some(silent) = observed_memory.members.get_mut(&node) {
-                // Forget the size of a silent member's table. Otherwise a past flood of keys would
-                // count for as long as that member is down.
+                // Otherwise a past flood of keys would count for as long as the member is down.
                 silent.held = [0; _];
             }
         }
@@ -248,7 +240,7 @@ impl MemoryBudget<'_> {
         Some(observed_memory.members.iter().map(|(node, budget)| (*node, budget.planned)).collect())
     }
 
-    /// Takes what [`MemoryBudget::fetch_member_budgets`] returned before a restart.
+    /// Restores what [`Self::fetch_member_budgets`] returned before a restart.
     pub fn restore_member_budgets(self, members: &BTreeMap<u64, u64>) {
         let mut observed_memory = lock(&self.budget.observed);
         let budget = |max| MemberBudget { planned: max, max, held: [0; _] };
@@ -256,23 +248,21 @@ impl MemoryBudget<'_> {
         self.update_state_max(&observed_memory);
     }
 
-    /// What this node tells the others.
+    /// Returns the budget that this node reports to its peers.
     pub(super) fn local_budget(self) -> MemberBudget {
         let planned = self.planned_state();
         let max = planned.saturating_sub(lock(&self.budget.observed).untracked);
         MemberBudget { planned, max, held: self.core.state.table().allocated().to_words() }
     }
 
-    /// The size up to which a call of a Redis client may fill the store.
+    /// Returns the memory that Redis clients' keys may use: the configured maximum, or less if the
+    /// budget requires.
     pub fn redis_bytes_max(self) -> u64 {
         let setting = self.redis.bytes_max.load(Ordering::Relaxed);
         setting.min(self.core.state.headroom(&self.core.state.table()).store_bytes_max())
     }
 
-    /// Checks that there is memory for more records of one kind.
-    ///
-    /// # Errors
-    /// There is none.
+    /// Checks that operator records of `kind` may grow by `bytes`.
     pub fn check_record_capacity(
         self,
         kind: OperatorRecord,
@@ -293,11 +283,12 @@ impl MemoryBudget<'_> {
         })
     }
 
-    /// Compiles a new policy, unless a member has no memory for it beside the one in force. This
-    /// blocks.
+    /// Compiles a policy from pairs of file name and text. This call blocks.
     ///
     /// # Errors
-    /// What is wrong with the policy, or that it is too large.
+    ///
+    /// Fails if the policy is invalid, or if some member has no memory for it beside the current
+    /// policy.
     pub fn compile_policy(self, texts: &[(String, String)]) -> Result<Policy, LoadErrors> {
         let max = self.core.state.budget().max();
         let used = self.core.state.headroom(&self.core.state.table()).used();
@@ -308,7 +299,6 @@ impl MemoryBudget<'_> {
         Policy::compile_within(&sources, self.core.state.seed(), free.saturating_add(POLICY_BYTES))
     }
 
-    /// The budget and its use.
     pub fn stats(self) -> MemoryStats {
         let Some(local) = self.budget.local.get() else { return MemoryStats::default() };
         let headroom = self.core.state.headroom(&self.core.state.table());
@@ -327,11 +317,12 @@ impl MemoryBudget<'_> {
         }
     }
 
-    /// The alarm, if the state is near its maximum.
+    /// Returns a warning for operators if the state is close to its maximum.
     pub fn alarm(self) -> Option<String> {
         let stats = self.stats();
         let used = stats.used + stats.idle;
-        // What a past flood has left is no reason by itself: new counters of its kind can use it.
+        // Idle memory left by a past flood is no reason for an alarm, because new counters can
+        // reuse it.
         let is_near = used > stats.max / NEW_PERCENT * TIGHT_PERCENT && stats.used > stats.idle;
         is_near.then(|| {
             format!(
@@ -348,8 +339,8 @@ impl MemoryBudget<'_> {
         self.budget.local.get().map_or(u64::MAX, |local| local.plan.state)
     }
 
-    /// Gives the state the smallest maximum and the largest footprint of any member, because every
-    /// member must be able to store it.
+    /// Applies the smallest maximum and the largest footprint of any member, because every member
+    /// must be able to store the state.
     fn update_state_max(self, observed_memory: &ObservedMemory) {
         let mut max = self.planned_state().saturating_sub(observed_memory.untracked);
         let mut footprint = Footprint::default();
@@ -362,7 +353,8 @@ impl MemoryBudget<'_> {
 }
 
 impl Service {
-    /// Puts a budget in force, before the ports open. `source` says where it comes from.
+    /// Applies `plan`. Call this once, before the ports open. `source` tells operators where the
+    /// budget came from.
     pub fn set_budget(&self, plan: MemoryPlan, source: String, has_tls: bool) {
         let client_pool = ConnectionMemory::new(plan.connections, plan.buffers);
         let admin_pool = ConnectionMemory::new(u64::MAX, plan.buffers);
@@ -376,14 +368,13 @@ impl Service {
             self.state.budget().set_replica_max(plan.state);
         }
 
-        // If a budget was set before, its plan stays.
         let _ = self.budget.local.set(LocalBudget { plan, source, client_pool, admin_pool });
         self.memory().update_state_max(&lock(&self.budget.observed));
     }
 }
 
 impl MemoryStats {
-    /// The setting that an operator must raise.
+    /// Names the setting that an operator must raise, for use in messages.
     pub fn setting(&self) -> String {
         match self.smallest_node {
             Some(node) => format!("`--max-memory` at node {node}, which has the least"),

@@ -1,7 +1,8 @@
-//! Counts the open connections of a frontend, and limits them and their memory.
+//! Limits the number of connections to a port, and the memory that they use.
 //!
-//! An open connection counts with what it usually takes. For a long request or reply it borrows
-//! more, and is refused if other connections have borrowed all that there is.
+//! Each connection is charged a typical base cost when it is accepted. For a large request or
+//! response it borrows more from a pool that several ports share, and is refused if the pool is
+//! exhausted.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -11,21 +12,23 @@ use tollkeeper_platform::metrics::cells::Protocol;
 
 use crate::observe::unserved::Unserved;
 
-/// Each port takes this many connections, however many the other ports have.
+/// A port may have this many connections even if other ports have exhausted the shared memory.
 const CONNECTIONS_MIN: u64 = 32;
 
-/// What TLS adds to a connection.
+/// The additional base cost of a TLS connection.
 const TLS_BYTES: u64 = 32 << 10;
 
-/// Buffers above this size only get three quarters of what there is to borrow. So a flood of long
-/// requests leaves memory for many short ones.
+/// The last quarter of the buffer pool is reserved for buffers up to this size, so that a flood of
+/// large requests cannot starve small ones.
 const SMALL_BUFFER_BYTES_MAX: u64 = 16 << 10;
 
-/// The memory of the connections of one or several ports. All operations are relaxed: each number
-/// is read by itself.
+/// The memory accounting that a set of ports shares, in bytes. Relaxed ordering is enough, because
+/// each value is read independently.
 pub(super) struct ConnectionMemory {
+    /// The base cost of all open connections.
     open: AtomicU64,
     open_max: u64,
+    /// Buffer memory beyond the base cost.
     borrowed: AtomicU64,
     borrowed_max: u64,
 }
@@ -45,24 +48,24 @@ impl ConnectionMemory {
     }
 }
 
-/// The open connections of a frontend.
+/// The connection count and connection limit of one port.
 pub struct Connections {
     open: AtomicU64,
     max: AtomicU64,
+    /// The number of worker threads that serve the port.
     workers: AtomicU64,
-    /// Where their memory is counted, and the bytes of each. Unset: there is no budget.
+    /// The shared pool, and the base cost of one connection in bytes. Unset if the node has no
+    /// budget.
     memory: OnceLock<(Arc<ConnectionMemory>, u64)>,
-    /// Notified when a connection closes.
     closed: Notify,
-    /// The frontend's callers that got no decision.
+    /// The connections and calls on this port that got no decision.
     pub unserved: Unserved,
 }
 
-/// An open connection. Dropping it reduces the count.
+/// A guard that counts one connection as open until it is dropped.
 pub struct ConnectionGuard(Arc<Connections>);
 
 impl Connections {
-    /// No open connections, and at most `max` of them later.
     pub fn new(max: u64) -> Arc<Self> {
         Arc::new(Self {
             open: AtomicU64::new(0),
@@ -74,7 +77,8 @@ impl Connections {
         })
     }
 
-    /// Counts the memory of the connections in `pool`. Call it before the port opens.
+    /// Charges this port's connections to `pool`. Call this before the port opens. Only the first
+    /// call has an effect.
     pub(super) fn set_memory_pool(
         &self,
         pool: &Arc<ConnectionMemory>,
@@ -88,11 +92,10 @@ impl Connections {
             Protocol::Envoy => 48,
         };
         let bytes_each = (kibibytes << 10) + if has_tls { TLS_BYTES } else { 0 };
-        // Only the first call counts.
         let _ = self.memory.set((Arc::clone(pool), bytes_each));
     }
 
-    /// Counts a new connection. Returns `None` if there are too many, or there is no memory for it.
+    /// Counts a new connection. Returns `None` if the port is at its limit or out of memory.
     pub fn try_acquire(self: &Arc<Self>) -> Option<ConnectionGuard> {
         let before = self.open.fetch_add(1, Ordering::Relaxed);
         let has_memory = match self.memory.get() {
@@ -117,9 +120,10 @@ impl Connections {
         }
     }
 
-    /// Changes what a connection has borrowed, `from` one number of bytes `to` another. Returns
-    /// whether it may keep that, for a buffer of `buffer` bytes. It always may if it is the only
-    /// one that borrows. The change is counted even if the result is false.
+    /// Changes a connection's borrowed bytes from `from` to `to`, for a buffer of `buffer` bytes.
+    ///
+    /// Returns whether the connection may keep the memory, which is always the case if it shrinks
+    /// or is the only borrower. The change is recorded even if the result is `false`.
     pub fn try_resize_buffer(&self, from: u64, to: u64, buffer: u64) -> bool {
         let Some((pool, _)) = self.memory.get() else { return true };
         let borrowed_by_others =
@@ -132,49 +136,45 @@ impl Connections {
         to <= from || borrowed_by_others == 0 || borrowed_by_others + to <= max
     }
 
-    /// Whether half of what there is to borrow is gone.
+    /// Returns whether more than half of the buffer pool is borrowed.
     #[inline]
     pub fn is_memory_low(&self) -> bool {
         let Some((pool, _)) = self.memory.get() else { return false };
         pool.borrowed.load(Ordering::Relaxed) > pool.borrowed_max / 2
     }
 
-    /// How many handshakes of TLS there is memory for.
+    /// Returns how many concurrent TLS handshakes the budget allows.
     pub fn handshakes_max(&self) -> usize {
         self.memory
             .get()
             .map_or(usize::MAX, |(pool, _)| (pool.borrowed_max / TLS_BYTES / 2) as usize)
     }
 
-    /// Waits until another connection may open. Only the task that accepts connections may call it.
+    /// Waits until the port is below its connection limit. Only the accept task may call this.
     pub async fn wait_for_capacity(&self) {
         while self.open() >= self.max() {
-            // If a connection closes just before this line, the notification is stored.
+            // `notify_one` stores a permit, so a close just before this line is not missed.
             self.closed.notified().await;
         }
     }
 
-    /// The most connections that may be open at one time.
     pub fn max(&self) -> u64 {
         self.max.load(Ordering::Relaxed)
     }
 
-    /// Sets the maximum, before the port opens.
+    /// Sets the connection limit. Call this before the port opens.
     pub fn set_max(&self, max: u64) {
         self.max.store(max, Ordering::Relaxed);
     }
 
-    /// How many threads serve the connections now.
     pub fn workers(&self) -> u64 {
         self.workers.load(Ordering::Relaxed)
     }
 
-    /// Notes how many threads serve the connections now.
     pub fn set_workers(&self, count: u64) {
         self.workers.store(count, Ordering::Relaxed);
     }
 
-    /// The number of open connections.
     pub fn open(&self) -> u64 {
         self.open.load(Ordering::Relaxed)
     }

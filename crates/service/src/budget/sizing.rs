@@ -1,4 +1,4 @@
-//! How much memory a policy needs for its customers' totals and balances.
+//! Estimates the memory budget that a policy needs to bill a given number of customers.
 
 use tollkeeper_engine::billing::credits::Balance;
 use tollkeeper_engine::state::headroom::CustomerSize;
@@ -7,21 +7,23 @@ use tollkeeper_policy::Policy;
 
 use super::{MemoryPlan, STATE_BYTES_MIN, Topology};
 
-/// The threads of frontends that the figure allows for.
+/// The assumed number of frontend threads.
 const THREADS: u64 = 32;
 
-/// The grants that each balance is taken to have.
+/// The assumed number of grants per prepaid balance.
 const GRANTS: u64 = 3;
 
-/// The usual length of a balance's name, and of a grant's id with its reason.
+/// The assumed length of a balance's name, and of a grant's id plus its reason.
 const TEXT_BYTES: u64 = 64;
 
-/// An API key with its account and tier.
+/// The assumed size of an API key with its account and tier.
 const IDENTITY_BYTES: u64 = 256;
 
-/// The bytes of `--max-memory` with which each API that keeps totals has room for so many
-/// customers. It is enough for a single node and in a cluster. Each customer is one key on every
-/// limit of its API, and uses every window. `None`: the policy keeps no totals.
+/// Returns the `--max-memory`, in bytes, that gives each API with totals capacity for `customers`
+/// customers. Returns `None` if the policy keeps no totals.
+///
+/// The result suffices both for a standalone node and for a cluster member. It assumes that each
+/// customer has one key on every limit of its API, and uses every window.
 pub fn memory_for_customers(policy: &Policy, customers: u32) -> Option<u64> {
     let size = Some(customer_size(policy)).filter(|size| size.heap > 0)?;
     let state = size.state_bytes(customers).clamp(STATE_BYTES_MIN, u64::MAX / 4);
@@ -37,7 +39,7 @@ pub fn memory_for_customers(policy: &Policy, customers: u32) -> Option<u64> {
     Some(total)
 }
 
-/// One customer of each API that keeps totals.
+/// Returns the size of one customer, summed over all APIs that keep totals.
 fn customer_size(policy: &Policy) -> CustomerSize {
     let mut size = CustomerSize::default();
     for api in

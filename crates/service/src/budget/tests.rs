@@ -1,4 +1,4 @@
-//! A flood ends at the budget, and known customers are still counted.
+//! Tests that floods of keys, records and connections stay within the memory budget.
 
 use proptest::prelude::*;
 

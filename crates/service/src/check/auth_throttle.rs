@@ -1,40 +1,38 @@
-//! Slows down clients that guess tokens. Each wrong token costs its address a pause, and the pauses
-//! of an address add up. Until they are over, no token from that address is answered, right or
-//! wrong. So silence tells a client nothing, and it gains no time by hanging up.
+//! Slows down token guessing by delaying authentication responses.
 //!
-//! Pauses add up only to `DELAY_NANOS_MAX`. So this file does not bound guesses in parallel: each waits
-//! that long at most, and only the port's maximum of connections limits how many wait at once.
+//! Each invalid token adds a delay to the client's address. Until the accumulated delay has passed,
+//! no token from that address gets a response, valid or not. A delay thus reveals nothing about the
+//! token, and disconnecting early gains no time.
 //!
-//! Honest clients at the same address wait too, but only for the first answer on a connection. The
-//! frontends see to that. The binary one pauses at the handshake, the one for Redis when a client
-//! authenticates, and HTTP skips the pause for the right token that it last answered on the
-//! connection (`identify` in `frontends/access.rs`).
+//! The delay is capped at `DELAY_NANOS_MAX`, so this module does not bound parallel guesses. Only
+//! the port's connection limit does.
+//!
+//! Legitimate clients at the same address also wait, but the frontends limit that to the first
+//! response on a connection. The binary frontend delays the handshake, and the Redis frontend
+//! delays authentication. HTTP skips the delay for the valid token that it last accepted on the
+//! connection.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tollkeeper_engine::time::{Nanos, Timestamp};
 
-/// How many addresses are told apart. Two that share a slot add to each other's pauses.
 const SLOTS: usize = 1 << SLOT_BITS;
 const SLOT_BITS: u32 = 12;
 
-/// The pause for one wrong token, in nanoseconds.
+/// The delay that each invalid token adds.
 const DELAY_NANOS: u64 = 100_000_000;
 
-/// The longest pause, in nanoseconds. Many clients stop trying to connect after three seconds.
+/// Below three seconds, which is a common connect timeout.
 const DELAY_NANOS_MAX: u64 = 2_000_000_000;
 
-/// A token that a client has shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenValidity {
-    /// It belongs to a principal.
     Valid,
-    /// It belongs to nobody.
     Invalid,
 }
 
-/// For each slot the time at which its pauses end.
+/// A fixed-size hash table of the times at which delays end. Colliding addresses share a slot.
 pub(super) struct AuthThrottle(Box<[AtomicU64]>);
 
 impl AuthThrottle {
@@ -42,22 +40,22 @@ impl AuthThrottle {
         Self((0..SLOTS).map(|_| AtomicU64::new(0)).collect())
     }
 
-    /// How long a client with this address must wait for the answer to its token.
+    /// Records an authentication attempt, and returns how long to delay the response.
     pub(super) fn delay(&self, client: IpAddr, token: TokenValidity, now: Timestamp) -> Nanos {
         let now = now.as_nanos();
         let cost = if token == TokenValidity::Invalid { DELAY_NANOS } else { 0 };
         let next = |end: u64| (end.max(now) + cost).min(now + DELAY_NANOS_MAX);
 
         let slot = &self.0[slot_index(client)];
-        // Relaxed, because no other memory depends on the slot.
+        // Relaxed ordering is enough: no other data is published through the slot. The update
+        // cannot fail, because the closure always returns `Some`.
         let end = slot.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |end| Some(next(end)));
-        // The update cannot fail, because its closure always returns `Some`.
         Nanos::new(next(end.unwrap_or_default()) - now)
     }
 }
 
-/// A number for a client's address. All addresses in a /64 network of IPv6 have the same one,
-/// because one machine can use all of them.
+/// Returns the part of an address that identifies a client. For IPv6 that is the /64 prefix,
+/// because one machine can use the whole network.
 pub fn client_key(client: IpAddr) -> u64 {
     match client.to_canonical() {
         IpAddr::V4(address) => address.to_bits().into(),
@@ -66,7 +64,7 @@ pub fn client_key(client: IpAddr) -> u64 {
 }
 
 fn slot_index(client: IpAddr) -> usize {
-    // Fibonacci hashing spreads neighbouring addresses. The factor is 2^64 over the golden ratio.
+    // Fibonacci hashing spreads adjacent addresses. The factor is 2^64 divided by the golden ratio.
     (client_key(client).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> (u64::BITS - SLOT_BITS)) as usize
 }
 

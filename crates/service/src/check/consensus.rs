@@ -1,17 +1,15 @@
-//! How a cluster decides: the [items] that change counters are sent to the cluster's log as one
-//! *group*, and wait until this node has applied the entry that contains it.
+//! Submits the requests from one socket read to the Raft log, and waits for their outcomes.
 //!
-//! The node that received the requests resolves them. Then every node performs the same commands on
-//! its own table. If the policy changes in between, the cluster refuses the group as stale. This
-//! node then resolves the requests again, from the values that they kept, and submits a new group.
+//! A Raft round per request would be slow, so the requests that change counters form one *command
+//! batch*. The receiving node resolves the requests, every node applies the same commands, and the
+//! receiving node responds once it has applied the entry.
 //!
-//! If a caller is about to give up, the node answers without the log, see `corrections.rs`.
+//! If the policy changes in between, the batch is rejected as stale. The node then resolves the
+//! requests again from their stored values, and submits a new batch.
 //!
-//! A group that changes [totals] is *followed*: this node awaits its outcome even after the callers
-//! have their answers.
-//!
-//! [items]: crate::ItemView
-//! [totals]: tollkeeper_engine::billing::totals
+//! If a caller is about to time out, the node falls back without waiting for the log (see
+//! `reconciliation.rs`). A batch that changes [totals](tollkeeper_engine::billing::totals) sets
+//! `wants_late_outcomes`: the node awaits its outcomes even after the callers have their responses.
 
 use core::pin::Pin;
 use core::task::{Context, Poll};
@@ -46,16 +44,17 @@ use super::relay::RelayPoller;
 use super::request::policy_change::{can_switch_policy, reject_submitted, resolve_again};
 use super::request::{ItemStage, Operation, Owner, RefusedItem, Requests, ServiceView};
 
-/// How many times the same requests are submitted if the policy keeps changing.
+/// The maximum number of attempts for a batch whose policy version keeps going stale.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// The longest timer. Every wait for the log ends earlier.
+/// An upper bound for the timer. Every wait for the log ends sooner.
 const TIMER_MAX: Duration = Duration::from_secs(3600);
 
-/// Requests that wait for the cluster's log.
+/// A future for requests that are waiting for the log. It yields the requests, ready for
+/// `Decider::decide`, and the policy that they were last resolved under.
 ///
-/// If the client disconnects, the frontend drops this. That releases the permits that the client's
-/// checks have acquired, or still acquire.
+/// A frontend drops the future if the client disconnects. That releases the permits that the
+/// client's checks have acquired, or acquire later.
 pub(super) struct PendingRequests {
     service: Arc<Service>,
     loaded: Arc<LoadedPolicy>,
@@ -63,19 +62,19 @@ pub(super) struct PendingRequests {
     reply: BatchReply,
     relay: RelayPoller,
     attempts: u32,
-    /// When the requests were first submitted.
+    /// The time of the first attempt.
     submitted_at: Now,
-    /// The node's uptime at which they are answered without the log, because a caller is about to
-    /// give up.
+    /// The uptime at which to fall back, because a caller is about to time out.
     fallback_at: Option<Duration>,
-    /// Whether the timer of the requests says when they are answered without the log.
+    /// Whether the timer in `requests`, which is reused, applies to the current batch.
     is_timer_set: bool,
 }
 
 impl PendingRequests {
-    /// Takes the requests and submits those that must go through the log. If there are none, or the
-    /// node is in no cluster, it returns `None` and leaves the requests: the caller can decide them
-    /// at once.
+    /// Submits the requests that need the log, and takes the contents of `requests`.
+    ///
+    /// Returns `None` on a standalone node, or if no request needs the log. `requests` is then left
+    /// in place, and the caller can decide them immediately.
     pub(super) fn submit<F: FnMut() -> Now>(
         service: &Arc<Service>,
         loaded: &Arc<LoadedPolicy>,
@@ -83,7 +82,7 @@ impl PendingRequests {
         decision_clock: &mut DecisionClock<F>,
     ) -> Option<Box<Self>> {
         let log = service.log()?;
-        // A quarter of the caller's time is left for a late timer, and for the way back.
+        // Reserve a quarter of the caller's time for timer delay and for sending the response.
         let within = requests
             .submission
             .caller_deadline
@@ -112,8 +111,8 @@ impl PendingRequests {
         Some(pending)
     }
 
-    /// Sets the timer for the group that was just submitted. The log sets no time limit for a group
-    /// that is followed to its outcome, so this timer must.
+    /// Sets the timer for the batch that was just submitted. The log never times out a batch that
+    /// wants late outcomes, so this timer must.
     fn set_timer(&mut self, flush_wait: Option<FlushWait>) {
         let log = self.service.log().filter(|_| self.requests.submission.batch.wants_late_outcomes);
         let flush_timeout =
@@ -135,7 +134,8 @@ impl PendingRequests {
         timer.is_some_and(|timer| timer.as_mut().poll(context).is_ready())
     }
 
-    /// Answers the submitted items as if their outcome would never come, and leaves it to a task.
+    /// Decides the submitted requests without their outcomes, and spawns a task to reconcile them
+    /// later.
     #[cold]
     fn fall_back_early(&mut self) {
         let Self { service, loaded, requests, .. } = self;
@@ -148,7 +148,8 @@ impl PendingRequests {
         for index in 0..requests.len() {
             let ItemStage::Submitted(number) = requests.items[index].stage else { continue };
             requests.items[index].stage = ItemStage::Rejected(error);
-            // The client will retry with the same id, and so learns this try's outcome.
+            // The client will retry with the same idempotency key, and so learn this attempt's
+            // outcome.
             if requests.item(index).id().is_some() && !requests.item(index).is_last_attempt() {
                 continue;
             }
@@ -172,7 +173,6 @@ impl PendingRequests {
 }
 
 impl Future for PendingRequests {
-    /// The requests, which can now be decided, and the policy by which they were resolved last.
     type Output = (Requests, Arc<LoadedPolicy>);
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
@@ -186,7 +186,7 @@ impl Future for PendingRequests {
                 break;
             };
 
-            // The sender is dropped without a reply when the node stops.
+            // The sender is dropped without a reply when the node shuts down.
             let result = result.unwrap_or(Err(SubmitError::UnknownOutcome));
             if matches!(result, Err(SubmitError::UnknownOutcome))
                 && this.requests.submission.batch.wants_late_outcomes
@@ -233,7 +233,7 @@ impl Future for PendingRequests {
     }
 }
 
-/// Records what came of the last group, and prepares the items that need another one.
+/// Records the outcomes of a batch, and prepares the requests that need another attempt.
 #[inline(always)]
 fn record_batch(
     service: &Service,
@@ -262,8 +262,8 @@ fn lacks_capacity(outcome: &Outcome) -> bool {
     matches!(outcome, Outcome::Refused(Refusal::TableFull { .. }))
 }
 
-/// Prepares a second try for the items that found no capacity, among the outcomes from this index
-/// on.
+/// Prepares the requests that were refused with `TableFull` for another attempt without the full
+/// limits.
 #[cold]
 fn retry_without_full_limits(
     service: &Service,
@@ -288,13 +288,14 @@ fn retry_without_full_limits(
 }
 
 impl Drop for PendingRequests {
+    /// Releases the permits that no caller will learn about.
     fn drop(&mut self) {
         let mut releases = Vec::new();
         let mut awaited = Vec::new();
         for (index, item) in self.requests.items.iter().enumerate() {
             let Command::Check { id, .. } = self.requests.item(index).command() else { continue };
             if id.is_some() && !item.is_tied_to_connection {
-                // The check keeps its permit: the client can send it again, and gets the same one.
+                // The permit stays, because the client can retry the check and get the same permit.
                 continue;
             }
             if let ItemStage::Applied(outcome) = item.stage {
@@ -312,7 +313,7 @@ impl Drop for PendingRequests {
             return;
         }
 
-        // Without a runtime the thread is ending. The permits then end with their leases.
+        // Without a runtime the thread is exiting. The permits then expire with their leases.
         let Ok(runtime) = runtime::Handle::try_current() else { return };
         let service = Arc::clone(&self.service);
         let reply = core::mem::replace(&mut self.reply, oneshot::channel().1);
@@ -331,20 +332,17 @@ impl Drop for PendingRequests {
     }
 }
 
-/// The command that releases the permit of an outcome, if it has one.
 #[inline]
 fn release_command(outcome: &Outcome, id: Option<RequestId>) -> Option<Command> {
     let (Outcome::Decided(decision) | Outcome::Replayed(decision)) = outcome else { return None };
     decision.permit.map(|permit| Command::release_on_close(permit.id, id))
 }
 
-/// Submits the items that need the log, as one group. Returns `None` if there are none.
+/// Selects a decision path for each new request, and submits those that need the log as one batch.
+/// Returns `None` if there are none. Share decisions and shortcut denials get their outcomes here.
 ///
-/// `way.rs` says which items those are. Items that it answers without the log get their outcome
-/// here.
-///
-/// A group has the earliest deadline of its items. If it misses that, the items with more time go
-/// with the next group. So no item is refused because of another one's shorter deadline.
+/// A batch has the earliest deadline of its requests. If the batch misses that deadline, requests
+/// with more time go into the next batch, so no request fails because of another's deadline.
 fn submit<F: FnMut() -> Now>(
     service: &Service,
     loaded: &LoadedPolicy,
@@ -385,6 +383,8 @@ fn submit<F: FnMut() -> Now>(
             Owner::Client => selector.select(requests, index, clock, &mut readings),
             Owner::OtherApi => Err(CheckError::OtherApi),
             Owner::Unknown => {
+                // This node does not know the reservation or permit yet. Pass a no-op through the
+                // log to catch up, then try again.
                 requests.push_probe(index, &mut batch);
                 break;
             }
@@ -432,7 +432,6 @@ fn submit<F: FnMut() -> Now>(
     reply
 }
 
-/// Adds the command of an item to a group, and returns the item's new stage.
 #[inline(always)]
 fn push_item(
     state: &State,
@@ -441,7 +440,8 @@ fn push_item(
     command: Command,
     batch: &mut CommandBatch,
 ) -> ItemStage {
-    // An amendment denies nothing, and unsplit it would change each link by its whole amount.
+    // Amendments stay split. They never deny, and unsplit they would change each limit in the chain
+    // by the whole amount.
     if !state.are_holds_enabled() && !matches!(command, Command::Amend { .. }) {
         let charges = requests.items[index].charges.clone();
         unsplit_shadowed(&mut requests.charges[charges]);
@@ -450,14 +450,13 @@ fn push_item(
     ItemStage::Submitted(batch.commands.len() - 1)
 }
 
-/// Whether a group could not take another item together with its notes. That needs up to three
-/// commands: the note of an account, the item's own, and the names that end the group.
+/// Returns whether the batch has no capacity for another request with its events. That takes up to
+/// three commands: the account event, the request itself, and the names at the end of the batch.
 #[inline(always)]
 fn is_too_full_for_names(batch: &CommandBatch, names: &[u8]) -> bool {
     names.len() >= EVENTS_BYTES_MAX || batch.commands.len() + 3 > COMMANDS_MAX
 }
 
-/// Like [`record_decision`], for an item that this node has allowed from its quota share.
 #[inline(always)]
 fn record_share_decision(
     requests: &mut Requests,
@@ -470,13 +469,13 @@ fn record_share_decision(
     record_decision(requests, decision, readings)
 }
 
-/// Stores a decision that was made without the log, and returns the new stage of its item.
 #[inline(always)]
 fn record_decision(requests: &mut Requests, decision: Decision, readings: &[Reading]) -> ItemStage {
     requests.outcomes.push(Outcome::Decided(decision), readings);
     ItemStage::Applied(requests.outcomes.list.len() - 1)
 }
 
+/// Returns whether the batch charges a limit that keeps totals.
 #[inline(always)]
 fn changes_totals(batch: &CommandBatch, totals: &Totals) -> bool {
     totals.is_in_use()

@@ -1,5 +1,7 @@
-//! Counts what was decided in the metrics, and passes offenders, denials and changes of counters to
-//! [`observe`](crate::observe). It changes no outcome.
+//! Records outcomes for operators: metrics, top offenders, the denial log, the audit log and
+//! webhook thresholds. Nothing here changes an outcome.
+//!
+//! Denials are logged at most once per second for each cause.
 
 use tollkeeper_engine::batch;
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn, Effect, LimitId};
@@ -20,27 +22,26 @@ use super::billing::booked_thresholds::{booked_reading, notify_on_settlement};
 use super::decide::Decider;
 use super::request::{AppliedCharges, Item, ItemView, Operation, WithRequest, describe_change};
 
-/// Leads to the request that a charge was made from.
+/// A reference to the request that produced a charge.
 #[derive(Clone, Copy)]
 struct ChargeSource<'a> {
     with_request: WithRequest<'a>,
-    /// The charge's position among those of its check.
+    /// The charge's position among the charges of its check.
     position: usize,
 }
 
-/// A charge that does not fit.
+/// A charge that caused a denial, or would have outside shadow mode.
 pub(super) struct DeniedCharge<'a> {
     pub(super) handle: &'a Handle,
     pub(super) limit: &'a Limit,
     pub(super) key: Key,
     pub(super) with_request: WithRequest<'a>,
-    /// Its position among the charges of its check.
+    /// The charge's position among the charges of its check.
     pub(super) position: usize,
 }
 
 impl Decider {
-    /// Counts and logs a check or a report that lacks an attribute of a limit. Returns whether that
-    /// is the problem.
+    /// Counts and logs `error` if it is a missing or invalid attribute, and returns whether it is.
     pub(super) fn count_unusable_attribute(
         &mut self,
         item: ItemView<'_>,
@@ -64,7 +65,7 @@ impl Decider {
         true
     }
 
-    /// Counts the outcome of an item, and logs it if it is a denial.
+    /// Records the outcome at index `outcome`. Call this once per request.
     pub(super) fn count(&mut self, item: ItemView<'_>, outcome: usize, loaded: &LoadedPolicy) {
         let stored = item.stored();
         let readings = item.requests.outcomes.readings(outcome);
@@ -140,7 +141,7 @@ impl Decider {
         }
     }
 
-    /// Counts and logs a check that lacks an attribute of a limit in shadow mode.
+    /// Counts and logs a check with an unusable attribute for a limit in shadow mode.
     #[inline]
     fn count_shadow_unusable(
         &mut self,
@@ -158,7 +159,6 @@ impl Decider {
         self.log_unusable_attribute(item, handle, due, now, loaded);
     }
 
-    /// Counts a report, and notes its offenders.
     #[inline]
     fn count_report(&mut self, item: ItemView<'_>, readings: &[Reading], loaded: &LoadedPolicy) {
         let charges = item.operands().charges;
@@ -166,11 +166,11 @@ impl Decider {
             item.with_request(Some(position), visit);
         };
         for charge in charges {
-            // The first link of a chain stands for all of them.
+            // Count a chain's units once, on its first limit.
             if charge.on.chain_position().is_none_or(|chain_position| chain_position.rank == 0) {
                 self.cells.limit(charge.limit.0).units.add(charge.cost);
             }
-            // A local answer resets the private counter itself, and so does a cluster's log.
+            // Local fallback and the Raft log both reset the fallback counter themselves.
             if charge.on == ChargeOn::Clear
                 && item.stored().fallback_cause.is_none()
                 && !self.service.is_in_cluster()
@@ -195,7 +195,8 @@ impl Decider {
             );
         }
 
-        // The engine's report has readings only for counters, and a local one for all charges.
+        // The engine returns readings only for charges with counters. Local fallback returns one
+        // for every charge.
         let has_all = readings.len() == charges.len();
         let read = charges
             .iter()
@@ -209,7 +210,6 @@ impl Decider {
         }
     }
 
-    /// Counts a check of inline limits. A denial is logged, at most once a second.
     #[inline]
     fn count_inline(&self, charges: &[Charge], readings: &[Reading], decision: &Decision) {
         let cells = self.cells.limit(LimitId::INLINE.0);
@@ -228,7 +228,7 @@ impl Decider {
         }
     }
 
-    /// Notes the counter of one charge if it is an offender, and queues its notices.
+    /// Records a reading for the top offenders and for webhook thresholds.
     #[inline(never)]
     fn record_subject(
         &mut self,
@@ -264,7 +264,7 @@ impl Decider {
         }
     }
 
-    /// Logs who has changed counters. `outcome` is `None` if nobody knows whether that happened.
+    /// Adds a counter change to the audit log. `outcome` is `None` if the outcome is unknown.
     #[cold]
     pub(super) fn log_change(
         &self,
@@ -278,11 +278,10 @@ impl Decider {
         }
     }
 
-    /// Counts the charges of a decided check, and notes its offenders. `limits` has the index in
-    /// the handle of each charge's limit.
+    /// Records the result of each charge of a check. Logs the limit that denied the check, and the
+    /// shadow limits that would have.
     ///
-    /// It also logs the limit that denied the check, and the limits in shadow mode that would have.
-    /// Each of them is logged at most once a second.
+    /// `limits` holds the index of each charge's limit in the handle.
     #[inline(always)]
     pub(super) fn count_charges(
         &mut self,
@@ -295,7 +294,7 @@ impl Decider {
         let Decision { verdict, binding, now, .. } = *decision;
         for (position, (charge, reading)) in charges.iter().zip(readings).enumerate() {
             if OffenderRecorder::is_notable(reading) || handle.limits().has_notifications() {
-                // A copy, so that only this branch needs the reading in memory.
+                // Copy here, so that only this branch needs the reading in memory.
                 let reading = *reading;
                 let source = ChargeSource { with_request, position };
                 self.record_subject(handle, charge, &reading, source, loaded, now);
@@ -311,7 +310,8 @@ impl Decider {
                 }
                 (true, _) => {
                     cells.denied_elsewhere.add(1);
-                    // A limit that the denial has drained may bind, and then the answer names it.
+                    // A limit that the denied request itself drained can be the binding one, which
+                    // the response names.
                     if binding != Some(position) {
                         continue;
                     }
@@ -349,7 +349,6 @@ impl Decider {
         }
     }
 
-    /// Logs a request that lacks an attribute of a limit, at most once a second for each cause.
     #[cold]
     fn log_unusable_attribute(
         &mut self,
@@ -377,7 +376,6 @@ impl Decider {
         }
     }
 
-    /// Counts the rule that answered a check. A denial is logged, at most once a second.
     #[inline(never)]
     fn count_rule(
         &mut self,
@@ -412,7 +410,8 @@ impl Decider {
     }
 }
 
-/// How the metrics count an item that was decided. A local allow is no exact decision.
+/// Returns the metric label of a decided request. A local fallback allow is not exact, so it counts
+/// as `Unavailable`.
 #[inline]
 fn item_label(item: &Item, verdict: Verdict) -> cells::OutcomeLabel {
     match verdict {
@@ -421,7 +420,6 @@ fn item_label(item: &Item, verdict: Verdict) -> cells::OutcomeLabel {
     }
 }
 
-/// How the metrics count a check that some limit or rule has decided.
 #[inline]
 pub(super) fn verdict_label(verdict: Verdict) -> cells::OutcomeLabel {
     match verdict {

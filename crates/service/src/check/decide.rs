@@ -1,10 +1,9 @@
-//! Decides [items], in their order, and has `counting.rs` count the outcomes.
+//! Finishes requests in order: applies each one unless it already has an outcome, falls back if
+//! there is no exact decision, and records the result.
 //!
-//! It performs the items that take this node's own table: all of them on a single node, and in a
-//! cluster peeks and those that a rule answers. `way.rs` has the other ways. Their outcomes are
-//! only counted here.
-//!
-//! [items]: crate::ItemView
+//! A standalone node applies all requests here. A cluster node applies only those that change
+//! nothing, such as peeks and requests that a rule decides. See `decision_path.rs` for the other
+//! paths.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -31,11 +30,9 @@ use super::local_fallback::Fallback;
 use super::memory_gate::MemoryGate;
 use super::request::{Intent, ItemStage, Operation, Owner, RefusedItem, Requests, ServiceView};
 
-/// Resolves and decides requests for one thread, with buffers and counts of its own.
+/// The buffers and metric cells with which one frontend thread resolves and decides requests.
 pub struct Decider {
-    /// The service that all frontends share.
     pub service: Arc<Service>,
-    /// This thread's counts.
     pub cells: Arc<WorkerCells>,
     pub(super) offenders: OffenderRecorder,
     pub(super) denial_spans: DenialRecorder,
@@ -45,7 +42,6 @@ pub struct Decider {
 }
 
 impl Decider {
-    /// A decider for one thread of the frontend that speaks `protocol`.
     pub fn new(protocol: Protocol, service: Arc<Service>) -> Self {
         let cells = service.cells().register_worker(protocol);
         let offenders = service.activity().recorder();
@@ -61,10 +57,12 @@ impl Decider {
         }
     }
 
-    /// Finds an item's charges, and starts to load their counters into the processor's cache.
+    /// Resolves a request into charges, and prefetches their counters.
     ///
     /// # Errors
-    /// If the request does not fit the policy. The item has its outcome then.
+    ///
+    /// Fails if the request does not fit the policy. The error is also stored as the request's
+    /// outcome.
     pub fn resolve(
         &mut self,
         requests: &mut Requests,
@@ -77,8 +75,8 @@ impl Decider {
         Ok(())
     }
 
-    /// Starts to load an item's counters, and what else an answer from memory reads. Each load
-    /// is a chain of cache misses, so the processor should see them together.
+    /// Prefetches a request's counters, and the data that a share decision reads. Each load is a
+    /// chain of cache misses, so issuing them together lets the CPU overlap them.
     #[inline]
     pub fn prefetch(&self, requests: &Requests, index: usize, view: ServiceView<'_>) {
         let Some(item) = requests.items.get(index) else { return };
@@ -93,16 +91,16 @@ impl Decider {
         }
     }
 
-    /// Hands in the offenders and denials that were counted. Call it when the requests of a read
-    /// are decided.
+    /// Publishes the buffered offenders and denials. Call this after deciding the requests of a
+    /// socket read.
     #[inline]
     pub fn end_batch(&mut self) {
         self.offenders.end_batch();
         self.denial_spans.end_batch();
     }
 
-    /// How long a client must wait for the answer to its token. Also counts wrong tokens, and logs
-    /// them at most once a second.
+    /// Returns how long to delay the response to an authentication attempt. Also counts invalid
+    /// tokens, and logs them at most once per second.
     #[cold]
     pub fn auth_delay(&self, client: IpAddr, token: TokenValidity) -> Duration {
         let service = &self.service;
@@ -114,8 +112,7 @@ impl Decider {
         Duration::from_nanos(service.check.auth_throttle.delay(client, token, now).get())
     }
 
-    /// Decides an item, unless the cluster's log has decided it, and counts the outcome. Does
-    /// nothing if the item is already counted.
+    /// Finishes the request at `index`. Does nothing if the request is already finished.
     pub fn decide<F: FnMut() -> Now>(
         &mut self,
         requests: &mut Requests,
@@ -128,9 +125,10 @@ impl Decider {
             ItemStage::Counted(_) | ItemStage::FailedOpen(_) | ItemStage::Failed(_) => return,
             ItemStage::Rejected(error) => Err(error),
             ItemStage::Applied(outcome) => Ok(outcome),
-            // A caller that waits for the log hears of every submitted item. This one did not wait.
+            // This stage remains only if the caller did not wait for the log.
             ItemStage::Submitted(_) => Err(CheckError::Undecided(SubmitError::UnknownOutcome)),
-            // Reads the clock again: the process may have stood still since the check arrived.
+            // Refresh the clock, because the process may have been paused since the request
+            // arrived.
             ItemStage::New
                 if item
                     .deadline
@@ -138,7 +136,7 @@ impl Decider {
             {
                 Err(CheckError::Undecided(SubmitError::DeadlineExceeded))
             }
-            // The item was to follow a group that the log has not decided in time.
+            // The request was to follow a batch that the log did not decide in time.
             ItemStage::New if !uses_local_table(self.service.log(), item) => {
                 Err(CheckError::Undecided(SubmitError::SlowLog))
             }
@@ -174,7 +172,7 @@ impl Decider {
         }
     }
 
-    /// Performs an item on this node's table. Returns the index of its outcome.
+    /// Applies a request to this node's state, and returns the index of its outcome.
     fn apply<F: FnMut() -> Now>(
         &mut self,
         requests: &mut Requests,
@@ -244,10 +242,10 @@ impl Decider {
         Ok(requests.outcomes.list.len() - 1)
     }
 
-    /// Sets an item's counters to `used`, and queues the change to be saved.
+    /// Sets a request's counters to `used`, and queues the change to be saved.
     ///
-    /// Only counters that are *set* are saved one by one. An amendment that adds or gives back
-    /// corrects earlier charges, so after a crash it is forgotten or restored together with them.
+    /// Only this kind of amendment is saved individually. One that adds or refunds units corrects
+    /// earlier charges, so a crash should lose or keep it together with those charges.
     fn set_counters<F: FnMut() -> Now>(
         &mut self,
         requests: &mut Requests,
@@ -260,7 +258,7 @@ impl Decider {
         let change_queue = self.service.change_queue();
         let id = requests.item(index).id();
         let lock = match change_queue.lock_to_set_counters() {
-            // A repeated request saves nothing, so it needs no capacity in the queue.
+            // An idempotent replay saves nothing, so it needs no capacity in the queue.
             Err(_) if id.is_some_and(|id| state.is_completed(id, decision_clock.now().time)) => {
                 None
             }
@@ -298,9 +296,9 @@ impl Decider {
         Ok(outcome)
     }
 
-    /// Decides what becomes of an item for which no exact decision was possible. Returns whether it
-    /// must be decided once more: it has a local answer now, or goes on without a limit that is
-    /// full.
+    /// Handles a request that got no exact decision. Returns `true` if the request must go through
+    /// `decide` again, because it now has a local fallback outcome or continues without a full
+    /// limit.
     #[cold]
     fn handle_undecided(
         &mut self,
@@ -313,8 +311,8 @@ impl Decider {
         let service = &*self.service;
         let loaded = view.loaded;
 
-        // In a cluster, applying the log has noted the refusal, and `PendingRequests` has tried the
-        // item without the full limit.
+        // In a cluster, applying the entry has recorded the refusal, and `PendingRequests` has
+        // already retried without the full limit.
         if let CheckError::Refused(refusal @ Refusal::TableFull { limit, .. }) = error
             && !service.is_in_cluster()
         {

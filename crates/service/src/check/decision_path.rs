@@ -1,22 +1,22 @@
-//! Chooses how a request is answered. [`PathSelector::select`] takes the first [`DecisionPath`] that fits.
+//! Selects how each request is decided.
 //!
-//! 1. `LocalTable`: the node is in no cluster, or the request changes no counter.
-//! 2. `Share`: this node's [shares] cover a check that has no id to remember and no customer's
-//!    name to bring to the [totals], and only checks before it go to the log.
-//! 3. `DenialShortcut`: this node's table is up to date and denies the request, and nothing before it
-//!    goes to the log.
-//! 4. `Unavailable`: the log has stalled, or is later than the caller can wait, and the request can
-//!    do without it.
-//! 5. `Log`: in all other cases. Only this answer waits: for a majority, and for this node's apply.
+//! The log can decide any request, but only after a quorum has stored the entry and this node has
+//! applied it. No other path waits. [`PathSelector::select`] returns the first [`DecisionPath`]
+//! whose conditions hold:
 //!
-//! A request that is too late or too large for the log takes no way, and is rejected.
+//! 1. `LocalTable`: the node is standalone, or the request changes no counter.
+//! 2. `Share`: this node's quota shares cover the check. The check has no idempotency key to
+//!    remember and no customer name to supply, and all earlier requests for the log are checks.
+//! 3. `DenialShortcut`: this node is in contact with the leader, its table denies the request, and
+//!    no earlier request goes to the log.
+//! 4. `Unavailable`: the log is stalled or slower than the caller can wait, and the request can do
+//!    without it.
+//! 5. `Log`: all other requests.
 //!
-//! `decide.rs` carries out the first way, `local.rs` the one without the log, and `consensus.rs`
-//! the others. On a single node the first way always fits, so no chooser is made there, and plain
-//! checks need not even be stored (`direct.rs`).
+//! A request that is past its deadline or too large for the log is rejected instead.
 //!
-//! [shares]: tollkeeper_engine::memory
-//! [totals]: tollkeeper_engine::billing::totals
+//! `decide.rs` implements the first path, `local_fallback.rs` the fourth, and `consensus.rs` the
+//! others. A standalone node always takes the first path, so it creates no selector.
 
 use tollkeeper_engine::batch::{Command, LogHealth, SubmitError};
 use tollkeeper_engine::charge::{Amend, CHARGES_MAX, Charge};
@@ -30,44 +30,43 @@ use crate::Consensus;
 use super::error::CheckError;
 use super::request::{Attempt, Intent, Item, Operation, Requests};
 
-/// How a request is answered.
 #[derive(Debug)]
 pub(super) enum DecisionPath {
-    /// This node performs it on its own table, after the requests before it.
+    /// Applied to this node's table, after the preceding requests.
     LocalTable,
-    /// This node has allowed it from memory, and tells the log later.
+    /// Allowed from this node's quota share, and replicated asynchronously.
     Share(Decision),
-    /// This node's table has denied it, so it needs no log entry.
+    /// Denied by this node's table, without a log entry.
     DenialShortcut(Decision),
-    /// It gets no exact decision, for this reason. So `when_unavailable` answers it.
+    /// Not submitted, for this reason. The limits' `when_unavailable` applies.
     Unavailable(SubmitError),
-    /// Every node performs this command when it applies the log.
+    /// Replicated as this command, which every node applies.
     Log(Command),
 }
 
-/// Chooses the ways of the requests of one group, which it must get in their order.
+/// The path selection state for one command batch. Requests must be passed in order.
 pub(super) struct PathSelector<'a> {
     log: &'a dyn Consensus,
     state: &'a State,
     pinned: &'a Pinned<'a>,
-    /// The version of the policy that resolved the requests.
+    /// The version of the policy that the requests were resolved under.
     policy_version: u64,
-    /// Whether an earlier request goes to the log. It could free units, so the table cannot deny.
+    /// Whether an earlier request goes to the log. That request could free units, which rules out
+    /// the denial shortcut.
     has_logged: bool,
-    /// Whether all earlier requests for the log are checks. No answer from memory may overtake
-    /// another command.
+    /// Whether all earlier requests for the log are checks. A share decision must not overtake any
+    /// other command.
     has_only_checks: bool,
-    /// Caches [`Consensus::is_in_contact`], which takes a lock. It is `None` until first needed.
+    /// The cached result of `is_in_contact`, which takes a lock. `None` until first needed.
     is_in_contact: Option<bool>,
     log_health: LogHealth,
-    /// Whether the next request must bring the log a name for its totals.
+    /// Whether the current request must carry a customer name to the log.
     pub(super) needs_name: bool,
-    /// Whether this node leaves its cluster, and so might never hear what the log has billed.
+    /// Whether this node is leaving or stopping, and so might never learn what the log has billed.
     pub(super) refuses_billable: bool,
 }
 
 impl<'a> PathSelector<'a> {
-    /// A chooser for requests that the policy with this version has resolved.
     pub(super) fn new(
         log: &'a dyn Consensus,
         state: &'a State,
@@ -89,7 +88,8 @@ impl<'a> PathSelector<'a> {
         }
     }
 
-    /// The way of an item. If that comes with a decision, `readings` has the decision's readings.
+    /// Returns the path for the request at `index`. If the path includes a decision, `readings`
+    /// receives the decision's readings.
     #[inline(always)]
     pub(super) fn select<F: FnMut() -> Now>(
         &mut self,
@@ -112,7 +112,7 @@ impl<'a> PathSelector<'a> {
             return Err(CheckError::Undecided(SubmitError::DeadlineExceeded));
         }
         if charges.len() > CHARGES_MAX {
-            // Refused here, because no node could apply a command above `CHARGES_MAX`.
+            // Refuse here, because no node could apply such a command.
             return Err(CheckError::Refused(Refusal::TooManyCharges { found: charges.len() }));
         }
 
@@ -133,7 +133,8 @@ impl<'a> PathSelector<'a> {
             && !charges.iter().any(Charge::counts_denials)
             && let Ok(decision) = self.state.peek(charges, self.pinned, decision_clock, readings)
             && decision.verdict == Verdict::Deny
-            // A bucket with a new quota needs the log once: it refills at the old rate until then.
+            // A bucket with a new quota must go through the log once. Until then it refills at the
+            // old rate.
             && !charges.iter().any(|charge| self.pinned.would_convert(charge, decision.now))
             && *self.is_in_contact.get_or_insert_with(|| self.log.is_in_contact())
         {
@@ -152,7 +153,8 @@ impl<'a> PathSelector<'a> {
     }
 }
 
-/// Why an item stays out of a log that is not well. `None`: it is better decided late than never.
+/// Returns the reason to keep a request out of an unhealthy log, or `None` if a late decision is
+/// better than none.
 #[cold]
 fn log_bypass_reason(
     log_health: LogHealth,
@@ -160,8 +162,8 @@ fn log_bypass_reason(
     charges: &[Charge],
 ) -> Option<SubmitError> {
     let (LogHealth::Late(cause) | LogHealth::Stalled(cause)) = log_health else { return None };
-    // Past use is the cost of a request that was served already. Of all kinds of limits, only
-    // windows could be charged with it afterwards. So it waits for a log that is merely late.
+    // A retroactive cost belongs to a request that was already served, and only window limits can
+    // be charged afterwards. So it waits for a log that is merely late.
     let has_past_use = charges.iter().any(|charge| charge.on.is_retroactive() && charge.cost > 0);
     let is_stalled = matches!(log_health, LogHealth::Stalled(_));
     let stays_out = match item.operation {
@@ -175,14 +177,15 @@ fn log_bypass_reason(
     stays_out.then_some(cause)
 }
 
-/// Whether an item takes [`DecisionPath::LocalTable`] on a node with this log, or without one. All nodes of a
-/// cluster have the same counters because nothing but the log changes them.
+/// Returns whether `item` takes [`DecisionPath::LocalTable`]. `log` is `None` on a standalone node.
+///
+/// In a cluster only the log may change counters, or the replicas would diverge.
 #[inline(always)]
 pub(super) fn uses_local_table(log: Option<&dyn Consensus>, item: &Item) -> bool {
     log.is_none() || !changes_counters(item)
 }
 
-/// Whether an item may change a counter, or what the log remembers of an id.
+/// Returns whether `item` may change a counter or a stored idempotency key.
 #[inline]
 fn changes_counters(item: &Item) -> bool {
     let charges = item.charges.len();
@@ -194,7 +197,7 @@ fn changes_counters(item: &Item) -> bool {
         }
         Operation::Check { resolved: None, .. } => false,
         Operation::CheckInline(intent) => *intent != Intent::Peek,
-        // Gateways may report every request, and the policy counts few of them.
+        // Gateways may report every request, while the policy counts only a few of them.
         Operation::Amend { amend: Amend::AddCost, id: None, .. } => charges > 0,
         _ => true,
     }

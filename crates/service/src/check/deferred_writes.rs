@@ -1,9 +1,9 @@
-//! Pays what this node owes the log, and hands the rest to its next run.
+//! Replicates the writes that local fallback has deferred.
 //!
-//! An [`DeferredBatch`] is one [group] of arrears on its way to the log. A *run* lasts from a start
-//! of the process to its end.
-//!
-//! [group]: tollkeeper_engine::batch::CommandBatch
+//! A partitioned node decides requests locally, and queues the resulting charges, refunds and
+//! totals events. The engine's [`LocalFallback`] holds this queue of *deferred writes*. This module
+//! flushes the queue, one [`DeferredBatch`] at a time, once the log is healthy again. Whatever
+//! remains at shutdown is handed to the node's next incarnation (process lifetime).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard, Weak};
@@ -21,13 +21,12 @@ use crate::{Consensus, Core, Service};
 
 use super::local_state::LocalState;
 
-/// How long the task waits before it looks again whether the log takes corrections.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How often an idle task looks whether its service is gone.
+/// How often an idle flusher checks whether the service has been dropped.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// An instalment on its way through the log. If this is dropped, its outcomes count as unknown.
+/// A guard for a submitted batch. Dropping the guard records an unknown outcome.
 struct InFlightFlush<'a> {
     deferred_writes: DeferredWrites<'a>,
     batch: Option<DeferredBatch>,
@@ -48,13 +47,12 @@ impl Drop for InFlightFlush<'_> {
     }
 }
 
-/// Whether the log is likely to take what this node sends.
+/// Returns whether the log is likely to accept a proposal.
 pub(super) fn is_healthy(log: &dyn Consensus) -> bool {
     log.log_health(None) == LogHealth::Healthy && log.is_in_contact()
 }
 
-/// What this node owes the log: the corrections and notes that follow from answers which it gave
-/// without the log.
+/// The part of the service that queues and flushes deferred writes.
 #[derive(Clone, Copy)]
 pub struct DeferredWrites<'a> {
     pub(super) core: &'a Core,
@@ -62,14 +60,14 @@ pub struct DeferredWrites<'a> {
 }
 
 impl<'a> DeferredWrites<'a> {
-    /// Locks what this node owes, with the numbers that limits have now.
+    /// Locks the fallback state, and updates its limit ids to the current policy.
     pub(super) fn lock(self) -> MutexGuard<'a, LocalFallback> {
         let mut local = self.local.lock();
         local.sync_numbering(self.core.loaded().policy.numbering());
         local
     }
 
-    /// Acts on a note about totals: at once on a single node, and else as soon as the log takes it.
+    /// Queues `event` for the log. A standalone node applies it immediately.
     #[cold]
     pub(super) fn enqueue_event(self, event: TotalsEvent<'_>) {
         if self.core.is_in_cluster() {
@@ -84,10 +82,10 @@ impl<'a> DeferredWrites<'a> {
         }
     }
 
-    /// Sends one group of corrections. Returns true if the next may follow without a pause: this
-    /// group was full, and the log has performed it.
+    /// Returns `true` if a full batch was applied, so that the next can follow immediately.
     async fn flush_one_batch(self, log: &dyn Consensus) -> bool {
-        // This comes first, so that the log refuses the instalment if the policy changes meanwhile.
+        // Read the version first, so that the log rejects the batch if the policy changes
+        // meanwhile.
         let version = self.core.loaded().policy.log_version();
         let Some(deferred_batch) = self.next_batch(log) else { return false };
         let is_full = deferred_batch.is_full();
@@ -129,13 +127,14 @@ impl<'a> DeferredWrites<'a> {
         ))
     }
 
-    /// Resolves once this node may have fallen into arrears, at once if that was since the last
-    /// call.
+    /// Waits until writes may have been deferred. Returns immediately if that has happened since
+    /// the last call.
     pub async fn wait_for_writes(self) {
         self.local.writes_deferred.notified().await;
     }
 
-    /// For each limit with totals, when its totals would be wrong if this node were lost now.
+    /// Returns, for each limit with totals, the period that would be wrong if this node were lost
+    /// now.
     pub fn totals_at_risk(self) -> BTreeMap<LimitId, Span> {
         let mut at_risk = self.lock().spans_at_risk(to_epoch_secs(self.core.now().calendar()));
         at_risk.retain(|limit, span| {
@@ -144,7 +143,8 @@ impl<'a> DeferredWrites<'a> {
         at_risk
     }
 
-    /// What the next run owes if this one is lost with these totals at risk.
+    /// Returns the batch that the next incarnation must replicate if this one crashes. It records
+    /// `at_risk` as gaps.
     pub fn crash_recovery_batch(self, at_risk: &BTreeMap<LimitId, Span>) -> CommandBatch {
         let mut events = Vec::new();
         for (&limit, &span) in at_risk {
@@ -157,7 +157,7 @@ impl<'a> DeferredWrites<'a> {
         command_batch
     }
 
-    /// Waits until this node owes nothing that it can pay now, and no answer waits for its outcome.
+    /// Waits for in-flight requests and, while the log is healthy, for the queue to empty.
     pub async fn wait_until_flushed(self) {
         while self.core.log().is_some_and(|log| self.is_busy(log)) {
             sleep(RETRY_INTERVAL).await;
@@ -170,7 +170,8 @@ impl<'a> DeferredWrites<'a> {
         local.has_in_flight() || (is_log_healthy && local.is_reconciling())
     }
 
-    /// Takes all arrears, for the next run. [`run_flusher`] must have ended.
+    /// Removes all deferred writes, to be saved for the next incarnation. [`run_flusher`] must have
+    /// ended.
     pub fn drain(self) -> Vec<CommandBatch> {
         let at_risk = self.totals_at_risk();
         let gaps = self.crash_recovery_batch(&at_risk);
@@ -179,16 +180,17 @@ impl<'a> DeferredWrites<'a> {
         local.drain_deferred_writes(self.core.state.totals()).into_iter().chain(lost).collect()
     }
 
-    /// Takes over arrears of an earlier run.
+    /// Queues a batch that an earlier incarnation saved.
     pub fn restore(self, stored: &CommandBatch) {
         self.lock().restore_deferred_writes(stored);
         self.local.notify_deferred_writes();
     }
 }
 
-/// Sends corrections to the log whenever it takes them, until the service is dropped. It waits
-/// for a lock that frontends hold for each local answer, so it must not share a thread with
-/// Raft.
+/// Flushes deferred writes until the service is dropped. Returns immediately on a standalone node.
+///
+/// This task blocks on a lock that frontends hold for every local fallback decision, so it must not
+/// share a thread with Raft.
 pub async fn run_flusher(service: Weak<Service>) {
     while let Some(service) = service.upgrade() {
         let Some(log) = service.log() else { return };
@@ -196,7 +198,6 @@ pub async fn run_flusher(service: Weak<Service>) {
         if is_idle(&service.check.local.lock()) {
             let wake_flusher = Arc::clone(&service.check.local.wake_flusher);
             drop(service);
-            // After a wake-up and after a timeout alike, the loop looks again.
             let _ = timeout(IDLE_INTERVAL, wake_flusher.notified()).await;
         } else if !service.deferred_writes().flush_one_batch(log).await {
             sleep(RETRY_INTERVAL).await;

@@ -1,7 +1,8 @@
-//! Counts denials for the history of who was denied when.
+//! Feeds denials to [`crate::observe::denial_spans`], which keeps the history of who was denied and
+//! when.
 //!
-//! `observe/denial_spans` keeps that history. This file gives each denial its cause, and a *name*:
-//! the attributes of the request that may be logged.
+//! This module supplies each denial's cause and its *name*: the request's attributes that may be
+//! logged.
 
 use tollkeeper_engine::billing::totals::to_epoch_secs;
 use tollkeeper_engine::key::Key;
@@ -15,10 +16,9 @@ use crate::observe::denial_spans::DenialHit;
 use super::counting::DeniedCharge;
 use super::decide::Decider;
 
-/// Stands for the key of a denial that is counted by its name alone.
+/// The placeholder key of a denial that is identified by its name alone.
 const NO_KEY: u64 = 0;
 
-/// Passes a request to a function.
 type WithOneRequest<'a> = &'a dyn Fn(&mut dyn FnMut(&Request<'_>));
 
 #[inline(always)]
@@ -27,8 +27,8 @@ fn denial_hit(cause: Cause, key: u64, loaded: &LoadedPolicy, now: Now) -> Denial
 }
 
 impl Decider {
-    /// Counts a denial by a limit without naming its key. If this returns false, nothing was
-    /// counted, and the caller must use [`Decider::record_denial`].
+    /// Tries to count a limit's denial without building the key's name. If this returns `false`,
+    /// nothing was counted, and the caller must use [`Decider::record_denial`].
     #[inline(always)]
     pub(super) fn record_repeat_denial(
         &mut self,
@@ -40,7 +40,6 @@ impl Decider {
         self.denial_spans.record_repeat(denial_hit(cause, key.short(), loaded, now))
     }
 
-    /// Counts any denial by a limit.
     #[inline(never)]
     pub(super) fn record_denial(
         &mut self,
@@ -50,7 +49,7 @@ impl Decider {
         now: Now,
     ) {
         let DeniedCharge { handle, limit, key, with_request, position } = *denied;
-        // A limit for all callers together has no key that says who was denied.
+        // A limit that all callers share has no key that identifies who was denied.
         if limit.keys.names().is_empty() {
             return self.record_keyless_denial(
                 cause,
@@ -72,7 +71,7 @@ impl Decider {
         });
     }
 
-    /// Counts a denial under all attributes of its request that may be logged.
+    /// Records a denial under all of the request's attributes that may be logged.
     #[inline(never)]
     pub(super) fn record_keyless_denial(
         &mut self,

@@ -1,11 +1,11 @@
-//! Checks that a node without a cluster decides straight on its table, without storing their
-//! requests. They skip [`Requests`](crate::Requests), which takes more time than the decision.
+//! The fast path for simple checks on a standalone node.
 //!
-//! A direct check is charged, has no id or deadline, and its answer shows only the decision.
-//! Whatever else happens to it (a rule answers, a value is missing, memory is tight) charges
-//! nothing here, and the caller takes the general way.
+//! Storing a request in [`Requests`](crate::Requests) takes longer than deciding it, so a *direct
+//! check* goes straight to the table. A direct check is not a peek, has no idempotency key or
+//! deadline, and its response contains only the decision.
 //!
-//! The *general way* stores the request, and decides it in `decide.rs`.
+//! Anything unusual, such as a matching rule, a missing value or tight memory, returns `None`
+//! without charging. The caller must then use the general path in `decide.rs`.
 
 use core::slice::from_ref;
 
@@ -22,51 +22,44 @@ use super::counting::verdict_label;
 use super::decide::Decider;
 use super::request::{AppliedCharges, ServiceView, WithRequest};
 
-/// The direct checks of one read. They must be decided in the order in which they were added.
+/// The direct checks of one socket read. They must be decided in the order in which they were
+/// added.
 #[derive(Default)]
 pub struct DirectChecks {
     charges: Vec<Charge>,
     /// For each charge, the index of its limit in the handle.
     limits: Vec<u16>,
     lookahead: Lookahead,
-    /// The readings of the check that was decided last.
+    /// The readings of the most recently decided check.
     readings: Vec<Reading>,
 }
 
-/// Where the charges of one check are in [`DirectChecks`].
+/// One check's range of charges in [`DirectChecks`].
 #[derive(Clone, Copy, Debug)]
 pub struct DirectCheck {
     start: u32,
     end: u32,
 }
 
-/// A direct check with the request that it was made from.
+/// A direct check, together with the request that it was resolved from.
 pub struct DirectRequest<'a> {
-    /// Where the check's charges are.
     pub check: DirectCheck,
-    /// The handle that it asks.
     pub handle: &'a Handle,
-    /// Parses its request again, for logs and notices.
+    /// Parses the request again, for logs and webhook events.
     pub with_request: WithRequest<'a>,
 }
 
-/// The outcome of a direct check.
 #[derive(Clone, Copy, Debug)]
 pub struct DirectOutcome {
-    /// Whether the request may pass.
     pub verdict: Verdict,
-    /// The index in the handle of the binding limit.
+    /// The index of the binding limit in the handle.
     pub binding: Option<u16>,
-    /// When the same request would pass.
     pub retry: Retry,
-    /// The permit, if the check was given one.
     pub permit: Option<Permit>,
-    /// The time of the decision.
     pub now: Now,
 }
 
 impl DirectChecks {
-    /// Removes all checks. Their memory is reused.
     #[inline]
     pub fn clear(&mut self) {
         self.charges.clear();
@@ -74,7 +67,7 @@ impl DirectChecks {
         self.lookahead = Lookahead::default();
     }
 
-    /// Adds a check of a handle that has a [`Handle::single_limit`].
+    /// Adds a check for a handle that has a [`Handle::single_limit`].
     #[inline(always)]
     pub fn add_one(&mut self, single: &SingleLimit, key: Key) -> DirectCheck {
         let start = self.charges.len() as u32;
@@ -87,8 +80,8 @@ impl DirectChecks {
         DirectCheck { start, end: start + 1 }
     }
 
-    /// Runs `append`, and makes a check of the charges that it appends. If it fails or appends
-    /// none, there is no check.
+    /// Makes a check from the charges that `append` adds. Returns `None` if `append` fails or adds
+    /// none.
     #[inline(always)]
     fn add(
         &mut self,
@@ -123,7 +116,8 @@ impl Decider {
         )
     }
 
-    /// Resolves a request and adds it to `checks`. `None`: it must take the general way.
+    /// Resolves a request with the full resolver, and adds it to `checks`. Returns `None` if the
+    /// request needs the general path.
     pub fn resolve_direct(
         &mut self,
         checks: &mut DirectChecks,
@@ -134,7 +128,7 @@ impl Decider {
         if handle.slots().declares_attributes() || handle.limits().has_payments() {
             return None;
         }
-        // If a rule answers the request or no limit matches it, it has no charges.
+        // A request has no charges if a rule decides it or no limit matches.
         checks.add(|charges, limits| {
             let resolved = handle.resolve(request, context, &mut self.scratch, charges, limits);
             resolved
@@ -145,11 +139,8 @@ impl Decider {
         })
     }
 
-    /// Decides a check, counts it, and passes its outcome to `take`. `None`: the table refuses it,
-    /// and nothing was charged.
-    ///
-    /// The three arms do the same. The first two are compiled for one charge: they have no loops,
-    /// and copy no reading.
+    /// Decides and records a check, and passes the outcome to `f`. Returns `None`, and charges
+    /// nothing, if memory is tight or the table refuses the check.
     #[inline(always)]
     pub fn decide_direct<F: FnMut() -> Now>(
         &mut self,
@@ -171,6 +162,8 @@ impl Decider {
             return None;
         }
 
+        // These two cases are equivalent to the general one below. They are specialized for one
+        // charge, so they have no loops and copy no reading.
         if let [charge] = charges {
             if let Some(reading) = view.pinned.try_one_bucket(charge, now) {
                 let applied_charges =
@@ -244,7 +237,7 @@ impl Decider {
         let retry =
             match (verdict, binding.and_then(|binding| applied_charges.readings.get(binding))) {
                 (Verdict::Allow, _) => Retry::Now,
-                // A copy, so that only this branch needs the reading in memory.
+                // Copy here, so that only this branch needs the reading in memory.
                 (Verdict::Deny, Some(reading)) => { *reading }.retry(),
                 (Verdict::Deny, None) => Retry::Never,
             };
@@ -253,7 +246,7 @@ impl Decider {
     }
 }
 
-/// The decision of a check that has only this reading, and no permit.
+/// Returns the decision of a check with one reading and no permit.
 #[inline(always)]
 fn decision_from_reading(reading: &Reading, now: Now) -> Decision {
     let verdict = if reading.passes() { Verdict::Allow } else { Verdict::Deny };

@@ -1,7 +1,7 @@
-//! A connection's side of [early replies](tollkeeper_redis::early).
+//! Tracks a connection's [early replies](tollkeeper_redis::early), so that `WAIT` can confirm them.
 //!
-//! An early reply is sent to a Redis client before the cluster's log has committed its command. It
-//! comes with a [`CommitTicket`], by which the connection can later ask for the command's [`CommitStatus`].
+//! An *early reply* is sent to a Redis client before its command is committed. It comes with a
+//! [`CommitTicket`], with which the connection can later query the command's [`CommitStatus`].
 
 use std::future::poll_fn;
 use std::time::Duration;
@@ -13,14 +13,16 @@ use crate::Core;
 
 use super::relay::RelayPoller;
 
-/// Stands for all early replies that a connection has had.
+/// All early replies on one connection, represented by a single ticket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct UnconfirmedReplies(Option<CommitTicket>);
 
 impl UnconfirmedReplies {
-    /// Notes another early reply. Its ticket also stands for all earlier ones of the same Raft
-    /// term, and replaces them. But a ticket of term 5 says nothing about term 4, so one of term 4
-    /// stays unless it is known to be committed.
+    /// Records another early reply.
+    ///
+    /// A ticket covers all earlier tickets of its Raft term, and replaces them. It says nothing
+    /// about earlier terms, so a ticket from an earlier term is kept unless it is known to be
+    /// committed.
     pub(super) fn add(&mut self, ticket: CommitTicket, store: &dyn EarlyStore) {
         let is_covered = |last: CommitTicket| {
             last.term == ticket.term || store.commit_status(last) == Some(CommitStatus::Committed)
@@ -30,7 +32,7 @@ impl UnconfirmedReplies {
         }
     }
 
-    /// Waits for the fate of these replies. `None`: it was not known `within` this time.
+    /// Waits until the writes are committed or lost. Returns `None` on timeout.
     pub async fn confirm(self, core: &Core, within: Duration) -> Option<CommitStatus> {
         match core.early_store().zip(self.0) {
             Some((store, ticket)) => confirm(store, ticket, within).await,

@@ -1,4 +1,4 @@
-//! Why a request got no decision: an error code of the protocol, and a text for people.
+//! The errors that a request can end with, and their status codes.
 
 use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_engine::decision::Refusal;
@@ -7,52 +7,55 @@ use tollkeeper_policy::{Handle, ResolveError};
 
 use crate::operator::change_queue::{NoCapacity, NotSaved};
 
-/// Why a request got no decision. Nothing was charged, unless the cluster did not answer in time
-/// ([`Undecided::UnknownOutcome`]). The word before a colon says who must act: the caller, the operator,
-/// or us, the developers.
+/// The reason that a request got no decision.
+///
+/// Nothing was charged, unless the error is [`SubmitError::UnknownOutcome`]. A prefix in a
+/// variant's description says who must act.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub enum CheckError {
-    /// Caller: the attributes or costs of the request do not fit the policy.
+    /// Caller: the request's attributes or costs do not fit the policy.
     #[error("the request does not fit the policy")]
     Resolve(ResolveError),
-    /// The engine refused to perform the request.
+    /// The engine refused the request.
     #[error(transparent)]
     Refused(Refusal),
     /// The cluster did not decide the request.
     #[error("{}", .0.describe())]
     Undecided(SubmitError),
-    /// The cluster has no majority, and an operator wants such requests denied.
+    /// There is no quorum, and an operator's outage override fails closed.
     #[error("the cluster has no majority, and an operator has closed the API")]
     DeniedByOutageOverride,
-    /// Caller: a refund is meant for the totals of a limit that is off.
+    /// Caller: a refund targets the totals of a limit that is off.
     #[error(
         "the limit is off for this key, so this call has refunded nothing: send it again once \
          the limit is on, with the same request id if it has one"
     )]
     LimitOff,
-    /// Caller: the id is that of an API which the client may not use.
+    /// Caller: the reservation or permit belongs to an API that the principal may not use.
     #[error("the reservation or permit belongs to an API that this principal may not use")]
     OtherApi,
-    /// The node stops while the answer is parked. The request keeps its turn in its buckets.
+    /// The node is shutting down while the response is parked. The request stays charged to its
+    /// buckets.
     #[error("the node is stopping before the request's turn")]
     StoppedWhileParked,
-    /// Us: the policy changed while the request waited, and the handle with this number now expects
-    /// other values.
+    /// Developers: the policy changed while the request waited, and the handle with this number now
+    /// expects different values.
     #[error("{}", SubmitError::StalePolicy.describe())]
     StaleHandle(u32),
-    /// Caller: the session of the request id is unknown, or the id is too old.
+    /// Caller: the idempotency key cannot be used, for example because it is too old or its session
+    /// is unknown.
     #[error(transparent)]
     BadId(SessionError),
-    /// Operator: counters are set faster than they can be written to disk, or the disk is full.
+    /// Operator: counters are being set faster than they can be saved, or the disk is full.
     #[error(transparent)]
     TooManyChanges(NoCapacity),
-    /// Operator: the counter was set, but could not be written to disk.
+    /// Operator: the counter was set, but could not be saved to disk.
     #[error(transparent)]
     NotSaved(NotSaved),
 }
 
 impl CheckError {
-    /// The name of its error code in `SPEC.md`.
+    /// Returns the name of the error code in `SPEC.md`.
     pub fn code(&self) -> &'static str {
         match self {
             Self::Resolve(ResolveError::BadAttribute { .. }) => "BAD_ATTRIBUTE",
@@ -89,20 +92,21 @@ impl CheckError {
         }
     }
 
-    /// Describes the problem of a request for people. `handle` is the one that the request used. If
-    /// an attribute is missing, `how_to_send` says how the frontend's clients send it.
+    /// Returns a human-readable message. `handle` must be the handle that the request used.
+    /// `how_to_send` explains how to send a missing attribute in the caller's protocol.
     pub fn describe(&self, handle: &Handle, how_to_send: impl FnOnce(&str) -> String) -> String {
         let Self::Resolve(error) = self else { return self.to_string() };
         let text = error.describe(handle).to_string();
 
-        // If the policy says where an attribute comes from, the text has that already.
+        // If the policy says where an attribute comes from, the text already includes that.
         let has_origin =
             |name: &&str| handle.slot(name).and_then(|at| handle.slots().origin(at)).is_some();
         let Some(missing) = error.missing_attribute(handle).filter(|name| !has_origin(name)) else {
             return text;
         };
 
-        // The account comes from an identity. A client that could send it would choose its own.
+        // Never suggest sending the account. It comes from an identity, and a client that could
+        // send it could choose its own.
         if missing == "account"
             && let Some(identity) = handle.identities().next()
         {
@@ -119,13 +123,13 @@ impl CheckError {
         format!("{text}: {}", how_to_send(missing))
     }
 
-    /// Corrects the text of a problem for a check that this node has allowed and counted by itself.
+    /// Corrects an error message for a check that local fallback allowed and counted.
     pub fn to_fallback_message(text: &str) -> String {
         text.replace("nothing was charged", "this node decided alone")
     }
 
-    /// Whether the request itself is wrong, as with a cost that is too large. The client must send
-    /// another request, and gets an error instead of a denial.
+    /// Returns whether the request itself is invalid, for example because its cost is too large.
+    /// The client then gets an error instead of a denial, and must change the request.
     pub fn is_caller_error(&self) -> bool {
         matches!(
             self,

@@ -1,5 +1,7 @@
-//! Makes retries and late refunds safe. A request with an id that its caller has chosen is charged
-//! once, however often it is sent. A refund with the time of its charge finds that charge's window.
+//! Makes retries and late refunds safe.
+//!
+//! A request with a caller-chosen idempotency key is charged once, however often it is sent. A
+//! refund that states the time of its charge goes to that charge's window.
 
 use core::num::NonZeroU32;
 use std::sync::OnceLock;
@@ -17,39 +19,37 @@ use crate::Core;
 use super::error::CheckError;
 use super::request::{Attempt, Intent, Operation, Requests, fingerprint};
 
-/// The most bytes of a request id that a caller chooses.
+/// The maximum length of a caller-chosen idempotency key.
 pub const REQUEST_ID_BYTES_MAX: usize = 255;
 
-/// How far the clock of a caller may be ahead.
+/// How far a caller's clock may be ahead.
 const CLOCK_SKEW_MAX: Nanos = Nanos::from_secs(300);
 
-/// The greatest age of a charge that a refund may name. No total is kept for longer.
+/// The maximum age of a charge that a refund may name. No total is retained for longer.
 const AGE_MAX: Nanos = Nanos::from_secs(3660 * 86_400);
 
-/// A request id that a caller has chosen.
+/// An idempotency key as the caller sent it.
 #[derive(Clone, Copy, Debug)]
 pub struct RawIdempotencyKey<'a> {
-    /// Who the caller is.
     pub principal: &'a str,
-    /// The id as the caller has sent it.
     pub text: &'a [u8],
 }
 
-/// Why an adjustment cannot have the time of a charge.
+/// The reason that an adjustment's charge time is rejected.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub enum BadChargeTime {
     /// Caller: the adjustment adds units.
     #[error("only a refund has the time of a charge: leave that out, or give negative units")]
     NotRefund,
-    /// Caller: no total can have that time.
+    /// Caller: no total can contain that time.
     #[error("the time of the charge is in the future, or more than ten years ago")]
     OutOfRange,
-    /// Operator: a member of the cluster does not know refunds with a time.
+    /// Operator: a cluster member does not support refunds with a time.
     #[error("{}", SubmitError::UnsupportedByMember.describe())]
     OutdatedNode,
 }
 
-/// Gives requests the ids and times that make it safe to repeat or refund them.
+/// The part of the service that attaches idempotency keys to requests, and times to refunds.
 #[derive(Clone, Copy)]
 pub struct Idempotency<'a> {
     pub(super) core: &'a Core,
@@ -58,16 +58,19 @@ pub struct Idempotency<'a> {
 }
 
 impl Idempotency<'_> {
-    /// Sets how long the ids of this node's requests are remembered. Only the first call counts.
+    /// Sets how long keys are remembered. Only the first call has an effect.
     pub fn set_ttls(self, lifetimes: IdempotencyTtls) {
         let _ = self.ttls.set(lifetimes);
     }
 
-    /// Gives an item an id, so that it is charged once. A peek needs none. `index` must be that of
-    /// the last item, because an error removes all items from `index` on.
+    /// Attaches an idempotency key, scoped to the principal and API, to the request at `index`. A
+    /// peek ignores the key.
+    ///
+    /// `index` must be the last request, because an error removes all requests from `index` on.
     ///
     /// # Errors
-    /// A member of the cluster may be too old for ids that callers choose.
+    ///
+    /// Fails if a cluster member may be too old to support caller-chosen keys.
     #[inline(never)]
     pub fn set_key(
         self,
@@ -76,7 +79,7 @@ impl Idempotency<'_> {
         handle: &Handle,
         chosen: RawIdempotencyKey<'_>,
     ) -> Result<(), CheckError> {
-        // The totals own the flag that says whether a member may still run 0.3.0.
+        // The flag for whether a member may still run 0.3.0 is stored with the totals.
         if self.core.state.totals().has_legacy_rules() {
             requests.remove_last(index);
             return Err(CheckError::Undecided(SubmitError::UnsupportedByMember));
@@ -94,9 +97,9 @@ impl Idempotency<'_> {
         };
         let lifetimes = self.ttls.get().copied().unwrap_or_default();
         let lasts = if is_adjustment { lifetimes.adjustments } else { lifetimes.requests };
-        // `name`, `request` and `owner` are keyed hashes. `name` identifies the id, and `request`
-        // shows if it is reused for another request. `owner` only chooses the queue in which the id
-        // is kept: principals whose 16 bits collide share a queue, but no ids.
+        // `hash` identifies the key, and `request_hash` detects its reuse for a different request.
+        // `owner` only selects the queue that stores the key, so principals whose 16 bits collide
+        // share a queue but no keys. All three are keyed hashes.
         let chosen = RequestId::Key(IdempotencyKey {
             hash: core::array::from_fn(|position| hash.as_flattened()[position]),
             request_hash: fingerprint(requests.item(index), handle, space),
@@ -113,17 +116,14 @@ impl Idempotency<'_> {
             _ => {}
         }
         requests.items[index].is_id_optional = false;
-        // The caller may act on any answer, and never ask again. Without `Attempt::Last`, a node
-        // that answers without the log would leave the charge to a retry.
+        // The caller may act on any response and never retry, so local fallback must not leave the
+        // charge to a later attempt.
         requests.item_mut(index).set_attempt(Attempt::Last);
         Ok(())
     }
 
-    /// The adjustment that adds `by` units, or gives units back if that is negative. `charged` is
-    /// the wall time of the charge that it refunds.
-    ///
-    /// # Errors
-    /// See [`BadChargeTime`].
+    /// Returns an adjustment that adds `by` units, or refunds units if `by` is negative. `charged`
+    /// is the wall time of the charge to refund.
     pub fn adjustment(self, by: i64, charged: Option<UtcTime>) -> Result<Amend, BadChargeTime> {
         let units = by.unsigned_abs();
         let Some(charged) = charged else {
@@ -141,8 +141,8 @@ impl Idempotency<'_> {
             return Err(BadChargeTime::OutdatedNode);
         }
 
-        // `charged_at` is in cluster time, by which quotas refill. `charged_on` is the same moment
-        // in seconds of calendar time, by which totals are dated.
+        // `charged_at` is in cluster time, which refills quotas. `charged_second` is the same
+        // moment in calendar time, which dates totals.
         let ago = now.calendar() - charged;
         Ok(Amend::Refund {
             units,

@@ -1,10 +1,18 @@
-//! What becomes of a request that gets no exact decision: `when_unavailable` passes it, fails it,
-//! or has this node decide. [`engine::local`](tollkeeper_engine::local) has the arithmetic and the
-//! bound, and `corrections.rs` makes the log agree afterwards. Until then, the units that the node
-//! has admitted are in *private counters*, which no other node knows.
+//! Handles requests that cannot get an exact decision.
 //!
-//! A decision is *exact* if the table has made it, in a cluster by the rules of the log. A local
-//! answer leaves an [`LocalAdmission`], which is later settled with a [`Resolution`].
+//! A decision is *exact* if the table made it, in a cluster under the rules of the log. That is
+//! impossible if the log is unavailable, or if the table has no capacity for a new key. The limits'
+//! `when_unavailable` then selects whether to fail open, fail closed or decide locally.
+//!
+//! Failing open removes all protection, and failing closed takes the API down. Every node holds all
+//! counters, so it can do better. It must not charge its table outside the log, though, or the
+//! replicas would diverge. Locally admitted units therefore go to *fallback counters*, which no
+//! other node sees. A request passes if the table's usage, the fallback units and the cost fit
+//! together. [`tollkeeper_engine::local`] has the arithmetic and the bound on over-admission.
+//!
+//! Each local decision yields a [`LocalAdmission`], which must later be reconciled with a
+//! [`Resolution`]. `reconciliation.rs` does that, and brings the log in line with what callers were
+//! told.
 
 use std::sync::atomic::Ordering;
 
@@ -31,35 +39,35 @@ use super::local_state::LocalState;
 use super::request::{Attempt, ItemStage, ItemView, Operation, Requests, ServiceView};
 use super::unreconciled::{UnreconciledRequest, is_charged_by_checks};
 
-/// What answers a request that got no exact decision.
+/// The treatment of a request that got no exact decision.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Fallback {
-    /// It passes uncounted.
+    /// The request passes without being counted.
     FailOpen,
-    /// This node decides it.
+    /// This node decides the request on its fallback counters.
     Local,
-    /// It is denied, or gets this error.
+    /// The request is denied, or gets this error.
     Fail(CheckError),
 }
 
-/// What this node knows about the counters of some charges.
+/// A request's counters as this node knows them.
 struct CounterView {
-    /// One for each charge.
+    /// One entry per charge.
     parts: Vec<LocalCharge>,
-    /// The time for private counters.
+    /// The time to use for fallback counters.
     time: LocalTime,
     /// When the table was read.
     read_at: Now,
 }
 
-/// What private counters have decided about charges for which the table has no capacity.
+/// The fallback counters' decision on charges for which the table has no capacity.
 pub(super) struct FallbackDecision {
     pub(super) decision: Decision,
     pub(super) readings: Vec<Reading>,
     pub(super) admission: LocalAdmission,
 }
 
-/// Answers the requests that get no exact decision.
+/// The part of the service that makes local fallback decisions.
 #[derive(Clone, Copy)]
 pub struct FallbackDecider<'a> {
     pub(super) core: &'a Core,
@@ -69,24 +77,24 @@ pub struct FallbackDecider<'a> {
 }
 
 impl FallbackDecider<'_> {
-    /// Sets how long checks on the HTTP and Redis ports wait for the log. Only the first call
-    /// counts.
+    /// Sets how long checks on the HTTP and Redis ports wait for the log. Only the first call has
+    /// an effect.
     pub fn set_decision_timeout(self, longest: Nanos) {
         let _ = self.local.decision_timeout.set(longest);
     }
 
-    /// Gives local answers this much memory, before the ports open.
+    /// Sets the memory for fallback counters. This discards all fallback state, so call it before
+    /// the ports open.
     pub fn set_counter_bytes_max(self, bytes_max: u64) {
         *self.local.lock() = LocalFallback::new(bytes_max);
         self.local.latest_nanos.store(0, Ordering::Relaxed);
     }
 
-    /// What this node has answered by itself.
     pub fn stats(self) -> LocalStats {
         self.local.lock().stats()
     }
 
-    /// Forgets the private units of counters that were set or cleared.
+    /// Discards the fallback units of counters that were set or cleared.
     pub fn reset_counters(self, charges: &[Charge]) {
         for &charge in charges {
             if self.local.reset_sender.try_send(charge).is_err() {
@@ -95,14 +103,16 @@ impl FallbackDecider<'_> {
         }
     }
 
-    /// Frees private counters in which nothing counts any more. Call it about once a second.
+    /// Frees fallback counters that no longer hold any units. Call this about once per second.
     pub fn sweep_counters(self) {
         self.local.lock().sweep(self.local.fallback_time(self.core, self.core.now()));
     }
 
-    /// Answers an item that gets no exact decision. After [`Fallback::Local`] it has an outcome.
-    /// The first call for an item also returns what its caller is told, which the log must come to
-    /// agree with.
+    /// Applies the fallback to the request at `index`. After [`Fallback::Local`], the request has
+    /// an outcome.
+    ///
+    /// The first call for a charged request also returns a record of what its client is told. The
+    /// caller must reconcile that record with the log.
     #[cold]
     pub(super) fn handle_unavailable(
         self,
@@ -125,7 +135,8 @@ impl FallbackDecider<'_> {
         let is_reconciled = core::mem::replace(&mut requests.items[index].is_reconciled, true);
         if !is_reconciled
             && matches!(error, CheckError::Undecided(SubmitError::UnknownOutcome | SubmitError::SlowLog))
-            // A client without a session can still get exact answers.
+            // A client without a session can still get exact decisions, so this is not a missed
+            // deadline.
             && !matches!(requests.items[index].operation, Operation::OpenSession { .. })
             && let Some(within) = requests.submission.log_wait_max
             && let Some(log) = self.core.log()
@@ -154,8 +165,8 @@ impl FallbackDecider<'_> {
             admission,
             now,
         );
-        // A node that leaves sends its callers to the others. If it watched for their earlier
-        // tries, it would never be free of arrears.
+        // A leaving node sends its callers to other nodes. If it tracked their earlier attempts, it
+        // would never finish flushing.
         if matches!(fallback, Fallback::Fail(CheckError::Undecided(SubmitError::Stopping)))
             && self.leave_state.refuses_billable()
         {
@@ -164,7 +175,8 @@ impl FallbackDecider<'_> {
         (fallback, Some(request))
     }
 
-    /// What answers an item that has this problem.
+    /// Selects the fallback from the error, any outage override, and the limits'
+    /// `when_unavailable`.
     fn choose_fallback(
         self,
         item: ItemView<'_>,
@@ -182,7 +194,7 @@ impl FallbackDecider<'_> {
             return Fallback::Fail(CheckError::BadId(SessionError::Reused));
         }
 
-        // A node that leaves could never bill what it admits.
+        // A node that is leaving could never bill what it admits.
         if (self.leave_state.refuses_billable() || self.core.peers().is_removed())
             && item.affects_totals(self.core.state.totals())
         {
@@ -198,7 +210,7 @@ impl FallbackDecider<'_> {
                 }
                 return Fallback::FailOpen;
             }
-            // The client no longer waits, or must send another request.
+            // The client has stopped waiting, or must send a different request.
             CheckError::Undecided(SubmitError::DeadlineExceeded)
             | CheckError::Resolve(_)
             | CheckError::BadId(_)
@@ -214,14 +226,14 @@ impl FallbackDecider<'_> {
         let mut settings = charges.iter().map(|charge| item.when_unavailable(loaded, charge));
         let may_decide = stored.fallback_cause.is_none();
         if is_report {
-            // Only the log can divide a payment. The caller gets an error, and can send it again.
+            // Only the log can split a payment. The caller gets an error, and can retry.
             let counts = may_decide
                 && !has_payment(charges)
                 && settings.any(|setting| setting == WhenUnavailable::Local);
             return if counts { Fallback::Local } else { Fallback::Fail(error) };
         }
 
-        // The strictest setting among the item's limits wins.
+        // The strictest setting among the request's limits wins.
         match settings.max() {
             Some(WhenUnavailable::Deny) => Fallback::Fail(error),
             _ if charges.iter().any(|charge| is_unpayable(item, handle, charge, loaded)) => {
@@ -232,11 +244,12 @@ impl FallbackDecider<'_> {
         }
     }
 
-    /// Decides an item by this node's table and its private counters, and gives it that outcome.
-    /// The caller must settle the admission. `None`: the table cannot be read for it.
+    /// Decides a request from the table and the fallback counters, and stores the outcome. The
+    /// caller must reconcile the admission. Returns `None` if the table cannot be read for the
+    /// request.
     ///
-    /// An allowed reservation gets no outcome, because it has no receipt. Nor does a report that
-    /// its client will send again.
+    /// An allowed reservation gets no outcome, because it has no receipt. Neither does a report
+    /// that the client will retry.
     #[cold]
     fn decide_locally(
         self,
@@ -253,8 +266,8 @@ impl FallbackDecider<'_> {
         let is_reservation = item.step.is_some();
         let is_final = requests.item(index).is_last_attempt();
 
-        // The lock comes before the table is read. Units leave a private counter only once the
-        // table has them.
+        // Lock before reading the table. Units leave a fallback counter only after the table has
+        // them, so this order cannot miss any.
         let mut local = self.local.lock();
         let is_repeated = id.is_some_and(|id| {
             local.has_admitted(id) || self.core.state.completed_request(id).is_some()
@@ -282,7 +295,7 @@ impl FallbackDecider<'_> {
         if is_repeated {
             decision = Decision::replayed(now, &mut readings);
             if repeats_chosen_id {
-                // Another node may have denied the first try, and be about to refund it.
+                // Another node may have denied the first attempt, and be about to refund it.
                 let paying = paying_charges(charges, &readings, is_report);
                 admission = LocalAdmission::uncounted(paying, charges, time.now);
             }
@@ -312,8 +325,8 @@ impl FallbackDecider<'_> {
         Some((verdict, admission))
     }
 
-    /// Reads this node's table, with what it has admitted from memory and not flushed. Returns
-    /// `None` if the table cannot be read for these charges.
+    /// Reads the table, and adds the units that this node admitted from its quota shares but has
+    /// not flushed. Returns `None` if the table cannot be read for these charges.
     fn read_counters(
         self,
         charges: &[Charge],
@@ -321,14 +334,14 @@ impl FallbackDecider<'_> {
         now: Now,
     ) -> Option<CounterView> {
         // The order of these reads matters. The clock jumps before the node counts as caught up, so
-        // the clock is read later. The table gets units before they count as flushed, so the table
-        // is read later too.
+        // read the clock after that flag. Units reach the table before they count as flushed, so
+        // read the table after the unflushed units.
         let is_stale = self.core.log().is_some_and(|log| !log.has_caught_up());
         let unflushed = |charge| self.core.log().map_or(0, |log| log.unflushed(charge));
         let unflushed: Vec<u64> = charges.iter().map(unflushed).collect();
         let now = if self.core.can_time_jump() { self.core.now() } else { now };
 
-        // No entry moves the table's horizon while the node is alone.
+        // No log entry advances the table's horizon while the node is partitioned.
         view.pinned.table().advance_to(now);
         let mut readings = Vec::new();
         let wholes: Vec<Charge> = charges.iter().map(as_unsplit).collect();
@@ -340,13 +353,13 @@ impl FallbackDecider<'_> {
         let local_charges =
             charges.iter().zip(readings).zip(unflushed).map(|((charge, known), units)| {
                 let mut fill = charge.quota.with_units(known.fill, units, now);
-                // Only the reading of a balance has its units.
+                // For a balance, only the reading's quota contains the available units.
                 let charge = Charge { quota: known.quota, ..*charge };
                 let has_holds =
                     charge.on.split_chain().is_some() && self.core.state.are_holds_enabled();
                 let held = has_holds.then(|| self.core.state.held(&charge, view.pinned, now));
                 if let Fill::Level { used } = &mut fill {
-                    // A balance was read with its holds.
+                    // The reading of a balance includes its holds.
                     *used = used.saturating_sub(held.unwrap_or(0));
                 }
                 LocalCharge {
@@ -363,8 +376,10 @@ impl FallbackDecider<'_> {
         })
     }
 
-    /// Decides the charges of an item for which the table has no capacity, while its other limits
-    /// go on. Returns `None`, and counts nothing, if the charges deny the item or cannot be read.
+    /// Uses the fallback counters for the charges that the table has no capacity for. The request's
+    /// other limits are decided as usual.
+    ///
+    /// Returns `None`, and counts nothing, if the charges deny the request or cannot be read.
     pub(super) fn admit_without_capacity(
         self,
         charges: &[Charge],
@@ -385,7 +400,8 @@ impl FallbackDecider<'_> {
         Some(FallbackDecision { decision, readings, admission })
     }
 
-    /// Completes an item that went on without some limits, because those were full.
+    /// Keeps the units from `admit_without_capacity` if the request passed, and withdraws them
+    /// otherwise.
     #[cold]
     pub(super) fn finish_without_capacity(self, requests: &mut Requests, index: usize, now: Now) {
         let passes = match requests.items[index].stage {
@@ -411,8 +427,9 @@ impl FallbackDecider<'_> {
     }
 }
 
-/// Whether a charge is a payment that this node cannot count, and so would serve for nothing. That
-/// is so for a reservation, a chain that counts reports, and an item that it has already tried.
+/// Returns whether `charge` is a payment that local fallback cannot count, so that the request
+/// would be served for free. That is the case for a reservation, for a chain that counts reports,
+/// and after a local decision has already been attempted.
 fn is_unpayable(
     item: ItemView<'_>,
     handle: &Handle,
@@ -428,8 +445,8 @@ fn is_unpayable(
         && item.when_unavailable(loaded, charge) == WhenUnavailable::Local
 }
 
-/// The charges whose counters an allowed check or a report takes units from, each with the units
-/// that it pays. Balances are left out.
+/// Returns the charges that pay for an allowed check or a report, each with the units that it pays.
+/// Prepaid balances are omitted.
 fn paying_charges(charges: &[Charge], readings: &[Reading], is_report: bool) -> Vec<Charge> {
     let payers = || charges.iter().zip(readings).filter(|(_, reading)| reading.is_payer());
     let mut paying = Vec::new();
@@ -443,12 +460,12 @@ fn paying_charges(charges: &[Charge], readings: &[Reading], is_report: bool) -> 
     paying
 }
 
-/// The link of a chain, as a node that decides alone reads it: each link is asked for the whole
-/// cost, and for past use only for a unit.
+/// Returns `charge` as local fallback reads it, without spillover. Each limit in a split chain is
+/// asked for the whole cost, or for one unit if the cost is retroactive.
 fn as_unsplit(charge: &Charge) -> Charge {
     let cost = match charge.on.split_chain() {
         Some(_) if charge.on.is_retroactive() => 1,
-        // With any unit left it would pay a part, so no later link may pay in its place.
+        // A balance with any units left would pay a part, so no later limit may pay in its place.
         Some(_) if charge.is_prepaid() => charge.cost.min(1),
         _ => charge.cost,
     };

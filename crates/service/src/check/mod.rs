@@ -1,30 +1,32 @@
-//! Decides the requests of clients. It owns them from when a frontend has parsed them until it
-//! reads their outcomes. It changes counters, but never the policy or an operator's records.
+//! Takes client requests from the frontends to their outcomes.
 //!
-//! A request passes through it in four steps:
+//! Every protocol needs the same decisions, metrics and billing, on a standalone node and in a
+//! cluster. A frontend therefore only parses requests and writes responses, and this module does
+//! the rest. It changes counters, but never the policy or operators' records.
 //!
-//! 1. **Collect** (`request.rs`). The frontend parses what it has read from a connection, and adds
-//!    each request to [`Requests`](super::Requests).
-//! 2. **Resolve** (`request/resolve.rs`). The policy says which counters each request charges, and
-//!    how many units.
-//! 3. **Decide**. `way.rs` chooses how each request is answered: by this node's table, from memory,
-//!    or through the cluster's log. Requests for the log are sent as one group (`consensus.rs`),
-//!    and a [`RequestPipeline`](super::RequestPipeline) waits until this node has performed it (`round.rs`). A
-//!    [`Decider`](super::Decider) performs the rest (`decide.rs`), and counts all outcomes
-//!    (`counting.rs`). If no exact decision comes in time, the node decides by itself (`local.rs`),
-//!    and tells the log afterwards (`corrections.rs` and `arrears.rs`).
-//! 4. **Answer** (`request/outcome.rs`). The frontend reads each
-//!    [`ItemOutcome`](super::ItemOutcome), or the [`CheckError`](super::CheckError) that prevented a
-//!    decision, and writes it in its protocol.
+//! A request passes through four steps:
 //!
-//! The binary frontend does these steps itself. All others use a [`Batch`](super::Batch)
-//! (`batch.rs`), which does steps 2 and 3 in one call. It can also park the answer to a delayed
-//! request (`parking.rs`).
+//! 1. **Collect** (`request.rs`). The frontend adds the requests from one socket read to
+//!    [`Requests`](crate::Requests).
+//! 2. **Resolve** (`request/resolve.rs`). The policy turns each request into charges on counters.
+//! 3. **Decide**. `decision_path.rs` selects this node's table, a quota share or the Raft log.
+//!    Requests for the log form one command batch (`consensus.rs`), and a
+//!    [`RequestPipeline`](crate::RequestPipeline) waits until this node has applied it. A
+//!    [`Decider`](crate::Decider) applies the other requests, and records all outcomes
+//!    (`counting.rs`).
+//! 4. **Respond** (`request/outcome.rs`). The frontend encodes each
+//!    [`ItemOutcome`](crate::ItemOutcome) or [`CheckError`](crate::CheckError) in its protocol.
 //!
-//! Usage totals and other billing code are in `billing/`.
+//! If no exact decision arrives in time, the node decides locally (`local_fallback.rs`), and
+//! updates the log afterwards (`reconciliation.rs` and `deferred_writes.rs`).
 //!
-//! Commands and scripts of Redis limiters have no policy, and go to the store
-//! (`redis_requests.rs`). `redis.rs` counts them.
+//! The binary frontend drives these steps itself. The others use a
+//! [`RequestBatch`](crate::RequestBatch), which does steps 2 and 3 in one call, and can park the
+//! response to a delayed request (`parking.rs`). Simple checks on a standalone node have a fast
+//! path (`direct.rs`).
+//!
+//! `billing/` maintains usage totals. Redis commands and scripts have no policy:
+//! `redis_requests.rs` passes them to the store, and `redis.rs` counts them.
 
 pub(super) mod request;
 
@@ -97,19 +99,18 @@ pub use deferred_writes::{DeferredWrites, run_flusher};
 pub use idempotency::Idempotency;
 pub use local_fallback::FallbackDecider;
 
-/// What the service keeps for checks, besides the state.
+/// The state that all workers share for deciding requests. None of it is replicated.
 pub(super) struct CheckContext {
     inline: InlineSpaces,
     auth_throttle: AuthThrottle,
     local: LocalState,
-    /// The answers that wait for the turn of their request.
+    /// The responses to delayed requests that are not due yet.
     parked: Mutex<ParkingSlots>,
-    /// The longest that the HTTP port parks an answer.
+    /// The longest time for which the HTTP port parks a response.
     http_park_max: OnceLock<Nanos>,
-    /// Hashes the request ids that callers choose.
     idempotency_key_space: KeySpace,
     idempotency_ttls: OnceLock<IdempotencyTtls>,
-    /// The members that this node missed at its last look.
+    /// The members that were missing at the absence detector's last tick.
     missing_members: Mutex<BTreeMap<u64, billing::absence_detector::MissingMember>>,
     leave_state: billing::member_sync::LeaveState,
 }
@@ -131,18 +132,17 @@ impl CheckContext {
 }
 
 impl Service {
-    /// The key spaces of inline limits.
     #[inline]
     pub fn inline(&self) -> &InlineSpaces {
         &self.check.inline
     }
 
-    /// Sets the longest that the HTTP port parks an answer. Only the first call counts.
+    /// Sets the longest time for which the HTTP port parks a response. Only the first call has an
+    /// effect.
     pub fn set_http_park_max(&self, longest: Nanos) {
         let _ = self.check.http_park_max.set(longest);
     }
 
-    /// Request ids, and the times of refunds.
     #[inline]
     pub fn idempotency(&self) -> Idempotency<'_> {
         Idempotency {
@@ -152,7 +152,6 @@ impl Service {
         }
     }
 
-    /// What this node answers by itself.
     pub fn local_fallback(&self) -> FallbackDecider<'_> {
         FallbackDecider {
             core: &self.core,
@@ -162,13 +161,11 @@ impl Service {
         }
     }
 
-    /// What this node owes the log.
     #[inline]
     pub fn deferred_writes(&self) -> DeferredWrites<'_> {
         DeferredWrites { core: &self.core, local: &self.check.local }
     }
 
-    /// Whether the nodes serve, have stopped or leave.
     pub fn member_sync(&self) -> MemberSync<'_> {
         MemberSync {
             core: &self.core,
@@ -177,7 +174,6 @@ impl Service {
         }
     }
 
-    /// The members that are away.
     pub fn absence_detector(&self) -> AbsenceDetector<'_> {
         AbsenceDetector {
             core: &self.core,
@@ -188,18 +184,15 @@ impl Service {
     }
 }
 
-/// Key spaces of inline limits, which clients define in their requests. No policy uses these
-/// spaces, so no client can change a counter of the policy.
+/// The key spaces of inline limits, which a request defines itself. They are separate from the
+/// policy's key spaces, so a client cannot corrupt a policy's counter.
 pub struct InlineSpaces {
-    /// Buckets.
     pub bucket: KeySpace,
-    /// Sliding windows. The key contains the length.
+    /// Keys include the window's length.
     pub sliding: KeySpace,
-    /// Fixed windows. The key contains length and alignment.
+    /// Keys include the window's length and alignment.
     pub fixed: KeySpace,
-    /// Concurrency limits.
     pub concurrent: KeySpace,
-    /// Levels.
     pub level: KeySpace,
 }
 

@@ -1,8 +1,9 @@
-//! Notices members that may owe the log something, and do not pay.
+//! Detects members that may be serving requests without replicating them.
 //!
-//! A node that is out of contact may answer by itself, and only its own disk knows (`arrears.rs`).
-//! So the leader notes in the log that it is *away*, and exports name it. The node takes that back
-//! once it has returned and paid. A node that has stopped in order is not away (`standing.rs`).
+//! A partitioned member may decide locally, and only its own disk records the resulting deferred
+//! writes. The leader therefore marks the member as disconnected in the log, and exports of totals
+//! name it. The member clears the mark once it has reconnected and flushed. A member that shut down
+//! gracefully is not marked (see `member_sync.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -17,29 +18,28 @@ use crate::{Consensus, Core, lock};
 
 use super::member_sync::{MemberSync, has_restarted, undecided_secs};
 
-/// How long a node without a standing may have been out of contact before it is missed, in seconds.
+/// How long a node without a sync state may have been partitioned before that is detected.
 const DETECTION_DELAY_SECS: u32 = 10;
 
-/// A connected node is missed if it has not renewed its standing for this many seconds.
+/// A connected member counts as missing if it has not renewed its sync state for this long.
 const SILENT_SECS_MAX: u32 = 60;
 
-/// After this many looks, a node without a connection is away.
+/// Consecutive ticks after which a disconnected member is reported.
 const DISCONNECTED_CHECKS: u32 = 2;
 
-/// The same for a connected node. It needs time to renew its standing after a start, or after a
-/// step of the clock.
+/// Consecutive ticks after which a connected but silent member is reported. A member needs time to
+/// renew its sync state after a restart or a clock step.
 const SILENT_CHECKS: u32 = 5;
 
-/// A member that this node misses.
 #[derive(Clone, Copy)]
 pub(in crate::check) struct MissingMember {
-    /// The second from which it may owe something.
+    /// The time since which the member may have deferred writes, in Unix seconds.
     since: u32,
-    /// In how many looks in a row it was missed.
+    /// The number of consecutive ticks at which the member was missing.
     missed_checks: u32,
 }
 
-/// Notes in the log which members are away, and leaves gaps for those that are lost.
+/// The part of the service that marks absent members in the log, and records gaps for lost ones.
 #[derive(Clone, Copy)]
 pub struct AbsenceDetector<'a> {
     pub(in crate::check) core: &'a Core,
@@ -49,7 +49,8 @@ pub struct AbsenceDetector<'a> {
 }
 
 impl AbsenceDetector<'_> {
-    /// Looks which members are away, and tends this node's standing. Call it about once a second.
+    /// Maintains this node's sync state and, on the leader, marks absent members. Call this about
+    /// once per second.
     pub fn tick(self) {
         let totals = self.core.state.totals();
         let Some(log) =
@@ -78,14 +79,15 @@ impl AbsenceDetector<'_> {
             return;
         }
 
-        // The rest is the leader's task.
+        // Only the leader gets here.
         for (node, since) in
             missed.into_iter().filter(|(node, _)| !disconnected_since.contains_key(node))
         {
             self.member_sync.send_events(log, &[TotalsEvent::Disconnected(node, Some(since))]);
         }
         if sync_states.keys().ne(presence.keys()) && !sync_states.is_empty() {
-            // Any entry makes the totals follow the members.
+            // Applying any entry, even an empty one, updates the sync states to the current
+            // membership.
             log.submit_without_reply(
                 &CommandBatch::default(),
                 self.core.loaded().policy.log_version(),
@@ -98,7 +100,8 @@ impl AbsenceDetector<'_> {
         }
     }
 
-    /// Leaves the gap for a node that was removed without a standing, as beside a member of 0.4.0.
+    /// Records a gap for a node that was removed without a sync state, as happens while a member
+    /// runs 0.4.0.
     fn record_lost_node(self, log: &dyn Consensus, node: u64, since: u32) {
         let now = to_epoch_secs(self.core.now().calendar());
         let mut events = self.lost_node_gaps(Span { from: since.min(now), to: now });
@@ -106,8 +109,10 @@ impl AbsenceDetector<'_> {
         self.member_sync.send_events(log, &events);
     }
 
-    /// Leaves the gap for a member that is about to be removed while there are no standings, so
-    /// that it cannot say what it owes. Returns false if the log has not taken the gap.
+    /// Records a gap for a member that is about to be removed, if the cluster does not track sync
+    /// states. The member then cannot report whether it has deferred writes.
+    ///
+    /// Returns `false` if the gap could not be committed.
     pub async fn record_removal_gap(self, node: u64) -> bool {
         let totals = self.core.state.totals();
         let lacks_sync_states = totals.is_in_use() && !totals.tracks_sync_states();
@@ -116,7 +121,8 @@ impl AbsenceDetector<'_> {
             return true;
         };
 
-        // If the node is away, the time before this follows once it is gone.
+        // If the node is marked as disconnected, `record_lost_node` covers the earlier time after
+        // the removal.
         let now = to_epoch_secs(self.core.now().calendar());
         let from = now.saturating_sub(DETECTION_DELAY_SECS);
         let to = now.saturating_add(DETECTION_DELAY_SECS);
@@ -138,7 +144,8 @@ impl AbsenceDetector<'_> {
         events
     }
 
-    /// The nodes that count as away, each with the second from which it may owe something.
+    /// Returns the members to mark as disconnected, each with the second since which it may have
+    /// deferred writes.
     fn absent_members(
         self,
         log: &dyn Consensus,
@@ -177,7 +184,8 @@ impl AbsenceDetector<'_> {
             }
         }
 
-        // Without standings, only this tells of a node that was removed right after it was missed.
+        // Without sync states, nothing else reveals a node that was removed just after it went
+        // missing.
         for (node, before) in earlier {
             if sync_states.is_empty() && !presence.contains_key(&node) {
                 away.insert(node, before.since);

@@ -1,6 +1,8 @@
-//! [`WebhookEvents`] for the links of split [chains](tollkeeper_engine::chain). They count only units
-//! that are charged for good, and not those that a reservation holds. So a reservation of 90 of 100
-//! units sends no notice at 80 %, but its settlement at 85 units does.
+//! Checks the webhook thresholds of split [chains](tollkeeper_engine::chain) against booked units
+//! only.
+//!
+//! A hold is an estimate that may be cancelled, so it must not trigger an event. With a threshold
+//! of 80%, reserving 90 of 100 units sends no event, but settling at 85 does.
 
 use tollkeeper_engine::charge::{Charge, Effect};
 use tollkeeper_engine::decision::Reading;
@@ -11,7 +13,7 @@ use tollkeeper_policy::{Limit, Subject};
 
 use crate::{Core, LoadedPolicy, WebhookEvents};
 
-/// The reading of an answer, without the held units that it counts as used.
+/// Returns the reading `shown` without the units of open holds.
 pub(in crate::check) fn booked_reading(
     state: &State,
     limit: &Limit,
@@ -29,8 +31,8 @@ pub(in crate::check) fn booked_reading(
     Reading { fill, fits: true, effect: charge.effect, ..*shown }
 }
 
-/// Queues the notices that a settlement has made due. It brings no attributes, so the customer
-/// has the name that the totals have.
+/// Queues the webhook events that a settlement triggers. A settlement has no attributes, so the
+/// customer's name comes from the totals.
 pub(in crate::check) fn notify_on_settlement(
     core: &Core,
     webhook_events: &WebhookEvents,

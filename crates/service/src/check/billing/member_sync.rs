@@ -1,13 +1,16 @@
-//! Keeps this node's [`Standing`] in the log true, so that its removal leaves a gap exactly if it
-//! may owe the log something (`arrears.rs`).
+//! Publishes whether this node may have deferred writes.
 //!
-//! | when | the node says |
+//! Removing a member must leave a gap in the totals exactly if the member may have unreplicated
+//! usage, and the other members cannot see that. Each member therefore keeps its *sync state*
+//! ([`MemberSyncState`]) up to date in the log:
+//!
+//! | when | the node records |
 //! | --- | --- |
-//! | at its start, and then regularly | that it serves, and up to when it owes nothing |
-//! | it stops in order, and has paid | that it has stopped |
-//! | the leader has asked it to leave, and it has paid | that it has left |
+//! | at startup, then periodically | `Serving`, and the time up to which it has no deferred writes |
+//! | at a graceful shutdown, after flushing | `Stopped` |
+//! | when the leader has asked it to leave, after flushing | `Left` |
 //!
-//! These notes are never queued or stored, because they would be out of date later.
+//! These events are never queued or saved, because they would be stale later.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
@@ -22,29 +25,29 @@ use tollkeeper_engine::time::Nanos;
 use crate::check::deferred_writes::{DeferredWrites, is_healthy};
 use crate::{Consensus, Core};
 
-/// A node renews its standing when the log has moved on by this many seconds. So an idle cluster
-/// does it only after the entries that it makes anyway.
+/// A node renews its sync state once the log has advanced by this much. Renewals thus only follow
+/// entries that an idle cluster would write anyway.
 const RENEW_AFTER_SECS: u32 = 10;
 
-/// How long the leader waits for a node to leave. A request may be in doubt for half of that.
+/// How long the leader waits for a node to leave. A request can be in doubt for half of this time.
 const LEAVE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// A node that is still a member after it has been leaving for this many ticks serves again.
+/// A leaving member that has not been removed after this many ticks resumes serving.
 const LEAVING_TICKS_MAX: u32 = 30;
 
-/// A request that has waited for less than this was sent after the last tick.
+/// A request that has waited for less than this was submitted after the last tick.
 const RECENT_REQUEST_AGE: Nanos = Nanos::from_millis(500);
 
-/// How often a wait looks whether it is over.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How far this node is with leaving. Its atomics are relaxed: each is read by itself.
+/// This node's progress in leaving the cluster. Relaxed ordering is enough, because each value is
+/// read independently.
 #[derive(Default)]
 pub(in crate::check) struct LeaveState {
-    /// Whether the node admits nothing on limits with totals. A node that leaves or stops might
-    /// never be able to bill that.
+    /// Whether this node refuses requests on limits with totals. A node that is leaving or stopping
+    /// might never be able to bill them.
     refuses_billable: AtomicBool,
-    /// For how many ticks the log has said that this node leaves.
+    /// For how many ticks the log has shown this node as leaving.
     leaving_ticks: AtomicU32,
 }
 
@@ -55,7 +58,7 @@ impl LeaveState {
     }
 }
 
-/// Tells the log when a node starts, serves, stops and leaves.
+/// The part of the service that records in the log when a node starts, serves, stops and leaves.
 #[derive(Clone, Copy)]
 pub struct MemberSync<'a> {
     pub(in crate::check) core: &'a Core,
@@ -68,7 +71,7 @@ impl MemberSync<'_> {
         self.core.state.totals().lock_head().sync_states.get(&node).copied()
     }
 
-    /// Sends notes to the log once. The next tick shows whether they have arrived.
+    /// Submits `events` once, without waiting. The next tick sees whether they were applied.
     pub(in crate::check) fn send_events(self, log: &dyn Consensus, events: &[TotalsEvent<'_>]) {
         if !events.is_empty() {
             log.submit_without_reply(
@@ -78,7 +81,7 @@ impl MemberSync<'_> {
         }
     }
 
-    /// Returns whether the log has taken the notes.
+    /// Submits `events`, and returns whether they were applied.
     pub(in crate::check) async fn commit_events(
         self,
         log: &dyn Consensus,
@@ -102,7 +105,7 @@ impl MemberSync<'_> {
             && !self.deferred_writes.local.lock().has_events()
     }
 
-    /// The standing of this node if it serves on.
+    /// Returns the sync state to publish if this node continues to serve.
     fn renewed_state(self, log: &dyn Consensus, known: MemberSyncState) -> MemberSyncState {
         let clear_until =
             to_epoch_secs(self.core.now().calendar()).saturating_sub(undecided_secs(log));
@@ -114,7 +117,8 @@ impl MemberSync<'_> {
         MemberSyncState { since, serving_state: ServingState::Serving }
     }
 
-    /// Does what is due for this node's standing. It is called at each tick, once a second.
+    /// Renews this node's sync state when due, and advances a leave in progress. Called once per
+    /// second.
     pub(in crate::check) fn tick(self, log: &dyn Consensus) {
         if log.is_removed() {
             return self.leave_state.refuses_billable.store(true, Ordering::Relaxed);
@@ -154,14 +158,15 @@ impl MemberSync<'_> {
         self.send_events(log, &[TotalsEvent::SyncState(log.node(), next)]);
     }
 
-    /// Tells the log, as soon as that is possible, that this node runs again.
+    /// Waits for a healthy log, then records that this node is serving.
     pub async fn announce_start(self) {
         let Some(log) = self.core.log() else { return };
         while self.state_of(log.node()).is_some() && !is_healthy(log) && !log.is_removed() {
             sleep(POLL_INTERVAL).await;
         }
 
-        // The node may not have applied the note of its last stop yet.
+        // The state may be `Serving`, because this node may not have applied its last `Stopped`
+        // event yet.
         if let Some(known) = self.state_of(log.node())
             && matches!(known.serving_state, ServingState::Serving | ServingState::Stopped(_))
             && !self.core.is_draining()
@@ -173,8 +178,10 @@ impl MemberSync<'_> {
         }
     }
 
-    /// Has a node that has drained refuse billable requests, waits until it owes nothing, and says
-    /// so in the log. It gives up if most members are gone. The caller must bound the time.
+    /// Refuses further billable requests, waits until all deferred writes are flushed, and records
+    /// the graceful shutdown. Call this after draining.
+    ///
+    /// Gives up if most members are unreachable. The caller must apply a timeout.
     pub async fn announce_stop(self) {
         let Some(log) = self.core.log() else { return };
         let Some(incarnation) = log.incarnation_of(log.node()) else { return };
@@ -194,8 +201,8 @@ impl MemberSync<'_> {
         }
     }
 
-    /// Has a node that is about to be removed refuse billable requests and pay its arrears, and
-    /// waits for that. Returns false if the node may still owe something.
+    /// Asks `node`, which is about to be removed, to refuse billable requests and to flush, and
+    /// waits for that. Returns `false` if the node may still have deferred writes.
     pub async fn request_leave(self, node: u64) -> bool {
         let Some(log) = self.core.log() else { return true };
         let unfinished_sync_state = || {
@@ -224,7 +231,7 @@ impl MemberSync<'_> {
     }
 }
 
-/// Whether a node runs again although the log says that it has stopped.
+/// Returns whether a new incarnation of `node` is running although its sync state is `Stopped`.
 pub(in crate::check) fn has_restarted(
     log: &dyn Consensus,
     node: u64,
@@ -234,7 +241,7 @@ pub(in crate::check) fn has_restarted(
     log.incarnation_of(node).is_some_and(|incarnation| incarnation != stopped)
 }
 
-/// For how many seconds a request may wait for the log, and so still lead to arrears.
+/// Returns how long a request may wait for the log, and so may still cause deferred writes.
 pub(in crate::check) fn undecided_secs(log: &dyn Consensus) -> u32 {
     log.proposal_timeout().as_secs() as u32 + 1
 }
@@ -242,7 +249,7 @@ pub(in crate::check) fn undecided_secs(log: &dyn Consensus) -> u32 {
 fn may_have_quorum(log: &dyn Consensus) -> bool {
     let presence = log.connectivity();
     let present = presence.values().filter(|is_present| **is_present).count();
-    // Some of the absent ones may have no vote.
+    // Half is enough, because some of the absent members may not be voters.
     2 * present >= presence.len()
 }
 

@@ -1,15 +1,17 @@
-//! The billing side of checks: usage totals, their customer names and gaps, and usage
-//! notifications.
+//! Keeps usage totals complete as requests are decided. A plain rate-limit check needs none of this
+//! code.
 //!
-//! A plain rate-limit check does not need this code.
+//! A final total must either equal what was served or report a *gap*: a period in which the total
+//! may be wrong. The engine adds up the units, and these modules supply what the engine cannot
+//! know.
 //!
 //! | module | purpose |
 //! | --- | --- |
 //! | [`totals`] | completes the totals of a decided request |
 //! | [`names`] | attaches customer names to totals |
 //! | [`mode_gaps`] | records a gap when a request passes a limit without a charge |
-//! | [`booked_thresholds`] | sends usage notifications for split chains |
-//! | [`member_sync`], [`absence_detector`] | track which nodes may have usage that is not yet replicated |
+//! | [`booked_thresholds`] | queues webhook events for split chains |
+//! | [`member_sync`], [`absence_detector`] | track which nodes may have unreplicated usage |
 
 pub(super) mod totals;
 

@@ -1,5 +1,5 @@
-//! Leaves a [`Gap`] in the totals for a request that passes a limit with `keep` without a charge,
-//! because the limit is off, blocked or in shadow mode, or because a report has skipped the limit.
+//! Records a [`Gap`] when a request passes a limit with `keep` without being charged: the limit is
+//! off, blocked or in shadow mode, or a report skipped it.
 
 use tollkeeper_engine::billing::totals::{
     Gap, GapCause, GapScope, Span, TotalsEvent, to_epoch_secs,
@@ -16,10 +16,11 @@ use crate::check::request::{ItemView, Operation};
 
 use super::names::Namer;
 
-/// A gap that a limit's mode causes is widened to a multiple of this, so that few requests need a
-/// note. A request at second 130 gives the gap from 120 to 179.
+/// Gaps are rounded outwards to this granularity, so that few requests need an event. A request at
+/// second 130 gives a gap from 120 to 179.
 const GAP_STEP_SECS: u32 = 60;
 
+/// Records a gap for a retroactive cost that arrived while the key was blocked.
 #[cold]
 pub(in crate::check) fn record_blocked_retroactive_gap(
     deferred_writes: DeferredWrites<'_>,
@@ -41,7 +42,7 @@ pub(in crate::check) fn record_blocked_retroactive_gap(
     }
 }
 
-/// Gives a gap to the total of the charge at this position, and to those of its chain.
+/// Records a gap on each limit in the chain of the shadow charge at `position`.
 #[cold]
 pub(in crate::check) fn record_shadow_overrun_gap(
     deferred_writes: DeferredWrites<'_>,
@@ -59,7 +60,7 @@ pub(in crate::check) fn record_shadow_overrun_gap(
     }
 }
 
-/// Gives a gap to the totals that a served item would have reached if their limits were not
+/// Records gaps in the totals that a served request would have changed if their limits were not
 /// off.
 #[inline]
 pub(in crate::check) fn record_unbilled_gaps(
@@ -80,7 +81,7 @@ pub(in crate::check) fn record_unbilled_gaps(
             loaded,
             now: deferred_writes.core.now(),
         };
-        // A refund that is left out makes a total too high.
+        // A skipped refund leaves the total too high, so it has a different cause.
         let cause = match item.stored().operation {
             Operation::Amend { amend: Amend::Subtract(_) | Amend::Refund { .. }, .. } => {
                 GapCause::InDoubt
@@ -93,8 +94,8 @@ pub(in crate::check) fn record_unbilled_gaps(
     });
 }
 
-/// Appends the gaps of a report to the notes of the report's own log entry, so that no crash can
-/// keep the report and lose the gaps.
+/// Appends a report's gaps to the events of the report's own log entry, so that a crash cannot keep
+/// the report and lose the gaps.
 #[cold]
 pub(in crate::check) fn encode_skipped_gaps(
     item: ItemView<'_>,
@@ -109,7 +110,7 @@ pub(in crate::check) fn encode_skipped_gaps(
     });
 }
 
-/// Emits a gap for each total that a report has skipped.
+/// Emits gaps for the limits that a report skipped because of an unusable attribute.
 #[cold]
 pub(in crate::check) fn emit_skipped_gaps(
     item: ItemView<'_>,
@@ -145,7 +146,8 @@ fn record_mode_gap(
     });
 }
 
-/// Emits the notes for a gap around the current time, unless the total already has that gap.
+/// Emits a gap for the current minute unless it is already recorded, and the customer's name if
+/// that is missing.
 fn emit_gap(
     totals: &Totals,
     namer: &Namer<'_>,

@@ -1,13 +1,14 @@
-//! Gives the totals of limits with `keep` the names of their customers.
+//! Supplies customer names for the totals of limits with `keep`.
 //!
-//! The engine knows a customer only by a key. So a request whose key has no name yet brings one:
+//! The engine knows a customer only by a hashed key, but a bill needs the attribute values behind
+//! that key. A request whose key has no name yet therefore supplies one:
 //!
-//! | answered | the name |
+//! | request decided | the name |
 //! | --- | --- |
-//! | on a single node | is stored at once |
-//! | through the log | follows in the same group |
-//! | from memory | is there already, because the first request takes the log |
-//! | locally | follows the late charge |
+//! | on a standalone node | is stored immediately |
+//! | through the log | follows in the same command batch |
+//! | from a quota share | already exists, because the key's first request uses the log |
+//! | by local fallback | follows the deferred charge |
 
 use tollkeeper_engine::batch::CommandBatch;
 use tollkeeper_engine::billing::totals::{TotalsEvent, has_capacity_everywhere};
@@ -22,7 +23,7 @@ use tollkeeper_policy::{Handle, Limit, Scratch};
 use crate::LoadedPolicy;
 use crate::check::request::{ItemView, WithRequest};
 
-/// Makes the names of one request.
+/// The context needed to derive customer names from one request.
 pub(in crate::check) struct Namer<'a> {
     pub(in crate::check) handle: &'a Handle,
     pub(in crate::check) with_request: WithRequest<'a>,
@@ -31,7 +32,7 @@ pub(in crate::check) struct Namer<'a> {
 }
 
 impl Namer<'_> {
-    /// Passes the note that names the charge at this position to `take`.
+    /// Emits the name of `key`, which belongs to the request's charge at `position`.
     #[cold]
     pub(in crate::check) fn emit_name(
         &self,
@@ -55,7 +56,7 @@ impl Namer<'_> {
     }
 }
 
-/// Those charges of an item that may add to a total without a name, with their positions.
+/// Returns the charges that may add to a total that has no name, with their positions and limits.
 pub(in crate::check) fn unnamed_charges<'a>(
     item: ItemView<'a>,
     handle: &'a Handle,
@@ -65,7 +66,8 @@ pub(in crate::check) fn unnamed_charges<'a>(
     let charges = item.operands().charges.iter().enumerate();
     charges.filter_map(move |(position, charge)| {
         let limit = handle.limit(charge.limit).filter(|limit| limit.retention.keep.is_some())?;
-        // A settlement, and the past use of a denied check, may go to a link on standby.
+        // A settlement, or the retroactive cost of a denied check, may be booked on a limit that is
+        // on standby.
         let may_pay_later =
             charge.on.is_retroactive() || (charge.is_payment() && !costs_as_charged);
         let is_on_standby =
@@ -76,7 +78,8 @@ pub(in crate::check) fn unnamed_charges<'a>(
     })
 }
 
-/// Whether an item may add to a total that has no name, and gets none from its chain.
+/// Returns whether the request may add to a total that has no name, and inherits none from its
+/// chain.
 #[inline]
 pub(in crate::check) fn lacks_name(
     item: ItemView<'_>,
@@ -97,8 +100,8 @@ pub(in crate::check) fn lacks_name(
     })
 }
 
-/// Prepares a group for an item whose customer is new: says whether that is a recorded account,
-/// and appends its names to those that will end the group.
+/// Appends the request's missing names to `names`, which the caller adds at the end of the batch.
+/// If the request is for a recorded account, also pushes an event that says so onto `batch`.
 #[cold]
 pub(in crate::check) fn attach_names(
     item: ItemView<'_>,
@@ -116,7 +119,7 @@ pub(in crate::check) fn attach_names(
     emit_missing_names(item, loaded, totals, now, &mut |event| event.encode(names));
 }
 
-/// Whether an item is for an account that an operator has recorded.
+/// Returns whether the request belongs to an account that an operator has recorded.
 #[cold]
 pub(in crate::check) fn is_for_account(item: ItemView<'_>, loaded: &LoadedPolicy) -> bool {
     let Some(handle) = item.handle(loaded).filter(|handle| handle.limits().has_totals()) else {
@@ -127,8 +130,8 @@ pub(in crate::check) fn is_for_account(item: ItemView<'_>, loaded: &LoadedPolicy
     })
 }
 
-/// As [`is_for_account`], but only if that matters: the item may need a total that an
-/// unknown customer would not get.
+/// Returns whether the request is for a recorded account, and may need a new total that an unknown
+/// customer would be refused for lack of memory.
 #[inline]
 pub(in crate::check) fn needs_account_priority(
     item: ItemView<'_>,
@@ -142,7 +145,6 @@ pub(in crate::check) fn needs_account_priority(
         && is_for_account(item, loaded)
 }
 
-/// Passes to `take` a note with the name of each of an item's totals that has none.
 #[cold]
 pub(in crate::check) fn emit_missing_names(
     item: ItemView<'_>,

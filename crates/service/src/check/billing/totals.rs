@@ -1,5 +1,5 @@
-//! Completes the [totals](tollkeeper_engine::billing::totals) of a request that was decided. It counts
-//! [direct checks](crate::check::direct) in them, and finds those that need a name or a gap.
+//! Completes the [totals](tollkeeper_engine::billing::totals) of a decided request: adds the units
+//! of direct checks, and records missing names and gaps.
 
 use tollkeeper_engine::batch::Outcome;
 use tollkeeper_engine::billing::totals::{
@@ -21,8 +21,8 @@ use super::mode_gaps::{
 };
 use super::names::{Namer, emit_missing_names, unnamed_charges};
 
-/// Counts a check that was decided straight on the table. `limits` has the index in the handle
-/// of each charge's limit.
+/// Adds a direct check to the totals, which is needed because direct checks bypass `State::apply`.
+/// `limits` holds the index of each charge's limit in the handle.
 #[inline(always)]
 pub(in crate::check) fn add_direct_to_totals(
     service: &Service,
@@ -60,7 +60,7 @@ pub(in crate::check) fn add_direct_to_totals(
     }
 }
 
-/// Counts a charge that may need a new total, or a name.
+/// Adds a charge whose total may not exist yet, or may have no name.
 #[cold]
 fn add_to_new_total(
     service: &Service,
@@ -91,7 +91,7 @@ fn add_to_new_total(
     }
 }
 
-/// Completes the totals of an item that was performed.
+/// Records the names and gaps that applying the command could not record.
 #[inline(never)]
 pub(in crate::check) fn complete_totals(
     service: &Service,
@@ -143,7 +143,7 @@ pub(in crate::check) fn complete_totals(
             }
             return;
         }
-        // In the log, the gaps of skipped limits are part of the report's entry.
+        // If the report went through the log, its own entry already contains these gaps.
         Outcome::Amended(_)
             if !item.skipped_limits().is_empty() && item.log_position().is_none() =>
         {
@@ -157,7 +157,7 @@ pub(in crate::check) fn complete_totals(
     record_unbilled_gaps(service.deferred_writes(), item, loaded, scratch);
 }
 
-/// Whether an allowed check has passed a limit uncharged, because that is in shadow mode.
+/// Returns whether a shadow limit let units pass that did not fit, and so were not counted.
 #[inline]
 fn is_shadow_overrun(charge: &Charge, reading: &Reading) -> bool {
     !reading.fits
@@ -166,8 +166,8 @@ fn is_shadow_overrun(charge: &Charge, reading: &Reading) -> bool {
         && !charge.on.is_charged_after_serving()
 }
 
-/// Whether a check brings the cost of an earlier request to a quota that has no window to count it
-/// in.
+/// Returns whether `charge` is a retroactive cost on a blocked quota, which has no window to count
+/// it in.
 #[inline(always)]
 fn is_blocked_retroactive(charge: &Charge, charges: &[Charge]) -> bool {
     is_all_blocked(charge, charges) && charge.on.is_retroactive() && charge.cost > 0

@@ -1,4 +1,4 @@
-//! Each row of the table of ways, and each condition that sends a request on to the log.
+//! Tests of the conditions for each decision path.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -95,7 +95,7 @@ impl Node {
         Self { state, is_in_contact: true, has_units: true, log_health, contact_queries }
     }
 
-    /// The ways of the items that `add` adds to one group.
+    /// Returns the decision paths of the requests that `add` adds to one batch.
     fn paths<R>(&self, add: impl FnOnce(&mut Requests) -> R) -> Vec<&'static str> {
         let (mut requests, table) = (Requests::default(), self.state.table());
         add(&mut requests);
