@@ -1,5 +1,5 @@
-//! What a client may do. All frontends use this file, so a principal has the same rights
-//! everywhere.
+//! Authorization: the permissions of a client, and the APIs that the client may use. All frontends
+//! share this module, so a principal has the same permissions on each.
 
 use std::sync::Arc;
 
@@ -9,20 +9,19 @@ use tollkeeper_engine::time::Nanos;
 use tollkeeper_policy::{ANONYMOUS, Handle, Permissions, Principal};
 use tollkeeper_service::Requests;
 
-/// The name of clients without a token, while there are no principals.
+/// The name of a client without a token, while no principals are defined.
 const DEFAULT_PRINCIPAL: &str = "default";
 
-/// What a client may do.
+/// The name, permissions and APIs of a client. The default value permits nothing.
 #[derive(Debug, Default)]
 pub struct Access {
-    /// Name of the principal. Empty: the client is unknown, and may do nothing.
+    /// The principal's name. Empty for an unknown client, which may do nothing.
     pub name: Arc<str>,
     permissions: Permissions,
-    /// The only APIs that it may use. Empty: all.
+    /// Empty means all APIs.
     apis: Arc<[Box<str>]>,
 }
 
-/// Why a client may not do what it asks for.
 #[derive(Debug, thiserror::Error)]
 pub enum AccessError {
     #[error("the client must show a certificate or a token: see `tollkeeper principal`")]
@@ -34,7 +33,7 @@ pub enum AccessError {
 }
 
 impl Access {
-    /// The access of everybody, while there are no principals.
+    /// Returns the access that every client has while no principals are defined.
     pub(super) fn anonymous(permissions: Permissions) -> Self {
         Self { name: DEFAULT_PRINCIPAL.into(), permissions, apis: Arc::default() }
     }
@@ -44,7 +43,7 @@ impl Access {
         Self { name: name.into(), permissions, apis: apis.into() }
     }
 
-    /// The same access with no other rights than those `offered`.
+    /// Removes the permissions that are not in `offered`.
     pub(super) fn limited_to(self, offered: Permissions) -> Self {
         Self {
             permissions: self.permissions.difference(Permissions::ALL.difference(offered)),
@@ -52,18 +51,16 @@ impl Access {
         }
     }
 
-    /// The client's rights. They do not say which APIs it may use.
     pub(super) fn permissions(&self) -> Permissions {
         self.permissions
     }
 
-    /// Whether the client may do this.
     #[inline]
     pub fn has_permission(&self, needed: Permissions) -> bool {
         self.permissions.contains(needed)
     }
 
-    /// A request id that this principal has chosen.
+    /// Scopes a client's idempotency key to its principal.
     pub(super) fn idempotency_key<'a>(
         &'a self,
         text: &'a [u8],
@@ -71,18 +68,15 @@ impl Access {
         tollkeeper_service::RawIdempotencyKey { principal: &self.name, text }
     }
 
-    /// Whether the client may use every API.
     pub fn allows_all_apis(&self) -> bool {
         self.apis.is_empty()
     }
 
-    /// Whether the client may use the API of a handle.
     #[inline]
     pub fn allows_api(&self, handle: &Handle) -> bool {
         self.apis.is_empty() || self.apis.iter().any(|api| **api == *handle.api())
     }
 
-    /// Checks that the client may do this with the API of a handle.
     pub fn check(&self, needed: Permissions, handle: &Handle) -> Result<(), AccessError> {
         if !self.has_permission(needed) {
             return Err(self.permission_error(needed));
@@ -93,17 +87,14 @@ impl Access {
         Ok(())
     }
 
-    /// [`Requests::update_reservation`], within the client's APIs.
     pub(super) fn update_reservation(&self, requests: &mut Requests, step: Step) -> usize {
         self.with_api_restrictions(requests, |requests| requests.update_reservation(step))
     }
 
-    /// [`Requests::release`], within the client's APIs.
     pub(super) fn release(&self, requests: &mut Requests, permit: PermitId) -> usize {
         self.with_api_restrictions(requests, |requests| requests.release(permit))
     }
 
-    /// [`Requests::renew`], within the client's APIs.
     pub(super) fn renew(
         &self,
         requests: &mut Requests,
@@ -113,6 +104,8 @@ impl Access {
         self.with_api_restrictions(requests, |requests| requests.renew(permit, lease))
     }
 
+    /// Adds a request that names a permit or a reservation instead of a handle. The request's API
+    /// is not known yet, so the allowed APIs are attached to the request and checked later.
     fn with_api_restrictions(
         &self,
         requests: &mut Requests,
@@ -125,17 +118,16 @@ impl Access {
         index
     }
 
-    /// Whether the client has shown nothing that belongs to a principal.
+    /// Returns whether the client has presented no credential of a principal.
     pub(super) fn is_anonymous(&self) -> bool {
         ["", DEFAULT_PRINCIPAL, ANONYMOUS].contains(&&*self.name)
     }
 
-    /// Whether the server knows who the client is, or need not know.
+    /// Returns false if the client matches no principal and has no anonymous access.
     pub(super) fn is_known(&self) -> bool {
         !self.name.is_empty()
     }
 
-    /// Says that the client needs a right that it lacks.
     pub(super) fn permission_error(&self, required: Permissions) -> AccessError {
         match &*self.name {
             "" => AccessError::UnknownClient,
@@ -143,7 +135,6 @@ impl Access {
         }
     }
 
-    /// Says that the client may not use the API of a handle.
     pub(super) fn api_error(&self, handle: &Handle) -> AccessError {
         AccessError::ApiNotAllowed { principal: Box::from(&*self.name), api: handle.api().into() }
     }

@@ -1,4 +1,7 @@
-//! Counts the memory of a connection's buffers, so that clients cannot use up the node's.
+//! Memory accounting for connection buffers.
+//!
+//! Slow clients must not exhaust a node's memory with partial requests or unread replies. Each
+//! connection has a small allowance, and borrows anything beyond it from a shared pool.
 
 use std::sync::atomic::Ordering;
 
@@ -6,20 +9,18 @@ use tollkeeper_service::UnservedCause;
 
 use super::reporter::UnservedReporter;
 
-/// Every connection may have this many bytes of buffers without borrowing.
+/// How much a connection may buffer without borrowing from the pool.
 const BASE_BYTES: u64 = 8 << 10;
 
-/// The most that one read takes while there is little to borrow. Then fewer requests wait.
+/// The maximum size of a read while the pool is low, so that fewer requests wait in memory.
 const SHORT_READ_BYTES: usize = 1024;
 
-/// About what requests take while they wait for a cluster, for each of their bytes.
+/// The estimated memory of a request that waits for the log, per byte on the wire.
 pub(super) const WAITING_BYTES_PER_BYTE: usize = 16;
 
-/// What a client is told whose request finds no memory.
 pub(super) const NO_MEMORY: &str = "connections have used up their part of the server's memory";
 
-/// What one buffer of a connection has borrowed of the memory for all connections. Dropping it
-/// gives that back.
+/// The accounted size of one buffer. Dropping the guard returns the bytes to the pool.
 #[derive(Default)]
 pub(super) struct BufferMemoryGuard {
     reporter: UnservedReporter,
@@ -27,13 +28,12 @@ pub(super) struct BufferMemoryGuard {
 }
 
 impl BufferMemoryGuard {
-    /// The loan for an empty buffer of the reporter's connection.
     pub(super) fn new(reporter: &UnservedReporter) -> Self {
         Self { reporter: reporter.clone(), bytes: 0 }
     }
 
-    /// Notes the size of the buffer, and returns whether there is memory for it. If not, this
-    /// reports the shortage, and the caller must free the buffer.
+    /// Records the new size. If it exceeds the budget, reports the shortage and returns false, and
+    /// the caller must free the buffer.
     #[inline]
     pub(super) fn try_resize(&mut self, bytes: usize) -> bool {
         if bytes == self.bytes || self.update_accounting(bytes) {
@@ -43,8 +43,8 @@ impl BufferMemoryGuard {
         false
     }
 
-    /// As [`BufferMemoryGuard::try_resize`], for a connection with only one such buffer. A short one is never
-    /// refused.
+    /// Behaves like `try_resize`, but always accepts up to `BASE_BYTES`. Use this for at most one
+    /// buffer per connection.
     #[inline]
     pub(super) fn try_resize_if_long(&mut self, bytes: usize) -> bool {
         if bytes as u64 > BASE_BYTES {
@@ -54,8 +54,8 @@ impl BufferMemoryGuard {
         true
     }
 
-    /// Notes a size without refusing it. This is for memory that is soon freed anyway, such as that
-    /// of requests that wait for the cluster.
+    /// Records the new size, even if it exceeds the budget. Use this for memory that is freed soon
+    /// anyway, such as requests that wait for the log.
     #[inline]
     pub(super) fn resize(&mut self, bytes: usize) {
         if bytes != self.bytes {
@@ -63,7 +63,7 @@ impl BufferMemoryGuard {
         }
     }
 
-    /// How many bytes the next read may take, if the buffer has `headroom` bytes free.
+    /// Returns how many bytes to read next, given `headroom` free bytes in the buffer.
     #[inline]
     pub(super) fn read_max(&self, headroom: usize) -> usize {
         if self.reporter.is_memory_low() { headroom.min(SHORT_READ_BYTES) } else { headroom }

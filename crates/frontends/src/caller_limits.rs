@@ -1,7 +1,7 @@
-//! A customer's own limits, which two frontends show: HTTP and the binary protocol.
+//! Reports a customer's own limits and usage as JSON, for the HTTP and binary frontends.
 //!
-//! The answer has nothing that the caller should not see: no limit that is in shadow mode or off,
-//! none that other customers may share, and no attribute, rule or override.
+//! The report is safe to show to the customer. It omits limits that are off or in shadow mode,
+//! limits that other customers may share, and all attributes, rules and overrides.
 
 use serde::Serialize;
 use tollkeeper_engine::charge::{Charge, Effect};
@@ -10,7 +10,6 @@ use tollkeeper_engine::time::{Now, SECOND};
 use tollkeeper_policy::{CounterUsage, Handle, Request, window_secs};
 use tollkeeper_service::{Core, LoadedPolicy, Service};
 
-/// One counter of the caller.
 #[derive(Serialize)]
 struct CallerLimit {
     name: String,
@@ -18,16 +17,15 @@ struct CallerLimit {
     #[serde(skip_serializing_if = "Option::is_none")]
     scope: Option<String>,
     meter: String,
-    /// `None`: unlimited.
+    /// `None` if unlimited.
     limit: Option<u64>,
     used: u64,
     remaining: Option<u64>,
     window_seconds: Option<u64>,
-    /// When all units are back, in seconds since the epoch.
+    /// When the full quota is available again, as Unix time in seconds.
     reset: Option<u64>,
 }
 
-/// All counters of the caller.
 #[derive(Serialize)]
 pub(super) struct CallerLimits {
     limits: Vec<CallerLimit>,
@@ -39,7 +37,7 @@ impl CallerLimits {
     }
 }
 
-/// The limits of the caller with these values, on all routes.
+/// Reads this node's counters, across all routes, for the caller that `values` identify.
 pub(super) fn caller_limits(
     service: &Service,
     loaded: &LoadedPolicy,
@@ -53,7 +51,7 @@ pub(super) fn caller_limits(
     CallerLimits { limits: limits.collect() }
 }
 
-/// Reads one counter. `None` if it is not enforced, or has nothing to show.
+/// Returns `None` if the limit is not enforced, or has no usage to show.
 fn caller_limit(
     core: &Core,
     handle: &Handle,

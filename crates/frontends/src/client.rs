@@ -1,17 +1,17 @@
-//! Who the client of a connection is, and so which [`Access`] it has.
+//! Authentication: maps the credentials of a connection to its [`Access`].
 //!
-//! | a client that shows | may do |
+//! | The client presents | It gets the permissions of |
 //! | --- | --- |
-//! | a token | what the principal with this token may |
-//! | a certificate of our CA with a principal's name | what this principal may |
-//! | nothing, or another certificate of our CA | what the principal `anonymous` may |
-//! | nothing, at a port that needs certificates | nothing but ask for the node's health |
+//! | a token | the principal with that token |
+//! | a certificate from our CA with a principal's name | that principal |
+//! | nothing, or another certificate from our CA | the principal `anonymous` |
+//! | nothing, on a port that requires certificates | nobody; only health checks work |
 //!
-//! While there are no principals, `anonymous` may do everything that its port offers.
+//! While no principals are defined, `anonymous` has all permissions that the port offers.
 //!
-//! A connection looks its rights up once, and again when the principals or its token change. So a
-//! principal that was removed has no rights from the next request on. Other requests only test
-//! bits, and the name of their API.
+//! The access is cached per connection until the principals or the token change. A removed
+//! principal therefore loses its permissions at the next request, and other requests need no
+//! lookup.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -29,28 +29,27 @@ use super::endpoints::Peer;
 use super::port_access::PortAccess;
 use super::reporter::UnservedReporter;
 
-/// Tells a client that its token is wrong.
 pub(super) const INVALID_TOKEN: &str = "no principal has this token";
 
-/// How long a stranger may stay connected. It is enough for a health probe, or to show a token.
+/// How long an unauthenticated connection may stay open. This is enough for a health probe, or to
+/// present a token.
 const UNAUTHENTICATED_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The client of a connection.
+/// The address and credentials of one connection.
 pub struct Client {
-    /// Its address, or that of a proxy in between.
+    /// The client, or a proxy in front of it.
     pub(super) address: Peer,
     port_access: Arc<PortAccess>,
-    /// The certificate of our CA that it has shown.
+    /// Already verified against our CA.
     certificate: Option<CertificateDer<'static>>,
     token: Option<TokenHash>,
-    /// The last valid token for which `identify` has returned. Requests with it skip the pause.
+    /// The last valid token that has passed the authentication delay.
     verified_token: Option<TokenHash>,
-    /// Dropping it frees the client's slot among its worker's strangers. `None`: it has none.
+    /// Dropping the sender frees the connection's slot among the unauthenticated connections.
     pub(super) unauthenticated_slot: Option<oneshot::Sender<()>>,
-    /// Reports that it gets no decision.
     pub(super) reporter: UnservedReporter,
     access: Arc<Access>,
-    /// The principals in which `access` was looked up. `None`: it must be looked up again.
+    /// The principals that `access` was derived from. `None` if `access` is stale.
     cached_principals: Option<Arc<Principals>>,
 }
 
@@ -74,40 +73,39 @@ impl Client {
         }
     }
 
-    /// A client of a port where everybody has these rights, for tests without a socket.
+    /// Creates a loopback client with `permissions`, for tests without a socket.
     pub fn trusted(permissions: Permissions) -> Self {
         let port_access = PortAccess::new(None, true, permissions, Principals::default());
         Self::new(Arc::new(port_access), Peer::Tcp([127, 0, 0, 1].into()), None)
     }
 
-    /// A number for the client's address. All addresses in a /64 network of IPv6 have the same one,
-    /// because one machine can use all of them.
+    /// Returns a key for the client's IPv4 address or IPv6 /64 network. One machine can use a whole
+    /// /64.
     pub(super) fn address_key(&self) -> u64 {
         client_key(self.address.ip())
     }
 
-    /// The most connections for which its port has file descriptors.
+    /// Returns how many connections the port has file descriptors for.
     pub(super) fn file_descriptors_max(&self) -> u64 {
         self.port_access.file_descriptors.max()
     }
 
-    /// Who makes the client's changes, for the audit log. As of the last [`Client::access`].
+    /// Returns the identity for the audit log, as of the last call to `access`.
     pub(super) fn author(&self) -> Author {
         Author { principal: Arc::clone(&self.access.name), address: self.address.ip() }
     }
 
-    /// Whether the client is a *stranger*: it has shown neither a certificate nor a token, at a
-    /// port that needs one.
+    /// Returns whether the client has no certificate, no token and no trusted address.
     pub(super) fn is_unauthenticated(&self) -> bool {
         !self.port_access.trusts(self.address) && self.certificate.is_none() && self.token.is_none()
     }
 
-    /// Whether its connection may go to another worker. A stranger stays where it has its slot.
+    /// Returns false while the connection holds a slot, which belongs to its worker thread.
     pub(super) fn can_migrate(&self) -> bool {
         self.unauthenticated_slot.is_none()
     }
 
-    /// What the client may do now.
+    /// Returns the client's access, and looks it up again if the principals have changed.
     #[inline]
     pub(super) fn access(&mut self, principals: &Arc<Principals>) -> &Arc<Access> {
         let is_same = |found_by: &Arc<Principals>| Arc::ptr_eq(found_by, principals);
@@ -117,7 +115,7 @@ impl Client {
         &self.access
     }
 
-    /// What the client could do at the last [`Client::access`].
+    /// Returns the result of the last call to `access`.
     #[inline]
     pub(super) fn cached_access(&self) -> &Access {
         &self.access
@@ -145,14 +143,14 @@ impl Client {
         self.cached_principals = Some(Arc::clone(principals));
     }
 
-    /// Whether a valid token exists for this port.
     pub(super) fn port_has_tokens(&self, principals: &Principals) -> bool {
         self.port_access.accepts_tokens(principals)
     }
 
-    /// Takes the token that the client shows. If it is wrong, this returns false and the client
-    /// keeps its identity. While the server has no tokens, it ignores the token and returns true.
-    /// So operators can give clients their tokens before the server knows them.
+    /// Switches to `token`. If it is invalid, keeps the previous identity and returns false.
+    ///
+    /// A port without tokens ignores the token and returns true, so that operators can deploy
+    /// tokens to clients first.
     pub(super) fn authenticate_token(
         &mut self,
         token: &[u8],
@@ -178,7 +176,6 @@ impl Client {
         is_right
     }
 
-    /// Forgets the token that the client has shown.
     pub(super) fn clear_token(&mut self) {
         if self.token.take().is_some() {
             self.cached_principals = None;
@@ -186,9 +183,10 @@ impl Client {
     }
 }
 
-/// Finds out what the client may do with a request that shows this token. Each request of a
-/// connection may show another. `pause` says how long an answer must wait. `None`: the token is
-/// wrong.
+/// Authenticates one request, for protocols that send a token with each. Returns `None` if the
+/// token is invalid.
+///
+/// A new or invalid token first waits for the duration that `pause` returns, to slow down guessing.
 pub(super) async fn authenticate(
     client: &RefCell<Client>,
     token: Option<&[u8]>,
@@ -225,7 +223,7 @@ pub(super) async fn authenticate(
     Some(access)
 }
 
-/// Completes when a connection has lived for `lifetime`, or earlier if its client is a stranger.
+/// Completes after `lifetime`, or earlier if the client has not authenticated in time.
 pub(super) async fn lifetime_elapsed(client: &RefCell<Client>, lifetime: Duration) {
     let first = lifetime.min(UNAUTHENTICATED_TIME_MAX);
     sleep(first).await;
@@ -234,7 +232,7 @@ pub(super) async fn lifetime_elapsed(client: &RefCell<Client>, lifetime: Duratio
     }
 }
 
-/// The token in a header `Authorization`.
+/// Extracts the token from the value of an `Authorization` header.
 pub(super) fn bearer_token(authorization: &[u8]) -> Option<&[u8]> {
     let (scheme, token) = authorization.split_at_checked(b"Bearer ".len())?;
     scheme.eq_ignore_ascii_case(b"Bearer ").then_some(token.trim_ascii())
@@ -263,9 +261,9 @@ mod tests {
         (RefCell::new(client), Arc::new([principal("a"), principal("b")].into_iter().collect()))
     }
 
-    /// While somebody at an address guesses tokens, the first answer to each token is delayed. A
-    /// second request with that token must wait too. Otherwise a client could ask twice, and read
-    /// only the second answer.
+    /// While an address is guessing tokens, the first response to each token is delayed. A
+    /// concurrent request with the same token must wait too, or a client could send two and read
+    /// only the second response.
     #[tokio::test(start_paused = true)]
     async fn a_token_waits_until_it_was_answered_once() {
         const PAUSE: Duration = Duration::from_secs(2);
@@ -287,7 +285,8 @@ mod tests {
         assert_eq!(send(None).await, (is(""), false));
     }
 
-    /// Once, strangers could hold all connections of a port for as long as its clients.
+    /// Regression: unauthenticated clients could occupy all of a port's connections for the full
+    /// connection lifetime.
     #[tokio::test(start_paused = true)]
     async fn an_unauthenticated_client_is_disconnected_after_ten_seconds() {
         let (client, principals) = unauthenticated_client();

@@ -1,6 +1,8 @@
-//! Keeps capacity for new connections. Whoever reaches a port can open connections and then send
-//! nothing, or half a request. If these kept others out, a health probe would get no answer, and an
-//! orchestrator would restart a healthy node. So a new connection takes the slot of an old one.
+//! Caps a group of connections on one worker thread by eviction.
+//!
+//! Anyone who can reach a port can open connections and leave them idle. If new connections were
+//! refused at the cap, health probes would fail, and an orchestrator would restart a healthy node.
+//! A new connection therefore evicts an old one.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -13,43 +15,38 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 use tollkeeper_service::client_key;
 
-/// The most familiar addresses: those from which a client has shown a certificate.
 const KNOWN_ADDRESSES_MAX: usize = 1024;
 
-/// This many connections of a familiar address do not count against it, because a gateway opens its
-/// whole pool at once.
+/// This many connections of a known address are not counted when a victim is selected, because a
+/// gateway opens its whole pool at once.
 const KNOWN_ADDRESS_SLOTS: usize = 32;
 
-/// Connections of one thread that can lose their slot.
 #[derive(Default)]
 pub(super) struct ConnectionSlots {
-    /// The oldest first.
+    /// Oldest first.
     slots: RefCell<Vec<SlotEntry>>,
-    /// Addresses from which a client has shown a certificate.
+    /// Addresses from which a client has presented a certificate.
     known_addresses: RefCell<BTreeSet<u64>>,
 }
 
-/// A connection that has a slot.
 struct SlotEntry {
-    /// The [`client_key`] of its client's address.
+    /// The [`client_key`] of the address.
     address: u64,
     slot: Weak<ConnectionSlot>,
 }
 
-/// The place of one connection among the limited number that a thread allows. If all are in use, a
-/// newer connection may take it. Dropping it makes room.
+/// One connection's slot. Dropping it frees the slot.
 #[derive(Default)]
 pub struct ConnectionSlot {
-    /// Whether the server works on a request. Otherwise it waits for the client.
+    /// Whether a request is in progress. Busy connections are evicted last.
     pub(super) is_busy: Cell<bool>,
-    /// Whether the answer to the latest request may take long. The connection then stays open until
-    /// the client has it.
+    /// Whether the latest response may take long. If so, the connection stays open until the client
+    /// has received it.
     pub(super) has_long_response: Cell<bool>,
     eviction: Rc<Notify>,
 }
 
 impl ConnectionSlots {
-    /// Notes that a client at this address has shown a certificate.
     pub(super) fn mark_known(&self, client: IpAddr) {
         let mut known_addresses = self.known_addresses.borrow_mut();
         if known_addresses.len() >= KNOWN_ADDRESSES_MAX {
@@ -58,7 +55,8 @@ impl ConnectionSlots {
         known_addresses.insert(client_key(client));
     }
 
-    /// Gives a new connection a slot. If there are `max` others, one of them is evicted.
+    /// Returns a slot for a new connection, and evicts another connection if `max` slots are taken.
+    /// `max` must not be 0.
     pub(super) fn acquire(&self, max: usize, client: IpAddr) -> Rc<ConnectionSlot> {
         let mut slots = self.slots.borrow_mut();
         slots.retain(|slot_entry| slot_entry.slot.strong_count() > 0);
@@ -75,9 +73,8 @@ impl ConnectionSlots {
         slot
     }
 
-    /// The index of the connection that loses its slot. Connections that wait for their client go
-    /// first, then those from the address with the most connections, then the oldest. So a flood
-    /// evicts its own connections, and not that of a distant client with a slow handshake.
+    /// Prefers idle connections, then the address with the most connections, then the oldest. A
+    /// flood therefore evicts its own connections, and not a distant client with a slow handshake.
     fn select_victim(&self, slots: &[SlotEntry]) -> usize {
         let known_addresses = self.known_addresses.borrow();
         let mut addresses: Vec<u64> = slots.iter().map(|slot_entry| slot_entry.address).collect();
@@ -95,15 +92,15 @@ impl ConnectionSlots {
 }
 
 impl ConnectionSlot {
-    /// Completes once `stays` is false. Checks it every `interval`.
+    /// Waits until no long response is in progress, polling every `interval`.
     pub(super) async fn wait_until_closable(&self, interval: Duration) {
         while self.has_long_response.get() {
             sleep(interval).await;
         }
     }
 
-    /// Waits until a newer connection takes the slot. Never completes if the slot is dropped
-    /// before.
+    /// Completes when the connection is evicted. The future does not keep the slot occupied, and
+    /// never completes if the slot is dropped first.
     pub(super) fn evicted(&self) -> impl Future<Output = ()> + use<> {
         let eviction = Rc::clone(&self.eviction);
         async move { eviction.notified().await }

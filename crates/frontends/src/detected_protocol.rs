@@ -1,9 +1,7 @@
-//! Tells by a client's first bytes which protocol it speaks. Pure.
+//! Recognizes a protocol from a connection's first bytes, to diagnose clients on the wrong port.
 
-/// The first bytes of every client of HTTP/2.
 pub(super) const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// A protocol that a client may speak.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DetectedProtocol {
     Binary,
@@ -11,6 +9,7 @@ pub(super) enum DetectedProtocol {
     Http1,
     Http2,
     Redis,
+    /// HAProxy's PROXY protocol, version 1 or 2.
     Proxy,
     Unknown,
 }
@@ -19,9 +18,9 @@ impl DetectedProtocol {
     pub(super) fn detect(first: &[u8]) -> Self {
         let line = first.split(|byte| *byte == b'\n').next().unwrap_or_default().trim_ascii_end();
         match first {
-            // The magic of HELLO, behind the header of its frame.
+            // HELLO's magic number follows the frame header.
             _ if first.get(16..20) == Some(b"TOLL") && first[2..4] == [0, 0] => Self::Binary,
-            // A handshake record, and the version of TLS.
+            // A handshake record, and the TLS version.
             [0x16, 0x03, 1..=4, ..] => Self::Tls,
             [b'*', b'1'..=b'9', ..] => Self::Redis,
             _ if first.starts_with(b"PRI * HTTP/2") => Self::Http2,

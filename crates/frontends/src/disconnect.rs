@@ -1,8 +1,9 @@
-//! Finds out whether a client has left before its answer, for protocols that do not say so.
+//! Detects clients that disconnected before they received a decision, for protocols without
+//! cancellation.
 //!
-//! A connection asks only if it has ended right after a reply, without a wait in between. The
-//! client had then stopped sending before the reply came. It may still have read it, as `nc -N`
-//! does. If it had closed the socket, its system answers the reply with a reset.
+//! If a connection ends immediately after a reply, the client had stopped sending before the reply
+//! arrived. It may only have half-closed the socket, as `nc -N` does, and still read the reply. If
+//! it closed the socket fully, its kernel responds to the reply with a TCP reset.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -14,17 +15,18 @@ use tollkeeper_service::{DISCONNECTED_EARLY, UnservedCause};
 
 use super::reporter::UnservedReporter;
 
-/// How long the reset may take.
+/// How long to wait for a TCP reset.
 const RESET_TIME_MAX: Duration = Duration::from_millis(50);
 
-/// Reports the client if it has not got the last reply. `ended` is how its connection has ended.
+/// Reports the client as gone if the connection `ended` with a reset, or a reset arrives shortly.
 #[cold]
 pub(super) async fn report_if_disconnected(
     stream: &mut Stream,
     ended: io::Result<()>,
     reporter: &UnservedReporter,
 ) {
-    // A client that still reads need not wait for the end. TLS would send bytes, and cause a reset.
+    // Shut down first, so that a client that is still reading need not wait. A TLS shutdown would
+    // send bytes, and could itself cause a reset.
     if !matches!(stream, Encrypted(_)) {
         let _ = stream.shutdown().await;
     }

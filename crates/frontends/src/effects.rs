@@ -1,5 +1,5 @@
-//! What a request has changed, as JSON. The HTTP port has it in its answers, and the binary one in
-//! trailers.
+//! The JSON description of what a request changed, for HTTP responses and for trailers of the
+//! binary protocol.
 
 use serde::{Deserialize, Serialize};
 use tollkeeper_engine::billing::adjustment::LimitAdjustment;
@@ -8,75 +8,68 @@ use tollkeeper_engine::kinds::finite;
 use tollkeeper_policy::{Handle, Limit, SkippedLimit, format_time};
 use tollkeeper_service::Requests;
 
-/// What a request has changed.
+/// What a request did, beyond its decision.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Effects {
-    /// Whether its id was known, so that it has changed nothing now. Absent if not.
+    /// Whether the response is an idempotent replay, which changed nothing.
     #[serde(skip_serializing_if = "core::ops::Not::not")]
     pub repeated: bool,
-    /// For an adjustment, what it has changed on each limit when it first came.
+    /// What an adjustment changed on each limit. A replay reports the original changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub changes: Option<Vec<LimitChange>>,
-    /// For a report that has skipped some limits, the limits that have counted the report.
+    /// The limits that a report was charged to. Present only if others were skipped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub charged: Option<Vec<String>>,
-    /// The limits that could not use a report.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<SkippedLimitReport>,
 }
 
-/// A limit that could not use a report.
+/// A limit that skipped a report because an attribute was missing or invalid.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SkippedLimitReport {
-    /// The limit, with its window.
+    /// The limit's name, qualified with its window.
     pub limit: String,
-    /// The attribute that is missing or invalid.
     pub attribute: String,
-    /// A human-readable description of the problem.
     pub message: String,
 }
 
-/// The answer to a report or an adjustment.
+/// The response to a report or an adjustment.
 #[derive(Serialize)]
 pub struct AmendResponse {
-    /// How many counters it concerns.
+    /// How many counters were affected.
     pub counters: usize,
-    /// The policy that has found them.
     pub policy_version: String,
-    /// What it has changed.
     #[serde(flatten)]
     pub effects: Effects,
 }
 
-/// What an adjustment has changed on one limit.
+/// The effect of an adjustment on one limit.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LimitChange {
-    /// The limit, with its window.
+    /// The limit's name, qualified with its window.
     pub limit: String,
-    /// By how much the units that count against the quota have changed.
+    /// The change in the units that count against the quota.
     pub quota: i64,
-    /// What was left afterwards. `None` if the quota is unlimited.
+    /// The units left afterwards. `None` if unlimited.
     pub remaining: Option<u64>,
-    /// `None` if no total has changed.
+    /// `None` if no total changed.
     pub total: Option<TotalChange>,
 }
 
-/// How a total has changed.
+/// The effect of an adjustment on a usage total.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TotalChange {
-    /// By how much.
     pub units: i64,
-    /// When its window opens. `None`: it is the customer's next one.
+    /// The start of the total's window. `None` means the customer's next window.
     pub from: Option<String>,
-    /// When that ends.
     pub to: Option<String>,
-    /// Whether the units correct an earlier total, which is final.
+    /// Whether the units correct an earlier total that is already final.
     pub carried: bool,
 }
 
 impl Effects {
-    /// The effects of the request with this index, which must have its outcome.
+    /// Collects the effects of the request at `index`, which must have its outcome.
     pub(crate) fn for_request(requests: &Requests, handle: &Handle, index: usize) -> Self {
         let item = requests.item(index);
         let changes = item.changes(handle);

@@ -1,4 +1,4 @@
-//! Where a port listens: at a TCP address, on a Unix socket, or both.
+//! The listening sockets of a frontend: a TCP port, a Unix socket, or both.
 
 use std::future::pending;
 use std::io;
@@ -10,23 +10,22 @@ use tollkeeper_platform::tls::{Plain, Stream, Unix, UnixConnection};
 
 use super::socket_file::SocketFile;
 
-/// The listening sockets of one port.
 #[derive(Default)]
 pub struct Endpoints {
     tcp: Option<TcpListener>,
     unix: Option<SocketFile>,
 }
 
-/// Where a connection comes from.
+/// The remote end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Peer {
     Tcp(IpAddr),
-    /// The permissions of the socket's file have let it in.
+    /// The socket file's permissions control who can connect.
     UnixSocket,
 }
 
 impl Peer {
-    /// Gives the socket of this peer to the current runtime.
+    /// Registers an accepted socket with the current thread's runtime.
     pub(super) fn register_stream(self, socket: OwnedFd) -> io::Result<Stream> {
         match self {
             Self::Tcp(_) => TcpStream::from_std(socket.into()).map(Plain),
@@ -34,7 +33,7 @@ impl Peer {
         }
     }
 
-    /// Its address. All clients of Unix sockets count as loopback.
+    /// Returns the IP address, which is loopback for a Unix socket.
     pub(super) fn ip(self) -> IpAddr {
         match self {
             Self::Tcp(address) => address,
@@ -44,23 +43,22 @@ impl Peer {
 }
 
 impl Endpoints {
-    /// Listens at `address`, within a runtime. Returns it with the port that the system chose for
-    /// 0.
+    /// Listens on `address`, and returns it with the actual port. Must be called inside a runtime.
     ///
     /// # Errors
-    /// Those of the operating system, usually that the address is in use.
+    ///
+    /// Returns the operating system's error, typically that the address is in use.
     pub fn bind(&mut self, address: SocketAddr) -> io::Result<SocketAddr> {
         let listener = std::net::TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
         self.tcp.insert(TcpListener::from_std(listener)?).local_addr()
     }
 
-    /// Also accepts the clients of a Unix socket.
     pub fn attach(&mut self, socket: SocketFile) {
         self.unix = Some(socket);
     }
 
-    /// Waits for a connection. It belongs to no runtime yet.
+    /// Accepts a connection, and returns its socket unregistered, so that any thread can serve it.
     pub(super) async fn accept(&self) -> io::Result<(OwnedFd, Peer)> {
         tokio::select! {
             accepted = self.accept_tcp() => accepted,
@@ -71,9 +69,9 @@ impl Endpoints {
     async fn accept_tcp(&self) -> io::Result<(OwnedFd, Peer)> {
         let Some(listener) = &self.tcp else { return pending().await };
         let (stream, address) = listener.accept().await?;
-        // Frontends write whole replies, so waiting to fill a segment would only delay them.
+        // Frontends write whole replies, so Nagle's algorithm would only add latency.
         let _ = stream.set_nodelay(true);
-        // On `[::]`, clients of IPv4 would have addresses such as `::ffff:10.0.0.1`.
+        // On `[::]`, an IPv4 client has a mapped address such as `::ffff:10.0.0.1`.
         Ok((stream.into_std()?.into(), Peer::Tcp(address.ip().to_canonical())))
     }
 

@@ -1,18 +1,22 @@
-//! The loop on one socket. It passes the bytes that it reads to a
-//! [`Session`](super::session::Session), writes the replies, and closes the connection when a
-//! deadline passes. It knows no rule of rate limiting.
+//! The I/O loop of one binary protocol connection. It contains no rate-limiting rules.
 //!
-//! | frames of one read | are answered by |
+//! A connection reads into its worker's shared buffer, passes the bytes to its
+//! [`Session`](super::session::Session), and writes the replies. It keeps only the bytes that the
+//! session did not consume or the socket did not accept. Unsent replies stop further reads, which
+//! gives backpressure.
+//!
+//! | Mode | The frames of one read go through |
 //! | --- | --- |
-//! | on a node without a cluster | `Session::handle_bytes` |
-//! | in a cluster | `Session::parse_frames`, then `Session::write_replies` |
+//! | standalone | `Session::handle_bytes` |
+//! | cluster | `Session::parse_frames`, then `Session::write_replies` |
 //!
-//! In a cluster, the connection waits between the two calls if a frame may change a counter,
-//! because only the cluster's log changes counters. But checks of limits that are answered from
-//! memory do not wait for each other, so that one customer near a limit delays no others.
+//! In a cluster, only the Raft log changes counters, so a read that may change one waits between
+//! the two calls. Later reads normally wait too, which preserves the order of requests. Checks of
+//! limits with `answer = "memory"` may overtake each other, so that one customer near a limit does
+//! not delay the others.
 //!
-//! On a node without a cluster, the replies wait if a frame set a counter, until the new value is
-//! on disk.
+//! On a standalone node, replies wait only if a frame set a counter, until the new value is on
+//! disk.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -41,27 +45,24 @@ use super::session::{ParseProgress, ReplyQueue};
 use super::session_guard::SessionGuard;
 use super::worker_state::WorkerState;
 
-/// The most capacity that a connection keeps for the start of a frame. A buffer that grew larger is
-/// freed, so that an idle connection costs little whatever it once sent.
+/// A larger `unread` buffer is freed instead of reused, to keep idle connections small.
 const UNREAD_RETAINED_BYTES_MAX: usize = 4096;
 
-/// The most reads of one connection that wait for the cluster.
 const PENDING_READS_MAX: usize = 32;
 
-/// Only after a wait for the cluster of at least this long does the connection look for checks that
-/// were answered after their deadlines.
+/// After waiting this long for the log, a read is searched for checks that missed their deadlines.
 const LONG_WAIT: Nanos = Nanos::from_millis(5);
 
-/// All that a connection knows while it owes no reply. It takes that along to another worker.
+/// The part of a connection that migrates between worker threads. A connection migrates only while
+/// it has no outstanding replies.
 pub(super) struct ConnectionState {
     session: SessionGuard,
     deadline: Deadline,
-    /// The start of a frame.
+    /// A partial frame.
     unread: Vec<u8>,
 }
 
 impl ConnectionState {
-    /// What a new connection begins with.
     pub(super) fn new(client: Client, state: &mut WorkerState) -> Self {
         let service = Arc::clone(&state.workspace.decider.service);
         let now = state.clock.now().time;
@@ -70,64 +71,60 @@ impl ConnectionState {
     }
 }
 
-/// Why a worker is done with a connection.
 enum ConnectionExit {
     Closed,
+    /// The connection continues on another worker thread.
     Migrate,
 }
 
-/// A connection on one worker.
 pub(super) struct Connection {
     stream: Stream,
     placement: Placement,
     session: SessionGuard,
     deadline: Rc<Deadline>,
     state: Rc<RefCell<WorkerState>>,
-    /// Bytes that were read and not parsed: the start of a frame, or whole frames that wait for the
-    /// replies before them.
+    /// Received bytes that are not parsed yet: a partial frame, or complete frames that wait for
+    /// earlier replies.
     unread: Vec<u8>,
-    /// Whether `unread` may have whole frames.
+    /// Whether `unread` may hold complete frames, which are parsed before the socket is read again.
     has_unread_frames: bool,
-    /// When the last bytes were read.
+    /// When the socket last delivered bytes.
     arrived_at: Timestamp,
-    /// Whether there is more to do at once: the last read filled the buffer, or left frames behind.
-    /// The connection then lets the others of its thread go first.
+    /// Whether more input is probably ready, in which case the task yields to other connections.
     is_busy: bool,
-    /// Replies that the socket has not taken yet, and how many of their bytes it has.
+    /// Replies that the socket has not accepted completely.
     unsent: Vec<u8>,
+    /// How many bytes of `unsent` have been written.
     sent: usize,
-    /// Reads that wait for the cluster, the oldest first. Unless the last one may be overtaken, the
-    /// connection reads nothing more, so its requests are performed in the order in which they were
-    /// sent.
+    /// Oldest first. The connection keeps reading only if the last one is `Concurrent`.
     pending_reads: Vec<PendingRead>,
-    /// The disk write that must succeed before `unsent` is sent.
+    /// A save to disk that must succeed before `unsent` is written.
     pending_save: Option<PendingSave>,
-    /// Delays `unsent` after the client has shown a token, so that guessing tokens is slow.
+    /// Delays the reply to HELLO, to slow down token guessing.
     auth_delay: Option<Pin<Box<Sleep>>>,
-    /// Whether the connection closes once `unsent` is sent.
+    /// Whether to close once `unsent` is written.
     should_close: bool,
-    /// Whether it has sent replies, and not waited since. The thread's workspace still has their
-    /// queue.
+    /// Whether the current poll wrote replies. If so, the worker's queue still holds their
+    /// requests.
     has_just_replied: bool,
-    /// The memory that waits for the client: the start of a frame, and unsent replies.
+    /// Accounts for a partial frame and unsent replies. Exceeding the budget closes the connection.
     buffer_memory: BufferMemoryGuard,
-    /// The memory that waits for the server: whole frames that are not answered.
+    /// Accounts for complete requests that are waiting. These never close the connection.
     request_memory: BufferMemoryGuard,
 }
 
-/// The frames of one read, while the cluster decides them.
+/// The requests of one socket read, waiting for the Raft log.
 struct PendingRead {
     queue: ReplyQueue,
     pipeline: RequestPipeline,
     progress: ParseProgress,
     ordering: ReadOrdering,
-    /// The raw time at which the wait began. Cluster time would hide the wait, because it goes back
-    /// to the stamp of the entry.
+    /// A reading of `SystemClock::raw`. Cluster time would hide the wait, because it moves back to
+    /// the log entry's timestamp.
     started_at: u64,
 }
 
 impl PendingRead {
-    /// Whether the log has decided the read. If it is submitted, the task is woken once it has.
     #[inline]
     fn poll_decided(&mut self, context: &mut Context<'_>) -> bool {
         self.ordering != ReadOrdering::Deferred
@@ -135,20 +132,19 @@ impl PendingRead {
     }
 }
 
-/// How a read is ordered among the others.
+/// How a pending read is ordered relative to the other reads of its connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReadOrdering {
-    /// Later reads go on beside it.
+    /// The requests are order-independent, so later reads may overtake this one.
     Concurrent,
-    /// Later reads wait for it.
+    /// Submitted. The connection reads nothing more until this read is decided.
     Blocking,
-    /// Later reads wait for it, and it is not submitted until the earlier ones are answered.
+    /// Not submitted until all earlier reads are decided. It then becomes `Blocking`.
     Deferred,
 }
 
 impl Connection {
-    /// Serves the connection until either side closes it. Returns it if it is to go to another
-    /// worker.
+    /// Serves the connection until it closes, or returns its parts if it should migrate.
     pub(super) async fn run(mut self) -> Option<(Stream, ConnectionState)> {
         let ended = poll_fn(|context| self.poll(context)).await;
         if let Ok(ConnectionExit::Migrate) = ended {
@@ -157,7 +153,6 @@ impl Connection {
             return Some((stream, ConnectionState { session, deadline, unread }));
         }
 
-        // A socket error ends the connection like a close: no client is left to tell.
         if self.may_have_lost_decision() {
             self.session.release_permits();
             report_if_disconnected(&mut self.stream, ended.map(drop), self.session.reporter())
@@ -170,13 +165,12 @@ impl Connection {
         Rc::downgrade(&self.deadline)
     }
 
-    /// Whether the connection goes to another worker, if it owes no reply.
     #[inline]
     fn should_migrate(&self) -> bool {
         self.placement.should_migrate() && !self.has_unread_frames && self.session.can_migrate()
     }
 
-    /// Whether the connection has ended while checks waited, or right after their replies.
+    /// Returns whether the client may have disconnected before receiving a decision.
     fn may_have_lost_decision(&self) -> bool {
         self.pending_reads.iter().any(|read| read.pipeline.awaits_decision())
             || self.has_just_replied && self.state.borrow().workspace.queue.has_checks()
@@ -220,8 +214,8 @@ impl Connection {
         polled
     }
 
-    /// Fails if the connection has no memory for the start of a long frame, or for replies that the
-    /// client does not read.
+    /// Accounts for the buffers that the connection holds while suspended. Fails if they exceed the
+    /// budget.
     fn account_memory(&mut self) -> io::Result<()> {
         let has_whole_frames = self.has_unread_frames || !self.pending_reads.is_empty();
         let whole_bytes = if has_whole_frames { self.unread.capacity() } else { 0 };
@@ -256,8 +250,8 @@ impl Connection {
                 let written = ready!(Pin::new(pending_save).poll(context));
                 self.pending_save = None;
                 if let Err(not_saved) = written {
-                    // Some of these replies say that a counter was set, and which ones is not known
-                    // here. So none of them is sent.
+                    // Some of these replies claim that a counter was set. There is no record of
+                    // which ones, so all are discarded.
                     self.unsent.clear();
                     self.session.close(Code::DiskFull, &not_saved.to_string(), &mut self.unsent);
                     self.should_close = true;
@@ -285,18 +279,18 @@ impl Connection {
 
             ready!(self.poll_read(context))?;
             if self.is_busy {
-                // The other connections of this thread go first. After a plain wake, the runtime
-                // would poll this one many times before it looks for their input.
+                // Let the thread's other connections run. After a plain wakeup, the runtime would
+                // poll this task many times before it checks their sockets.
                 ready!(pin!(tokio::task::yield_now()).poll(context));
             }
         }
     }
 
-    /// Tells the client which deadline has passed, and closes. If the client does not read, this
-    /// fails, so that the connection ends at once.
+    /// Tells the client which timeout expired, and starts closing. Fails if the client is not
+    /// reading, which ends the connection at once.
     fn expire(&mut self) -> io::Result<()> {
         if self.should_close {
-            // The client does not read its last reply.
+            // The client is not reading its final reply.
             return Err(io::ErrorKind::TimedOut.into());
         }
 
@@ -306,7 +300,6 @@ impl Connection {
             WaitState::Frame => "no frame arrived for too long",
             WaitState::RestOfFrame => "the rest of a frame did not arrive in time",
             WaitState::ClientToRead => return Err(io::ErrorKind::TimedOut.into()),
-            // The client has had its GOAWAY.
             WaitState::ClientToLeave => {
                 self.should_close = true;
                 return Ok(());
@@ -318,7 +311,6 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends the rest of earlier replies.
     fn poll_unsent(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.sent < self.unsent.len() {
             let rest = &self.unsent[self.sent..];
@@ -333,11 +325,10 @@ impl Connection {
             return self.wait_for_reader();
         }
 
-        // Frees the buffer, which may have grown large for a slow reader.
+        // Free the buffer, which may have grown large for a slow reader.
         self.unsent = Vec::new();
         self.sent = 0;
 
-        // The client has read everything, so it may be idle again.
         if self.deadline.wait_state.get() == WaitState::ClientToRead && !self.should_close {
             let next = match (self.session.is_open(), self.unread.is_empty()) {
                 (false, _) => WaitState::Hello,
@@ -356,7 +347,7 @@ impl Connection {
         Poll::Pending
     }
 
-    /// Reads once, answers the whole frames, and sends as much as the socket takes.
+    /// Reads once, and replies to the requests or submits them to the log.
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let state = Rc::clone(&self.state);
         let state = &mut *state.borrow_mut();
@@ -445,7 +436,6 @@ impl Connection {
         Poll::Ready(self.send(&state.out))
     }
 
-    /// Tells the client that this node stops, and begins to wait for the client to leave.
     #[inline(always)]
     fn send_goaway(&mut self, state: &mut WorkerState) -> io::Result<()> {
         self.session.begin_drain(state.grace_millis(), &mut state.out);
@@ -454,7 +444,6 @@ impl Connection {
         self.send(&state.out)
     }
 
-    /// How a read is ordered among those that wait. `may_overtake` is what its requests allow.
     #[inline(always)]
     fn ordering_for(&self, may_overtake: bool, progress: &ParseProgress) -> ReadOrdering {
         if may_overtake
@@ -470,17 +459,16 @@ impl Connection {
         }
     }
 
-    /// Whether the next read may go on beside those that wait.
     fn can_read_more(&self) -> bool {
         let frames = self.pending_reads.iter().map(|read| read.progress.frames.max(1));
         self.pending_reads.last().is_some_and(|last| last.ordering == ReadOrdering::Concurrent)
             && self.pending_reads.len() < PENDING_READS_MAX
             && frames.sum::<usize>() < IN_FLIGHT_MAX
-            // GOAWAY comes after the replies, because the connection closes soon after it.
+            // GOAWAY must follow the pending replies, because the connection closes soon after it.
             && !self.state.borrow().workspace.decider.service.is_draining()
     }
 
-    /// Waits for the cluster's decisions of one read, and sends the replies.
+    /// Writes the replies of one pending read that has been decided.
     fn poll_pending_reads(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let state = Rc::clone(&self.state);
         let state = &mut *state.borrow_mut();
@@ -529,12 +517,11 @@ impl Connection {
         Poll::Ready(sent)
     }
 
-    /// Reports each check whose deadline had passed when it was answered.
     fn report_overdue(&mut self, queue: &ReplyQueue, answered_at: Timestamp) {
         for _ in 0..queue.overdue_checks(answered_at) {
             let detail = "the cluster has answered a check after its deadline";
             self.session.reporter().report(UnservedCause::CallerGone, &detail);
-            // It must not count again if its client has left.
+            // Avoid a second report if the client has also disconnected.
             self.has_just_replied = false;
         }
     }
@@ -547,7 +534,7 @@ impl Connection {
         self.unread.extend_from_slice(rest);
     }
 
-    /// Sets the next deadline, once the frames of a read are answered.
+    /// Updates the flags and the deadline after a read has been handled.
     fn finish_read(
         &mut self,
         progress: &ParseProgress,
@@ -562,8 +549,8 @@ impl Connection {
             match (self.session.is_open(), self.unread.is_empty()) {
                 (false, _) => self.deadline.wait_for(WaitState::Hello, ended_at),
                 (true, true) => self.deadline.restart(WaitState::Frame, ended_at),
-                // The time for a frame starts with its first byte, and starts again when other
-                // frames were parsed or still wait here.
+                // A partial frame's timeout starts at its first byte. It restarts only if other
+                // frames were parsed or are still waiting.
                 (true, false) if progress.consumed > 0 || progress.has_more => {
                     self.deadline.restart(WaitState::RestOfFrame, ended_at);
                 }
@@ -577,7 +564,7 @@ impl Connection {
         }
     }
 
-    /// Sends what the socket takes at once, and keeps the rest.
+    /// Writes as much of `out` as the socket accepts, and keeps the rest in `unsent`.
     fn send(&mut self, out: &[u8]) -> io::Result<()> {
         if out.is_empty() {
             return Ok(());

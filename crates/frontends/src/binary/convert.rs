@@ -1,5 +1,5 @@
-//! Translates between the values of the engine and the policy, and those of the protocol. This is
-//! the only file where a problem of the service becomes a code of the protocol.
+//! Conversions between the wire types of the binary protocol and those of the engine and the
+//! policy. Service errors are mapped to protocol codes only here.
 
 use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_engine::charge::{Amend, Charge, Effect, LimitId};
@@ -25,7 +25,7 @@ use tollkeeper_protocol::status::{self, Code};
 use tollkeeper_protocol::{Capabilities, EncodeError, Envelope, Op};
 use tollkeeper_service::{CheckError, InlineSpaces, LogPosition};
 
-// Whatever the policy allows fits into the protocol's frames.
+// Whatever a policy can contain must fit on the wire.
 const _: () = {
     use tollkeeper_engine::{charge, quota};
     use tollkeeper_policy::maxima;
@@ -45,7 +45,7 @@ const _: () = {
     assert!(LIFETIME_MAX.get() == limits::RESERVATION_NANOS_MAX);
 };
 
-// Rights have the protocol's bits.
+// `capabilities` relies on both types using the same bits.
 const _: () = {
     assert!(Permissions::CHECK.bits() as u32 == Capabilities::CHECK.0);
     assert!(Permissions::PEEK.bits() as u32 == Capabilities::PEEK.0);
@@ -55,7 +55,7 @@ const _: () = {
     assert!(Permissions::ADMIN.bits() as u32 == Capabilities::ADMIN.0);
 };
 
-/// Rights as the protocol has them. It has no scripts and no grants.
+/// Converts permissions, omitting scripts and credits, which the protocol does not offer.
 pub(super) fn capabilities(permissions: Permissions) -> Capabilities {
     Capabilities(
         permissions.difference(Permissions::SCRIPTS).difference(Permissions::CREDITS).bits().into(),
@@ -85,7 +85,7 @@ pub(super) fn permit(permit: Permit) -> tollkeeper_protocol::Permit {
     tollkeeper_protocol::Permit { id, expires_nanos: permit.expires_after.get() }
 }
 
-/// An adjustment: positive units are charged, negative ones given back.
+/// Converts an adjustment. Positive units are charged, and negative units are refunded.
 pub(super) fn amend(signed: i64, charged_at: Option<u64>) -> Amend {
     let units = signed.unsigned_abs();
     match charged_at.map(Timestamp::from_nanos) {
@@ -95,7 +95,6 @@ pub(super) fn amend(signed: i64, charged_at: Option<u64>) -> Amend {
     }
 }
 
-/// The engine's form of PROLONG, SETTLE and CANCEL.
 pub(super) fn reservation_step(follow_up: &FollowUp<'_>) -> Step {
     let id = ReservationId(follow_up.reservation.0);
     let exactly = |meter: &str, amount| Amount::exactly(Meter::from_name(meter.as_bytes()), amount);
@@ -125,15 +124,15 @@ pub(super) fn reservation_state(state: ReservationState) -> status::ReservationS
     }
 }
 
-/// By which policy, when, and where in the cluster's log a request was decided. Index and position
-/// are zero on a node without a cluster.
+/// Builds the decision metadata. The log index and position are 0 on a standalone node.
 #[inline]
 pub(super) fn provenance(policy_version: u64, at: LogPosition) -> Provenance {
     let LogPosition { index, position, now } = at;
     Provenance { policy_version, log_index: index, position, cluster_nanos: now.time.as_nanos() }
 }
 
-/// The code for a request that got no decision. [`CheckError::code`] gives the same code by name.
+/// Maps a service error to its code. This must agree with `CheckError::code`, which returns the
+/// name of the same code.
 pub(super) fn error_code(error: &CheckError) -> Code {
     match error {
         CheckError::Resolve(ResolveError::BadAttribute { .. }) => Code::BadAttribute,
@@ -163,7 +162,7 @@ pub(super) fn error_code(error: &CheckError) -> Code {
             Code::NoQuorum
         }
         CheckError::Undecided(SubmitError::UnknownOutcome) => Code::UnknownOutcome,
-        // Not STALE_HANDLE: the policy changed, but perhaps not the layout of this handle.
+        // `StalePolicy` is not STALE_HANDLE, because the handle's layout may be unchanged.
         CheckError::Undecided(
             SubmitError::StalePolicy | SubmitError::Overloaded | SubmitError::SlowLog,
         ) => Code::Overloaded,
@@ -182,8 +181,8 @@ pub(super) fn error_code(error: &CheckError) -> Code {
     }
 }
 
-/// The part that every reply to a check has. `index_of` gives the index of a reading's limit in the
-/// handle, by which the client knows it.
+/// Builds the decision summary. `index_of` maps a position in `readings` to the limit's index on
+/// the wire.
 #[inline]
 pub(super) fn terse(
     decision: &Decision,
@@ -196,7 +195,7 @@ pub(super) fn terse(
         (Verdict::Allow, _) if decision.delay == Nanos::ZERO => status::Retry::None,
         (Verdict::Allow, _) => status::Retry::After(decision.delay.get()),
         (Verdict::Deny, Some(reading)) => retry(reading.retry()),
-        // A rule of the policy has denied the request, and will deny it again.
+        // A policy rule denied the request, so a retry would be denied too.
         (Verdict::Deny, None) => status::Retry::Never,
     };
 
@@ -210,7 +209,6 @@ pub(super) fn terse(
     }
 }
 
-/// The numbers of one limit.
 pub(super) fn numbers(index: u16, reading: &Reading) -> LimitNumbers {
     LimitNumbers {
         index,
@@ -224,13 +222,12 @@ pub(super) fn numbers(index: u16, reading: &Reading) -> LimitNumbers {
             NextUnit::After(span) => span.get().min(NO_TIME - 1),
             NextUnit::Unknown => NO_TIME,
         },
-        // The protocol says "full" for a limit that is refilled.
         full_nanos: reading.refilled_after().map_or(NO_TIME, |span| span.get().min(NO_TIME - 1)),
     }
 }
 
-/// The charge of an inline limit. It does not fail for a decoded limit, because the codec and the
-/// engine allow the same ranges.
+/// Converts an inline limit to a charge. A decoded limit never fails, because the codec enforces
+/// the engine's ranges.
 pub(super) fn charge(
     spaces: &InlineSpaces,
     inline: &InlineLimit<'_>,
@@ -259,7 +256,7 @@ pub(super) fn charge(
             (quota, spaces.concurrent.key_of_one(key))
         }
         InlineQuota::Level { units } => (Quota::level(units)?, spaces.level.key_of_one(key)),
-        // A cap has no counter, so its key does not matter.
+        // A cap has no counter, so any key space works.
         InlineQuota::Cap { units } => (Quota::cap(units)?, spaces.level.key_of_one(key)),
     };
     Ok(Charge::new(key, quota, cost, LimitId::INLINE))
@@ -309,7 +306,7 @@ fn limit_info(limit: &Limit) -> LimitInfo<'_> {
     }
 }
 
-/// Passes the reply to PREPARE to `encode`. The reply borrows its lists, so it cannot be returned.
+/// Calls `encode` with the PREPARE response for `handle`, which borrows temporary lists.
 pub(super) fn with_prepared<R>(
     handle: &Handle,
     policy_version: u64,
@@ -343,7 +340,6 @@ pub(super) fn with_prepared<R>(
     })
 }
 
-/// Appends the reply to PREPARE as a frame.
 pub(super) fn encode_prepare_answer(
     handle: &Handle,
     policy_version: u64,
@@ -353,13 +349,11 @@ pub(super) fn encode_prepare_answer(
     with_prepared(handle, policy_version, |prepared| prepared.encode(envelope, out))
 }
 
-/// The engine's form of a request id.
 pub(super) fn request_id(id: tollkeeper_protocol::RequestId) -> RequestId {
     let tollkeeper_protocol::RequestId { session, sequence } = id;
     RequestId::Numbered { session, sequence }
 }
 
-/// The rights that an operation needs. A client that was accepted needs none for the others.
 pub(super) fn required_permissions(op: Op) -> Permissions {
     match op {
         Op::CHECK | Op::REPORT | Op::SESSION | Op::USAGE => Permissions::CHECK,

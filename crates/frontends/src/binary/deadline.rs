@@ -1,4 +1,7 @@
-//! How long a connection waits for its client. It reads no clock.
+//! Connection timeouts. This module reads no clock.
+//!
+//! A connection only stores its deadline, and one task per worker checks all deadlines
+//! periodically. Reads and writes therefore need no timers of their own.
 
 use std::cell::{Cell, RefCell};
 use std::task::{Context, Waker};
@@ -9,12 +12,10 @@ use tollkeeper_protocol::limits::{
     FRAME_MILLIS_MAX, HANDSHAKE_MILLIS_MAX, IDLE_MILLIS_MAX, STALL_MILLIS_MAX,
 };
 
-/// How long a connection stays open after GOAWAY. Requests that the client sent before it read the
-/// GOAWAY get an error reply in this time.
+/// How long a connection keeps reading after GOAWAY, to reject requests that were in flight.
 const LINGER: Duration = Duration::from_millis(100);
 
-/// What a connection waits for, and until when. The worker checks all deadlines of its thread now
-/// and then, so no read or write needs a timer of its own.
+/// The time at which a connection stops waiting for its client.
 #[derive(Clone)]
 pub(super) struct Deadline {
     expires_at: Cell<Timestamp>,
@@ -23,17 +24,16 @@ pub(super) struct Deadline {
     waker: RefCell<Option<Waker>>,
 }
 
+/// What a connection is waiting for, which determines the timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WaitState {
-    /// The client's HELLO.
     Hello,
-    /// The first byte of the next frame.
+    /// The connection is idle.
     Frame,
-    /// The rest of a frame that has begun.
     RestOfFrame,
-    /// The client reads its replies.
+    /// The socket does not accept more replies.
     ClientToRead,
-    /// The client leaves after GOAWAY.
+    /// GOAWAY has been sent.
     ClientToLeave,
 }
 
@@ -49,7 +49,6 @@ impl Deadline {
         deadline
     }
 
-    /// Starts to wait for something, with all the time that it may take.
     pub(super) fn restart(&self, wait_state: WaitState, now: Timestamp) {
         let millis = match wait_state {
             WaitState::Hello => HANDSHAKE_MILLIS_MAX,
@@ -62,20 +61,18 @@ impl Deadline {
         self.expires_at.set(now.after(Nanos::from_millis(millis)));
     }
 
-    /// Goes on waiting for something. The deadline changes only if the connection waited for
-    /// something else before.
+    /// Restarts the timeout only if the state changes, so that trickling bytes cannot extend it.
     pub(super) fn wait_for(&self, wait_state: WaitState, now: Timestamp) {
         if self.wait_state.get() != wait_state {
             self.restart(wait_state, now);
         }
     }
 
-    /// The time until the deadline.
     pub(super) fn remaining(&self, now: Timestamp) -> Duration {
         Duration::from_nanos(self.expires_at.get().since(now).get())
     }
 
-    /// Wakes the connection if its deadline has passed.
+    /// Wakes the connection if the deadline has passed.
     pub(super) fn check(&self, now: Timestamp) {
         if self.expires_at.get() <= now {
             self.has_expired.set(true);
@@ -83,20 +80,17 @@ impl Deadline {
         }
     }
 
-    /// Wakes the connection.
     pub(super) fn wake(&self) {
         if let Some(waker) = self.waker.borrow().as_ref() {
             waker.wake_by_ref();
         }
     }
 
-    /// Whether the deadline has passed since the last call.
     #[inline]
     pub(super) fn take_expired(&self) -> bool {
         self.has_expired.replace(false)
     }
 
-    /// Whether the client has had its GOAWAY, and only has to leave.
     #[inline]
     pub(super) fn is_lingering(&self) -> bool {
         self.wait_state.get() == WaitState::ClientToLeave

@@ -1,12 +1,12 @@
-//! The fuzz target for the codec of the binary protocol.
+//! A fuzz target for the codec: decoding never panics, decoded messages survive a round trip, and
+//! framing does not depend on how the stream is split.
 
 use tollkeeper_protocol::limits::{ANSWER_BYTES_MAX, FRAME_BYTES_MAX};
 use tollkeeper_protocol::request::{Request, decode_item};
 use tollkeeper_protocol::response::{PrepareAnswer, Response};
 use tollkeeper_protocol::{Assembler, Envelope, Flags, Message, Op, next_frame};
 
-/// Decodes any bytes. What was decoded is encoded and decoded again, and must be the same. A stream
-/// must give the same frames wherever it is cut. The first byte of the input says what the rest is.
+/// Treats `input` as a stream of frames, one message or a PREPARE body, as its first byte selects.
 pub(crate) fn codec(input: &[u8]) {
     let Some((&first, rest)) = input.split_first() else { return };
     match first & 3 {
@@ -37,7 +37,7 @@ pub(crate) fn codec(input: &[u8]) {
     }
 }
 
-/// The frames of a stream that arrives in pieces, as text. An error ends the stream.
+/// Feeds `stream` to an assembler in pieces, and returns the frames as text, up to the first error.
 fn frames(stream: &[u8], piece_bytes: usize, max: usize) -> Vec<String> {
     let (mut assembler, mut seen) = (Assembler::new(max), Vec::new());
     for piece in stream.chunks(piece_bytes) {
@@ -56,7 +56,6 @@ fn frames(stream: &[u8], piece_bytes: usize, max: usize) -> Vec<String> {
     seen
 }
 
-/// Decodes a message as a request and as a response.
 fn message(message: &Message<'_>) {
     let mut out = Vec::new();
     if let Ok(request) = Request::decode(message) {
@@ -64,7 +63,7 @@ fn message(message: &Message<'_>) {
         let (frame, _) = next_frame(&out, FRAME_BYTES_MAX).expect("a frame").expect("all of it");
         let again = Request::decode(&frame.message()).expect("it decodes again");
         if let (Request::Batch(one), Request::Batch(other)) = (&request, &again) {
-            // The items' offsets in the frame may differ, so only their contents are compared.
+            // The items' offsets may differ, so compare only their contents.
             let words =
                 |item: Message<'_>| format!("{:?} {:?}", decode_item(&item).ok(), item.body);
             assert!(one.items.iter().map(words).eq(other.items.iter().map(words)));

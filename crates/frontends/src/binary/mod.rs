@@ -1,12 +1,12 @@
-//! The frontend for Tollkeeper's own binary protocol. `protocol/SPEC.md` defines the frames.
+//! The frontend for Tollkeeper's binary protocol, which `protocol/SPEC.md` specifies.
 //!
-//! | file | does |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `worker` | takes the connections of one thread, and checks their deadlines |
-//! | `worker_state` | what these connections share: decider, buffers, clock |
-//! | `connection`, `deadline` | the loop on one socket, and what it waits for |
-//! | `session` | a function of bytes: frames in, requests to the service, replies out |
-//! | `convert` | translates between the engine's values and the protocol's |
+//! | `worker` | Serves the connections of one thread, and checks their deadlines. |
+//! | `worker_state` | The decider, buffers and clock that these connections share. |
+//! | `connection`, `deadline` | The I/O loop of one socket, and its timeouts. |
+//! | `session` | Turns frames into service requests, and outcomes into replies. No I/O. |
+//! | `convert` | Converts between engine types and wire types. |
 
 mod session;
 
@@ -42,10 +42,12 @@ pub(crate) mod fuzz_codec;
 pub(crate) use session::tests::fuzz;
 pub use session::{ParseProgress, ReplyQueue, Session, Workspace};
 
-/// Starts `count` threads for `endpoints`. On shutdown clients have `grace` to leave.
+/// Starts serving `endpoints` on `count` worker threads. At shutdown, clients have `grace` to
+/// disconnect.
 ///
 /// # Errors
-/// The operating system cannot start a thread.
+///
+/// Fails if a thread cannot be spawned.
 pub fn open(
     endpoints: Endpoints,
     port_access: Arc<PortAccess>,

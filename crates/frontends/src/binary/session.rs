@@ -1,13 +1,17 @@
-//! One connection without its socket: bytes in, requests to the service, bytes out. The session
-//! does no I/O and reads no clock; the caller passes the time in as a [`DecisionClock`].
+//! The protocol state machine of one connection. It does no I/O, and gets the time from the
+//! caller's [`DecisionClock`].
 //!
 //! ```text
 //! bytes ── parse ──> ReplyQueue ── the service decides ── reply ──> bytes
 //! ```
 //!
-//! The session first parses all frames of one read. It resolves each request as it parses it, so
-//! that counters can be loaded into the processor's cache before their turn. Then the service
-//! decides the requests, and the session writes the replies, both in the order of the frames.
+//! The frames of one read are handled in two passes. The first parses the frames and resolves their
+//! requests, so that the counters can be prefetched. The second decides the requests and encodes
+//! the replies, in the order of the frames.
+//!
+//! A standalone node runs both passes with [`Session::handle_bytes`]. A cluster node calls
+//! [`Session::parse_frames`], submits the requests to the log, and calls [`Session::write_replies`]
+//! once their outcomes are known.
 
 mod queue;
 
@@ -54,92 +58,81 @@ use plain::{AuthorizedHandle, ParsedChecks};
 
 pub use queue::ReplyQueue;
 
-/// The most requests that are decided before their replies are written, not counting direct checks.
-/// Their replies may be long. With more of them, one read could fill far more than the write
-/// buffer's maximum.
+/// How many requests, other than direct checks, a standalone node queues before it checks the size
+/// of the output. Their replies may be long, so one read could otherwise far exceed
+/// `WRITE_BUFFER_BYTES_MAX`.
 const LONG_REPLIES_MAX: usize = 16;
 
-/// A group for the cluster takes another frame only while it has fewer requests than this. The next
-/// frame may be a batch with the most items allowed, and all of them must fit.
+/// Parsing stops at this many requests, so that a final BATCH frame still fits in one command
+/// batch.
 const BATCH_REQUESTS_MAX: usize = COMMANDS_MAX - BATCH_ITEMS_MAX;
 
-/// The last reply to a client that broke the protocol too often.
 const TOO_MANY_ERRORS: &str = "the connection had too many protocol errors";
 
-/// The state of one connection.
+/// The protocol state of one connection.
 pub struct Session {
     client: Client,
     state: SessionState,
     protocol_errors: usize,
-    /// Permits that are released when the connection closes.
     tied_permits: Vec<TiedPermit>,
-    /// The disk write that the replies must wait for, because one of them says that a counter was
-    /// set. Writes reach the disk in order, so the last one is enough.
+    /// The save that replies must wait for, because a counter was set. Saves complete in order, so
+    /// only the last one is kept.
     pending_save: Option<PendingSave>,
-    /// How long the client must wait for the answer to its token. Until then, nothing more is
-    /// parsed.
     auth_delay: Option<Duration>,
-    /// If the client has said that it retries: how long it waits for requests without a deadline.
+    /// The assumed timeout of a request without a deadline. `None` unless HELLO had the flag
+    /// `RETRIES`.
     retry_timeout: Option<Nanos>,
-    /// Whether answers with numbers get the subject block.
+    /// Whether responses with numbers also name the account and the tier.
     wants_subjects: bool,
 }
 
-/// A permit that is tied to the connection.
+/// A permit that is released when its connection closes.
 #[derive(Clone, Copy)]
 struct TiedPermit {
     permit: PermitId,
-    /// The id of its check.
+    /// The idempotency key of the check that acquired the permit.
     id: Option<RequestId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SessionState {
-    /// The client has not sent HELLO.
     AwaitingHello,
-    /// Requests are answered.
     Open,
-    /// The server has sent GOAWAY, and refuses requests.
+    /// GOAWAY has been sent, and new requests are rejected.
     Draining,
-    /// The server reads nothing more.
     Closed,
 }
 
-/// How far a session got with the bytes that it was given.
+/// How far a session got through its input.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ParseProgress {
-    /// Bytes of the frames that were parsed. The caller drops them.
+    /// In bytes. The caller must pass the remaining bytes again.
     pub consumed: usize,
-    /// Frames that were parsed.
     pub frames: usize,
-    /// How many of these frames get a reply.
+    /// How many of the frames get a reply.
     pub replies: usize,
-    /// Whether to close the connection once the replies are sent.
+    /// Whether to close the connection after sending the replies.
     pub should_close: bool,
-    /// Whether more whole frames may be left, because the replies so far must be sent first.
+    /// Whether parsing stopped early. The caller must call again without waiting for more input.
     pub has_more: bool,
 }
 
-/// What a session needs to do its work. The sessions of one thread take turns with it.
+/// Scratch space that all sessions of a worker thread share.
 pub struct Workspace {
-    /// Decides requests and counts them.
     pub decider: Decider,
-    /// The frames of the current read.
     pub queue: ReplyQueue,
-    /// When the bytes of the current read arrived. They may have waited for the replies to earlier
-    /// ones.
+    /// When the input was read from the socket, which may be before it waited for earlier replies.
+    /// `None` means now.
     pub arrived_at: Option<Timestamp>,
-    /// Empty queues, for use while others wait for the cluster.
+    /// Replacements for queues that are waiting for the log.
     spare_queues: Vec<ReplyQueue>,
     rendered: RenderedReply,
     numbers: Vec<LimitNumbers>,
 }
 
-/// The most empty queues that a thread keeps.
 const SPARE_QUEUES_MAX: usize = 64;
 
 impl Workspace {
-    /// A workspace with empty buffers.
     pub fn new(decider: Decider) -> Self {
         let queue = ReplyQueue::default();
         let rendered = RenderedReply::default();
@@ -148,13 +141,12 @@ impl Workspace {
         Self { decider, queue, arrived_at: None, spare_queues, rendered, numbers }
     }
 
-    /// Takes out the current queue, which waits for the cluster, and puts an empty one in its
-    /// place.
+    /// Removes the queue, so that it can wait for the log while other sessions use the workspace.
     pub fn take_queue(&mut self) -> ReplyQueue {
         core::mem::replace(&mut self.queue, self.spare_queues.pop().unwrap_or_default())
     }
 
-    /// Makes a queue that has waited the current one again.
+    /// Puts back a queue from [`Self::take_queue`], before its replies are written.
     pub fn restore_queue(&mut self, queue: ReplyQueue) {
         let spare = core::mem::replace(&mut self.queue, queue);
         if spare.requests.is_reusable() && self.spare_queues.len() < SPARE_QUEUES_MAX {
@@ -163,7 +155,7 @@ impl Workspace {
     }
 }
 
-/// The workspace with the policy, the table and the time of one call, but without the queue.
+/// What a session borrows while it parses or replies.
 struct SessionContext<'w, F> {
     decider: &'w mut Decider,
     view: ServiceView<'w>,
@@ -171,18 +163,17 @@ struct SessionContext<'w, F> {
     arrived_at: Option<Timestamp>,
     rendered: &'w mut RenderedReply,
     numbers: &'w mut Vec<LimitNumbers>,
-    /// Whether every check is stored as a request, and none is a
-    /// [`DirectCheck`](tollkeeper_service::DirectCheck). That is so in a cluster, and while
-    /// write-offs of a restored cluster count.
+    /// Whether every check must be stored in `Requests`, instead of becoming a `DirectCheck`. True
+    /// in a cluster, and while the write-offs of a restored cluster still count.
     stores_requests: bool,
-    /// The bytes of the read. Empty once a cluster has decided its requests.
+    /// The bytes of the current read. Empty when replying to requests that a cluster has decided.
     input: &'w [u8],
-    /// The handle of the last [`plain`] check.
+    /// The handle of the previous plain check.
     last_handle: Option<AuthorizedHandle<'w>>,
 }
 
 impl<'w, F> SessionContext<'w, F> {
-    /// For the replies to requests that a cluster has decided.
+    /// Creates a context without input, for requests that a cluster has decided.
     fn for_replies(
         decider: &'w mut Decider,
         view: ServiceView<'w>,
@@ -204,13 +195,12 @@ impl<'w, F> SessionContext<'w, F> {
     }
 }
 
-/// Appends the error for a client that is turned away.
+/// Appends an error that belongs to no call, and announces that the connection closes.
 pub(super) fn write_refusal(code: Code, message: &str, out: &mut Vec<u8>) {
     encode_error(&ErrorAnswer::new(code, message).closing(), Envelope::Call(0), out);
 }
 
 impl Session {
-    /// The session of a client that has sent nothing yet.
     pub fn new(client: Client) -> Self {
         Self {
             client,
@@ -224,29 +214,28 @@ impl Session {
         }
     }
 
-    /// A [`BufferMemoryGuard`] for a new buffer of the client's connection.
     pub(super) fn memory_guard(&self) -> BufferMemoryGuard {
         BufferMemoryGuard::new(&self.client.reporter)
     }
 
-    /// Reports that the client gets no decision.
     pub(super) fn reporter(&self) -> &UnservedReporter {
         &self.client.reporter
     }
 
-    /// Whether the client's HELLO was accepted.
+    /// Returns whether HELLO was accepted and the session has not closed.
     pub fn is_open(&self) -> bool {
         matches!(self.state, SessionState::Open | SessionState::Draining)
     }
 
-    /// The longest frame that the client may send next.
     pub fn frame_bytes_max(&self) -> usize {
         if self.is_open() { FRAME_BYTES_MAX } else { HANDSHAKE_FRAME_BYTES_MAX }
     }
 
-    /// Answers the whole frames at the start of `input`, on a node without a cluster, and appends
-    /// the replies to `out`. It stops when a maximum is reached: requests in flight, or bytes to
-    /// write. The caller then sends `out`, and calls again with the rest of `input`.
+    /// Decides the complete frames in `input` on a standalone node, and appends the replies to
+    /// `out`.
+    ///
+    /// Stops early at the maximum number of requests in flight or of bytes to write. The caller
+    /// then sends `out`, and calls again with the rest of `input`.
     pub fn handle_bytes<F: FnMut() -> Now>(
         &mut self,
         workspace: &mut Workspace,
@@ -291,9 +280,8 @@ impl Session {
         }
     }
 
-    /// Parses the whole frames at the start of `input` into the workspace's queue, for a cluster to
-    /// decide. If one of them closes the connection, parsing stops there, so no request behind it
-    /// is performed.
+    /// Parses the complete frames in `input` into the workspace's queue, for a cluster to decide.
+    /// Stops at a frame that closes the connection, so that no later request is applied.
     pub fn parse_frames<F: FnMut() -> Now>(
         &mut self,
         workspace: &mut Workspace,
@@ -312,7 +300,7 @@ impl Session {
         (pipeline, progress)
     }
 
-    /// Writes the replies of the workspace's queue, once the cluster has decided its requests.
+    /// Appends the replies for the workspace's queue to `out`, once `pipeline` has the outcomes.
     pub fn write_replies<F: FnMut() -> Now>(
         &mut self,
         workspace: &mut Workspace,
@@ -334,7 +322,7 @@ impl Session {
         );
     }
 
-    /// Writes the replies that come from memory, while the rest of the workspace's queue waits.
+    /// Appends the replies that were decided from quota shares, and so need not wait for the log.
     pub fn write_share_replies<F: FnMut() -> Now>(
         &mut self,
         workspace: &mut Workspace,
@@ -350,8 +338,7 @@ impl Session {
         });
     }
 
-    /// Parses frames until `replies_max` of them need a reply, or `long_max` a reply that may be
-    /// long.
+    /// Parses frames until `replies_max` replies, or `long_max` possibly long replies, are queued.
     fn parse<F: FnMut() -> Now>(
         &mut self,
         queue: &mut ReplyQueue,
@@ -409,7 +396,6 @@ impl Session {
         progress
     }
 
-    /// Reports a client whose bytes are not a frame.
     #[cold]
     fn report_malformed(&self, input: &[u8], reason: &str) {
         let reporter = &self.client.reporter;
@@ -421,23 +407,22 @@ impl Session {
         }
     }
 
-    /// Takes the disk write that must succeed before the replies are sent. `None`: they may go at
-    /// once.
+    /// Returns a save that must succeed before the caller sends the replies.
     pub fn take_pending_save(&mut self) -> Option<PendingSave> {
         self.pending_save.take()
     }
 
-    /// Whether time must pass before the replies are sent.
     pub fn has_auth_delay(&self) -> bool {
         self.auth_delay.is_some()
     }
 
-    /// Takes the time that must pass before the replies are sent, if the client has shown a token.
+    /// Returns how long the caller must wait before sending the replies. Parsing is paused until
+    /// the delay is taken.
     pub fn take_auth_delay(&mut self) -> Option<Duration> {
         self.auth_delay.take()
     }
 
-    /// Releases the permits that are tied to the connection. The caller has closed it.
+    /// Releases the tied permits. Call this once the connection has closed.
     pub fn end<F: FnMut() -> Now>(&mut self, core: &Core, decision_clock: &mut DecisionClock<F>) {
         if !self.has_tied_permits() {
             return;
@@ -452,12 +437,11 @@ impl Session {
         !self.tied_permits.is_empty()
     }
 
-    /// Whether the connection may go to another worker.
     pub(super) fn can_migrate(&self) -> bool {
         self.state == SessionState::Open && self.client.can_migrate()
     }
 
-    /// Closes the connection with an error that belongs to no request.
+    /// Closes the session and appends a final error to `out`. Does nothing if already closed.
     pub fn close(&mut self, code: Code, message: &str, out: &mut Vec<u8>) {
         if self.state != SessionState::Closed {
             self.state = SessionState::Closed;
@@ -467,8 +451,6 @@ impl Session {
 }
 
 impl Workspace {
-    /// Splits the workspace into its queue and the rest, so that both can be changed at the same
-    /// time.
     fn split<'w, F>(
         &'w mut self,
         loaded: &'w LoadedPolicy,

@@ -1,4 +1,4 @@
-//! Releases the permits that are tied to a connection, wherever and however that ends.
+//! Releases a session's tied permits however its connection ends.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use crate::Client;
 
 use super::session::Session;
 
-/// A session that ends when it is dropped.
+/// A session that releases its tied permits when dropped.
 pub(super) struct SessionGuard {
     session: Session,
     service: Arc<Service>,

@@ -1,4 +1,4 @@
-//! Takes the connections of one thread, and checks all their deadlines with one timer.
+//! The connection handler of one worker thread, and the task that enforces its timeouts.
 
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
@@ -19,14 +19,14 @@ use super::connection::{Connection, ConnectionState};
 use super::deadline::Deadline;
 use super::worker_state::WorkerState;
 
-/// How often deadlines are checked while one is near. A connection closes at most this long after
-/// its deadline.
+/// How often deadlines are checked while one is near, or during shutdown. A timeout fires at most
+/// this late.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often they are checked otherwise. Only a node that stops sets a shorter deadline than this.
+/// How often deadlines are checked otherwise. Only shutdown sets a shorter timeout than this.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Prepares a thread, and returns the handler for its connections.
+/// Creates the handler for the current thread. Must be called inside a `LocalSet`.
 pub(super) fn serve(
     service: Arc<Service>,
     grace: Duration,
@@ -44,6 +44,7 @@ pub(super) fn serve(
 struct Handler {
     state: Rc<RefCell<WorkerState>>,
     deadlines: Rc<RefCell<Vec<Weak<Deadline>>>>,
+    /// Wakes `check_deadlines`, which runs no timer while there are no connections.
     opened: Rc<Notify>,
 }
 
@@ -55,6 +56,7 @@ impl ConnectionHandler for Handler {
 }
 
 impl Handler {
+    /// Serves a connection that is new or has migrated from another worker.
     fn resume(
         &self,
         stream: Stream,
@@ -75,8 +77,8 @@ impl Handler {
     }
 }
 
-/// Wakes each connection whose deadline has passed. On shutdown it wakes all of them once, so that
-/// they send GOAWAY. Without connections it sleeps until one is `opened`.
+/// Wakes each connection when its deadline passes. When shutdown begins, wakes all connections so
+/// that they send GOAWAY.
 async fn check_deadlines(
     state: Rc<RefCell<WorkerState>>,
     deadlines: Rc<RefCell<Vec<Weak<Deadline>>>>,
@@ -109,8 +111,7 @@ async fn check_deadlines(
     }
 }
 
-/// Wakes the connections that are too late, and forgets those that have ended. Returns whether a
-/// deadline is near.
+/// Wakes expired connections and forgets closed ones. Returns whether any deadline is near.
 fn wake_expired(deadlines: &mut Vec<Weak<Deadline>>, now: Timestamp) -> bool {
     deadlines.retain(|deadline| deadline.strong_count() > 0);
 

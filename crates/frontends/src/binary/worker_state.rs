@@ -1,4 +1,4 @@
-//! The decider, the buffers and the clock of one thread.
+//! The buffers that the connections of one worker thread share.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,20 +10,20 @@ use tollkeeper_service::{Decider, Service};
 
 use super::session::Workspace;
 
-/// Room for the start of the largest frame, and for a read of the same size behind it.
+/// Large enough for a partial frame and a complete one.
 const INPUT_BYTES: usize = 2 * FRAME_BYTES_MAX;
 
-/// What all connections of a thread share. One connection at a time uses it.
+/// Scratch space that a connection borrows for the duration of one poll.
 pub(super) struct WorkerState {
     pub(super) workspace: Workspace,
     pub(super) clock: LocalClock,
     pub(super) input: Box<[u8]>,
     pub(super) out: Vec<u8>,
+    /// The shutdown grace period, which GOAWAY announces.
     grace: Duration,
 }
 
 impl WorkerState {
-    /// The state of a thread without connections.
     pub(super) fn new(service: Arc<Service>, grace: Duration) -> Self {
         Self {
             clock: service.clock().local(),
@@ -34,7 +34,6 @@ impl WorkerState {
         }
     }
 
-    /// How long clients have to leave on shutdown. GOAWAY tells them.
     pub(super) fn grace_millis(&self) -> u32 {
         u32::try_from(self.grace.as_millis()).unwrap_or(u32::MAX)
     }

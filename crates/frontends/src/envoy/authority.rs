@@ -1,13 +1,14 @@
-//! Overwrites the header `:authority` of each call, before the HTTP/2 library reads it.
+//! Overwrites the `:authority` of each call before `h2` parses it.
 //!
-//! Envoy sends the name of its cluster there, and Istio names clusters like
-//! `outbound|8081||tollkeeper.default.svc.cluster.local`. That is no host name, so the library
-//! would reset every call. This frontend has no use for the header.
+//! Envoy sends its cluster's name as the authority, and Istio's cluster names look like
+//! `outbound|8081||tollkeeper.default.svc.cluster.local`. That is not a host name, so `h2` would
+//! reset every call. This frontend does not need the header.
 //!
-//! Headers are compressed (HPACK, RFC 7541), and both ends keep a table of earlier ones, in which
-//! an entry takes as much room as its text is long. So each character is replaced by a harmless one
-//! whose code has as many bits. No length changes, neither on the wire nor in the table. A header
-//! in a form that this file does not know stays as it is, and the library judges it.
+//! The header cannot simply be removed or shortened. With HPACK (RFC 7541), both ends keep a table
+//! of earlier headers, and the size of an entry depends on the length of its text. Each character
+//! is therefore replaced by a valid one whose code has the same number of bits, which preserves all
+//! lengths on the wire and in the table. A header in an unrecognized form is left for `h2` to
+//! validate.
 
 use std::io;
 use std::pin::Pin;
@@ -18,18 +19,18 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::detected_protocol::HTTP2_PREFACE;
 use crate::frame_scanner::HEADER_BYTES;
 
-/// The type of the frame that begins a call, and its flags for fields before the headers.
+// The HEADERS frame type, and the flags that add fields before its header block.
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
 
-/// The length of the field that [`PRIORITY`] announces.
 const PRIORITY_BYTES: usize = 5;
 
-/// The most bytes of a frame's payload. The library refuses a longer one.
+/// The default maximum frame size of HTTP/2. Larger frames are passed through, and `h2` rejects
+/// them.
 const PAYLOAD_BYTES_MAX: usize = 16_384;
 
-/// The number of `:authority` in HPACK's static table.
+/// The index of `:authority` in HPACK's static table.
 const AUTHORITY_INDEX: usize = 1;
 
 /// The Huffman codes of one length.
@@ -37,11 +38,11 @@ struct CodeLength {
     bits: usize,
     /// The highest code of this length.
     last: u16,
-    /// The code of a character that a host name may have, if there is one of this length.
+    /// The code of a character that is valid in an authority.
     replacement: Option<u16>,
 }
 
-/// HPACK's Huffman codes of up to 13 bits, which cover all of visible ASCII but ``<\^`{}``.
+/// HPACK's Huffman codes of up to 13 bits, which cover all visible ASCII except ``<\^`{}``.
 const CODES: [CodeLength; 8] = [
     CodeLength { bits: 5, last: 0x09, replacement: Some(0x00) }, // 0
     CodeLength { bits: 6, last: 0x2D, replacement: Some(0x16) }, // -
@@ -53,20 +54,19 @@ const CODES: [CodeLength; 8] = [
     CodeLength { bits: 13, last: 0x1FFD, replacement: Some(0x1FF9) }, // $
 ];
 
-/// A connection in which every `:authority` is valid.
+/// A stream that rewrites what is read from it. Writes pass through.
 pub(super) struct AuthorityRewriter<T> {
     inner: T,
-    /// Bytes to pass on before the next frame begins.
+    /// How many incoming bytes to pass through before the next frame header.
     skip: usize,
-    /// Bytes that were read and not passed on. A frame with headers is passed on only when it is
-    /// whole, so this has at most one such frame and one read. Nearly always it is empty.
+    /// Bytes that are held back until a frame header or a HEADERS frame is complete. Usually empty,
+    /// and at most one frame plus one read.
     buffered: Vec<u8>,
-    /// How many of them may be passed on.
+    /// How many bytes at the start of `buffered` can be passed on.
     ready_bytes: usize,
 }
 
 impl<T> AuthorityRewriter<T> {
-    /// Wraps a new connection.
     pub(super) fn new(inner: T) -> Self {
         Self { inner, skip: HTTP2_PREFACE.len(), buffered: Vec::new(), ready_bytes: 0 }
     }
@@ -139,8 +139,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for AuthorityRewriter<T> {
     }
 }
 
-/// Overwrites the header in the frames that begin after `skip` bytes. Returns how many bytes are
-/// finished. The rest must come again, with more bytes behind it.
+/// Rewrites the complete HEADERS frames after the first `skip` bytes, and returns how many bytes
+/// can be passed on. The caller must pass the rest again with more input.
 fn overwrite_frames(bytes: &mut [u8], skip: &mut usize) -> usize {
     let mut at = 0;
     loop {
@@ -161,7 +161,7 @@ fn overwrite_frames(bytes: &mut [u8], skip: &mut usize) -> usize {
     }
 }
 
-/// The payload of a frame without its padding and priority.
+/// Returns a HEADERS payload without its padding and priority.
 fn header_block(payload: &mut [u8], flags: u8) -> Option<&mut [u8]> {
     let (start, padding) = if flags & PADDED == 0 { (0, 0) } else { (1, *payload.first()?) };
     let start = start + if flags & PRIORITY == 0 { 0 } else { PRIORITY_BYTES };
@@ -169,17 +169,14 @@ fn header_block(payload: &mut [u8], flags: u8) -> Option<&mut [u8]> {
     payload.get_mut(start..end)
 }
 
-/// Overwrites the first `:authority` that the block spells out. `None`: there is none.
+/// Overwrites the first literal `:authority` in an HPACK block. Returns `None` if there is none.
 fn overwrite_block(mut block: &mut [u8]) -> Option<()> {
     loop {
+        // An indexed field, a literal with indexing, a table size update, or another literal.
         let (index_bits, has_value) = match block.first()? {
-            // A header from the table.
             0x80.. => (7, false),
-            // A header for the table.
             0x40.. => (6, true),
-            // A new size of the table.
             0x20.. => (5, false),
-            // A header that stays out of the table.
             _ => (4, true),
         };
         let index = read_integer(&mut block, index_bits)?;
@@ -200,13 +197,12 @@ fn overwrite_block(mut block: &mut [u8]) -> Option<()> {
     }
 }
 
-/// How a string is written.
 enum StringEncoding {
     Plain,
     Huffman,
 }
 
-/// Takes an integer that begins in the low `bits` of the first byte. RFC 7541, 5.1.
+/// Reads an integer with a prefix of `bits` bits (RFC 7541, section 5.1).
 fn read_integer(block: &mut &mut [u8], bits: u32) -> Option<usize> {
     let all_ones = (1 << bits) - 1;
     let mut value = usize::from(*block.split_off_first_mut()?) & all_ones;
@@ -224,7 +220,7 @@ fn read_integer(block: &mut &mut [u8], bits: u32) -> Option<usize> {
     None
 }
 
-/// Takes a string. RFC 7541, 5.2.
+/// Reads a string literal without decoding it (RFC 7541, section 5.2).
 fn read_string<'b>(block: &mut &'b mut [u8]) -> Option<(&'b mut [u8], StringEncoding)> {
     let coding =
         if *block.first()? < 0x80 { StringEncoding::Plain } else { StringEncoding::Huffman };
@@ -232,14 +228,14 @@ fn read_string<'b>(block: &mut &'b mut [u8]) -> Option<(&'b mut [u8], StringEnco
     Some((block.split_off_mut(..length)?, coding))
 }
 
-/// Replaces each code with the harmless one of its length. Stops at the padding, or at a longer
-/// code.
+/// Replaces each Huffman code with a valid one of the same length. Stops at the padding, or at a
+/// code that has no replacement.
 fn overwrite_codes(value: &mut [u8]) {
     let mut at = 0;
     loop {
         let bit = |at: usize| value.get(at / 8).map(|byte| u16::from(byte >> (7 - at % 8) & 1));
         let code = |bits: usize| (at..at + bits).try_fold(0, |code, at| Some(code << 1 | bit(at)?));
-        // The code is canonical: a longer one begins with bits above all shorter ones.
+        // The code is canonical, so the prefix of a longer code is greater than all shorter codes.
         let found = CODES.iter().find(|CodeLength { bits, last, .. }| {
             code(*bits).is_some_and(|prefix| prefix <= *last)
         });

@@ -1,8 +1,7 @@
-//! The loop on one socket: HTTP/2 streams, and the deadlines of the connection and of its calls.
-//! Each call goes through `session`. One that has to wait becomes a task of its own.
+//! One HTTP/2 connection: its handshake, its gRPC calls, keepalive pings and graceful shutdown.
 //!
-//! A client may give a call up at any time. If the reply had a permit, this file releases it,
-//! because the client will not.
+//! A client can cancel a call at any time. If the response carried a permit, this module releases
+//! the permit, because the client never will.
 
 use std::cell::{Cell, RefCell};
 use std::collections::hash_map::RandomState;
@@ -50,11 +49,9 @@ use super::{
 
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
-/// The id of the next connection of this process.
+/// Only feeds the jitter, so relaxed ordering is enough.
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
-/// Returns the handler for the connections of a thread. Each connection lives for `lifetime`, give
-/// or take a tenth.
 pub(super) fn serve(decider: Arc<SharedDecider>, lifetime: Duration) -> Box<dyn ConnectionHandler> {
     let hasher = RandomState::new();
     non_migrating(move |accepted| {
@@ -68,8 +65,7 @@ pub(super) fn serve(decider: Arc<SharedDecider>, lifetime: Duration) -> Box<dyn 
     })
 }
 
-/// Makes a lifetime up to a tenth longer or shorter, so that clients that connected together do not
-/// all reconnect together.
+/// Varies `lifetime` by up to 10% either way, so that clients do not all reconnect at once.
 fn with_jitter(lifetime: Duration, random: u64) -> Duration {
     let range = lifetime / 5;
     let part = (random >> 32) as u32;
@@ -77,18 +73,16 @@ fn with_jitter(lifetime: Duration, random: u64) -> Duration {
     lifetime - range / 2 + Duration::from_nanos(nanos as u64)
 }
 
-/// What the calls of a connection share.
+/// The state that the calls of a connection share.
 struct ConnectionState {
     decider: Arc<SharedDecider>,
     client: RefCell<Client>,
     permits: RefCell<AcquiredPermits>,
-    /// The highest number of a stream of which bytes have been read.
+    /// The highest stream id seen in the input.
     last_stream: Cell<u32>,
-    /// How many calls are in progress.
     calls: Cell<usize>,
-    /// How many calls watch this node's health.
     watches: Cell<usize>,
-    /// Becomes true when the connection is about to end.
+    /// Ends the health watches when set.
     closing: watch::Sender<bool>,
 }
 
@@ -97,7 +91,6 @@ impl ConnectionState {
         self.client.borrow().reporter.report(cause, detail);
     }
 
-    /// Reports a call that ends with an error.
     #[cold]
     fn report_error(&self, path: &str, CallError { code, message }: &CallError) {
         let cause = match code {
@@ -108,13 +101,13 @@ impl ConnectionState {
             Code::InvalidArgument => UnservedCause::BadRequest,
             Code::DeadlineExceeded => UnservedCause::CallerGone,
             Code::PermissionDenied | Code::Unauthenticated => UnservedCause::NotAllowed,
-            // The service counts what it could not decide. The others are about health.
+            // The service counts undecided requests itself. The other two codes concern health
+            // checks.
             Code::Unavailable | Code::NotFound | Code::ResourceExhausted => return,
         };
         self.report(cause, message);
     }
 
-    /// Reports a call whose client did not wait for the reply.
     #[cold]
     fn report_cancelled(&self, path: &str) {
         if path != health::CHECK {
@@ -123,7 +116,6 @@ impl ConnectionState {
     }
 }
 
-/// Serves a connection until it ends, its lifetime is over, or the frontend shuts down.
 async fn run(accepted: AcceptedConnection, decider: Arc<SharedDecider>, lifetime: Duration) {
     let AcceptedConnection { stream, client, mut stopped, .. } = accepted;
     let state = Rc::new(ConnectionState {
@@ -156,7 +148,7 @@ fn http2_settings() -> Builder {
     builder
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(HEADER_BYTES_MAX)
-        // One byte more, so that a longer message is seen as such and does not stall.
+        // One extra byte lets an oversized message be detected instead of stalling.
         .initial_window_size((MESSAGE_BYTES_MAX + PREFIX_BYTES + 1) as u32)
         .initial_connection_window_size(BUFFERED_BYTES_MAX)
         .max_concurrent_reset_streams(STREAMS_MAX as usize)
@@ -164,8 +156,8 @@ fn http2_settings() -> Builder {
     builder
 }
 
-/// Starts calls as they arrive. Returns true if the connection should be shut down, and false if it
-/// has ended already.
+/// Serves calls. Returns true if a graceful shutdown should follow, and false if the connection has
+/// ended.
 async fn accept_calls<S>(
     state: &Rc<ConnectionState>,
     connection: &mut Connection<AuthorityRewriter<Socket<S>>, Bytes>,
@@ -202,8 +194,10 @@ where
     false
 }
 
-/// Starts calls until the connection ends. Each poll of the connection writes the replies that are
-/// ready. So calls that arrived together are started together, and their replies share one write.
+/// Drives the connection and starts its calls until it ends.
+///
+/// Each poll of the connection writes the responses that are ready. Calls that arrive together are
+/// therefore started together, so that their responses share one write.
 async fn start_calls<S>(
     state: &Rc<ConnectionState>,
     connection: &mut Connection<AuthorityRewriter<Socket<S>>, Bytes>,
@@ -245,7 +239,7 @@ where
     .await
 }
 
-/// Sends PINGs, and completes when the client does not answer one.
+/// Completes when the client fails to acknowledge a ping.
 async fn ping_timeout(pings: Option<PingPong>) {
     let Some(mut pings) = pings else { return std::future::pending().await };
     loop {
@@ -256,7 +250,6 @@ async fn ping_timeout(pings: Option<PingPong>) {
     }
 }
 
-/// Answers a call at once if it can, or else in a task on the thread of its connection.
 fn start_call(
     state: &Rc<ConnectionState>,
     request: Request<RecvStream>,
@@ -275,14 +268,15 @@ fn start_call(
         run_call(&state, request, arrived_at, responder).await;
         state.calls.set(state.calls.get() - 1);
     });
-    // The task polls it again, with a waker that works.
+    // A call that completes at once needs no task. Otherwise the task polls it again, with a real
+    // waker.
     if call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
         tokio::task::spawn_local(call);
     }
 }
 
-/// Answers a call. It runs to its end even if the client has given it up, because a permit that it
-/// gets must be released.
+/// Responds to a call. Runs to completion even if the client cancels, because an acquired permit
+/// must be released.
 async fn run_call(
     state: &Rc<ConnectionState>,
     request: Request<RecvStream>,
@@ -307,7 +301,7 @@ async fn run_call(
     }
 
     if head.uri.path() == health::WATCH {
-        // Boxed, so that the future of an ordinary call does not need memory for it.
+        // Boxing keeps the future of an ordinary call small.
         return Box::pin(watch_health(state, body, responder)).await;
     }
 
@@ -338,8 +332,9 @@ async fn run_call(
     }
 }
 
-/// Reads the body of a call and answers it. Returns `None` if the client has given the call up. The
-/// body may come after the call's own timeout: it may give a permit back, which is never too late.
+/// Authenticates, reads and decides a unary call. Returns `None` if the client cancelled it.
+///
+/// The body is read even after the call's deadline, because it may release a permit.
 async fn handle_call(
     state: &Rc<ConnectionState>,
     head: &request::Parts,
@@ -348,7 +343,7 @@ async fn handle_call(
 ) -> Option<Result<CallReply, CallError>> {
     let path = head.uri.path();
     let access = match path {
-        // Anybody may ask for this node's health.
+        // Health checks need no credentials.
         health::CHECK => Arc::default(),
         _ => match authenticate(state, &head.headers).await {
             Ok(access) => access,
@@ -369,8 +364,8 @@ async fn handle_call(
             let from = state.client.borrow().address.ip();
             Some(session::dispatch(&state.decider, &access, from, path, &body, late_at).await)
         }
-        // A proxy lets a request pass if its call fails, and its client chooses how long values
-        // are.
+        // Deny instead of failing. A proxy fails open, and its clients control the length of the
+        // values.
         Err(Some(error)) if grpc::is_too_long(&error) => {
             let Some(body) = session::deny_too_long(path, &error) else { return Some(Err(error)) };
             state.report_error(path, &error);
@@ -380,7 +375,6 @@ async fn handle_call(
     }
 }
 
-/// Finds out who sends a call.
 async fn authenticate(
     state: &Rc<ConnectionState>,
     headers: &HeaderMap,
@@ -399,7 +393,6 @@ async fn authenticate(
     Ok(access)
 }
 
-/// Answers a call that watches this node's health, for as long as it lasts.
 async fn watch_health(
     state: &Rc<ConnectionState>,
     body: RecvStream,
@@ -437,8 +430,7 @@ async fn watch_health(
     state.watches.set(state.watches.get() - 1);
 }
 
-/// Wraps the connection's socket to see when the client resets a call, and releases that call's
-/// permit.
+/// Wraps `stream` so that resetting a call releases the permit that the call acquired.
 fn watch_resets(
     stream: Stream,
     state: &Rc<ConnectionState>,

@@ -1,10 +1,10 @@
-//! Tells the service what became of the costs in a call, so that it can warn of limits that fail to
-//! count them. It changes no decision.
+//! Reports the costs of decided calls to the service, which warns about limits that drop costs.
+//! This module never changes a decision.
 //!
-//! A gateway in front of a language model calls twice for each request: before it, to ask whether
-//! it may pass, and after the response, with the model's tokens as the cost. The second call looks
-//! like any check. If it brings 500 tokens and an ordinary limit has 200 left, it is denied and
-//! charges nothing, although the tokens were used. The limit has *dropped* that cost.
+//! An LLM gateway calls twice per request: beforehand for admission, and afterwards with the tokens
+//! used as the cost. The second call looks like any other check. If it carries 500 tokens and an
+//! ordinary limit has 200 left, it is denied and charges nothing, although the tokens were used.
+//! The limit has *dropped* that cost.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -18,7 +18,7 @@ use super::parse;
 use super::proto::{RateLimitDescriptor, RateLimitRequest};
 use super::reply::OutcomeIndex;
 
-/// Notes the checks of a decided call. `outcomes` has one entry for each descriptor.
+/// Records the checks of a decided call. `outcomes` has one entry per descriptor.
 pub(super) fn record_checks(
     service: &Service,
     batch: &RequestBatch,
@@ -43,17 +43,16 @@ pub(super) fn record_checks(
     }
 }
 
-/// Whether a limit adds up the costs of checks, and charges nothing of a cost that does not fit.
-/// That is not so with `charge = "debt"`, which charges such a cost as past use, nor for a limit
-/// that only usage reports charge.
+/// Returns whether the limit accumulates the costs of checks, and charges nothing for a cost that
+/// does not fit. False with `charge = "debt"`, and for limits that only reports charge.
 fn may_drop_costs(limit: &Limit, reading: &Reading) -> bool {
     let adds_up =
         !matches!(reading.quota, Quota::Cap(_) | Quota::Blocked(_) | Quota::Concurrent(_));
     adds_up && !limit.charging.is_retroactive() && !limit.charging.counts_reports()
 }
 
-/// Identifies who is limited, so that the service can pair the calls before and after a response: a
-/// gateway sends the same entries in both. It hashes their values, such as `acme` of `tenant=acme`.
+/// Hashes the entries' values, so that the service can pair the calls before and after a response.
+/// A gateway sends the same entries in both.
 fn subject_hash(descriptor: &RateLimitDescriptor) -> u64 {
     let mut hasher = DefaultHasher::new();
     for entry in &descriptor.entries {

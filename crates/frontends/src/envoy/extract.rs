@@ -1,19 +1,19 @@
-//! Attributes that the policy takes from the entries `path`, `@query`, `@cookie`, `@host` and
-//! `@authorization` of a descriptor. No I/O.
+//! Extracts a policy's declared attributes from the descriptor entries `path`, `@query`, `@cookie`,
+//! `@host` and `@authorization`. No I/O.
 
 use std::borrow::Cow;
 
 use tollkeeper_policy::{Handle, Origin, Request};
 
-/// The slots of an API begin with the method and the path.
+/// An API's first slots are the method and the path.
 const PATH_SLOT: usize = 1;
 
 type Values<'a> = Vec<Option<Cow<'a, [u8]>>>;
 
-/// Completes the values of a descriptor, one for each slot, from its entries.
+/// Returns `values`, one per slot, with the declared attributes filled in.
 ///
-/// Proxies make entries of a client's headers. So an entry with the name of an attribute counts
-/// only if the descriptor lacks the part of the request that the attribute comes from.
+/// Proxies build entries from headers that their clients control. An entry with an attribute's own
+/// name therefore counts only if the descriptor lacks the attribute's declared source.
 pub(super) fn extract_values<'a>(
     mut values: Values<'a>,
     entries: &[(Cow<'a, str>, &'a [u8])],

@@ -1,4 +1,4 @@
-//! For the fuzzer: any bytes as calls. Each gets a reply that a client can decode, or an error.
+//! A fuzz target for gRPC calls: every body gets a valid response or a valid error.
 
 use std::net::Ipv4Addr;
 
@@ -15,10 +15,9 @@ use super::proto::RateLimitResponse;
 use super::session::{SHOULD_RATE_LIMIT, dispatch};
 use super::{grpc, health, kuadrant};
 
-/// The most calls of one input.
 const CALLS_MAX: usize = 8;
 
-/// The input is a byte of flags, and then messages, each with two bytes for its length before it.
+/// Reads `input` as a byte of flags, followed by messages with 16-bit length prefixes.
 pub(crate) fn envoy(input: &[u8]) {
     let Some((&flags, mut rest)) = input.split_first() else { return };
     let _ = grpc::parse_timeout(&rest[..rest.len().min(12)]);

@@ -1,35 +1,29 @@
-//! gRPC's frame around a message, and the errors that end a call. No I/O.
+//! gRPC's message framing, status codes and timeout header. No I/O.
 
 use tollkeeper_engine::time::{Nanos, SECOND};
 
 use super::{EXCERPT_CHARS_MAX, MESSAGE_BYTES_MAX, MESSAGE_TEXT_BYTES_MAX};
 
-/// The bytes before a message: one that says whether it is compressed, and four for its length.
+/// A compression flag and a big-endian 32-bit length.
 pub(super) const PREFIX_BYTES: usize = 5;
 
-/// The code of an error. `UNKNOWN` is missing on purpose: Envoy lets the request pass when it gets
-/// it.
+/// The gRPC status codes that this server's errors use. `UNKNOWN` is deliberately absent, because
+/// Envoy allows the request on that code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Code {
-    /// Caller: the call is invalid.
     InvalidArgument = 3,
-    /// Caller: its deadline passed before the call was decided.
     DeadlineExceeded = 4,
-    /// Caller: it asked for the health of a service that does not exist.
+    /// A health check names an unknown service.
     NotFound = 5,
-    /// Caller: it lacks a right.
     PermissionDenied = 7,
-    /// Caller: its connection has too many such calls.
+    /// The connection has too many calls of this kind.
     ResourceExhausted = 8,
-    /// Caller: the method or the encoding is not supported.
     Unimplemented = 12,
-    /// Operator: the call could not be decided.
+    /// The call could not be decided. This is the only code that the operator must act on.
     Unavailable = 14,
-    /// Caller: it must show who it is.
     Unauthenticated = 16,
 }
 
-/// Why a call got no reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CallError {
     pub(super) code: Code,
@@ -45,13 +39,11 @@ impl CallError {
         Self::new(Code::InvalidArgument, message)
     }
 
-    /// The call's deadline has passed.
     pub(super) fn deadline_exceeded() -> Self {
         Self::new(Code::DeadlineExceeded, "the call's deadline passed before it was decided")
     }
 
-    /// The message for the header `grpc-message`. It has only visible ASCII; everything else is
-    /// escaped. A long message is cut.
+    /// Returns the value of `grpc-message`, percent-encoded and truncated.
     pub(super) fn message_header(&self) -> String {
         let mut out = String::with_capacity(self.message.len());
         for &byte in self.message.as_bytes() {
@@ -67,7 +59,7 @@ impl CallError {
     }
 }
 
-/// Parses the header `grpc-timeout`: one to eight digits and a unit.
+/// Parses the value of `grpc-timeout`.
 pub(super) fn parse_timeout(header: &[u8]) -> Result<Nanos, CallError> {
     try_parse_timeout(header).ok_or_else(|| {
         let found = excerpt(&String::from_utf8_lossy(header));
@@ -96,7 +88,7 @@ fn try_parse_timeout(header: &[u8]) -> Option<Nanos> {
     Some(Nanos::new(count.saturating_mul(unit_nanos)))
 }
 
-/// Takes the message out of a call's body.
+/// Returns the message in `body`, which must hold exactly one, uncompressed.
 pub(super) fn unframe(body: &[u8]) -> Result<&[u8], CallError> {
     let Some((prefix, message)) = body.split_first_chunk::<PREFIX_BYTES>() else {
         let found = body.len();
@@ -123,7 +115,7 @@ pub(super) fn unframe(body: &[u8]) -> Result<&[u8], CallError> {
     Ok(message)
 }
 
-/// What the caller sent, cut to a length that fits into an error.
+/// Shortens a client's value for use in an error message.
 pub(super) fn excerpt(found: &str) -> String {
     match found.char_indices().nth(EXCERPT_CHARS_MAX) {
         None => found.to_owned(),
@@ -131,19 +123,16 @@ pub(super) fn excerpt(found: &str) -> String {
     }
 }
 
-/// The error for a message that is too long.
 pub(super) fn too_long(found: usize) -> CallError {
     CallError::invalid(format!("{TOO_LONG} {MESSAGE_BYTES_MAX} bytes, but has {found}"))
 }
 
 const TOO_LONG: &str = "the message must have at most";
 
-/// Whether an error is one of [`too_long`].
 pub(super) fn is_too_long(error: &CallError) -> bool {
     error.message.starts_with(TOO_LONG)
 }
 
-/// Puts the prefix before a message.
 pub(super) fn frame(message: &impl prost::Message) -> Vec<u8> {
     let length = message.encoded_len();
     let mut out = Vec::with_capacity(PREFIX_BYTES + length);
@@ -153,7 +142,6 @@ pub(super) fn frame(message: &impl prost::Message) -> Vec<u8> {
     out
 }
 
-/// Decodes a message.
 pub(super) fn decode<M: prost::Message + Default>(
     message: impl bytes::Buf,
 ) -> Result<M, CallError> {

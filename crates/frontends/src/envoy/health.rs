@@ -1,5 +1,4 @@
-//! gRPC's health service. `Check` tells once whether this node serves; `Watch` also tells every
-//! change.
+//! The standard health service, `grpc.health.v1.Health`.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -14,24 +13,23 @@ use super::WATCH_INTERVAL;
 use super::grpc::{CallError, Code, decode, frame, unframe};
 use super::proto::{Health, HealthCheckRequest, HealthCheckResponse};
 
-/// Serves while the node is ready. So does the empty name, which stands for the whole node.
+/// Serving while the node is ready. So is the empty name, which means the whole node.
 const SERVICE: &str = "envoy.service.ratelimit.v3.RateLimitService";
 
-/// Serves whenever the node answers at all, like `/livez`.
+/// Always serving, like `/livez`.
 const LIVENESS: &str = "liveness";
 
-/// Serves while the node is ready and no other one leads, like `/leaderz`.
+/// Serving while the node is ready and no other node is the leader, like `/leaderz`.
 const LEADER: &str = "leader";
 
 pub(super) const CHECK: &str = "/grpc.health.v1.Health/Check";
 pub(super) const WATCH: &str = "/grpc.health.v1.Health/Watch";
 
-/// Parses the name of the service that a call asks about.
+/// Returns the service name in a request.
 pub(super) fn parse(body: &[u8]) -> Result<String, CallError> {
     decode(unframe(body)?).map(|message: HealthCheckRequest| message.service)
 }
 
-/// Answers a call of [`CHECK`].
 pub(super) fn check(decider: &Arc<SharedDecider>, body: &[u8]) -> Result<Vec<u8>, CallError> {
     match status(decider, &parse(body)?) {
         Health::ServiceUnknown => {
@@ -42,7 +40,7 @@ pub(super) fn check(decider: &Arc<SharedDecider>, body: &[u8]) -> Result<Vec<u8>
     }
 }
 
-/// Answers a call of [`WATCH`] until the client ends it or the connection closes.
+/// Sends the status and each change of it, until the connection closes or the client cancels.
 pub(super) async fn watch(
     decider: &Arc<SharedDecider>,
     service: &str,
@@ -51,7 +49,7 @@ pub(super) async fn watch(
 ) -> Result<(), h2::Error> {
     let mut sent = None;
     loop {
-        // Read before the status, so that the client learns the last one before the call ends.
+        // Read this before the status, so that the client receives the final status.
         let is_closing = *closing.borrow();
         let status = status(decider, service);
         if sent != Some(status) {

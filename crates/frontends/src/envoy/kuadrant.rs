@@ -1,8 +1,8 @@
-//! Kuadrant's service for limits on tokens, `kuadrant.service.ratelimit.v1.RateLimitService`.
+//! Kuadrant's service for token limits, `kuadrant.service.ratelimit.v1.RateLimitService`.
 //! Kuadrant's RFC 0021 defines `Reserve` and `Commit`.
 //!
-//! The first descriptor of a call is the request. Kuadrant puts labels for metrics into a second
-//! one, which is ignored.
+//! The first descriptor of a call is the request. Kuadrant sends metric labels in a second
+//! descriptor, which is ignored.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -27,13 +27,11 @@ use super::proto::{
 };
 use super::reply::{self, OutcomeIndex};
 
-/// How the paths of the service's methods begin.
+/// The common prefix of the methods' paths.
 pub(super) const SERVICE: &str = "/kuadrant.service.ratelimit.v1.RateLimitService/";
 
-/// The names of its methods.
 pub(super) const METHODS: [&str; 4] = ["CheckRateLimit", "Report", "Reserve", "Commit"];
 
-/// One call of the service: who makes it, and how long it waits for the answer.
 pub(super) struct KuadrantCall<'a> {
     pub(super) decider: &'a Arc<SharedDecider>,
     pub(super) access: &'a Access,
@@ -41,7 +39,6 @@ pub(super) struct KuadrantCall<'a> {
     pub(super) deadline: Option<Timestamp>,
 }
 
-/// What the messages of all methods have in common: a request and its cost.
 #[derive(Clone, Copy)]
 struct RequestWithCost<'a> {
     domain: &'a str,
@@ -50,7 +47,6 @@ struct RequestWithCost<'a> {
 }
 
 impl KuadrantCall<'_> {
-    /// Answers a call of one of the [`METHODS`] with a framed message.
     pub(super) async fn dispatch(&self, method: &str, body: &Bytes) -> Result<Vec<u8>, CallError> {
         let message = body.slice_ref(unframe(body)?);
         Ok(match method {
@@ -94,9 +90,9 @@ impl KuadrantCall<'_> {
 
     async fn reserve(&self, message: &ReserveRequest) -> Result<ReserveResponse, CallError> {
         let ReserveRequest { domain, descriptors, amount, ttl } = message;
-        // At least one unit must be left, as for `CheckRateLimit`.
+        // At least one unit must be available, as for `CheckRateLimit`.
         let request = RequestWithCost { domain, descriptors, amount: (*amount).max(1) };
-        // A lease that is out of range is clamped, because an error would let the request pass.
+        // Clamp an out-of-range lease, because the proxy would fail open on an error.
         let secs = ttl.map(|ttl| u64::try_from(ttl.seconds).unwrap_or(0));
         let lease = secs.map(|secs| Nanos::from_secs(secs.clamp(1, LIFETIME_MAX.as_secs_ceil())));
 
@@ -115,7 +111,7 @@ impl KuadrantCall<'_> {
         Ok(ReserveResponse { code, reservation_id })
     }
 
-    /// Settles a reservation. If there is none, the amount is charged as by `Report`.
+    /// Settles a reservation. If the reservation is unknown, charges the amount as a report.
     async fn commit(&self, message: &CommitRequest) -> Result<CommitResponse, CallError> {
         let CommitRequest { domain, descriptors, reservation_id, actual_amount } = message;
         let request =
@@ -152,7 +148,8 @@ impl KuadrantCall<'_> {
         }
     }
 
-    /// Parses a request, checks the caller's right, and decides the item that `add` makes of it.
+    /// Authorizes the call, and decides the request that `add` creates from the first descriptor.
+    /// Returns the batch and the request's index.
     async fn decide(
         &self,
         request: RequestWithCost<'_>,

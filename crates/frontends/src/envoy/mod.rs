@@ -1,33 +1,35 @@
-//! The frontend for Envoy, Istio and other proxies: Envoy's rate limit service v3, over gRPC. The
-//! domain of a call is an API of the policy, and each descriptor is one request. All descriptors of
-//! a call are one check. `docs/guides/envoy-migration.md` is for users who come from another rate
-//! limit service.
+//! The frontend for Envoy's rate limit service v3 over gRPC, which Istio and other proxies also
+//! use.
 //!
-//! | method | replies |
+//! A call's domain names an API of the policy, and each descriptor is one request. The descriptors
+//! of a call form one check. See `docs/guides/envoy-migration.md` for migrating from other
+//! services.
+//!
+//! | Method | Response |
 //! | --- | --- |
-//! | `RateLimitService/ShouldRateLimit` | a status for each descriptor, and headers and a body |
-//! | Kuadrant's `CheckRateLimit`, `Report` | the same, for one descriptor |
-//! | Kuadrant's `Reserve`, `Commit` | the id of a reservation; whether it was still open |
-//! | `grpc.health.v1.Health/Check` | whether this node serves |
-//! | `grpc.health.v1.Health/Watch` | the same, and again whenever it changes |
+//! | `RateLimitService/ShouldRateLimit` | A status per descriptor, headers and a body |
+//! | Kuadrant's `CheckRateLimit`, `Report` | The same, for one descriptor |
+//! | Kuadrant's `Reserve`, `Commit` | A reservation id; whether the reservation was still open |
+//! | `grpc.health.v1.Health/Check` | Whether this node is serving |
+//! | `grpc.health.v1.Health/Watch` | The same, and again on each change |
 //!
-//! | file | does |
+//! | Module | Purpose |
 //! | --- | --- |
-//! | `connection` | the loop on one socket: HTTP/2 streams and their deadlines |
-//! | `stream` | reads the body of one call, and sends its answer |
-//! | `session` | a function of bytes: the path and body of a call in, its reply out |
-//! | `kuadrant` | the same for the methods of Kuadrant's service |
-//! | `parse` | a decoded message to requests for the service |
-//! | `plan` | which of these requests are checked, and in how many checks |
-//! | `reply` | outcomes to a message |
-//! | `costs` | outcomes to the alarm for limits that drop tokens |
-//! | `proto`, `grpc` | the messages in Protobuf, and gRPC's frame and errors around them |
-//! | `health` | the health service |
-//! | `resets` | finds calls that the client gave up, so that their permits are released |
-//! | `authority` | lets calls in whose `:authority` is the name of a cluster, and no host |
+//! | `connection` | The I/O loop of one socket: HTTP/2 streams and timeouts. |
+//! | `stream` | Reads a call's body and sends its response. |
+//! | `session` | Turns a call's path and body into its response. |
+//! | `kuadrant` | Does the same for Kuadrant's methods. |
+//! | `parse` | Turns a decoded message into requests. |
+//! | `plan` | Selects the requests to check, and groups them into checks. |
+//! | `reply` | Turns outcomes into a message. |
+//! | `costs` | Feeds the alarm for limits that drop costs. |
+//! | `proto`, `grpc` | The Protobuf messages, and gRPC's framing and errors. |
+//! | `health` | The health service. |
+//! | `resets` | Tracks cancelled calls, so that their permits are released. |
+//! | `authority` | Accepts an `:authority` that is a cluster name rather than a host. |
 //!
-//! The frontend uses an HTTP/2 library and no gRPC server. It needs the number of each stream and
-//! its reset to release permits, and a gRPC server hides both.
+//! The frontend uses `h2` directly. Releasing permits requires stream ids and resets, and a gRPC
+//! server library hides both.
 
 mod connection;
 mod extract;
@@ -74,76 +76,74 @@ use super::endpoints::Endpoints;
 use super::listener::{ConnectionRefusal, Frontend, Listener};
 use super::port_access::PortAccess;
 
-/// The most bytes of a message. That is 17 times the headers that Envoy accepts from a client, 60
-/// KiB.
+/// The maximum size of a request message: 17 times the 60 KiB of headers that Envoy accepts from a
+/// client.
 pub const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 
-/// The most descriptors of a call that are decided. Further ones are left out.
+/// Further descriptors of a call are ignored.
 pub const DESCRIPTORS_MAX: usize = 1024;
 
-/// The most entries of a descriptor that are read. Further ones are left out.
+/// Further entries of a descriptor are ignored.
 pub const ENTRIES_MAX: usize = 64;
 
-/// The most bytes of a call's headers.
+/// The maximum total size of a call's headers.
 pub const HEADER_BYTES_MAX: u32 = 16 * 1024;
 
-/// The most bytes of a connection's bodies that are received and not yet complete.
+/// The flow-control window of a connection, which bounds its partially received bodies.
 pub const BUFFERED_BYTES_MAX: u32 = 4 * 1024 * 1024;
 
-/// The most calls at one time on one connection. The client is told this number.
+/// The maximum number of concurrent streams per connection.
 pub const STREAMS_MAX: u32 = 1024;
 
-/// The most calls in progress on one connection, including those that the client gave up.
+/// The maximum number of running calls per connection. A call can outlive a stream that was reset.
 pub const CALLS_MAX: usize = 2 * STREAMS_MAX as usize;
 
-/// The most calls of one connection that watch this node's health. Such a call has no deadline.
+/// The maximum number of health watches per connection. A watch has no timeout.
 pub const WATCHES_MAX: usize = 16;
 
-/// How often such a call checks for a change.
+/// How often a health watch polls the status.
 pub const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The most bytes of an error's message.
+/// The length at which `grpc-message` is truncated.
 pub const MESSAGE_TEXT_BYTES_MAX: usize = 1024;
 
-/// The most characters of a wrong value that an error repeats.
+/// How much of a client's value an error message quotes.
 const EXCERPT_CHARS_MAX: usize = 64;
 
-/// How long the first bytes of a connection may take.
+/// The timeout for the HTTP/2 handshake.
 pub const PREFACE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// How long the body of a call may take.
+/// The timeout for receiving a request body.
 pub const BODY_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long a client may go without reading any byte of its replies.
+/// How long a client may go without reading any byte of its responses.
 pub const STALL_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// How long a connection lives, give or take a tenth. A proxy would keep its connections for ever,
-/// and so never use a node that was added later.
+/// The time until a connection is shut down gracefully, with 10% jitter. A proxy would otherwise
+/// keep its connections forever, and never use a node that was added later.
 pub const CONNECTION_LIFETIME: Duration = Duration::from_secs(30 * 60);
 
-/// How long the calls in progress have to finish when their connection ends.
+/// How long open calls have to finish after GOAWAY.
 pub const CLOSE_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// How often the server sends a PING to find out whether the client is still there.
 pub const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// How long the client has to answer a PING.
 pub const PING_TIME_MAX: Duration = Duration::from_secs(10);
 
 const _: () = assert!(MESSAGE_BYTES_MAX < BUFFERED_BYTES_MAX as usize);
 
-/// HTTP/2's types of the frames with which a client is turned away.
+// HTTP/2 frame types and error codes, from RFC 9113.
 const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
 
-/// HTTP/2's reason for closing a connection to a client that sends too much.
 const ENHANCE_YOUR_CALM: u32 = 11;
-/// HTTP/2's reason for closing a connection that is not secure enough.
 const INADEQUATE_SECURITY: u32 = 12;
 
-/// Starts `count` threads for `endpoints`. On shutdown open connections have `grace` to end.
+/// Starts serving `endpoints` on `count` worker threads. At shutdown, connections have `grace` to
+/// finish.
 ///
 /// # Errors
-/// The operating system cannot start a thread.
+///
+/// Fails if a thread cannot be spawned.
 pub fn open(
     endpoints: Endpoints,
     port_access: Arc<PortAccess>,
@@ -166,12 +166,12 @@ pub fn open(
     Listener::open(frontend, endpoints, port_access, count, grace)
 }
 
-/// Empty settings, and then GOAWAY with the reason as a number and as text.
+/// Encodes a refusal as GOAWAY, after the SETTINGS frame that a server must send first.
 fn encode_refusal(reason: ConnectionRefusal) -> Option<Vec<u8>> {
     let (code, text) = match reason {
         ConnectionRefusal::Full => (ENHANCE_YOUR_CALM, ""),
         ConnectionRefusal::NeedsTls => (INADEQUATE_SECURITY, reason.message()),
-        // Anybody may ask for this node's health.
+        // Accept the connection, because health checks need no credentials.
         ConnectionRefusal::NeedsCertificate => return None,
     };
 
@@ -180,7 +180,7 @@ fn encode_refusal(reason: ConnectionRefusal) -> Option<Vec<u8>> {
     Some([connection_frame(SETTINGS, &[]), connection_frame(GOAWAY, &goaway)].concat())
 }
 
-/// A frame of HTTP/2 that has no flags, and belongs to no stream.
+/// Encodes an HTTP/2 frame on stream 0.
 fn connection_frame(kind: u8, payload: &[u8]) -> Vec<u8> {
     let [_, length @ ..] = (payload.len() as u32).to_be_bytes();
     let flags = 0;

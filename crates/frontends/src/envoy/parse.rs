@@ -1,22 +1,22 @@
-//! Turns a decoded message into requests of the policy. No I/O.
+//! Turns a decoded message into policy requests. No I/O.
 //!
-//! The domain is an API, and each descriptor is one request. Its entries are attributes, except for
-//! these:
+//! The domain names an API, and each descriptor is one request. A descriptor's entries are
+//! attributes, except for these:
 //!
-//! | key | meaning |
+//! | Key | Meaning |
 //! | --- | --- |
-//! | `method`, `path` | choose the route |
-//! | `@cookie`, `@host`, `@authorization`, `@query` | have attributes in them |
-//! | `limit` | the request is for this limit only |
-//! | `@cost`, `@cost.METER` | a cost |
-//! | `settle` | charge what was used, after the request is done |
-//! | `report` | the request was answered: charge the limits that count it only then |
-//! | `permit` | release this permit |
+//! | `method`, `path` | Select the route. |
+//! | `@cookie`, `@host`, `@authorization`, `@query` | Contain attributes to extract. |
+//! | `limit` | Restricts the request to this limit. |
+//! | `@cost`, `@cost.METER` | Sets a cost. |
+//! | `settle` | Charges actual usage after the request has finished. |
+//! | `report` | Charges the limits that count a request only after its response. |
+//! | `permit` | Releases this permit. |
 //!
 //! In an API with plain keys, all entries are attributes.
 //!
-//! Proxies let a request pass if its call fails. So a [`DescriptorError`] in one descriptor does not fail the
-//! call: what is wrong is left out, and the rest is decided.
+//! Proxies fail open if a call fails. A [`DescriptorError`] therefore does not fail the call: the
+//! invalid part is ignored with a warning, and the rest is still enforced.
 
 use std::borrow::Cow;
 use std::num::IntErrorKind;
@@ -43,21 +43,22 @@ const SETTLE: &str = "settle";
 const REPORT: &str = "report";
 const COST: &str = "@cost";
 
-/// The first slots of an API are the method and the path.
+/// The method and the path are the first slots of an API's handle.
 const ROUTE_SLOTS: usize = 2;
 
-/// A parsed call.
 pub(super) struct ParsedCall<'a> {
     pub(super) handle: &'a Handle,
-    /// One for each descriptor, up to the last that counts. `None` if it is left out.
+    /// In the order of the call, up to the last descriptor that counts. `None` for one that is
+    /// ignored.
     pub(super) descriptors: Vec<Option<Descriptor<'a>>>,
-    /// Describes the first problem that did not fail the call, such as a [`DescriptorError`] or a missing
-    /// right. The reply has it in its metadata, as `error`.
+    /// The first problem that did not fail the call, such as a [`DescriptorError`] or a missing
+    /// permission. The response has it in its metadata, as `error`.
     pub(super) warning: Option<String>,
 }
 
 impl ParsedCall<'_> {
-    /// Whether the call may bring costs that were already spent. Such a call looks like a check.
+    /// Returns whether the call, which looks like a check, may carry costs that were already
+    /// incurred.
     pub(super) fn may_charge_retroactively(&self) -> bool {
         let mut costs = self.descriptors.iter().flatten().flat_map(|descriptor| &descriptor.costs);
         costs.any(|cost| *cost > 0)
@@ -65,7 +66,7 @@ impl ParsedCall<'_> {
     }
 }
 
-/// What is wrong with a descriptor. Its text follows `descriptors[N]: `.
+/// A problem with one descriptor. The message is written to follow `descriptors[N]: `.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DescriptorError {
     #[error("is missing")]
@@ -91,37 +92,35 @@ pub(super) enum DescriptorError {
     HitsWithoutMeter { hits: u64, known: String },
 }
 
-/// A parsed descriptor. That is Envoy's word for a list of keys and values that describes one
-/// request, such as `method=GET, user=alice`.
+/// A parsed *descriptor*: Envoy's list of keys and values that describes one request, such as
+/// `method=GET, user=alice`.
 #[derive(Debug, PartialEq)]
 pub(super) struct Descriptor<'a> {
     pub(super) action: DescriptorAction,
-    /// The rate that it states in place of the policy's.
+    /// The rate from the descriptor's `limit` override, which replaces the policy's.
     pub(super) rate: Option<RequestRate>,
+    /// One per slot of the handle.
     values: Vec<Option<Cow<'a, [u8]>>>,
+    /// One per meter, or empty for the defaults.
     costs: Vec<u64>,
-    /// The limits that it names, by their index in the handle. `None` means all that apply.
+    /// The indexes of the limits to apply. `None` lets the policy select them.
     limits: Option<Vec<u16>>,
 }
 
-/// What to do for a descriptor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DescriptorAction {
-    /// Check it. It is charged if all checks of the call are allowed.
+    /// Charged only if the other descriptors of the same check are allowed too.
     Check,
-    /// Correct an earlier charge.
     Amend(Amend),
-    /// Release a permit.
     Release(PermitId),
 }
 
 impl Descriptor<'_> {
-    /// The values, one for each slot of the handle.
     pub(super) fn values(&self) -> Vec<Option<&[u8]>> {
         self.values.iter().map(Option::as_deref).collect()
     }
 
-    /// The descriptor as a part of a check. `values` are those of [`Descriptor::values`].
+    /// Builds the request. `values` must come from `Self::values`.
     pub(super) fn part<'r>(&'r self, values: &'r [Option<&'r [u8]>]) -> RequestPart<'r> {
         RequestPart {
             request: Request { values, costs: &self.costs },
@@ -129,7 +128,7 @@ impl Descriptor<'_> {
         }
     }
 
-    /// Gives an empty value to a missing method or path, unless a limit needs the real one.
+    /// Fills in a missing method or path with an empty value, unless a limit needs the real one.
     fn complete_route(&mut self, handle: &Handle, context: &Context<'_>) {
         let missing = self.values.iter().take(ROUTE_SLOTS).filter(|value| value.is_none()).count();
         match missing {
@@ -138,9 +137,9 @@ impl Descriptor<'_> {
                 Some(limits) => self.limits = Some(limits),
                 None => return,
             },
-            // The limits that it names are checked whatever the route.
+            // Named limits apply regardless of the route.
             _ if self.limits.is_some() => return,
-            // It takes no route. It may only have an address.
+            // The descriptor matches no route. It may hold only an address, for example.
             _ => {}
         }
 
@@ -150,7 +149,7 @@ impl Descriptor<'_> {
     }
 }
 
-/// Parses a call. It is an error only if none of its descriptors can be used.
+/// Fails only if the domain is unknown or no descriptor is usable.
 pub(super) fn parse_call<'a>(
     message: &'a RateLimitRequest,
     policy: &'a Policy,
@@ -179,7 +178,7 @@ pub(super) fn parse_call<'a>(
     }
 }
 
-/// The cost that a call states for one of its descriptors.
+/// Returns the descriptor's `hits_addend`, or else the call's, for which 0 means unset.
 pub(super) fn requested_cost(
     message: &RateLimitRequest,
     descriptor: &RateLimitDescriptor,
@@ -191,16 +190,16 @@ pub(super) fn requested_cost(
     }
 }
 
-/// The identities and overrides that say which limits are for a descriptor.
+/// Returns the context for resolving descriptors. Only overrides need the time, so the clock is not
+/// read without them.
 pub(super) fn context<'a>(decider: &SharedDecider, loaded: &'a LoadedPolicy) -> Context<'a> {
-    // Only overrides end with time.
     loaded.context(match loaded.has_overrides() {
         true => decider.with(|decider| decider.service.now()),
         false => Now::default(),
     })
 }
 
-/// The API of a domain.
+/// Finds the API that `domain` names, verbatim or converted to a valid API name.
 pub(super) fn lookup_handle<'a>(domain: &str, policy: &'a Policy) -> Result<&'a Handle, CallError> {
     let handle = policy.find_handle(domain, None);
     handle.or_else(|| policy.find_handle(&api_name(domain), None)).ok_or_else(|| {
@@ -211,7 +210,7 @@ pub(super) fn lookup_handle<'a>(domain: &str, policy: &'a Policy) -> Result<&'a 
     })
 }
 
-/// Parses the first descriptor as a request with this cost. It must have only attributes.
+/// Parses the first descriptor strictly, for Kuadrant's methods. It may contain only attributes.
 pub(super) fn first_descriptor<'a>(
     descriptors: &'a [RateLimitDescriptor],
     hits: u64,
@@ -240,7 +239,8 @@ fn parse_rate(limit: RateLimitOverride) -> Result<RequestRate, DescriptorError> 
     Ok(RequestRate { units: limit.requests_per_unit, window_secs: *secs as u32 })
 }
 
-/// Parses what can be used of a descriptor, and notes its first flaw. `None` if nothing can.
+/// Returns `None` if the descriptor is unusable. Records a problem in `error`, even if the
+/// descriptor is usable.
 fn parse_descriptor<'a>(
     descriptor: &'a RateLimitDescriptor,
     hits: Option<u64>,
@@ -249,7 +249,7 @@ fn parse_descriptor<'a>(
     error: &mut Option<DescriptorError>,
 ) -> Option<Descriptor<'a>> {
     let found = descriptor.entries.len();
-    // With plain keys, a descriptor without entries is one that matches nothing.
+    // With plain keys, an empty descriptor is valid and matches nothing.
     let is_empty = found == 0 && !handle.envoy.has_plain_keys();
     if is_empty || found > ENTRIES_MAX {
         *error = Some(DescriptorError::EntryCount { found });
@@ -277,7 +277,7 @@ fn parse_descriptor<'a>(
     }
     let rate = descriptor.limit.and_then(|limit| ok_or_record(parse_rate(limit), error));
 
-    // No quota is larger, so a check with this cost is denied like one with more.
+    // No quota exceeds `UNITS_MAX`, so clamping does not change the decision.
     let hits = hits.map(|hits| hits.min(UNITS_MAX));
     let units = hits.unwrap_or(1);
     let permit = ok_or_record(special.permit(), error)?;
@@ -309,7 +309,7 @@ fn parse_descriptor<'a>(
     Some(descriptor)
 }
 
-/// Returns the value of `result`. An error is noted in `flaw`, unless that has an earlier one.
+/// Converts `result` to an option, and keeps the first error.
 fn ok_or_record<T>(
     result: Result<T, DescriptorError>,
     error: &mut Option<DescriptorError>,
@@ -317,7 +317,7 @@ fn ok_or_record<T>(
     result.map_err(|found| _ = error.get_or_insert(found)).ok()
 }
 
-/// The value for each slot of the handle, from the entries that are attributes.
+/// Assigns entries to the handle's slots by attribute name.
 fn values<'a>(entries: &[Entry<'a>], handle: &Handle) -> Vec<Option<Cow<'a, [u8]>>> {
     let keys = || entries.iter().map(|(key, _)| &**key);
     let mut values = vec![None; handle.slots().len()];
@@ -341,7 +341,7 @@ fn values<'a>(entries: &[Entry<'a>], handle: &Handle) -> Vec<Option<Cow<'a, [u8]
     values
 }
 
-/// The same for an API with plain keys.
+/// Behaves like `values`, for an API with plain keys.
 fn plain_values<'a>(entries: &[Entry<'a>], handle: &Handle) -> Vec<Option<Cow<'a, [u8]>>> {
     let keys: Vec<&str> = entries.iter().map(|(key, _)| &**key).collect();
     let names = PlainNames::from_keys(&keys);
@@ -352,10 +352,9 @@ fn plain_values<'a>(entries: &[Entry<'a>], handle: &Handle) -> Vec<Option<Cow<'a
     handle.slots().iter().map(|slot| value(&slot.name)).collect()
 }
 
-/// A key and its value.
 type Entry<'a> = (Cow<'a, str>, &'a [u8]);
 
-/// The entries of a descriptor that are not attributes.
+/// The entries that are instructions rather than attributes.
 struct SpecialEntries<'a>(Vec<Entry<'a>>);
 
 impl SpecialEntries<'_> {
@@ -371,7 +370,8 @@ impl SpecialEntries<'_> {
         })
     }
 
-    /// The indexes of the named limits, with all their windows. `None` if no limit is named.
+    /// Returns the sorted indexes of all windows of the limits that `limit` entries name, or `None`
+    /// without such entries.
     fn limits(&self, handle: &Handle, error: &mut Option<DescriptorError>) -> Option<Vec<u16>> {
         let mut all: Option<Vec<u16>> = None;
         for (_, value) in self.0.iter().filter(|(key, _)| *key == LIMIT) {
@@ -395,8 +395,8 @@ impl SpecialEntries<'_> {
         all
     }
 
-    /// The costs for all meters. Empty if the descriptor says nothing about costs. A cost with a
-    /// flaw counts as if it were not sent.
+    /// Returns one cost per meter, or an empty vector for the defaults. An invalid cost is treated
+    /// as absent.
     fn costs(
         &self,
         handle: &Handle,
@@ -408,7 +408,7 @@ impl SpecialEntries<'_> {
         let amounts: Vec<(&str, &[u8])> = amounts.collect();
         let meters = handle.meters();
         let states_nothing = amounts.is_empty() && hits.is_none() && limits.is_none();
-        // An API without limits has no meters, and its rules apply whatever a request costs.
+        // An API without limits has no meters, and its rules apply regardless of cost.
         if meters.is_empty() || states_nothing {
             return Vec::new();
         }
@@ -441,7 +441,7 @@ impl SpecialEntries<'_> {
     }
 }
 
-/// The index of a meter, and the amount in an entry for it.
+/// Parses a `@cost` entry into the meter's index and an amount, which saturates at `UNITS_MAX`.
 fn cost(handle: &Handle, meter: &str, value: &[u8]) -> Result<(usize, u64), DescriptorError> {
     let Some(index) = handle.meter(meter) else {
         let found = excerpt(meter);
@@ -459,12 +459,11 @@ fn cost(handle: &Handle, meter: &str, value: &[u8]) -> Result<(usize, u64), Desc
     }
 }
 
-/// Whether an entry with this key has a meaning of its own and is not an attribute.
 fn is_special(key: &str) -> bool {
     [LIMIT, PERMIT, SETTLE, REPORT].contains(&key) || cost_meter(key).is_some()
 }
 
-/// The meter of an entry `@cost` or `@cost.METER`.
+/// Returns the meter that a key of the form `@cost` or `@cost.METER` names.
 fn cost_meter(key: &str) -> Option<&str> {
     match key.strip_prefix(COST)? {
         "" => Some(REQUESTS),

@@ -1,7 +1,7 @@
-//! Turns the [`Descriptor`]s of a call into items of a [`RequestBatch`]. No I/O.
+//! Turns the descriptors of a call into items of a [`RequestBatch`]. No I/O.
 //!
-//! Each adjustment and each release becomes an item of its own. The other descriptors become the
-//! [parts](RequestPart) of one check, or of several if they have more than [`CHARGES_MAX`] charges.
+//! Each adjustment and each release becomes its own item. The other descriptors become the parts of
+//! one all-or-nothing check, which is split only if it could exceed [`CHARGES_MAX`] charges.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -17,11 +17,8 @@ use super::grpc::{CallError, Code};
 use super::parse::{Descriptor, DescriptorAction, ParsedCall};
 use super::reply::OutcomeIndex;
 
-/// Leaves out the descriptors that the caller has no right to, and says so in
-/// [`ParsedCall::warning`]. Returns the rights that the other descriptors need.
-///
-/// # Errors
-/// If the caller lacks a right for every descriptor.
+/// Drops the rates and descriptors that the client may not use, with a warning, and returns the
+/// permissions that the rest need. Fails if the API or every descriptor is forbidden.
 pub(super) fn authorize(
     call: &mut ParsedCall<'_>,
     access: &Access,
@@ -36,7 +33,7 @@ pub(super) fn authorize(
 
         call.warning.get_or_insert(message);
         for descriptor in &mut call.descriptors {
-            // The policy's rate applies to a caller that may not state its own.
+            // If the client may not set its own rate, the policy's rate applies.
             if let Some(descriptor) =
                 descriptor.as_mut().filter(|_| !access.has_permission(Permissions::INLINE))
             {
@@ -65,9 +62,8 @@ fn descriptor_permissions(descriptor: &Descriptor<'_>) -> Permissions {
     action.union(descriptor.rate.map_or(Permissions::NONE, |_| Permissions::INLINE))
 }
 
-/// A descriptor that is not left out.
 struct PlannedDescriptor<'a> {
-    /// Its index in the call.
+    /// The descriptor's index in the call.
     position: usize,
     action: DescriptorAction,
     rate: Option<RequestRate>,
@@ -75,29 +71,27 @@ struct PlannedDescriptor<'a> {
     matched: MatchedNames<'a>,
 }
 
-/// The limits or the rule that a descriptor matches, as [`Handle::matching_names`] lists them.
-///
-/// It stays empty if the plan cannot depend on it, because looking them up takes time.
+/// The limits or the rule that a descriptor matches, from [`Handle::matching_names`]. The lookup is
+/// expensive, so this is empty unless splitting or replacement needs it.
 #[derive(Default)]
 struct MatchedNames<'a> {
     names: Vec<&'a str>,
 }
 
 impl MatchedNames<'_> {
-    /// The most charges that the descriptor adds to a check. A limit is listed once for each of its
-    /// windows, and each window is one charge.
+    /// Returns the maximum number of charges that the descriptor adds. A limit is listed once per
+    /// window, and each window is one charge.
     fn charges_max(&self) -> usize {
         self.names.len()
     }
 
-    /// Whether the descriptor matches something, and all of that is among `replaced`.
     fn is_replaced(&self, replaced: &BTreeSet<&str>) -> bool {
         !self.names.is_empty() && self.names.iter().all(|name| replaced.contains(name))
     }
 }
 
-/// Adds a call to a batch, and returns where the outcome of each descriptor will be. A check is not
-/// performed once `late_at` has passed.
+/// Adds the call's requests to `batch`, and returns where each descriptor's outcome will be.
+/// `late_at` is the deadline for checks.
 pub(super) fn add(
     batch: &mut RequestBatch,
     call: &ParsedCall<'_>,
@@ -138,8 +132,8 @@ pub(super) fn add(
     }
 
     let mut outcomes = vec![OutcomeIndex::Skipped; count];
-    // Adjustments and releases come before the check in the batch, so the check sees their effect.
-    // Only the descriptors to check stay in `planned`.
+    // Add adjustments and releases first, so that the checks see their effects. Only checks stay in
+    // `planned`.
     planned.retain(|descriptor| {
         let index = match descriptor.action {
             DescriptorAction::Check => return true,
@@ -155,19 +149,17 @@ pub(super) fn add(
         false
     });
 
-    // Only checks have a deadline. Adjustments and releases are performed however late they are,
-    // because the proxy would not send them again. So are costs that were already spent.
+    // Adjustments, releases and costs that were already incurred have no deadline, because the
+    // proxy would not send them again.
     let late_at = late_at.filter(|_| !call.may_charge_retroactively());
     add_checks(batch, handle, &planned, late_at, &mut outcomes);
     outcomes
 }
 
-/// Whether this many descriptors can have more charges than fit into one check.
 fn may_need_split(handle: &Handle, descriptors: usize) -> bool {
     descriptors * handle.limits().len() > CHARGES_MAX
 }
 
-/// Adds the descriptors as parts of as few checks as they fit into.
 #[inline(always)]
 fn add_checks(
     batch: &mut RequestBatch,
@@ -198,11 +190,11 @@ fn add_checks(
     }
 }
 
-/// Applies the policy's `envoy.replaces`. For example, if the limit `vip` replaces `basic` and one
-/// descriptor matches `vip`, another that matches only `basic` is left out.
+/// Applies the policy's `envoy.replaces`. For example, if `vip` replaces `basic` and one descriptor
+/// matches `vip`, a descriptor that matches only `basic` is removed.
 ///
-/// A descriptor that is left out still replaces others. One that states its own rate neither
-/// replaces nor is replaced.
+/// A removed descriptor still replaces others. A descriptor with its own rate neither replaces nor
+/// is replaced.
 fn remove_replaced(planned: &mut Vec<PlannedDescriptor<'_>>, handle: &Handle) {
     let by_policy = planned.iter().filter(|descriptor| descriptor.rate.is_none());
     let matched: BTreeSet<&str> =
@@ -214,7 +206,7 @@ fn remove_replaced(planned: &mut Vec<PlannedDescriptor<'_>>, handle: &Handle) {
     });
 }
 
-/// How many of the first descriptors the engine can decide together. At least one.
+/// Returns how many leading descriptors fit in one check, and at least 1.
 fn check_prefix_len(planned: &[PlannedDescriptor<'_>]) -> usize {
     let mut charges = 0;
     let fitting = planned.iter().take_while(|descriptor| {

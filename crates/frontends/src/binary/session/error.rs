@@ -1,4 +1,4 @@
-//! Why a request gets an error, and the error as the protocol sends it: code, message, detail.
+//! Errors of single requests, and their encoding as ERROR responses.
 
 use tollkeeper_engine::quota::QuotaError;
 use tollkeeper_policy::{self as policy, Permissions};
@@ -10,51 +10,40 @@ use tollkeeper_service::{BadChargeTime, CheckError, LoadedPolicy};
 
 use crate::binary::convert;
 
-/// Why the server refuses requests on shutdown.
 pub(super) const STOPPING: &str = "the server is stopping";
 
-/// Why a request gets an error.
+/// The reason why a request failed. The message is formatted only when the reply is written.
 #[derive(Clone, Copy)]
 pub(super) enum RequestError {
-    /// The frame cannot be decoded.
     Decode(DecodeError),
-    /// HELLO was sent again.
     DuplicateHello,
     /// The server has sent GOAWAY.
     Draining,
-    /// No handle has this number.
     UnknownHandle(u32),
-    /// The policy changed the layout of the handle with this number.
+    /// A policy change altered the handle's layout.
     StaleHandle(u32),
-    /// A value is sent for a slot that the handle does not have.
+    /// The presence bitmap names a slot that the handle does not have.
     UnknownSlot { presence: u64, slots: usize },
-    /// There are more costs than the handle has meters.
     TooManyCosts { found: usize, max: usize },
-    /// A RESERVE has more minimums than the handle has meters.
     TooManyMinimums { found: usize, max: usize },
-    /// The service could not decide a request of the handle with this number.
+    /// The handle's number, and the service's error.
     Check(u32, CheckError),
-    /// The engine refuses the numbers of an inline limit. The codec lets through only what the
-    /// engine accepts, so this should not happen. It is an error all the same, because a check
-    /// without that limit would let too much pass.
+    /// The engine rejects a quota or a lease. The codec should have caught an invalid inline limit,
+    /// but skipping the limit here would over-admit.
     Quota(QuotaError),
-    /// The client lacks one of these rights.
+    /// The permissions that the request needs.
     Forbidden(Permissions),
-    /// The client may not use the API of the handle.
     ApiNotAllowed,
-    /// This node is not the leader, and may not forward the request. The node with this number
-    /// leads.
+    /// The request must not be forwarded, and the given node is the leader.
     NotLeader(u64),
-    /// The connection has no capacity for another tied permit.
     TooManyTiedPermits,
-    /// The time in a trailer does not fit its request.
+    /// The charge time in a trailer is invalid for its request.
     ChargeTime(BadChargeTime),
-    /// An ADJUST has the flag ONLY, but names no limit.
+    /// An ADJUST has the flag `ONLY`, but names no limit.
     OnlyWithoutLimit,
 }
 
 impl RequestError {
-    /// The error's code.
     pub(super) fn code(&self) -> Code {
         match self {
             Self::Decode(error) => error.code,
@@ -72,8 +61,8 @@ impl RequestError {
         }
     }
 
-    /// Passes the error's reply to `encode`. The reply borrows its message, so it cannot be
-    /// returned. `found` is the value that a limit cannot use, if one was sent.
+    /// Calls `encode` with the ERROR response, which borrows a temporary message. `found` is the
+    /// value of an invalid attribute, if one was sent.
     #[cold]
     pub(super) fn with_reply(
         self,
@@ -89,7 +78,7 @@ impl RequestError {
         });
     }
 
-    /// Compiled once, and not for each caller of [`RequestError::with_reply`].
+    /// Takes a trait object, so that the body is not monomorphized for each caller.
     fn with_reply_dyn(
         self,
         loaded: &LoadedPolicy,
@@ -163,7 +152,7 @@ impl RequestError {
     }
 }
 
-/// Passes the reply for a stale handle. It has the new layout, which saves the client a PREPARE.
+/// Includes the handle's current PREPARE response, which saves the client a round trip.
 fn encode_stale_handle(
     loaded: &LoadedPolicy,
     number: u32,
@@ -183,7 +172,6 @@ fn encode_stale_handle(
     }
 }
 
-/// Passes the reply to a request that has more of `what` than its handle has meters.
 fn encode_too_many(
     kind_name: &str,
     found: usize,
@@ -198,7 +186,6 @@ fn encode_too_many(
     encode(&ErrorAnswer::new(Code::BadCost, &message).with_detail(detail))
 }
 
-/// Passes the reply to a request that does not fit the policy. Its detail names a bad attribute.
 fn encode_resolve_error(
     loaded: &LoadedPolicy,
     number: u32,
@@ -229,15 +216,13 @@ fn encode_resolve_error(
     encode(&reply.with_detail(detail))
 }
 
-/// Cuts a message to the length that the protocol allows.
 pub(super) fn truncate_message(message: &str) -> &str {
     &message[..message.floor_char_boundary(MESSAGE_BYTES_MAX)]
 }
 
-/// Appends an error reply.
+/// Encodes `error`. If its message or detail is too long, encodes only the code, which always fits.
 pub(super) fn encode_error(error: &ErrorAnswer<'_>, envelope: Envelope, out: &mut Vec<u8>) {
     if error.encode(envelope, out).is_err() {
-        // Only the message or a name can be too long. The code alone always fits.
         let _ = ErrorAnswer { message: "", detail: Detail::None, ..*error }.encode(envelope, out);
     }
 }

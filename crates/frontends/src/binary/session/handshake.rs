@@ -1,5 +1,4 @@
-//! How a connection begins and ends: HELLO, GOAWAY, and frames that arrive before HELLO or after
-//! GOAWAY.
+//! The start and the end of a session: HELLO and GOAWAY.
 
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_platform::metrics::cells::Protocol;
@@ -18,28 +17,26 @@ use super::error::{RequestError, STOPPING, encode_error};
 use super::queue::ReplyQueue;
 use super::{Session, SessionContext, SessionState};
 
-/// The code for the maximum number of connections, in the reply to HELLO.
+/// The code of the connection limit in `Maxima`.
 const CONNECTIONS_CODE: usize = 7;
 
 const NEEDS_CREDENTIAL: &str = "the client must show a certificate or a token";
 
-/// The server's name and version.
 const SERVER: &str = concat!("tollkeeper/", env!("CARGO_PKG_VERSION"));
 
-/// How long a client that retries is taken to wait, until one of its requests has a deadline.
+/// The assumed timeout of a retrying client until it sends a deadline.
 const DEFAULT_RETRY_TIMEOUT: Nanos = Nanos::from_millis(500);
 
-/// The credential scheme of a HELLO that has no credential.
 const NO_CREDENTIAL: u8 = 0;
 
 impl Session {
-    /// Asks the client to leave. Requests that arrive from now on are refused.
+    /// Appends GOAWAY and rejects further requests. Closes a session that has not sent HELLO.
     pub fn begin_drain(&mut self, grace_millis: u32, out: &mut Vec<u8>) {
         match self.state {
             SessionState::Open => {
                 self.state = SessionState::Draining;
                 let goaway = GoAway { code: Code::ShuttingDown, grace_millis, message: STOPPING };
-                // This message always fits into a frame.
+                // The message is constant, and fits in a frame.
                 let _ = goaway.encode(out);
             }
             SessionState::AwaitingHello => self.close(Code::ShuttingDown, STOPPING, out),
@@ -47,7 +44,7 @@ impl Session {
         }
     }
 
-    /// Handles a frame before HELLO was accepted, or after GOAWAY. Returns whether it gets a reply.
+    /// Handles a frame before the handshake or after GOAWAY. Returns whether a reply was queued.
     #[cold]
     pub(super) fn parse_frame_when_not_open<F>(
         &mut self,
@@ -88,7 +85,7 @@ impl Session {
                         self.retry_timeout =
                             message.flags.contains(Flags::RETRIES).then_some(DEFAULT_RETRY_TIMEOUT);
                         self.wants_subjects = message.flags.contains(Flags::SUBJECTS);
-                        // The names in this reply are ours and short, so it always fits.
+                        // The names in this reply are short, so encoding cannot fail.
                         let _ = queue.push_encoded(|out| reply.encode(Envelope::Call(call), out));
                         return true;
                     }
@@ -114,7 +111,7 @@ impl Session {
     }
 }
 
-/// The reply to HELLO, or why the client is refused.
+/// Negotiates the version and authenticates the client.
 fn handle_hello<'c, F>(
     client: &'c mut Client,
     context: &SessionContext<'_, F>,

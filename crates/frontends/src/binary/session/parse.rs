@@ -1,10 +1,8 @@
-//! Frames to requests. Each frame is decoded here, and its request is resolved at once. Most checks
-//! take a shorter way: see `plain.rs`.
+//! The first pass: decodes and authorizes each frame, and adds its request or its reply to a
+//! [`ReplyQueue`]. Most checks bypass this module, on the fast path in `plain`.
 //!
-//! A client may send many frames at once. This file puts them into a [`ReplyQueue`], and `reply.rs`
-//! then writes the replies. A request names a [`Handle`] of the policy by its number. To *resolve*
-//! the request is to find the counters that it concerns. A permit is *tied* if it is released when
-//! the connection closes.
+//! A request names a [`Handle`] of the policy by number. Each request is *resolved* at once, which
+//! means finding the counters that it affects.
 
 use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::permit::PermitId;
@@ -29,12 +27,12 @@ use super::queue::{QueuedReply, ReplyQueue, ReplySource};
 use super::values::{collect_costs, collect_minimums, with_values};
 use super::{Session, SessionContext, SessionState, TOO_MANY_ERRORS};
 
-/// Requests without a deadline wait at least this long, however little time an earlier one had
-/// left.
+/// A lower bound on `retry_timeout`, which is learned from deadlines that may have been nearly
+/// over.
 const RETRY_TIMEOUT_MIN: Nanos = Nanos::from_millis(250);
 
 impl Session {
-    /// Parses one frame into the queue. Returns whether it gets a reply.
+    /// Queues one frame. Returns whether the frame gets a reply.
     #[inline(never)]
     pub(super) fn parse_frame<F: FnMut() -> Now>(
         &mut self,
@@ -49,8 +47,7 @@ impl Session {
         }
 
         let has_reply = message.wants_reply();
-        // `Request::decode` reads neither USAGE nor a request with a trailer, so these are tried
-        // when it fails.
+        // `Request::decode` supports neither USAGE nor trailers, so both are tried when it fails.
         let parsed = match Request::decode(&message) {
             Ok(request) => self.parse_request(queue, context, call, &message, request),
             Err(_) if message.op == Op::USAGE => self.handle_usage(queue, context, frame),
@@ -63,7 +60,7 @@ impl Session {
         has_reply
     }
 
-    /// Adds a request that has a trailer.
+    /// Queues a request whose trailer has an idempotency key or the time of the charge to refund.
     #[cold]
     fn parse_with_trailer<F: FnMut() -> Now>(
         &mut self,
@@ -89,7 +86,7 @@ impl Session {
         self.add_request(queue, context, frame.header.call, &message, &request)?;
         if let Some(refund) = refund {
             queue.requests.item_mut(at).set_amend(refund);
-            // If it does not fit the policy, the item says so.
+            // A failure is recorded in the item.
             let _ = context.decider.resolve(&mut queue.requests, at, context.view);
         }
 
@@ -111,7 +108,7 @@ impl Session {
         Ok(())
     }
 
-    /// Answers USAGE from this node's table.
+    /// Replies to USAGE from this node's table.
     #[cold]
     fn handle_usage<F: FnMut() -> Now>(
         &self,
@@ -142,7 +139,7 @@ impl Session {
         Ok(())
     }
 
-    /// Answers a frame with an error. After too many protocol errors it also closes the connection.
+    /// Queues an error, and closes the session after too many protocol errors.
     #[cold]
     pub(super) fn reject(
         &mut self,
@@ -166,7 +163,7 @@ impl Session {
         if has_reply {
             queue.push_error(call, op, error);
         } else if closes {
-            // The client wants no reply to this frame, but it must learn why the connection closes.
+            // The frame wants no reply, but the client must learn why the connection closes.
             return self.close_for_errors(queue);
         }
         if closes {
@@ -181,7 +178,6 @@ impl Session {
         queue.push_encoded(|out| encode_error(&error.closing(), Envelope::Call(0), out));
     }
 
-    /// Answers what needs no decision, and passes everything else on to the service's requests.
     fn parse_request<F: FnMut() -> Now>(
         &mut self,
         queue: &mut ReplyQueue,
@@ -199,7 +195,7 @@ impl Session {
                     wall_nanos: now.utc.as_nanos(),
                     payload: ping.payload,
                 };
-                // The payload came in one frame, so it fits into one.
+                // The payload arrived in one frame, so it fits in one.
                 let _ = queue.push_encoded(|out| reply.encode(envelope, out));
             }
             Request::Prepare(prepare) => {
@@ -213,7 +209,7 @@ impl Session {
         Ok(())
     }
 
-    /// Adds the items of a batch. One that is wrong gets an error, and the others go on.
+    /// Queues a BATCH and its items. Each item succeeds or fails independently.
     #[inline(always)]
     fn parse_batch<F: FnMut() -> Now>(
         &mut self,
@@ -245,7 +241,7 @@ impl Session {
         }
     }
 
-    /// Adds a request to those that the service decides, and resolves it.
+    /// Authorizes, resolves and queues a request that the service has to decide.
     fn add_request<F: FnMut() -> Now>(
         &mut self,
         queue: &mut ReplyQueue,
@@ -289,7 +285,7 @@ impl Session {
             _ => context.add_change(access, requests, message, request)?,
         };
 
-        // A request that does not fit the policy has its outcome now, and will get no permit.
+        // A request that fails to resolve already has its outcome, and gets no permit.
         tied &= context.decider.resolve(requests, at, context.view).is_ok();
         let is_last_attempt = message.flags.contains(Flags::LAST_TRY);
         if deadline_nanos.is_some() || is_last_attempt || self.retry_timeout.is_some() {
@@ -317,11 +313,12 @@ impl Session {
         Ok(())
     }
 
-    /// Notes how long the client waits for a request. `within` is the time that the request states.
+    /// Converts the request's timeout, `within`, to a deadline. For a client that retries, also
+    /// sets the time by which the node must respond.
     ///
-    /// While the requests of one read wait for the cluster's log, the connection reads no more
-    /// frames. So if the client retries, even its requests without a deadline must be answered in
-    /// time. Otherwise they would delay a last try that it sends behind them.
+    /// A read that waits for the log blocks later reads. A retrying client's requests therefore
+    /// need a timely response even without a deadline, or they would delay a last attempt that is
+    /// sent behind them.
     fn set_deadline<F: FnMut() -> Now>(
         &mut self,
         requests: &mut Requests,
@@ -345,8 +342,8 @@ impl Session {
         }
     }
 
-    /// Checks that the connection has capacity for one more tied permit, beside the `queued` ones
-    /// that this read may bring. If it has none, permits that have expired are dropped first.
+    /// Checks that one more permit can be tied to the connection, besides `queued` undecided ones.
+    /// At the maximum, first forgets permits that no longer exist.
     fn ensure_tied_capacity<F: FnMut() -> Now>(
         &mut self,
         queued: usize,
@@ -385,13 +382,12 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
             requests.item_mut(at).set_id_optional();
         }
         if message.flags.contains(Flags::CAN_WAIT) {
-            // The client waits, so only the policy bounds the delay.
+            // The client does the waiting, so only the policy bounds the delay.
             requests.item_mut(at).set_max_delay(Nanos::new(u64::MAX));
         }
         Ok(at)
     }
 
-    /// Adds a RESERVE, and returns its index.
     #[inline(always)]
     fn add_reserve(
         &self,
@@ -414,7 +410,7 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
         })
     }
 
-    /// Adds a request that changes a counter, a permit or a reservation, and returns its index.
+    /// Adds a request that changes a counter, a permit or a reservation without a check.
     #[inline(always)]
     fn add_change(
         &self,
@@ -481,7 +477,6 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
         })
     }
 
-    /// The handle that a request names, if the client may use its API.
     #[inline]
     fn allowed_handle(
         &self,
@@ -493,18 +488,16 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
         if access.allows_api(handle) { Ok(handle) } else { Err(RequestError::ApiNotAllowed) }
     }
 
-    /// Fails if the request must not be forwarded and another node leads.
+    /// Fails if the request must not be forwarded and another node is the leader.
     fn check_forwarding(&self, no_forward: bool) -> Result<(), RequestError> {
         let leader = no_forward.then(|| self.decider.service.peers().other_leader()).flatten();
         leader.map_or(Ok(()), |leader| Err(RequestError::NotLeader(leader)))
     }
 
-    /// The charge for a limit that the request itself describes. Nothing is charged yet.
     fn inline_charge(&self, limit: &request::InlineLimit<'_>) -> Result<Charge, RequestError> {
         convert::charge(self.decider.service.inline(), limit).map_err(RequestError::Quota)
     }
 
-    /// Writes the reply to PREPARE.
     fn prepare(
         &self,
         access: &Access,
@@ -553,7 +546,6 @@ fn part_without_costs<'a>(values: &'a [Option<&'a [u8]>]) -> RequestPart<'a> {
     RequestPart { request: policy::Request { values, costs: &[] }, limits: None }
 }
 
-/// The handle with this number. It is stale if its layout is not the one that the client knows.
 #[inline]
 fn lookup_handle(loaded: &LoadedPolicy, number: u32, layout: u64) -> Result<&Handle, RequestError> {
     let handle = loaded.policy.handle(number).ok_or(RequestError::UnknownHandle(number))?;
@@ -569,7 +561,6 @@ fn intent(intent: request::Intent, id: Option<RequestId>) -> Intent {
     }
 }
 
-/// Fails if the client may not send this operation. Each item of a batch is checked by itself.
 #[inline]
 fn check_permissions(access: &Access, op: Op) -> Result<(), RequestError> {
     let needed = convert::required_permissions(op);

@@ -1,14 +1,15 @@
-//! Plain checks: they have no options, and get the terse answer. Most frames are such checks, so
-//! they have ways of their own, which give the same answers as the general one in far less time.
+//! The fast path for a *plain check*: a CHECK without flags, which gets a terse response. Most
+//! frames are plain checks. The fast path gives the same responses as the slow path, and leaves all
+//! errors to the slow path.
 //!
-//! | plain check | is resolved by | is decided as |
+//! | Plain check | Resolved by | Decided as |
 //! | --- | --- | --- |
-//! | node alone; one limit on one attribute, usual cost | [`SingleLimit`] | a direct check |
-//! | node alone; any other | [`Handle::resolve_fast`] or [`Handle::resolve`] | a direct check |
-//! | cluster; one limit on one attribute, usual cost | [`SingleLimit`] | one of the [`Requests`] |
+//! | standalone; one limit on one attribute, default cost | [`SingleLimit`] | a [`DirectCheck`] |
+//! | standalone; any other | [`Handle::resolve_fast`] or [`Handle::resolve`] | a [`DirectCheck`] |
+//! | cluster; one limit on one attribute, default cost | [`SingleLimit`] | an item of [`Requests`] |
 //!
-//! A [`DirectCheck`] keeps no copy of its values. The few that need them later, for a log line or
-//! because the table is full, are decoded again from the bytes of the read.
+//! A [`DirectCheck`] does not copy its values. If they are needed later, for a log line or because
+//! the table is full, they are decoded again from the input.
 
 use tollkeeper_engine::time::Now;
 use tollkeeper_policy::{self as policy, Handle, Permissions, SingleLimit};
@@ -29,25 +30,25 @@ use super::plain_check::{PlainCheck, decode};
 use super::queue::{QueuedReply, ReplyQueue, ReplySource};
 use super::values::{collect_costs, with_values};
 
-/// A handle that the client may check. Checks of one read mostly have the same.
+/// A handle whose layout is current, and which the client may use for checks. It is cached, because
+/// the checks of one read usually share a handle.
 #[derive(Clone, Copy)]
 pub(super) struct AuthorizedHandle<'w> {
     number: u32,
     layout: u64,
     handle: &'w Handle,
     is_overridden: bool,
-    /// Its single limit, unless an override changes it.
+    /// `None` if the handle has overrides, or needs more than one simple limit.
     single_limit: Option<&'w SingleLimit>,
 }
 
-/// How much of the input was plain checks.
 pub(super) struct ParsedChecks {
     pub(super) frames: usize,
     pub(super) bytes: usize,
 }
 
 impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
-    /// Parses the plain checks at the start of `input`, at most `frames_max`.
+    /// Queues the plain checks at the start of `input`, up to `frames_max`.
     #[inline(never)]
     pub(super) fn parse_plain_checks(
         &mut self,
@@ -68,8 +69,8 @@ impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
         ParsedChecks { frames, bytes: input.len() - rest.len() }
     }
 
-    /// Parses a plain check. Returns false if the message must take the general way, and then has
-    /// added nothing.
+    /// Queues `message` if it is a plain check. Returns false, having queued nothing, if it needs
+    /// the slow path.
     #[inline(always)]
     pub(super) fn parse_plain_check(
         &mut self,
@@ -108,7 +109,8 @@ impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
         let value = values.value(usize::from(single_limit.slot))?;
         let key = single_limit.key(value);
         if self.stores_requests {
-            // The request keeps its value: the policy may change while it waits for the cluster.
+            // The request keeps its value, because the policy may change while it waits for the
+            // log.
             let at = queue.requests.check_one(usable.handle, single_limit, key, value);
             self.decider.prefetch(&queue.requests, at, self.view);
             return Some(ReplySource::Request {
@@ -120,7 +122,7 @@ impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
         Some(self.direct_source(number, queue.direct.add_one(single_limit, key), message.body))
     }
 
-    /// `body` is a part of the bytes of the read.
+    /// Records where `body` is. It must be a subslice of `self.input`.
     #[inline(always)]
     fn direct_source(&self, handle: u32, check: DirectCheck, body: &[u8]) -> ReplySource {
         let body_offset = (body.as_ptr().addr() - self.input.as_ptr().addr()) as u32;
@@ -132,8 +134,8 @@ impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
         })
     }
 
-    /// The handle with this number and layout, if the client may check it, and it has a slot for
-    /// each of these values.
+    /// Looks up and authorizes a handle, and caches it for the next check. Returns `None` if the
+    /// slow path has an error to report.
     #[inline(always)]
     fn authorized_handle(
         &mut self,
@@ -212,8 +214,8 @@ impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
         Some(self.direct_source(number, check, body))
     }
 
-    /// Decides a direct check, and passes its answer and its permit to `take`. `None`: the table
-    /// refuses it, and nothing was charged.
+    /// Decides a plain check and calls `f` with the result. Returns `None`, having charged nothing,
+    /// if the table refuses the check.
     #[inline(always)]
     pub(super) fn decide_plain(
         &mut self,
@@ -252,16 +254,16 @@ impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
         )
     }
 
-    /// Adds a direct check to the service's requests, like any other check. Returns its index.
+    /// Moves a plain check to the slow path, and returns its index in `requests`.
     #[cold]
     pub(super) fn add_plain(&mut self, requests: &mut Requests, plain: PlainCheck) -> usize {
         let at = requests.len();
-        // The handle is there: the check was parsed under the same policy.
+        // The handle exists, because the check was parsed under the same policy.
         if let Some(handle) = self.view.loaded.policy.handle(plain.handle) {
             plain.with_request(self.input, handle, |request| {
                 requests.check(handle, request, Intent::Charge)
             });
-            // If the request does not fit the policy, the item says so.
+            // A failure is recorded in the item.
             let _ = self.decider.resolve(requests, at, self.view);
         }
         at

@@ -1,4 +1,4 @@
-//! What the queue keeps of a [plain](super::plain) check until it is decided.
+//! What the queue stores for a [plain](super::plain) check until it is decided.
 
 use tollkeeper_policy::{self as policy, Handle};
 use tollkeeper_protocol::limits::METERS_MAX;
@@ -8,19 +8,18 @@ use tollkeeper_service::DirectCheck;
 
 use super::values::{collect_costs, with_values};
 
-/// A direct check that waits for its decision.
+/// A resolved plain check, and the position of its body in the session's input.
 #[derive(Clone, Copy)]
 pub(super) struct PlainCheck {
     pub(super) handle: u32,
     pub(super) check: DirectCheck,
-    /// Where its body begins in the bytes of the read.
     pub(super) body_offset: u32,
     pub(super) body_bytes: u32,
 }
 
 impl PlainCheck {
-    /// Decodes the check again, and passes its request to `take`. That cannot fail: it was decoded
-    /// from the same bytes before.
+    /// Decodes the body again, and calls `f` with the request. `input` must be the bytes that the
+    /// check was parsed from, and then decoding cannot fail.
     #[cold]
     pub(super) fn with_request<R>(
         self,
@@ -36,7 +35,7 @@ impl PlainCheck {
     }
 }
 
-/// The check without options that has this body.
+/// Decodes the body of a CHECK without flags.
 pub(super) fn decode(body: &[u8]) -> Option<Check<'_>> {
     match Request::decode(&Message { op: Op::CHECK, flags: Flags::default(), body, offset: 0 }) {
         Ok(Request::Check(check)) => Some(check),

@@ -1,5 +1,4 @@
-//! The replies to the frames of one read, in their order, and the requests that must be decided
-//! before they can be written.
+//! The queue that carries requests from the parsing pass to the replying pass.
 
 use tollkeeper_engine::time::Timestamp;
 use tollkeeper_protocol::Op;
@@ -9,48 +8,45 @@ use tollkeeper_service::{DirectChecks, Requests};
 use super::error::RequestError;
 use super::plain_check::PlainCheck;
 
-/// The frames of one read, between parsing and replying.
+/// The requests of one read, and the replies to write for them in order.
 #[derive(Default)]
 pub struct ReplyQueue {
-    /// The requests that the service decides.
     pub requests: Requests,
     pub(super) direct: DirectChecks,
     pub(super) replies: Vec<QueuedReply>,
     pub(super) errors: Vec<RequestError>,
-    /// Replies that were known when their frames were parsed, as bytes.
+    /// Replies that were encoded during parsing, concatenated.
     pub(super) encoded: Vec<u8>,
-    /// The indexes of the requests whose answers get trailers.
+    /// The indexes of the requests that had a trailer, in ascending order.
     pub(super) with_trailers: Vec<usize>,
-    /// How many checks may get a permit that is tied to the connection.
+    /// How many queued checks ask for a permit that is tied to the connection.
     pub(super) tied_count: usize,
-    /// Whether the connection closes after the last reply.
+    /// Whether the last reply is an error that closes the connection.
     pub(super) should_close: bool,
 }
 
-/// One reply to come. Kept small, because a read brings many.
+/// A reply that has yet to be written. Keep this type small, because one read can queue many.
 pub(super) struct QueuedReply {
-    /// The number that the client gave its request. Unused for an item of a batch.
+    /// The client's id for the request. Unused for an item of a batch.
     pub(super) call_id: u64,
     pub(super) source: ReplySource,
     pub(super) op: Op,
 }
 
-/// Where a reply comes from.
 pub(super) enum ReplySource {
-    /// A check without options on a node that runs alone. To save time, it skips [`Requests`].
+    /// A plain check on a standalone node, which bypasses [`Requests`].
     Direct(PlainCheck),
-    /// The outcome of the request with this index. A `silent` one gets no reply.
+    /// An item of `requests`.
     Request { index: u32, form: Form, no_reply: bool },
-    /// The error with this index: the request could not be passed to the service.
+    /// An index into `errors`, for a request that never reached the service.
     Error(u32),
-    /// Replies that are encoded already. They end at this byte of the queue's `encoded`.
+    /// The end of a reply in `encoded`. The reply starts where the previous one ended.
     Encoded(u32),
-    /// The next `items` replies, as the items of one frame.
+    /// A BATCH, whose items are the next `items` entries of the queue.
     Batch { items: u32, no_reply: bool },
 }
 
 impl ReplyQueue {
-    /// Empties the queue and keeps its buffers.
     pub fn clear(&mut self) {
         self.requests.clear();
         self.direct.clear();
@@ -62,16 +58,15 @@ impl ReplyQueue {
         self.should_close = false;
     }
 
-    /// Adds a reply that is known at once. Returns what `write` returns.
+    /// Queues the reply that `write` appends.
     pub(super) fn push_encoded<R>(&mut self, write: impl FnOnce(&mut Vec<u8>) -> R) -> R {
         let written = write(&mut self.encoded);
         let source = ReplySource::Encoded(self.encoded.len() as u32);
-        // The bytes are whole frames already, so `call` and `op` are only placeholders.
+        // The call id and op are unused for an encoded reply.
         self.replies.push(QueuedReply { call_id: 0, source, op: Op::PING });
         written
     }
 
-    /// Adds an error reply.
     #[cold]
     pub(super) fn push_error(&mut self, call_id: u64, op: Op, error: RequestError) {
         let source = ReplySource::Error(self.errors.len() as u32);
@@ -79,7 +74,7 @@ impl ReplyQueue {
         self.replies.push(QueuedReply { call_id, source, op });
     }
 
-    /// Whether the client waits for a decision, and not only for a pong or an acknowledgement.
+    /// Returns whether any reply is a decision, as opposed to a pong or an acknowledgement.
     pub fn has_checks(&self) -> bool {
         self.replies.iter().any(|reply| match reply.source {
             ReplySource::Direct(_) => true,
@@ -88,7 +83,7 @@ impl ReplyQueue {
         })
     }
 
-    /// How many checks get their replies after their deadlines.
+    /// Counts the checks whose deadlines have passed.
     #[cold]
     pub fn overdue_checks(&self, now: Timestamp) -> usize {
         let indexes = self.replies.iter().filter_map(|reply| match reply.source {
@@ -103,7 +98,7 @@ impl ReplyQueue {
             .count()
     }
 
-    /// How many replies may be long. The session parses no more frames once there are too many.
+    /// Counts the queued replies that may be long.
     pub(super) fn long_replies(&self) -> usize {
         self.requests.len() + self.errors.len()
     }

@@ -1,9 +1,8 @@
-//! Outcomes to replies. The service decides the queue's requests here, one after the other, unless
-//! the cluster has decided them before.
+//! The second pass: decides the requests of a [`ReplyQueue`] in order, unless the cluster already
+//! has, and encodes their replies.
 //!
-//! `parse.rs` has filled a [`ReplyQueue`] from the frames of one read. The functions here build a
-//! [`ReplyBody`] for each request, and pass it to a closure `write`, which appends it as a frame or
-//! as an item of a batch. `at` is the index of a request among the queue's [`Requests`].
+//! Most functions pass a [`ReplyBody`] to a `write` closure, which appends it as a frame or as an
+//! item of a batch. `at` is the request's index in [`Requests`].
 
 use tollkeeper_engine::decision::{Decision, Verdict};
 use tollkeeper_engine::reservation::Receipt;
@@ -30,7 +29,7 @@ use super::plain_check::PlainCheck;
 use super::queue::{QueuedReply, ReplyQueue, ReplySource};
 use super::{Session, SessionContext, TiedPermit};
 
-/// The body of a reply, which is sent as a frame or as an item of a batch.
+/// A response that can be encoded as a frame or as an item of a batch.
 enum ReplyBody<'a> {
     Check(&'a Answer<'a>),
     Amend(SetAnswer),
@@ -42,13 +41,12 @@ enum ReplyBody<'a> {
 }
 
 impl ReplyBody<'_> {
-    /// Appends the reply as a frame.
     fn encode(&self, op: Op, call: u64, out: &mut Vec<u8>) {
         let envelope = Envelope::Call(call);
         match self {
             Self::Check(answer) => {
-                // The policy's maxima keep a single reply within the protocol's. If one were too
-                // long all the same, the client would still need its permit.
+                // The policy's size limits should make this impossible. The client would still need
+                // its permit, so send a shorter response.
                 if answer.encode(op, envelope, out).is_err() {
                     let _ = answer.shortest().encode(op, envelope, out);
                 }
@@ -56,14 +54,13 @@ impl ReplyBody<'_> {
             Self::Amend(answer) => answer.encode(op, envelope, out),
             Self::Release(answer) => answer.encode(envelope, out),
             Self::Renew(answer) => answer.encode(envelope, out),
-            // It has no more amounts than its request, so it fits.
+            // The response has no more amounts than its request, so it fits.
             Self::FollowUp(answer) => _ = answer.encode(op, envelope, out),
             Self::Session(answer) => answer.encode(envelope, out),
             Self::Error(error) => encode_error(error, envelope, out),
         }
     }
 
-    /// Appends the reply as an item of a batch.
     fn push(&self, op: Op, response: &mut BatchResponse<'_>) {
         match self {
             Self::Check(answer) => response.answer(op, answer),
@@ -80,7 +77,7 @@ impl ReplyBody<'_> {
 }
 
 impl Session {
-    /// Decides the queue's requests, unless the cluster has, and appends all replies.
+    /// Appends the replies for all of `queue` to `out`.
     pub(super) fn reply<F: FnMut() -> Now>(
         &mut self,
         queue: &mut ReplyQueue,
@@ -101,8 +98,8 @@ impl Session {
         let mut replies = replies.iter();
         while let Some(reply) = replies.next() {
             match reply.source {
-                // The guard decides the check and writes its reply. If the table refuses the check,
-                // it goes on to the last arm.
+                // The guard decides the check and writes its reply. A check that the table refuses
+                // falls through to the last arm.
                 ReplySource::Direct(ref plain)
                     if context.reply_to_plain(direct, plain, reply.call_id, out) => {}
                 ReplySource::Encoded(end) => {
@@ -144,8 +141,8 @@ impl Session {
         context.decider.end_batch();
     }
 
-    /// Appends the replies that come from memory, and removes them from the queue. A batch has one
-    /// reply, so it waits for all its items.
+    /// Writes and dequeues the replies that were decided from quota shares. The items of a BATCH
+    /// stay queued, because they share one frame.
     pub(super) fn reply_from_shares<F: FnMut() -> Now>(
         &mut self,
         ReplyQueue { replies, errors, .. }: &mut ReplyQueue,
@@ -176,7 +173,6 @@ impl Session {
         });
     }
 
-    /// Decides one item of a batch, and appends its reply.
     #[inline(never)]
     fn reply_to_item<F: FnMut() -> Now>(
         &mut self,
@@ -198,8 +194,8 @@ impl Session {
         self.reply_to(requests, errors, context, item, |body| body.push(item.op, response));
     }
 
-    /// Decides one request and passes its reply to `write`. A request that wants no reply is only
-    /// decided.
+    /// Decides one request unless it has an outcome already, and passes its response, if any, to
+    /// `write`.
     #[inline(never)]
     fn reply_to<F: FnMut() -> Now>(
         &mut self,
@@ -211,7 +207,7 @@ impl Session {
     ) {
         let (at, form, no_reply) = match reply.source {
             ReplySource::Request { index: at, form, no_reply } => (at as usize, form, no_reply),
-            // The table has refused this direct check, so it becomes an ordinary request.
+            // The table refused this direct check, so retry it on the slow path.
             ReplySource::Direct(plain) => (context.add_plain(requests, plain), Form::TERSE, false),
             ReplySource::Error(index) => {
                 return context.reply_with_error(errors[index as usize], None, false, write);
@@ -233,8 +229,8 @@ impl Session {
                     if reply.op == Op::RESERVE { requests.item(at).receipt() } else { None };
                 return context.reply_to_check(requests, at, form, decision, receipt, write);
             }
-            // These are sent as an allow or a denial. After an error reply, the client would choose
-            // by itself, following the handle's `when_unavailable`.
+            // Send a decision. After an error, the client would apply the handle's
+            // `when_unavailable` instead.
             ItemOutcome::FailedOpen(_)
             | ItemOutcome::Failed(CheckError::DeniedByOutageOverride) => {
                 return context.reply_to_undecided_check(requests, at, form, provenance, write);
@@ -275,7 +271,6 @@ impl Session {
     }
 }
 
-/// Replies to a request that prolongs, settles or cancels a reservation.
 #[inline(always)]
 fn reply_to_reservation_update(
     requests: &Requests,
@@ -294,8 +289,7 @@ fn reply_to_reservation_update(
 }
 
 impl<F: FnMut() -> Now> SessionContext<'_, F> {
-    /// Decides a direct check, and appends its reply. Returns false if the table refuses it;
-    /// nothing is charged then.
+    /// Returns false, having charged and written nothing, if the table refuses the check.
     #[inline(always)]
     fn reply_to_plain(
         &mut self,
@@ -319,7 +313,6 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
         decided.is_some()
     }
 
-    /// Replies to a request that the service could not decide.
     #[inline(always)]
     fn reply_with_check_error(
         &self,
@@ -340,7 +333,6 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
         self.reply_with_error(error, bad_value, silent, write);
     }
 
-    /// Counts an error, and replies with it unless the request is `silent`.
     #[inline(always)]
     fn reply_with_error(
         &self,
@@ -357,13 +349,12 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
         });
     }
 
-    /// Where and when a request was decided: by the cluster's log, or by this node just now.
+    /// Builds the decision metadata. `None` means that this node decided just now, without the log.
     fn provenance(&self, position: Option<LogPosition>) -> Provenance {
         let here = || LogPosition { now: self.clock.now(), ..LogPosition::default() };
         convert::provenance(self.view.loaded.policy.version(), position.unwrap_or_else(here))
     }
 
-    /// Replies to a check that was decided.
     #[inline]
     fn reply_to_check(
         &mut self,
@@ -405,7 +396,7 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
         self.reply_in_form(requests, at, form, answer, decision.now, write);
     }
 
-    /// Adds account and tier to the reply at `start`, if that is a decision with numbers.
+    /// Adds the account and the tier to the response that begins at `start`, if it has numbers.
     #[inline(never)]
     fn append_subject(
         &self,
@@ -425,7 +416,8 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
         }
     }
 
-    /// Adds a trailer to the reply at `start`, if its request was performed.
+    /// Adds the request's [`Effects`] as JSON to the response that begins at `start`, unless the
+    /// request failed.
     #[cold]
     fn append_trailer(&self, requests: &Requests, at: usize, start: usize, out: &mut Vec<u8>) {
         if let ItemOutcome::Decided { .. } | ItemOutcome::Amended(..) = requests.item(at).outcome()
@@ -436,7 +428,7 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
         }
     }
 
-    /// Replies to a check that got no decision, and that is allowed or denied all the same.
+    /// Replies to a check that failed open, or that an outage override denied.
     #[cold]
     fn reply_to_undecided_check(
         &mut self,
@@ -458,8 +450,7 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
         self.reply_in_form(requests, at, form, terse.into(), self.clock.now(), write);
     }
 
-    /// Adds what the client asked for with `form`: the limits' numbers, the rendered response for a
-    /// gateway to send, or both.
+    /// Adds the numbers and the rendered HTTP response to `answer`, as `form` requests.
     fn reply_in_form(
         &mut self,
         requests: &Requests,
@@ -472,10 +463,10 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
         self.numbers.clear();
         for (position, reading) in requests.item(at).readings().iter().enumerate() {
             let Some(index) = requests.item(at).limit_index(position) else { continue };
-            // A limit is on standby if another link of its chain decides. It is left out, because a
-            // client would think that it was charged, or that it denies. The exception is the
-            // binding limit, whose numbers the client looks for. That one is on standby if the
-            // holds of reservations fill a plan.
+            // A limit is on standby if another limit in its fallback chain decides. It is omitted,
+            // or the client would take it to be charged or to deny. The binding limit is the
+            // exception, because the client looks up its numbers. The binding limit is on standby
+            // when holds fill a plan.
             let binds_on_standby = reading.fits && answer.terse.binding == Some(index);
             if !reading.is_on_standby() || binds_on_standby {
                 self.numbers.push(convert::numbers(index, reading));

@@ -1,5 +1,5 @@
-//! Tests of a session without a socket. Most generate their input, and check what must hold
-//! whatever a client sends.
+//! Tests of the session without sockets, including property tests with random, damaged and split
+//! input.
 
 pub(crate) mod fuzz;
 
@@ -1075,7 +1075,7 @@ fn a_deadline_applies_to_its_own_request_only() {
     let late = Err(Code::DeadlineExceeded);
     assert_eq!(allowed_or_code(&client.out), [Ok(true), Ok(true), late, Ok(true), Ok(true), late]);
     assert_eq!(log.commands(), 4, "a late check was charged");
-    // Regression: each deadline had a group of its own, and waited for the one before.
+    // Regression: each deadline got its own command batch, which waited for the previous one.
     assert_eq!(log.batches(), 1);
 }
 

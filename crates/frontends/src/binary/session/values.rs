@@ -1,8 +1,8 @@
-//! Puts the values and costs of a frame into the order of its handle's slots and meters.
+//! Converts a request's costs and attribute values to the slices that the policy expects.
 //!
-//! A [`Handle`] has a slot for each attribute that it reads, and a meter for each kind of cost. A
-//! frame carries only the values that are present, and a mask of their slots. With three slots, the
-//! mask `0b101` and the values `a` and `b` become `[Some(a), None, Some(b)]`.
+//! A [`Handle`] has one slot per attribute and one meter per kind of cost. A frame carries only the
+//! values that are present, with a bitmap of their slots. With three slots, the bitmap `0b101` and
+//! the values `a` and `b` become `[Some(a), None, Some(b)]`.
 
 use tollkeeper_policy::Handle;
 use tollkeeper_protocol::codec::{List, Sparse};
@@ -10,7 +10,8 @@ use tollkeeper_protocol::limits::{METERS_MAX, SLOTS_MAX};
 
 use super::error::RequestError;
 
-/// The costs of a check or report, one for each meter of the handle. Empty if it names none.
+/// Returns one cost per meter, with 0 for omitted meters, so `costs` must be zeroed. Without any
+/// costs, returns an empty slice, which the policy charges as one request.
 pub(super) fn collect_costs<'c>(
     named: List<'_, u64>,
     handle: &Handle,
@@ -19,7 +20,6 @@ pub(super) fn collect_costs<'c>(
     let found = named.len();
     let max = handle.meters().len();
     if found == 0 {
-        // The policy then charges one request.
         return Ok(&[]);
     }
     if found > max {
@@ -28,7 +28,6 @@ pub(super) fn collect_costs<'c>(
     for (cost, to) in named.iter().zip(costs.iter_mut()) {
         *to = cost;
     }
-    // If the check names some costs, the others are zero.
     Ok(&costs[..max])
 }
 
@@ -44,10 +43,11 @@ pub(super) fn collect_minimums(
     Ok(named.iter().collect())
 }
 
-/// Most handles have no more slots than this.
+/// Most handles have at most this many slots. They use a smaller array, which is cheaper to
+/// initialize.
 const INLINE_SLOTS: usize = 4;
 
-/// Passes the values to `take`, one for each slot of the handle.
+/// Calls `f` with one optional value per slot of `handle`.
 #[inline(always)]
 pub(super) fn with_values<'a, R>(
     handle: &Handle,
@@ -60,7 +60,6 @@ pub(super) fn with_values<'a, R>(
         return Err(RequestError::UnknownSlot { presence, slots });
     }
 
-    // A small array is cheaper to clear than one for the most slots.
     let (mut few, mut all);
     let values: &mut [_] = if slots <= INLINE_SLOTS {
         few = [None; INLINE_SLOTS];

@@ -1,4 +1,4 @@
-//! The flag CAN_WAIT, from frames to frames.
+//! Tests that only a check with the flag `CAN_WAIT` is delayed instead of denied.
 
 use super::*;
 
@@ -46,7 +46,7 @@ fn only_a_check_that_can_wait_is_delayed() {
         assert_eq!(send(Intent::Peek, plain, None), after(Decision::Deny, 1));
         assert_eq!(send(Intent::Peek, waits, None), after(Decision::Allow, 1));
         assert_eq!(send(Intent::Charge, waits, Some(1)), after(Decision::Allow, 1));
-        // A second try takes no further turn, and must still wait.
+        // A retry is not delayed a second time, but must still wait for the first delay.
         assert_eq!(send(Intent::Charge, waits, Some(1)), after(Decision::Allow, 1));
         assert_eq!(send(Intent::Charge, waits, None), after(Decision::Allow, 2));
         assert_eq!(send(Intent::Charge, waits, None), after(Decision::Deny, 1));

@@ -1,4 +1,5 @@
-//! What must hold for a session whatever stream of bytes a fuzzer makes.
+//! A fuzz target for the session. The replies must not depend on how the stream is split, or on
+//! whether a cluster decides.
 
 use tollkeeper_engine::fuzzing::Choices;
 use tollkeeper_protocol::Op;

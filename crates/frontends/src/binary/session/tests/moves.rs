@@ -1,4 +1,4 @@
-//! A connection that goes from worker to worker.
+//! Tests that migrating a connection between worker threads loses no request and no tied permit.
 
 use super::*;
 use crate::listener::tests::{TRANSPORTS, replies_while_moving};

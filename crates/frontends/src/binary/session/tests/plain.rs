@@ -1,4 +1,4 @@
-//! Plain checks have ways of their own. Nobody can tell them from the general way.
+//! Tests that the fast path for plain checks agrees with the slow path.
 
 use tollkeeper_engine::test_effort::tiered;
 use tollkeeper_platform::metrics::cells::OutcomeLabel;
@@ -123,7 +123,7 @@ fn run(reads: &[Read], keys_max: u64, deadline: Option<u64>) -> (Vec<u8>, Vec<u6
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(tiered(24, 128, 128)))]
 
-    /// A check with a deadline takes the general way.
+    /// A deadline forces a check onto the slow path.
     #[test]
     fn a_plain_check_equals_one_with_a_distant_deadline(
         reads in vec((0..50u64, any::<bool>(), vec(picked(), 1..60)), 1..6),

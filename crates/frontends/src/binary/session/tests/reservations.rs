@@ -1,4 +1,4 @@
-//! Reservations and refunds, from frames to frames.
+//! Tests of reservations and refunds over the binary protocol.
 
 use tollkeeper_protocol::reservation::{FollowUp, Reserve, Step, Total, Usage};
 use tollkeeper_protocol::{Op, ReservationId};
