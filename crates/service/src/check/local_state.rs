@@ -1,8 +1,6 @@
-//! The data that local answers and arrears both use: the engine's [`LocalFallback`] under its lock, and the
-//! means to wake those who act on it.
-//!
-//! A node gives [local answers](super::FallbackDecider) when no exact decision comes in time. What it
-//! must tell the log afterwards are its [arrears](super::DeferredWrites).
+//! The state that [local fallback](super::FallbackDecider) and [deferred
+//! writes](super::DeferredWrites) share: the engine's [`LocalFallback`] behind a lock, and the
+//! signals that wake the tasks using it. None of this state is replicated.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -15,31 +13,30 @@ use tollkeeper_engine::time::{Nanos, Now, Timestamp};
 
 use crate::{Core, lock};
 
-/// The memory for local answers on a node without a budget.
+/// The memory for local fallback on a node that has no memory budget.
 const BYTES_MAX: u64 = 8 << 20;
 
-/// The most resets that are left to whoever takes the lock next.
+/// How many counter resets can be queued before the sender has to take the lock.
 const RESETS_MAX: usize = 256;
 
-/// What the service keeps for local answers.
 pub(super) struct LocalState {
     local: Mutex<LocalFallback>,
-    /// Raft's thread leaves resets here, because a thread with the lock may have lost its
-    /// processor.
+    /// Queues counter resets, so that the Raft thread does not wait for a lock whose holder may
+    /// have been descheduled.
     pub(super) reset_sender: SyncSender<Charge>,
     reset_receiver: Mutex<Receiver<Charge>>,
-    /// The latest time that a single node has used for private counters. Relaxed: the lock orders
-    /// its uses.
+    /// The latest fallback time that a standalone node has used. Relaxed ordering is enough,
+    /// because the lock orders its uses.
     pub(super) latest_nanos: AtomicU64,
-    /// Wakes the task that sends corrections.
+    /// Wakes the task that replicates deferred writes.
     pub(super) wake_flusher: Arc<Notify>,
-    /// Wakes whoever notes arrears on the disk.
+    /// Wakes the task that records deferred writes on disk.
     pub(super) writes_deferred: Notify,
-    /// A runtime that outlasts those of the frontends.
+    /// The runtime that takes over waiting for outcomes when a frontend's runtime shuts down.
     pub(super) background_runtime: OnceLock<tokio::runtime::Handle>,
-    /// The tasks that go on waiting for outcomes on the `lasting` runtime.
+    /// The waits that have moved to `background_runtime`.
     pub(super) background_tasks: Mutex<tokio::task::JoinSet<()>>,
-    /// How long checks on the HTTP and Redis ports wait for the log.
+    /// How long checks on the HTTP and Redis ports wait for the log before they fall back.
     pub(super) decision_timeout: OnceLock<Nanos>,
 }
 
@@ -60,9 +57,11 @@ impl LocalState {
         }
     }
 
-    /// The time of private counters, which neither jumps nor goes back. Cluster time jumps when a
-    /// member catches up, so a member takes its uptime. On a single node only the stamps of threads
-    /// differ a little.
+    /// Returns `now` on the clock of the fallback counters, which neither jumps nor moves
+    /// backwards.
+    ///
+    /// Cluster time jumps when a member catches up, so a member uses its uptime. A standalone node
+    /// only has to hide small differences between its threads' timestamps.
     pub(super) fn fallback_time(&self, core: &Core, now: Now) -> Now {
         let nanos = if core.can_time_jump() {
             core.uptime().get()
@@ -73,13 +72,13 @@ impl LocalState {
         Now { time: Timestamp::from_nanos(nanos), ..now }
     }
 
-    /// Says that the node may owe the log something new.
+    /// Signals that there may be new deferred writes.
     pub(super) fn notify_deferred_writes(&self) {
         self.wake_flusher.notify_one();
         self.writes_deferred.notify_one();
     }
 
-    /// Takes the lock, and first performs the resets that Raft's thread has left in `reset`.
+    /// Locks the fallback state, and applies the queued resets.
     pub(super) fn lock(&self) -> MutexGuard<'_, LocalFallback> {
         let mut local = lock(&self.local);
         for charge in lock(&self.reset_receiver).try_iter().take(RESETS_MAX) {

@@ -1,10 +1,8 @@
-//! How the threads of a single node keep to the budget of memory, without a look at it for each
-//! check. In a cluster the leader does that.
+//! Enforces the memory budget on a standalone node. In a cluster, the leader does this.
 //!
-//! While there is plenty of free memory, [charges] pass untested, and it is measured only now and
-//! then. Once memory is tight, each command is tested, and refused if it does not fit.
-//!
-//! [charges]: tollkeeper_engine::charge::Charge
+//! Measuring the headroom for every command would be slow. While memory is ample, charges pass
+//! unchecked and each worker measures only at intervals. Once memory is tight, every command is
+//! checked, and refused if it does not fit.
 
 use tollkeeper_engine::batch::Operands;
 use tollkeeper_engine::command::Command;
@@ -15,24 +13,24 @@ use tollkeeper_engine::time::Now;
 
 use super::error::CheckError;
 
-/// While there is plenty of memory, a thread looks at it after this many charges. It looks
-/// earlier if they could take more than a hundredth of it.
+/// The maximum number of charges between two measurements. The interval is shorter if this many
+/// could use more than 1% of the memory budget.
 const CHARGES_PER_MEASUREMENT: u64 = 256;
 
-/// About the most that one charge takes: a new counter with the permits that it counts in advance.
+/// Roughly the most memory that one charge adds: a new counter with its preallocated permits.
 const CHARGE_BYTES: u64 = 4096;
 
-/// What one thread knows of the memory.
+/// One worker's check of commands against the memory budget.
 #[derive(Default)]
 pub(super) struct MemoryGate {
     /// How many charges may pass before the next measurement.
     charges_left: usize,
-    /// The memory for totals and request ids at the last measurement.
+    /// The memory available for totals and idempotency keys, as of the last measurement.
     pub(super) growth_budget: GrowthBudget,
 }
 
 impl MemoryGate {
-    /// Whether there is so much memory that these charges need not be admitted.
+    /// Returns whether this many charges may be applied without an exact check of the headroom.
     #[inline(always)]
     pub(super) fn has_ample_memory(
         &mut self,
@@ -50,7 +48,7 @@ impl MemoryGate {
         true
     }
 
-    /// Measures the free memory. Returns whether there is plenty.
+    /// Measures the headroom and schedules the next measurement. Returns whether memory is ample.
     #[cold]
     fn measure_and_adjust(&mut self, state: &State, pinned: &Pinned<'_>) -> bool {
         let headroom = state.headroom(pinned.table());
@@ -60,7 +58,8 @@ impl MemoryGate {
         !pinned.table().is_tight()
     }
 
-    /// Refuses a command for which there is no memory.
+    /// Refuses `command` if there is no memory for it. An idempotent replay needs no memory, and is
+    /// never refused.
     #[inline]
     pub(super) fn admit(
         &mut self,
@@ -78,7 +77,6 @@ impl MemoryGate {
         let mut headroom = state.headroom(pinned.table());
         self.growth_budget = headroom.growth_budget();
         headroom.is_for_account = is_for_account();
-        // A request that was done before takes no more memory.
         let is_completed = || command.id().is_some_and(|id| state.is_completed(id, now.time));
         match headroom.admit(command, operands, pinned, now) {
             Err(refusal) if !is_completed() => Err(CheckError::Refused(refusal)),

@@ -1,12 +1,12 @@
-//! Parks the answer to a delayed check until its [turn], for gateways that cannot wait by
-//! themselves.
+//! Delays responses on behalf of gateways that cannot delay a request themselves.
 //!
-//! A gateway that gives up on an answer may let the request pass. So a check is delayed only for as
-//! long as its gateway is known to wait, and otherwise it is denied.
+//! A limit can allow a request after a [delay](tollkeeper_engine::delay). For HTTP and Envoy
+//! callers the node enforces the delay by *parking* the request: it withholds the response until
+//! the delay has passed.
 //!
-//! Each parked answer takes one of a limited number of *slots* (`parking_slots.rs`).
-//!
-//! [turn]: tollkeeper_engine::delay
+//! A gateway that times out may fail open, so a request is parked only for as long as its gateway
+//! is known to wait. It also needs one of a bounded number of slots (see `parking_slots`).
+//! Otherwise the request is denied.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,16 +29,16 @@ use super::parking_slots::Waiter;
 use super::request::{ItemOutcome, ItemStage, ServiceView};
 use super::request_batch::RequestBatch;
 
-/// The most answers that a node parks. Envoy fails calls beyond 1,024 open ones.
+/// The maximum number of parking slots on a node. Envoy fails calls once 1,024 are open.
 const PARKED_MAX: u64 = 512;
 
-/// Parked answers may take a port's maximum of connections, divided by this.
+/// There is at most one parking slot for this many permitted HTTP connections.
 const CONNECTIONS_PER_PARKED: u64 = 4;
 
-/// How often a parked answer looks whether the node is stopping.
+/// How often a parked request checks whether the node is shutting down.
 const DRAIN_POLL_INTERVAL: Nanos = Nanos::from_millis(500);
 
-/// The slot of one parked answer, until it is sent or its caller has left.
+/// A parking slot, which is released when the response is sent or the caller disconnects.
 struct ParkingGuard {
     service: Arc<Service>,
     waiter: Waiter,
@@ -51,18 +51,19 @@ impl Drop for ParkingGuard {
 }
 
 impl RequestBatch {
-    /// Decides all items, and returns once the turn of each has come, after `longest` at the
-    /// latest. `None` means as long as the HTTP port may park an answer.
+    /// Decides the batch, and then waits out the longest delay among its decisions.
+    ///
+    /// `longest` returns how long the caller can wait, or `None` to use `--http-hold`.
     pub async fn decide_and_park(&mut self, longest: impl FnOnce() -> Option<Nanos>) {
         let delays = |index| self.handle(index).is_some_and(|handle| handle.limits().has_delays());
         if !(0..self.len()).any(delays) {
             return self.decide().await;
         }
-        // Boxed, so that other checks do not reserve this space.
+        // Boxing keeps the future small for checks that have no delay.
         Box::pin(self.park(longest())).await;
     }
 
-    /// Takes a slot for the answer, if its API and its keys may have another.
+    /// Acquires one slot for the whole batch, counted against each key whose limit has a delay.
     fn try_acquire_slot(&mut self, service: &Arc<Service>) -> Option<ParkingGuard> {
         let loaded = Arc::clone(self.loaded());
         let table = service.state.table();
@@ -75,8 +76,8 @@ impl RequestBatch {
             else {
                 continue;
             };
-            // Only the keys are needed. The item is resolved again when its maximum delay is known,
-            // and if it does not fit the policy, it says so then.
+            // Only the keys are needed here. The item is resolved again once its maximum delay is
+            // set, and any error is reported then.
             let _ = self.resolve(index, view, &mut Scratch::default(), || service.now());
             let delays = |charge: &&Charge| {
                 charge.effect == Effect::Enforce
@@ -99,7 +100,8 @@ impl RequestBatch {
         Some(ParkingGuard { service: Arc::clone(service), waiter })
     }
 
-    /// Denies all checks that were allowed with a delay, and returns their permits.
+    /// Fails the delayed requests and removes them from the bill. Returns their permits, which the
+    /// caller must release.
     fn fail_delayed(&mut self, deferred_writes: DeferredWrites<'_>) -> Vec<PermitId> {
         let mut permits = Vec::new();
         for index in 0..self.len() {
@@ -155,8 +157,7 @@ impl RequestBatch {
         let delayed_until = service.now().time.after(delay);
         while delay != Nanos::ZERO {
             if service.is_draining() && delay > DRAIN_POLL_INTERVAL {
-                // The node would be gone before the turn, and the gateway might let the request
-                // pass.
+                // The node would stop before the delay ends, and the gateway might then fail open.
                 let mut releases = self.sibling();
                 for permit in self.fail_delayed(service.deferred_writes()) {
                     releases.release(permit);
@@ -165,7 +166,7 @@ impl RequestBatch {
                 break;
             }
             sleep(Duration::from_nanos(delay.min(DRAIN_POLL_INTERVAL).get())).await;
-            // A cluster's time can stand still or step back, so `left` makes `delay` shrink anyway.
+            // Cluster time can pause or move backwards. `left` ensures that the loop still ends.
             let left = delay.get().saturating_sub(DRAIN_POLL_INTERVAL.get());
             delay = delayed_until.since(service.now().time).min(Nanos::new(left));
         }
@@ -173,15 +174,15 @@ impl RequestBatch {
     }
 }
 
-/// Why an answer could not be parked for as long as its limit allows.
+/// The reason that a request was denied instead of parked.
 #[derive(Clone, Copy)]
 enum ParkingFailure {
     NoSlot,
     GatewayTimeout,
 }
 
-/// Tells operators why a limit with a `delay` has denied a request. Users know parking as holding,
-/// from the flag `--http-hold`.
+/// Explains to operators why a limit with a `delay` denied a request. The text calls parking
+/// "holding", as the `--http-hold` flag does.
 fn parking_advice(limit: &str, parking_failure: ParkingFailure) -> String {
     let reason = match parking_failure {
         ParkingFailure::NoSlot => {

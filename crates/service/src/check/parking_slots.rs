@@ -1,39 +1,40 @@
-//! The slots for [parked](super::parking) answers, and how APIs and keys share them.
+//! Divides a node's [parking](super::parking) slots fairly, so that no API or key can take them
+//! all.
 //!
-//! Half of the slots are reserves, an equal one for each API that has a `delay`. An API may take
-//! all but the unused reserves of the others. A key gets another slot only while it has fewer than
-//! its API could still take. So one key gets at most half, the next one half of the rest, and so
-//! on.
+//! Half of the slots are reserved, in equal parts, for the APIs that have a `delay`. An API may
+//! take any slot except the unused reserves of other APIs. A key gets another slot only while it
+//! has fewer than its API could still take. One key therefore gets at most half, the next key half
+//! of the rest, and so on.
 //!
-//! With 512 slots and two APIs that have a `delay`, each has a reserve of 128. One API can take
-//! 384: its first key 192, and its second 96.
+//! For example, with 512 slots and two such APIs, each reserve is 128. One API can take 384 slots,
+//! of which its first key can take 192 and its second 96.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tollkeeper_engine::key::Key;
 use tollkeeper_policy::{Handle, Policy};
 
-/// Whose answer is parked.
+/// The API and the keys that one slot is counted against.
 #[derive(Clone, Debug)]
 pub(super) struct Waiter {
-    /// The number of its API.
     pub(super) api: usize,
-    /// Its counters of limits with a `delay`.
+    /// The request's counters on limits that have a `delay`.
     pub(super) keys: BTreeSet<Key>,
 }
 
-/// The slots that are taken. An API or a key without a slot has no entry.
+/// The number of slots in use, by API and by key. A count of 0 has no entry.
 #[derive(Default)]
 pub(super) struct ParkingSlots {
     per_api: BTreeMap<usize, u64>,
     per_key: BTreeMap<Key, u64>,
-    /// The version of the last policy, and how many of its APIs have a `delay`.
+    /// The version of the policy that `apis` was computed from.
     version: u64,
+    /// How many APIs have a limit with a delay.
     apis: u64,
 }
 
 impl ParkingSlots {
-    /// Shares the slots among the APIs of this policy from now on.
+    /// Divides the slots among the APIs of `policy` from now on.
     pub(super) fn set_policy(&mut self, policy: &Policy) {
         if self.version != policy.version() {
             let delaying = policy.handles().iter().filter(|handle| handle.limits().has_delays());
@@ -43,7 +44,7 @@ impl ParkingSlots {
         }
     }
 
-    /// Takes one of `slots_max` slots. Returns whether the waiter may have it.
+    /// Takes a slot, or returns `false` if the waiter's API or one of its keys has too many.
     pub(super) fn try_acquire(&mut self, waiter: &Waiter, slots_max: u64) -> bool {
         let headroom = self.api_headroom(waiter.api, slots_max);
         let has_capacity = |key| self.per_key.get(key).is_none_or(|used| *used < headroom);
@@ -58,7 +59,7 @@ impl ParkingSlots {
         true
     }
 
-    /// Gives back the slot that [`ParkingSlots::try_acquire`] gave to this waiter.
+    /// Releases a slot that [`Self::try_acquire`] granted to `waiter`.
     pub(super) fn release(&mut self, waiter: &Waiter) {
         decrement(&mut self.per_api, &waiter.api);
         for key in &waiter.keys {
@@ -66,17 +67,16 @@ impl ParkingSlots {
         }
     }
 
-    /// How many more slots an API may take.
+    /// Returns how many slots are free for `api`, excluding the unused reserves of other APIs.
     fn api_headroom(&self, api: usize, slots_max: u64) -> u64 {
-        // Half of the slots are reserves, divided equally among the APIs that have a `delay`.
         let reserve = slots_max / 2 / self.apis.max(1);
         let others = self.per_api.iter().filter(|(other, _)| **other != api);
         let used_reserves: u64 = others.map(|(_, used)| reserve.min(*used)).sum();
         let unused_reserves = (self.apis.saturating_sub(1) * reserve).saturating_sub(used_reserves);
         let free = slots_max.saturating_sub(self.per_api.values().sum::<u64>() + unused_reserves);
 
-        // With more APIs than reserved slots, an API gets half at most, as a key does.
         let used = self.per_api.get(&api).copied().unwrap_or_default();
+        // With more APIs than reserved slots, an API gets at most half, as a key does.
         if reserve == 0 && self.apis > 1 { free.saturating_sub(used) } else { free }
     }
 }

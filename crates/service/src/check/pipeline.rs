@@ -1,6 +1,8 @@
-//! Drives the resolved requests of one read to their outcomes, for all frontends.
+//! Drives the requests of one socket read to their outcomes, in the same way for every frontend.
 //!
-//! A *round* covers the requests that one read of a connection has brought.
+//! A frontend adds and resolves its [`Requests`], and calls [`RequestPipeline::submit`]. If that
+//! returns `true`, the frontend polls [`RequestPipeline::poll_log`] until it is ready. In either
+//! case it then calls [`RequestPipeline::finish`].
 
 use core::pin::Pin;
 use core::task::{Context, Poll, ready};
@@ -15,25 +17,26 @@ use super::consensus::PendingRequests;
 use super::decide::Decider;
 use super::request::{Requests, ServiceView};
 
-/// The way of some requests through the service: [`RequestPipeline::submit`] them, [`RequestPipeline::poll_log`] if
-/// they wait, and [`RequestPipeline::finish`].
+/// The progress of one set of [`Requests`] towards their outcomes.
 pub struct RequestPipeline {
-    /// The policy by which the requests were resolved last.
+    /// The policy that the requests were resolved under. May be replaced while they wait for the
+    /// log.
     pub loaded: Arc<LoadedPolicy>,
     /// When the requests were read.
     pub began_at: Timestamp,
-    /// Boxed, because most rounds are decided at once and should not reserve this space.
+    /// Boxed, because most requests are decided immediately and do not need this space.
     pending: Option<Box<PendingRequests>>,
 }
 
 impl RequestPipeline {
-    /// A round under the policy in force.
+    /// Creates a pipeline under the current policy.
     pub fn new(core: &Core, began_at: Timestamp) -> Self {
         Self { loaded: core.policy.load_full(), began_at, pending: None }
     }
 
-    /// Submits the requests that must go through a cluster's log. If there are some, it takes all
-    /// requests until [`RequestPipeline::poll_log`] is ready, and returns true.
+    /// Submits the requests that need the log, and returns whether there were any.
+    ///
+    /// If so, `requests` is left empty until [`Self::poll_log`] is ready.
     #[inline]
     pub fn submit<F: FnMut() -> Now>(
         &mut self,
@@ -47,7 +50,8 @@ impl RequestPipeline {
         self.pending.is_some()
     }
 
-    /// If some of the requests that wait were allowed from memory, runs `decide` for those.
+    /// Calls `decide` on the pending requests if some were decided from quota shares, so that those
+    /// responses need not wait for the log.
     pub fn finish_early(
         &mut self,
         decider: &mut Decider,
@@ -65,7 +69,7 @@ impl RequestPipeline {
         }
     }
 
-    /// Whether a check waits for the log.
+    /// Returns whether the requests are waiting for the log and include a check.
     #[inline]
     pub fn awaits_decision(&self) -> bool {
         let requests = self.pending.as_ref().map(|pending| &pending.requests);
@@ -74,7 +78,7 @@ impl RequestPipeline {
         })
     }
 
-    /// Waits for the log, and gives the requests back.
+    /// Polls for the log's outcomes, and moves the requests back into `requests` when ready.
     pub fn poll_log(&mut self, requests: &mut Requests, context: &mut Context<'_>) -> Poll<()> {
         if let Some(pending) = &mut self.pending {
             (*requests, self.loaded) = ready!(Pin::new(&mut **pending).poll(context));
@@ -83,8 +87,8 @@ impl RequestPipeline {
         Poll::Ready(())
     }
 
-    /// Runs `decide`, which calls [`Decider::decide`] for each item, and counts the duration of the
-    /// round for `count` requests.
+    /// Runs `decide`, which must call [`Decider::decide`] for each item, and records the latency of
+    /// `count` requests.
     #[inline]
     pub fn finish<F: FnMut() -> Now>(
         &self,

@@ -1,5 +1,9 @@
-//! Reconciles the log with each answer that this node gave without it: at once, or when the
-//! request's outcome comes. `answered.rs` has the rules.
+//! Reconciles the log with responses that were sent without it.
+//!
+//! A node may respond by fallback while the request is still in flight to the log. This module
+//! keeps waiting for the outcome, and then passes it to [`UnreconciledRequest`], which has the
+//! rules. It also handles requests for which no outcome is expected, and requests that were charged
+//! but not served.
 
 use std::sync::Arc;
 
@@ -21,16 +25,17 @@ use super::error::CheckError;
 use super::request::ItemView;
 use super::unreconciled::{LogOutcome, UnreconciledRequest};
 
-/// Requests that were answered while they are on their way through the log. If this is dropped,
-/// their outcomes count as unknown.
+/// The requests of one command batch that got a fallback response while the batch was in flight.
+///
+/// Each request is reconciled exactly once: on drop, the outcome counts as unknown.
 pub(super) struct InFlightFallbacks {
     service: Arc<Service>,
-    /// Each request with the index of its command in the group.
+    /// Each request with the index of its command in the batch.
     requests: Vec<(usize, UnreconciledRequest)>,
 }
 
 impl InFlightFallbacks {
-    /// `asked` is the second of calendar time in which the requests were sent to the log.
+    /// Registers the requests as in flight. `submitted_at` is in seconds of calendar time.
     pub(super) fn new(
         service: Arc<Service>,
         mut requests: Vec<(usize, UnreconciledRequest)>,
@@ -47,7 +52,7 @@ impl InFlightFallbacks {
         Self { service, requests }
     }
 
-    /// Waits for the outcomes of the requests, and acts on them.
+    /// Returns a future that waits for `reply` and reconciles the requests.
     pub(super) fn track(self, reply: BatchReply) -> impl Future<Output = ()> {
         TrackingTask(Some((self, reply))).run()
     }
@@ -77,8 +82,10 @@ impl Drop for InFlightFallbacks {
     }
 }
 
-/// A wait for outcomes on a frontend's thread. That thread ends with its last connection when the
-/// node stops, so the wait then moves to one that lasts.
+/// A wait for outcomes on a frontend's thread.
+///
+/// During shutdown that thread exits with its last connection and drops the task. The wait then
+/// moves to the background runtime.
 struct TrackingTask(Option<(InFlightFallbacks, BatchReply)>);
 
 impl TrackingTask {
@@ -103,19 +110,20 @@ impl Drop for TrackingTask {
 }
 
 impl DeferredWrites<'_> {
-    /// Names the runtime that waits for outcomes after the frontends have ended. Only the first
-    /// call counts.
+    /// Sets the runtime that continues to wait for outcomes after the frontends have stopped. Only
+    /// the first call has an effect.
     pub fn set_background_runtime(self, runtime: tokio::runtime::Handle) {
         let _ = self.local.background_runtime.set(runtime);
     }
 
-    /// Ends the waits on that runtime. Their outcomes count as unknown.
+    /// Stops waiting on the background runtime. The remaining requests are reconciled as having
+    /// unknown outcomes.
     pub async fn abort_tracking(self) {
         let mut waits = core::mem::take(&mut *lock(&self.local.background_tasks));
         waits.shutdown().await;
     }
 
-    /// Acts on the answer to an item that is not on its way through the log.
+    /// Reconciles a request that got `error` and is not in flight to the log.
     pub(super) fn reconcile_unsubmitted(
         self,
         mut request: UnreconciledRequest,
@@ -126,7 +134,7 @@ impl DeferredWrites<'_> {
         let now = self.local.fallback_time(self.core, now);
         if let CheckError::Refused(Refusal::TableFull { limit: full, .. }) = error {
             request.lacks_memory = true;
-            // Whoever has refused the counter has noted its gap.
+            // The gap of the full limit was already recorded when its counter was refused.
             request.billable.retain(|charge| full.is_some_and(|full| full != charge.limit));
             if let Some(admission) = request.admission.take() {
                 local.reconcile(admission, Resolution::Uncharged(UnchargedReason::NoCapacity), now)
@@ -144,7 +152,7 @@ impl DeferredWrites<'_> {
         self.local.notify_deferred_writes();
     }
 
-    /// A single node charges nothing afterwards, so all that it has served leaves a gap.
+    /// Records gaps for what was served, because a standalone node charges nothing afterwards.
     fn reconcile_standalone(self, mut request: UnreconciledRequest) {
         request.admission = None;
         for charge in &request.billable {
@@ -163,8 +171,9 @@ impl DeferredWrites<'_> {
         );
     }
 
-    /// Takes a check out of the totals. It was allowed at the time `charged`, and is denied after
-    /// all.
+    /// Removes from the bill a request that was allowed at `charged` but will not be served.
+    ///
+    /// An exact decision is refunded. A local fallback decision leaves a gap instead.
     pub(super) fn unbill(self, item: ItemView<'_>, limit_id_epoch: LimitIdEpoch, charged: Now) {
         let loaded = self.core.loaded();
         let totals = self.core.state.totals();

@@ -1,4 +1,4 @@
-//! Counts the calls of Redis clients for each [`RedisLimiter`], by the [`ResponsePart`]s in their answers.
+//! Records metrics and audit entries for the results of Redis store commands.
 
 use std::sync::atomic::Ordering;
 
@@ -9,7 +9,8 @@ use crate::observe::audit::ChangeText;
 use crate::{Author, Decider, RedisLimiter};
 
 impl Decider {
-    /// Counts what an answer of the store tells about requests, and logs what `author` has deleted.
+    /// Counts one part of a response for its [`RedisLimiter`], or logs a deletion by `author` in
+    /// the audit log. Ignores other parts.
     pub fn count_note(&mut self, part: ResponsePart<'_>, author: impl FnOnce() -> Author) {
         let redis = self.service.redis();
         let cell = match part {

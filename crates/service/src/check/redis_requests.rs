@@ -1,11 +1,12 @@
-//! Gets the answers to requests for the [store] of Redis clients: from this node's evaluator, or
-//! through the cluster's log.
+//! Executes Redis commands and scripts against the [store](tollkeeper_engine::store).
 //!
-//! A *unit* is a piece of a request that gets one reply, and the *evaluator* runs it. The answer is
-//! a list of *notes*: replies, and facts for metrics and logs. A *clear* deletes all keys, or all
-//! with one prefix, and their memory is freed in steps afterwards.
+//! A standalone node evaluates them on the calling thread, and moves slow ones to a separate
+//! thread. In a cluster the leader evaluates them and the log carries their effects. With early
+//! replies, a leader evaluates its own clients' commands on the calling thread.
 //!
-//! [store]: tollkeeper_engine::store
+//! A request is a sequence of [`AtomicUnit`]s, each of which gets one reply. The response is a
+//! sequence of [`ResponsePart`]s: the replies, plus data for metrics and logs. A *clear* deletes
+//! all keys, or all keys with one prefix. Their memory is freed in steps afterwards.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -28,37 +29,37 @@ use crate::{Consensus, Service, lock};
 use super::early_replies::{UnconfirmedReplies, confirm};
 use super::relay::RelayPoller;
 
-/// How many times in a row a cluster may ignore a request. It does so if the effects before it were
-/// lost, or if long scripts keep the leader busy.
+/// How many times in a row the cluster may ignore a request before it fails as overloaded. A
+/// request is ignored if earlier effects were lost, or if long scripts keep the leader busy.
 const ATTEMPTS_MAX: u32 = 6;
 
-/// The pause between two steps of freeing cleared keys. Without it, a thread that waits for the
-/// store might not get it.
+/// The pause between steps of freeing cleared keys. Without it, other threads that wait for the
+/// store could starve.
 const STEP_PAUSE: Duration = Duration::from_millis(1);
 
-/// The most bytes that each buffer of a request keeps for the next one.
+/// The capacity that each buffer keeps between requests.
 const RETAINED_BYTES_MAX: usize = 2048;
 
-/// The commands of one read that use the store, and what came of them.
+/// The store commands of one socket read, and the response to them.
 #[derive(Default)]
 pub struct StoreRequest {
-    /// The encoded [units](AtomicUnit).
+    /// Encoded [`AtomicUnit`]s, in order.
     pub units: Vec<u8>,
-    /// The [notes](ResponsePart) about them.
+    /// Encoded [`ResponsePart`]s from the last call of [`Self::execute`].
     pub response: Vec<u8>,
-    /// The early replies that its connection has had.
+    /// The connection's early replies whose writes are not yet known to be committed.
     pub unconfirmed: UnconfirmedReplies,
-    /// Where the units begin that have no reply yet.
+    /// How many bytes of `units` have been replied to.
     replied_offset: usize,
 }
 
 impl StoreRequest {
-    /// Whether each unit has its reply.
+    /// Returns whether every unit has been replied to.
     pub fn is_complete(&self) -> bool {
         self.replied_offset >= self.units.len()
     }
 
-    /// Forgets the units that are answered, if all are, and the answer.
+    /// Discards the response, and also the units if all have been replied to.
     pub fn clear_response(&mut self) {
         if self.is_complete() {
             self.units.clear();
@@ -73,7 +74,11 @@ impl StoreRequest {
         &self.units[self.replied_offset..]
     }
 
-    /// Answers at least one more unit of a request. The caller must have cleared the last answer.
+    /// Executes at least one of the remaining units, and fills `response`, which must be empty.
+    ///
+    /// The caller consumes the response, calls [`Self::clear_response`], and repeats until
+    /// [`Self::is_complete`]. If the cluster is unavailable, every remaining unit gets an error
+    /// reply.
     pub async fn execute(&mut self, service: &Arc<Service>, now: &dyn Fn() -> Now) {
         let result = match service.log() {
             Some(consensus) => self.execute_in_cluster(service, consensus).await,
@@ -85,7 +90,8 @@ impl StoreRequest {
         let clear = match result {
             Ok(clear) => clear,
             Err(cause) => {
-                // Like Redis when its cluster has no majority. Clients know how to react to that.
+                // Redis sends this error when its cluster has no majority, so clients can handle
+                // it.
                 let message = format!("CLUSTERDOWN {}", cause.describe());
                 let may_be_applied = cause == SubmitError::UnknownOutcome;
                 for unit in AtomicUnit::decode_all(rest) {
@@ -104,7 +110,7 @@ impl StoreRequest {
                     _ = AtomicUnit::decode(&mut rest);
                     awaited = Some(clear);
                 }
-                // One client must not pile up clears.
+                // Wait for the previous clear, so that a client cannot pile up clears.
                 ResponsePart::Deleted { is_clear: true, .. } | ResponsePart::ScriptsFlushed => {
                     awaited = Some(clear.previous())
                 }
@@ -113,6 +119,8 @@ impl StoreRequest {
         }
         *replied_offset = units.len() - rest.len();
 
+        // Cleared keys are freed in steps. The reply waits for the last step, which yields the
+        // count.
         let Some(awaited) = awaited else { return };
         let deleted = loop {
             if let Poll::Ready(deleted) = service.state.store().deleted_by(awaited) {
@@ -129,8 +137,8 @@ impl StoreRequest {
         }
     }
 
-    /// Evaluates a request on a single node: at once if that is quick, and else on another thread.
-    /// Returns the store's last clear.
+    /// Evaluates the units on this thread, or else on the slow thread. Returns the id of the
+    /// store's latest clear.
     async fn execute_standalone(
         &mut self,
         service: &Arc<Service>,
@@ -145,6 +153,8 @@ impl StoreRequest {
         }
         drop(guard);
 
+        // Other connections wait on this asynchronous lock, so they do not block their threads on
+        // the evaluator's mutex.
         let guard = Arc::clone(&service.redis.evaluator_lock).write_owned().await;
         let mut moved = Self { units: self.remaining().to_vec(), ..Self::default() };
         let (sender, receiver) = oneshot::channel();
@@ -152,7 +162,7 @@ impl StoreRequest {
         slow_thread::spawn(move || {
             let clear = moved.evaluate(&service, &|| service.now(), EvaluationMode::Slow);
             drop(guard);
-            // Sending fails only if the caller no longer waits.
+            // Sending fails only if the caller has stopped waiting.
             let _ = sender.send(clear.map(|clear| (clear, moved.response)));
         });
 
@@ -161,6 +171,8 @@ impl StoreRequest {
         Ok(clear)
     }
 
+    /// Evaluates the remaining units against this node's store. Returns `None` if they are too slow
+    /// for `evaluation_mode`.
     fn evaluate(
         &mut self,
         service: &Service,
@@ -181,6 +193,8 @@ impl StoreRequest {
         Some(service.state.store().last_clear())
     }
 
+    /// Evaluates the units here if this node can reply early, and otherwise submits them to the
+    /// log.
     async fn execute_in_cluster(
         &mut self,
         service: &Service,
@@ -208,6 +222,9 @@ impl StoreRequest {
         self.execute_via_log(service, consensus).await
     }
 
+    /// Submits the units to the leader, and retries if nothing was evaluated.
+    ///
+    /// Uses the calls of log format 3 while a member is too old for anything newer.
     async fn execute_via_log(
         &mut self,
         service: &Service,
@@ -247,7 +264,7 @@ impl StoreRequest {
     }
 }
 
-/// Sends one command for the store through the log. Also returns the store's last clear.
+/// Submits one store command. Returns the id of the store's latest clear, and the outcomes.
 async fn submit(
     consensus: &dyn Consensus,
     command: Command,

@@ -1,8 +1,8 @@
-//! Wakes a frontend's thread once for all the answers that a log entry has for it.
+//! Wakes a frontend's thread once for all the requests that a log entry completes.
 //!
-//! The runtime makes a system call for each task that another thread wakes, even if the task's own
-//! thread is awake. So Raft's thread only puts the tasks on a list. The first of them wakes the
-//! thread's *relay*, a task that wakes all others from within.
+//! The runtime makes a system call for each task that another thread wakes, even if the task's
+//! thread is already awake. So the Raft thread only queues the tasks. The first one wakes the
+//! thread's *relay*, a task that wakes the others from within the thread.
 
 use std::cell::OnceCell;
 use std::pin::Pin;
@@ -15,14 +15,15 @@ use crate::lock;
 
 thread_local!(static RELAY: OnceCell<Arc<WakeRelay>> = const { OnceCell::new() });
 
+/// One thread's queue of tasks to wake.
 #[derive(Default)]
 struct WakeRelay {
-    /// The tasks to wake: at most one for each request of this thread that waits for the log.
+    /// Has at most one entry for each of the thread's requests that waits for the log.
     due: Mutex<Vec<Arc<RelayWaker>>>,
     has_due: Notify,
 }
 
-/// Wakes a task through the relay of its thread.
+/// A waker that queues `task` on its thread's relay.
 struct RelayWaker {
     relay: Arc<WakeRelay>,
     task: Waker,
@@ -41,8 +42,9 @@ impl Wake for RelayWaker {
     }
 }
 
-/// Is the relay of this thread. It must run for as long as the thread serves requests. A thread
-/// without a relay has its tasks woken one by one.
+/// Runs this thread's relay, which must keep running for as long as the thread serves requests.
+///
+/// On a thread without a relay, tasks are woken individually.
 pub async fn run_wake_relay() {
     let relay = RELAY.with(|relay| Arc::clone(relay.get_or_init(Arc::default)));
     let mut due_wakers = Vec::new();
@@ -55,12 +57,13 @@ pub async fn run_wake_relay() {
     }
 }
 
-/// Polls replies of the log, so that they wake their task through the relay. It keeps the waker of
-/// the last poll, and has none before the first poll or on a thread without a relay.
+/// A cached waker for polling a future through the thread's relay. `None` before the first poll,
+/// and on a thread without a relay.
 #[derive(Default)]
 pub(super) struct RelayPoller(Option<Arc<RelayWaker>>);
 
 impl RelayPoller {
+    /// Polls `reply` so that its wakeup goes through the relay, if this thread has one.
     pub(super) fn poll<F: Future + Unpin>(
         &mut self,
         reply: &mut F,

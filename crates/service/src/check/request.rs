@@ -1,18 +1,14 @@
-//! The requests that one read of a connection brings, with everything that is known about them.
+//! The protocol-independent form of requests and their outcomes.
 //!
-//! A frontend adds its requests here as *items*, in the order in which they came. Then the service
-//! resolves them ([`resolve`]), decides them (`decide.rs`), and the frontend reads the outcomes
-//! ([`outcome`]).
+//! A frontend adds each request of a socket read to [`Requests`] as an *item*, in order of arrival.
+//! The item is resolved into charges, decided, and counted in the metrics. The frontend then reads
+//! the outcome through an [`ItemView`].
 //!
-//! An item keeps the values that it was asked with. So the frontend parses bytes once, and if the
-//! policy changes while the item waits for the cluster, the service can resolve it again.
+//! An item keeps a copy of its inputs, so that it can be resolved again without parsing if the
+//! policy changes while it waits for the log.
 //!
-//! # Reservations
-//!
-//! Items about [reservations]. A new reservation is a check with a [`Step`] attached. So it is
-//! resolved, counted and answered like any other check.
-//!
-//! [reservations]: tollkeeper_engine::reservation
+//! A new [reservation](tollkeeper_engine::reservation) is a check with a [`Step`] attached, and is
+//! resolved, counted and responded to like any other check.
 
 mod inputs;
 
@@ -73,24 +69,21 @@ pub use outcome::{ItemOutcome, LogPosition, PartOutcome};
 pub use request_rate::RequestRate;
 pub use resolve::ServiceView;
 
-/// Whether a check is charged.
+/// Whether a check charges its cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Intent {
-    /// Charge it if it is allowed.
     Charge,
-    /// Charge it if it is allowed, unless a request with this id was charged before.
+    /// Charges at most once for this idempotency key.
     ChargeOnce(RequestId),
-    /// Only say what the decision would be.
+    /// Decides without charging.
     Peek,
 }
 
 impl Intent {
-    /// Whether the check is charged if it is allowed.
     pub fn charges(self) -> bool {
         self != Self::Peek
     }
 
-    /// The id by which the server recognizes the request if the client sends it again.
     pub fn id(self) -> Option<RequestId> {
         match self {
             Self::ChargeOnce(id) => Some(id),
@@ -99,197 +92,184 @@ impl Intent {
     }
 }
 
-/// Whether a client sends a request again if it gets no exact decision.
+/// Whether the client will retry a request that gets no exact decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attempt {
-    /// The client has not said. If the request has an id, it may come again.
+    /// The client did not say. It is assumed to retry if the request has an idempotency key.
     Unmarked,
-    /// The client sends it again, and so prefers an error to any other answer.
+    /// The client will retry, so it prefers an error to a fallback response.
     NotLast,
-    /// The client does not send it again.
     Last,
 }
 
-/// Passes the request of a check to a function: the one that has the charge at this position.
+/// A callback that lends the request behind the charge at a given index to a visitor.
 pub type WithRequest<'a> = &'a dyn Fn(usize, &mut dyn FnMut(&Request<'_>));
 
-/// Buffers that have grown beyond this are freed instead of reused.
+/// Buffers that have grown beyond this size are not reused.
 const REUSED_BYTES_MAX: usize = 256 * 1024;
 
-/// The requests of one read, in order, and their outcomes.
+/// The requests of one socket read, in order, with their inputs, charges and outcomes.
 ///
-/// All data lies in a few shared buffers, and items refer to ranges of them. The buffers are reused
-/// for the next read, so adding requests allocates nothing once they have grown.
-///
-/// Methods that add an item return its index. [`Requests::item`] and [`Requests::item_mut`] take
-/// that index.
+/// Items refer to ranges of a few shared buffers. The buffers are reused for the next read, so
+/// adding an item does not allocate once they have grown. Each method that adds an item returns its
+/// index, for use with [`Self::item`] and [`Self::item_mut`].
 #[derive(Default)]
 pub struct Requests {
     pub(super) items: Vec<Item>,
     inputs: Inputs,
     pub(super) charges: Vec<Charge>,
-    /// For each charge that the policy found, the index of its limit in the handle.
+    /// For each resolved charge, the index of its limit in the handle.
     pub(super) limits: Vec<u16>,
-    /// The steps of reservations.
+    /// The steps of reservation items.
     pub(super) steps: Vec<Step>,
-    /// What the engine returned, in the order in which items were performed.
+    /// The engine's outcomes, in the order in which the items were applied.
     pub(super) outcomes: Outcomes,
     pub(super) submission: Submission,
     pub(super) changes: CounterChanges,
-    /// The time by which calendar windows and overrides were chosen. Read when an item first needs
-    /// it, then used for all.
+    /// The time that calendar windows and overrides are resolved at, read on first use.
     calendar_time: Option<Now>,
-    /// What private counters have admitted for limits that were full.
+    /// Charges that went to local fallback counters because the table was full.
     fallback_charges: Vec<FallbackCharges>,
     api_restrictions: ApiRestrictions,
 }
 
-/// How far the items are on their way through the cluster's log.
+/// The state of submitting the items to the log.
 #[derive(Default)]
 pub(super) struct Submission {
-    /// The groups that the cluster's log has performed.
     applied: Vec<AppliedBatchRange>,
-    /// The commands that go to the cluster's log next.
+    /// The last command batch, whose buffers are reused.
     pub(super) batch: CommandBatch,
-    /// Whether some items of `group` must go with the next one: it came too late and they have
-    /// time, one of their limits was full, or they wait for shareholders.
+    /// Whether some items need another command batch, for example after another item's deadline
+    /// passed, after a limit was full, or to wait for share holders.
     pub(super) has_more: bool,
-    /// Whether some item was allowed from memory.
+    /// Whether any item was decided from a quota share.
     pub(super) has_share_decisions: bool,
-    /// What the next group waits for.
+    /// The flush of quota shares that the next command batch waits for.
     pub(super) flush_wait: Option<FlushWait>,
-    /// Memory for the readings of a check that is decided without the log.
+    /// Scratch space for a check that is decided without the log.
     pub(super) readings: Vec<Reading>,
-    /// When the first caller gives up that wants an answer before then, with or without the log.
+    /// The earliest timeout among the callers that want a response in time, even without the log.
     pub(super) caller_deadline: Option<Timestamp>,
-    /// How long that caller could wait for the log, when the items were submitted.
+    /// How long that caller could wait for the log when the items were submitted.
     pub(super) log_wait_max: Option<Nanos>,
-    /// Ends the wait for the log. It is kept, because moving a timer costs less than making one.
+    /// Ends the wait for the log. Kept because resetting a timer is cheaper than creating one.
     pub(super) timer: Option<Pin<Box<Sleep>>>,
 }
 
-/// What the disk and the audit log need to know of the items that change counters.
+/// The state needed to audit and persist operators' changes to counters.
 #[derive(Default)]
 pub(super) struct CounterChanges {
-    /// Resolves once the counters that items have set are on disk. No answer may be sent before.
+    /// Completes when the counters that items have set are on disk. No response may be sent
+    /// earlier.
     pub(super) pending_save: Option<PendingSave>,
-    /// Who changes counters with these requests, for the audit log.
     pub(super) author: Option<Author>,
-    /// For items that change counters, the index of the outcome with their readings before.
+    /// Pairs of an item's index and the index of an outcome with its readings before the change.
     before: Vec<(usize, usize)>,
 }
 
-/// A group that the cluster's log has performed.
+/// The outcomes of one applied command batch, and the log position of its first command.
 struct AppliedBatchRange {
-    /// Its outcomes in [`Requests::outcomes`].
     outcomes: Range<usize>,
-    /// Where its first command is.
     start: LogPosition,
 }
 
-/// Reads one *item* of [`Requests`]: one thing that a client asks for, such as a check.
+/// A read-only view of one item of [`Requests`].
 #[derive(Clone, Copy)]
 pub struct ItemView<'a> {
     pub(super) requests: &'a Requests,
     pub(super) index: usize,
 }
 
-/// Sets the options of one item of [`Requests`].
+/// A reference to one item of [`Requests`], for setting its options.
 pub struct ItemMut<'a> {
     requests: &'a mut Requests,
     index: usize,
 }
 
-/// An item as it is stored. Frontends see it through an [`ItemView`].
 pub(super) struct Item {
     pub(super) operation: Operation,
-    /// Its charges in [`Requests::charges`].
+    /// A range of `Requests::charges`.
     pub(super) charges: Range<usize>,
     pub(super) stage: ItemStage,
-    /// From then on the client no longer waits for the outcome.
+    /// When the client stops waiting for the outcome.
     pub(super) deadline: Option<Timestamp>,
-    /// How long the client can wait for the request's turn.
     max_delay: MaxDelay,
-    /// Whether its permit is released when the client's connection closes.
+    /// Whether the item's permit is released when the connection closes.
     pub(super) is_tied_to_connection: bool,
-    /// Whether it may be answered from memory although it has an id.
+    /// Whether the item may be decided from a quota share although it has an idempotency key.
     pub(super) is_id_optional: bool,
-    /// Whether it was answered from memory.
     pub(super) is_from_share: bool,
     pub(super) attempt: Attempt,
-    /// Why this node has decided it by itself, if it has.
+    /// Why the item was decided by local fallback, if it was.
     pub(super) fallback_cause: Option<CheckError>,
-    /// Whether `corrections.rs` sees to it that the log agrees with its answer.
+    /// Whether the item has already been handed to reconciliation, which must happen only once.
     pub(super) is_reconciled: bool,
-    /// How often it was performed again unchanged, see `no_capacity.rs`.
+    /// How often the item was retried unchanged after the table was full.
     capacity_retries: u8,
-    /// How often it has waited for shareholders, the nodes that may answer from memory.
+    /// How often the item was resubmitted to wait for share holders to flush.
     share_waits: u8,
-    /// Its index in [`Requests::steps`], if it is about a reservation. A check with a step
-    /// reserves.
+    /// An index into `Requests::steps`, for reservation items. A check with a step is a new
+    /// reservation.
     pub(super) step: Option<u32>,
 }
 
-/// What an item asks for.
 #[derive(Clone, Debug)]
 pub(super) enum Operation {
-    /// The most common check: its handle has one limit, whose key is one attribute with this value.
-    /// It is resolved when it is added.
+    /// The most common check: the handle has one limit, keyed by one attribute with this value. It
+    /// is resolved when it is added.
     CheckOne { handle: u32, limit: u16, value: ValueRange },
-    /// Check these parts, which are of one handle: charge all of them, or none.
+    /// A check or reservation, all or nothing across `parts`. The parts are a range of
+    /// `Inputs::parts`, and have the same handle.
     Check { parts: Range<usize>, resolved: Option<Resolved>, intent: Intent },
-    /// Check limits that the caller brought along.
+    /// A check of limits that the client supplies.
     CheckInline(Intent),
-    /// Amend the counters of a part: all of them, or only those of `windows` windows of a limit,
-    /// from the one with this index on. With `is_alone`, later links of its split chain stay as
-    /// they are.
+    /// A report, adjustment, or set of the counters that a request resolves to.
     Amend {
         part: usize,
+        /// The index of the named limit in the handle, or `None` for all limits.
         limit: Option<u16>,
+        /// How many consecutive limits, starting at `limit`, are windows of the named limit.
         windows: u8,
+        /// Whether to adjust only the named limit rather than its whole split chain.
         is_single_limit: bool,
         amend: Amend,
         id: Option<RequestId>,
     },
-    /// Amend the counter of a limit that the caller brought along.
     AmendInline(Amend, Option<RequestId>),
-    /// Prolong, settle or cancel a reservation.
+    /// An extension, settlement or cancellation of a reservation.
     UpdateReservation,
-    /// Give a permit back.
     Release(PermitId),
-    /// Renew a permit: from now on it lasts for this lease, or for as long as it was given.
+    /// A renewal for the given lease, or else for the permit's original lease.
     Renew(PermitId, Option<Nanos>),
-    /// Open a session of request ids.
     OpenSession { owner: u64 },
 }
 
-/// How far an item has come.
+/// An item's progress.
 ///
 /// ```text
-/// node alone      New ─> Counted
-/// cluster         New ─> Submitted ─> Performed ─> Counted
-/// local answer    New or Submitted ─> Rejected ─> Performed ─> Counted
-/// no decision     New or Submitted ─> Rejected ─> Failed or FailedOpen
+/// standalone       New ─> Counted
+/// cluster          New ─> Submitted ─> Applied ─> Counted
+/// local fallback   New or Submitted ─> Rejected ─> Applied ─> Counted
+/// no decision      New or Submitted ─> Rejected ─> Failed or FailedOpen
 /// ```
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ItemStage {
-    /// It waits for a decision.
     New,
-    /// It cannot be decided. The metrics do not have it yet.
+    /// Has an error, but has not yet been through fallback or counted in the metrics.
     Rejected(CheckError),
-    /// It was sent to the cluster's log, as the command with this index in the group.
+    /// In flight, at this index in the command batch.
     Submitted(usize),
-    /// It was performed. The metrics do not have it yet. This is the index of its outcome.
+    /// Has the outcome at this index, but is not yet counted in the metrics.
     Applied(usize),
-    /// It was performed and counted in the metrics. This is the index of its outcome.
+    /// Has the outcome at this index, and is counted in the metrics.
     Counted(usize),
-    /// It could not be decided, and its limits say that it passes then.
+    /// Could not be decided, and its limits allow it in that case.
     FailedOpen(CheckError),
-    /// It could not be decided, or does not fit the policy.
+    /// Could not be decided, or is invalid under the policy.
     Failed(CheckError),
 }
 
-/// The charges of a check or a report that was performed.
+/// The charges of an applied check or report, with their readings.
 #[derive(Clone, Copy)]
 pub(super) struct AppliedCharges<'a> {
     pub(super) handle: &'a Handle,
@@ -299,7 +279,7 @@ pub(super) struct AppliedCharges<'a> {
 }
 
 impl Requests {
-    /// Removes all items. Their memory is reused.
+    /// Removes all items, and keeps the buffers.
     pub fn clear(&mut self) {
         self.items.clear();
         self.inputs.clear();
@@ -319,7 +299,7 @@ impl Requests {
         self.submission.flush_wait = None;
     }
 
-    /// Whether the buffers are small enough to be kept for the next read.
+    /// Returns whether the buffers are small enough to keep.
     pub fn is_reusable(&self) -> bool {
         let bytes = self.inputs.text.capacity()
             + self.inputs.decoded.capacity()
@@ -329,68 +309,64 @@ impl Requests {
         bytes <= REUSED_BYTES_MAX
     }
 
-    /// Whether the cluster's log has performed some of the items, or this node has allowed some
-    /// from memory.
+    /// Returns whether the log or a quota share may already have charged an item.
     pub(super) fn has_charged(&self) -> bool {
         !self.submission.applied.is_empty() || self.submission.has_share_decisions
     }
 
-    /// The number of items.
     pub fn len(&self) -> usize {
         self.items.len()
     }
 
-    /// Whether there are no items.
     pub fn is_empty(&self) -> bool {
         self.items.is_empty()
     }
 
-    /// The item with this index.
     #[inline]
     pub fn item(&self, index: usize) -> ItemView<'_> {
         ItemView { requests: self, index }
     }
 
-    /// The item with this index, to set its options.
     #[inline]
     pub fn item_mut(&mut self, index: usize) -> ItemMut<'_> {
         ItemMut { requests: self, index }
     }
 
-    /// Asks that all items are answered well before this time, without the log if that is late.
+    /// Requests that all items get a response well before `deadline`, by fallback if the log is
+    /// late.
     pub fn respond_before(&mut self, deadline: Timestamp) {
         self.submission.caller_deadline =
             Some(self.submission.caller_deadline.map_or(deadline, |known| known.min(deadline)));
     }
 
-    /// Whether the items may be decided before earlier ones of their connection, and after later
-    /// ones. That is so for checks that may be answered from memory, and for those that charge
-    /// nothing.
+    /// Returns whether the items may be reordered with the connection's earlier and later items.
+    ///
+    /// This holds for checks that may be decided from quota shares, or that charge no counter.
     pub fn may_reorder(&self, state: &State) -> bool {
         state.has_outstanding_shares()
             && !self.is_empty()
             && (0..self.len()).all(|index| is_order_independent(self.item(index), state))
     }
 
-    /// Removes the item with this index, which must be the last one.
+    /// Removes the item at `index`, which must be the last one.
     pub fn remove_last(&mut self, index: usize) {
         self.items.truncate(index);
     }
 
-    /// If items have set counters that must be on disk before the answers are sent: a future that
-    /// resolves then.
+    /// Takes the future that must complete before responses are sent, if items have set counters.
     pub fn take_pending_save(&mut self) -> Option<PendingSave> {
         self.changes.pending_save.take()
     }
 
-    /// Adds a check of one request.
     pub fn check(&mut self, handle: &Handle, request: &Request<'_>, intent: Intent) -> usize {
         let part = self.inputs.store(handle, request, None);
         self.push(Operation::Check { parts: part..part + 1, resolved: None, intent })
     }
 
-    /// Adds a check of a handle that has a [`Handle::single_limit`]. `key` is the key that it has
-    /// for `value`. Such a check needs no other values, and its answer shows only the decision.
+    /// Adds a check of a handle that has a [`Handle::single_limit`]. `key` must be the limit's key
+    /// for `value`.
+    ///
+    /// Such a check needs no other values, and its response shows only the decision.
     pub fn check_one(
         &mut self,
         handle: &Handle,
@@ -404,7 +380,7 @@ impl Requests {
         self.push_charges(operation, &[Charge::new(key, single.quota, single.cost, single.limit)])
     }
 
-    /// Adds one check of several requests of a handle: all of them are charged, or none.
+    /// Adds one check that charges all of `parts` or none.
     pub fn check_together(
         &mut self,
         handle: &Handle,
@@ -418,14 +394,15 @@ impl Requests {
         self.push(Operation::Check { parts: from..self.inputs.parts.len(), resolved: None, intent })
     }
 
-    /// Adds a check of limits that the caller brought along.
+    /// Adds a check of limits that the client supplies.
     pub fn inline(&mut self, charges: &[Charge], intent: Intent) -> usize {
         self.push_charges(Operation::CheckInline(intent), charges)
     }
 
-    /// Amends the counters of a request: all of them, or only that of the limit with this index in
-    /// the handle. With [`Amend::AddCost`] it is the report of an answered request, and amends the
-    /// counters of the limits that count reports.
+    /// Adds a change to the counters that `part` resolves to, or only to that of the limit at index
+    /// `limit` in the handle.
+    ///
+    /// With [`Amend::AddCost`] the item is a report, and applies to the limits that count reports.
     pub fn amend(
         &mut self,
         handle: &Handle,
@@ -439,7 +416,7 @@ impl Requests {
         self.push(Operation::Amend { part, limit, windows: 1, is_single_limit: false, amend, id })
     }
 
-    /// Adds the report of an answered request.
+    /// Adds a report, which charges a cost after the fact.
     pub fn report(
         &mut self,
         handle: &Handle,
@@ -449,23 +426,23 @@ impl Requests {
         self.amend(handle, &RequestPart { request, limits: None }, None, Amend::AddCost, id)
     }
 
-    /// Amends the counter of a limit that the caller brought along.
     pub fn amend_inline(&mut self, charge: Charge, amend: Amend, id: Option<RequestId>) -> usize {
         self.push_charges(Operation::AmendInline(amend, id), &[charge])
     }
 
-    /// Gives a permit back.
     pub fn release(&mut self, permit: PermitId) -> usize {
         self.push(Operation::Release(permit))
     }
 
-    /// Renews a permit: from now on it lasts for `lease`, or for as long as it was given.
+    /// Adds a renewal of `permit` for `lease` from now, or else for its original lease.
     pub fn renew(&mut self, permit: PermitId, lease: Option<Nanos>) -> usize {
         self.push(Operation::Renew(permit, lease))
     }
 
-    /// Opens a session of request ids. `owner` is a number for the client. If there are too many
-    /// sessions, the client that has the most loses some.
+    /// Adds a request to open a session of idempotency keys.
+    ///
+    /// `owner` identifies the client. If there are too many sessions, the client with the most
+    /// loses some.
     pub fn open_session(&mut self, owner: u64) -> usize {
         self.push(Operation::OpenSession { owner })
     }
@@ -498,8 +475,10 @@ impl Requests {
         self.items.len() - 1
     }
 
-    /// Adds a check whose costs are estimates. `at_least` has, for each meter, the least that the
-    /// client accepts. A meter without an entry there is reserved whole or not at all.
+    /// Adds a reservation, which is a check whose costs are estimates.
+    ///
+    /// `at_least` has the minimum that the client accepts for each meter. A meter without an entry
+    /// is reserved in full or not at all.
     pub fn reserve(
         &mut self,
         handle: &Handle,
@@ -514,13 +493,13 @@ impl Requests {
         self.with_step(index, step)
     }
 
-    /// Prolongs, settles or cancels a reservation.
+    /// Adds an extension, settlement or cancellation of a reservation.
     pub fn update_reservation(&mut self, step: Step) -> usize {
         let index = self.push(Operation::UpdateReservation);
         if let Step::Prolong { totals: amounts, .. } | Step::Settle { amounts, .. } = &step
             && amounts.len() > METERS_MAX
         {
-            // No reservation has this many meters, and no node could read the step from the log.
+            // No reservation has this many meters, and no node could decode the step from the log.
             let error = CheckError::Refused(Refusal::UnknownMeter);
             self.items[index].stage = ItemStage::Rejected(error);
         }
@@ -533,23 +512,26 @@ impl Requests {
         index
     }
 
-    /// Lets the last item change a reservation or permit only if that belongs to one of these APIs.
+    /// Restricts the last item to permits and reservations that belong to `apis`.
     pub fn restrict_last(&mut self, apis: &Arc<[Box<str>]>) {
         if let Some(index) = self.items.len().checked_sub(1) {
             self.api_restrictions.items.push(RestrictedItem { index, apis: Arc::clone(apis) });
         }
     }
 
-    /// Ends a group with a probe in place of an item. If the probe fails, so does the item.
+    /// Ends `batch` with a no-op command in place of the item at `index`, whose owner is unknown.
+    ///
+    /// Once the no-op is applied, this node has applied every earlier entry and can look the owner
+    /// up again. If the no-op fails, so does the item.
     pub(crate) fn push_probe(&mut self, index: usize, batch: &mut CommandBatch) {
         self.items[index].stage = ItemStage::Submitted(batch.commands.len());
-        // An id of zeros names a permit that counts in no limit, so releasing it changes nothing.
+        // The all-zero permit id belongs to no limit, so releasing it changes nothing.
         batch.push(Command::Release(PermitId([0; 16])), Operands::default());
         self.api_restrictions.probing = Some(index);
         self.submission.has_more = true;
     }
 
-    /// Lets an item go with the next group, if its probe was performed.
+    /// Returns the probing item to `New` if its no-op was applied.
     #[inline]
     fn end_probe(&mut self) {
         if let Some(index) = self.api_restrictions.probing.take()
@@ -560,18 +542,18 @@ impl Requests {
         }
     }
 
-    /// Forgets a probe whose group was stale.
+    /// Forgets a probe whose command batch was stale.
     fn cancel_probe(&mut self) {
         self.api_restrictions.probing = None;
     }
 
-    /// Sets who sends these requests. Without an author, the audit log omits their changes.
+    /// Sets who sent the requests. Without an author, their changes are not in the audit log.
     pub fn set_author(&mut self, author: Author) {
         self.changes.author = Some(author);
     }
 
-    /// Reads the counters that an item is about to change, if the audit log needs them. In a
-    /// cluster, they come from this node's table, which may lag.
+    /// Reads the counters that an audited item is about to change. In a cluster the readings come
+    /// from this node's table, which may lag.
     pub(crate) fn record_before_state<F: FnMut() -> Now>(
         &mut self,
         index: usize,
@@ -591,7 +573,7 @@ impl Requests {
     }
 }
 
-/// See [`Requests::may_reorder`].
+/// Returns whether `item` is a charging check whose counters all have quota shares.
 #[inline]
 fn is_order_independent(item: ItemView<'_>, state: &State) -> bool {
     let suits_memory = |charge: &Charge| {

@@ -1,8 +1,8 @@
-//! The requests of one read, for the async frontends: HTTP, Envoy and Redis.
+//! An async interface to the request pipeline, for the HTTP, Envoy and Redis frontends.
 //!
-//! They add requests to a [`RequestBatch`], await [`RequestBatch::decide`], and read the outcomes. The binary
-//! frontend polls its connections itself, so it does without a batch, and uses [`Requests`],
-//! [`Decider`] and [`RequestPipeline`] directly.
+//! A frontend adds requests to a [`RequestBatch`], awaits [`RequestBatch::decide`] and reads the
+//! outcomes. The binary frontend polls its own connections, so it uses [`Requests`], [`Decider`]
+//! and [`RequestPipeline`] directly.
 
 use std::future::poll_fn;
 use std::net::IpAddr;
@@ -25,12 +25,12 @@ use super::decide::Decider;
 use super::pipeline::RequestPipeline;
 use super::request::{PartOutcome, Requests, ServiceView};
 
-/// The most buffers that a thread keeps for later batches. In a cluster, each of its connections
-/// may have a batch that waits.
+/// How many empty [`Requests`] a thread keeps for reuse. In a cluster, each of its connections may
+/// have a batch waiting.
 const SPARE_MAX: usize = 64;
 
-/// A decider and a clock that all connections of one thread share. A connection locks them while it
-/// decides, never while it waits.
+/// A [`Decider`] and a clock that all connections of one thread share. The lock is never held
+/// across an `await`.
 pub struct SharedDecider(Mutex<Inner>);
 
 struct Inner {
@@ -41,7 +41,6 @@ struct Inner {
 }
 
 impl SharedDecider {
-    /// A decider for one thread of the frontend that speaks `protocol`.
     pub fn new(protocol: Protocol, service: &Arc<Service>) -> Arc<Self> {
         let decider = Decider::new(protocol, Arc::clone(service));
         let clock = service.clock.local();
@@ -53,40 +52,36 @@ impl SharedDecider {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Calls `ask` with the decider, for callers that need the service or the thread's counts.
     pub fn with<R>(&self, f: impl FnOnce(&mut Decider) -> R) -> R {
         f(&mut self.lock().decider)
     }
 
-    /// The principals that are in force.
     pub fn principals(&self) -> Arc<Principals> {
         Arc::clone(&self.lock().decider.service.policy.load().principals)
     }
 
-    /// How long a client must wait for the answer to its token, see [`Decider::auth_delay`].
+    /// Returns how long to delay the response to a client's token. See [`Decider::auth_delay`].
     pub fn auth_delay(&self, client: IpAddr, token: TokenValidity) -> Duration {
         self.lock().decider.auth_delay(client, token)
     }
 
-    /// The time by the clock that decides requests.
     pub fn cluster_time(&self) -> Timestamp {
         self.lock().clock.now().time
     }
 
-    /// Cluster time and wall time by that clock.
     pub fn now(&self) -> Now {
         self.lock().clock.now()
     }
 
-    /// When a request arrived that is read now, see
-    /// [`Clock::earliest_arrival`](tollkeeper_platform::clock::Clock::earliest_arrival).
+    /// Returns the earliest time at which a request that is read now may have arrived, allowing for
+    /// a pause of the process.
     pub fn arrival_time(&self) -> Timestamp {
         let mut inner = self.lock();
         let now = inner.clock.now().time;
         inner.decider.service.clock.earliest_arrival(now)
     }
 
-    /// Counts answered requests, and how many of them were answered with an error.
+    /// Counts requests that got a response. `errors` is how many of them got an error.
     #[inline]
     pub fn count_requests(&self, requests: u64, errors: u64) {
         let inner = self.lock();
@@ -94,25 +89,25 @@ impl SharedDecider {
         inner.decider.cells.errors.add(errors);
     }
 
-    /// Counts an answered request that cannot change a counter, and so needs no snapshot.
+    /// Counts a request that cannot change a counter, and so does not call for a snapshot.
     pub fn count_probe(&self, is_error: bool) {
         let inner = self.lock();
         inner.decider.cells.probes.add(1);
         inner.decider.cells.errors.add(is_error.into());
     }
 
-    /// Counts a connection that was closed because it broke the protocol or missed a deadline.
+    /// Counts a connection that was closed for a protocol violation or a timeout.
     pub fn count_dropped(&self) {
         self.lock().decider.cells.connections_dropped.add(1);
     }
 }
 
-/// The [`Requests`] of one read, all under the same policy. Their handles must be from
+/// The [`Requests`] of one read, all under the same policy. Their handles must come from
 /// [`RequestBatch::loaded`].
 pub struct RequestBatch {
     decider: Arc<SharedDecider>,
     pipeline: RequestPipeline,
-    /// `None` only while the batch is dropped.
+    /// `None` only during drop.
     requests: Option<Box<Requests>>,
 }
 
@@ -136,7 +131,7 @@ impl Drop for RequestBatch {
     fn drop(&mut self) {
         let Some(mut requests) = self.requests.take() else { return };
         let Inner { decider, spare, .. } = &mut *self.decider.lock();
-        // The HTTP library drops a request whose client has left.
+        // The HTTP library drops a request whose client has disconnected.
         if self.pipeline.awaits_decision() {
             let port = decider.service.connections(decider.cells.protocol());
             port.unserved.record(UnservedCause::CallerGone, None, &DISCONNECTED_EARLY);
@@ -149,7 +144,7 @@ impl Drop for RequestBatch {
 }
 
 impl RequestBatch {
-    /// An empty batch under the policy in force.
+    /// Creates an empty batch under the current policy.
     pub fn new(decider: &Arc<SharedDecider>) -> Self {
         let mut inner = decider.lock();
         let pipeline = RequestPipeline::new(&inner.decider.service, Timestamp::default());
@@ -157,24 +152,23 @@ impl RequestBatch {
         Self { decider: Arc::clone(decider), pipeline, requests }
     }
 
-    /// The policy that resolves the batch.
     pub fn loaded(&self) -> &Arc<LoadedPolicy> {
         &self.pipeline.loaded
     }
 
-    /// An empty batch on the same thread.
+    /// Returns an empty batch with the same decider.
     pub(super) fn sibling(&self) -> Self {
         Self::new(&self.decider)
     }
 
-    /// The service that decides the batch.
     pub fn service(&self) -> Arc<Service> {
         Arc::clone(&self.decider.lock().decider.service)
     }
 
-    /// Gives the last item an id.
+    /// Sets the idempotency key of the item that was added last.
     ///
     /// # Errors
+    ///
     /// See [`Idempotency::set_key`](super::Idempotency::set_key).
     pub fn set_last_idempotency_key(
         &mut self,
@@ -185,7 +179,8 @@ impl RequestBatch {
         self.service().idempotency().set_key(self, index, handle, chosen)
     }
 
-    /// Decides all items in order, as of the same time.
+    /// Resolves all items and decides them in order, as of the same time. Waits for the log or the
+    /// disk if necessary.
     pub async fn decide(&mut self) {
         let Self { decider: shared, pipeline, requests } = self;
         let requests = &mut **requests.get_or_insert_default();
@@ -207,31 +202,28 @@ impl RequestBatch {
         }
     }
 
-    /// Decides all items on a node without a cluster, at the time that the caller gives.
+    /// Decides all items by `decision_clock`, on a standalone node.
     #[cfg(any(test, feature = "testing"))]
     pub fn decide_at<F: FnMut() -> Now>(&mut self, decision_clock: &mut DecisionClock<F>) {
         let requests = self.requests.get_or_insert_default();
         begin(&mut self.decider.lock().decider, &mut self.pipeline, requests, decision_clock);
     }
 
-    /// The outcome of one part of a [`Requests::check_together`].
     pub fn part(&self, index: usize, part: usize) -> PartOutcome<'_> {
         self.item(index).part(self.loaded(), part)
     }
 
-    /// The handle that an item uses, if it uses one.
     pub fn handle(&self, index: usize) -> Option<&Handle> {
         self.item(index).handle(self.loaded())
     }
 
-    /// See [`ItemView::render`](crate::ItemView::render).
     pub fn render(&self, index: usize, out: &mut RenderedReply) -> Option<()> {
         self.item(index).render(self.loaded(), out)
     }
 }
 
-/// Resolves all items, and decides them unless they must wait for the cluster's log. Returns
-/// whether they must.
+/// Resolves and submits the items. Returns `true` if they wait for the log, and otherwise finishes
+/// them.
 fn begin<F: FnMut() -> Now>(
     decider: &mut Decider,
     pipeline: &mut RequestPipeline,
@@ -243,7 +235,7 @@ fn begin<F: FnMut() -> Now>(
         let table = decider.service.state.table();
         let view = ServiceView { loaded: &pipeline.loaded, pinned: &table.pin() };
         for index in 0..requests.len() {
-            // If the request does not fit the policy, the item says so.
+            // An error is stored in the item.
             let _ = decider.resolve(requests, index, view);
         }
     }
@@ -252,8 +244,8 @@ fn begin<F: FnMut() -> Now>(
         && matches!(decider.cells.protocol(), Protocol::Http | Protocol::Resp)
         && (0..requests.len()).any(|index| requests.item(index).has_fallback())
     {
-        // The answer comes after three quarters of the time until the deadline. So a deadline at
-        // four thirds of `within` brings the answer after `within`.
+        // Fallback begins three quarters of the way to the deadline, so a deadline at four thirds
+        // of `within` yields a response after `within`.
         requests.respond_before(pipeline.began_at.after(Nanos::new(within.get() / 3 * 4)));
     }
 

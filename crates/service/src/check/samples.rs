@@ -1,8 +1,7 @@
-//! Hands the few checks and reports that are examined to `observe/activity/policy_coverage.rs`.
+//! Counts checks, and passes a sample of checks and reports to policy coverage.
 //!
-//! That file finds limits and rules that never apply, such as a limit per `user` when no request
-//! brings a user. To *examine* a request is to compare it with each limit and rule of its API. A
-//! *report* is the call by which a client tells the cost of a request afterwards.
+//! `observe/activity/policy_coverage.rs` compares each sample with the limits and rules of its API
+//! to find those that never apply, such as a limit per `user` when no request has a user.
 
 use tollkeeper_platform::metrics::cells::OutcomeLabel;
 use tollkeeper_policy::{Handle, RequestPart, SampleKind};
@@ -13,11 +12,11 @@ use crate::observe::activity::DueSample;
 use super::decide::Decider;
 use super::request::{ItemView, WithRequest};
 
-/// Passes each request of a check or a report to a function.
+/// A callback that lends each part of a request to a visitor.
 type WithParts<'a> = &'a dyn Fn(&mut dyn FnMut(&RequestPart<'_>));
 
 impl Decider {
-    /// Counts the outcome of a check, and examines the check if that is due.
+    /// Counts a check's outcome, and samples the check if a sample is due.
     #[inline(always)]
     pub(super) fn count_check(
         &mut self,
@@ -31,7 +30,7 @@ impl Decider {
         }
     }
 
-    /// Examines an item. `outcome` is that of a check, or `None` if the item is a report.
+    /// Samples an item. `outcome` is `None` for a report.
     #[cold]
     #[inline(never)]
     pub(super) fn sample_item(
@@ -44,7 +43,7 @@ impl Decider {
         self.sample(handle, &|visit| item.with_all_parts(handle, visit), outcome, loaded);
     }
 
-    /// Examines a direct check.
+    /// Samples a check that was decided without being stored as an item.
     #[cold]
     #[inline(never)]
     pub(super) fn sample_direct(
@@ -75,7 +74,7 @@ impl Decider {
 
         let due = DueSample { policy: &loaded.policy, handle, sample_kind, worker, cell };
         service.sampler().sample(&due, &mut |policy_coverage| {
-            // Only overrides need the time here.
+            // Only overrides depend on the time here.
             let now = loaded.has_overrides().then(|| service.now());
             let context = loaded.context(now.unwrap_or_default());
             with_parts(&mut |part| {

@@ -1,22 +1,24 @@
-//! Finds what makes the log agree with an answer that this node gave without it. `arrears.rs` sends
-//! that.
+//! The rules for reconciling a fallback response with what the log did.
 //!
-//! A request may be on its way through the log when the node answers it. When its outcome comes:
+//! A node that cannot wait for the log responds anyway, but the log may still apply the request and
+//! decide differently. The bill must match what the caller was told. Charging every local allow
+//! afterwards would bill some requests twice, so the correction depends on both results. The
+//! `deferred_writes` module replicates it.
 //!
-//! | the node | the log | what follows |
+//! | the node | the log | action |
 //! | --- | --- | --- |
-//! | allowed | allowed | the [private units] go, because the table has them |
-//! | allowed | allowed, in a later window or by another link | a refund, and a charge afterwards |
-//! | allowed | denied, or did not perform it | its windows are charged afterwards |
-//! | passed it uncounted | did not charge it | a [gap] |
-//! | denied | allowed | a refund |
-//! | gave an error for an [amendment] | performed it | a gap, unless it has a request id |
-//! | any | never says | a gap, unless a request id makes it safe to charge afterwards |
+//! | allowed | allowed | drop the [fallback units], because the table has them |
+//! | allowed | allowed, in a later window or on another limit of a chain | refund, and charge afterwards |
+//! | allowed | denied or not applied | charge its windows afterwards |
+//! | allowed without counting | not charged | record a [gap] |
+//! | denied | allowed | refund |
+//! | failed an [amendment] | applied | record a gap, unless it has an idempotency key |
+//! | any | unknown | record a gap, unless an idempotency key makes it safe to charge afterwards |
 //!
-//! A [permit] or a reservation that the log gave is always ended, because nobody was told of it.
+//! A [permit] or reservation that the log granted is always ended, because no caller knows of it.
 //!
 //! [gap]: tollkeeper_engine::billing::totals::Gap
-//! [private units]: crate::check::FallbackDecider
+//! [fallback units]: crate::check::FallbackDecider
 //! [amendment]: tollkeeper_engine::charge::Amend
 //! [permit]: tollkeeper_engine::permit
 
@@ -41,49 +43,49 @@ use crate::{Consensus, Core, LoadedPolicy};
 use super::billing::names::emit_missing_names;
 use super::request::ItemView;
 
-/// A request whose caller got an answer that is not the log's.
+/// A request that was responded to without an outcome from the log.
 pub(super) struct UnreconciledRequest {
     command: Command,
-    /// The edition of the numbers in its charges.
+    /// The numbering that the limit ids in the charges belong to.
     limit_id_epoch: LimitIdEpoch,
     charges: Vec<Charge>,
-    /// The charges whose limits keep totals, and that have a cost, or are adjusted or reserved.
+    /// The charges whose limits keep totals, and that have a cost or are adjusted or reserved.
     pub(super) billable: Vec<Charge>,
-    /// The verdict that the caller got. `None`: it got an error.
+    /// What the caller was told. `None` for an error that is not a verdict.
     sent_verdict: Option<Verdict>,
+    /// What was charged to local fallback counters.
     pub(super) admission: Option<LocalAdmission>,
-    /// Whether its client will not send it again by itself.
+    /// Whether the client will not retry automatically.
     pub(super) is_last_attempt: bool,
-    /// Whether it got no exact decision because one of its limits had no memory.
+    /// Whether the request was refused because the table was full.
     pub(super) lacks_memory: bool,
-    /// From the request to its answer.
+    /// The seconds from submission to response.
     pub(super) span: Span,
-    /// When the answer was given by the machine's clock. It is set only if that clock is ahead of
-    /// the node's time, and [`UnreconciledRequest::adjust_to_system_clock`] could not date the answer by it.
+    /// The time of the response on the system clock. Set only if that clock is ahead of the node's
+    /// time, and [`Self::adjust_to_system_clock`] could not adopt it.
     system_clock_second: Option<u32>,
-    /// When the answer was given by the node's time. It is set only if the answer is dated by the
-    /// machine's clock instead, and so counts in another window.
+    /// The node's time of the response. Set only if the system clock was adopted instead, and that
+    /// put the request in another window.
     node_second: Option<u32>,
     /// See [`InDoubtRequest::at`].
     in_doubt_since: Timestamp,
-    /// The notes that name its totals.
+    /// Encoded events that name the request's totals.
     pub(super) name_events: Vec<u8>,
 }
 
-/// What the log has made of an [`UnreconciledRequest`] request.
+/// What the log did with a request.
 #[derive(Clone, Copy)]
 pub(super) enum LogOutcome<'a> {
-    /// The log has charged the request.
     Charged(AppliedCharge<'a>),
-    /// The log has allowed the request as a repeat.
+    /// An earlier attempt with the same idempotency key was charged.
     Replayed,
     Denied,
-    /// The log has not performed the request, and never will.
+    /// The request was not applied, and never will be.
     NotApplied,
     Unknown,
 }
 
-/// What the log has given to a request that it charged.
+/// The result of a request that the log charged.
 #[derive(Clone, Copy)]
 pub(super) struct AppliedCharge<'a> {
     /// `None` for an amendment.
@@ -94,7 +96,7 @@ pub(super) struct AppliedCharge<'a> {
 }
 
 impl<'a> LogOutcome<'a> {
-    /// What came of the command with this index.
+    /// Returns the outcome of the command at index `number` of a batch.
     pub(super) fn from_outcomes(
         outcomes: Result<&'a Outcomes, SubmitError>,
         number: usize,
@@ -125,7 +127,7 @@ impl<'a> LogOutcome<'a> {
 }
 
 impl AppliedCharge<'_> {
-    /// Those of the request's charges whose units the log has taken.
+    /// Returns the charges whose units the log has taken.
     fn paid_charges(&self, charges: &[Charge]) -> Vec<Charge> {
         let mut paid = Vec::new();
         for (position, charge) in charges.iter().enumerate() {
@@ -140,7 +142,7 @@ impl AppliedCharge<'_> {
         paid
     }
 
-    /// Whether a later link of a charge's split chain has paid a part.
+    /// Returns whether a later limit in the charge's split chain paid part of the cost.
     fn spills_over(&self, charge: &Charge, charges: &[Charge]) -> bool {
         let rank = |charge: &Charge| charge.on.chain_position().map(|position| position.rank);
         let mut paying =
@@ -149,14 +151,14 @@ impl AppliedCharge<'_> {
             && paying.any(|(other, _)| are_linked(other, charge) && rank(other) > rank(charge))
     }
 
-    /// When the log charged the request, in seconds of calendar time.
+    /// Returns when the log charged the request, in seconds of calendar time.
     fn second(&self) -> u32 {
         to_epoch_secs(self.now.calendar())
     }
 }
 
 impl UnreconciledRequest {
-    /// Describes an item that this node has just answered.
+    /// Captures an item that this node has just responded to.
     pub(super) fn new(
         core: &Core,
         item: ItemView<'_>,
@@ -204,7 +206,7 @@ impl UnreconciledRequest {
         request
     }
 
-    /// Gives its charges the numbers that their limits have now.
+    /// Converts the limit ids to `numbering`.
     pub(super) fn renumber(&mut self, numbering: &LimitNumbering) {
         numbering.renumber(&mut self.charges, self.limit_id_epoch);
         numbering.renumber(&mut self.billable, self.limit_id_epoch);
@@ -218,12 +220,15 @@ impl UnreconciledRequest {
         matches!(self.command, Command::Reservation { .. })
     }
 
+    /// Returns whether `charge` was counted in a local fallback counter.
     fn is_admitted(&self, charge: &Charge) -> bool {
         self.admission.as_ref().is_some_and(|admission| admission.has_charge_for(charge))
     }
 
-    /// Dates the answer by the machine's clock if that is later. A node's time is that of its last
-    /// entry, so it lags after a start without the others, and while the node applies old entries.
+    /// Dates the response by the system clock, if that is ahead of the node's time and plausible.
+    ///
+    /// A node's time follows its last log entry, so it lags if the node started without its peers
+    /// or is still applying old entries.
     fn adjust_to_system_clock(&mut self, log: &dyn Consensus) {
         let node_second = self.span.to;
         let machine_second = to_epoch_secs(log.wall_clock());
@@ -247,24 +252,24 @@ impl UnreconciledRequest {
         self.span = Span::at(machine_second);
     }
 
-    /// For each billable charge that has windows, the one that counts at this second.
+    /// Returns the window of each billable charge at `second`, or `None` where it is not known.
     fn windows_at(&self, second: u32) -> impl Iterator<Item = Option<Window>> {
         let windowed = self.billable.iter().filter(|charge| Window::resolved_for(charge).is_some());
         windowed.map(move |charge| Window::charged_at(charge, second))
     }
 
-    /// From the request to its charge in the log.
+    /// Returns the span from the request to its charge in the log.
     fn span_until(&self, charged: &AppliedCharge<'_>) -> Span {
         Span { from: self.span.from.min(charged.second()), to: charged.second() }
     }
 
-    /// Whether the log has put a charge into a window that had not opened at the time of the
-    /// answer.
+    /// Returns whether the log charged a later window than the one in which the request was served.
     fn is_charged_later(&self, charge: &Charge, charged: &AppliedCharge<'_>) -> bool {
         Window::at(charge, charged.second()) > Window::at(charge, self.span.to)
     }
 
-    /// Why the total of a billable charge will differ from the answer, whatever the node corrects.
+    /// Returns why the total for a billable charge may differ from what was served despite all
+    /// corrections, or `None` if it will be exact.
     pub(super) fn gap_cause(
         &self,
         charge: &Charge,
@@ -274,7 +279,7 @@ impl UnreconciledRequest {
         let may_be_charged = matches!(log_outcome, LogOutcome::Charged(_) | LogOutcome::Unknown);
         let is_served = match (self.command, self.sent_verdict) {
             (Command::Amend { amend: Amend::Set(_), .. }, _) => return None,
-            // The caller asks again.
+            // The caller will retry.
             (_, None | Some(Verdict::Deny)) if has_id && !self.is_last_attempt => return None,
             (_, None) if has_id => return None,
             (_, None) if may_be_charged => return Some(GapCause::InDoubt),
@@ -284,13 +289,13 @@ impl UnreconciledRequest {
         };
 
         if !is_served {
-            // A limit that is charged `Always` uses quota for a denial too. No refund can leave
-            // that quota used and still take the units out of the total.
+            // A limit that is charged `Always` uses quota even for a denial. No refund can remove
+            // the units from the total and leave that quota used.
             let is_counted =
                 charge.on == ChargeOn::Always && (may_be_charged || self.is_admitted(charge));
             let is_lost = match log_outcome {
                 LogOutcome::Unknown => true,
-                // Nobody knows whether the first try has fitted a limit in shadow mode.
+                // Whether the first attempt fit a limit in shadow mode is unknown.
                 LogOutcome::Replayed => charge.effect == Effect::Shadow,
                 _ => false,
             };
@@ -302,7 +307,7 @@ impl UnreconciledRequest {
             return (is_counted || is_lost).then_some(cause);
         }
         if self.sent_verdict == Some(Verdict::Deny) && has_id {
-            // This is past use, and each try of a denied request may bill it.
+            // The cost is retroactive, so each attempt of a denied request may bill it.
             return Some(GapCause::InDoubt);
         }
 
@@ -324,7 +329,8 @@ impl UnreconciledRequest {
         (!is_counted).then_some(cause)
     }
 
-    /// Takes back what the log has given, as far as the caller was not told of it.
+    /// Queues corrections for what the log granted but the caller did not get: the units of a
+    /// denied request, a reservation or a permit.
     fn undo(&self, log_outcome: LogOutcome<'_>, local: &mut LocalFallback) {
         let charged = match log_outcome {
             LogOutcome::Charged(charged) if charged.decision.is_some() => Some(charged),
@@ -372,15 +378,15 @@ impl UnreconciledRequest {
         }
     }
 
-    /// The refundable charges of enforced limits. Any try that the log has allowed has paid them,
-    /// except for links of a chain that were not needed.
+    /// Returns the refundable charges of enforced limits. Any attempt that the log allowed has paid
+    /// them, except on limits of a chain that were not needed.
     fn guaranteed_refunds(&self) -> Vec<Charge> {
         let is_sure = |charge: &Charge| is_refundable(charge) && charge.effect == Effect::Enforce;
         self.charges.iter().copied().filter(is_sure).collect()
     }
 
-    /// What to look for in the log, if a try with the request's id may be there without anybody
-    /// having heard of it.
+    /// Returns what to look for in the log, if an attempt with the same idempotency key may have
+    /// been applied without the caller learning of it.
     fn in_doubt_request(&self, log_outcome: LogOutcome<'_>) -> Option<InDoubtRequest> {
         let (Command::Check { id: Some(id), .. } | Command::Reservation { id: Some(id), .. }) =
             self.command
@@ -407,8 +413,8 @@ impl UnreconciledRequest {
         has_permit.then(|| in_doubt_request(Vec::new()))
     }
 
-    /// If the log has billed another window or link than the caller was told, moves the units
-    /// there.
+    /// Refunds the units that the log charged to another limit or a later window than this node
+    /// did, and defers the node's own charges in their place.
     fn move_units(&mut self, charged: &AppliedCharge<'_>, local: &mut LocalFallback, now: Now) {
         let paid = charged.paid_charges(&self.charges);
         let is_paid = |charge: &Charge| paid.iter().any(|paid| paid.key == charge.key);
@@ -426,8 +432,8 @@ impl UnreconciledRequest {
             }
         }
 
-        // What has passed uncounted leaves a gap in its own window, and must not raise the next
-        // one.
+        // A request that was allowed without being counted leaves a gap in its own window, and must
+        // not add to the next one.
         for charge in self.billable.iter().filter(|_| !self.is_reservation()) {
             if self.is_charged_later(charge, charged)
                 && self.gap_cause(charge, LogOutcome::Charged(*charged))
@@ -455,10 +461,11 @@ impl UnreconciledRequest {
         }
     }
 
-    /// What becomes of the units that private counters have admitted.
+    /// Returns what becomes of the units in the local fallback counters.
     fn resolution(&self, log_outcome: LogOutcome<'_>) -> Resolution {
         let id = self.command.id();
-        // A late charge marks its id as done. That must not be taken for an allowed try.
+        // A deferred charge marks its idempotency key as completed, which would make a denied
+        // request look as if it had been allowed.
         let may_charge = self.sent_verdict != Some(Verdict::Deny) || id.is_none();
         match log_outcome {
             LogOutcome::Denied if may_charge => Resolution::Denied(id),
@@ -475,8 +482,8 @@ impl UnreconciledRequest {
         }
     }
 
-    /// Whether the log may have charged a later window than that of the answer by the second
-    /// `charged_by`, and [`UnreconciledRequest::move_units`] does not undo that.
+    /// Returns whether the log may have charged a later window than that of the response, by the
+    /// second `charged_by`, in a way that [`Self::move_units`] does not undo.
     fn may_stay_in_later_window(
         &self,
         charge: &Charge,
@@ -493,7 +500,7 @@ impl UnreconciledRequest {
         may_stay && Window::at(charge, charged_by) > Window::at(charge, self.span.to)
     }
 
-    /// Queues the gaps of the request's totals. Returns whether there are any.
+    /// Records a gap for each total that may be inexact, and returns whether there was any.
     fn record_gaps(
         &self,
         log_outcome: LogOutcome<'_>,
@@ -509,8 +516,8 @@ impl UnreconciledRequest {
 
         let mut has_gaps = false;
         for charge in &self.billable {
-            // The node has counted it in a window that may have been over.
             let window_at = |second| Window::charged_at(charge, second);
+            // The node counted the charge in a window that may already have ended.
             let is_misplaced = self.is_admitted(charge)
                 && self
                     .system_clock_second
@@ -537,7 +544,8 @@ impl UnreconciledRequest {
         has_gaps
     }
 
-    /// Queues all that makes the log agree with the answer.
+    /// Records gaps, queues corrections and resolves the fallback units, according to
+    /// `log_outcome`.
     pub(super) fn reconcile(
         mut self,
         log_outcome: LogOutcome<'_>,
@@ -581,18 +589,19 @@ impl UnreconciledRequest {
     }
 }
 
-/// Whether a check takes the units of this charge. Otherwise only a report does.
+/// Returns whether a check takes the units of `charge`. If not, only a report does.
 pub(super) fn is_charged_by_checks(charge: &Charge) -> bool {
     !matches!(charge.on, ChargeOn::Report | ChargeOn::Clear)
 }
 
+/// Returns whether `charge` takes units from a counter or a balance.
 fn has_units(charge: &Charge) -> bool {
     let has_counter =
         matches!(charge.quota.storage(), CounterStorage::Numbers | CounterStorage::Ring);
     (has_counter || charge.is_prepaid()) && charge.cost > 0
 }
 
-/// Whether an allowed check takes units of this charge that a denied one does not.
+/// Returns whether an allowed check takes units for `charge` that a denied check does not.
 fn is_refundable(charge: &Charge) -> bool {
     has_units(charge) && !charge.counts_denials() && !charge.on.is_charged_after_serving()
 }

@@ -1,9 +1,11 @@
-//! Finds the limits that a report, an [adjustment] or a reset means, among those of its request.
+//! Selects the counters that an [amendment](tollkeeper_engine::charge::Amend) applies to.
 //!
-//! A *fallback* is any link of a [chain] but the first.
+//! An amendment changes counters without a decision. A *report* adds the cost of a request that was
+//! already served, an *adjustment* adds or refunds units, and a *reset* sets them.
 //!
-//! [adjustment]: tollkeeper_engine::charge::Amend
-//! [chain]: tollkeeper_engine::chain
+//! An amendment resolves like a check. This module then narrows or extends the charges, to account
+//! for a named limit, blocks and [chains](tollkeeper_engine::chain). A *fallback limit* is any
+//! limit in a chain but the first.
 
 use core::ops::Range;
 
@@ -17,8 +19,7 @@ use crate::CheckError;
 use super::inputs::Inputs;
 use super::{Operation, Requests};
 
-/// An item that changes counters without a decision, while it is resolved. A *report* adds the cost
-/// of an answered request, an *adjustment* adds or refunds units, and a *reset* sets them.
+/// An item whose charges are being selected. Items other than `Operation::Amend` are left alone.
 pub(super) struct Amendment<'a> {
     requests: &'a mut Requests,
     index: usize,
@@ -29,10 +30,9 @@ impl<'a> Amendment<'a> {
         Self { requests, index }
     }
 
-    /// Leaves an amendment only the charges of the limit that it names, if it names one.
+    /// Narrows the item's charges to the named limit, or completes the chains of a refund.
     ///
-    /// # Errors
-    /// It is a refund that would miss the total of its charge.
+    /// Fails if a refund would miss a total, or if the limit that paid cannot be determined.
     #[inline(never)]
     pub(super) fn restrict_to_named_limit(
         &mut self,
@@ -55,7 +55,7 @@ impl<'a> Amendment<'a> {
             return Err(CheckError::LimitOff);
         }
 
-        // For a link of a split chain, only that chain was resolved.
+        // If the named limit is in a split chain, only that chain was resolved.
         let is_for_chain = !is_single_limit && is_for_split_chain(handle, amend, limit);
         if let Some(named) = named.filter(|_| !is_for_chain) {
             let first = limits.iter().position(|limit| named.contains(limit)).unwrap_or(0);
@@ -80,7 +80,8 @@ impl<'a> Amendment<'a> {
         Ok(())
     }
 
-    /// Gives a refund the links that its split chains no longer reach, and returns their limits.
+    /// Extends a refund to the limits that its split chains no longer reach, and returns their
+    /// indexes in the handle. The item's charges must be the last in the buffer.
     fn complete_split_chains(
         &mut self,
         handle: &Handle,
@@ -108,7 +109,8 @@ impl<'a> Amendment<'a> {
         added
     }
 
-    /// A block stops only new requests. The usage of earlier requests is still billed or refunded.
+    /// Gives blocked charges a quota that counts. A block stops only new requests, so the usage of
+    /// earlier requests is still billed or refunded.
     fn count_despite_blocks(
         &mut self,
         amend: Amend,
@@ -131,8 +133,10 @@ impl<'a> Amendment<'a> {
         }
     }
 
-    /// Lets an amendment find a fallback by its name, wherever the request's chain ends. The name
-    /// of a link of a split chain stands for that chain from there on.
+    /// Makes the amendment resolve to a named fallback limit, even if the request's chain ends
+    /// earlier.
+    ///
+    /// In an adjustment, a limit of a split chain stands for the chain from that limit onwards.
     pub(super) fn select_chain_limit(&mut self, handle: &Handle, windows: Range<u16>) {
         let Operation::Amend { amend, limit, part, .. } = self.requests.items[self.index].operation
         else {
@@ -149,8 +153,11 @@ impl<'a> Amendment<'a> {
         }
     }
 
-    /// An amendment changes a fallback only if it names it. An adjustment that names no limit could
-    /// mean any link, so it is refused. A split chain knows which of its links to adjust.
+    /// Removes the charges of fallback limits, which an amendment changes only by name. Split
+    /// chains are exempt, because they know which limits to adjust.
+    ///
+    /// Except for a reset, fails if the caller named no limit, because any limit in the chain may
+    /// have paid.
     pub(super) fn drop_fallbacks(
         &mut self,
         resolved: Option<Resolved>,
@@ -176,11 +183,13 @@ impl<'a> Amendment<'a> {
     }
 }
 
+/// Returns whether `amend` adjusts a named limit that is part of a split chain.
 fn is_for_split_chain(handle: &Handle, amend: Amend, named: Option<u16>) -> bool {
     let named = named.and_then(|index| handle.limits().get(usize::from(index)));
     amend.is_adjustment() && named.is_some_and(|limit| limit.chain.is_split)
 }
 
+/// Returns whether `charge` is for a fallback limit over which `amend` is not divided.
 fn is_excluded(charge: &Charge, amend: Amend) -> bool {
     let is_fallback = charge.on.chain_position().is_some_and(|position| position.rank > 0);
     let is_divided = amend.is_adjustment() || amend == Amend::AddCost;
@@ -191,9 +200,11 @@ fn is_refund(amend: Amend) -> bool {
     matches!(amend, Amend::Subtract(_) | Amend::Refund { .. })
 }
 
-/// Whether an amendment is a refund that a limit which is off would lose. `active` has the limits
-/// that are on. A refund that names neither a limit nor a time is likely for a request that was not
-/// billed, and leaves a gap.
+/// Returns whether `amend` is a refund that would be lost because a limit is off. `active` lists
+/// the limits that are on.
+///
+/// A refund that names neither a limit nor a time is probably for an unbilled request, so it only
+/// leaves a gap.
 fn misses_total(amend: Amend, named: Option<&Range<u16>>, active: &[u16]) -> bool {
     match (amend, named) {
         (Amend::Subtract(_) | Amend::Refund { .. }, Some(named)) => {

@@ -1,9 +1,8 @@
-//! Keeps a client that may use only some APIs from the reservations and permits of the others.
+//! Keeps a client that is restricted to some APIs from using other APIs' permits and reservations.
 //!
-//! Such a request names only an id, so this node looks up whose that is. A node of a cluster may
-//! not have applied the id's entry yet. If it does not know an id, it first sends a *probe* through
-//! the log: a command that changes nothing. After that it knows every id that the client can have
-//! heard.
+//! These requests carry only an id, so the API is looked up in this node's state. A cluster node
+//! may not have applied the id's entry yet. It then sends a *probe*, a no-op command, through the
+//! log. Once the probe is applied, the node knows every id that the client can have received.
 
 use std::sync::Arc;
 
@@ -17,11 +16,11 @@ use super::{ItemView, ServiceView};
 /// The items whose client may use only some APIs.
 #[derive(Default)]
 pub(super) struct ApiRestrictions {
-    /// In the order of the items.
+    /// Sorted by index.
     pub(super) items: Vec<RestrictedItem>,
-    /// The item in whose place a probe was submitted.
+    /// The item whose probe is in flight.
     pub(super) probing: Option<usize>,
-    /// Whether this node has applied a probe since the items arrived.
+    /// Whether a probe has been applied. An id that is still unknown then does not exist.
     pub(super) has_probed: bool,
 }
 
@@ -30,15 +29,16 @@ pub(super) struct RestrictedItem {
     pub(super) apis: Arc<[Box<str>]>,
 }
 
-/// Whose reservation or permit an item names. If the limits of one id have different owners, the
-/// variant that is listed last wins: one limit of another API makes the whole id `OtherApi`.
+/// The owner of a permit or reservation.
+///
+/// If the limits of one id have different owners, the last variant wins: one limit of another API
+/// makes the whole id `OtherApi`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Owner {
-    /// This node does not know the id, but its cluster may.
+    /// This node does not know the id, but the cluster may.
     Unknown,
-    /// The client may use it, or there is none.
+    /// The client may use the id, or there is no such id.
     Client,
-    /// It belongs to an API that the client may not use.
     OtherApi,
 }
 
@@ -54,7 +54,7 @@ impl ApiRestrictions {
 }
 
 impl ItemView<'_> {
-    /// Whose reservation or permit the item names.
+    /// Returns who owns the item's permit or reservation. An unrestricted item is the client's.
     #[inline]
     pub(crate) fn owner(self, state: &State, view: ServiceView<'_>) -> Owner {
         if self.requests.api_restrictions.items.is_empty() {
@@ -85,7 +85,7 @@ impl ItemView<'_> {
     }
 }
 
-/// Looks up owners for a client that may use `apis`. `None`: this node does not know.
+/// A search for the owner of an id. Its methods return `None` if the API cannot be found.
 struct OwnerLookup<'a> {
     apis: &'a [Box<str>],
     state: &'a State,
@@ -105,7 +105,8 @@ impl OwnerLookup<'_> {
         self.view.pinned.limits_of(id).filter_map(|limit| self.for_limit(limit)).max()
     }
 
-    /// A settlement still reaches the totals of a limit that the policy has lost.
+    /// Finds the owner by the charge's limit, or else by its total: a settlement still reaches the
+    /// totals of a limit that was removed from the policy.
     fn for_charge(&self, charge: &Charge) -> Option<Owner> {
         self.for_limit(charge.limit).or_else(|| {
             let totals = self.state.totals();

@@ -1,6 +1,4 @@
-//! What answers and the audit log say about [items] that change counters.
-//!
-//! [items]: crate::ItemView
+//! Describes changes to counters, for responses and the audit log.
 
 use tollkeeper_engine::billing::adjustment::LimitAdjustment;
 use tollkeeper_engine::charge::Amend;
@@ -14,12 +12,12 @@ use crate::{Author, LoadedPolicy};
 use super::inputs::{Inputs, with_values};
 use super::{ItemStage, ItemView, Operation};
 
-/// The most bytes of an attribute's value that the audit log shows.
+/// Attribute values are truncated to this length in the audit log.
 const VALUE_BYTES_MAX: usize = 128;
 
 impl<'a> ItemView<'a> {
-    /// What an adjustment has changed on each limit. For a repeat, it is what its first try has
-    /// changed.
+    /// Returns how an adjustment changed each limit, or `None` unless the item is an applied
+    /// adjustment. A replay returns the changes of the first attempt.
     pub fn changes(self, handle: &Handle) -> Option<Vec<(&Limit, LimitAdjustment)>> {
         let Operation::Amend { amend, .. } = self.stored().operation else {
             return None;
@@ -38,8 +36,7 @@ impl<'a> ItemView<'a> {
             .then(|| self.requests.outcomes.adjustments(outcome).filter_map(with_limit).collect())
     }
 
-    /// The author of the item that changes counters. `None` for other items, and for a report of a
-    /// request's cost.
+    /// Returns the author if the item is audited. Checks and reports are not.
     pub(crate) fn author(self) -> Option<&'a Author> {
         match self.requests.items.get(self.index)?.operation {
             Operation::Amend { amend: Amend::AddCost, .. } => None,
@@ -51,8 +48,9 @@ impl<'a> ItemView<'a> {
     }
 }
 
-/// Says which counters an item has changed, and how they were before and after. `outcome` is
-/// `None` if the cluster did not answer. Then the item may or may not have changed them.
+/// Describes the counters that `item` changed, before and after.
+///
+/// `outcome` is `None` if the cluster did not respond, in which case the change is in doubt.
 pub(crate) fn describe_change(
     item: ItemView<'_>,
     loaded: &LoadedPolicy,
@@ -88,9 +86,10 @@ fn describe_state(readings: Option<&[Reading]>, operation: &Operation) -> String
     }
 }
 
-/// Names the counters of a part by its attributes. Values may be secret or personal, so only
-/// those that the policy allows to be logged are shown. A method or path that the router needs
-/// is otherwise left out, and all other values appear as hashes.
+/// Names a part's counters by its attributes.
+///
+/// Values may be secret or personal, so only those that the policy allows in logs are shown. Of the
+/// others, a method or path that only routing needs is omitted, and the rest are hashed.
 fn describe_counters(
     inputs: &Inputs,
     loaded: &LoadedPolicy,

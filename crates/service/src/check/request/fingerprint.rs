@@ -1,14 +1,11 @@
-//! Tells a repeat from another request with the same id.
+//! Request fingerprints, which detect an idempotency key that is reused for a different request.
 //!
-//! A *repeat* is the same request sent again. The id is remembered with a hash of its request, so
-//! that a different request with that id gets an error (`check/idempotency.rs`).
+//! A fingerprint covers the class, whether the item is a reservation step, the amendment and its
+//! limit, `only` if it is set, the attributes that the handle reads, and the nonzero costs. It
+//! omits quotas, the arrival time and all other attributes.
 //!
-//! The hash covers the class, whether the item is a step of a reservation, the amendment and its
-//! limit, `only` if it is set, the attributes that the handle reads, and the costs above 0. It
-//! omits quotas, the time of arrival, and all other attributes.
-//!
-//! It must stay the same across releases, because the cluster's log and snapshots store it in
-//! `IdempotencyKey`. Otherwise a repeat after an upgrade would be taken for a different request.
+//! Fingerprints must be stable across releases, because the log and snapshots store them in
+//! `IdempotencyKey`. Otherwise a retry after an upgrade would look like a different request.
 
 use core::num::NonZeroU32;
 
@@ -18,8 +15,10 @@ use tollkeeper_policy::{Handle, Limit};
 
 use super::{ItemView, Operation};
 
-/// A hash of what an item asks for. It goes by names and ignores their order, so it is the same
-/// on all ports, and under a policy that has moved things around.
+/// Returns a keyed hash of what `item` asks for.
+///
+/// The hash is a sum over named fields, so it is the same on every frontend and does not depend on
+/// the order of things in the policy.
 pub(crate) fn fingerprint(item: ItemView<'_>, handle: &Handle, space: &KeySpace) -> u32 {
     let mut sum = 0_u64;
     let mut add = |kind: &str, name: &str, value: &[u8]| {
@@ -29,16 +28,16 @@ pub(crate) fn fingerprint(item: ItemView<'_>, handle: &Handle, space: &KeySpace)
     let stored = item.stored();
     add("class", handle.class().unwrap_or_default(), &[stored.step.is_some().into()]);
     if let Operation::Amend { amend, limit, windows, is_single_limit, .. } = stored.operation {
-        // A limit has an entry in `handle.limits()` for each of its windows. The amendment
-        // covers `windows` entries from `limit` on, or all limits if `limit` is `None`.
+        // `handle.limits()` has an entry for each window of a limit. The amendment covers `windows`
+        // entries starting at `limit`, or all entries if `limit` is `None`.
         let limit = limit.and_then(|limit| handle.limits().get(usize::from(limit)));
         add("limit", &limit.map(Limit::qualified_name).unwrap_or_default(), &windows.to_le_bytes());
         if is_single_limit {
             add("only", "", &[]);
         }
-        // A tag names the operation, so its variants with and without a time share one.
-        // `charged_on` is the calendar second of the refunded charge, or 0. `charged_at` is
-        // omitted: it is derived from the clock, and may differ in a repeat.
+        // Refunds with and without a time share a tag. `charged_second` is the calendar second of
+        // the refunded charge, or 0. `charged_at` is omitted, because it derives from the clock and
+        // may differ in a retry.
         let (kind, units, charged_second) = match amend {
             Amend::Add(units) => ("add", units, 0),
             Amend::Subtract(units) => ("refund", units, 0),
@@ -51,7 +50,7 @@ pub(crate) fn fingerprint(item: ItemView<'_>, handle: &Handle, space: &KeySpace)
         add("amend", kind, [units, charged_second.into()].map(u64::to_le_bytes).as_flattened());
     }
 
-    // `None`: nothing is decided yet, so no binding charge chooses a part. The first is used.
+    // Nothing is decided yet, so there is no binding charge and the first part is used.
     item.with_request(None, |request| {
         for (slot, value) in handle.slots().iter().zip(request.values) {
             if let Some(value) = value {

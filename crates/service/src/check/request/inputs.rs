@@ -1,8 +1,8 @@
-//! Keeps the values and costs that clients have sent, in buffers that all items use.
+//! Copies of the requests' attribute values and costs, which outlive the read buffer.
 //!
-//! An [item](crate::ItemView) is one thing that a client asks for, such as a check. Its [`Handle`]
-//! gives each attribute a position, called a slot. If the first item has `user=ada` and the second
-//! `user=bob`, then `text` is `adabob`, and `values` has the ranges 0..3 and 3..6.
+//! A [`Handle`] gives each attribute a position, called a *slot*. All items share the same buffers.
+//! If the first item has `user=ada` and the second `user=bob`, then `text` is `adabob` and `values`
+//! has the ranges `0..3` and `3..6`.
 
 use core::ops::Range;
 
@@ -11,47 +11,48 @@ use tollkeeper_policy::{Handle, Request, RequestPart, ResolveError, Resolved, Sk
 
 use super::RequestRate;
 
-/// What the items of one read were asked with.
+/// Flat buffers that hold the inputs of all items.
 #[derive(Default)]
 pub(super) struct Inputs {
-    /// The parts of all items. A check of several requests together has one part for each.
     pub(super) parts: Vec<StoredPart>,
-    /// Bytes of all values.
+    /// The bytes of all attribute values.
     pub(super) text: Vec<u8>,
-    /// The buffer in which the policy decodes a parameter, a cookie or a token.
+    /// Scratch space in which the policy decodes a parameter, cookie or token.
     pub(super) decoded: Vec<u8>,
-    /// For each slot of each part, where its value lies in `text`.
+    /// One entry for each slot of each part. `None` for a missing attribute.
     pub(super) values: Vec<Option<ValueRange>>,
     pub(super) costs: Vec<u64>,
-    /// Limits that callers picked, by their index in the handle.
+    /// The indexes of limits that callers named.
     pub(super) picked: Vec<u16>,
-    /// The limits that reports have skipped, with the index of each report's part. A part that is
-    /// resolved again gets a new entry, so the last entry is the current one.
+    /// The limits that reports skipped, with the index of each report's part. Resolving a part
+    /// again adds an entry, so the last entry is current.
     pub(super) skipped: Vec<(usize, Vec<SkippedLimit>)>,
 }
 
-/// One *part* of an item: a request of a handle. An item may check several parts together, and then
-/// all are charged or none. The ranges refer to the buffers of [`Inputs`].
+/// One request of a handle, as ranges of the buffers in [`Inputs`]. A check may have several parts,
+/// which are charged all or nothing.
 pub(super) struct StoredPart {
     pub(super) handle: u32,
     pub(super) values: Range<usize>,
     pub(super) costs: Range<usize>,
+    /// `None` if the caller named no limits.
     pub(super) picked: Option<Range<usize>>,
-    /// Whether the request was answered already, and is now reported.
+    /// Whether the part reports a request that was already served.
     pub(super) is_report: bool,
     pub(super) rate: Option<RequestRate>,
+    /// `None` until the part is resolved.
     pub(super) resolved: Option<Result<Resolved, ResolveError>>,
 }
 
 impl StoredPart {
-    /// Whether resolving this part has made the charge with this index among those of all items.
+    /// Returns whether the part resolved to the charge at this index of `Requests::charges`.
     #[inline]
     pub(super) fn has_charge(&self, charge_index: usize) -> bool {
         matches!(&self.resolved, Some(Ok(resolved)) if resolved.charges().contains(&charge_index))
     }
 }
 
-/// Where a value lies in [`Inputs::text`].
+/// The location of a value in `Inputs::text`.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::check) struct ValueRange {
     start: u32,
@@ -75,7 +76,6 @@ impl Inputs {
         self.skipped.clear();
     }
 
-    /// Calls `take` with the request of a part.
     #[inline(always)]
     pub(super) fn with_request<R>(
         &self,
@@ -87,13 +87,13 @@ impl Inputs {
         })
     }
 
-    /// As [`Inputs::with_request`], with the limits that the caller has picked.
+    /// Calls `visit` with the part's request and the limits that the caller named.
     pub(super) fn with_part(&self, part: &StoredPart, visit: &mut dyn FnMut(&RequestPart<'_>)) {
         let limits = part.picked.clone().map(|range| &self.picked[range]);
         self.with_request(part, |request| visit(&RequestPart { request: *request, limits }));
     }
 
-    /// Stores the values of a request. Returns the index of the new part.
+    /// Copies `request`, and returns the index of the new part.
     pub(super) fn store(
         &mut self,
         handle: &Handle,
@@ -130,7 +130,8 @@ impl Inputs {
         self.parts.len() - 1
     }
 
-    /// Stores the values as limits see them, if the policy takes some from the request.
+    /// Stores the values as limits see them, for a policy that derives some attributes from the
+    /// request.
     #[inline(never)]
     fn store_declared(&mut self, handle: &Handle, request: &Request<'_>) {
         for slot in 0..handle.slots().len() {
@@ -149,10 +150,10 @@ impl Inputs {
     }
 }
 
-/// Most handles have no more slots than this, and get by with a small array.
+/// Most handles have at most this many slots, and can use a small array.
 const INLINE_SLOTS: usize = 4;
 
-/// Calls `take` with the values by slot, as the policy expects them.
+/// Calls `f` with the slices of `text` that `ranges` refer to, without allocating.
 #[inline]
 pub(super) fn with_values<R>(
     text: &[u8],

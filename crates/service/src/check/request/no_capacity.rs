@@ -1,18 +1,13 @@
-//! What becomes of an [item] if one of its limits has no capacity for a new counter.
+//! Retries an item that was refused because there is no capacity for one of its counters.
 //!
-//! The engine then refuses the whole item. But a caller who fills one limit must not switch off the
-//! others. So the item is performed again without that limit, unless the limit says
-//! `when_unavailable = "deny"`. In a cluster that takes a second entry of the log, which any
-//! version can apply. If the limit says `local`, a [private counter] decides for it first.
+//! Capacity is space in the table and in memory, not quota. The engine refuses the whole item, but
+//! a caller who fills one limit must not disable the others. So the item is retried without the
+//! full limit, unless that limit has `when_unavailable = "deny"`. With `"local"`, a [local fallback
+//! counter](crate::check::FallbackDecider) first decides for the full limit. In a cluster the retry
+//! takes a second log entry, which every release can apply.
 //!
-//! *Capacity* is space for counters, in the table and in memory (`headroom.rs`). It is not quota.
-//!
-//! `index` counts items, `charge_index` counts the [charges] of all items, and `position` counts
-//! those of one item. If an item has the charges 5..8, position 1 is charge index 6.
-//!
-//! [item]: crate::ItemView
-//! [charges]: tollkeeper_engine::charge::Charge
-//! [private counter]: crate::check::FallbackDecider
+//! Here `index` refers to an item, `charge_index` to the charges of all items, and `position` to
+//! the charges of one item. If an item has the charges `5..8`, position 1 is charge index 6.
 
 use tollkeeper_engine::charge::{Amend, Charge, Effect, LimitId};
 use tollkeeper_engine::decision::{Reading, Verdict};
@@ -27,30 +22,28 @@ use crate::Service;
 
 use super::{ItemStage, Operation, Requests, ServiceView};
 
-/// How often an item is performed again unchanged, because all counters that it needs seem to
-/// exist. Another request may have made them just now.
+/// How often an item is retried unchanged if all its counters appear to exist. Another request may
+/// have just created them.
 const RETRIES_MAX: u8 = 2;
 
-/// A charge for which the table has no capacity.
+/// A charge whose counter could not be allocated.
 #[derive(Clone, Copy)]
 struct UnallocatedCharge {
-    /// Its index in [`Requests::charges`].
     charge_index: usize,
-    /// Whether its quota would allow its cost.
+    /// Whether the cost fits the quota.
     fits: bool,
 }
 
-/// Charges of an item that private counters have admitted, because the table has no capacity for
-/// them.
+/// The part of an item that was charged to local fallback counters.
 pub(super) struct FallbackCharges {
     pub(super) item: usize,
-    /// The reading of each charge, with its position among the item's charges.
+    /// Each reading with the position of its charge in the item.
     pub(super) readings: Vec<(usize, Reading)>,
     pub(super) delay: Nanos,
     pub(super) admission: LocalAdmission,
 }
 
-/// An item that the engine has refused for lack of capacity.
+/// An item that was refused with `TableFull`.
 pub(crate) struct RefusedItem<'a> {
     requests: &'a mut Requests,
     index: usize,
@@ -61,9 +54,11 @@ impl<'a> RefusedItem<'a> {
         Self { requests, index }
     }
 
-    /// Handles the item that was refused because `full_limit` is full, or with `None` the whole
-    /// table. Returns true if the item must be performed once more, and false if the refusal
-    /// stands. The repeats end, because each leaves out a charge or uses up one of [`RETRIES_MAX`].
+    /// Prepares the item for another attempt without the counters that cannot be allocated. Returns
+    /// `false` if the refusal stands.
+    ///
+    /// `full_limit` is the limit that is full, or `None` if the whole table is. Retries terminate,
+    /// because each one omits a charge or counts against [`RETRIES_MAX`].
     #[cold]
     pub(crate) fn retry_without_full_limits(
         &mut self,
@@ -90,7 +85,7 @@ impl<'a> RefusedItem<'a> {
             service.refused_keys.record(self.requests.charges[charge.charge_index].limit, now.time);
         }
 
-        // Without one link of a payment, another would pay in its place.
+        // If one limit of a payment were omitted, another would pay in its place.
         if unallocated.iter().any(|charge| self.requests.charges[charge.charge_index].is_payment())
         {
             return false;
@@ -107,9 +102,9 @@ impl<'a> RefusedItem<'a> {
 
         match self.requests.items[self.index].operation {
             Operation::Amend { amend: Amend::AddCost, .. } if has_other_limits => {
-                // The verdict does not matter, because a report is never denied.
+                // A report is never denied, so the verdict does not matter.
                 self.admit_locally(&unallocated, view, now, service);
-                // From the back, so that the indexes of the remaining charges stay valid.
+                // Remove from the back, so that the remaining indexes stay valid.
                 while let Some(UnallocatedCharge { charge_index, .. }) = unallocated.pop() {
                     let charges = &mut self.requests.items[self.index].charges;
                     self.requests.charges[charge_index..charges.end].rotate_left(1);
@@ -138,7 +133,7 @@ impl<'a> RefusedItem<'a> {
         true
     }
 
-    /// Whether a check must not go on without its `lacking` charges.
+    /// Returns whether a full limit fails closed, or a retry would have nothing left to decide.
     fn must_refuse(
         &self,
         handle: &Handle,
@@ -149,15 +144,14 @@ impl<'a> RefusedItem<'a> {
             return true;
         }
 
-        // If no limit is left to decide, the answer must say that it is not exact.
+        // If no limit is left to decide, the response must be marked as inexact.
         let is_undecided = unallocated.iter().all(|charge| {
             charge.fits && self.requests.charges[charge.charge_index].effect == Effect::Enforce
         });
         is_undecided && !has_other_limits
     }
 
-    /// Whether the item is denied if its charge at this index in [`Requests::charges`] gets no
-    /// counter.
+    /// Returns whether the item is denied if this charge gets no counter.
     fn denies_when_full(&self, handle: &Handle, charge_index: usize) -> bool {
         let item = self.requests.item(self.index);
         let limit = item.limit_index(charge_index - item.stored().charges.start);
@@ -169,7 +163,6 @@ impl<'a> RefusedItem<'a> {
         charge.effect == Effect::Enforce && (setting == WhenUnavailable::Deny || is_credit)
     }
 
-    /// Whether a private counter can decide for this charge, and its limit says `local`.
     fn uses_fallback_counter(&self, charge_index: usize, view: ServiceView<'_>) -> bool {
         let item = self.requests.item(self.index);
         let charge = &self.requests.charges[charge_index];
@@ -177,8 +170,8 @@ impl<'a> RefusedItem<'a> {
             && item.when_unavailable(view.loaded, charge) == WhenUnavailable::Local
     }
 
-    /// Counts in private counters each `lacking` charge whose limit says `local`. The verdict is
-    /// that of these counters alone, so it is `Allow` if none was asked.
+    /// Charges the unallocated charges to local fallback counters, where the policy asks for that.
+    /// Returns `Deny` only if those counters deny.
     fn admit_locally(
         &mut self,
         unallocated: &[UnallocatedCharge],
@@ -196,7 +189,7 @@ impl<'a> RefusedItem<'a> {
             return Verdict::Allow;
         }
         if unallocated.iter().any(|charge| !charge.fits) {
-            // The caller deals with a cost that exceeds its quota.
+            // The caller handles a cost that exceeds its quota.
             return Verdict::Allow;
         }
 
@@ -224,8 +217,9 @@ impl<'a> RefusedItem<'a> {
         Verdict::Allow
     }
 
-    /// The charges of the item whose counters do not exist. If all exist, it returns the charges
-    /// that may still have needed capacity: those on an unused counter, or for a new permit.
+    /// Returns the charges that have no counter in this node's table.
+    ///
+    /// If there are none, returns those that may still need memory: fresh counters and permits.
     fn unallocated_charges(
         &self,
         table_charges: &[Charge],
@@ -251,10 +245,10 @@ impl<'a> RefusedItem<'a> {
             if !view.pinned.has_counter(&charge) {
                 absent.push(UnallocatedCharge { charge_index, fits: reading.fits });
             } else if reading.fill.is_fresh() {
-                // The counter is unused, so a cluster's leader may have removed it already.
+                // The counter is fresh, so a cluster's leader may already have removed it.
                 suspected.push(UnallocatedCharge { charge_index, fits: reading.fits });
             } else if storage == CounterStorage::Permits && reading.fits {
-                // Each permit takes capacity too.
+                // Each permit needs capacity too.
                 suspected.push(UnallocatedCharge { charge_index, fits: true });
             }
         }

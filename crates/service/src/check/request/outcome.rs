@@ -1,7 +1,4 @@
-//! The outcomes of [items]. This file records those from the cluster's log. The frontends read all
-//! outcomes here, and write them in their protocols.
-//!
-//! [items]: crate::ItemView
+//! Records the outcomes of items, and presents them to frontends.
 
 use tollkeeper_engine::batch::{self, AppliedBatch, SubmitError};
 use tollkeeper_engine::charge::Amend;
@@ -17,80 +14,77 @@ use crate::{CheckError, LoadedPolicy};
 
 use super::{AppliedBatchRange, Item, ItemStage, ItemView, Operation, Requests};
 
-/// How often an item may wait for shareholders. It usually waits once for each of its counters at
-/// most.
+/// How often an item may wait for share holders to flush before it fails as overloaded. It
+/// typically waits at most once per counter.
 const SHARE_WAITS_MAX: u8 = 100;
 
-/// The outcome of an item.
+/// The result of one item.
 #[derive(Clone, Copy, Debug)]
 pub enum ItemOutcome<'a> {
-    /// A check or a peek was decided.
     Decided {
-        /// Allowed or denied, and by which charge.
         decision: &'a Decision,
-        /// The counter of each charge, in their order. Empty if a rule of the policy decided.
+        /// One reading per charge, in order. Empty if a rule decided.
         readings: &'a [Reading],
-        /// For each reading the index of its limit in the handle. Empty for inline limits.
+        /// For each reading, the index of its limit in the handle. Empty for inline limits.
         limits: &'a [u16],
     },
-    /// No decision was possible, and `when_unavailable` lets the request pass.
+    /// The request could not be decided, and `when_unavailable` allows it.
     FailedOpen(CheckError),
-    /// No decision was possible, or the request does not fit the policy. It is denied.
+    /// The request could not be decided or is invalid under the policy, and is denied.
     Failed(CheckError),
-    /// This many counters were amended. The readings show them afterwards. If the request was a
-    /// repeated one, nothing was amended now, and there are no readings.
+    /// The number of counters that were changed, and their readings afterwards. An idempotent
+    /// replay changes nothing and has no readings.
     Amended(usize, &'a [Reading]),
-    /// What came of a [`Requests::update_reservation`].
+    /// The result of [`Requests::update_reservation`].
     Reservation(&'a Receipt),
-    /// A permit was released. It had this many units.
+    /// The number of units that the released permit had.
     Released(u64),
-    /// A permit was renewed for this long. `None`: it had expired or been released.
+    /// The new lease, or `None` if the permit had expired or been released.
     Renewed(Option<Nanos>),
-    /// The client asked for a lease outside the allowed range.
+    /// The requested lease is out of range.
     BadLease(QuotaError),
-    /// A session with this number was opened.
+    /// The number of the new session.
     SessionOpened(u64),
-    /// Not decided yet.
+    /// The item has not been decided yet.
     Pending,
 }
 
-/// The outcome of one part of a check.
+/// The result of one part of a check.
 #[derive(Clone, Copy, Debug)]
 pub enum PartOutcome<'a> {
-    /// The part was decided.
     Decided {
-        /// The counters of its limits. Empty if a rule answered, or if no limit applies.
+        /// Empty if a rule decided or no limit applies.
         readings: &'a [Reading],
-        /// For each reading the index of its limit in the handle.
+        /// For each reading, the index of its limit in the handle.
         limits: &'a [u16],
-        /// What the rule did that matched the part, if one did.
+        /// The effect of the rule that matched this part, if any.
         rule: Option<RuleEffect>,
     },
-    /// No decision was made, or one of the parts does not fit the policy.
+    /// The check was not decided, or one of its parts is invalid under the policy.
     Undecided,
 }
 
-/// Where in the cluster's log a request was decided.
+/// The place of a command in the Raft log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogPosition {
     /// The index of the entry.
     pub index: u64,
-    /// How many commands of the entry came before the request.
+    /// The position of the command within the entry.
     pub position: u32,
-    /// The time of the entry.
+    /// The entry's timestamp.
     pub now: Now,
 }
 
 impl<'a> ItemView<'a> {
-    /// If this node has decided the item by itself: why there was no exact decision.
+    /// Returns why the item was decided by local fallback, or `None` if it was not.
     #[inline]
     pub fn fallback_cause(self) -> Option<CheckError> {
         let item = self.requests.items.get(self.index)?;
         item.fallback_cause.filter(|_| matches!(item.stage, ItemStage::Counted(_)))
     }
 
-    /// As [`ItemView::fallback_cause`], but only if the node has allowed the item. Frontends mark
-    /// that as they mark the item that failed open.
+    /// Returns the fallback cause only if the item was allowed. Frontends mark such a response like
+    /// one that failed open.
     #[inline]
     pub fn fallback_allow_cause(self) -> Option<CheckError> {
         let error = self.fallback_cause()?;
@@ -98,12 +92,12 @@ impl<'a> ItemView<'a> {
         (decision.verdict == Verdict::Allow).then_some(error)
     }
 
-    /// Whether a check was allowed from this node's memory, before the cluster's log had it.
+    /// Returns whether a check was allowed from a quota share, before it was replicated.
     pub fn is_from_share(self) -> bool {
         self.requests.items.get(self.index).is_some_and(|item| item.is_from_share)
     }
 
-    /// Whether the item was done before, and so was not charged again.
+    /// Returns whether the outcome is an idempotent replay.
     #[inline]
     pub fn is_replay(self) -> bool {
         let ItemStage::Counted(outcome) = self.stored().stage else {
@@ -112,7 +106,7 @@ impl<'a> ItemView<'a> {
         matches!(self.requests.outcomes.list[outcome], batch::Outcome::Replayed(_))
     }
 
-    /// Where the cluster's log decided the item. `None` if the log did not decide it.
+    /// Returns `None` if the outcome did not come from the log.
     #[inline]
     pub fn log_position(self) -> Option<LogPosition> {
         let ItemStage::Counted(outcome) = self.requests.items.get(self.index)?.stage else {
@@ -124,7 +118,6 @@ impl<'a> ItemView<'a> {
         Some(LogPosition { position, ..logged.start })
     }
 
-    /// The outcome of the item.
     #[inline]
     pub fn outcome(self) -> ItemOutcome<'a> {
         let Some(item) = self.requests.items.get(self.index) else { return ItemOutcome::Pending };
@@ -174,7 +167,6 @@ impl<'a> ItemView<'a> {
         }
     }
 
-    /// The counters by which the item was decided.
     #[inline]
     pub fn readings(self) -> &'a [Reading] {
         match self.requests.items.get(self.index).map(|item| item.stage) {
@@ -183,7 +175,8 @@ impl<'a> ItemView<'a> {
         }
     }
 
-    /// The outcome of one part of a [`Requests::check_together`].
+    /// Returns the outcome of one part of a [`Requests::check_together`]. If a rule decided the
+    /// whole check, no part has readings.
     pub fn part(self, loaded: &'a LoadedPolicy, part: usize) -> PartOutcome<'a> {
         let Some(Item { operation: Operation::Check { parts, resolved, .. }, charges, .. }) =
             self.requests.items.get(self.index)
@@ -204,7 +197,6 @@ impl<'a> ItemView<'a> {
             Some(handle.rules().get(usize::from(rule))?.effect)
         });
 
-        // If a rule denied the whole check, there are no readings.
         let from = resolved_part.charges().start - charges.start;
         let range =
             if whole.rule.is_some() { 0..0 } else { from..from + resolved_part.charges().len() };
@@ -212,8 +204,8 @@ impl<'a> ItemView<'a> {
         PartOutcome::Decided { readings, limits: limits.get(range).unwrap_or_default(), rule }
     }
 
-    /// Writes the answer to a check as an HTTP status, headers and body. Returns `None` if the item
-    /// is no check of a handle, or is not decided.
+    /// Renders a check's response as an HTTP status, headers and body. Returns `None` if the item
+    /// is not a check of a handle, or is still pending.
     pub fn render(self, loaded: &LoadedPolicy, out: &mut RenderedReply) -> Option<()> {
         let handle = self.handle(loaded)?;
         match self.outcome() {
@@ -236,7 +228,8 @@ impl<'a> ItemView<'a> {
         Some(())
     }
 
-    /// The receipt of the item. `None` if it reserved nothing: it was denied, or no limit decided.
+    /// Returns the receipt of a reservation step, or `None` if nothing was reserved because the
+    /// item was denied or no limit decided.
     #[inline]
     pub fn receipt(self) -> Option<&'a Receipt> {
         let ItemStage::Counted(outcome) = self.requests.items.get(self.index)?.stage else {
@@ -247,7 +240,9 @@ impl<'a> ItemView<'a> {
 }
 
 impl Requests {
-    /// Records the outcomes of the group that was submitted last.
+    /// Advances the submitted items according to the result of their command batch.
+    ///
+    /// Sets `has_more` if an item must be submitted again.
     pub(crate) fn record_applied(&mut self, result: Result<AppliedBatch, SubmitError>) {
         let from = self.outcomes.list.len();
         let result = result.map(|AppliedBatch { outcomes, index, position }| {
@@ -259,6 +254,7 @@ impl Requests {
             range
         });
 
+        // A batch has the earliest deadline of its items. The other items are submitted again.
         let missed_deadline = matches!(result, Err(SubmitError::DeadlineExceeded)).then(|| {
             let submitted =
                 self.items.iter().filter(|item| matches!(item.stage, ItemStage::Submitted(_)));
@@ -284,7 +280,6 @@ impl Requests {
                     }
                 }
                 (ItemStage::Submitted(_), Ok(_)) => undecided(SubmitError::UnknownOutcome),
-                // The group was not performed, and this item has more time.
                 (ItemStage::Submitted(_), _)
                     if missed_deadline.is_some_and(|at| at != item.deadline) =>
                 {
@@ -298,7 +293,7 @@ impl Requests {
         self.end_probe();
     }
 
-    /// Completes the outcome of an item, if it is a check that was free for some limit.
+    /// Marks the limits on which the request costs nothing as allowing it.
     #[inline]
     pub(crate) fn add_free_readings(
         &mut self,
@@ -319,7 +314,7 @@ impl Requests {
         }
     }
 
-    /// Marks all items that set counters as failed, because the change could not be saved.
+    /// Fails every item that sets counters, because the change could not be written to disk.
     pub(crate) fn fail_unsaved_sets(&mut self, not_saved: NotSaved) {
         for item in &mut self.items {
             if let Operation::Amend { amend: Amend::Set(_), .. }
@@ -340,14 +335,15 @@ impl Requests {
         }
     }
 
-    /// Whether private counters have admitted charges of an item.
     #[inline]
     pub(crate) fn has_fallback_charges(&self, index: usize) -> bool {
         self.fallback_charges.iter().any(|fallback_charges| fallback_charges.item == index)
     }
 
-    /// Puts the readings of private counters into an item's outcome, unless that is a denial.
-    /// Returns false only for a denial: an outcome without a decision, such as a report's, passes.
+    /// Merges the readings of local fallback counters into the item's decision.
+    ///
+    /// Returns `false`, and changes nothing, only for a denial. An outcome without a decision, such
+    /// as a report's, returns `true`.
     pub(crate) fn merge_fallback_readings(&mut self, index: usize, outcome: usize) -> bool {
         let Some((decision, readings)) = self.outcomes.decision_mut(outcome) else { return true };
         if decision.verdict == Verdict::Deny {
@@ -368,7 +364,6 @@ impl Requests {
         true
     }
 
-    /// Takes what private counters have admitted for an item.
     pub(crate) fn drain_fallback_admissions(
         &mut self,
         index: usize,

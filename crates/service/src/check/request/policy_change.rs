@@ -1,9 +1,9 @@
-//! What becomes of items if the policy changes while they wait for the cluster's log.
+//! Resolves items again when the policy changes while they wait for the log.
 //!
-//! Suppose that a check was resolved under a quota of 100, and a policy with 50 comes into force
-//! before the log performs it. The [item](crate::ItemView) is then resolved again, from its stored
-//! values. Those are stored by position, so this works only if the item's [`Handle`] has kept its
-//! [layout](Handle::layout). Otherwise the client gets [`CheckError::StaleHandle`].
+//! The log charges nothing for a command batch that was resolved under another policy. Its items
+//! are then resolved again from their stored values. Values are stored by position, so this works
+//! only if the item's [`Handle`] has kept its [layout](Handle::layout). Otherwise the client gets
+//! [`CheckError::StaleHandle`].
 
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::time::Now;
@@ -13,8 +13,8 @@ use crate::{CheckError, LoadedPolicy};
 
 use super::{Item, ItemStage, Operation, Requests, ServiceView};
 
-/// Whether an item has an answer that stands when the policy changes. What a group of the log
-/// has charged must not be resolved and charged again.
+/// Returns whether the item keeps its result across a policy change, so that it is not charged
+/// twice. If nothing has been charged, no item does.
 fn is_final(requests: &Requests, index: usize) -> bool {
     requests.has_charged()
         && matches!(
@@ -23,14 +23,16 @@ fn is_final(requests: &Requests, index: usize) -> bool {
         )
 }
 
-/// Whether the items can go on under the policy `after`. Final answers name their limits by
-/// position, so their handles must keep their layout.
+/// Returns whether the items can continue under `after`.
+///
+/// A final result refers to its limits by position, so its handle must keep its layout until the
+/// response has been sent.
 pub(crate) fn can_switch_policy(
     requests: &Requests,
     before: &LoadedPolicy,
     after: &LoadedPolicy,
 ) -> bool {
-    // An item that is counted has had its answer.
+    // A counted item has already had its response.
     let is_unanswered =
         |index: &usize| !matches!(requests.items[*index].stage, ItemStage::Counted(_));
     (0..requests.items.len()).filter(is_unanswered).filter(|index| is_final(requests, *index)).all(
@@ -42,8 +44,8 @@ pub(crate) fn can_switch_policy(
     )
 }
 
-/// Rejects the submitted items of handles, which cannot go on under a new policy beside those
-/// that were allowed from memory. Unlike a group that is stale, they then do not fail open.
+/// Fails the submitted items that have a handle, when they cannot switch policy because other items
+/// were decided from quota shares. Unlike a stale command batch, they do not fail open.
 pub(crate) fn reject_submitted(requests: &mut Requests, loaded: &LoadedPolicy) {
     for index in 0..requests.items.len() {
         if let ItemStage::Submitted(_) = requests.items[index].stage
@@ -55,10 +57,7 @@ pub(crate) fn reject_submitted(requests: &mut Requests, loaded: &LoadedPolicy) {
     }
 }
 
-/// Resolves the items again that are not final, because the policy has changed since `before`.
-///
-/// An item is rejected if its handle now expects other attributes, because its values are
-/// stored in the order of the old ones.
+/// Resolves every item that is not final under the policy in `view`.
 pub(crate) fn resolve_again(
     requests: &mut Requests,
     before: &LoadedPolicy,
@@ -84,7 +83,7 @@ pub(crate) fn resolve_again(
             Some(number) => {
                 requests.items[index].stage = ItemStage::Rejected(CheckError::StaleHandle(number));
             }
-            // A follow-up does not depend on the policy, so its rejection stands.
+            // An update of a reservation does not depend on the policy, so its rejection stands.
             None if matches!(
                 requests.items[index],
                 Item { operation: Operation::UpdateReservation, stage: ItemStage::Rejected(_), .. }
@@ -92,15 +91,14 @@ pub(crate) fn resolve_again(
             None if resolve_one_again(requests, index, before, view.loaded) => {}
             None => {
                 requests.items[index].stage = ItemStage::New;
-                // If the request does not fit the policy, the item says so.
+                // An error is stored in the item.
                 let _ = requests.resolve(index, view, &mut scratch, || now);
             }
         }
     }
 }
 
-/// Resolves an [`Operation::CheckOne`] again, by the one value that it has. Returns false if
-/// the item is another operation.
+/// Recomputes the charge of a `CheckOne` item. Returns `false` for any other operation.
 fn resolve_one_again(
     requests: &mut Requests,
     index: usize,

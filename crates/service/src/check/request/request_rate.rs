@@ -1,9 +1,8 @@
-//! A rate that a request states in place of the policy's. The policy still says which limits apply,
-//! by which keys they count, and when they are charged.
+//! Rates that a request supplies in place of the policy's.
 //!
-//! For example, the policy has `fixed = "100/min"`. A request that states 20 units in 60 seconds
-//! uses the same counter, with a quota of 20. One that states 20 units in 10 seconds uses another
-//! counter.
+//! The policy still determines which limits apply, what their keys are and when they are charged.
+//! With `fixed = "100/min"`, a request that states 20 units per 60 seconds uses the same counter
+//! with a quota of 20. A request that states 20 units per 10 seconds uses another counter.
 
 use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
 use tollkeeper_engine::key::Key;
@@ -14,14 +13,13 @@ use tollkeeper_engine::time::Nanos;
 /// A number of units per fixed window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestRate {
-    /// The units. 0 blocks the request.
+    /// 0 blocks the request.
     pub units: u32,
-    /// The length of the window.
     pub window_secs: u32,
 }
 
 impl RequestRate {
-    /// Replaces the quotas of fixed windows. Other kinds and blocked keys stay as they are.
+    /// Replaces the quota of each fixed-window charge. Other kinds and blocked keys are unchanged.
     #[cold]
     pub(super) fn apply(self, charges: &mut [Charge]) {
         let window = Nanos::from_secs(self.window_secs.into());
@@ -29,7 +27,7 @@ impl RequestRate {
             let Quota::Fixed(fixed) = charge.quota else { continue };
             let quota = Quota::fixed(self.units.into(), window, fixed.align());
             charge.quota = quota.unwrap_or(Quota::Blocked(Kind::Fixed));
-            // A counter stays valid if its units change, but not if its window does.
+            // A counter stays valid if its quota changes, but not if its window does.
             if window != fixed.window() {
                 charge.key = Key::from_words(charge.key.to_words().map(|word| word ^ window.get()));
             }
@@ -37,8 +35,10 @@ impl RequestRate {
     }
 }
 
-/// Gives all charges on one counter the smallest of their quotas. The parts of a check may differ
-/// in their rates or tiers, and the engine would refuse two quotas for one counter.
+/// Gives all charges on the same counter the smallest of their quotas.
+///
+/// The parts of a check may differ in rate or tier, and the engine refuses two quotas for one
+/// counter.
 pub(super) fn unify_quotas(charges: &mut [Charge]) {
     if charges.len() > CHARGES_MAX {
         return;

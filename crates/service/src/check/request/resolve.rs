@@ -1,8 +1,5 @@
-//! Resolving: the policy says which limits apply to an [item], which counter of each, and how many
-//! units the item costs. The result is the item's [charges].
-//!
-//! [item]: crate::ItemView
-//! [charges]: tollkeeper_engine::charge::Charge
+//! Resolves an item into [charges](tollkeeper_engine::charge::Charge): the policy determines which
+//! limits apply, which counter of each is used, and what the item costs.
 
 use core::ops::Range;
 
@@ -19,21 +16,22 @@ use super::inputs::{Inputs, with_values};
 use super::request_rate::unify_quotas;
 use super::{ItemStage, Operation, Requests};
 
-/// The policy and the table by which a batch of requests is resolved and decided. A change of the
-/// policy meanwhile does not affect the batch.
+/// The policy and the pinned table that a batch of requests is resolved and decided against. A
+/// concurrent policy change does not affect the batch.
 #[derive(Clone, Copy)]
 pub struct ServiceView<'a> {
-    /// The policy, with overrides and identities.
     pub loaded: &'a LoadedPolicy,
-    /// The table of counters.
     pub pinned: &'a Pinned<'a>,
 }
 
 impl Requests {
-    /// Finds an item's charges.
+    /// Resolves the item at `index`. Does nothing for an item that came with its charges or has
+    /// none.
     ///
     /// # Errors
-    /// If the request does not fit the policy. The item also stores the error.
+    ///
+    /// Fails if the request is invalid under the policy. The item also stores the error, so the
+    /// caller may ignore it.
     pub fn resolve(
         &mut self,
         index: usize,
@@ -47,13 +45,13 @@ impl Requests {
             Operation::Amend { part, limit, windows, .. } => {
                 (part..part + 1, limit.map(|first| first..first.saturating_add(windows.into())))
             }
-            // These came with their charges, or have none.
             _ => return Ok(()),
         };
         let number = self.inputs.parts.get(parts.start).map(|part| part.handle);
         let handle = number.and_then(|number| view.loaded.policy.handle(number));
         let Some(handle) = handle else {
-            // The frontend looked the handle up in this policy, or in one with the same layout.
+            // Not expected: the frontend found the handle in this policy, or in one with the same
+            // layout.
             let error = CheckError::StaleHandle(number.unwrap_or_default());
             self.items[index].stage = ItemStage::Rejected(error);
             return Err(error);
@@ -111,7 +109,8 @@ impl Requests {
         Ok(())
     }
 
-    /// The time that chooses calendar windows and overrides. The clock is read only if it matters.
+    /// Returns the time to resolve at. Reads the clock at most once for all items, and only if the
+    /// result can depend on the time.
     #[inline(always)]
     fn calendar_time_for(
         &mut self,
@@ -128,7 +127,8 @@ impl Requests {
         }
     }
 
-    /// Completes the step of a new reservation, whose charges are those from `first_charge` on.
+    /// Completes the step of a new reservation, whose charges start at `first_charge`, with its
+    /// limits and prices.
     #[inline(always)]
     fn complete_reservation(
         &mut self,
@@ -160,8 +160,8 @@ impl Requests {
         );
     }
 
-    /// Resolves the parts of an item one after the other, so that their charges lie side by side.
-    /// Stops at the first part that does not fit the policy.
+    /// Resolves the parts in order, so that their charges are contiguous, and joins the results.
+    /// Stops at the first invalid part.
     fn resolve_parts(
         &mut self,
         handle: &Handle,

@@ -1,4 +1,4 @@
-//! What one item asks for. `outcome.rs` says what came of it.
+//! Accessors for an item's request: its inputs, its charges and its command.
 
 use core::ops::Range;
 
@@ -25,12 +25,11 @@ impl<'a> ItemView<'a> {
         &self.requests.items[self.index]
     }
 
-    /// What [`set_attempt`](super::ItemMut::set_attempt) has said.
     pub fn attempt(self) -> Attempt {
         self.requests.items.get(self.index).map_or(Attempt::Unmarked, |item| item.attempt)
     }
 
-    /// Whether the item cannot come again, at this node or another.
+    /// Returns whether the client is not expected to retry the request.
     pub(crate) fn is_last_attempt(self) -> bool {
         match self.stored().attempt {
             Attempt::Unmarked => self.id().is_none(),
@@ -38,7 +37,8 @@ impl<'a> ItemView<'a> {
         }
     }
 
-    /// Whether `when_unavailable` concerns the item: it is a check or a report of a policy.
+    /// Returns whether `when_unavailable` applies to the item, as it does to a policy's checks and
+    /// reports.
     pub fn has_fallback(self) -> bool {
         matches!(
             self.stored().operation,
@@ -48,12 +48,12 @@ impl<'a> ItemView<'a> {
         )
     }
 
-    /// Whether the item is anything but a peek.
+    /// Returns `false` for a peek at a policy's limits.
     pub(crate) fn is_charged(self) -> bool {
         !matches!(self.stored().operation, Operation::Check { intent: Intent::Peek, .. })
     }
 
-    /// What the limit of one of the item's charges says for a request without an exact decision.
+    /// Returns the setting of the charge's limit, or `Allow` if the request costs nothing there.
     pub(crate) fn when_unavailable(
         self,
         loaded: &LoadedPolicy,
@@ -67,28 +67,26 @@ impl<'a> ItemView<'a> {
         }
     }
 
-    /// Whether the item asks for a decision, unlike a report or a release.
+    /// Returns whether the item asks for a decision, unlike a report or a release.
     pub fn is_check(self) -> bool {
         use Operation::{Check, CheckInline, CheckOne};
         matches!(self.stored().operation, CheckOne { .. } | Check { .. } | CheckInline(_))
     }
 
-    /// Whether the client of the item no longer waits for its outcome.
     pub fn is_past_deadline(self, now: Timestamp) -> bool {
         self.stored().deadline.is_some_and(|deadline| deadline < now)
     }
 
-    /// Whether the permit of a check is tied to the client's connection.
     pub fn is_tied_to_connection(self) -> bool {
         self.requests.items.get(self.index).is_some_and(|item| item.is_tied_to_connection)
     }
 
-    /// The id by which the server recognizes the item if the client sends it again.
+    /// Returns the item's idempotency key.
     pub fn id(self) -> Option<RequestId> {
         self.command().id()
     }
 
-    /// Calls `take` with each part of the item for which a limit with `keep` is off.
+    /// Visits the parts for which a limit with `keep` is off.
     #[inline]
     pub(crate) fn with_unbilled_parts(self, visit: &mut dyn FnMut(&RequestPart<'_>)) {
         let parts = match self.stored().operation {
@@ -109,7 +107,7 @@ impl<'a> ItemView<'a> {
         }
     }
 
-    /// Returns the limits that a report has skipped. Empty for other items.
+    /// Returns the limits that a report skipped. Empty for other items.
     #[inline]
     pub fn skipped_limits(self) -> &'a [SkippedLimit] {
         let Operation::Amend { part, .. } = self.stored().operation else { return &[] };
@@ -121,7 +119,7 @@ impl<'a> ItemView<'a> {
         entry.map_or(&[], |(_, skipped)| skipped)
     }
 
-    /// Returns the limits that the item has a charge for. The first link represents a chain.
+    /// Returns the limits of the item's charges. A chain is represented by its first limit.
     pub fn charged_limits(self, handle: &Handle) -> impl Iterator<Item = &Limit> {
         let charges = self.operands().charges.iter();
         let first_links = charges
@@ -129,10 +127,10 @@ impl<'a> ItemView<'a> {
         first_links.filter_map(|charge| handle.limit(charge.limit))
     }
 
-    /// The engine's command for the item.
     pub(crate) fn command(self) -> Command {
         let item = self.stored();
-        // The engine refuses a command with too many charges, so this maximum is never performed.
+        // The engine refuses a command with too many charges, so a saturated count is never
+        // applied.
         let charges = u16::try_from(item.charges.len()).unwrap_or(u16::MAX);
         match item.operation {
             Operation::CheckOne { .. } => Command::Check { charges, id: None },
@@ -152,7 +150,6 @@ impl<'a> ItemView<'a> {
         }
     }
 
-    /// What the command of the item works on.
     #[inline]
     pub(crate) fn operands(self) -> Operands<'a> {
         let item = self.stored();
@@ -160,7 +157,6 @@ impl<'a> ItemView<'a> {
         Operands { charges: &self.requests.charges[item.charges.clone()], step, payload: &[] }
     }
 
-    /// The handle that the item asks, if it asks one.
     pub fn handle(self, loaded: &LoadedPolicy) -> Option<&Handle> {
         if let Operation::CheckOne { handle, .. } = self.requests.items.get(self.index)?.operation {
             return loaded.policy.handle(handle);
@@ -168,7 +164,7 @@ impl<'a> ItemView<'a> {
         loaded.policy.handle(self.first_part()?.handle)
     }
 
-    /// The value that the item has for a slot of its handle.
+    /// Returns an attribute value of the item's first part.
     pub fn value(self, slot: u16) -> Option<&'a [u8]> {
         let values = &self.requests.inputs.values[self.first_part()?.values.clone()];
         values.get(usize::from(slot))?.map(|range| range.slice(&self.requests.inputs.text))
@@ -183,7 +179,7 @@ impl<'a> ItemView<'a> {
         self.requests.inputs.parts.get(part)
     }
 
-    /// The permit that the item releases or renews.
+    /// Returns the permit that the item releases or renews.
     pub fn permit(self) -> Option<PermitId> {
         match self.requests.items.get(self.index)?.operation {
             Operation::Release(permit) | Operation::Renew(permit, _) => Some(permit),
@@ -191,7 +187,7 @@ impl<'a> ItemView<'a> {
         }
     }
 
-    /// The limit of a check's charge, as its index in the handle. For an inline limit that is the
+    /// Returns the handle's index for the limit of a check's charge. For inline limits, that is the
     /// position of the charge itself.
     pub fn limit_index(self, charge: usize) -> Option<u16> {
         match self.requests.items.get(self.index).map(|item| &item.operation) {
@@ -203,7 +199,6 @@ impl<'a> ItemView<'a> {
         }
     }
 
-    /// The result of resolving a check: its charges and limits, and whether any limit applies.
     pub fn resolved(self) -> Option<&'a Resolved> {
         match &self.requests.items.get(self.index)?.operation {
             Operation::Check { resolved, .. } => resolved.as_ref(),
@@ -211,7 +206,6 @@ impl<'a> ItemView<'a> {
         }
     }
 
-    /// Calls `take` with the account and the tier of a check by handle.
     pub fn with_account_and_tier(self, loaded: &LoadedPolicy, f: impl FnOnce(AccountAndTier<'_>)) {
         let Some(handle) = self.handle(loaded) else { return };
         self.with_request(None, |request| {
@@ -219,8 +213,8 @@ impl<'a> ItemView<'a> {
         });
     }
 
-    /// Calls `take` with the request that the reply to a check describes. If the check has several
-    /// parts, that is the one with the binding charge.
+    /// Calls `f` with the request that the response describes: the part that has the `binding`
+    /// charge, or else the first part.
     pub(crate) fn with_request<R: Default>(
         self,
         binding: Option<usize>,
@@ -232,7 +226,7 @@ impl<'a> ItemView<'a> {
         self.with_part(binds, f)
     }
 
-    /// As [`ItemView::with_request`], but with the part that this rule answered.
+    /// Calls `f` with the part that matched `rule`.
     pub(crate) fn with_rule_request(self, rule: u16, f: impl FnOnce(&Request<'_>)) {
         let is_ruled = |part: &StoredPart, _: &Range<usize>| {
             part.resolved.and_then(Result::ok).is_some_and(|resolved| resolved.rule == Some(rule))
@@ -240,7 +234,7 @@ impl<'a> ItemView<'a> {
         self.with_part(is_ruled, f);
     }
 
-    /// As [`ItemView::with_request`], but with the part that lacks an attribute.
+    /// Calls `f` with the first part that failed to resolve or has an unusable attribute.
     pub(crate) fn with_unusable_request(self, f: impl FnOnce(&Request<'_>)) {
         let has_unusable = |part: &StoredPart, _: &Range<usize>| {
             part.resolved.is_some_and(|resolved| {
@@ -250,6 +244,8 @@ impl<'a> ItemView<'a> {
         self.with_part(has_unusable, f);
     }
 
+    /// Calls `f` with the first part that satisfies `predicate`, or else with the first part.
+    /// Returns the default value if the item has no parts.
     fn with_part<R: Default>(
         self,
         predicate: impl Fn(&StoredPart, &Range<usize>) -> bool,
@@ -272,7 +268,7 @@ impl<'a> ItemView<'a> {
         self.requests.inputs.with_request(part, f)
     }
 
-    /// The totals that the item asks for, if it prolongs a reservation.
+    /// Returns the new totals that an extension of a reservation asks for.
     pub fn totals(self) -> &'a [Amount] {
         let item = self.requests.items.get(self.index);
         match item.and_then(|item| self.requests.steps.get(item.step? as usize)) {
@@ -281,7 +277,7 @@ impl<'a> ItemView<'a> {
         }
     }
 
-    /// Passes each request of a check or a report to `take`.
+    /// Visits each request of a check or a report.
     pub(in crate::check) fn with_all_parts(
         self,
         handle: &Handle,
@@ -304,7 +300,8 @@ impl<'a> ItemView<'a> {
         }
     }
 
-    /// Whether the item may change totals, or leave them a gap because a limit is off or skipped.
+    /// Returns whether the item may change a total, or leave a gap because a limit is off or
+    /// skipped.
     #[cold]
     pub(crate) fn affects_totals(self, totals: &Totals) -> bool {
         let mut passes_unbilled = !self.skipped_limits().is_empty();

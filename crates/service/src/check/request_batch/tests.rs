@@ -1,4 +1,5 @@
-//! Batches are decided in order, on a node alone and in a cluster, and keep their outcomes.
+//! Tests that batches are decided in order and keep their outcomes, on a standalone node and in a
+//! cluster, and that they produce the right metrics and logs.
 
 use std::net::Ipv4Addr;
 
