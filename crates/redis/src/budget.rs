@@ -1,99 +1,95 @@
-//! How much work a command, a transaction or a script may do.
+//! Bounds the steps, time and memory that one command, script or transaction may use.
 //!
-//! Each is first tried where it arrives, with [`WorkBudget::fast`]. Nearly all end within that. The
-//! others change nothing, and are tried again on a thread of their own with [`WorkBudget::slow`].
+//! Store commands are evaluated one at a time, so a long one delays all others. An evaluation first
+//! runs on the thread that received it, with [`WorkBudget::fast`], which is nearly always enough.
+//! Otherwise its writes are discarded, and it runs again on a dedicated thread with
+//! [`WorkBudget::slow`].
 //!
-//! Steps end nearly all work that is too long. The clock ends the rest: one instruction of Lua can
-//! compare two long strings, or search a table whose keys collide. The slow budget counts only the
-//! time in which the thread ran, so a busy machine ends no script.
+//! Work is measured in *steps*. A step is about one Lua instruction, or 10 ns. A time limit is
+//! needed as well, because a single instruction can compare long strings or search a table whose
+//! keys collide. The slow budget limits CPU time, so a busy machine does not abort scripts.
 //!
-//! The slow budget grows with each large key that is opened. A cleanup that exceeded it would be
-//! undone, and so never finish.
+//! The slow budget grows with each large key that is opened. Otherwise a command that cleans up
+//! such a key would be rolled back on every attempt.
 
 use tollkeeper_platform::clock::SystemClock;
 
-/// The steps of a first try. A step is about one instruction of Lua, or 10 ns.
 const FAST_STEPS: u64 = 20_000;
 
-/// The time of a first try. Debug builds have no limit, so that each of their runs is the same.
+/// Unlimited in debug builds, so that their runs are deterministic.
 const FAST_NANOS: u64 = if cfg!(debug_assertions) { u64::MAX } else { 250_000 };
 
-/// The memory of a script's first try.
 const FAST_BYTES: usize = 256 << 10;
 
-/// The most steps of a command.
+/// The steps of the slow budget, before any extension.
 pub const STEPS_MAX: u64 = 20_000_000;
 
-/// The most time of a command, in nanoseconds. Debug builds are slower, and get more.
+/// The CPU time of the slow budget, before any extension. Debug builds are slower, and get more.
 pub const NANOS_MAX: u64 = if cfg!(debug_assertions) { 5_000_000_000 } else { 300_000_000 };
 
-/// The most that a command may write.
+/// The maximum memory for one evaluation's open keys and staged writes.
 pub const BYTES_MAX: usize = 16 << 20;
 
-/// The most memory of a script.
+/// The maximum memory for a Lua script or a reply, before any extension.
 pub const SCRIPT_BYTES_MAX: usize = 8 << 20;
 
-/// The clock is read once in so many steps, so a usual command never reads it.
+/// Large enough that a typical command never reads the clock.
 const STEPS_PER_CLOCK_CHECK: u64 = 2_000;
 
-/// Long work offers its processor to others after the first time, and then this often. Otherwise a
-/// thread that wakes for a check of a policy can wait for milliseconds, whatever its priority.
+/// How long a slow evaluation runs before it first yields the CPU. Without yields, a thread that
+/// wakes for a policy check can wait for milliseconds, whatever its priority.
 const FIRST_YIELD_NANOS: u64 = 500_000;
+/// The minimum running time between two yields.
 const YIELD_NANOS: u64 = 30_000;
 
-/// A key with more bytes is large.
+/// Opening a value larger than this extends the slow budget.
 pub const LARGE_KEY_BYTES: usize = 256 << 10;
 
-/// What each item of a large key adds to the slow budget: enough to read it into a table of Lua, to
-/// take it apart, and to remove it.
+/// The extension for each item of a large key: enough to load the item into a Lua table, parse it
+/// and remove it.
 const ITEM_STEPS: u64 = 200;
 const ITEM_BYTES: usize = 128;
 
-/// The resource that was used up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExceededResource {
-    /// The steps.
     Steps,
-    /// The time.
     Time,
-    /// The memory.
     Memory,
 }
 
-/// What is left for one command. Once it is exceeded, it stays so.
+/// The resources that one evaluation may use. Once exceeded, a budget stays exceeded.
 #[derive(Debug)]
 pub struct WorkBudget {
     spent: u64,
     steps_max: u64,
     bytes_max: usize,
     nanos_max: u64,
-    /// The time so far.
     elapsed_nanos: u64,
-    /// The raw time of the last reading.
+    /// The last reading of the raw clock.
     last_checked_at: Option<u64>,
-    /// For how long the thread had worked when a slow budget began. `None` for any other.
+    /// The thread's CPU time at the start. `Some` only for the slow budget.
     cpu_start_nanos: Option<u64>,
-    /// The clock is read again once so many steps are spent.
+    /// The value of `spent` at which to read the clock next.
     next_clock_check: u64,
-    /// It yields once it has taken so many nanoseconds.
+    /// The value of `elapsed_nanos` at which to yield next.
     next_yield: u64,
     exceeded: Option<ExceededResource>,
 }
 
 impl WorkBudget {
-    /// For a thread that has other requests to serve.
+    /// Creates the budget for a thread that has other requests to serve.
     pub fn fast() -> Self {
         Self { bytes_max: FAST_BYTES, nanos_max: FAST_NANOS, ..Self::with_steps(FAST_STEPS) }
     }
 
-    /// All that a command may use, on the [slow](crate::slow) thread.
+    /// Creates the full budget, for the [slow thread](crate::slow_thread).
     pub fn slow() -> Self {
         let cpu_start_nanos = Some(SystemClock::thread_cpu_nanos());
         let next_yield = FIRST_YIELD_NANOS;
         Self { nanos_max: NANOS_MAX, cpu_start_nanos, next_yield, ..Self::with_steps(STEPS_MAX) }
     }
 
-    /// So many steps, with all the memory and any time.
+    /// Creates a budget without a time limit.
     pub fn with_steps(steps_max: u64) -> Self {
         Self {
             spent: 0,
@@ -109,10 +105,7 @@ impl WorkBudget {
         }
     }
 
-    /// Counts steps.
-    ///
-    /// # Errors
-    /// The budget is exceeded, so the work must end.
+    /// Charges `steps`. Fails if any resource has been exceeded, now or earlier.
     #[inline]
     pub fn spend(&mut self, steps: u64) -> Result<(), ExceededResource> {
         self.spent = self.spent.saturating_add(steps);
@@ -124,7 +117,8 @@ impl WorkBudget {
         self.exceeded.map_or(Ok(()), Err)
     }
 
-    /// Ends the budget if its time is over. The time begins with the first reading.
+    /// Checks the time limit, and yields the CPU if a yield is due. Elapsed time counts from the
+    /// first call.
     pub fn check_clock(&mut self) {
         self.next_clock_check = self.spent.saturating_add(STEPS_PER_CLOCK_CHECK);
         if self.nanos_max < u64::MAX {
@@ -132,18 +126,21 @@ impl WorkBudget {
             self.update_elapsed(now, SystemClock::thread_cpu_nanos);
             if self.elapsed_nanos >= self.next_yield {
                 std::thread::yield_now();
-                // On a busy machine, it gives away at most half of its time.
+                // Space out the yields, so that they take at most half of the time on a busy
+                // machine.
                 let yielded = SystemClock::raw().saturating_sub(now);
                 self.next_yield = self.elapsed_nanos + 2 * yielded + YIELD_NANOS;
             }
         }
     }
 
-    /// `worked` takes a system call, so it is asked only once the time that has passed is too much.
+    /// Advances the elapsed time to `now`. `worked` returns the thread's CPU time. That takes a
+    /// system call, so `worked` is called only once the limit appears to be exceeded.
     fn update_elapsed(&mut self, now: u64, worked: impl FnOnce() -> u64) {
         let last_reading = self.last_checked_at.replace(now).unwrap_or(now);
         self.elapsed_nanos += now.saturating_sub(last_reading);
 
+        // Time during which the thread was descheduled does not count against the slow budget.
         if let Some(from) = self.cpu_start_nanos.filter(|_| self.elapsed_nanos > self.nanos_max) {
             self.elapsed_nanos = worked().saturating_sub(from);
             self.next_yield = self.elapsed_nanos;
@@ -153,15 +150,17 @@ impl WorkBudget {
         }
     }
 
-    /// Adds to a slow budget what it takes to work through a large key with so many `items` and
-    /// `bytes`. The node has `free` bytes of memory, which a reply and its copy in Lua must share.
+    /// Extends the slow budget in proportion to a value's size. Other budgets are unchanged.
+    ///
+    /// `free` is the node's unused memory in bytes. The memory limit grows to at most half of
+    /// `free`, because both a reply and its copy in Lua must fit.
     pub fn extend_for_large_key(&mut self, items: usize, bytes: usize, free: u64) {
         let is_slow = self.cpu_start_nanos.is_some();
         if !is_slow {
             return;
         }
 
-        // Equal items are stored once, with their count.
+        // Runs of equal items are stored once with a count, so `items` can far exceed the size.
         let items = items.min(bytes / 4);
         let steps = items as u64 * ITEM_STEPS + bytes as u64 / 4;
         self.steps_max = self.steps_max.saturating_add(steps);
@@ -172,7 +171,7 @@ impl WorkBudget {
         self.bytes_max = target_bytes.min(available).max(self.bytes_max);
     }
 
-    /// What it allows of a resource, for people.
+    /// Formats the limit on `resource` for an error message.
     pub fn describe(&self, resource: ExceededResource) -> String {
         match resource {
             ExceededResource::Steps => format!("{} steps", self.steps_max),
@@ -181,32 +180,28 @@ impl WorkBudget {
         }
     }
 
-    /// Adds time for work that later commands need not repeat.
+    /// Adds time for one-off work, such as compiling a script.
     pub fn extend_time(&mut self, nanos: u64) {
         self.nanos_max = self.nanos_max.saturating_add(nanos);
     }
 
-    /// The memory that a script may use.
     pub fn bytes_max(&self) -> usize {
         self.bytes_max
     }
 
-    /// Ends the budget, unless it has ended before.
+    /// Records `resource` as exceeded, unless another resource was exceeded first.
     pub fn mark_exceeded(&mut self, resource: ExceededResource) {
         self.exceeded.get_or_insert(resource);
     }
 
-    /// The resource that was used up first.
     pub fn exceeded(&self) -> Option<ExceededResource> {
         self.exceeded
     }
 
-    /// The steps so far.
     pub fn spent(&self) -> u64 {
         self.spent
     }
 
-    /// The steps that are left.
     pub fn remaining(&self) -> u64 {
         self.steps_max.saturating_sub(self.spent)
     }

@@ -1,23 +1,23 @@
-//! What a command has done to the keys, once its [`StagedWrites`](crate::staged_writes::StagedWrites) is finished.
+//! The changes that an evaluation makes to the store. A standalone node applies them directly, and
+//! a leader encodes them as effects for the log.
 
 use tollkeeper_engine::store::effects::{encode_delete, encode_put};
 use tollkeeper_engine::store::{Location, Store, StoreEntry, is_cleared};
 
-/// A changed key of a finished draft.
+/// The final state of a key that an evaluation modified.
 pub(super) struct KeyChange {
     pub(super) location: Location,
-    /// Its new value. If it is deleted, this has its name and no items.
+    /// For a deleted key, only the database and the name are meaningful.
     pub(super) entry: StoreEntry,
     pub(super) is_deleted: bool,
-    /// `None`: it did not exist.
+    /// `None` if the key did not exist.
     pub(super) previous: Option<PreviousState>,
-    /// The edits that turn its old items into the new ones, encoded for the log. If this is `None`,
-    /// the log gets the whole value.
+    /// The encoded edits that turn the old value into the new one. `None` if the log must carry the
+    /// whole value.
     pub(super) splices: Option<Vec<u8>>,
 }
 
 impl KeyChange {
-    /// Appends the change as an effect.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         if self.is_deleted {
             encode_delete(out, self.entry.database(), self.entry.name());
@@ -26,7 +26,6 @@ impl KeyChange {
         }
     }
 
-    /// Makes the change on a node without a cluster.
     pub(super) fn apply(self, store: &mut Store) {
         if self.is_deleted {
             _ = store.remove(self.location, self.entry.database(), self.entry.name());
@@ -36,14 +35,14 @@ impl KeyChange {
     }
 }
 
-/// A key as it was before a change.
+/// A key's size and expiry before the evaluation.
 #[derive(Clone, Copy)]
 pub(super) struct PreviousState {
     pub(super) bytes: u64,
     pub(super) expires_at: i64,
 }
 
-/// Deletes all keys with a prefix, in one database or in all.
+/// A deletion of all keys whose names start with a prefix, in one database or in all.
 #[derive(Clone)]
 pub(super) struct Clear {
     pub(super) database: u8,
@@ -51,7 +50,6 @@ pub(super) struct Clear {
 }
 
 impl Clear {
-    /// Whether it deletes this key.
     pub(super) fn covers(&self, entry: &StoreEntry) -> bool {
         is_cleared(self.database, &self.prefix, entry.database(), entry.name())
     }

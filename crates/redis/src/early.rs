@@ -1,16 +1,17 @@
-//! What the service and the cluster tell each other about *early replies*: those that a leader
-//! sends before the log has committed their effects.
+//! The interface between the service and the cluster for *early replies*: with
+//! `--redis-reply early`, the leader replies to store commands before their effects are committed.
 
 use std::pin::Pin;
 
-/// Resolves to the fate of a ticket.
 pub type ConfirmFuture<'a> = Pin<Box<dyn Future<Output = CommitStatus> + Send + 'a>>;
 
-/// A node of a cluster that replies early while it leads.
+/// A cluster node that, while it leads, evaluates requests on the calling thread and replicates the
+/// effects afterwards.
 pub trait EarlyStore: Send + Sync {
-    /// Evaluates the first [`AtomicUnit`](crate::request::AtomicUnit)s of a request, and appends their answer.
-    /// `None`: the request has no effect, and must go through the log. What was appended then means
-    /// nothing.
+    /// Evaluates a prefix of the encoded `units`, and appends the response to `answer`.
+    ///
+    /// Returns `None` if the request had no effect and must go through the log instead. The caller
+    /// must then discard whatever was appended.
     fn evaluate(
         &self,
         units: &[u8],
@@ -18,37 +19,36 @@ pub trait EarlyStore: Send + Sync {
         answer: &mut Vec<u8>,
     ) -> Option<ReplyTiming>;
 
-    /// What has become of a ticket. `None`: its effects are on their way.
+    /// Returns `None` while the outcome is pending.
     fn commit_status(&self, ticket: CommitTicket) -> Option<CommitStatus>;
 
-    /// Waits for the fate of a ticket. A node that is cut off learns it only when it is back.
+    /// Waits until the outcome of `ticket` is known. On a partitioned node, this lasts until the
+    /// partition heals.
     fn confirm(&self, ticket: CommitTicket) -> ConfirmFuture<'_>;
 }
 
-/// Names the effects of one request that a leader has evaluated, and with them all earlier ones of
-/// its term.
+/// A reference to the effects of one evaluated request, and to all earlier effects of the same
+/// term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommitTicket {
-    /// The leader's term.
     pub term: u64,
-    /// The serial number of its [record](tollkeeper_engine::store::effects::Record).
+    /// The serial number of the request's effects record.
     pub serial: u64,
 }
 
-/// When the answer to a request may be sent.
+/// When a reply may be sent to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplyTiming {
-    /// At once.
     Now(CommitTicket),
-    /// Once its effects are committed, because the bound on the loss has run out meanwhile.
+    /// The reply must wait for the commit, because the bound on possible loss was reached during
+    /// the evaluation.
     AfterCommit(CommitTicket),
 }
 
-/// What has become of the effects that a [`CommitTicket`] names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommitStatus {
-    /// This node has applied them.
+    /// This node has applied the effects.
     Committed,
-    /// They are lost, or this node cannot know.
+    /// The effects are lost, or this node cannot tell.
     InDoubt,
 }

@@ -1,6 +1,16 @@
-//! Evaluates requests, one after the other. A single node makes the changes of each [`AtomicUnit`] at
-//! once. A leader turns them into a [`EffectsRecord`] for the log, and remembers them until that is
-//! applied.
+//! Evaluates requests against the store, one atomic unit (command, script or transaction) at a
+//! time.
+//!
+//! Client scripts must never run in Raft's apply, where a slow or nondeterministic script would
+//! stall the replicas or make them diverge. The leader therefore evaluates each request, and the
+//! log carries a record of the effects. Waiting for each record to commit would allow only one
+//! request per round trip, so the leader evaluates against the store plus its own pending effects.
+//!
+//! A record is thus valid only after the records before it. Each record has a serial number and
+//! names its predecessor, and apply refuses a record whose predecessor was not the last one
+//! applied. After a refusal the leader drops its pending effects and starts a new chain.
+//!
+//! A standalone node evaluates in the same way, but writes the changes directly to the store.
 
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::store::effects::{self, EffectsRecord};
@@ -18,54 +28,55 @@ use super::thresholds::Thresholds;
 use super::unit;
 use super::watches::Watches;
 
-/// The most bytes of a unit's reply and effects together in a cluster, where they must fit an entry
-/// of the log. On a single node it is [`BYTES_MAX`].
+/// The maximum size of one unit's reply and effects in a cluster, where both must fit in a log
+/// entry. A standalone node allows [`BYTES_MAX`].
 pub const OUTPUT_BYTES_MAX: usize = 1536 << 10;
 
-/// Once the answer and the effects have so many bytes, the other units must be sent again.
+/// No further unit is started once the replies and effects have reached this size. The remaining
+/// units must be resubmitted.
 const RESPONSE_BYTES: usize = 48 << 10;
 
-/// Once a request has taken this many steps of its [`WorkBudget`]s, its other units must be sent again.
-/// So other work need not wait for a long pipeline.
+/// No further unit is started once a request has spent this many steps, so that a long pipeline
+/// does not delay other work. The remaining units must be resubmitted.
 pub const RESPONSE_STEPS: u64 = 100_000;
 
-/// Even a full store lets keys grow by so many bytes, so that a counter can get another digit.
+/// Existing keys may grow by this much per unit even in a full store, so that a counter can gain a
+/// digit.
 const GROWTH_SLACK_BYTES: u64 = 32;
 
-/// How much work a request may be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EvaluationMode {
-    /// Units are evaluated for as long as each fits [`WorkBudget::fast`].
+    /// Uses the fast budget, and stops before a unit that exceeds it.
     Fast,
-    /// Like `Fast`, for an [early reply](crate::early). It stops before a unit that clears keys,
-    /// because only the log can give that reply.
+    /// Like `Fast`, for an [early reply](crate::early). Also stops before a unit that clears keys,
+    /// because that reply is only known once the record is applied.
     Early,
-    /// Only the first unit is evaluated, with [`WorkBudget::slow`].
+    /// Evaluates only the first unit, with the slow budget. Exceeding that budget is an error.
     Slow,
 }
 
-/// Where the next record of a leader goes. Each [`EffectsRecord`] has a serial number, and names that of
-/// the one before.
+/// The leader's chain of effects records.
 struct RecordSequence {
-    /// The serial number of the last record, or 0 if it must be read from the store.
+    /// The serial of the previous record, or 0 if a new chain must be started.
     last: u64,
-    /// The serial number of the next one. No serial number is used twice.
+    /// The serial of the next record. Serials are never reused.
     next: u64,
-    /// Records from this serial number on were evaluated on what `ahead` has.
+    /// The serial of the current chain's first record. Refusals of earlier records are ignored.
     first: u64,
-    /// The effects of the next record, so far.
+    /// The encoded effects of the record being built.
     effects: Vec<u8>,
-    /// The earliest expiry of a key that those effects splice.
+    /// The earliest expiry among the values that the record edits by splices, in milliseconds of
+    /// cluster time.
     valid_until: i64,
     /// Whether a client may have seen effects before they were applied.
     has_replied_early: bool,
 }
 
-/// What the changes of a unit ask of the store's memory, in bytes.
+/// The space that a unit's changes need in the store.
 struct StoreDemand {
-    /// How much the store would grow.
+    /// The net growth in bytes, excluding stored scripts.
     growth: u64,
-    /// The store takes changes that make it grow only while it is smaller than this.
+    /// The changes are accepted only while the store is smaller than this.
     capacity: u64,
 }
 
@@ -75,7 +86,7 @@ impl StoreDemand {
         let mut growth = 0;
         let mut has_new_key = false;
         for KeyChange { entry, previous, is_deleted, .. } in changes {
-            // Scripts have a maximum of their own.
+            // Stored scripts have a separate limit.
             if entry.database() != SCRIPTS_DATABASE {
                 growth += if *is_deleted { 0 } else { entry.bytes() as i64 };
                 growth -= previous.map_or(0, |previous| previous.bytes as i64);
@@ -84,7 +95,7 @@ impl StoreDemand {
         }
 
         let growth = u64::try_from(growth).unwrap_or(0);
-        // It takes long to work the maximum out, and most commands only change a number.
+        // Computing the maximum is expensive, and most commands do not grow the store.
         let bytes_max = if growth > 0 { bytes_max() } else { u64::MAX };
         let capacity = match (has_new_key, has_existing_key) {
             (true, false) => bytes_for_new_keys(bytes_max),
@@ -95,7 +106,6 @@ impl StoreDemand {
     }
 }
 
-/// Appends what a unit does to the effects of a record.
 #[inline(always)]
 fn encode_effects(clears: &[Clear], changes: &[KeyChange], effects: &mut Vec<u8>) {
     for Clear { database, prefix } in clears {
@@ -106,21 +116,21 @@ fn encode_effects(clears: &[Clear], changes: &[KeyChange], effects: &mut Vec<u8>
     }
 }
 
-/// Evaluates all requests of a single node, or those of a leader in one term.
+/// The evaluator of a standalone node, or of a leader for one term.
 pub struct Evaluator {
-    /// `None` on a single node.
+    /// `None` on a standalone node.
     sequence: Option<RecordSequence>,
     pending: PendingEffects,
     watches: Watches,
     buffers: StagingBuffers,
+    /// A buffer that is reused between units.
     changes: Vec<KeyChange>,
-    /// The time of the last unit. It never goes back.
+    /// The time of the last unit. Later units never see an earlier time.
     latest: Timestamp,
     thresholds: Thresholds,
 }
 
 impl Evaluator {
-    /// For a node without a cluster.
     pub fn standalone() -> Self {
         Self {
             sequence: None,
@@ -133,7 +143,7 @@ impl Evaluator {
         }
     }
 
-    /// For a leader that has applied all entries of earlier terms.
+    /// Creates the evaluator for `term`. The leader must have applied all entries of earlier terms.
     pub fn for_leader(term: u64) -> Self {
         let sequence = RecordSequence {
             last: 0,
@@ -146,17 +156,19 @@ impl Evaluator {
         Self { sequence: Some(sequence), watches: Watches::new(term), ..Self::standalone() }
     }
 
-    /// The same with other thresholds.
     #[must_use]
     pub fn with_thresholds(self, thresholds: Thresholds) -> Self {
         Self { thresholds, ..self }
     }
 
-    /// Evaluates the first units of a request. New keys are refused once the store nears
-    /// `bytes_max`. Appends the answer to `out`, or on a leader the [`EffectsRecord`] with it.
+    /// Evaluates a prefix of the units in `request`, and returns the steps spent.
     ///
-    /// Returns the steps that it took. `None`: nothing was done, because the first unit needs
-    /// more effort.
+    /// A standalone node appends the response to `out`. A leader appends an encoded
+    /// [`EffectsRecord`] that includes the response. New keys are refused once the store's size
+    /// approaches `bytes_max`.
+    ///
+    /// Returns `None`, and changes nothing, if the first unit cannot be evaluated in
+    /// `evaluation_mode`.
     pub fn evaluate(
         &mut self,
         state: &State,
@@ -177,8 +189,8 @@ impl Evaluator {
         Some(steps)
     }
 
-    /// Like [`Evaluator::evaluate`] on a leader, but appends the answer to `answer`, and returns a
-    /// record without it.
+    /// Evaluates like [`Self::evaluate`], but appends the response to `answer` and returns a record
+    /// without it. Always returns `None` on a standalone node.
     pub fn next_record(
         &mut self,
         state: &State,
@@ -196,7 +208,8 @@ impl Evaluator {
         let Serials { applied, refused } = state.store().serials();
         let has_refused_record = refused >= sequence.first;
         if sequence.last == 0 || has_refused_record {
-            // All records behind a refused one are refused too, and their requests come again.
+            // Start a new chain. All records after a refused one are refused too, and their
+            // requests are resubmitted.
             sequence.next = sequence.next.max(applied.max(refused) + 1);
             sequence.last = applied;
             sequence.first = sequence.next;
@@ -208,8 +221,8 @@ impl Evaluator {
         self.pending.record_applied(applied);
 
         let mut steps = 0;
-        // The first record of a cluster is empty. Calls of older nodes may change keys until it is
-        // applied.
+        // A cluster's first record is empty, because calls from older nodes may change keys until
+        // that record is applied.
         if applied > 0 {
             steps =
                 self.evaluate_units(state, request, bytes_max, clock, evaluation_mode, answer)?;
@@ -245,7 +258,7 @@ impl Evaluator {
         let answer_start = answer.len();
         let mut steps = 0;
         for unit in AtomicUnit::decode_all(request) {
-            // The clocks of two threads may differ slightly.
+            // The clocks of different threads may disagree slightly.
             let now = clock();
             let now = now.after(self.latest.since(now.time));
             self.latest = now.time;
@@ -282,8 +295,8 @@ impl Evaluator {
                     let written = answer.len() - from;
                     let result = self.commit(state, &clears, has_existing_key, bytes_max, written);
                     self.changes.clear();
-                    // A clear ends the answer, because a node can only find the count of the last
-                    // one.
+                    // A clear ends the response, because a node can only look up the deletion count
+                    // of the last clear.
                     steps += if clears.is_empty() { 0 } else { RESPONSE_STEPS };
                     result
                 }
@@ -302,7 +315,8 @@ impl Evaluator {
         Some(steps)
     }
 
-    /// Makes the changes of a unit, or none of them.
+    /// Applies `clears` and `self.changes` to the store or, on a leader, adds them to the record
+    /// and the pending effects. Changes nothing on error.
     fn commit(
         &mut self,
         state: &State,
@@ -374,18 +388,18 @@ impl Evaluator {
     }
 }
 
-/// Why a unit has changed nothing.
+/// The reason why a unit's writes were discarded.
 enum CommitError {
-    /// With what the budget allowed of that resource.
+    /// The resource, and its limit as text.
     Exceeded(ExceededResource, String),
-    /// Its reply and its effects may have so many bytes.
+    /// The maximum size of the reply and effects, in bytes.
     OutputTooLarge(usize),
-    /// The store may have so many bytes.
+    /// The store's capacity in bytes.
     StoreFull(u64),
 }
 
 impl CommitError {
-    /// How operators hear of it if the unit has a script.
+    /// Returns how the error is reported to operators if the unit contains a script.
     fn script_problem(&self) -> ProblemKind {
         match self {
             Self::Exceeded(..) | Self::OutputTooLarge(_) => ProblemKind::RefusedScript,

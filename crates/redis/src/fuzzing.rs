@@ -1,8 +1,9 @@
 //! The fuzz targets of this crate.
 
 tollkeeper_engine::fuzz_targets! {
-    /// Effects of Redis commands in the log, and requests to the leader.
+    // Effects records in the log, and requests to the leader.
     effects => crate::evaluator::tests::effects;
-    /// Lua scripts, and what their libraries read: JSON, records, MessagePack and patterns.
+    // Lua scripts, and the input of their libraries: JSON, packed structs, MessagePack and
+    // patterns.
     lua => crate::lua::fuzz::lua;
 }

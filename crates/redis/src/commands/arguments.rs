@@ -1,4 +1,4 @@
-//! Reads the words of commands, with Redis' errors.
+//! Parsers for command arguments, which accept what Redis accepts and return its error messages.
 
 use core::ops::{Deref, Range};
 use std::borrow::Cow;
@@ -10,13 +10,14 @@ pub(super) const SYNTAX: &str = "ERR syntax error";
 pub(super) const NO_FLOAT: &str = "ERR value is not a valid float";
 const NO_INTEGER: &str = "ERR value is not an integer or out of range";
 
-/// No option has a longer name.
+/// Must be at least the length of the longest option name.
 const KEYWORD_BYTES_MAX: usize = 12;
 
-/// The most digits of an `i64`. So many cannot overflow a `u64`.
+/// Enough for any `i64`, and too few to overflow a `u64`.
 const DIGITS_MAX: usize = 19;
 
-/// A word in lower case, to match it with the names of options. One that is too long is empty.
+/// A lower-case copy of an option name, for use in `match`. A word that is too long becomes empty,
+/// and so matches no option.
 pub(super) struct Keyword {
     text: [u8; KEYWORD_BYTES_MAX],
     length: usize,
@@ -41,10 +42,7 @@ impl Deref for Keyword {
     }
 }
 
-/// Reads an integer as strictly as Redis: without a plus sign, and without leading zeros.
-///
-/// # Errors
-/// Redis' error.
+/// Parses an integer in canonical form: no plus sign, leading zeros or whitespace.
 pub fn integer(text: &[u8]) -> Result<i64, &'static str> {
     let number = match text {
         b"0" => Some(0),
@@ -54,7 +52,7 @@ pub fn integer(text: &[u8]) -> Result<i64, &'static str> {
     number.ok_or(NO_INTEGER)
 }
 
-/// Reads digits that do not begin with 0.
+/// Parses digits that have no leading zero.
 #[inline]
 fn magnitude(digits: &[u8]) -> Option<u64> {
     if !matches!(digits, [b'1'..=b'9', ..]) || digits.len() > DIGITS_MAX {
@@ -71,18 +69,17 @@ fn magnitude(digits: &[u8]) -> Option<u64> {
     Some(sum)
 }
 
-/// Reads an integer that is not negative.
 pub(super) fn non_negative(text: &[u8]) -> Option<usize> {
     integer(text).ok()?.try_into().ok()
 }
 
-/// Reads how many elements to pop, if a command says so after its key.
+/// Parses the optional count that follows the key in `LPOP` and similar commands.
 pub(super) fn pop_count(words: Args) -> Result<Option<usize>, &'static str> {
     let count = |word| non_negative(word).ok_or("ERR value is out of range, must be positive");
     words.get(2).copied().map(count).transpose()
 }
 
-/// Reads all of a text as C's `strtod` does, but not NaN.
+/// Parses all of `text` like `strtod`, but rejects NaN. Overflow and underflow are not errors.
 pub(super) fn any_double(text: &[u8]) -> Option<f64> {
     if let Ok(number) = integer(text) {
         return Some(number as f64);
@@ -92,19 +89,18 @@ pub(super) fn any_double(text: &[u8]) -> Option<f64> {
     decimal.or_else(hexadecimal).filter(|number| !number.is_nan())
 }
 
-/// Reads a number that is neither too large nor too small for a double.
+/// Parses a float, and rejects text that overflows to infinity or underflows to zero.
 pub(super) fn double(text: &[u8]) -> Result<f64, &'static str> {
     let number = any_double(text).ok_or(NO_FLOAT)?;
     if number.is_finite() && number != 0.0 {
         return Ok(number);
     }
 
-    // Zero and infinity must be what the text says, and not come from rounding.
     let is_exact = LongDouble::parse(text).is_some_and(|exact| !exact.is_finite_nonzero());
     if is_exact { Ok(number) } else { Err(NO_FLOAT) }
 }
 
-/// The first and the last of some elements. Negative ones count from the end.
+/// An inclusive range of positions. Negative positions count from the end.
 #[derive(Clone, Copy)]
 pub(super) struct Ranks {
     pub(super) first: i64,
@@ -116,8 +112,8 @@ impl Ranks {
         Ok(Self { first: integer(first)?, last: integer(last)? })
     }
 
-    /// The indexes that these ranks select among `count` elements. Of 5 elements, the ranks 1 and
-    /// -2 select `1..4`.
+    /// Returns the indexes that the range selects among `count` elements. For example, ranks 1 and
+    /// -2 select `1..4` of 5 elements.
     pub(super) fn to_range(self, count: usize) -> Range<usize> {
         let count = count as i64;
         let from_front = |rank| if rank < 0 { rank + count } else { rank };
@@ -128,7 +124,7 @@ impl Ranks {
     }
 }
 
-/// How a command gives an expiry.
+/// The unit of an expiry time, and whether the time is relative or absolute.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ExpiryFormat {
     Seconds,
@@ -138,7 +134,8 @@ pub(super) enum ExpiryFormat {
 }
 
 impl ExpiryFormat {
-    /// The Unix time in milliseconds that a number means. `None`: it overflows.
+    /// Converts `number` to Unix milliseconds, which is also the unit of `now`. Returns `None` on
+    /// overflow.
     pub(super) fn unix_millis(self, number: i64, now: i64) -> Option<i64> {
         match self {
             Self::Seconds => number.checked_mul(1000)?.checked_add(now),

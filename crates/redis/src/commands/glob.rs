@@ -1,17 +1,19 @@
-//! The patterns of `KEYS` and `SCAN`: `*`, `?`, `[a-c]`, `[^a]`, and `\` before any of these.
+//! Redis's glob patterns, for `KEYS` and the `MATCH` option of scans: `*`, `?`, `[a-c]`, `[^a]`,
+//! and `\` as the escape character.
 
 use crate::staged_writes::StagedWrites;
 
 use super::values::{RedisResult, spend};
 
-/// A pattern, with the work of matching it. That is at most its length times that of the text.
+/// A pattern matcher that counts its own steps, so that it can run while `StagedWrites` is
+/// borrowed. A match costs at most the pattern's length times the text's length.
 pub(super) struct Glob<'a> {
     pattern: &'a [u8],
     steps: usize,
     steps_max: usize,
 }
 
-/// What is left of the pattern and of the text behind a `*`.
+/// A backtracking point: the pattern after a `*`, and the text that the `*` has not consumed.
 struct Star<'p, 't> {
     pattern: &'p [u8],
     text: &'t [u8],
@@ -22,21 +24,22 @@ impl<'a> Glob<'a> {
         Self { pattern, steps: 0, steps_max: staged.budget.remaining() as usize }
     }
 
-    /// Charges the budget for the matching so far. Call this before using the results: once the
-    /// steps are used up, [`Self::matches`] gives up and returns false, and only this call fails.
+    /// Charges the steps counted so far to the budget.
     pub(super) fn spend_steps(&mut self, staged: &mut StagedWrites) -> RedisResult {
         spend(staged, core::mem::take(&mut self.steps))?;
         self.steps_max = staged.budget.remaining() as usize;
         Ok(())
     }
 
+    /// Returns whether `text` matches. Also returns `false` if the steps run out, so the caller
+    /// must call `spend_steps` before it relies on the result.
     pub(super) fn matches(&mut self, mut text: &[u8]) -> bool {
         let mut pattern = self.pattern;
         if text.is_empty() {
             return matches!(pattern, b"" | b"*");
         }
 
-        // Only the last star ever needs to take more.
+        // Backtracking to the most recent star is always sufficient.
         let mut last_star = None;
         while self.steps <= self.steps_max {
             self.steps += 1;
@@ -56,7 +59,7 @@ impl<'a> Glob<'a> {
                         continue;
                     }
 
-                    // Let the last star take one more byte, and try again from there.
+                    // Let that star consume one more byte, and retry.
                     let Some(star) = &mut last_star else { return false };
                     let [_, shorter @ ..] = star.text else { return false };
                     star.text = shorter;
@@ -69,7 +72,8 @@ impl<'a> Glob<'a> {
     }
 }
 
-/// Whether the first part of a pattern matches a byte, and what follows that part.
+/// Matches `byte` against the first element of `pattern`, which is not `*`. Returns the result and
+/// the rest of the pattern.
 fn match_one(pattern: &[u8], byte: u8) -> (bool, &[u8]) {
     let (is_negated, mut class) = match pattern {
         [] => return (false, pattern),
@@ -87,7 +91,7 @@ fn match_one(pattern: &[u8], byte: u8) -> (bool, &[u8]) {
             [low, b'-', high, rest @ ..] => (low, high, rest),
             [literal, rest @ ..] => (literal, literal, rest),
         };
-        // Redis compares C's signed characters.
+        // Redis compares signed `char`s.
         let [low, high, byte] = [*low, *high, byte].map(u8::cast_signed);
         is_found |= (low.min(high)..=low.max(high)).contains(&byte);
         class = rest;

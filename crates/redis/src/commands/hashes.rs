@@ -1,9 +1,8 @@
-//! The commands of hashes. Each works on a [`StagedWrites`], its private view of the keys, and counts its
-//! work in the steps of a [budget](crate::budget).
+//! Hash commands.
 //!
-//! A hash is stored as a sequence of items: after `HSET key b 1 a 2` they are `b`, `1`, `a`, `2`. A
-//! small hash keeps its fields in the order in which they were added, and is read from the front.
-//! With more than [`SMALL_MAX`] fields it becomes large: it is sorted by name, for binary search.
+//! A hash's items alternate between field names and values: after `HSET key b 1 a 2` they are `b`,
+//! `1`, `a`, `2`. A small hash keeps insertion order, and is searched linearly. Above `SMALL_MAX`
+//! fields it becomes a `LargeHash`, which is sorted by name for binary search.
 
 use tollkeeper_engine::store::ValueKind;
 
@@ -36,30 +35,28 @@ pub(super) const COMMANDS: &[Command] = &[
     }),
     row("hsetnx", 4, ONE_KEY, Write, hsetnx),
     row("hdel", at_least(3), ONE_KEY, Write, hdel),
-    // `Count` writes too. In addition, metrics take the command for a request that a limiter
-    // counts.
     row("hincrby", 4, ONE_KEY, Count, hincrby),
     row("hincrbyfloat", 4, ONE_KEY, Count, hincrbyfloat),
 ];
 
-/// Which of the two items of each field is meant.
+/// One half of each field. The discriminant is the item's offset within the field.
 #[derive(Clone, Copy)]
 enum Column {
     Names = 0,
     Values = 1,
 }
 
-/// A field of an open hash.
+/// The result of looking up a field.
 struct Field<'a> {
     key: KeyId,
     name: &'a [u8],
-    /// The index of the item with its name. If the field is missing, where to insert that item.
+    /// The item index of the field's name, or where to insert the field if it does not exist.
     index: usize,
     exists: bool,
 }
 
 impl<'a> Field<'a> {
-    /// The field that a command names after its key.
+    /// Looks up the field `words[2]` in the hash `words[1]`.
     fn from_args(staged: &mut StagedWrites, words: Args<'a>) -> RedisResult<Self> {
         let key = open(staged, words[1], ValueKind::Hash)?;
         Self::find(staged, key, words[2])
@@ -73,7 +70,6 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// Reads the names of a small hash in turn. A new field belongs at its end.
     fn scan(staged: &mut StagedWrites, key: KeyId, name: &'a [u8]) -> RedisResult<Self> {
         let items = staged.items(key);
         let fields = items.len() / 2;
@@ -84,7 +80,6 @@ impl<'a> Field<'a> {
         Ok(Self { key, name, index, exists: found.is_some() })
     }
 
-    /// A binary search among the sorted names of a large hash.
     fn search(staged: &mut StagedWrites, key: KeyId, name: &'a [u8]) -> RedisResult<Self> {
         let items = staged.items(key);
         let mut start = 0;
@@ -103,7 +98,6 @@ impl<'a> Field<'a> {
         Ok(Self { key, name, index: 2 * start, exists })
     }
 
-    /// The index of the item with its value, if the field exists.
     fn value_index(&self) -> Option<usize> {
         self.exists.then_some(self.index + 1)
     }
@@ -112,7 +106,6 @@ impl<'a> Field<'a> {
         staged.items(self.key).get(self.value_index()?)
     }
 
-    /// Copies its value for a reply, and counts that in `size`. A missing field gives null.
     fn copy_value(&self, staged: &mut StagedWrites, size: &mut ReplySize) -> RedisResult<Reply> {
         match self.value_index() {
             Some(at) => size.copy(staged, self.key, at),
@@ -133,13 +126,11 @@ impl<'a> Field<'a> {
     }
 }
 
-/// The number of fields. Commands add and remove items in pairs, so only a malformed value ends
-/// with a name that has no value. That name does not count.
+/// Returns the number of fields, ignoring a trailing name without a value in a malformed hash.
 fn field_count(staged: &StagedWrites, key: KeyId) -> usize {
     staged.items(key).len() / 2
 }
 
-/// Sorts the fields of a hash that has outgrown the small form.
 fn convert_to_large(staged: &mut StagedWrites, key: KeyId) {
     let old = staged.items(key).clone();
     let mut items: Vec<_> = old.range(0..old.len()).collect();
@@ -150,13 +141,11 @@ fn convert_to_large(staged: &mut StagedWrites, key: KeyId) {
     staged.set_kind(key, ValueKind::LargeHash);
 }
 
-/// `HGET key field`.
 fn hget(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let field = Field::from_args(staged, words)?;
     Ok(field.copy_value(staged, &mut ReplySize::default())?)
 }
 
-/// `HMGET key field...`.
 fn hmget(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let key = open(staged, words[1], ValueKind::Hash)?;
     let mut size = ReplySize::default();
@@ -168,29 +157,24 @@ fn hmget(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(Reply::Array(values))
 }
 
-/// `HEXISTS key field`.
 fn hexists(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(number(Field::from_args(staged, words)?.exists))
 }
 
-/// `HSTRLEN key field`.
 fn hstrlen(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(number(Field::from_args(staged, words)?.value(staged).map_or(0, <[u8]>::len)))
 }
 
-/// `HLEN key`.
 fn hlen(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let key = open(staged, words[1], ValueKind::Hash)?;
     Ok(number(field_count(staged, key)))
 }
 
-/// `HGETALL key`.
 fn hgetall(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let key = open(staged, words[1], ValueKind::Hash)?;
     Ok(Reply::Map(copy_range(staged, key, 0..2 * field_count(staged, key))?))
 }
 
-/// `HKEYS key` and `HVALS key`.
 fn list_column(staged: &mut StagedWrites, words: Args, column: Column) -> CommandResult {
     let key = open(staged, words[1], ValueKind::Hash)?;
     let mut size = ReplySize::default();
@@ -202,7 +186,6 @@ fn list_column(staged: &mut StagedWrites, words: Args, column: Column) -> Comman
     Ok(Reply::Array(staged.items(key).range(range).step_by(2).map(bulk).collect()))
 }
 
-/// `HSET key field value [field value...]`.
 fn hset(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let (pairs, []) = words[2..].as_chunks() else { return Err(arity_error(words)) };
     let key = open(staged, words[1], ValueKind::Hash)?;
@@ -216,7 +199,6 @@ fn hset(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(number(added))
 }
 
-/// `HSETNX key field value`.
 fn hsetnx(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let field = Field::from_args(staged, words)?;
     if !field.exists {
@@ -225,7 +207,6 @@ fn hsetnx(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(number(!field.exists))
 }
 
-/// `HDEL key field...`.
 fn hdel(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let key = open(staged, words[1], ValueKind::Hash)?;
     let mut deleted = 0_usize;
@@ -238,7 +219,6 @@ fn hdel(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(number(deleted))
 }
 
-/// `HINCRBY key field increment`.
 fn hincrby(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let increment = integer(words[3])?;
     let field = Field::from_args(staged, words)?;
@@ -250,7 +230,6 @@ fn hincrby(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(Reply::Integer(sum))
 }
 
-/// `HINCRBYFLOAT key field increment`.
 fn hincrbyfloat(staged: &mut StagedWrites, words: Args) -> CommandResult {
     spend(staged, LongDouble::parse_steps(words[3]))?;
     let increment = LongDouble::parse(words[3]).ok_or(NO_FLOAT)?;

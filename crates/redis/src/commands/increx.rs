@@ -1,10 +1,11 @@
-//! `INCREX` of Redis 8.8, which adds to a number within bounds and sets its expiry.
+//! `INCREX` from Redis 8.8, which increments a number within bounds and sets its expiry.
 //!
-//! Errors come in this order: the options and the increment from left to right, the bounds, the
-//! expiry, the key's type, and its value.
+//! The reply is the resulting value and the increment that was applied. If the key holds 8,
+//! `INCREX key BYINT 5 UBOUND 10` changes nothing and returns 8 and 0. With `SATURATE` it stores
+//! 10, and returns 10 and 2.
 //!
-//! The reply is the new number and what was added. If the key has 8, `INCREX key BYINT 5 UBOUND 10`
-//! changes nothing and replies 8 and 0. With `SATURATE` it stores 10, and replies 10 and 2.
+//! Errors are detected in this order: the options and the increment from left to right, the bounds,
+//! the expiry, the key's type, and the key's value.
 
 use std::borrow::Cow;
 
@@ -20,7 +21,6 @@ use super::strings::{Expiry, update};
 use super::values::{RedisResult, open, spend};
 use super::{Args, Command, CommandResult, KeyAccess, ONE_KEY, at_least, row};
 
-/// The name of the command.
 pub const INCREX: &str = "increx";
 
 pub(super) const COMMANDS: &[Command] =
@@ -28,10 +28,9 @@ pub(super) const COMMANDS: &[Command] =
 
 const CROSSED_BOUNDS: &str = "ERR LBOUND can't be greater than UBOUND";
 
-/// A result, or an error of Redis that names a part of the command.
 type ParseResult<T> = Result<T, Cow<'static, str>>;
 
-/// What is added. Its type is also that of the bounds and of the reply.
+/// The amount to add. Its type is also the type of the bounds and of the reply.
 #[derive(Clone, Copy)]
 enum Increment {
     Integer(i64),
@@ -43,10 +42,9 @@ struct Options<'a> {
     increment: Option<Increment>,
     lower: Option<&'a [u8]>,
     upper: Option<&'a [u8]>,
-    /// `SATURATE`: a sum beyond a bound becomes that bound, and is not refused.
     saturates: bool,
     expiry: Option<Expiry<'a>>,
-    /// `ENX`: a key that has an expiry keeps it.
+    /// `ENX`: sets the expiry only if the key has none.
     keeps_expiry: bool,
 }
 
@@ -89,12 +87,11 @@ impl<'a> Options<'a> {
         Ok(options)
     }
 
-    /// Unlike in `SET`, not even the same option may come twice.
+    /// Records an expiry option. Unlike in `SET`, even repeating the same option is an error.
     fn set_expiry_once(&mut self, expiry: Expiry<'a>) -> RedisResult {
         self.expiry.replace(expiry).map_or(Ok(()), |_| Err(SYNTAX))
     }
 
-    /// The Unix time of the expiry in milliseconds, if they give one.
     fn expires_at(&self, staged: &StagedWrites, words: Args) -> ParseResult<Option<i64>> {
         match self.expiry {
             Some(expiry) => expiry.expires_at(staged, words),
@@ -103,14 +100,14 @@ impl<'a> Options<'a> {
         }
     }
 
-    /// Stores the new number and its expiry. A time that has come deletes the key.
+    /// Writes the new value and applies the expiry option. An expiry in the past deletes the key.
     fn store(&self, staged: &mut StagedWrites, key: KeyId, text: &[u8], expires_at: Option<i64>) {
         let keeps_old_expiry =
             self.expiry.is_none() || (self.keeps_expiry && staged.expires_at(key).is_some());
         if keeps_old_expiry {
             update(staged, key, text);
         } else if expires_at.is_some_and(|at| at <= staged.millis()) {
-            // A missing key is not created first, which would abort those who watch it.
+            // Do not write the value first: creating a missing key would invalidate watches on it.
             staged.put(key, None);
         } else {
             update(staged, key, text);
@@ -119,7 +116,6 @@ impl<'a> Options<'a> {
     }
 }
 
-/// `INCREX key [option...]`.
 fn increx(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let options = Options::parse(staged, &words[2..])?;
     match options.increment.unwrap_or(Increment::Integer(1)) {
@@ -200,6 +196,7 @@ fn float_reply(texts: [String; 2]) -> Reply {
     Reply::Array(texts.map(Reply::LongDouble).into())
 }
 
+/// Parses an integer. `name` identifies the argument in the error message.
 fn named_integer(name: &str, text: &[u8]) -> ParseResult<i64> {
     integer(text).map_err(|_| format!("ERR {name} is not an integer or out of range").into())
 }

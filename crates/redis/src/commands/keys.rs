@@ -1,5 +1,5 @@
-//! The commands for keys of any type, and those without a key that scripts and transactions may
-//! have.
+//! Commands for keys of any type, such as `DEL` and `EXPIRE`, and the keyless commands that scripts
+//! and transactions may use.
 
 use std::borrow::Cow;
 
@@ -47,11 +47,10 @@ pub(super) const COMMANDS: &[Command] = &[
     row("time", 1, NO_KEY, KeyAccess::None, time),
     row("ping", at_least(1), NO_KEY, KeyAccess::None, ping),
     row("echo", 2, NO_KEY, KeyAccess::None, ping),
-    // `EXEC` has checked the watched keys before it comes to this.
+    // A no-op here, because `EXEC` has already checked the watched keys.
     row("unwatch", 1, NO_KEY, KeyAccess::None, |_, _| Ok(Reply::OK)),
 ];
 
-/// `DEL key...`.
 fn del(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let mut deleted = 0;
     for name in &words[1..] {
@@ -63,7 +62,6 @@ fn del(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(number(deleted))
 }
 
-/// `EXISTS key...`.
 fn exists(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let mut found = 0;
     for name in &words[1..] {
@@ -74,18 +72,16 @@ fn exists(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(number(found))
 }
 
-/// `TYPE key`.
 fn type_of(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let key = staged.open(words[1]);
     Ok(Reply::Status(type_name(staged.kind(key)).into()))
 }
 
-/// `RENAME from to`.
 fn rename(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let from = staged.open(words[1]);
     let to = staged.open(words[2]);
 
-    // The log gets the whole value.
+    // The log carries the whole value under its new name.
     spend(staged, staged.items(from).size() / BYTES_PER_STEP)?;
     let value = staged.value(from).ok_or(NO_KEY_ERROR)?.clone();
     if from != to {
@@ -95,26 +91,21 @@ fn rename(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(Reply::OK)
 }
 
-/// `RENAMENX from to`.
 fn renamenx(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let from = staged.open(words[1]);
     let to = staged.open(words[2]);
 
-    // A missing source is an error even if the target exists. `rename` reports it.
+    // A missing source is an error even if the target exists, and `rename` reports that error.
     let both_exist = staged.kind(from).is_some() && staged.kind(to).is_some();
     if both_exist { Ok(number(false)) } else { rename(staged, words).map(|_| number(true)) }
 }
 
-/// The options that restrict when `EXPIRE` takes effect.
+/// The `NX`, `XX`, `GT` and `LT` options of `EXPIRE`.
 #[derive(Default)]
 struct ExpireConditions {
-    /// `NX`: the key must have no expiry.
     without_expiry: bool,
-    /// `XX`: it must have one.
     with_expiry: bool,
-    /// `GT`: the new expiry must be later than the old one.
     later: bool,
-    /// `LT`: it must be earlier.
     earlier: bool,
 }
 
@@ -142,7 +133,7 @@ impl ExpireConditions {
         Ok(only)
     }
 
-    /// Whether they forbid replacing the expiry `old`. A key without one lasts for ever.
+    /// Returns whether the options prevent the change. No expiry counts as infinitely late.
     fn forbids(&self, old: Option<i64>, new: i64) -> bool {
         match old {
             Some(old) => {
@@ -153,7 +144,6 @@ impl ExpireConditions {
     }
 }
 
-/// `EXPIRE key time [option...]`, in any form of time.
 fn expire(staged: &mut StagedWrites, words: Args, form: ExpiryFormat) -> CommandResult {
     let conditions = ExpireConditions::parse(&words[3..])?;
     let at = form.unix_millis(integer(words[2])?, staged.millis());
@@ -167,7 +157,6 @@ fn expire(staged: &mut StagedWrites, words: Args, form: ExpiryFormat) -> Command
     Ok(number(!is_refused))
 }
 
-/// `PERSIST key`.
 fn persist(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let key = staged.open(words[1]);
     let had_expiry = staged.expires_at(key).is_some();
@@ -177,7 +166,6 @@ fn persist(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(number(had_expiry))
 }
 
-/// `TTL key`, in any form of time.
 fn ttl(staged: &mut StagedWrites, words: Args, form: ExpiryFormat) -> CommandResult {
     let key = staged.open(words[1]);
     let Some(at) = staged.expires_at(key) else {
@@ -198,7 +186,6 @@ fn nearest_second(millis: i64) -> i64 {
     millis.saturating_add(500) / 1000
 }
 
-/// `FLUSHDB [SYNC | ASYNC]` and `FLUSHALL`.
 fn flush(staged: &mut StagedWrites, words: Args, database: u8) -> CommandResult {
     match words {
         [_] => {}
@@ -209,7 +196,6 @@ fn flush(staged: &mut StagedWrites, words: Args, database: u8) -> CommandResult 
     Ok(Reply::OK)
 }
 
-/// `SELECT database`.
 fn select(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let index = i32::try_from(integer(words[1])?)
         .or(Err("ERR value is out of range, value must between -2147483648 and 2147483647"))?;
@@ -218,14 +204,12 @@ fn select(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(Reply::OK)
 }
 
-/// `TIME`: the Unix second, and the microseconds within it.
 fn time(staged: &mut StagedWrites, _: Args) -> CommandResult {
     let micros = staged.next_micros();
     let parts = [micros / 1_000_000, micros % 1_000_000];
     Ok(Reply::Array(parts.map(|part| bulk(&Decimal::new(part))).into()))
 }
 
-/// `PING [text]` and `ECHO text`.
 fn ping(staged: &mut StagedWrites, words: Args) -> CommandResult {
     match words {
         [_] => Ok(Reply::Status(Cow::Borrowed(b"PONG"))),

@@ -1,4 +1,4 @@
-//! The commands of lists.
+//! List commands. A list's items are its elements, from left to right.
 
 use tollkeeper_engine::store::ValueKind;
 
@@ -37,7 +37,7 @@ pub(super) const COMMANDS: &[Command] = &[
     }),
 ];
 
-/// A search counts its steps once for so many elements.
+/// How many elements a search reads between two budget checks.
 const SEARCH_BLOCK: usize = 128;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -55,25 +55,25 @@ impl End {
         }
     }
 
-    /// The end from which a count with this sign begins.
+    /// Returns the end that a search starts from: the right for a negative count or rank.
     fn from_sign(count: i64) -> Self {
         if count < 0 { Right } else { Left }
     }
 
-    /// The index of the first of `count` elements at this end of a list.
+    /// Returns the first index of the `count` elements at this end of a list.
     fn start(self, count: usize, length: usize) -> usize {
         if self == Left { 0 } else { length.saturating_sub(count) }
     }
 }
 
-/// Opens the list of a command, and tells its length.
+/// Opens the list `words[1]`, and returns it with its length.
 fn open_list(staged: &mut StagedWrites, words: Args) -> RedisResult<(KeyId, usize)> {
     let key = open(staged, words[1], ValueKind::List)?;
     Ok((key, staged.items(key).len()))
 }
 
-/// The indexes of up to `matches_max` elements that equal a word, from an end on. It reads at most
-/// `read_max` elements.
+/// Returns the indexes of up to `matches_max` elements that equal `word`, in search order. Reads at
+/// most `read_max` elements, starting at `end`.
 fn positions(
     staged: &mut StagedWrites,
     key: KeyId,
@@ -106,23 +106,20 @@ fn positions(
     Ok(found)
 }
 
-/// Redis takes a count of 0 for no limit.
 fn zero_as_unlimited(count: usize) -> usize {
     if count == 0 { usize::MAX } else { count }
 }
 
-/// The index that a word names in a list of this length, if there is such an element.
+/// Parses an index, which may be negative. Returns `None` if the index is out of range.
 fn index(word: &[u8], length: usize) -> RedisResult<Option<usize>> {
     Ok(Ranks::parse(word, word)?.to_range(length).next())
 }
 
-/// `LLEN key`.
 fn llen(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let (_, length) = open_list(staged, words)?;
     Ok(number(length))
 }
 
-/// `LINDEX key index`.
 fn lindex(staged: &mut StagedWrites, words: Args) -> CommandResult {
     match open_list(staged, words)? {
         (_, 0) => Ok(Reply::Null),
@@ -130,14 +127,12 @@ fn lindex(staged: &mut StagedWrites, words: Args) -> CommandResult {
     }
 }
 
-/// `LRANGE key first last`.
 fn lrange(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let ranks = Ranks::parse(words[2], words[3])?;
     let (key, length) = open_list(staged, words)?;
     Ok(Reply::Array(copy_range(staged, key, ranks.to_range(length))?))
 }
 
-/// `LPOS key element [RANK n] [COUNT n] [MAXLEN n]`.
 fn lpos(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let mut rank = 1;
     let mut count = None;
@@ -177,13 +172,12 @@ fn lpos(staged: &mut StagedWrites, words: Args) -> CommandResult {
     })
 }
 
-/// `LPUSH key element...` and `RPUSH`.
 fn push(staged: &mut StagedWrites, words: Args, end: End) -> CommandResult {
     let (key, length) = open_list(staged, words)?;
     let elements = &words[2..];
 
     if end == Left && elements.len() > 1 {
-        // Each one goes in front of the one before.
+        // `LPUSH` prepends each element in turn.
         let reversed: Vec<_> = elements.iter().rev().copied().collect();
         insert(staged, key, ValueKind::List, 0, &reversed);
     } else {
@@ -192,7 +186,6 @@ fn push(staged: &mut StagedWrites, words: Args, end: End) -> CommandResult {
     Ok(number(length + elements.len()))
 }
 
-/// `LPUSHX key element...` and `RPUSHX`.
 fn push_if_exists(staged: &mut StagedWrites, words: Args, end: End) -> CommandResult {
     match open_list(staged, words)? {
         (_, 0) => Ok(Reply::Integer(0)),
@@ -200,7 +193,6 @@ fn push_if_exists(staged: &mut StagedWrites, words: Args, end: End) -> CommandRe
     }
 }
 
-/// `LPOP key [count]` and `RPOP`.
 fn pop(staged: &mut StagedWrites, words: Args, end: End) -> CommandResult {
     if words.len() > 3 {
         return Err(arity_error(words));
@@ -227,7 +219,6 @@ fn pop(staged: &mut StagedWrites, words: Args, end: End) -> CommandResult {
     Ok(reply)
 }
 
-/// `LSET key index element`.
 fn lset(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let (key, length @ 1..) = open_list(staged, words)? else { return Err(NO_KEY_ERROR.into()) };
     let at = index(words[2], length)?.ok_or("ERR index out of range")?;
@@ -235,7 +226,6 @@ fn lset(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(Reply::OK)
 }
 
-/// `LINSERT key BEFORE|AFTER pivot element`.
 fn linsert(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let offset = match &*Keyword::new(words[2]) {
         b"before" => 0,
@@ -252,20 +242,18 @@ fn linsert(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(number(length + 1))
 }
 
-/// `LTRIM key first last`.
 fn ltrim(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let ranks = Ranks::parse(words[2], words[3])?;
     let (key, length) = open_list(staged, words)?;
     let remaining = ranks.to_range(length);
 
-    // For `WATCH` this changes the key, even if it removes nothing.
+    // Mark the key as modified for `WATCH`, even if nothing is removed.
     staged.set_kind(key, ValueKind::List);
     staged.splice(key, remaining.end..length, &[]);
     staged.splice(key, 0..remaining.start, &[]);
     Ok(Reply::OK)
 }
 
-/// `LREM key count element`.
 fn lrem(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let count = integer(words[2])?;
     let (key, length) = open_list(staged, words)?;
@@ -279,7 +267,6 @@ fn lrem(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(number(found.len()))
 }
 
-/// `LMOVE source target from to` and `RPOPLPUSH source target`.
 fn lmove(staged: &mut StagedWrites, words: Args, from: End, to: End) -> CommandResult {
     let (source, length) = open_list(staged, words)?;
     let at = from.start(1, length);

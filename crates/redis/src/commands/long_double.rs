@@ -1,7 +1,8 @@
-//! The 80-bit numbers of x87, in which Redis computes `INCRBYFLOAT`. With doubles, 0.1 + 0.2 would
-//! show as 0.30000000000000004, and not as 0.3.
+//! A software implementation of the x87 80-bit `long double`.
 //!
-//! Sums and texts are exact. A text is read with more than 100 bits, and then rounded to 64.
+//! Redis computes `INCRBYFLOAT` in this type, where 0.1 + 0.2 prints as `0.3`. With `f64` the reply
+//! would be `0.30000000000000004`. Addition and formatting match x87 exactly. Parsing works with
+//! more than 100 bits of precision, and then rounds to 64.
 
 use core::fmt::Write as _;
 use core::ops::Neg;
@@ -10,30 +11,29 @@ use crate::staged_writes::StagedWrites;
 
 use super::values::{RedisResult, spend};
 
-/// Redis reads no longer text.
+/// The longest number that Redis parses.
 const TEXT_BYTES_MAX: usize = 5119;
 
-/// The exponents of the largest number and of the smallest one.
 const EXPONENT_MAX: i32 = 16384 - 64;
 const EXPONENT_MIN: i32 = LOWEST_BIT - 64;
 
-/// Every number is a multiple of 2 to this power, so the smallest ones have fewer than 64 bits.
+/// Every number is a multiple of 2 to this power, so subnormal numbers have fewer than 64 bits.
 const LOWEST_BIT: i32 = -16445;
 
-/// With this power of ten or its inverse, any digits are out of range.
+/// A decimal exponent of this magnitude overflows or underflows.
 const POWER_OUT_OF_RANGE: u32 = 5000;
 
-/// The steps of reading a number whose power has four or more characters.
+/// The extra cost of parsing a number whose exponent has four or more characters.
 const LONG_POWER_STEPS: usize = 1500;
 
-/// Redis writes so many digits after the point.
+/// The number of digits that Redis prints after the decimal point.
 const DECIMALS: usize = 17;
 
-/// A long decimal number is kept in limbs of [`DECIMALS`] digits, each of which is below this.
+/// The base of the big integers used for formatting. The lowest limb holds the decimals.
 const LIMB_BASE: u128 = 10_u128.pow(DECIMALS as u32);
 
-/// `mantissa` times 2 to the `exponent`. The mantissa is 0, or has its highest bit set. With an
-/// exponent above [`EXPONENT_MAX`] it is infinite.
+/// The number `mantissa * 2^exponent`, with a sign. The mantissa's top bit is set unless the number
+/// is zero. An exponent above `EXPONENT_MAX` means infinity, and there is no NaN.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LongDouble {
     is_negative: bool,
@@ -46,7 +46,8 @@ impl LongDouble {
     pub(super) const MAX: Self =
         Self { is_negative: false, mantissa: u64::MAX, exponent: EXPONENT_MAX };
 
-    /// Reads all of a text as C's `strtold` does. `None` also if it is NaN or out of range.
+    /// Parses all of `text` like `strtold`. Returns `None` for invalid text, NaN, overflow, or
+    /// underflow to zero.
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let text = core::str::from_utf8(text).ok().filter(|text| text.len() <= TEXT_BYTES_MAX)?;
         let is_negative = text.starts_with('-');
@@ -73,6 +74,7 @@ impl LongDouble {
             _ => times_power_of_ten(bits, power + scale)?,
         };
         let mut number = Self::rounded(is_negative, bits, exponent);
+        // A subnormal number has fewer significant bits.
         if number.exponent.max(exponent) < LOWEST_BIT {
             let bits = shift_round_to_nearest(bits, exponent.abs_diff(LOWEST_BIT));
             number = Self::rounded(is_negative, bits, LOWEST_BIT);
@@ -80,14 +82,14 @@ impl LongDouble {
         number.is_finite_nonzero().then_some(number)
     }
 
-    /// At most the steps of reading a text as a number of any kind.
+    /// Returns an upper bound on the steps needed to parse `text` as any type of number.
     pub(super) fn parse_steps(text: &[u8]) -> usize {
         let has_long_power =
             text.iter().rev().skip(4).take(TEXT_BYTES_MAX).any(|byte| matches!(byte, b'e' | b'E'));
         text.len() + if has_long_power { LONG_POWER_STEPS } else { 0 }
     }
 
-    /// The nearest number to `bits` times 2 to the `exponent`. A tie goes to the even one.
+    /// Returns the number nearest to `bits * 2^exponent`, with ties to even.
     fn rounded(is_negative: bool, bits: u128, exponent: i32) -> Self {
         if bits == 0 {
             return Self::ZERO;
@@ -104,7 +106,6 @@ impl LongDouble {
         self.exponent > EXPONENT_MAX
     }
 
-    /// Whether it is neither 0 nor infinite.
     pub(super) fn is_finite_nonzero(self) -> bool {
         self.mantissa != 0 && !self.is_infinite()
     }
@@ -115,7 +116,7 @@ impl LongDouble {
         if self.is_negative { -size } else { size }
     }
 
-    /// The text of a sum, as Redis stores it.
+    /// Returns the formatted sum. Fails if an operand or the sum is infinite.
     pub(super) fn add_as_text(self, other: Self, staged: &mut StagedWrites) -> RedisResult<String> {
         let sum = self.plus(other);
         if [self, other, sum].into_iter().any(Self::is_infinite) {
@@ -124,19 +125,20 @@ impl LongDouble {
         sum.to_text(staged)
     }
 
-    /// The text of a finite number, as Redis stores it.
+    /// Formats a finite number as Redis stores it, and charges the cost to the budget.
     pub(super) fn to_text(self, staged: &mut StagedWrites) -> RedisResult<String> {
         spend(staged, 60 + (self.exponent.max(0) as usize / 32).pow(2))?;
         Ok(self.text())
     }
 
-    /// Whether it is greater than another number. The two zeros are equal.
+    /// Returns whether `self > other`. Positive and negative zero are equal.
     pub(super) fn exceeds(self, other: Self) -> bool {
         let difference = self.plus(-other);
         difference.mantissa != 0 && !difference.is_negative
     }
 
-    /// The sum. An infinite number counts as a large finite one, so the caller must look for those.
+    /// Returns the sum. Infinity is treated as a large finite number, so the caller must check for
+    /// infinite operands.
     pub(super) fn plus(self, other: Self) -> Self {
         let is_larger = (self.exponent, self.mantissa) >= (other.exponent, other.mantissa);
         let (large, small) = if is_larger { (self, other) } else { (other, self) };
@@ -150,11 +152,10 @@ impl LongDouble {
         Self::rounded(large.is_negative, bits, large.exponent - 63)
     }
 
-    /// What `%.17Lf` writes, without the zeros at the end.
+    /// Formats the number like `%.17Lf`, without trailing zeros.
     fn text(self) -> String {
         let right = self.exponent.min(0).unsigned_abs();
         let scaled = shift_round_to_nearest(u128::from(self.mantissa) * LIMB_BASE, right);
-        // The first limb is the fraction.
         let mut limbs = vec![
             scaled % LIMB_BASE,
             scaled / LIMB_BASE % LIMB_BASE,
@@ -183,8 +184,8 @@ impl Neg for LongDouble {
     }
 }
 
-/// Reads the digits around a point as `(bits, scale)`: the number is `bits` times `radix` to the
-/// `scale`.
+/// Returns `(bits, scale)` such that the number is `bits * radix^scale`. Nonzero digits that do not
+/// fit set the lowest bit, as a sticky bit.
 fn parse_digits(whole: &str, fraction: &str, radix: u32) -> Option<(u128, i32)> {
     let mut bits = 0_u128;
     let mut scale = -(fraction.len() as i32);
@@ -194,7 +195,6 @@ fn parse_digits(whole: &str, fraction: &str, radix: u32) -> Option<(u128, i32)> 
         if has_capacity {
             bits = bits * u128::from(radix) + digit;
         } else {
-            // Wherever bits are lost, the lowest one is set. So no such number is taken for a tie.
             bits |= u128::from(digit != 0);
             scale += 1;
         }
@@ -202,7 +202,7 @@ fn parse_digits(whole: &str, fraction: &str, radix: u32) -> Option<(u128, i32)> 
     Some((bits, scale))
 }
 
-/// Reads an exponent. One that is far out of range stays so.
+/// Parses an exponent, saturating far outside the valid range.
 fn parse_power(text: &str) -> Option<i32> {
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     let add = |sum: i32, digit: char| Some((sum * 10 + digit.to_digit(10)? as i32).min(1 << 20));
@@ -210,9 +210,11 @@ fn parse_power(text: &str) -> Option<i32> {
     Some(if text.starts_with('-') { -size } else { size })
 }
 
-/// The product as bits and a binary exponent. `None`: it is out of range.
+/// Returns `bits * 10^power` as a mantissa and a binary exponent, or `None` if `power` is out of
+/// range.
 fn times_power_of_ten(mut bits: u128, power: i32) -> Option<(u128, i32)> {
-    // Ten is five times two. The twos go to the exponent, and each round takes some fives.
+    // 10^n is 2^n * 5^n. The twos go into the exponent, and each iteration applies up to this many
+    // fives.
     const FIVES: u32 = 8;
     const FACTOR_BITS: u32 = 5_u32.pow(FIVES).ilog2() + 1;
 
@@ -235,7 +237,7 @@ fn times_power_of_ten(mut bits: u128, power: i32) -> Option<(u128, i32)> {
     Some((bits, exponent))
 }
 
-/// Multiplies limbs, of which the lowest is first, by 2 to the power `left`.
+/// Multiplies a little-endian number in base `LIMB_BASE` by `2^left`.
 fn shift_limbs_left(limbs: &mut Vec<u128>, mut left: i32) {
     const SHIFT_MAX: i32 = LIMB_BASE.ilog2() as i32;
 
@@ -252,13 +254,13 @@ fn shift_limbs_left(limbs: &mut Vec<u128>, mut left: i32) {
     }
 }
 
-/// Shifts to the right, and sets the lowest bit if any is lost.
+/// Shifts right, and sets the lowest bit if any set bit was lost. This avoids double rounding.
 fn shift_round_to_odd(bits: u128, by: u32) -> u128 {
     let shifted = bits.unbounded_shr(by);
     shifted | u128::from(shifted.unbounded_shl(by) != bits)
 }
 
-/// Shifts to the right, and rounds to the nearest number. A tie goes to the even one.
+/// Shifts right, rounding to nearest with ties to even.
 fn shift_round_to_nearest(bits: u128, by: u32) -> u128 {
     let shifted = bits.unbounded_shr(by);
     let half = 1_u128.unbounded_shl(by.wrapping_sub(1));

@@ -1,24 +1,27 @@
-//! Redis' commands on keys, with the replies and errors of Redis 7.0, and `INCREX` of Redis 8.8.
+//! The commands that operate on the store, with the replies and errors of Redis 7.0, plus `INCREX`
+//! from Redis 8.8.
 //!
-//! A command finds all its errors before it changes anything, and in the order in which Redis finds
-//! them. It counts the steps of what it reads before it builds a reply.
+//! A command is a function from its *words* (the name, then the arguments) to a reply. It accesses
+//! keys only through `StagedWrites`. It detects all errors before it writes anything, in the same
+//! order as Redis, and charges its reads to the [budget](crate::budget) before it builds the reply.
 //!
-//! Every value is a sequence of items. Their order is saved and replicated, so it must not change:
+//! Every value is a sequence of byte strings called *items*. The layouts are persisted and
+//! replicated, so they must not change:
 //!
 //! | kind | items |
 //! | --- | --- |
-//! | `String` | one |
+//! | `String` | a single item |
 //! | `List` | the elements, from left to right |
-//! | `Set` | the members: integers by their value, then all others by their bytes |
-//! | `Hash` | field and value in turns, in the order in which the fields were added |
-//! | `LargeHash` | the same, sorted by the bytes of the fields |
-//! | `SortedSet` | for each member, 8 bytes of its score and then the member, sorted by these bytes |
-//! | `LargeSortedSet` | the same, and then all these items again, sorted by the bytes of the members |
+//! | `Set` | the members: integers in numeric order, then all others in byte order |
+//! | `Hash` | alternating field names and values, in insertion order |
+//! | `LargeHash` | like `Hash`, but in byte order of the field names |
+//! | `SortedSet` | for each member, an 8-byte score followed by the member, in byte order |
+//! | `LargeSortedSet` | like `SortedSet`, then the same items again in byte order of the members |
 //!
-//! A score is its bits in big-endian order, all inverted if it is negative, or else only the sign.
-//! A hash or a sorted set becomes large with its 129th element, and stays so. A command on one
-//! element changes few items, because the log carries those. Items that break these rules give
-//! wrong replies, but no panic.
+//! A score is a big-endian `f64`, with all bits inverted if it is negative, and otherwise only the
+//! sign bit. A hash or sorted set becomes large with its 129th element, and never converts back. A
+//! command on one element edits only a few items, because the log carries the edits. A malformed
+//! value can cause wrong replies, but never a panic.
 
 mod arguments;
 
@@ -69,11 +72,9 @@ const GROUPS: [&[Command]; 9] = [
     scans::COMMANDS,
 ];
 
-/// The slots of [`BY_NAME`]. Most are empty.
 const SLOTS: usize = 512;
 
-/// A hash table of all commands, built at compile time. A command is in the slot that [`hash_slot`]
-/// gives for its name or, if that was taken, in the next free one.
+/// An open-addressing hash table with linear probing, built at compile time.
 static BY_NAME: [Option<&Command>; SLOTS] = {
     let mut slots = [None; SLOTS];
     let mut group = 0;
@@ -92,7 +93,7 @@ static BY_NAME: [Option<&Command>; SLOTS] = {
     slots
 };
 
-/// The families of commands that a limiter does without.
+/// Redis features that are not implemented, each with its space-separated commands.
 const UNSUPPORTED_FAMILIES: [(&str, &str); 6] = [
     (
         "publish and subscribe",
@@ -114,79 +115,67 @@ const UNSUPPORTED_FAMILIES: [(&str, &str); 6] = [
     ),
 ];
 
-/// Which words of a command are keys, as `COMMAND` tells it. All are 0 if it has none.
+/// The indexes of the words that are key names, as `COMMAND` reports them. All fields are 0 if the
+/// command has no keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyPositions {
-    /// The index of the first key.
     pub first: i64,
-    /// The index of the last key. -1 is the last word.
+    /// Inclusive. -1 means the last word.
     pub last: i64,
-    /// The distance from one key to the next.
     pub step: i64,
 }
 
-/// No word is a key.
 pub const NO_KEY: KeyPositions = KeyPositions { first: 0, last: 0, step: 0 };
-/// The word after the name is the only key.
 pub const ONE_KEY: KeyPositions = KeyPositions { first: 1, last: 1, step: 1 };
 const TWO_KEYS: KeyPositions = KeyPositions { first: 1, last: 2, step: 1 };
-/// All words after the name are keys.
 pub const ALL_KEYS: KeyPositions = KeyPositions { first: 1, last: -1, step: 1 };
 const KEYS_WITH_VALUES: KeyPositions = KeyPositions { first: 1, last: -1, step: 2 };
 
-/// What a command does with keys. The rights that it needs follow from this.
+/// What a command does to keys. This determines the permission that the command requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyAccess {
-    /// It uses no key, as `PING` and `TIME`.
     None,
-    /// It reads the keys that it names.
     Read,
-    /// It changes them.
     Write,
-    /// As `Write`, and metrics take it for a request that a limiter counts, as `INCR` and `ZADD`.
+    /// A write that metrics count as a rate-limited request, such as `INCR` or `ZADD`.
     Count,
-    /// It deletes them: `DEL` and `UNLINK`.
     Delete,
-    /// It deletes all keys: `FLUSHDB` and `FLUSHALL`.
+    /// Deletes all keys: `FLUSHDB` and `FLUSHALL`.
     Clear,
-    /// It shows the names of keys: `KEYS` and `SCAN`.
+    /// Reveals key names: `KEYS` and `SCAN`.
     List,
 }
 
-/// A command's reply, or the text of its error.
+/// A reply, or the text of an error reply.
 pub type CommandResult = Result<Reply, Cow<'static, str>>;
 
-/// The words of a command: its name at 0, and usually its key at 1.
+/// The words of a command, or a subslice of them. In a whole command, word 0 is the name and word 1
+/// is usually the key.
 type Args<'a> = &'a [&'a [u8]];
 
-/// One command.
 pub struct Command {
-    /// Its name in lower case.
+    /// In lower case.
     pub name: &'static str,
-    /// How many words it has with its name. Negative: at least so many.
+    /// The number of words, including the name. A negative value `-n` means at least `n`.
     pub arity: i64,
-    /// Which of its words are keys.
     pub keys: KeyPositions,
-    /// What it does with them.
     pub access: KeyAccess,
-    /// Performs it. The words begin with its name, and it [takes](Command::accepts_arity) their number.
+    /// Runs the command. The caller must have checked the arity.
     pub run: fn(&mut StagedWrites<'_>, &[&[u8]]) -> CommandResult,
 }
 
 impl Command {
-    /// Whether it may have so many words.
     pub fn accepts_arity(&self, words: usize) -> bool {
         let words = words as i64;
         if self.arity < 0 { words >= -self.arity } else { words == self.arity }
     }
 }
 
-/// The arity of a command with so many words or more.
+/// Returns the arity of a command with `words` or more words.
 const fn at_least(words: i64) -> i64 {
     -words
 }
 
-/// A row of a table of commands, with the fields of [`Command`] in their order.
 const fn row(
     name: &'static str,
     arity: i64,
@@ -197,19 +186,19 @@ const fn row(
     Command { name, arity, keys, access, run }
 }
 
-/// All commands.
 pub fn all() -> impl Iterator<Item = &'static Command> + Clone {
     GROUPS.into_iter().flatten()
 }
 
-/// The command with a name, in any case.
+/// Looks up a command, ignoring ASCII case.
 pub fn find(name: &[u8]) -> Option<&'static Command> {
     let first = hash_slot(name);
     let mut near = (first..first + SLOTS).map_while(|slot| BY_NAME[slot % SLOTS]);
     near.find(|command| name.eq_ignore_ascii_case(command.name.as_bytes()))
 }
 
-/// Hashes the length of a name and six of its letters, whatever their case.
+/// Returns the first slot to probe in `BY_NAME`, from the length and six bytes of `name`, ignoring
+/// case.
 const fn hash_slot(name: &[u8]) -> usize {
     const LOWER_CASE_BITS: u64 = 0x2020_2020_2020;
     const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -222,10 +211,7 @@ const fn hash_slot(name: &[u8]) -> usize {
     (lower.wrapping_mul(GOLDEN_RATIO) >> (u64::BITS - SLOTS.ilog2())) as usize
 }
 
-/// Finds a command and performs it.
-///
-/// # Errors
-/// There is no such command, or it has failed.
+/// Looks up the command in `words`, checks its arity and runs it.
 pub fn call(staged: &mut StagedWrites<'_>, words: &[&[u8]]) -> CommandResult {
     let command = words.first().and_then(|name| find(name)).ok_or("ERR unknown command")?;
     if command.accepts_arity(words.len()) {
@@ -235,7 +221,7 @@ pub fn call(staged: &mut StagedWrites<'_>, words: &[&[u8]]) -> CommandResult {
     }
 }
 
-/// If Redis has a command that a limiter does without, the name of its family, such as "streams".
+/// Returns the name of the unimplemented Redis feature that a command belongs to, if any.
 pub fn unsupported_family(name: &[u8]) -> Option<&'static str> {
     let has =
         |names: &str| names.split(' ').any(|known| name.eq_ignore_ascii_case(known.as_bytes()));

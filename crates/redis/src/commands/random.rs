@@ -1,5 +1,7 @@
-//! The commands that choose elements at random. The choice follows from the time and from the work
-//! that the draft has done, so it is not for secrets.
+//! Commands that select random elements of a set, hash or sorted set.
+//!
+//! The seed comes from the time and the steps spent, so the selection is not cryptographically
+//! secure.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -28,8 +30,8 @@ pub(super) const COMMANDS: &[Command] = &[
     }),
 ];
 
-/// Chooses indexes below `length`. Among 3 elements, a `count` of 2 gives two different indexes, 5
-/// gives all three, and -5 gives five that may repeat.
+/// Returns `|count|` pseudorandom indexes below `length`. A negative `count` allows repeats.
+/// Otherwise the indexes are distinct, so there are at most `length` of them.
 fn choose(staged: &mut StagedWrites, length: usize, count: i64) -> RedisResult<Vec<usize>> {
     let requested = count.unsigned_abs() as usize;
     let requested = if count < 0 && length > 0 { requested } else { requested.min(length) };
@@ -43,7 +45,7 @@ fn choose(staged: &mut StagedWrites, length: usize, count: i64) -> RedisResult<V
         return Ok((0..requested).map(|draw| random_below(draw, length)).collect());
     }
 
-    // The first steps of a Fisher-Yates shuffle, which notes only the indexes that have moved.
+    // A partial Fisher-Yates shuffle that stores only the displaced indexes.
     let mut moved = BTreeMap::new();
     let mut chosen = Vec::with_capacity(requested);
     for draw in 0..requested {
@@ -54,7 +56,6 @@ fn choose(staged: &mut StagedWrites, length: usize, count: i64) -> RedisResult<V
     Ok(chosen)
 }
 
-/// `SPOP key [count]`.
 fn spop(staged: &mut StagedWrites, words: Args) -> CommandResult {
     if words.len() > 3 {
         return Err(SYNTAX.into());
@@ -74,8 +75,7 @@ fn spop(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(if count.is_some() { Reply::Set(members) } else { members.pop().unwrap_or(Reply::Null) })
 }
 
-/// `SRANDMEMBER key [count]`. `HRANDFIELD` may add `WITHVALUES`, and `ZRANDMEMBER` may add
-/// `WITHSCORES`.
+/// Runs `SRANDMEMBER`, `HRANDFIELD` or `ZRANDMEMBER`, depending on `kind`.
 fn random_elements(staged: &mut StagedWrites, words: Args, kind: ValueKind) -> CommandResult {
     if kind == ValueKind::Set && words.len() > 3 {
         return Err(SYNTAX.into());
@@ -118,7 +118,7 @@ fn random_elements(staged: &mut StagedWrites, words: Args, kind: ValueKind) -> C
     })
 }
 
-/// A field with its value, a member of a sorted set with its score, or a member of a set with null.
+/// Returns the element at `at`, and its value or score (null for a set).
 fn element(
     staged: &mut StagedWrites,
     size: &mut ReplySize,

@@ -1,7 +1,8 @@
-//! The commands that go through all keys of a database, or through all elements of a key.
+//! Commands that iterate over the keys of a database or the elements of a key.
 //!
-//! A cursor is a position among hashes: of the names of keys, or of the elements. So whatever
-//! exists during a whole scan is shown exactly once, no matter what else is added or removed.
+//! A `SCAN` cursor is a page number of the store. The cursor of `HSCAN`, `SSCAN` and `ZSCAN` is a
+//! position in a 32-bit hash space. Pages and positions depend only on hashes of names, so anything
+//! that exists throughout a scan is returned exactly once, whatever else is added or removed.
 
 use tollkeeper_engine::store::{PAGES, ValueKind};
 
@@ -33,24 +34,21 @@ pub(super) const COMMANDS: &[Command] = &[
     }),
 ];
 
-/// The steps after which one call of `SCAN` ends, besides those for its `COUNT`. They are enough
-/// for all pages of a nearly empty store, and fewer than the [budget](crate::budget) of a first
-/// try.
+/// A `SCAN` call stops after this many steps, plus `STEPS_PER_NAME` times its `COUNT`. This covers
+/// all pages of a nearly empty store, and is less than the fast budget.
 const SCAN_STEPS: u64 = 12_000;
 
-/// The further steps for each name that `COUNT` asks for: `COUNT 100` adds 1,600.
 const STEPS_PER_NAME: u64 = 16;
 
-/// The `COUNT` of a scan that gives none.
 const DEFAULT_COUNT: usize = 10;
 
-/// A higher `COUNT` is taken for this one.
+/// A larger `COUNT` is clamped.
 const COUNT_MAX: usize = 10_000;
 
-/// The same with `TYPE`, for which each key is opened.
+/// The maximum `COUNT` with `TYPE`, which has to open each matching key.
 const TYPED_COUNT_MAX: usize = 500;
 
-/// About the most bytes of one reply of a scan. The elements of nearly any key fit into one reply.
+/// The approximate maximum size of one reply of a scan. Nearly all values fit in one reply.
 const REPLY_BYTES: usize = 128 << 10;
 
 struct Options<'a> {
@@ -78,7 +76,7 @@ impl<'a> Options<'a> {
     }
 }
 
-/// Reads a cursor as C's `strtoul` does.
+/// Parses a cursor like `strtoul`: empty text is 0, and negative numbers wrap.
 fn cursor(word: &[u8]) -> RedisResult<u64> {
     let size = |digits| core::str::from_utf8(digits).ok()?.parse::<u64>().ok();
     let cursor = match word {
@@ -93,7 +91,6 @@ fn with_cursor(cursor: u64, elements: Vec<Reply>) -> Reply {
     Reply::Array(vec![bulk(&Decimal::new(cursor as i64)), Reply::Array(elements)])
 }
 
-/// `DBSIZE`.
 fn dbsize(staged: &mut StagedWrites, _: Args) -> CommandResult {
     let mut count = 0_usize;
     for page in 0..PAGES {
@@ -103,12 +100,11 @@ fn dbsize(staged: &mut StagedWrites, _: Args) -> CommandResult {
     Ok(number(count))
 }
 
-/// The names that match a pattern, from one page after the other.
 struct NameCollector<'a> {
     glob: Glob<'a>,
     size: ReplySize,
     found: Vec<Reply>,
-    /// How many names it has read, with those that do not match.
+    /// The number of names read, whether or not they matched.
     scanned: usize,
 }
 
@@ -138,7 +134,6 @@ impl<'a> NameCollector<'a> {
     }
 }
 
-/// `KEYS pattern`.
 fn keys(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let mut name_collector = NameCollector::new(words[1], staged);
     for page in 0..PAGES {
@@ -147,7 +142,6 @@ fn keys(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(Reply::Array(name_collector.found))
 }
 
-/// `SCAN cursor [MATCH pattern] [COUNT n] [TYPE type]`.
 fn scan(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let mut page = cursor(words[1])?.min(PAGES as u64) as usize;
     let options = Options::parse(&words[2..], &[b"match", b"count", b"type"])?;
@@ -175,11 +169,12 @@ fn scan(staged: &mut StagedWrites, words: Args) -> CommandResult {
             type_name(staged.kind(key)).eq_ignore_ascii_case(wanted)
         });
     }
-    // After the last page the cursor is 0, which tells the client that the scan is complete.
+    // After the last page the cursor wraps to 0, which ends the scan.
     Ok(with_cursor((page % PAGES) as u64, name_collector.found))
 }
 
-/// The position of an element in a scan: its FNV-1a hash, mixed. All nodes must agree on it.
+/// Returns an element's position in the cursor space: its FNV-1a hash, mixed. All nodes must
+/// compute the same position.
 fn position(element: &[u8]) -> u64 {
     const FNV_OFFSET: u32 = 0x811c_9dc5;
     const FNV_PRIME: u32 = 0x0100_0193;
@@ -192,7 +187,8 @@ fn position(element: &[u8]) -> u64 {
     hash.wrapping_mul(GOLDEN_RATIO).into()
 }
 
-/// `HSCAN key cursor [MATCH pattern] [COUNT n]`, `SSCAN` and `ZSCAN`.
+/// Runs `HSCAN`, `SSCAN` or `ZSCAN`. Each call reads the whole value, and returns the elements in
+/// one range of positions. `COUNT` is ignored.
 fn scan_key(staged: &mut StagedWrites, words: Args, kind: ValueKind) -> CommandResult {
     const END: u64 = 1 << u32::BITS;
 
@@ -204,12 +200,11 @@ fn scan_key(staged: &mut StagedWrites, words: Args, kind: ValueKind) -> CommandR
 
     let pattern = Options::parse(&words[3..], &[b"match", b"count"])?.pattern;
     let items = staged.items(key).clone();
-    // For a hash or a set this counts all items. It leaves out the second half of a large sorted
-    // set.
+    // This counts all items of a hash or set, but only the first half of a large sorted set.
     let count = SortedSet { key }.len(staged);
     spend(staged, count + 8 * items.size() / BYTES_PER_STEP)?;
 
-    // Each reply covers an equal span of the positions.
+    // Split the cursor space evenly among the replies.
     let replies = (items.size() + count * ELEMENT_BYTES) / REPLY_BYTES + 1;
     let end = END.min(start + END.div_ceil(replies as u64));
 
@@ -234,7 +229,7 @@ fn scan_key(staged: &mut StagedWrites, words: Args, kind: ValueKind) -> CommandR
     Ok(with_cursor(end % END, found))
 }
 
-/// `ZSCAN` has scores as text, and writes integers up to 2^62 with all their digits.
+/// Formats a score for `ZSCAN`, which returns text and prints integers up to 2^62 in full.
 fn score_text(score: f64) -> Reply {
     if score.fract() == 0.0 && score.abs() <= (1_u64 << 62) as f64 {
         bulk(&Decimal::new(score as i64))

@@ -1,4 +1,4 @@
-//! The commands of sets.
+//! Set commands. A set's items are its members, ordered by `SortKey`.
 
 use tollkeeper_engine::store::{Items, ValueKind};
 
@@ -49,7 +49,7 @@ enum Operation {
     Difference,
 }
 
-/// What members are sorted by. Integers come first.
+/// The order of members: integers first, numerically, then all other members bytewise.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum SortKey<'a> {
     Integer(i64),
@@ -60,46 +60,43 @@ fn sort_key(member: &[u8]) -> SortKey<'_> {
     integer(member).map_or(SortKey::Bytes(member), SortKey::Integer)
 }
 
-/// The index of a member, or where it belongs.
+/// Returns `Ok` with the index of `member`, or `Err` with the index at which to insert it.
 fn search(items: &Items, member: &[u8]) -> Result<usize, usize> {
     let wanted = sort_key(member);
     let at = items.partition_point(0..items.len(), |item| sort_key(item) < wanted);
     if items.get(at) == Some(member) { Ok(at) } else { Err(at) }
 }
 
-/// Like [`search`] in a key, and counts the steps.
+/// Calls `search` and charges the cost to the budget.
 fn find(staged: &mut StagedWrites, key: KeyId, member: &[u8]) -> RedisResult<Result<usize, usize>> {
     spend(staged, 2 + search_steps(staged.items(key).len(), member))?;
     Ok(search(staged.items(key), member))
 }
 
-/// Returns whether the member is new.
+/// Returns `false` if `member` was already present.
 fn add(staged: &mut StagedWrites, key: KeyId, member: &[u8]) -> RedisResult<bool> {
     let Err(at) = find(staged, key, member)? else { return Ok(false) };
     insert(staged, key, ValueKind::Set, at, &[member]);
     Ok(true)
 }
 
-/// Returns whether it was a member.
+/// Returns `false` if `member` was absent.
 fn remove(staged: &mut StagedWrites, key: KeyId, member: &[u8]) -> RedisResult<bool> {
     let Ok(at) = find(staged, key, member)? else { return Ok(false) };
     staged.splice(key, at..at + 1, &[]);
     Ok(true)
 }
 
-/// `SCARD key`.
 fn scard(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let key = open(staged, words[1], ValueKind::Set)?;
     Ok(number(staged.items(key).len()))
 }
 
-/// `SISMEMBER key member`.
 fn sismember(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let key = open(staged, words[1], ValueKind::Set)?;
     Ok(number(find(staged, key, words[2])?.is_ok()))
 }
 
-/// `SMISMEMBER key member...`.
 fn smismember(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let key = open(staged, words[1], ValueKind::Set)?;
     let mut found = Vec::new();
@@ -109,13 +106,11 @@ fn smismember(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(Reply::Array(found))
 }
 
-/// `SMEMBERS key`.
 fn smembers(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let key = open(staged, words[1], ValueKind::Set)?;
     Ok(Reply::Set(copy_range(staged, key, 0..staged.items(key).len())?))
 }
 
-/// `SADD key member...`.
 fn sadd(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let key = open(staged, words[1], ValueKind::Set)?;
     let mut added = 0;
@@ -125,7 +120,6 @@ fn sadd(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(number(added))
 }
 
-/// `SREM key member...`.
 fn srem(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let key = open(staged, words[1], ValueKind::Set)?;
     let mut removed = 0;
@@ -135,7 +129,6 @@ fn srem(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(number(removed))
 }
 
-/// `SMOVE source target member`.
 fn smove(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let source = open(staged, words[1], ValueKind::Set)?;
     if staged.kind(source).is_none() {
@@ -151,7 +144,7 @@ fn smove(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(number(is_member))
 }
 
-/// The sets with these names. Each has the same items as its key, and shares their memory.
+/// Opens the named sets. The returned items share memory with the stored values.
 fn operands(staged: &mut StagedWrites, names: Args) -> RedisResult<Vec<Items>> {
     let mut size = ReplySize::default();
     let mut sets = Vec::new();
@@ -163,7 +156,7 @@ fn operands(staged: &mut StagedWrites, names: Args) -> RedisResult<Vec<Items>> {
     Ok(sets)
 }
 
-/// The members of the result, in their order.
+/// Returns the members of the result in set order. `sets` must not be empty.
 fn combine<'a>(
     staged: &mut StagedWrites,
     sets: &'a [Items],
@@ -175,7 +168,7 @@ fn combine<'a>(
         spend(staged, sets.iter().map(steps).sum::<usize>() * (1 + sets.len().ilog2() as usize))?;
 
         let mut all: Vec<_> = sets.iter().flat_map(members).collect();
-        // This sort merges runs that are sorted already.
+        // The stable sort merges the runs that are already sorted.
         all.sort_by_key(|member| sort_key(member));
         all.dedup();
         return Ok(all);
@@ -189,7 +182,6 @@ fn combine<'a>(
     Ok(remaining)
 }
 
-/// `SUNION key...`, `SINTER` and `SDIFF`.
 fn combine_and_reply(
     staged: &mut StagedWrites,
     words: Args,
@@ -199,7 +191,6 @@ fn combine_and_reply(
     Ok(Reply::Set(combine(staged, &sets, operation)?.into_iter().map(bulk).collect()))
 }
 
-/// `SUNIONSTORE target key...`, `SINTERSTORE` and `SDIFFSTORE`.
 fn combine_and_store(
     staged: &mut StagedWrites,
     words: Args,

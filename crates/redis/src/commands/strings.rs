@@ -1,4 +1,4 @@
-//! The commands of strings and of the numbers in them.
+//! String commands, including counters. A string is a single item, and numbers are stored as text.
 
 use std::borrow::Cow;
 
@@ -44,21 +44,23 @@ pub(super) const COMMANDS: &[Command] = &[
 
 pub(super) const OVERFLOW: &str = "ERR increment or decrement would overflow";
 
-/// The most bytes of a string in Redis. Ours are shorter, but beyond this the error is the same.
+/// The maximum string length in Redis. The store's maximum is lower, but beyond this length the
+/// error matches that of Redis.
 const REDIS_BYTES_MAX: usize = 512 << 20;
 
-/// What `SET`, `GETEX` or `INCREX` does with the expiry.
+/// The expiry option of `SET`, `GETEX` or `INCREX`.
 #[derive(Clone, Copy, Default)]
 pub(super) enum Expiry<'a> {
     #[default]
     Unspecified,
     Keep,
     Remove,
+    /// The time stays unparsed, so that errors are reported in the same order as in Redis.
     Set(ExpiryFormat, &'a [u8]),
 }
 
 impl Expiry<'_> {
-    /// Its Unix time in milliseconds, if it has one.
+    /// Returns the expiry in Unix milliseconds, or `None` if the option has no time.
     pub(super) fn expires_at(
         self,
         staged: &StagedWrites,
@@ -71,12 +73,9 @@ impl Expiry<'_> {
     }
 }
 
-/// What must be true of a key for `SET` to write it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Condition {
-    /// `XX`.
     Exists,
-    /// `NX`.
     Missing,
 }
 
@@ -84,7 +83,6 @@ enum Condition {
 #[derive(Default)]
 struct Options<'a> {
     condition: Option<Condition>,
-    /// `GET`.
     returns_old: bool,
     expiry: Expiry<'a>,
 }
@@ -115,7 +113,7 @@ impl<'a> Options<'a> {
         Ok(options)
     }
 
-    /// An option may be repeated, but no other one for the expiry may follow it.
+    /// Records an expiry option. An option may be repeated, but different options conflict.
     fn set_expiry(&mut self, expiry: Expiry<'a>) -> RedisResult {
         match (core::mem::replace(&mut self.expiry, expiry), expiry) {
             (Expiry::Unspecified, _) | (Expiry::Keep, Expiry::Keep) => Ok(()),
@@ -130,7 +128,7 @@ fn text<'a>(staged: &'a StagedWrites, key: KeyId) -> &'a [u8] {
     staged.items(key).get(0).unwrap_or_default()
 }
 
-/// Sets the text of a string or of a missing key, and keeps the expiry.
+/// Writes a string, and keeps the expiry of an existing string.
 pub(super) fn update(staged: &mut StagedWrites, key: KeyId, text: &[u8]) {
     match staged.kind(key) {
         Some(ValueKind::String) => staged.splice(key, 0..usize::MAX, &[text]),
@@ -138,13 +136,11 @@ pub(super) fn update(staged: &mut StagedWrites, key: KeyId, text: &[u8]) {
     }
 }
 
-/// `GET key`.
 fn get(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let key = open(staged, words[1], ValueKind::String)?;
     Ok(copy(staged, key, 0)?)
 }
 
-/// `MGET key...`.
 fn mget(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let mut size = ReplySize::default();
     let mut texts = Vec::with_capacity(words.len() - 1);
@@ -157,19 +153,17 @@ fn mget(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(Reply::Array(texts))
 }
 
-/// `STRLEN key`.
 fn strlen(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let key = open(staged, words[1], ValueKind::String)?;
     Ok(number(text(staged, key).len()))
 }
 
-/// `GETRANGE key first last`.
 fn getrange(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let Ranks { first, last } = Ranks::parse(words[2], words[3])?;
     let key = open(staged, words[1], ValueKind::String)?;
     let length = text(staged, key).len();
 
-    // Unlike in a list, an end before the first byte means the first byte.
+    // Unlike in list commands, an end before the start of the string means the first byte.
     let range = if first < 0 && first > last {
         0..0
     } else {
@@ -179,7 +173,6 @@ fn getrange(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(bulk(&text(staged, key)[range]))
 }
 
-/// `GETEX key [expiry]`.
 fn getex(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let options = Options::parse(&words[2..])?;
     let has_option_of_set = options.condition.is_some()
@@ -204,7 +197,6 @@ fn getex(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(reply)
 }
 
-/// `GETDEL key`.
 fn getdel(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let key = open(staged, words[1], ValueKind::String)?;
     let reply = copy(staged, key, 0)?;
@@ -212,12 +204,10 @@ fn getdel(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(reply)
 }
 
-/// `GETSET key text`.
 fn getset(staged: &mut StagedWrites, words: Args) -> CommandResult {
     set_with(staged, words, words[2], &Options { returns_old: true, ..Options::default() })
 }
 
-/// `SET key text [option...]`.
 fn set(staged: &mut StagedWrites, words: Args) -> CommandResult {
     match Options::parse(&words[3..])? {
         Options { expiry: Expiry::Remove, .. } => Err(SYNTAX.into()),
@@ -225,7 +215,6 @@ fn set(staged: &mut StagedWrites, words: Args) -> CommandResult {
     }
 }
 
-/// `SETEX key time text` and `PSETEX`.
 fn setex(staged: &mut StagedWrites, words: Args, form: ExpiryFormat) -> CommandResult {
     let options = Options { expiry: Expiry::Set(form, words[2]), ..Options::default() };
     set_with(staged, words, words[3], &options)
@@ -256,8 +245,8 @@ fn set_with(
     let keeps_expiry = matches!(options.expiry, Expiry::Keep);
     let at = if keeps_expiry { staged.expires_at(key) } else { at };
     replace(staged, key, ValueKind::String, &[text]);
+    // `set_expiry` would delete the key, but Redis keeps it during the current millisecond.
     if at == Some(staged.millis()) {
-        // `EXPIRE` would delete it, but after `SET` it lives through this millisecond.
         let expires_at = millis(staged.now.time);
         staged.put(key, staged.value(key).map(|value| Value { expires_at, ..value.clone() }));
     } else if at.is_some() {
@@ -266,7 +255,6 @@ fn set_with(
     Ok(old.unwrap_or(Reply::OK))
 }
 
-/// `MSET key text [key text...]`.
 fn mset(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let (pairs, []) = words[1..].as_chunks() else { return Err(arity_error(words)) };
     for &[name, text] in pairs {
@@ -277,7 +265,6 @@ fn mset(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(Reply::OK)
 }
 
-/// `MSETNX key text [key text...]` and `SETNX`.
 fn msetnx(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let (pairs, []) = words[1..].as_chunks() else { return Err(arity_error(words)) };
     for &[name, _] in pairs {
@@ -291,13 +278,11 @@ fn msetnx(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(number(true))
 }
 
-/// `APPEND key text`.
 fn append(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let key = open(staged, words[1], ValueKind::String)?;
     overwrite(staged, key, text(staged, key).len(), words[2])
 }
 
-/// `SETRANGE key offset text`.
 fn setrange(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let start = usize::try_from(integer(words[2])?).or(Err("ERR offset is out of range"))?;
     let key = open(staged, words[1], ValueKind::String)?;
@@ -307,7 +292,7 @@ fn setrange(staged: &mut StagedWrites, words: Args) -> CommandResult {
     }
 }
 
-/// Writes `part` into a string from `start` on. Zeros fill any gap before it.
+/// Writes `part` at offset `start`, padding with zero bytes, and replies with the new length.
 fn overwrite(staged: &mut StagedWrites, key: KeyId, start: usize, part: &[u8]) -> CommandResult {
     let end = start.saturating_add(part.len());
     if end > REDIS_BYTES_MAX {
@@ -325,7 +310,6 @@ fn overwrite(staged: &mut StagedWrites, key: KeyId, start: usize, part: &[u8]) -
     Ok(number(length))
 }
 
-/// `DECRBY key decrement`.
 fn decrby(staged: &mut StagedWrites, words: Args) -> CommandResult {
     add(staged, words[1], integer(words[2])?.checked_neg().ok_or("ERR decrement would overflow")?)
 }
@@ -338,7 +322,6 @@ fn add(staged: &mut StagedWrites, name: &[u8], increment: i64) -> CommandResult 
     Ok(Reply::Integer(sum))
 }
 
-/// `INCRBYFLOAT key increment`.
 fn incrbyfloat(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let key = open(staged, words[1], ValueKind::String)?;
     spend(staged, LongDouble::parse_steps(text(staged, key)) + LongDouble::parse_steps(words[2]))?;

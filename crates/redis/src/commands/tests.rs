@@ -1,4 +1,5 @@
-//! Laws of the commands. `tests/redis/commands.py` compares their replies with those of Redis.
+//! Tests of the commands against simple models, and of their cost in steps and log bytes.
+//! `tests/redis/commands.py` compares the replies with those of Redis.
 
 use std::collections::{BTreeMap, BTreeSet};
 

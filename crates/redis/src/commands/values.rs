@@ -1,8 +1,5 @@
-//! What the commands of all types do with values: check their type, copy them into replies, and
-//! count that work.
-//!
-//! Work is counted in the steps of the command's [budget](crate::budget). A function that fails
-//! with [`OVER_BUDGET`] ends the command.
+//! Helpers shared by all commands: type-checked access to keys, and budget accounting for searches
+//! and replies.
 
 use core::ops::Range;
 
@@ -12,31 +9,31 @@ use crate::budget::ExceededResource;
 use crate::reply::Reply;
 use crate::staged_writes::{BYTES_PER_STEP, KeyId, StagedWrites};
 
-/// A hash or a sorted set with more elements is large.
+/// A hash or sorted set with more elements than this switches to its large representation.
 pub(super) const SMALL_MAX: usize = 128;
 
-/// The memory that an element of a reply takes besides its bytes.
+/// The memory overhead of one reply element.
 pub(super) const ELEMENT_BYTES: usize = size_of::<Reply>();
 
-/// The steps of allocating an element of a reply, writing it and freeing it.
+/// The cost of allocating, writing and freeing one reply element.
 const ELEMENT_STEPS: usize = 6;
 
-/// The steps of looking for a field or a member, besides those of the comparisons.
+/// The fixed cost of looking up a field or member, excluding comparisons.
 pub(super) const LOOKUP_STEPS: usize = 2;
 
-/// The steps of one comparison in a binary search, besides those for the bytes that it reads.
+/// The fixed cost of one comparison in a binary search, excluding the bytes read.
 const COMPARISON_STEPS: usize = 8;
 
 pub(super) const NO_KEY_ERROR: &str = "ERR no such key";
 const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 
-/// No client sees this: whoever drops the draft tells what was exceeded.
+/// Aborts the command. Clients never see this text, because the evaluator replaces the reply with
+/// an error that names the exceeded resource.
 const OVER_BUDGET: &str = "ERR the command has exceeded its budget";
 
-/// A result, or Redis' error.
 pub(super) type RedisResult<T = ()> = Result<T, &'static str>;
 
-/// The type of a kind, as `TYPE` names it.
+/// Returns the name that `TYPE` replies with.
 pub(super) fn type_name(kind: Option<ValueKind>) -> &'static [u8] {
     match kind {
         None => b"none",
@@ -48,8 +45,8 @@ pub(super) fn type_name(kind: Option<ValueKind>) -> &'static [u8] {
     }
 }
 
-/// Opens a key for a command on values of this `kind`. The key may be missing, or have the large
-/// form of the kind. Any other kind is the error `WRONGTYPE`.
+/// Opens a key that must be absent or of type `kind`. The large representation of `kind` also
+/// matches.
 pub(super) fn open(staged: &mut StagedWrites, name: &[u8], kind: ValueKind) -> RedisResult<KeyId> {
     let key = staged.open(name);
     check_budget(staged)?;
@@ -61,7 +58,7 @@ pub(super) fn open(staged: &mut StagedWrites, name: &[u8], kind: ValueKind) -> R
     }
 }
 
-/// Inserts items, and creates the key if it is missing.
+/// Inserts `items` at index `at`, creating the key if necessary.
 pub(super) fn insert(
     staged: &mut StagedWrites,
     key: KeyId,
@@ -75,7 +72,7 @@ pub(super) fn insert(
     staged.splice(key, at..at, items);
 }
 
-/// Replaces a key of any type. Without items it is deleted.
+/// Replaces a value of any type, and removes its expiry. Deletes the key if `items` is empty.
 pub(super) fn replace(staged: &mut StagedWrites, key: KeyId, kind: ValueKind, items: &[&[u8]]) {
     if items.is_empty() {
         return staged.put(key, None);
@@ -84,35 +81,36 @@ pub(super) fn replace(staged: &mut StagedWrites, key: KeyId, kind: ValueKind, it
     staged.splice(key, 0..0, items);
 }
 
-/// Counts steps, and fails once the budget is exceeded.
 pub(super) fn spend(staged: &mut StagedWrites, steps: usize) -> RedisResult {
     staged.spend(steps).then_some(()).ok_or(OVER_BUDGET)
 }
 
-/// Fails if the work so far has exceeded the budget.
+/// Fails if the budget has been exceeded.
 pub(super) fn check_budget(staged: &mut StagedWrites) -> RedisResult {
     spend(staged, 0)
 }
 
-/// The steps of a binary search for a word among so many items.
+/// Returns the cost of a binary search for `word` among `count` items.
 pub(super) fn search_steps(count: usize, word: &[u8]) -> usize {
     (count + 1).ilog2() as usize * (COMPARISON_STEPS + word.len() / BYTES_PER_STEP)
 }
 
-/// The steps of comparing a word with so many items. Only those of its length are read.
+/// Returns the cost of comparing `word` with `count` items of `key`. Only items of the same length
+/// as `word` have to be read.
 pub(super) fn scan_steps(staged: &StagedWrites, key: KeyId, count: usize, word: &[u8]) -> usize {
     count + staged.items(key).size().min(count.saturating_mul(word.len())) / BYTES_PER_STEP
 }
 
-/// Counts the elements and bytes of one reply, before they are copied.
+/// The running size of a reply or temporary copy. Callers add to it before they allocate, so that
+/// an oversized reply exceeds the budget first.
 #[derive(Default)]
 pub(super) struct ReplySize {
     bytes: usize,
 }
 
 impl ReplySize {
-    /// Counts elements whose contents have `bytes` in all. Fails if the reply then exceeds the
-    /// memory or the steps of the budget.
+    /// Accounts for `elements` reply elements with a total payload of `bytes`. Fails if the
+    /// budget's memory or steps are exceeded.
     pub(super) fn add(
         &mut self,
         staged: &mut StagedWrites,
@@ -127,7 +125,6 @@ impl ReplySize {
         spend(staged, elements * ELEMENT_STEPS + bytes / BYTES_PER_STEP)
     }
 
-    /// Counts elements, without the bytes of their contents.
     pub(super) fn add_elements(
         &mut self,
         staged: &mut StagedWrites,
@@ -136,7 +133,6 @@ impl ReplySize {
         self.add(staged, elements, 0)
     }
 
-    /// Counts the contents of elements that were counted before.
     pub(super) fn add_bytes(&mut self, staged: &mut StagedWrites, bytes: usize) -> RedisResult {
         self.add(staged, 0, bytes)
     }
@@ -145,7 +141,6 @@ impl ReplySize {
         self.bytes
     }
 
-    /// Counts the items in a range.
     pub(super) fn add_range(
         &mut self,
         staged: &mut StagedWrites,
@@ -157,7 +152,7 @@ impl ReplySize {
         self.add_bytes(staged, bytes)
     }
 
-    /// Counts and copies one item. A missing one is null.
+    /// Accounts for the item at `at` and returns a copy, or null if there is no such item.
     pub(super) fn copy(
         &mut self,
         staged: &mut StagedWrites,
@@ -169,12 +164,11 @@ impl ReplySize {
     }
 }
 
-/// One item as a reply. A missing one is null.
+/// Returns the item at `at` as a whole reply, or null if there is no such item.
 pub(super) fn copy(staged: &mut StagedWrites, key: KeyId, at: usize) -> RedisResult<Reply> {
     ReplySize::default().copy(staged, key, at)
 }
 
-/// The items in a range as the elements of a reply.
 pub(super) fn copy_range(
     staged: &mut StagedWrites,
     key: KeyId,
@@ -188,7 +182,7 @@ pub(super) fn bulk(bytes: &[u8]) -> Reply {
     Reply::Bulk(bytes.to_vec())
 }
 
-/// An integer that counts something, or 1 for true.
+/// Returns an integer reply for a count or a `bool`.
 pub(super) fn number(count: impl Into<usize>) -> Reply {
     Reply::Integer(count.into() as i64)
 }

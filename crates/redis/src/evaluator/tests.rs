@@ -1,4 +1,5 @@
-//! Laws of the evaluator, and the fuzz target for effects and requests.
+//! Tests of the evaluator, including a check that replicated effects match standalone evaluation,
+//! and the fuzz target for effects and requests.
 
 use std::collections::VecDeque;
 

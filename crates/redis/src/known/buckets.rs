@@ -1,4 +1,4 @@
-//! The [known](super::KnownScript) scripts for the token buckets of Traefik and of Spring Cloud Gateway.
+//! The token bucket scripts of Traefik and Spring Cloud Gateway.
 
 use tollkeeper_engine::store::{Call, QuotaUsage, StoreError, ValueKind};
 
@@ -10,10 +10,13 @@ use crate::staged_writes::{KeyId, StagedWrites, legacy};
 use super::keys::{ErrorReply, KeyCommands, NOT_A_NUMBER, number, text};
 use super::results::{ScriptResult, decimal, integers};
 
-/// The largest rate, burst or cost of a bucket. Products of such numbers stay finite.
+/// The maximum rate, burst or cost. Products of such numbers stay finite.
 const FLOAT_MAX: f64 = 1e19;
 
-/// A request may borrow its token. Traefik then delays it until the token has come.
+/// Runs Traefik's bucket, a hash with the fields `last` and `tokens`. Times are in microseconds,
+/// except for the TTL in seconds.
+///
+/// A request may borrow a token, and Traefik then delays the request until the token has accrued.
 pub(super) fn traefik(key_commands: &mut KeyCommands<'_, '_>, call: &Call<'_>) -> ScriptResult {
     let [rate, burst, delay_max, ttl, _] = call.numbers;
     let now = key_commands.staged.micros() as f64;
@@ -25,8 +28,7 @@ pub(super) fn traefik(key_commands: &mut KeyCommands<'_, '_>, call: &Call<'_>) -
     let is_large = key_commands.staged.kind(key) == Some(ValueKind::LargeHash);
     let fields = key_commands
         .items_as(key, if is_large { ValueKind::LargeHash } else { ValueKind::Hash })?;
-    // The Lua goes by the order of the fields, and not by their names. The items are `last`, its
-    // value, `tokens` and its value.
+    // Like the script, read the fields by position: `last`, its value, `tokens`, its value.
     let field = |at| fields.get(at).and_then(number).ok_or(NOT_A_NUMBER);
     let (last_time, tokens) = if fields.len() == 4 { (field(1)?, field(3)?) } else { (0.0, 0.0) };
 
@@ -38,7 +40,7 @@ pub(super) fn traefik(key_commands: &mut KeyCommands<'_, '_>, call: &Call<'_>) -
     let now_text = text(now);
     let tokens_text = text(tokens);
     let new = [b"last", now_text.as_bytes(), b"tokens", tokens_text.as_bytes()];
-    // The fifth item would be the name of a third field.
+    // The range includes a fifth item, to detect a third field.
     let has_usual_fields = || !is_large && fields.range(0..5).step_by(2).eq([new[0], new[2]]);
     if fields.is_empty() || has_usual_fields() {
         key_commands.write(key, ValueKind::Hash, 0..4, &new);
@@ -56,7 +58,8 @@ pub(super) fn traefik(key_commands: &mut KeyCommands<'_, '_>, call: &Call<'_>) -
     ))
 }
 
-/// Tokens come once in each whole second.
+/// Runs Spring Cloud Gateway's bucket, which has one key for the tokens and one for the time.
+/// Tokens are refilled once per whole second.
 pub(super) fn spring(key_commands: &mut KeyCommands<'_, '_>, call: &Call<'_>) -> ScriptResult {
     let [rate, burst, cost, ..] = call.numbers;
     let now = (key_commands.staged.micros() / SECOND) as f64;
@@ -72,8 +75,8 @@ pub(super) fn spring(key_commands: &mut KeyCommands<'_, '_>, call: &Call<'_>) ->
         b"" => key_commands.staged.open(&limiter_layout::timestamp_key(call.names[0])),
         name => key_commands.staged.open(name),
     };
-    // The [conversion](legacy) of an old key knows the name of the second key only if it is the
-    // usual one.
+    // Converting a legacy key only creates the timestamp key under its default name. For any other
+    // name, read the time from the legacy value.
     let old_second = || {
         legacy::last_request_second(
             &key_commands.staged.peek(key_commands.staged.database, call.names[0])?,
@@ -102,13 +105,13 @@ pub(super) fn spring(key_commands: &mut KeyCommands<'_, '_>, call: &Call<'_>) ->
     ))
 }
 
-/// The rate, burst or cost whose bits a call carries.
+/// Decodes an `ArgumentSource::Float`, which must be between 0 and `FLOAT_MAX`.
 fn float(bits: i64) -> Result<f64, StoreError> {
     let number = f64::from_bits(bits as u64);
     (0.0..=FLOAT_MAX).contains(&number).then_some(number.abs()).ok_or(StoreError::OutOfRange)
 }
 
-/// Tells operators what a bucket has used.
+/// Records the bucket's quota and usage in the key's label, and returns the usage.
 fn label_bucket(staged: &mut StagedWrites<'_>, key: KeyId, tokens: f64, burst: f64) -> QuotaUsage {
     staged.set_label(
         key,

@@ -1,5 +1,4 @@
-//! The [known](super::KnownScript) scripts of @fastify/rate-limit and of NestJS' throttler, which count
-//! in a fixed window.
+//! The fixed-window scripts of `@fastify/rate-limit` and the NestJS throttler.
 
 use tollkeeper_engine::store::{Call, Program, QuotaUsage, ValueKind};
 
@@ -9,16 +8,16 @@ use crate::staged_writes::KeyId;
 use super::keys::{ErrorReply, KeyCommands, NOT_A_NUMBER, number, text};
 use super::results::{ScriptResult, boolean, integers, quota_usage};
 
-/// With more doublings, any window is beyond [`BACKOFF_MAX`].
+/// After this many doublings, any window exceeds `BACKOFF_MAX`.
 const DOUBLINGS_MAX: i64 = 53;
 
-/// The value of `ban` with which no client is banned.
 const NO_BAN: i64 = -1;
 
-/// The longest wait of @fastify/rate-limit: the largest exact integer of JavaScript.
+/// The longest backoff of `@fastify/rate-limit`: JavaScript's `Number.MAX_SAFE_INTEGER`.
 const BACKOFF_MAX: i64 = (1 << 53) - 1;
 
-/// Counts a request. A denial may renew the window, double it, or ban the client.
+/// Counts a request. Depending on the arguments, a denial restarts the window, doubles the window,
+/// or bans the client.
 pub(super) fn fastify(
     key_commands: &mut KeyCommands<'_, '_>,
     key: KeyId,
@@ -45,7 +44,7 @@ pub(super) fn fastify(
     Ok((Reply::Array(reply), Some(quota_usage(count, quota))))
 }
 
-/// Takes back one request that [`fastify`] has counted.
+/// Refunds one request that [`fastify`] counted, and replies with the count and the TTL.
 pub(super) fn refund(
     key_commands: &mut KeyCommands<'_, '_>,
     key: KeyId,
@@ -63,7 +62,8 @@ pub(super) fn refund(
     Ok(integers([count as i64, ttl.max(0)]))
 }
 
-/// Counts a request in `hits`. Beyond the quota, the key `block` denies all until it expires.
+/// Counts a request in `hits`. Exceeding the quota creates the key `block`, which denies all
+/// requests until it expires.
 pub(super) fn throttler(
     key_commands: &mut KeyCommands<'_, '_>,
     hits: KeyId,

@@ -1,4 +1,4 @@
-//! The commands that [known](super::KnownScript) scripts call, on keys that are open already. Times are
+//! The Redis commands that known scripts use, as direct calls on open keys. Times are in
 //! milliseconds.
 
 use core::ops::Range;
@@ -10,7 +10,7 @@ use crate::number_text::{Decimal, REDIS_DIGITS, format_general};
 use crate::reply::{Reply, TTL_NO_EXPIRY, TTL_NO_KEY};
 use crate::staged_writes::{KeyId, StagedWrites};
 
-/// Why a script ends early. As in Redis, what it has done before stays.
+/// An error that ends a script. As in Redis, the script's earlier writes remain.
 pub(super) struct ErrorReply(pub(super) Reply);
 
 impl From<StoreError> for ErrorReply {
@@ -25,26 +25,26 @@ impl From<&'static str> for ErrorReply {
     }
 }
 
-/// Where Lua would fail to compute with `nil`.
+/// The error for cases where the Lua script would fail on arithmetic with `nil`.
 pub(super) const NOT_A_NUMBER: &str = "ERR the script's key holds a value that is not a number";
 
-/// Lua's `tonumber`, for decimal numbers.
+/// Parses a decimal number, ignoring surrounding whitespace like Lua's `tonumber`.
 pub(super) fn number(text: &[u8]) -> Option<f64> {
     core::str::from_utf8(text.trim_ascii()).ok()?.parse().ok()
 }
 
-/// The text that a command gets for a number of Lua.
+/// Formats a number as Redis does when a script passes it to a command.
 pub(super) fn text(number: f64) -> String {
     format_general(number, REDIS_DIGITS)
 }
 
-/// A draft with Redis' commands.
 pub(super) struct KeyCommands<'a, 'b> {
     pub(super) staged: &'a mut StagedWrites<'b>,
 }
 
 impl KeyCommands<'_, '_> {
-    /// The items of a key that is missing or has this kind.
+    /// Returns the key's items, which are empty if the key is absent. Fails if the key has another
+    /// kind.
     pub(super) fn items_as(&self, key: KeyId, kind: ValueKind) -> Result<&Items, ErrorReply> {
         match self.staged.kind(key) {
             Some(found) if found != kind => Err(StoreError::WrongType.into()),
@@ -52,17 +52,15 @@ impl KeyCommands<'_, '_> {
         }
     }
 
-    /// `GET`.
     pub(super) fn get(&self, key: KeyId) -> Result<Option<&[u8]>, ErrorReply> {
         Ok(self.items_as(key, ValueKind::String)?.get(0))
     }
 
-    /// `tonumber` of `GET`.
+    /// Returns `None` if the key is absent or its string is not a number.
     pub(super) fn get_number(&self, key: KeyId) -> Result<Option<f64>, ErrorReply> {
         Ok(self.get(key)?.and_then(number))
     }
 
-    /// `PTTL`.
     pub(super) fn pttl(&self, key: KeyId) -> i64 {
         match self.staged.expires_at(key) {
             Some(at) => at.saturating_sub(self.staged.millis()),
@@ -71,13 +69,12 @@ impl KeyCommands<'_, '_> {
         }
     }
 
-    /// `PEXPIRE`. Returns `ttl`, because most scripts put it into their reply.
+    /// Sets the TTL, and returns it because most scripts include it in their reply.
     pub(super) fn pexpire(&mut self, key: KeyId, ttl: i64) -> i64 {
         self.staged.set_expiry(key, Some(self.staged.millis().saturating_add(ttl)));
         ttl
     }
 
-    /// `PSETEX`.
     pub(super) fn psetex(&mut self, key: KeyId, value: &str, ttl: i64) -> Result<(), ErrorReply> {
         if ttl <= 0 {
             return Err(StoreError::OutOfRange.into());
@@ -88,7 +85,6 @@ impl KeyCommands<'_, '_> {
         Ok(())
     }
 
-    /// `INCRBY`.
     pub(super) fn incrby(&mut self, key: KeyId, units: i64) -> Result<i64, ErrorReply> {
         let before = self.get(key)?.map_or(Ok(0), integer)?;
         let sum = before.checked_add(units).ok_or(StoreError::Overflow)?;
@@ -96,7 +92,8 @@ impl KeyCommands<'_, '_> {
         Ok(sum)
     }
 
-    /// Replaces some items of a key, which is made if it is missing.
+    /// Replaces the items in `range`, creating the key if necessary. The caller must have checked
+    /// the key's kind.
     pub(super) fn write(
         &mut self,
         key: KeyId,

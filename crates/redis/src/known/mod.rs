@@ -1,5 +1,11 @@
-//! The scripts that are known by their hashes in `scripts.txt`. Each becomes a call of a program
-//! that does the same without Lua, by our clock.
+//! Native implementations of the Lua scripts of popular rate limiters.
+//!
+//! A *known script* is one whose SHA-1 is listed in `scripts.txt`. Running it calls a [`Program`],
+//! which does the same work without Lua and can report quota usage. Programs use the same keys and
+//! values as the scripts, so a slightly modified script continues with the same counters.
+//!
+//! Where a script uses its caller's time, the program uses the server's. A stored timestamp may
+//! still come from another script, and thus from any clock.
 
 mod keys;
 
@@ -34,24 +40,26 @@ pub(super) use native::run;
 
 use ArgumentSource::{Equals, Fixed, Float, Integer, Micros, OptionalQuota, Quota};
 
-/// Where one of a call's `numbers` comes from. Indexes are those of Lua's `ARGV`, from 1.
+/// How to compute one of a call's numbers. Indexes refer to `ARGV`, and start at 1.
 #[derive(Clone, Copy)]
 enum ArgumentSource {
     Integer(usize),
-    /// A number that is only compared with counts. It may have a fraction, or be infinite.
+    /// A number that is only compared with counts, rounded down. The argument may be fractional or
+    /// infinite.
     Quota(usize),
-    /// A quota that the script itself does not read. -1 if it is missing or not a number.
+    /// A quota that the script itself does not read, or -1 if it is missing or not a number.
     OptionalQuota(usize),
+    /// The bits of an `f64`.
     Float(usize),
-    /// Seconds with a fraction, as microseconds.
+    /// Seconds, converted to microseconds.
     Micros(usize),
-    /// 1 if the argument is this text, or else 0.
+    /// 1 if the argument equals the text, otherwise 0.
     Equals(usize, &'static str),
     Fixed(i64),
 }
 
-/// The program for a name in `scripts.txt`, and the sources of its numbers. No program that decides
-/// gets the client's time.
+/// Maps a name in `scripts.txt` to its program and the sources of the program's numbers. The
+/// client's time is never passed to a program that decides requests.
 #[rustfmt::skip]
 fn program(name: &str) -> Option<(Program, &'static [ArgumentSource])> {
     Some(match name {
@@ -85,19 +93,17 @@ fn program(name: &str) -> Option<(Program, &'static [ArgumentSource])> {
     })
 }
 
-/// A script of a well-known limiter. It is recognised by its hash, and a [`Program`] does its work
-/// without Lua.
+/// A script that has a native implementation.
 pub struct KnownScript {
     hash: &'static str,
     limiter: RedisLimiter,
-    /// What it does.
     pub program: Program,
     sources: &'static [ArgumentSource],
 }
 
 pub(super) const READ_ONLY: &str = "ERR Write commands are not allowed from read-only scripts.";
 
-/// Why a known script cannot be called. The message is the error reply for the client.
+/// The reason why a call of a known script was rejected. The message is the error reply.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CallError {
     #[error("{READ_ONLY}")]
@@ -121,6 +127,8 @@ static KNOWN: LazyLock<BTreeMap<&[u8], KnownScript>> = LazyLock::new(|| {
 });
 
 impl KnownScript {
+    /// Parses a line of `scripts.txt`: hash, program name and package. Returns `None` for other
+    /// lines.
     fn from_line(line: &'static str) -> Option<Self> {
         let mut words = line.split_whitespace();
         let hash = words.next()?;
@@ -128,7 +136,7 @@ impl KnownScript {
         Some(Self { hash, limiter: RedisLimiter::for_package(words.next()?)?, program, sources })
     }
 
-    /// The script with a hash in lower case.
+    /// Looks up a script by its SHA-1 in lower-case hexadecimal.
     pub fn from_hash(hash: &[u8]) -> Option<&'static Self> {
         KNOWN.get(hash)
     }
@@ -137,7 +145,7 @@ impl KnownScript {
         self.limiter.number()
     }
 
-    /// The call for the script's `KEYS` and `ARGV`.
+    /// Converts the script's `KEYS` and `ARGV` to a call of its program.
     pub(super) fn call<'a>(
         &self,
         Inputs { keys, arguments }: Inputs<'_, 'a>,
@@ -154,7 +162,7 @@ impl KnownScript {
             *name = if program == Program::Clear { prefix(given)? } else { given };
         }
         if program == Program::Spring {
-            // The frozen program has one key, so the bytes of the call do not have this one.
+            // The frozen program has one key, so the call's encoding omits this second name.
             call.names[1] = keys.get(1).filter(|key| **key != keys[0]).copied().unwrap_or_default();
         }
 
@@ -165,6 +173,7 @@ impl KnownScript {
     }
 }
 
+/// Returns the literal prefix of a pattern of the form `PREFIX*`.
 fn prefix(pattern: &[u8]) -> Result<&[u8], CallError> {
     let prefix = pattern
         .strip_suffix(b"*")
@@ -198,14 +207,15 @@ impl ArgumentSource {
     }
 }
 
-/// Tells operators about a call: whether it was done, and its key's usage.
+/// Appends the response part that reports a call to metrics. Usage is included only if the call was
+/// denied or more than half of the quota is used.
 pub(super) fn record_call(
     call: &Call<'_>,
     is_ok: bool,
     usage: Option<QuotaUsage>,
     out: &mut Vec<u8>,
 ) {
-    // The second key of a sliding window is that of the current window.
+    // A sliding window's second key is the current window.
     let name = if call.program == Program::SlidingWindow { call.names[1] } else { call.names[0] };
     let is_notable = |usage: &QuotaUsage| usage.is_denied || usage.used > usage.quota / 2;
     match usage.filter(|usage| is_ok && is_notable(usage)) {
@@ -217,12 +227,12 @@ pub(super) fn record_call(
     }
 }
 
-/// Whether a key has the time of one of Spring's buckets. Reports show only the key of its tokens.
+/// Returns whether `entry` is the timestamp key of a Spring Cloud Gateway bucket. Reports show only
+/// the bucket's tokens key.
 pub fn is_timestamp_key(entry: &StoreEntry) -> bool {
     entry.label().used == Some(0) && limiter_layout::tokens_key(entry.name()).is_some()
 }
 
-/// What the client is told about the result of a program.
 pub fn reply_from_result(result: Result<StoreReply, StoreError>) -> Reply {
     match result {
         Ok(StoreReply::One(one)) => reply_from_field(one),

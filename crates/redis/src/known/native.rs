@@ -1,8 +1,5 @@
-//! What each [known](super::KnownScript) script does, on the keys and values that its Lua uses. So a
-//! script that has changed a little goes on with the same counters.
-//!
-//! Where the Lua uses its caller's time, these functions use ours. A stored time may come from any
-//! script, and so from any clock.
+//! Dispatches a call of a known script to its implementation. The shortest scripts are implemented
+//! here.
 
 use tollkeeper_engine::store::{Call, Program, QuotaUsage};
 
@@ -15,8 +12,9 @@ use super::keys::{ErrorReply, KeyCommands, number};
 use super::results::{ScriptResult, integers, quota_usage, verdict_reply};
 use super::windows::{moving_window, read_moving_window, slide, sliding_window, window_millis};
 
-/// Runs the call of a known script, unless it clears keys. The draft has the call's project
-/// already. Returns the reply, and the usage if the script has a quota.
+/// Runs `call`, and returns the script's reply, with the usage if the call has a quota.
+///
+/// The caller handles `Program::Clear` itself, and must have set `staged.limiter`.
 pub(crate) fn run(call: &Call<'_>, staged: &mut StagedWrites<'_>) -> (Reply, Option<QuotaUsage>) {
     let decided = match call.program {
         Program::Traefik => traefik(&mut KeyCommands { staged }, call),
@@ -29,7 +27,7 @@ pub(crate) fn run(call: &Call<'_>, staged: &mut StagedWrites<'_>) -> (Reply, Opt
     }
 }
 
-/// Runs a script that counts, and tells operators the quota of its keys.
+/// Runs a script other than a token bucket, and records the quota in the labels of its keys.
 fn count_and_label(key_commands: &mut KeyCommands<'_, '_>, call: &Call<'_>) -> ScriptResult {
     let key = key_commands.staged.open(call.names[0]);
     let other =
@@ -43,7 +41,8 @@ fn count_and_label(key_commands: &mut KeyCommands<'_, '_>, call: &Call<'_>) -> S
     Ok((reply, usage))
 }
 
-/// The scripts whose values say what is used.
+/// Runs a counter or window script. `other` is the second key, or equals `key` if the script has
+/// only one.
 fn count(
     key_commands: &mut KeyCommands<'_, '_>,
     key: KeyId,
@@ -94,7 +93,7 @@ fn count(
             return sliding_window(key_commands, key, other, numbers);
         }
         (Program::SlidingWindowRead, [seconds, ..]) => {
-            // A key of another type must fail before anything changes.
+            // Check both types before anything is written.
             key_commands.get(key)?;
             key_commands.get(other)?;
             slide(key_commands, key, other, window_millis(seconds)?)?;
@@ -110,7 +109,6 @@ fn count(
     Ok((reply, None))
 }
 
-/// `GET` and `PTTL`.
 fn value_and_ttl(key_commands: &KeyCommands<'_, '_>, key: KeyId) -> Result<[Reply; 2], ErrorReply> {
     let value = key_commands.get(key)?.map_or(Reply::Null, |value| Reply::Bulk(value.to_vec()));
     Ok([value, Reply::Integer(key_commands.pttl(key))])

@@ -1,4 +1,5 @@
-//! Laws of the known scripts. `tests/redis/replies.py` compares them with their Lua in Redis.
+//! Tests of the known scripts, including a comparison with the frozen programs of older log
+//! formats. `tests/redis/replies.py` compares them with the original Lua running in Redis.
 
 use proptest::collection::vec;
 use proptest::prelude::*;

@@ -1,4 +1,7 @@
-//! The [known](super::KnownScript) scripts for the moving and sliding windows of Python's `limits`.
+//! The moving-window and sliding-window scripts of the Python `limits` package.
+//!
+//! A moving window is a list with one timestamp per unit, in seconds, newest first. A sliding
+//! window is a pair of counters, for the previous window and the current one.
 
 use tollkeeper_engine::store::{Call, StoreError, ValueKind};
 
@@ -9,12 +12,12 @@ use crate::staged_writes::KeyId;
 use super::keys::{ErrorReply, KeyCommands, NOT_A_NUMBER, number, text};
 use super::results::{ScriptResult, decimal, integers, quota_usage, verdict_reply};
 
-// Which time a read of a moving window replies, and how. That depends on the version of the script.
-// Any other form is the oldest time as an integer.
+/// A reply format of the read script, which varies by version. Values other than these two
+/// constants select the oldest time as an integer.
 const OLDEST_AS_DECIMAL: i64 = 0;
 const NEWEST_AS_INTEGER: i64 = 2;
 
-/// How many of the first `most` times of a moving window are at `start` or later.
+/// Returns how many timestamps are at or after `start`, up to `max_count`.
 fn count_since(
     key_commands: &KeyCommands<'_, '_>,
     key: KeyId,
@@ -31,7 +34,6 @@ fn count_since(
     Ok(is_valid.then_some(count).ok_or(NOT_A_NUMBER)?)
 }
 
-/// The list has a time in seconds for each unit, with the newest first.
 pub(super) fn moving_window(
     key_commands: &mut KeyCommands<'_, '_>,
     key: KeyId,
@@ -44,20 +46,21 @@ pub(super) fn moving_window(
 
     let before = count_since(key_commands, key, start, usize::MAX)?;
     let mut usage = quota_usage((before as i64).saturating_add(cost), quota);
-    // The Lua does not count. With a quota of 10 and a cost of 3 there is room for 7 old units, so
-    // it denies if the eighth time is still in the window. That differs from counting only if
-    // callers with other clocks have left the times out of order.
+    // Like the script, test one timestamp instead of counting. A quota of 10 and a cost of 3 leave
+    // capacity for 7 old units, so deny if the eighth is still in the window. This differs from
+    // counting only if callers with different clocks have left the list out of order.
     let capacity_for_old = usize::try_from(quota.saturating_sub(cost)).ok();
     usage.is_denied = capacity_for_old
         .and_then(|at| number(key_commands.staged.items(key).get(at)?))
         >= Some(start);
 
-    // Unlike in the Lua, a cost of 0 leaves the expiry, because a read finds the window by it.
+    // Unlike in the script, a cost of 0 leaves the expiry unchanged, because reads derive the
+    // window length from the expiry.
     if !usage.is_denied && cost > 0 {
         let size = key_commands.staged.items(key).size();
         let is_long = size > key_commands.staged.thresholds.exact_bytes_max / 2;
-        // The Lua keeps as many times as its quota. A long list loses those that have left the
-        // window, so that a large quota alone cannot overfill it.
+        // The script keeps up to `quota` timestamps. A long list also drops those that have left
+        // the window, so that a large quota alone cannot make the list too large.
         let length_max = if is_long { before } else { usize::MAX };
         let first_removed = length_max.min(capacity_for_old.unwrap_or(usize::MAX));
         key_commands.write(key, ValueKind::List, first_removed..usize::MAX, &[]);
@@ -68,8 +71,10 @@ pub(super) fn moving_window(
     verdict_reply(usage)
 }
 
-/// Puts the present time at the front of a list, once for each unit. If the list had too many
-/// `bytes`, the times of the present slot become that time too.
+/// Prepends `units` copies of the current time to a list of size `bytes`.
+///
+/// In a very large list, the timestamps of the current slot are moved up to the current time, so
+/// that they are stored as one run.
 fn push_timestamps(
     key_commands: &mut KeyCommands<'_, '_>,
     key: KeyId,
@@ -91,7 +96,7 @@ fn push_timestamps(
     Ok(())
 }
 
-/// Replies a time in the window, and how many units the window has.
+/// Replies with a timestamp and the number of units in the window.
 pub(super) fn read_moving_window(
     key_commands: &KeyCommands<'_, '_>,
     key: KeyId,
@@ -101,8 +106,9 @@ pub(super) fn read_moving_window(
     let times = key_commands.items_as(key, ValueKind::List)?;
     let micros = |index| Some((number(times.get(index)?)? * SECOND as f64).round() as i64);
 
-    // The call does not say how long the window is. But the key expires one window after its newest
-    // time. An unknown script has stored its caller's time, so then the caller is trusted here too.
+    // The call omits the window length, but the key expires one window after its newest timestamp.
+    // If an unknown script wrote the key, the timestamps are in the caller's time, so use the
+    // caller's window start.
     let is_ours =
         key_commands.staged.value(key).is_some_and(|value| value.label.project == call.project);
     let start = match (micros(0), key_commands.staged.expires_at(key)) {
@@ -120,15 +126,15 @@ pub(super) fn read_moving_window(
         return Ok(if form == OLDEST_AS_DECIMAL { Reply::Null } else { integers([]) });
     };
 
-    // The request is as far from the window's start on the caller's clock as on ours.
+    // Convert to the caller's clock, preserving the offset from the window's start.
     let at = callers_start.saturating_add(at.saturating_sub(start));
     let at =
         if form == OLDEST_AS_DECIMAL { decimal(seconds(at)) } else { Reply::Integer(at / SECOND) };
     Ok(Reply::Array(vec![at, Reply::Integer(used as i64)]))
 }
 
-/// A window's key lives for two windows. In the second one, it is renamed to the key of the
-/// previous window.
+/// Moves the current counter to `previous` if its window has ended. A counter lives for two
+/// windows, so its window has ended once its TTL is less than `window`.
 pub(super) fn slide(
     key_commands: &mut KeyCommands<'_, '_>,
     previous: KeyId,
@@ -143,6 +149,8 @@ pub(super) fn slide(
     Ok(())
 }
 
+/// Charges `cost` if it fits. The previous counter is weighted by the fraction of its window that
+/// still overlaps.
 pub(super) fn sliding_window(
     key_commands: &mut KeyCommands<'_, '_>,
     previous: KeyId,
@@ -152,7 +160,6 @@ pub(super) fn sliding_window(
     let window = window_millis(seconds)?;
     slide(key_commands, previous, current, window)?;
 
-    // The previous window counts for the fraction of it that is still within reach.
     let weighted = key_commands.get_number(previous)?.unwrap_or(0.0)
         * key_commands.pttl(previous).max(0) as f64;
     let before =
@@ -167,7 +174,7 @@ pub(super) fn sliding_window(
     verdict_reply(usage)
 }
 
-/// A window in milliseconds.
+/// Converts a window length to milliseconds. Fails if the length is not positive or overflows.
 pub(super) fn window_millis(seconds: i64) -> Result<i64, StoreError> {
     seconds.checked_mul(1000).filter(|window| *window > 0).ok_or(StoreError::OutOfRange)
 }

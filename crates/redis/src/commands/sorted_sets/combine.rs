@@ -1,4 +1,4 @@
-//! `ZUNIONSTORE` and `ZINTERSTORE`, which combine several sets into a sorted one.
+//! `ZUNIONSTORE` and `ZINTERSTORE`.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -13,26 +13,21 @@ use crate::staged_writes::StagedWrites;
 
 use super::members::{SortedSet, encode_item, item_member, item_score};
 
-/// Which members of several sets their combination has.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SetOperation {
-    /// Those of any source: the union.
     Union,
-    /// Those that all sources have: the intersection.
     Intersection,
 }
 
-/// One of the sets that are combined.
+/// An input key.
 struct Source {
     items: Items,
     members: usize,
-    /// Whether it is a set without scores. Its members then have the score 1.
+    /// True for an unsorted set, whose members all have the score 1.
     is_plain: bool,
-    /// Multiplies its scores.
     weight: f64,
 }
 
-/// How the scores of a member in two sources become one.
 #[derive(Clone, Copy)]
 enum Aggregate {
     Sum,
@@ -59,13 +54,12 @@ impl Aggregate {
     }
 }
 
-/// A member's score so far, and how many sources have the member.
+/// A member's aggregated score, and the number of sources that contain the member.
 struct Tally {
     score: f64,
     sources: usize,
 }
 
-/// `ZUNIONSTORE target count key... [WEIGHTS weight...] [AGGREGATE how]` and `ZINTERSTORE`.
 pub(super) fn combine(
     staged: &mut StagedWrites,
     words: Args,
@@ -79,7 +73,7 @@ pub(super) fn combine(
     let mut sources = open_sources(staged, names)?;
     let aggregate = parse_options(staged, options, &mut sources)?;
 
-    // The order of a sum decides how it is rounded, and Redis begins with the smallest set.
+    // Redis aggregates the smallest source first, and the order affects floating-point sums.
     sources.sort_by_key(|source| source.members);
     let mut tallies = tally_members(staged, &sources, aggregate, set_operation)?;
     tallies.retain(|_, tally| set_operation == SetOperation::Union || tally.sources == count);
@@ -105,7 +99,7 @@ fn open_sources(staged: &mut StagedWrites, names: Args) -> RedisResult<Vec<Sourc
     Ok(sources)
 }
 
-/// Gives the sources their weights, and returns the aggregate.
+/// Stores the `WEIGHTS` in `sources`, and returns the `AGGREGATE` function.
 fn parse_options(
     staged: &mut StagedWrites,
     mut options: Args,

@@ -1,11 +1,11 @@
-//! The items of a sorted set: how to find, add and remove its members.
+//! The representation of sorted sets.
 //!
-//! A small set has its items in the order of their scores. A large one has each item twice: the
-//! first half is sorted by score, and the second half by member.
+//! A member's *rank* is its index in score order. Each item is an 8-byte score followed by the
+//! member, encoded so that byte order is rank order. A small set stores its items by rank, and
+//! finds a member by linear search. Above `SMALL_MAX` members it becomes a `LargeSortedSet`, which
+//! stores each item twice: the first half is ordered by rank, and the second half by member.
 //!
-//! An item is 8 bytes of a score, followed by the member. A member's *rank* is its index in the
-//! order of the scores. With the scores a = 7 and b = 5, the small form is `5b 7a`, the large form
-//! is `5b 7a 7a 5b`, and b has the rank 0.
+//! With the scores a = 7 and b = 5, the small form is `5b 7a` and the large form is `5b 7a 7a 5b`.
 
 use core::ops::Range;
 
@@ -21,12 +21,12 @@ use crate::staged_writes::{BYTES_PER_STEP, KeyId, StagedWrites};
 const SCORE_BYTES: usize = 8;
 const SIGN: u64 = 1 << 63;
 
-/// The least steps of searching for one member in a large set.
+/// The minimum cost of one binary search.
 const SEARCH_STEPS_MIN: usize = 32;
 
-/// The item of a member. The score is encoded so that items sort by their bytes as scores do by
-/// their values. Adding 0.0 turns a negative zero into a positive one.
+/// Encodes an item so that byte order sorts by score, then by member.
 pub(super) fn encode_item(score: f64, member: &[u8]) -> Vec<u8> {
+    // Adding zero turns -0.0 into 0.0.
     let bits = (score + 0.0).to_bits();
     let sortable = if bits & SIGN == 0 { bits | SIGN } else { !bits };
     [&sortable.to_be_bytes(), member].concat()
@@ -41,17 +41,17 @@ pub(in crate::commands) fn item_member(item: &[u8]) -> &[u8] {
     item.get(SCORE_BYTES..).unwrap_or_default()
 }
 
-/// An open sorted set. It may be missing.
+/// An open key that holds a sorted set or does not exist.
 #[derive(Clone, Copy)]
 pub(in crate::commands) struct SortedSet {
     pub(in crate::commands) key: KeyId,
 }
 
-/// What a search for a member has found.
 pub(super) struct MemberLookup {
-    /// In a small set its rank. In a large one its index in the second half, or where it belongs.
+    /// In a small set, the member's rank. In a large set, the member's index in the second half, or
+    /// where to insert the member.
     index: usize,
-    /// `None` if the set does not have the member.
+    /// `None` if the member is absent.
     pub(super) score: Option<f64>,
 }
 
@@ -64,7 +64,6 @@ impl SortedSet {
         staged.kind(self.key) == Some(ValueKind::LargeSortedSet)
     }
 
-    /// The number of members.
     pub(in crate::commands) fn len(self, staged: &StagedWrites) -> usize {
         let items = staged.items(self.key).len();
         if self.is_large(staged) { items / 2 } else { items }
@@ -92,8 +91,8 @@ impl SortedSet {
         Ok(MemberLookup { index, score })
     }
 
-    /// Counts the members at the front for whose items `is_before` is true, by binary search.
-    /// `word` is what `is_before` compares them with. Only its length is used, to count the steps.
+    /// Returns how many leading items, in rank order, satisfy `is_before`, by binary search. `word`
+    /// is what `is_before` compares with, and is only used to compute the cost.
     pub(super) fn count_while(
         self,
         staged: &mut StagedWrites,
@@ -105,7 +104,7 @@ impl SortedSet {
         Ok(staged.items(self.key).partition_point(0..count, is_before))
     }
 
-    /// The rank of a member that was found.
+    /// Returns the rank of a member, which must exist.
     pub(super) fn rank(
         self,
         staged: &mut StagedWrites,
@@ -123,8 +122,8 @@ impl SortedSet {
         Ok(rank)
     }
 
-    /// Adds a member, or changes its score. `found` is the result of [`Self::find`] for the member,
-    /// and `new` is its new item.
+    /// Adds a member or changes its score. `member_lookup` is the result of [`Self::find`] for the
+    /// member, and `new` is its encoded item.
     pub(super) fn set(
         self,
         staged: &mut StagedWrites,
@@ -136,11 +135,12 @@ impl SortedSet {
         let old_rank = member_lookup.score.map(|_| self.rank(staged, member_lookup)).transpose()?;
         let rank = self.count_while(staged, new, |item| item < new)?;
 
+        // Edit the second half first, because an edit of the first half shifts its indexes.
         if self.is_large(staged) {
             staged.splice(key, index..index + usize::from(old_rank.is_some()), &[new]);
         }
-        // `rank` was found with the old item still in place. Right before or behind that item, the
-        // member keeps its rank. Further behind, removing the old item lowers the rank by one.
+        // `rank` was computed with the old item in place. Directly before or after that item, the
+        // member keeps its rank. Any later, removing the old item lowers the rank by one.
         match old_rank {
             Some(old) if rank == old || rank == old + 1 => staged.splice(key, old..old + 1, &[new]),
             Some(old) => {
@@ -152,7 +152,7 @@ impl SortedSet {
         self.convert_to_large_if_needed(staged)
     }
 
-    /// Replaces a key of any type by the sorted set of these items.
+    /// Replaces the key `name` with a sorted set of the encoded `items`, which may be in any order.
     pub(super) fn store(
         staged: &mut StagedWrites,
         name: &[u8],
@@ -165,7 +165,6 @@ impl SortedSet {
         Self { key }.convert_to_large_if_needed(staged)
     }
 
-    /// Makes it large if it has too many members for a small one.
     fn convert_to_large_if_needed(self, staged: &mut StagedWrites) -> RedisResult {
         let count = staged.items(self.key).len();
         if count > SMALL_MAX && !self.is_large(staged) {
@@ -179,7 +178,7 @@ impl SortedSet {
         Ok(())
     }
 
-    /// Removes a member that was found.
+    /// Removes a member, which must exist.
     pub(super) fn remove(
         self,
         staged: &mut StagedWrites,
@@ -215,8 +214,8 @@ impl SortedSet {
         Ok(())
     }
 
-    /// The ascending indexes that the members with some ranks have in the second half. It searches
-    /// each of them, or reads the whole half if that is less work.
+    /// Returns the ascending indexes, in a large set's second half, of the members with the given
+    /// `ranks`. Uses a binary search per member or one linear pass, whichever is cheaper.
     fn indexes_by_member(
         self,
         staged: &mut StagedWrites,
@@ -247,7 +246,6 @@ impl SortedSet {
         Ok(all.filter(|(_, item)| removed.contains(&Some(item))).map(|(at, _)| at).collect())
     }
 
-    /// The members with some ranks as the elements of a reply, in the order and form of a listing.
     pub(super) fn to_replies(
         self,
         staged: &mut StagedWrites,
@@ -276,7 +274,6 @@ impl SortedSet {
     }
 }
 
-/// How a reply lists members.
 #[derive(Clone, Copy)]
 pub(super) struct ReplyLayout {
     pub(super) is_reversed: bool,

@@ -1,7 +1,4 @@
-//! The commands of sorted sets.
-//!
-//! `members` explains how a set is stored, and what a rank is. This file has the table of commands,
-//! and those that add, find and remove members one by one.
+//! Sorted set commands. The `members` module describes the representation.
 
 mod members;
 
@@ -71,22 +68,17 @@ pub(super) const COMMANDS: &[Command] = &[
 /// The options of `ZADD`.
 #[derive(Default)]
 struct Flags {
-    /// `NX`.
     only_new: bool,
-    /// `XX`.
     only_existing: bool,
-    /// `GT`.
     only_greater: bool,
-    /// `LT`.
     only_less: bool,
-    /// `CH`: the reply also counts members whose score has changed.
+    /// `CH`: the reply counts updated members as well as new ones.
     counts_changes: bool,
-    /// `INCR`: the given score is added to the old one.
     increments: bool,
 }
 
 impl Flags {
-    /// Takes the options from the front of the words, and returns the scores and members.
+    /// Parses the leading options, and returns the score and member pairs that follow.
     fn parse<'a>(&mut self, mut words: Args<'a>) -> RedisResult<&'a [[&'a [u8]; 2]]> {
         while let [word, rest @ ..] = words {
             match &*Keyword::new(word) {
@@ -114,7 +106,7 @@ impl Flags {
         }
     }
 
-    /// The score that a member gets. `None`: the options leave it as it is.
+    /// Returns the score to store, or `None` if the options prevent the write.
     fn new_score(&self, old: Option<f64>, given: f64) -> RedisResult<Option<f64>> {
         let Some(old) = old else { return Ok((!self.only_existing).then_some(given)) };
         if self.only_new {
@@ -130,10 +122,9 @@ impl Flags {
     }
 }
 
-/// `ZADD key [option...] score member [score member...]` and `ZINCRBY key increment member`.
 fn zadd(staged: &mut StagedWrites, words: Args, mut flags: Flags) -> CommandResult {
     let pairs = flags.parse(&words[2..])?;
-    // A wrong score must be found before anything changes.
+    // Validate all scores first, so that an invalid score changes nothing.
     for [score, _] in pairs {
         spend(staged, 2 * LongDouble::parse_steps(score))?;
         double(score)?;
@@ -157,7 +148,6 @@ fn zadd(staged: &mut StagedWrites, words: Args, mut flags: Flags) -> CommandResu
     })
 }
 
-/// `ZREM key member...`.
 fn zrem(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let set = SortedSet::open(staged, words[1])?;
     let mut removed = 0_usize;
@@ -171,7 +161,6 @@ fn zrem(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(number(removed))
 }
 
-/// `ZCARD key`.
 fn zcard(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(number(SortedSet::open(staged, words[1])?.len(staged)))
 }
@@ -180,13 +169,11 @@ fn score(staged: &mut StagedWrites, set: SortedSet, member: &[u8]) -> RedisResul
     Ok(set.find(staged, member)?.score.map_or(Reply::Null, Reply::Double))
 }
 
-/// `ZSCORE key member`.
 fn zscore(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let set = SortedSet::open(staged, words[1])?;
     Ok(score(staged, set, words[2])?)
 }
 
-/// `ZMSCORE key member...`.
 fn zmscore(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let set = SortedSet::open(staged, words[1])?;
     let mut scores = Vec::new();
@@ -196,7 +183,6 @@ fn zmscore(staged: &mut StagedWrites, words: Args) -> CommandResult {
     Ok(Reply::Array(scores))
 }
 
-/// `ZRANK key member` and `ZREVRANK`.
 fn rank(staged: &mut StagedWrites, words: Args, order: Order) -> CommandResult {
     let set = SortedSet::open(staged, words[1])?;
     let found = set.find(staged, words[2])?;
@@ -207,7 +193,6 @@ fn rank(staged: &mut StagedWrites, words: Args, order: Order) -> CommandResult {
     Ok(number(order.ranks_at(0..set.len(staged), rank..rank + 1).start))
 }
 
-/// `ZPOPMIN key [count]` and `ZPOPMAX`.
 fn pop(staged: &mut StagedWrites, words: Args, order: Order) -> CommandResult {
     if words.len() > 3 {
         return Err(SYNTAX.into());

@@ -1,4 +1,5 @@
-//! The commands for a range of a sorted set: by rank, by score, or by the bytes of the members.
+//! Commands on a range of a sorted set. A range by rank, score or member is first resolved to a
+//! range of ranks.
 
 use core::ops::Range;
 
@@ -11,10 +12,8 @@ use crate::staged_writes::StagedWrites;
 
 use super::members::{ReplyLayout, SortedSet, item_member, item_score};
 
-/// The count of a `LIMIT` that takes all members.
 const NO_LIMIT: i64 = -1;
 
-/// What the ends of a range are.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RangeBy {
     Rank,
@@ -28,7 +27,7 @@ pub(super) enum Order {
     Descending,
 }
 
-/// A position between two members.
+/// A boundary between two adjacent members.
 #[derive(Clone, Copy)]
 enum RangeBound<'a> {
     First,
@@ -39,7 +38,6 @@ enum RangeBound<'a> {
     AboveMember(&'a [u8]),
 }
 
-/// Which end of a range a word gives.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum End {
     Lower,
@@ -47,7 +45,7 @@ enum End {
 }
 
 impl<'a> RangeBound<'a> {
-    /// Reads one end of a range. After `(`, the bound itself is outside the range.
+    /// Parses one end of a range. A leading `(` makes the bound exclusive.
     fn parse(word: &'a [u8], by: RangeBy, end: End) -> RedisResult<Self> {
         let is_exclusive = word.starts_with(b"(");
         let is_below = match end {
@@ -69,7 +67,7 @@ impl<'a> RangeBound<'a> {
         }
     }
 
-    /// How many members come before it.
+    /// Returns the number of members below the boundary.
     fn rank(self, staged: &mut StagedWrites, set: SortedSet) -> RedisResult<usize> {
         match self {
             Self::First | Self::BelowScore(f64::NEG_INFINITY) => Ok(0),
@@ -90,7 +88,7 @@ impl<'a> RangeBound<'a> {
     }
 }
 
-/// Redis gives the text to `strtod`, which skips blanks, and takes nothing for 0.
+/// Parses a bound like `strtod`: leading whitespace is skipped, and empty text is 0.
 fn parse_score(text: &[u8]) -> RedisResult<f64> {
     if text.is_empty() {
         return Ok(0.0);
@@ -98,7 +96,7 @@ fn parse_score(text: &[u8]) -> RedisResult<f64> {
     any_double(text.trim_ascii_start()).ok_or("ERR min or max is not a float")
 }
 
-/// Opens the set of a command, and finds the ranks of the range that follows the key.
+/// Opens the set `words[1]`, and resolves the bounds `words[2]` and `words[3]` to ascending ranks.
 fn select(
     staged: &mut StagedWrites,
     words: Args,
@@ -126,8 +124,9 @@ fn select(
 }
 
 impl Order {
-    /// The ranks at some `positions` of `all`, counted in this order, as far as they exist. Of the
-    /// ranks `10..20`, the positions `0..3` are `10..13` if ascending, and `17..20` if descending.
+    /// Converts `positions` within `all`, counted in this order, to ascending ranks, clamped to
+    /// `all`. For example, positions `0..3` of `10..20` are `10..13` if ascending and `17..20` if
+    /// descending.
     pub(super) fn ranks_at(self, all: Range<usize>, positions: Range<usize>) -> Range<usize> {
         let [start, end] = [positions.start, positions.end].map(|at| at.min(all.len()));
         match self {
@@ -137,8 +136,8 @@ impl Order {
     }
 }
 
-/// `ZRANGE key from to [option...]`, for which `form` is `None`: its options `BYSCORE`, `BYLEX` and
-/// `REV` choose. Older commands such as `ZREVRANGEBYSCORE` have a fixed `form`, and refuse these.
+/// Runs `ZRANGE` if `form` is `None`. Older commands such as `ZREVRANGEBYSCORE` pass a fixed
+/// `form`, and reject the options `BYSCORE`, `BYLEX` and `REV`.
 pub(super) fn list(
     staged: &mut StagedWrites,
     words: Args,
@@ -179,7 +178,7 @@ pub(super) fn list(
 
     let (set, mut ranks) = select(staged, words, by, order)?;
     if by != RangeBy::Rank {
-        // A negative offset skips all members, and a negative limit takes all.
+        // A negative offset skips all members, and a negative limit means no limit.
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         ranks = order.ranks_at(ranks, offset..offset.saturating_add(limit));
@@ -190,13 +189,11 @@ pub(super) fn list(
     Ok(if has_scores { Reply::Pairs(members) } else { Reply::Array(members) })
 }
 
-/// `ZCOUNT key min max` and `ZLEXCOUNT`.
 pub(super) fn count(staged: &mut StagedWrites, words: Args, by: RangeBy) -> CommandResult {
     let (_, ranks) = select(staged, words, by, Order::Ascending)?;
     Ok(number(ranks.len()))
 }
 
-/// `ZREMRANGEBYSCORE key min max`, and the same by rank or by member.
 pub(super) fn remove(staged: &mut StagedWrites, words: Args, by: RangeBy) -> CommandResult {
     let (set, ranks) = select(staged, words, by, Order::Ascending)?;
     set.remove_ranks(staged, ranks.clone())?;
