@@ -1,5 +1,7 @@
-//! The file descriptors that the connections of a port may have. Each socket has one from its
-//! accept to its close, so clients cannot take those that the node needs for itself.
+//! The file descriptor budget of a port.
+//!
+//! Clients must not be able to exhaust the descriptors that the node itself needs, so every socket
+//! counts against a budget from accept to close.
 
 use std::sync::Arc;
 
@@ -8,21 +10,21 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// More descriptors than any port can use.
 const UNLIMITED: usize = 1 << 24;
 
-/// The file descriptors of one port.
+/// The file descriptors that one port may use for connections.
 #[derive(Clone)]
 pub struct FileDescriptors {
-    /// How many sockets may be *entering*: accepted, but neither let in nor turned away yet.
+    /// The maximum number of *pending* sockets: accepted, but not yet admitted or rejected.
     pub(super) pending_max: usize,
-    /// For connections of this port only, so that a flood at another port keeps nobody out.
+    /// The pool for this port only, so that a flood on another port cannot lock clients out.
     reserved: Arc<Semaphore>,
-    /// For connections of any port.
+    /// The pool that all ports share.
     shared: Arc<Semaphore>,
     max: usize,
 }
 
 impl FileDescriptors {
-    /// The descriptors of a port. It has `entering` and `own` for itself, and may also take from
-    /// `shared`, of which none may be taken yet.
+    /// Creates a budget with `pending_max` and `reserved` descriptors for this port alone, plus
+    /// access to `shared`. No permit of `shared` may have been acquired yet.
     pub fn new(pending_max: usize, reserved: usize, shared: &Arc<Semaphore>) -> Self {
         let max = reserved + shared.available_permits();
         Self {
@@ -33,12 +35,12 @@ impl FileDescriptors {
         }
     }
 
-    /// The most connections that the port can have.
+    /// Returns the maximum number of connections, reached if no other port uses the shared pool.
     pub fn max(&self) -> u64 {
         self.max as u64
     }
 
-    /// Takes the descriptor for a connection, if one is left.
+    /// Acquires a descriptor for a connection, preferring the reserved pool.
     pub(super) fn try_acquire(&self) -> Option<OwnedSemaphorePermit> {
         [&self.reserved, &self.shared]
             .into_iter()
@@ -47,7 +49,7 @@ impl FileDescriptors {
 }
 
 impl Default for FileDescriptors {
-    /// As many as the port wants.
+    /// Returns an effectively unlimited budget.
     fn default() -> Self {
         Self::new(UNLIMITED, UNLIMITED, &Arc::new(Semaphore::new(0)))
     }

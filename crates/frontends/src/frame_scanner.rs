@@ -1,42 +1,44 @@
-//! Finds the resets of streams in the bytes of an HTTP/2 connection. The HTTP/2 library hides some
-//! of them: those of the client that come late, and those that it sends by itself. No I/O.
+//! Finds `RST_STREAM` frames in the bytes of an HTTP/2 connection. No I/O.
+//!
+//! The HTTP/2 library hides two kinds of reset: those that arrive late from the client, and those
+//! that the library sends on its own.
 
 use super::detected_protocol::HTTP2_PREFACE;
 
-/// The header of a frame.
+/// The length of a frame header.
 pub(super) const HEADER_BYTES: usize = 9;
 
-/// The type of the frame that resets a stream. Its payload is an error code of four bytes.
+/// The frame type of a stream reset, whose payload is a four-byte error code.
 const RST_STREAM: u8 = 3;
 const RESET_BYTES: usize = HEADER_BYTES + 4;
 
-/// Scans the frames of one direction. It looks at their headers and skips the rest.
+/// A scanner for one direction of a connection. It reads frame headers, and skips every payload
+/// except that of a reset.
 pub(super) struct FrameScanner {
-    /// Bytes to skip before the next header.
+    /// Bytes left to skip before the next frame header.
     skip: usize,
-    /// The start of the current frame.
+    /// The first bytes of the current frame.
     start: [u8; RESET_BYTES],
     filled: usize,
-    /// How much of `start` must be filled: the 9 bytes of a header, or 13 once that header shows a
-    /// reset.
+    /// How many bytes of `start` are needed: 9 for a header, or 13 once the header shows a reset.
     wanted: usize,
-    /// The highest number of a stream in the frames so far.
+    /// The highest stream id seen so far.
     pub(super) last_stream: u32,
 }
 
 impl FrameScanner {
-    /// A scanner for what the server of a new connection sends.
+    /// Creates a scanner for the bytes that the server sends on a new connection.
     pub(super) const fn for_server() -> Self {
         Self { skip: 0, start: [0; RESET_BYTES], filled: 0, wanted: HEADER_BYTES, last_stream: 0 }
     }
 
-    /// A scanner for what the client of a new connection sends.
+    /// Creates a scanner for the bytes that the client sends on a new connection.
     pub(super) const fn for_client() -> Self {
         Self { skip: HTTP2_PREFACE.len(), ..Self::for_server() }
     }
 
-    /// Scans the next bytes. Calls `on_reset` with the number of each stream that is reset, and the
-    /// error code.
+    /// Scans the next bytes, which may be split anywhere. Calls `on_reset` with the stream id and
+    /// error code of each reset.
     pub(super) fn scan(&mut self, mut bytes: &[u8], mut on_reset: impl FnMut(u32, u32)) {
         loop {
             let skipped = self.skip.min(bytes.len());
@@ -44,7 +46,7 @@ impl FrameScanner {
             bytes = &bytes[skipped..];
 
             let consumed = match bytes.first_chunk::<HEADER_BYTES>() {
-                // Nearly every header comes whole, and a copy of a known length needs no call.
+                // Almost every header arrives in one piece, and a fixed-length copy is inlined.
                 Some(header) if self.filled == 0 => {
                     self.start[..HEADER_BYTES].copy_from_slice(header);
                     HEADER_BYTES
@@ -64,7 +66,7 @@ impl FrameScanner {
 
             let [l0, l1, l2, kind, _, s0, s1, s2, s3, code @ ..] = self.start;
             let length = u32::from_be_bytes([0, l0, l1, l2]) as usize;
-            // The first bit is reserved.
+            // The most significant bit is reserved.
             let stream = u32::from_be_bytes([s0, s1, s2, s3]) & (u32::MAX >> 1);
             self.last_stream = self.last_stream.max(stream);
 

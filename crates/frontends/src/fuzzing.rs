@@ -9,6 +9,6 @@ tollkeeper_engine::fuzz_targets! {
     http => crate::http::api::fuzz::http;
     /// Commands of Redis clients.
     redis => crate::redis::fuzz;
-    /// Streams of the binary protocol, to a node alone and to a node of a cluster.
+    /// Byte streams of the binary protocol, sent to a standalone node or to a cluster node.
     session => crate::binary::fuzz::session;
 }

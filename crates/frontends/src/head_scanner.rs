@@ -1,32 +1,30 @@
-//! Finds the end of a request's head in HTTP/1 (its first line and its headers), so that a refusal
-//! can wait for it.
+//! Detects the end of an HTTP/1 request head (the request line and headers), so that a rejection
+//! can be delayed until the whole head has arrived.
 //!
-//! Traefik before 3.7.6 drops an answer that comes while it still sends the head, if it may retry.
-//! It then makes up an empty 200, which forward-auth takes for an allowed request.
+//! Traefik before 3.7.6 discards a response that arrives while it is still sending the head of a
+//! retryable request. Traefik then synthesizes an empty 200, which forward-auth treats as an allow.
 
-/// Scans received bytes for the first empty line after an answer.
+/// A scanner that finds the first empty line received after each response.
 #[derive(Default)]
 pub(super) struct HeadScanner {
-    /// The last bytes so far. An end may begin in them.
+    /// The last two bytes scanned, because the empty line may span reads.
     last: [u8; 2],
     is_complete: bool,
-    /// Whether the server has sent an answer since the last bytes.
+    /// Whether the server has sent a response since the last scan.
     has_responded: bool,
 }
 
 impl HeadScanner {
-    /// Whether the bytes so far have the whole head.
     pub(super) fn is_complete(&self) -> bool {
         self.is_complete
     }
 
-    /// Lets the next bytes begin another head. If none come, any further head was pipelined, and is
-    /// not waited for.
+    /// Makes the next bytes start a new head. If no more bytes arrive, any further head was
+    /// pipelined, and the scanner stays complete so that nothing waits for that head.
     pub(super) fn record_response(&mut self) {
         self.has_responded = true;
     }
 
-    /// Takes the next bytes.
     pub(super) fn scan(&mut self, bytes: &[u8]) {
         if std::mem::take(&mut self.has_responded) {
             self.is_complete = false;
@@ -37,7 +35,8 @@ impl HeadScanner {
             return;
         }
 
-        // An empty line may have a carriage return too. No other valid line is as short.
+        // Matches `\n\n` and `\n\r\n`. The middle byte needs no test, because no other valid line
+        // is that short.
         let is_end = |[first, second, third]: [u8; 3]| {
             (third == b'\n') & ((second == b'\n') | (first == b'\n'))
         };
@@ -45,7 +44,7 @@ impl HeadScanner {
             self.is_complete |= is_end([self.last[0], self.last[1], *byte]);
             self.last = [self.last[1], *byte];
         }
-        // Without an early exit, the compiler checks many bytes at once.
+        // A fold has no early exit, so the compiler can vectorize it.
         self.is_complete = self.is_complete
             || bytes.array_windows().fold(false, |any, three| any | is_end(*three));
         self.last = bytes.last_chunk().copied().unwrap_or(self.last);

@@ -1,9 +1,11 @@
-//! The Protobuf messages of Envoy's rate limit service v3, of Kuadrant's, and of gRPC's health
-//! service. They have only the fields that this frontend uses; the decoder skips the others.
+//! The protobuf messages of Envoy's rate limit service v3, Kuadrant's rate limit service, and the
+//! gRPC health service.
 //!
-//! Keys and values of descriptors are bytes here, although Envoy's definition says text. A client
-//! of the proxy can choose them. With text, a single byte that is not UTF-8 would fail the whole
-//! call, and most proxies let a request pass when the call fails.
+//! The messages declare only the fields that this frontend uses. The decoder skips all others.
+//!
+//! Descriptor keys and values are bytes here, although Envoy defines them as strings. The proxy's
+//! clients control these values. With strings, one byte of invalid UTF-8 would fail the whole call,
+//! and most proxies fail open.
 
 use bytes::Bytes;
 use prost::{Message, encode_length_delimiter, length_delimiter_len};
@@ -15,7 +17,7 @@ pub(super) struct RateLimitRequest {
     pub(super) domain: String,
     #[prost(message, repeated, tag = "2")]
     pub(super) descriptors: Vec<RateLimitDescriptor>,
-    /// 0 means 1.
+    /// The cost. 0 means 1.
     #[prost(uint32, tag = "3")]
     pub(super) hits_addend: u32,
 }
@@ -27,7 +29,7 @@ pub(super) struct RateLimitDescriptor {
     pub(super) entries: Vec<DescriptorEntry>,
     #[prost(message, optional, tag = "2")]
     pub(super) limit: Option<RateLimitOverride>,
-    /// Replaces the one of the request. Here 0 means 0.
+    /// Overrides the request's `hits_addend`. Here, 0 means 0.
     #[prost(message, optional, tag = "3")]
     pub(super) hits_addend: Option<UInt64Value>,
     #[prost(bool, tag = "4")]
@@ -39,7 +41,7 @@ pub(super) struct RateLimitDescriptor {
 pub(super) struct DescriptorEntry {
     #[prost(bytes = "bytes", tag = "1")]
     pub(super) key: Bytes,
-    /// Shares the memory of the call's body.
+    /// A slice of the call's body, not a copy.
     #[prost(bytes = "bytes", tag = "2")]
     pub(super) value: Bytes,
 }
@@ -123,7 +125,7 @@ pub(super) enum Unit {
     Week = 7,
 }
 
-/// The units with their seconds. A month has 30 days, and a year 365.
+/// Each unit with its length in seconds. A month is 30 days, and a year is 365 days.
 pub(super) const UNITS: [(u64, Unit); 7] = [
     (1, Unit::Second),
     (60, Unit::Minute),
@@ -150,26 +152,27 @@ pub(super) struct HeaderValue {
     pub(super) value: String,
 }
 
-/// A `google.protobuf.Struct` whose values are text. It is encoded field by field, because a map
-/// would take more allocations than the rest of the reply.
+/// A `google.protobuf.Struct` whose values are all strings.
+///
+/// Fields are encoded as they are added, because building a map would allocate more often than the
+/// rest of the reply does.
 #[derive(Debug, Default)]
 pub(super) struct TextStruct(Vec<u8>);
 
 impl TextStruct {
-    /// Room for the usual fields, so that one allocation is enough.
+    /// The initial capacity, which fits typical metadata in one allocation.
     const TYPICAL_BYTES: usize = 192;
 
-    /// Protobuf's wire type of a field that begins with its length.
+    /// The protobuf wire type of a length-delimited field.
     const DELIMITED: u8 = 2;
 
-    // The tags of `Struct.fields`, of the key and value of its entries, and of
+    // The field numbers of `Struct.fields`, of a map entry's key and value, and of
     // `Value.string_value`.
     const FIELDS: u8 = 1;
     const KEY: u8 = 1;
     const VALUE: u8 = 2;
     const STRING_VALUE: u8 = 3;
 
-    /// Adds a field whose value is text.
     pub(super) fn put(&mut self, name: &str, text: &str) {
         let delimited = |length: usize| 1 + length_delimiter_len(length) + length;
         let value = delimited(text.len());
@@ -183,7 +186,7 @@ impl TextStruct {
         self.0.extend_from_slice(text.as_bytes());
     }
 
-    /// Begins a field that has `length` bytes.
+    /// Writes the key and length of a length-delimited field.
     fn begin(&mut self, tag: u8, length: usize) {
         let field_key = tag << 3 | Self::DELIMITED;
         if let Ok(short @ ..0x80) = u8::try_from(length) {
@@ -237,7 +240,7 @@ pub(super) struct CommitRequest {
 /// `kuadrant.service.ratelimit.v1.CommitResponse`.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(super) struct CommitResponse {
-    /// Always sent, because Kuadrant takes a reply without it for a failure.
+    /// Must always be set, because Kuadrant treats a response without this field as a failure.
     #[prost(bool, optional, tag = "1")]
     pub(super) reservation_released: Option<bool>,
 }

@@ -1,5 +1,5 @@
-//! Outcomes to the message that a call gets: a status for each descriptor, and the policy's
-//! headers, body and metadata. No I/O.
+//! Converts the outcomes of a call into a `RateLimitResponse`: a status per descriptor, plus the
+//! policy's headers, the body and the dynamic metadata. No I/O.
 
 use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict, binding_index};
@@ -16,21 +16,21 @@ use super::proto::{
     TextStruct, UNITS, Unit,
 };
 
-/// Where the outcome of a descriptor is in the batch.
+/// The location of a descriptor's outcome in the request batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum OutcomeIndex {
-    /// This part of the check with this index.
+    /// One part of the check at index `check`.
     Part { check: usize, part: usize },
-    /// The request with this index. It adjusts a counter or releases a permit.
+    /// The index of an adjustment or a permit release.
     Request(usize),
-    /// Nothing was done for the descriptor.
+    /// The descriptor produced no request.
     Skipped,
 }
 
-/// Makes the message for a call, and returns it with the permit that is in it.
+/// Builds the response, and returns it with the permit that the call acquired, if any.
 ///
-/// An adjustment that fails beside a check does not fail the call. It becomes the call's
-/// [`warning`](super::parse::ParsedCall::warning), unless there is one already.
+/// If the call contains a check, a failed adjustment does not fail the call. The failure is stored
+/// in `warning` instead, unless a warning is already set.
 pub(super) fn build_response(
     batch: &RequestBatch,
     handle: &Handle,
@@ -75,8 +75,8 @@ pub(super) fn build_response(
                 return Err(CallError::deadline_exceeded());
             }
             ItemOutcome::FailedOpen(problem) => (Verdict::Allow, None, Some(problem)),
-            // Also if the caller is at fault, as with a cost that is too large. After an error
-            // the request would pass.
+            // Deny even if the caller is at fault, as with an excessive cost. A gRPC error would
+            // make the proxy fail open.
             ItemOutcome::Failed(problem) => (Verdict::Deny, None, Some(problem)),
             _ => return Err(outcome_mismatch()),
         };
@@ -104,8 +104,9 @@ pub(super) fn build_response(
     Ok((response, permit))
 }
 
-/// The check that gives a call its answer. A call with very many limits has several checks. Then it
-/// is the first that denies, or else the first that has a permit.
+/// Returns the index of the check that determines the overall code, headers and body.
+///
+/// A call with very many limits is split into several checks, which are ranked by [`Precedence`].
 fn deciding_check(batch: &RequestBatch, outcomes: &[OutcomeIndex]) -> Option<usize> {
     let mut checks = outcomes.iter().filter_map(|outcome| match *outcome {
         OutcomeIndex::Part { check, part: 0 } => Some(check),
@@ -124,7 +125,7 @@ fn deciding_check(batch: &RequestBatch, outcomes: &[OutcomeIndex]) -> Option<usi
     })
 }
 
-/// The order in which the checks of a call are chosen for its answer.
+/// The priority of a check's outcome in determining the response, highest first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Precedence {
     Denied,
@@ -137,7 +138,7 @@ fn describe(error: CheckError, handle: &Handle) -> String {
     format!("{} {}", error.code(), error.describe(handle, missing_attribute_hint))
 }
 
-/// The denial of a call whose message is too long to be read.
+/// Returns the denial for a call whose message exceeds the maximum size.
 pub(super) fn too_long(error: &CallError) -> RateLimitResponse {
     let mut texts = TextStruct::default();
     texts.put("decision", "deny");
@@ -150,12 +151,12 @@ pub(super) fn too_long(error: &CallError) -> RateLimitResponse {
     }
 }
 
-/// The error for an outcome that does not belong to the request. This should not happen.
+/// Returns the error for an outcome of the wrong kind for its request, which indicates a bug.
 pub(super) fn outcome_mismatch() -> CallError {
     CallError::new(grpc::Code::Unavailable, "the call was not decided")
 }
 
-/// The error for a problem that the caller must fix. `None` if the policy says how to answer.
+/// Converts `error` to a gRPC error, or returns `None` if the caller is not at fault.
 fn caller_error(error: CheckError, handle: &Handle) -> Option<CallError> {
     if let CheckError::OtherApi = error {
         return Some(CallError::new(grpc::Code::PermissionDenied, error.to_string()));
@@ -174,7 +175,7 @@ fn headers(handle: &Handle, rendered: &RenderedReply) -> Vec<HeaderValue> {
     handle
         .headers(rendered)
         .chain(content_type)
-        // HTTP/2 has lower-case names only.
+        // HTTP/2 requires lower-case header names.
         .map(|(name, value)| HeaderValue {
             key: name.to_ascii_lowercase(),
             value: value.to_owned(),
@@ -182,8 +183,8 @@ fn headers(handle: &Handle, rendered: &RenderedReply) -> Vec<HeaderValue> {
         .collect()
 }
 
-/// The metadata, which the proxy may log, or send back when the request is done. Only a request
-/// that was allowed has `admitted`, `report` and `permit`.
+/// Builds the dynamic metadata, which the proxy can log, or send back when the request completes.
+/// Only an allowed request has `admitted`, `report` and `permit`.
 fn metadata(
     batch: &RequestBatch,
     index: usize,
@@ -232,12 +233,12 @@ fn binding_limit(
     handle.limits().get(usize::from(limit)).map(|limit| limit.qualified_name())
 }
 
-/// The status of a descriptor that no limit applies to, or that passes without a decision.
+/// Returns the status of a descriptor that matches no limit, or passes without a decision.
 fn ok() -> DescriptorStatus {
     DescriptorStatus { code: ResponseCode::Ok as i32, ..DescriptorStatus::default() }
 }
 
-/// The status of a descriptor that is denied without a limit to show.
+/// Returns the status of a denied descriptor that has no limit to show.
 fn over_limit() -> DescriptorStatus {
     DescriptorStatus { code: ResponseCode::OverLimit as i32, ..DescriptorStatus::default() }
 }
@@ -263,14 +264,17 @@ fn part_status(
     }
 }
 
-/// Which of one descriptor's readings binds the whole check, if any does. In a split chain, only
-/// the decision knows that.
+/// Returns the position of the check's binding limit in `descriptor_readings`, if it is there.
+///
+/// In a split chain, the binding limit cannot be derived from the readings alone.
+/// `descriptor_readings` must be a subslice of the check's readings.
 fn binding_among(descriptor_readings: &[Reading], check: ItemOutcome<'_>) -> Option<usize> {
     let ItemOutcome::Decided { decision, readings, .. } = check else { return None };
     descriptor_readings.element_offset(readings.get(decision.binding?)?)
 }
 
-/// The status of a descriptor. It shows the limit that binds, which may be `known`.
+/// Returns a descriptor's status, which shows its binding limit. `known` is the index of that
+/// limit, if the decision names it.
 fn status(
     handle: &Handle,
     limits: &[u16],
@@ -279,7 +283,7 @@ fn status(
 ) -> DescriptorStatus {
     let passes = readings.iter().all(Reading::passes);
     let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
-    // A limit in shadow mode never binds. If there are no others, the first is shown.
+    // A limit in shadow mode never binds. If all limits are in shadow mode, show the first.
     let index = known.or_else(|| binding_index(verdict, readings)).unwrap_or(0);
     let Some(reading) = readings.get(index) else { return ok() };
     let Some(limit) = limits.get(index) else {
@@ -310,18 +314,17 @@ fn status(
     status
 }
 
-/// Rounds up to whole seconds. Envoy cuts fractions off, so the client would come too early and be
-/// denied again.
+/// Rounds up to whole seconds. Envoy truncates fractions, so the client would otherwise retry too
+/// early and be denied again.
 fn ceil_seconds(span: Nanos) -> Duration {
     Duration { seconds: i64::try_from(span.as_secs_ceil()).unwrap_or(i64::MAX) }
 }
 
-/// The units, or the most that the message can carry.
 fn to_u32(units: u64) -> u32 {
     u32::try_from(units).unwrap_or(u32::MAX)
 }
 
-/// The unit of time in which the whole limit returns, or [`Unit::Unknown`] if none fits exactly.
+/// Returns the unit that exactly equals the quota's full refill time, or [`Unit::Unknown`].
 fn unit(quota: &Quota) -> Unit {
     let secs = window_secs(quota);
     let unit = UNITS
@@ -330,11 +333,11 @@ fn unit(quota: &Quota) -> Unit {
     unit.map_or(Unit::Unknown, |(_, unit)| *unit)
 }
 
-/// Whether the time in which the whole limit returns is a whole number of seconds.
+/// Whether the quota's full refill time is a whole number of seconds.
 fn has_whole_second_period(quota: &Quota) -> bool {
     match quota {
         Quota::Bucket(bucket) => {
-            // It refills in burst * window / units.
+            // A bucket refills completely in `burst * window / units`.
             let (units, window) = bucket.rate();
             let burst_windows = u128::from(bucket.burst()) * u128::from(window.get());
             burst_windows.is_multiple_of(u128::from(units) * u128::from(SECOND))

@@ -1,26 +1,29 @@
-//! Finds the calls that a client gave up, so that the frontend can release their permits.
+//! Finds the permits of cancelled calls, so that the frontend can release them.
 //!
-//! When a client leaves a proxy, the proxy resets the stream of the check that it has sent, and
-//! sends nothing about that request later. If our reply was already on its way, the HTTP/2 library
-//! regards the stream as closed and drops the reset. The permit in that reply would then stay taken
-//! until its lease ends. So the connection looks for resets in the bytes that arrive, before the
-//! library gets them, and this file matches them with the permits. No I/O.
+//! When a client disconnects from a proxy, the proxy resets the stream of its pending check and
+//! never mentions that request again. If the reply is already in flight, the HTTP/2 library
+//! considers the stream closed and discards the reset. The permit in that reply would then be held
+//! until its lease expires.
+//!
+//! The connection therefore scans incoming bytes for resets before the library sees them, and this
+//! module matches the resets with permits, whichever comes first. No I/O.
 
 use std::collections::VecDeque;
 
 use tollkeeper_engine::permit::PermitId;
 
-/// The most replies with permits that a connection remembers. Fewer can be on their way to a proxy.
+/// How many replies with permits a connection remembers. This is more than can be in flight to a
+/// proxy.
 const REPLIES_MAX: usize = 1024;
 
-/// The most resets that a connection remembers, for calls that are not decided yet.
+/// How many resets of undecided calls a connection remembers.
 const RESETS_MAX: usize = 1024;
 
-/// The permits in the latest replies, by the stream of their call.
+/// The permits in a connection's most recent replies, by stream id.
 #[derive(Default)]
 pub(super) struct AcquiredPermits {
     replied: VecDeque<SentPermit>,
-    /// Streams that were reset before their reply was known.
+    /// Streams that were reset before their reply was recorded.
     reset: VecDeque<u32>,
 }
 
@@ -30,8 +33,9 @@ struct SentPermit {
 }
 
 impl AcquiredPermits {
-    /// Records a reply with a permit before it is sent. Returns false if the client has given the
-    /// call up; the caller then releases the permit.
+    /// Records that the reply on `stream` carries `permit`. Call this before sending the reply.
+    ///
+    /// Returns `false` if the stream was already reset. The caller must then release the permit.
     #[must_use]
     pub(super) fn record_reply(&mut self, stream: u32, permit: PermitId) -> bool {
         if self.reset.contains(&stream) {
@@ -44,9 +48,10 @@ impl AcquiredPermits {
         true
     }
 
-    /// Records the reset of a stream. Returns the permit in its reply, which the caller releases.
+    /// Records a reset of `stream`. If the reply carried a permit, returns that permit, which the
+    /// caller must release.
     pub(super) fn record_reset(&mut self, stream: u32) -> Option<PermitId> {
-        // Searches from the end, because a reset arrives within a round trip of the reply.
+        // Search from the back, because a reset arrives within one round trip of the reply.
         if let Some(index) = self.replied.iter().rposition(|sent| sent.stream == stream) {
             return self.replied.remove(index).map(|sent| sent.permit);
         }

@@ -1,4 +1,5 @@
-//! One call without its socket: the method's path and the body in, the reply or an error out.
+//! Handles one gRPC call, independently of its socket: takes a method path and a body, and returns
+//! a reply or an error.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,14 +21,14 @@ use super::{costs, health, parse, plan};
 pub(super) const SHOULD_RATE_LIMIT: &str =
     "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 
-/// The reply to a call.
 #[derive(Debug)]
 pub(super) struct CallReply {
-    /// The message with its prefix.
+    /// The encoded message, including the gRPC prefix.
     pub(super) body: Vec<u8>,
-    /// The permit in the message. It must be released if the client does not get the reply.
+    /// The permit in the message, which must be released if the client does not get the reply.
     pub(super) permit: Option<PermitId>,
-    /// Whether it was parked until its turn. A client that has left meanwhile has lost no decision.
+    /// Whether the reply was held back for a limit's delay. A client that cancels during the delay
+    /// does not count as having missed a decision.
     pub(super) was_parked: bool,
 }
 
@@ -37,7 +38,7 @@ impl From<Vec<u8>> for CallReply {
     }
 }
 
-/// Answers a call from this address. A check is not performed once `late_at` has passed.
+/// Runs the method that `path` names. A check is not charged once `deadline` has passed.
 pub(super) async fn dispatch(
     decider: &Arc<SharedDecider>,
     access: &Access,
@@ -48,7 +49,7 @@ pub(super) async fn dispatch(
 ) -> Result<CallReply, CallError> {
     if let Some(method) = path.strip_prefix(kuadrant::SERVICE) {
         let call = KuadrantCall { decider, access, client_ip, deadline };
-        // Boxed, so that other calls do not need this space.
+        // Boxed to keep the future small for all other calls.
         return Box::pin(call.dispatch(method, body)).await.map(CallReply::from);
     }
     match path {
@@ -64,7 +65,7 @@ pub(super) async fn dispatch(
     }
 }
 
-/// The framed denial of a message that is too long to be read. `None` if the method cannot deny.
+/// Returns a framed denial for an oversized message, or `None` if the method cannot deny.
 pub(super) fn deny_too_long(path: &str, error: &CallError) -> Option<Vec<u8>> {
     let denial = reply::too_long(error);
     match (path, path.strip_prefix(kuadrant::SERVICE)) {
@@ -124,13 +125,15 @@ fn is_delayed(batch: &RequestBatch, index: usize) -> bool {
     }
 }
 
-/// How long a reply may be parked if its call has this much time left. The rest is for the decision
-/// and the way back. With Envoy's default timeout of 20 ms, nothing is parked.
+/// Returns how long a reply may be held back if `left` remains until the call's deadline.
+///
+/// The margin covers the decision and the return trip. With Envoy's default timeout of 20 ms, the
+/// result is zero.
 fn max_delay(left: Nanos) -> Nanos {
     Nanos::new((left.get() / 10 * 9).saturating_sub(Nanos::from_millis(50).get()))
 }
 
-/// Releases a permit whose reply the client did not get.
+/// Releases a permit whose reply did not reach the client.
 pub(super) async fn release(decider: &Arc<SharedDecider>, permit: PermitId) {
     let mut batch = RequestBatch::new(decider);
     batch.release(permit);

@@ -1,4 +1,5 @@
-//! The HTTP/2 stream of one call: reads its body within the maxima, and sends its answer.
+//! Reads a gRPC request from an HTTP/2 stream, within limits on size, time and memory, and writes
+//! the response.
 
 use bytes::{Bytes, BytesMut};
 use h2::RecvStream;
@@ -17,10 +18,10 @@ const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
-/// What a call takes besides its message, while it waits.
+/// The memory overhead of a pending call, excluding its message.
 const CALL_BYTES: usize = 2048;
 
-/// Reads the body of a call. The error is `None` if the client has given the call up.
+/// Reads the whole request body. The error is `None` if the client cancelled the stream.
 pub(super) async fn read_body_with_timeout(
     body: RecvStream,
     memory: &mut BufferMemoryGuard,
@@ -37,13 +38,10 @@ pub(super) async fn read_body_with_timeout(
     }
 }
 
-/// Why a body could not be read.
 enum BodyError {
-    /// The client has given the call up.
     Cancelled,
-    /// There is no memory for it.
     NoMemory,
-    /// The message is too long. It has at least this many bytes.
+    /// The message is too long. The value is a lower bound on its length in bytes.
     TooLong(usize),
 }
 
@@ -67,7 +65,7 @@ async fn read_body(
             return Err(BodyError::NoMemory);
         }
 
-        // Nearly every message arrives in one piece, which needs no copy.
+        // Almost every message arrives in one frame, and needs no copy.
         if only_piece.is_empty() && joined.is_empty() {
             only_piece = data;
             continue;
@@ -76,14 +74,14 @@ async fn read_body(
         joined.extend_from_slice(&data);
     }
 
-    // Only complete bodies give their bytes back to the connection's window. So bodies that never
-    // end cannot fill the memory.
+    // Release flow-control capacity only for a complete body, so that the connection window bounds
+    // the memory held by unfinished bodies.
     let length = only_piece.len() + joined.len();
     let _ = body.flow_control().release_capacity(length);
     Ok(if joined.is_empty() { only_piece } else { joined.freeze() })
 }
 
-/// Sends the answer to a call. It uses the memory of `spare`.
+/// Sends the reply or the error. The allocation of `spare` is reused for the response headers.
 pub(super) fn send(
     responder: &mut SendResponse<Bytes>,
     spare: HeaderMap,
@@ -99,7 +97,7 @@ pub(super) fn send(
         Err(error) => {
             let headers = response.headers_mut();
             headers.insert(GRPC_STATUS, HeaderValue::from(error.code as u16));
-            // Never fails, because the message is visible ASCII.
+            // This cannot fail, because the encoded message is visible ASCII.
             if let Ok(message) = HeaderValue::from_str(&error.message_header()) {
                 headers.insert(GRPC_MESSAGE, message);
             }

@@ -1,5 +1,5 @@
-//! Sends calls on simulated time. Compares the replies with a simple model, and with the results
-//! that envoyproxy/ratelimit documents for its examples. Also sends invalid bytes.
+//! Tests of Envoy calls on simulated time. Replies are compared with a simple model, and with the
+//! documented results of envoyproxy/ratelimit's examples. Malformed input is covered too.
 
 mod connections;
 
@@ -33,7 +33,7 @@ use super::proto::{
 use super::{plan, reply, session};
 use crate::access::Access;
 
-/// A client of a service whose time stands still unless the test changes it.
+/// A client of a service whose clock advances only when the test advances it.
 struct TestClient {
     decider: Arc<SharedDecider>,
     nanos: u64,

@@ -1,4 +1,4 @@
-//! Reads a request's body, within the maxima of its length, time and memory.
+//! Reads request bodies, within limits on size, time and memory.
 
 use std::error::Error;
 use std::fmt::Display;
@@ -17,12 +17,14 @@ use super::headers::{Headers, ascii_str};
 use super::json::excerpt;
 use super::response::HttpError;
 
-/// How long a request's body may take.
+/// The timeout for receiving a whole request body.
 pub const BODY_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Refuses bodies that are not declared as JSON. A web page can make a browser send a form to any
-/// address, but JSON only to servers that agree. Without this rule, any page that somebody opens
-/// could charge counters, if the browser can reach this port.
+/// Rejects a body whose content type is not JSON.
+///
+/// This prevents cross-site request forgery. A web page can make a browser post a form to any
+/// address, but JSON requires a CORS preflight. Without this check, any page could charge counters
+/// if the browser can reach this port.
 pub(super) fn expect_json(headers: &Headers) -> Result<(), HttpError> {
     let found = headers.get("content-type");
     if found.is_some_and(|found| found == b"application/json") {
@@ -40,8 +42,9 @@ pub(super) fn expect_json(headers: &Headers) -> Result<(), HttpError> {
     Err(HttpError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "UNSUPPORTED_MEDIA_TYPE", message))
 }
 
-/// Reads a body, within its maximum length and time. If the client announces a body that is too
-/// long, reads none of it. `has_memory` says whether so many bytes may be kept.
+/// Reads a whole body. If the declared length exceeds `bytes_max`, nothing is read.
+///
+/// `has_memory` receives the length so far, and aborts the read by returning `false`.
 pub(super) async fn read_body(
     body: Incoming,
     bytes_max: usize,
@@ -64,8 +67,8 @@ pub(super) async fn read_body(
         Ok::<_, Box<dyn Error + Send + Sync>>(None)
     };
 
-    // The outer error is the timeout, and the inner one a failed read. `None` means that
-    // `has_memory` has refused.
+    // The outer error is the timeout, and the inner error is a failed read. `None` means that
+    // `has_memory` returned `false`.
     match lazy_timeout(BODY_TIME_MAX, read).await {
         Ok(Ok(Some(body))) => Ok(body.into()),
         Ok(Ok(None)) => Err(no_memory()),
@@ -82,7 +85,7 @@ pub(super) async fn read_body(
     }
 }
 
-/// Whether a read has failed because the socket found no memory for its buffer.
+/// Whether a read failed because the socket could not reserve buffer memory.
 fn is_out_of_memory(error: &(dyn Error + 'static)) -> bool {
     let causes = std::iter::successors(Some(error), |error| (*error).source());
     causes

@@ -1,4 +1,5 @@
-//! A check as JSON, read and matched with the policy. Pure: bytes in, a request or an error out.
+//! Parses the JSON form of a check, and maps its names to the slots and meters of a policy handle.
+//! No I/O.
 
 pub(super) mod fast_parse;
 
@@ -12,26 +13,24 @@ use super::json::{Fields, excerpt, invalid_field};
 use super::legacy;
 use super::response::HttpError;
 
-/// The fields of a check.
 pub(super) const FIELDS: [&str; 6] = ["api", "method", "path", "class", "attributes", "cost"];
 
-/// The fields of a query about a subject.
 const SUBJECT_FIELDS: [&str; 4] = ["api", "method", "path", "attributes"];
 
-/// A check as the client wrote it. Peeks, adjustments and explanations have the same fields.
+/// A check as the client sent it. Peeks, adjustments and explanations have the same fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckRequest<'b> {
     pub(super) api: Text<'b>,
     pub(super) target: Target<'b>,
     pub(super) attributes: Vec<(Text<'b>, Text<'b>)>,
-    /// The units for each meter, by its name.
+    /// Pairs of a meter name and its units.
     pub costs: Vec<(String, u64)>,
 }
 
-/// Text that may be a part of the body.
+/// A string that may be borrowed from the body.
 type Text<'b> = Cow<'b, str>;
 
-/// Which requests of the API it is about.
+/// The part of the API that a request applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Target<'b> {
     Route {
@@ -39,35 +38,34 @@ pub(super) enum Target<'b> {
         path: Text<'b>,
     },
     Class(Text<'b>),
-    /// All requests of a subject, or those with this method or path.
+    /// All requests of a subject, optionally narrowed by method or path.
     Subject {
         method: Option<String>,
         path: Option<String>,
     },
 }
 
-/// A check with its values and costs in the order in which its handle expects them.
+/// A check whose values and costs are in the order of its handle's slots and meters.
 pub struct PreparedCheck<'a> {
-    /// The handle whose slots the values are for.
     pub handle: &'a Handle,
     pub(super) values: Vec<Option<&'a [u8]>>,
     pub(super) costs: Vec<u64>,
 }
 
 impl PreparedCheck<'_> {
-    /// The request as the policy takes it.
     pub fn request(&self) -> Request<'_> {
         Request { values: &self.values, costs: &self.costs }
     }
 }
 
 impl<'b> CheckRequest<'b> {
-    /// Reads a body that has nothing but a check.
+    /// Parses a body that contains only the fields of a check.
     pub fn parse(body: &'b [u8]) -> Result<Self, HttpError> {
         fast_parse::parse(body).map_or_else(|| Self::from_fields(Fields::parse(body)?), Ok)
     }
 
-    /// Reads a check from the fields that the caller has not taken.
+    /// Parses a check. The caller must first remove any fields of its own, because unknown fields
+    /// are an error.
     pub fn from_fields(mut fields: Fields) -> Result<Self, HttpError> {
         legacy::rename_costs(&mut fields)?;
         let mut fields = fields.reject_unknown(&FIELDS)?;
@@ -79,7 +77,7 @@ impl<'b> CheckRequest<'b> {
         })
     }
 
-    /// Reads a query about a subject: an API, attributes, and maybe a method or path.
+    /// Parses a query about a subject: an API, attributes, and optionally a method or path.
     pub fn from_subject_fields(fields: Fields) -> Result<Self, HttpError> {
         let mut fields = fields.reject_unknown(&SUBJECT_FIELDS)?;
         let api = fields.take_required_text("api")?.into();
@@ -93,7 +91,7 @@ impl<'b> CheckRequest<'b> {
         })
     }
 
-    /// Takes the hash that stands for all attributes, if the request has one.
+    /// Removes and returns the hash that substitutes for all attributes, if the request has one.
     pub fn take_hash(&mut self) -> Result<Option<u64>, HttpError> {
         let bad = |message| HttpError::bad_request("BAD_ATTRIBUTE", message);
         let hash = match &self.attributes[..] {
@@ -107,8 +105,8 @@ impl<'b> CheckRequest<'b> {
         hash.map(Some)
     }
 
-    /// Refuses an attribute that no limit of the handle reads. For queries from people, who
-    /// mistype; gateways may send all attributes that they have.
+    /// Rejects any attribute that no limit of `handle` reads, to catch typos in operators' queries.
+    /// Gateways may send any attributes.
     pub fn reject_unknown_attributes(&self, handle: &Handle) -> Result<(), HttpError> {
         let slots = || handle.slots().iter().filter(|slot| slot.slot_use != SlotUse::Route);
         let known = |name: &str| slots().any(|slot| *slot.name == *name);
@@ -126,8 +124,8 @@ impl<'b> CheckRequest<'b> {
         Err(HttpError::bad_request("BAD_ATTRIBUTE", message))
     }
 
-    /// Finds the handle, and puts values and costs in its order. Attributes that the handle does
-    /// not read are left out.
+    /// Looks up the handle in `policy`, and orders the values and costs for that handle. Attributes
+    /// that the handle does not read are ignored.
     pub fn prepare<'a>(&'a self, policy: &'a Policy) -> Result<PreparedCheck<'a>, HttpError> {
         let handle = self.handle(policy)?;
         let mut values = vec![None; handle.slots().len()];
@@ -137,7 +135,7 @@ impl<'b> CheckRequest<'b> {
         Ok(PreparedCheck { handle, values, costs: self.costs_for(handle)? })
     }
 
-    /// The handle of its API, or of its class.
+    /// Returns the handle of the request's class if it names one, and otherwise that of its API.
     pub fn handle<'p>(&self, policy: &'p Policy) -> Result<&'p Handle, HttpError> {
         let class = match &self.target {
             Target::Route { .. } | Target::Subject { .. } => None,
@@ -176,8 +174,8 @@ impl<'b> CheckRequest<'b> {
         Ok(if name == "method" { method } else { path })
     }
 
-    /// A meter that the client does not name costs as much as if it had named none: 1 for
-    /// `requests`, 0 for any other.
+    /// Returns the costs in meter order, or an empty vector if the client sent none. An omitted
+    /// meter defaults to 1 for `requests`, and to 0 otherwise.
     fn costs_for(&self, handle: &Handle) -> Result<Vec<u64>, HttpError> {
         if self.costs.is_empty() {
             return Ok(Vec::new());
@@ -238,23 +236,24 @@ fn parse_attribute<'b>(name: String, value: Value) -> Result<(Text<'b>, Text<'b>
     }
 }
 
-/// An attribute's value as text: `401`, `401.0` and `"401"` are one value. Returns the value itself
-/// if it cannot be an attribute's.
+/// Converts an attribute value to a string, so that `401`, `401.0` and `"401"` are equal. Returns
+/// `value` as the error if it is not a valid attribute value.
 pub fn attribute_text(value: Value) -> Result<String, Value> {
     match value {
         Value::String(text) => Ok(text),
         Value::Bool(flag) => Ok(flag.to_string()),
         Value::Number(number) if !number.is_f64() => Ok(number.to_string()),
-        // A larger one was rounded, so different subjects would share a counter.
+        // A larger float has been rounded, so different subjects could share a counter.
         other => match other.as_f64().filter(|number| number.abs() < UNITS_MAX as f64) {
-            // The sum turns -0 into 0.
+            // Adding 0.0 turns -0 into 0.
             Some(number) => Ok((number + 0.0).to_string()),
             None => Err(other),
         },
     }
 }
 
-/// Takes a field with a number, or with a number for each meter.
+/// Removes and parses a field that holds either a number per meter, or a single number for the
+/// `requests` meter.
 pub(super) fn take_costs(
     fields: &mut Fields,
     field: &str,

@@ -1,9 +1,11 @@
-//! The routes by which clients charge counters: checks, batches of them, reports and adjustments.
-//! The gateways' port has all of them, the operators' port only checks and peeks.
+//! The JSON handlers for checks, peeks, batches, reports and adjustments.
 //!
-//! Each route reads its JSON, adds the requests to a [`RequestBatch`], has that decided, and writes the
-//! outcomes. A *report* tells how a request has ended, and an *adjustment* corrects a charge. Both
-//! are *amendments*. A [`CheckReport`] is something else: the answer to a check.
+//! Each handler parses its body, adds requests to a [`RequestBatch`], awaits the decisions and
+//! encodes the outcomes. The gateway port has all of these routes, and the admin port only checks
+//! and peeks.
+//!
+//! A *report* says how a request ended, and an *adjustment* corrects a charge. Both are
+//! *amendments*. A [`CheckReport`] is unrelated: it is the response to a check.
 
 use std::sync::Arc;
 
@@ -24,15 +26,15 @@ use super::report::CheckReport;
 use super::request::HttpRequest;
 use super::response::{HttpError, HttpResponse, HttpResult, respond_json, respond_raw_json};
 
-/// The most checks, or permits, of one body.
+/// The maximum number of checks or permits in one body.
 pub(super) const ITEMS_MAX: usize = 64;
 
-/// Header that asks the gateway for a report once the request is answered.
+/// Asks the gateway to send a report once the request completes.
 const REPORT_HEADER: &str = "x-toll-report";
 
-/// A port that has checks decided.
+/// A port that can decide checks.
 pub trait HasDecider {
-    /// The decider of its thread.
+    /// Returns the current thread's decider.
     fn decider(&self) -> &Arc<SharedDecider>;
 }
 
@@ -41,7 +43,7 @@ pub async fn check<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult 
     decide(port, &request, Intent::Charge).await
 }
 
-/// Decides a check, and charges nothing.
+/// Decides a check without charging it.
 pub async fn peek<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     decide(port, &request, Intent::Peek).await
 }
@@ -53,8 +55,8 @@ async fn decide(port: &impl HasDecider, request: &HttpRequest, intent: Intent) -
 
     let mut batch = RequestBatch::new(port.decider());
     let index = add_check(&mut batch, request, &check, &options, intent)?;
-    // A limit may delay a request. A caller that can wait is told the delay. For any other, the
-    // answer is parked here until the delay is over.
+    // A limit may delay a request. A caller that sets `can_wait` is told the delay. For any other
+    // caller, the response is held back until the delay has elapsed.
     if can_wait || intent == Intent::Peek {
         batch.decide().await;
     } else {
@@ -62,7 +64,7 @@ async fn decide(port: &impl HasDecider, request: &HttpRequest, intent: Intent) -
     }
 
     let mut report = CheckReport::new(&batch, index)?;
-    // An answer that was parked has no delay left.
+    // A response that was held back has no delay left.
     report.delay_ms.take_if(|_| !can_wait);
     let mut response = respond_raw_json(StatusCode::OK, report.to_json());
     if intent == Intent::Charge {
@@ -71,12 +73,14 @@ async fn decide(port: &impl HasDecider, request: &HttpRequest, intent: Intent) -
     Ok(response)
 }
 
-/// Whether the caller would rather ask another node than one that is not ready.
+/// Whether the request has the `if_ready` parameter, which means that the caller prefers to try
+/// another node if this one is not ready.
 pub(super) fn requires_ready(request: &HttpRequest) -> bool {
     request.head.uri.query().is_some() && request.parameter("if_ready").is_some()
 }
 
-/// Declines a request that [`requires_ready`], if this node is not. It must come before any charge.
+/// Fails with 503 if the request [`requires_ready`] and this node is not ready. Call this before
+/// charging anything.
 pub(super) fn check_ready(port: &impl HasDecider, request: &HttpRequest) -> Result<(), HttpError> {
     if !requires_ready(request) || port.decider().with(|decider| decider.service.is_ready()) {
         return Ok(());
@@ -85,10 +89,10 @@ pub(super) fn check_ready(port: &impl HasDecider, request: &HttpRequest) -> Resu
     Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "NOT_READY", message))
 }
 
-/// What a body says besides the request itself.
+/// The fields of a body that are not part of the check itself.
 #[derive(Default)]
 struct CheckOptions {
-    /// Whether its caller can wait for its turn.
+    /// Whether the caller applies a limit's delay itself.
     can_wait: bool,
     idempotency_key: Option<String>,
 }
@@ -111,8 +115,8 @@ fn parse(body: &[u8]) -> Result<(CheckRequest<'_>, CheckOptions), HttpError> {
     Ok((CheckRequest::from_fields(fields)?, options))
 }
 
-/// Takes the request id. It never comes from a header, because gateways pass on those of their
-/// customers.
+/// Removes and returns the idempotency key, `request_id`. The key never comes from a header,
+/// because gateways forward their customers' headers.
 pub(super) fn take_idempotency_key(fields: &mut Fields) -> Result<Option<String>, HttpError> {
     match fields.take("request_id") {
         None | Some(Value::Null) => Ok(None),
@@ -127,7 +131,7 @@ pub(super) fn take_idempotency_key(fields: &mut Fields) -> Result<Option<String>
     }
 }
 
-/// Gives the last item of a batch its id, if it has one.
+/// Sets the idempotency key, if there is one, on the item most recently added to `batch`.
 #[inline]
 pub(super) fn set_idempotency_key(
     batch: &mut RequestBatch,
@@ -141,14 +145,14 @@ pub(super) fn set_idempotency_key(
     identified.map_err(|check| HttpError::from_check_error(check, handle))
 }
 
-/// Tells the gateway that some limit of the handle waits for a report.
+/// Asks the gateway for a report if any limit of `handle` counts reports.
 pub(super) fn add_report_header(response: &mut HttpResponse, handle: Option<&Handle>) {
     if handle.is_some_and(Handle::counts_reports) {
         response.headers.set(REPORT_HEADER, "true");
     }
 }
 
-/// Adds a check to a batch, and returns its index there.
+/// Authorizes a check, adds it to `batch` and returns its index.
 fn add_check(
     batch: &mut RequestBatch,
     request: &HttpRequest,
@@ -177,8 +181,8 @@ fn take_flag(fields: &mut Fields, name: &str) -> Result<bool, HttpError> {
     }
 }
 
-/// Decides several checks at the same time, each by itself: `{"checks": [{...}, ...]}`. One with
-/// `"peek": true` charges nothing.
+/// Decides several independent checks: `{"checks": [{...}, ...]}`. A check with `"peek": true` is
+/// not charged.
 pub(super) async fn batch<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     if !request.access.is_known() {
         return Err(HttpError::unauthenticated(
@@ -212,7 +216,7 @@ pub(super) async fn batch<P: HasDecider>(port: &P, request: HttpRequest) -> Http
     Ok(respond_json(&json!({ "reports": reports })))
 }
 
-/// Adds one of the `checks` of a body to a batch, and returns its index there.
+/// Parses one element of `checks`, adds it to `batch` and returns its index.
 fn add_item(
     batch: &mut RequestBatch,
     request: &HttpRequest,
@@ -227,7 +231,7 @@ fn add_item(
     add_check(batch, request, &CheckRequest::from_fields(fields)?, &options, intent)
 }
 
-/// Reports a request that was answered, so that limits can count it now.
+/// Records the report of a completed request, for limits that count requests afterwards.
 pub(super) async fn report<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     check_ready(port, &request)?;
     let (check, options) = parse(&request.body)?;
@@ -241,13 +245,13 @@ pub(super) async fn report<P: HasDecider>(port: &P, request: HttpRequest) -> Htt
     amend(batch, prepared.handle, &[item]).await
 }
 
-/// Decides amendments, and answers how many counters they changed.
+/// Applies the amendments in `batch`, and responds with the number of counters changed.
 pub async fn amend(mut batch: RequestBatch, handle: &Handle, items: &[usize]) -> HttpResult {
     batch.decide().await;
     amendments_response(&batch, handle, items)
 }
 
-/// The answer to amendments that are decided.
+/// Builds the response for the amendments at `items`. `batch` must already be decided.
 pub(super) fn amendments_response(
     batch: &RequestBatch,
     handle: &Handle,
@@ -269,9 +273,10 @@ pub(super) fn amendments_response(
     Ok(respond_json(&AmendResponse { counters, policy_version, effects }))
 }
 
-/// Changes what was charged, `by` more units or, if the number is negative, by less. This counts
-/// for all limits of the request, or for the one that `limit` names. A link of a split chain stands
-/// for the chain from there on, unless `only` is set.
+/// Charges `by` additional units, or refunds units if `by` is negative.
+///
+/// The adjustment applies to all of the request's limits, or to the one that `limit` names. In a
+/// split chain, `limit` also covers the later limits of the chain, unless `only` is set.
 pub(super) async fn adjust<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     let mut fields = Fields::parse(&request.body)?;
     legacy::rename_units(&mut fields)?;
@@ -293,7 +298,7 @@ pub(super) async fn adjust<P: HasDecider>(port: &P, request: HttpRequest) -> Htt
     batch.set_author(request.author());
 
     let handle = prepared.handle;
-    // `None` stands for all limits. A name gives one index for each window of its limit.
+    // `None` means all limits. A name yields one index for each window of that limit.
     let limits: Vec<Option<u16>> = match &name {
         None => vec![None],
         Some(name) => handle.limits().named(name).map(Some).collect(),

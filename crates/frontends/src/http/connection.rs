@@ -1,5 +1,7 @@
-//! One connection of a client that speaks HTTP, from its first byte to its last. A client that
-//! sends nothing, reads nothing or stays too long loses its connection.
+//! The lifecycle of an HTTP connection: timeouts, eviction and graceful shutdown.
+//!
+//! A connection is closed if its client sends nothing, stops reading, or exceeds the maximum
+//! lifetime.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -28,21 +30,22 @@ pub use super::port_limits::PortLimits;
 /// How long a new connection has to send its first [`PREFACE_BYTES`].
 const PREFACE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Length of what HTTP/2 begins with. A client that has sent as much has shown its version.
+/// The length of the HTTP/2 preface, which is enough to determine the HTTP version.
 const PREFACE_BYTES: usize = 24;
 
-/// How often in [`PortLimits::head_timeout`] a connection looks whether it is idle.
+/// How many times per [`PortLimits::head_timeout`] a connection is checked for idleness.
 const IDLE_CHECKS: u32 = 12;
 
-/// How long a client may go without reading what it is sent.
+/// How long a write may stay blocked because the client is not reading.
 const STALL_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The answer to a client that is turned away before its first request is read.
+/// Encodes the response to a connection that is rejected before its first request is read. Returns
+/// `None` if HTTP does not reject connections for this reason.
 pub fn encode_refusal(reason: ConnectionRefusal) -> Option<Vec<u8>> {
     let status = match reason {
         ConnectionRefusal::Full => "503 Service Unavailable",
         ConnectionRefusal::NeedsTls => "400 Bad Request",
-        // Anybody may ask for this node's health. The router refuses the rest.
+        // Health probes need no credentials. The router rejects all other requests.
         ConnectionRefusal::NeedsCertificate => return None,
     };
 
@@ -55,12 +58,13 @@ pub fn encode_refusal(reason: ConnectionRefusal) -> Option<Vec<u8>> {
     Some(answer.into_bytes())
 }
 
-/// Returns what serves the connections of one thread.
+/// Returns the connection handler for one thread.
 pub fn serve<P: Port>(port: Arc<P>) -> Box<dyn ConnectionHandler> {
     serve_any(port, &P::LIMITS)
 }
 
-/// A future is compiled in each crate that polls it. So this function is not generic, and boxes it.
+/// The non-generic part of [`serve`]. A future is compiled in every crate that polls it, so this
+/// function boxes the future to have it compiled only once.
 pub(super) fn serve_any(
     port: Arc<dyn DynPort>,
     limits: &'static PortLimits,
@@ -71,7 +75,7 @@ pub(super) fn serve_any(
         let slots = Rc::clone(&slots);
         Box::pin(async move {
             let client = accepted.client.address.ip();
-            // A slot must be taken before the port runs out of file descriptors.
+            // Eviction must start before the port runs out of file descriptors.
             let headroom = accepted.client.file_descriptors_max().saturating_sub(1) as usize;
             let acquire = |max: usize| slots.acquire(max.min(headroom), client);
             let slot = limits.slots.map_or_else(Rc::default, acquire);
@@ -96,7 +100,8 @@ async fn serve_connection(
         let context = Rc::clone(&context);
         move |bytes: &[u8]| context.received_bytes.update(|count| count.saturating_add(bytes.len()))
     });
-    // A proxy takes a reset for a dead node, and lets its request pass. It must get the 431 or 413.
+    // Drain unread input before closing, so that the client gets its 431 or 413 instead of a TCP
+    // reset. A proxy treats a reset as a dead node, and fails open.
     let lingers = Arc::new(AtomicBool::new(true));
     let socket = socket.with_linger(limits.close_timeout, Arc::clone(&lingers));
     let mut served = pin!(serve_requests(socket, &context, limits));
@@ -127,7 +132,7 @@ async fn serve_connection(
         }
     }
 
-    // An idle client may not notice for long that the connection ends.
+    // Do not linger on a graceful close, because an idle client may take a long time to notice it.
     lingers.store(false, Ordering::Relaxed);
     context.is_closing.set(true);
     tokio::select! {
@@ -148,11 +153,11 @@ async fn serve_requests<S: FnMut(&[u8]) + Unpin + 'static>(
     {
         return Ok(());
     }
-    // Boxed, so that other connections do not need this memory.
+    // Boxed to keep the future small for connections that stay on the fast path.
     Box::pin(slow_path::serve(socket, context, limits)).await
 }
 
-/// Tells the operator why a connection failed, if its client is the cause.
+/// Reports a connection failure to the operator, if the client caused it.
 fn report_failure(error: ConnectionError, context: &ConnectionContext) {
     let reporter = &context.client.borrow().reporter;
     match error {
@@ -160,7 +165,8 @@ fn report_failure(error: ConnectionError, context: &ConnectionContext) {
             let detail = format_args!("a request cannot be read as HTTP: {reason}");
             reporter.report(UnservedCause::BadRequest, &detail);
         }
-        // A request that has begun is counted by its batch, which knows if it is decided.
+        // If a handler has started, its batch counts the request, because only the batch knows
+        // whether the request was decided.
         ConnectionError::Disconnected if !context.slot.is_busy.get() => {
             reporter.report_request(UnservedCause::CallerGone, &DISCONNECTED_EARLY);
         }
@@ -168,8 +174,8 @@ fn report_failure(error: ConnectionError, context: &ConnectionContext) {
     }
 }
 
-/// Completes if the client does not send its greeting in time, or leaves the short way idle for
-/// `idle_time`. hyper has its own timer for that.
+/// Completes if the client does not send [`PREFACE_BYTES`] in time, or leaves the fast path idle
+/// for `idle_time`. On the slow path, hyper has its own idle timer.
 async fn idle_timeout(context: &ConnectionContext, idle_time: Duration) {
     sleep(PREFACE_TIME_MAX).await;
     if context.received_bytes.get() < PREFACE_BYTES {
@@ -186,7 +192,7 @@ async fn idle_timeout(context: &ConnectionContext, idle_time: Duration) {
     }
 }
 
-/// Completes when a closing connection has had its time for the last request and its answer.
+/// Completes when a closing connection has used up its time for the last request and response.
 async fn close_timeout(
     slot: &ConnectionSlot,
     limits: &PortLimits,
@@ -199,7 +205,7 @@ async fn close_timeout(
     sleep(limits.close_timeout).await;
 }
 
-/// Completes once the server does not work on a request. Checks it every `interval`.
+/// Completes once no request is being handled, checking every `interval`.
 async fn wait_until_idle(slot: &ConnectionSlot, interval: Duration) {
     while slot.is_busy.get() {
         sleep(interval).await;

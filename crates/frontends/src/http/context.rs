@@ -1,5 +1,5 @@
-//! What the requests of one connection share, whether the [short way](super::fast_path) or hyper
-//! reads them.
+//! The state of one HTTP connection, shared by the fast path, the slow path and the connection's
+//! timers.
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -13,29 +13,27 @@ use super::request::{Head, RequestBody};
 use super::response::HttpResponse;
 use super::router::{self, Port};
 
-/// One client's dealings with a port.
 pub(super) struct ConnectionContext {
     pub(super) port: Arc<dyn DynPort>,
     pub(super) client: RefCell<Client>,
     pub(super) slot: Rc<ConnectionSlot>,
-    /// How many requests have begun.
+    /// The number of requests started.
     pub(super) requests: Cell<usize>,
-    /// How many bytes have arrived.
     pub(super) received_bytes: Cell<usize>,
-    /// Whether the short way waits for the first byte of a request.
+    /// Whether the fast path is waiting for the first byte of a request.
     pub(super) is_idle: Cell<bool>,
-    /// Whether the connection ends after the request that it has begun. Whoever sets it must poll
-    /// the connection.
+    /// Whether to close the connection after the current request. Setting this flag wakes nothing,
+    /// so the caller must poll the connection afterwards.
     pub(super) is_closing: Cell<bool>,
 }
 
-/// Why a connection has ended abnormally.
+/// The reason why a connection ended abnormally.
 pub(super) enum ConnectionError {
-    /// The client does not speak HTTP. The text says what is wrong.
+    /// The client sent invalid HTTP. The string describes the problem.
     Malformed(String),
-    /// The client has left in the middle of a request, or before its answer.
+    /// The client disconnected during a request, or before the response.
     Disconnected,
-    /// The socket has failed, or a deadline has passed.
+    /// A socket error or a timeout.
     Other,
 }
 
@@ -58,17 +56,16 @@ impl ConnectionContext {
         }
     }
 
-    /// Counts a request, and returns its number.
+    /// Counts a request, and returns the new count.
     pub(super) fn begin_request(&self) -> usize {
         self.requests.update(|count| count.wrapping_add(1));
         self.requests.get()
     }
 }
 
-/// Resolves to the response to a request.
 pub(super) type ResponseFuture<'e> = Pin<Box<dyn Future<Output = HttpResponse> + 'e>>;
 
-/// A [`Port`] without its type. hyper's code is large, and this way it is compiled only once.
+/// A type-erased [`Port`], so that hyper's large generic code is instantiated only once.
 pub(super) trait DynPort {
     fn handle_request<'e>(
         &'e self,
@@ -77,7 +74,7 @@ pub(super) trait DynPort {
         body: RequestBody,
     ) -> ResponseFuture<'e>;
 
-    /// Whether the answer to this request depends on its body.
+    /// Whether the request's route reads the body.
     fn reads_body(&self, head: &Head) -> bool;
 
     fn record_dropped(&self);

@@ -1,4 +1,4 @@
-//! The value of the header `date`, which is written once a second. Pure.
+//! Formats the `Date` header, at most once per second.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -6,7 +6,7 @@ use tollkeeper_engine::time::UtcTime;
 
 #[derive(Default)]
 pub(super) struct DateCache {
-    /// Since 1970.
+    /// The Unix time that `text` represents.
     second: Option<u64>,
     text: String,
 }

@@ -1,5 +1,7 @@
-//! Reads the usual request of HTTP/1.1, and writes its response. It has no errors: all that is
-//! wrong or rare is [`ParseOutcome::Unsupported`], and hyper answers it. Pure.
+//! Parses typical HTTP/1.1 requests and encodes their responses, for the fast path. No I/O.
+//!
+//! The parser has no errors: anything invalid or rare is [`ParseOutcome::Unsupported`], and is left
+//! to hyper.
 
 use std::mem::MaybeUninit;
 
@@ -11,21 +13,20 @@ use super::headers::Headers;
 use super::request::Head;
 use super::response::HttpResponse;
 
-/// The most bytes of a usual request, with its body.
+/// The maximum size of a request on the fast path, including the body.
 pub(super) const BYTES_MAX: usize = 16 << 10;
 
-/// The most headers of a usual request.
+/// The maximum number of headers on the fast path.
 pub(super) const HEADERS_MAX: usize = 100;
 
-/// What the input of a connection begins with.
+/// The result of parsing the start of a connection's input.
 pub(super) enum ParseOutcome {
-    /// A usual request of so many bytes.
+    /// A whole request, which occupies the first `bytes` of the input.
     Complete { head: Box<Head>, body: Bytes, bytes: usize },
-    /// A part of a head.
     PartialHead,
-    /// The head of a usual request, without all of its body.
+    /// A complete, supported head, whose body has not fully arrived.
     PartialBody(Box<Head>),
-    /// Anything else. It is left to hyper.
+    /// A request that must be left to hyper.
     Unsupported,
 }
 
@@ -44,7 +45,7 @@ pub(super) fn parse(input: &[u8]) -> ParseOutcome {
     else {
         return ParseOutcome::Unsupported;
     };
-    // The responses to these methods have rules of their own, which `write` does not know.
+    // Responses to these methods follow special rules, which `write` does not implement.
     if matches!(method, "HEAD" | "CONNECT") {
         return ParseOutcome::Unsupported;
     }
@@ -68,9 +69,10 @@ pub(super) fn parse(input: &[u8]) -> ParseOutcome {
     }
 }
 
-/// The length of the body, which is 0 without `content-length`. `None` if the request is unusual:
-/// the length is repeated, malformed or too large, or a header asks for more, as `expect` and
-/// `connection: close` do.
+/// Returns the length of the body, which is 0 without `content-length`.
+///
+/// Returns `None` if the request needs the slow path: the length is repeated, malformed or too
+/// large, or a header such as `expect` or `connection: close` needs special handling.
 fn body_bytes(headers: &[Header<'_>]) -> Option<usize> {
     let mut length = None;
     for Header { name, value } in headers {
@@ -89,7 +91,7 @@ fn body_bytes(headers: &[Header<'_>]) -> Option<usize> {
     Some(length.unwrap_or(0)).filter(|bytes| *bytes <= BYTES_MAX)
 }
 
-/// Appends a response to `out`. `date` is for a response that has none.
+/// Appends the encoded response to `out`. `date` is used unless the response has a `date` header.
 pub(super) fn write(response: &HttpResponse, date: &str, out: &mut Vec<u8>) {
     let HttpResponse { status, headers, body } = response;
     if *status == StatusCode::OK {

@@ -1,6 +1,9 @@
-//! Serves a connection for as long as its requests are [usual](super::fast_codec) and prompt.
-//! The first other one goes to hyper unread, with the rest of the connection. So the rules for
-//! wrong, long and slow requests exist once.
+//! Serves typical HTTP/1.1 requests without the overhead of hyper.
+//!
+//! The fast path continues while requests arrive promptly and [`fast_codec`] supports them. At the
+//! first other request, the unconsumed bytes are pushed back into the socket, and hyper serves the
+//! rest of the connection. The rules for invalid, oversized and slow requests therefore exist only
+//! once.
 
 use std::future::poll_fn;
 use std::io;
@@ -21,27 +24,25 @@ use super::fast_codec::{self, BYTES_MAX, ParseOutcome};
 use super::request::RequestBody;
 use super::response::HttpResponse;
 
-/// A prompt request takes at most so many reads after its first. Each parses it from the start.
+/// The maximum number of reads for one request, after the first. Each read parses the request again
+/// from the start.
 const EXTRA_READS_MAX: u32 = 4;
 
-/// How long each of them may take.
+/// The timeout for each extra read.
 const READ_TIME_MAX: Duration = Duration::from_millis(50);
 
-/// The most that a connection keeps of the buffer for its responses.
+/// The maximum capacity that the output buffer keeps between responses.
 const RETAINED_BYTES_MAX: usize = 4096;
 
-/// How the short way has ended.
 pub(super) enum FastPathExit {
     Closed,
-    /// A request needs hyper. Its bytes were put back into the socket, so that hyper reads them.
+    /// A request needs hyper. Its bytes have been pushed back into the socket.
     NeedsSlowPath,
 }
 
-/// What one read of the socket has brought.
 #[derive(PartialEq, Eq)]
 enum ReadOutcome {
     Bytes,
-    /// The client sends no more.
     EndOfInput,
 }
 
@@ -49,7 +50,7 @@ pub(super) struct FastPath<'c, S> {
     socket: &'c mut Socket<S>,
     connection: &'c ConnectionContext,
     input: Box<[u8]>,
-    /// The part of `input` that is not parsed.
+    /// The part of `input` that has been received but not yet consumed.
     unread: Range<usize>,
     out: Vec<u8>,
     date: DateCache,
@@ -68,7 +69,8 @@ impl<'c, S: FnMut(&[u8]) + Unpin> FastPath<'c, S> {
         }
     }
 
-    /// After `requests_per_turn` requests in a row, the other connections of the thread go first.
+    /// Serves requests until the connection closes or needs the slow path. While requests are
+    /// pipelined, yields to the thread's other connections every `requests_per_yield` requests.
     pub(super) async fn serve(
         mut self,
         requests_per_yield: usize,
@@ -82,7 +84,7 @@ impl<'c, S: FnMut(&[u8]) + Unpin> FastPath<'c, S> {
                     exchange.port.handle_request(exchange, head, RequestBody::Buffered(body))
                 }
                 ParseOutcome::Unsupported => return Ok(self.fall_back()),
-                // A proxy may announce the body of its client's request, and never send it.
+                // A proxy may declare the length of its client's body and never send that body.
                 ParseOutcome::PartialBody(head) if !exchange.port.reads_body(&head) => {
                     return Ok(self.fall_back());
                 }
@@ -115,7 +117,8 @@ impl<'c, S: FnMut(&[u8]) + Unpin> FastPath<'c, S> {
             }
         }
 
-        // It fails if the client has reset the connection, which it may do between requests.
+        // Shutdown fails if the client has reset the connection, which is legitimate between
+        // requests.
         let _ = self.socket.shutdown().await;
         Ok(FastPathExit::Closed)
     }
@@ -125,7 +128,8 @@ impl<'c, S: FnMut(&[u8]) + Unpin> FastPath<'c, S> {
         FastPathExit::NeedsSlowPath
     }
 
-    /// Waits for the first byte of a request. `false`: the connection ends instead.
+    /// Polls for the first byte of a request. Returns `false` if the connection should close
+    /// instead.
     fn poll_next_request(&mut self, context: &mut Context<'_>) -> Poll<bool> {
         if !self.unread.is_empty() {
             return Poll::Ready(true);
@@ -138,7 +142,8 @@ impl<'c, S: FnMut(&[u8]) + Unpin> FastPath<'c, S> {
         read.map(|read| matches!(read, Ok(ReadOutcome::Bytes)))
     }
 
-    /// Whether more of a request has come in time, and had room.
+    /// Reads more of a partial request. Returns `false` if the buffer is full or no bytes arrive in
+    /// time.
     async fn read_more(&mut self) -> bool {
         if self.unread.len() == self.input.len() {
             return false;
@@ -147,7 +152,8 @@ impl<'c, S: FnMut(&[u8]) + Unpin> FastPath<'c, S> {
         matches!(read, Ok(Ok(ReadOutcome::Bytes)))
     }
 
-    /// Waits for the response, unless the client leaves. One that has left already is not charged.
+    /// Polls for the response, and fails if the client disconnects. The socket is polled first, so
+    /// that a client that has already disconnected is not charged.
     fn poll_response(
         &mut self,
         answer: &mut ResponseFuture<'_>,
@@ -161,7 +167,6 @@ impl<'c, S: FnMut(&[u8]) + Unpin> FastPath<'c, S> {
         answer.as_mut().poll(context).map(Ok)
     }
 
-    /// Reads once.
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<ReadOutcome>> {
         if !self.unread.is_empty() {
             self.input.copy_within(self.unread.clone(), 0);

@@ -1,22 +1,24 @@
-//! The headers of a request or a response, as a plain list. A handler asks for a few of the many
-//! that a proxy passes on, so to search them costs far less than to hash them all. Pure.
+//! Request and response headers, stored as a plain list.
+//!
+//! A handler reads only a few of the many headers that a proxy forwards, so a linear search is much
+//! cheaper than hashing all of them.
 
 use std::ops::Range;
 
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 
-/// Room for the headers of a usual response.
+/// The initial capacity, which fits the headers of a typical response.
 const TYPICAL_BYTES: usize = 256;
 const TYPICAL_LINES: usize = 8;
 
-/// Headers in their order. Names are compared without regard to case.
+/// An ordered list of headers. Names are case-insensitive.
 #[derive(Debug, Default)]
 pub struct Headers {
     text: Vec<u8>,
     lines: Vec<Line>,
 }
 
-/// Where one header is in the text.
+/// The position of one header in `Headers::text`.
 #[derive(Debug)]
 struct Line {
     name: Range<usize>,
@@ -24,7 +26,7 @@ struct Line {
 }
 
 impl Headers {
-    /// Copies the headers that were parsed from `head`.
+    /// Copies parsed headers. The names and values in `parsed` must be subslices of `head`.
     pub(super) fn from_parsed(head: &[u8], parsed: &[httparse::Header<'_>]) -> Self {
         let lines = parsed.iter().map(|header| Line {
             name: range_in(head, header.name.as_bytes()),
@@ -33,23 +35,21 @@ impl Headers {
         Self { text: head.to_vec(), lines: lines.collect() }
     }
 
-    /// The memory that they take.
+    /// Returns the memory that the headers occupy.
     pub(super) fn bytes(&self) -> usize {
         self.text.len() + size_of_val(&self.lines[..])
     }
 
-    /// All names and values.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.lines.iter().map(|line| (self.slice(&line.name), self.slice(&line.value)))
     }
 
-    /// The values of all headers with this name.
     #[inline]
     pub(super) fn get_all<'h>(&'h self, name: &str) -> impl DoubleEndedIterator<Item = &'h [u8]> {
         self.get_all_matching(name.len(), |found| is_same_name(found, name.as_bytes()))
     }
 
-    /// The values of all headers whose names have this length, and pass a test.
+    /// Returns the values of all headers whose name has `length` bytes and satisfies `is_wanted`.
     #[inline]
     pub(super) fn get_all_matching(
         &self,
@@ -65,14 +65,15 @@ impl Headers {
         matching.map(|line| self.slice(&line.value))
     }
 
-    /// The value of the first header with this name.
+    /// Returns the value of the first header called `name`.
     #[inline]
     pub(super) fn get(&self, name: &str) -> Option<&[u8]> {
         self.get_all(name).next()
     }
 
-    /// Adds a header with a valid name. It is left out if its value has a byte that no header can
-    /// carry, as a client's attribute may.
+    /// Appends a header. `name` must be valid.
+    ///
+    /// The header is dropped if `value` contains a forbidden byte, as a client's attribute may.
     pub fn push(&mut self, name: &str, value: impl AsRef<[u8]>) {
         let value = value.as_ref();
         if is_valid_value(value) {
@@ -80,7 +81,7 @@ impl Headers {
         }
     }
 
-    /// Like [`Headers::push`], in place of all headers with this name.
+    /// Like [`Headers::push`], but replaces all headers called `name`.
     pub(super) fn set(&mut self, name: &str, value: impl AsRef<[u8]>) {
         self.remove(name);
         self.push(name, value);
@@ -109,7 +110,6 @@ impl Headers {
         &self.text[place.clone()]
     }
 
-    /// Adds these headers to hyper's.
     pub(super) fn append_to(&self, map: &mut HeaderMap) {
         for (name, value) in self.iter() {
             if let Ok(name) = HeaderName::from_bytes(name)
@@ -133,7 +133,7 @@ impl From<&HeaderMap> for Headers {
     }
 }
 
-/// Where a slice of `head` is in it.
+/// Returns the position of `slice` within `head`.
 #[inline]
 fn range_in(head: &[u8], slice: &[u8]) -> Range<usize> {
     match slice.first().and_then(|first| head.element_offset(first)) {
@@ -142,19 +142,18 @@ fn range_in(head: &[u8], slice: &[u8]) -> Range<usize> {
     }
 }
 
-/// It is not inlined, so that the search through the lengths stays a short loop.
+/// Never inlined, so that the loop that compares name lengths stays tight.
 #[inline(never)]
 fn is_same_name(one: &[u8], other: &[u8]) -> bool {
     one.eq_ignore_ascii_case(other)
 }
 
-/// Whether a header can have this value. A line break would begin another header.
+/// Whether `value` is a valid header value. A line break would allow header injection.
 pub(super) fn is_valid_value(value: &[u8]) -> bool {
-    // Without an early exit, the compiler checks many bytes at once.
+    // A fold has no early exit, so the compiler can vectorize it.
     value.iter().fold(true, |all, byte| all & (!byte.is_ascii_control() | (*byte == b'\t')))
 }
 
-/// A value as text, if it has only ASCII.
 #[inline]
 pub(super) fn ascii_str(value: &[u8]) -> Option<&str> {
     str::from_utf8(value).ok().filter(|text| text.is_ascii())

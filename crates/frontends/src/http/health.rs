@@ -1,4 +1,4 @@
-//! Health checks, for probes of orchestrators and load balancers.
+//! The health probes for orchestrators and load balancers: `/livez`, `/readyz` and `/leaderz`.
 
 use std::fmt::Write;
 
@@ -8,10 +8,10 @@ use tollkeeper_service::{Core, ReadinessError, Service};
 use super::request::HttpRequest;
 use super::response::{HttpResponse, HttpResult, respond};
 
-/// What one health check found: its name, and how it is, or what is wrong.
+/// The name of a health check, with its detail text or the reason why it failed.
 pub type HealthCheck<'a> = (&'a str, Result<String, NotReady>);
 
-/// Why a health check fails.
+/// The reason why a health check fails.
 #[derive(Debug, thiserror::Error)]
 pub enum NotReady {
     #[error("{reason}")]
@@ -28,21 +28,22 @@ pub enum NotReady {
     Cluster(ReadinessError),
 }
 
-/// Why a node that has just started answers only probes.
+/// The message of a node that has just started, and so far serves only probes.
 pub const REPLAYING: &str = "the node is replaying its log: try again in a moment";
 
-/// Passes if the process answers at all.
+/// Responds to `/livez`, which passes whenever the process can respond.
 pub async fn live<P>(_: &P, request: HttpRequest) -> HttpResult {
     Ok(report("livez", &[("http", Ok("this answer".to_owned()))], &request))
 }
 
-/// The answer to `/readyz` of a node that has started. `is_serving`: the ports for clients are
+/// Responds to `/readyz` on a node that has started. `is_serving` says whether the client ports are
 /// open.
 pub fn readiness(service: &Service, is_serving: bool, request: &HttpRequest) -> HttpResponse {
     report("readyz", &ready_checks(service, is_serving), request)
 }
 
-/// The answer to `/leaderz`, which passes at a node that is ready and forwards no checks.
+/// Responds to `/leaderz`, which passes if the node is ready and does not forward checks to another
+/// node.
 pub fn leadership(service: &Service, is_serving: bool, request: &HttpRequest) -> HttpResponse {
     let mut checks = ready_checks(service, is_serving);
     if let Some(leader) = service.peers().other_leader() {
@@ -64,8 +65,8 @@ fn ready_checks(core: &Core, is_serving: bool) -> Vec<HealthCheck<'static>> {
     checks.into_iter().chain(cluster).collect()
 }
 
-/// Answers 200 if all checks pass, else 503. The body has a line for each check if one fails, or if
-/// `?verbose` asks for them.
+/// Responds with 200 if all checks pass, and otherwise with 503. The body lists each check if one
+/// fails, or if the request has `?verbose`.
 pub fn report(name: &str, checks: &[HealthCheck<'_>], request: &HttpRequest) -> HttpResponse {
     let fails = checks.iter().any(|(_, result)| result.is_err());
     let mut text = String::new();

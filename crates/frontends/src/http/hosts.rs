@@ -1,7 +1,9 @@
-//! Keeps web pages out. A page that somebody opens can make the browser send requests to any server
-//! that the browser reaches. If the page changes the address of its own name to that of the server
-//! (DNS rebinding), it can even read the answers. But the browser then still sends the page's name
-//! in `Host`, and in `Origin` if the request may change something.
+//! Checks `Host` and `Origin`, to protect against DNS rebinding and cross-site requests.
+//!
+//! A web page can make a browser send requests to any server that the browser can reach. If the
+//! page points its own domain name at that server (DNS rebinding), it can even read the responses.
+//! However, the browser still sends the page's name in `Host`, and also in `Origin` if the request
+//! may change state.
 
 use std::net::Ipv4Addr;
 
@@ -12,19 +14,17 @@ use super::json::excerpt;
 use super::request::Head;
 use super::response::HttpError;
 
-/// The most names in the settings.
 const NAMES_MAX: usize = 256;
 
-/// Domain suffixes that nobody can own on the internet. Containers and clusters have such names.
+/// Domain suffixes that cannot be registered on the internet. Containers and clusters use them.
 const PRIVATE: [&str; 3] = [".localhost", ".internal", ".cluster.local"];
 
-/// What is wrong with the setting `allowed-hosts`.
+/// An error in the `allowed-hosts` setting.
 #[derive(Debug, thiserror::Error)]
 pub enum HostsError {
-    /// The list is too long.
     #[error("allowed-hosts must have at most {NAMES_MAX} names, but has {0}")]
     TooMany(usize),
-    /// This entry is empty, or has a character that no host name has.
+    /// The entry is empty, or contains a character that is invalid in a host name.
     #[error(
         "allowed-hosts must have names without scheme and port, such as toll.example.com, but has \
          `{0}`"
@@ -32,16 +32,19 @@ pub enum HostsError {
     InvalidName(String),
 }
 
-/// The names by which clients may address a server. Addresses are always allowed, and so are names
-/// that no web page can have: those without a dot, and `PRIVATE` ones.
+/// The host names by which clients may address a server.
+///
+/// IP addresses are always allowed, as are names that no public web page can have: those without a
+/// dot, and those with a `PRIVATE` suffix.
 #[derive(Clone, Debug, Default)]
 pub struct AllowedHosts(Vec<String>);
 
 impl AllowedHosts {
-    /// Reads the names that the operator adds.
+    /// Parses the additional names that the operator allows.
     ///
     /// # Errors
-    /// Shows the first entry that is not a name.
+    ///
+    /// Fails if the list is too long, or at the first entry that is not a host name.
     pub fn parse(names: &[String]) -> Result<Self, HostsError> {
         if names.len() > NAMES_MAX {
             return Err(HostsError::TooMany(names.len()));
@@ -52,9 +55,9 @@ impl AllowedHosts {
         }
     }
 
-    /// Refuses a request that a web page may have sent. `host` is what [`request_host`] returned.
+    /// Rejects a request that a web page may have sent. `host` is the result of [`request_host`].
     pub(super) fn check(&self, host: Option<&[u8]>, headers: &Headers) -> Result<(), HttpError> {
-        // Every browser sends a host.
+        // Browsers always send a host.
         let Some(host) = host else { return Ok(()) };
         let host = &*String::from_utf8_lossy(host);
         if !self.is_allowed(host) {
@@ -104,8 +107,10 @@ fn has_suffix(name: &str, suffix: &str) -> bool {
     name.as_bytes()[start..].eq_ignore_ascii_case(suffix.as_bytes())
 }
 
-/// The host that a request names, perhaps with a port. HTTP/1.1 demands exactly one `Host`: if
-/// there are two, a proxy may have checked one of them, and the server would use the other.
+/// Returns the request's host, which may include a port.
+///
+/// HTTP/1.1 requires exactly one `Host` header. With two, a proxy could validate one while the
+/// server uses the other.
 pub(super) fn request_host(head: &Head) -> Result<Option<&[u8]>, HttpError> {
     let mut lines = head.headers.get_all("host");
     let found = match (lines.next(), lines.next()) {
@@ -121,7 +126,7 @@ pub(super) fn request_host(head: &Head) -> Result<Option<&[u8]>, HttpError> {
     Err(HttpError::bad_request("BAD_REQUEST", message))
 }
 
-/// A host without its port, and without the trailing dot of a fully qualified name.
+/// Removes the port, and the trailing dot of a fully qualified name.
 fn strip_port(host: &str) -> &str {
     let name = host.split(':').next().unwrap_or_default();
     name.strip_suffix('.').unwrap_or(name)

@@ -1,5 +1,5 @@
-//! Reads JSON bodies strictly. An unknown field is an error. So is a field that appears twice,
-//! because nobody can know which one the client means. Pure.
+//! Strict parsing of JSON bodies. Unknown fields are errors, and so are duplicate fields, because
+//! they are ambiguous. No I/O.
 
 use std::fmt;
 
@@ -8,17 +8,18 @@ use serde_json::{Map, Value};
 
 use super::response::HttpError;
 
-/// An error repeats at most this many characters of a client's value.
+/// The maximum number of characters of a client's value that an error message quotes.
 const EXCERPT_CHARS_MAX: usize = 64;
 
-/// The most values of a body. In memory a short value takes up to 60 times as much as its text.
+/// The maximum number of values in a body. Once parsed, a short value takes up to 60 times the
+/// memory of its text.
 const VALUES_MAX: usize = 16_384;
 
-/// The fields of a JSON object. Handlers take them out one by one.
+/// The fields of a JSON object, which handlers remove one by one.
 pub struct Fields(pub Map<String, Value>);
 
 impl Fields {
-    /// Reads a body, which must be an object.
+    /// Parses a body, which must be a JSON object.
     pub fn parse(body: &[u8]) -> Result<Self, HttpError> {
         match parse(body) {
             Ok(Value::Object(fields)) => Ok(Self(fields)),
@@ -34,7 +35,6 @@ impl Fields {
         }
     }
 
-    /// Refuses fields that are not in `allowed`.
     pub fn reject_unknown(self, allowed: &[&str]) -> Result<Self, HttpError> {
         match self.0.keys().find(|name| !allowed.contains(&name.as_str())) {
             None => Ok(self),
@@ -47,12 +47,11 @@ impl Fields {
         }
     }
 
-    /// Removes a field.
     pub fn take(&mut self, name: &str) -> Option<Value> {
         self.0.remove(name)
     }
 
-    /// Removes a field that must be a string, if it is there.
+    /// Removes an optional field. Fails if the field is not a string.
     pub fn take_text(&mut self, name: &str) -> Result<Option<String>, HttpError> {
         match self.take(name) {
             None => Ok(None),
@@ -61,18 +60,18 @@ impl Fields {
         }
     }
 
-    /// Removes a field that must be there, and be a string.
+    /// Removes a field. Fails if the field is missing or not a string.
     pub fn take_required_text(&mut self, name: &str) -> Result<String, HttpError> {
         required(name, self.take_text(name)?)
     }
 }
 
-/// The value of a field that a request must have.
+/// Returns `found`, or an error saying that the field `name` is missing.
 pub fn required(name: &str, found: Option<String>) -> Result<String, HttpError> {
     found.ok_or_else(|| HttpError::bad_request("BAD_REQUEST", format!("field `{name}` is missing")))
 }
 
-/// The error for a field whose value is not allowed.
+/// Returns the error for an invalid field. `allowed` completes the phrase "must be ...".
 pub fn invalid_field(name: &str, found: &Value, allowed: &str) -> HttpError {
     let found = excerpt(&found.to_string());
     HttpError::bad_request(
@@ -81,7 +80,7 @@ pub fn invalid_field(name: &str, found: &Value, allowed: &str) -> HttpError {
     )
 }
 
-/// A client's value, short enough for an error message.
+/// Truncates and escapes a client's value for use in an error message.
 pub fn excerpt(found: &str) -> String {
     match found.char_indices().nth(EXCERPT_CHARS_MAX) {
         None => tollkeeper_policy::printable(found).into_owned(),
@@ -89,7 +88,7 @@ pub fn excerpt(found: &str) -> String {
     }
 }
 
-/// How many of these `marks` a text of JSON has outside of its strings.
+/// Counts the occurrences of `delimiters` in JSON text, ignoring those inside strings.
 pub fn count_delimiters(bytes: &[u8], delimiters: &[u8]) -> usize {
     let mut is_in_string = false;
     let mut is_escaped = false;
@@ -105,7 +104,7 @@ pub fn count_delimiters(bytes: &[u8], delimiters: &[u8]) -> usize {
     count
 }
 
-/// Reads one JSON value in which no object has a field twice.
+/// Parses one JSON value, rejecting duplicate keys and more than [`VALUES_MAX`] values.
 fn parse(bytes: &[u8]) -> Result<Value, serde_json::Error> {
     if bytes.len() > VALUES_MAX && count_delimiters(bytes, b"{[,") > VALUES_MAX {
         return Err(Error::custom(format!("it has more than {VALUES_MAX} values")));
@@ -113,6 +112,7 @@ fn parse(bytes: &[u8]) -> Result<Value, serde_json::Error> {
     serde_json::from_slice(bytes).map(|StrictValue(value)| value)
 }
 
+/// A JSON value in which no object has duplicate keys.
 struct StrictValue(Value);
 
 impl<'de> Deserialize<'de> for StrictValue {

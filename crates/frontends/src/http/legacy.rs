@@ -1,14 +1,15 @@
-//! The JSON fields of the release of format 2 that have other names today.
-//! Programs may still use them, but no error message offers them. Pure.
+//! Accepts JSON field names that have changed since the release that used data format 2.
+//!
+//! Clients may still send the old names, but error messages never suggest them.
 
 use serde_json::{Value, json};
 
 use super::json::{Fields, excerpt};
 use super::response::HttpError;
 
-/// Renames the `costs` of a check to `cost`.
+/// Renames a check's `costs` to `cost`.
 pub(super) fn rename_costs(fields: &mut Fields) -> Result<(), HttpError> {
-    // A plain number is the cost of the meter `requests`.
+    // A plain number is the cost of the `requests` meter.
     let by_meter = |cost: &Value| match cost {
         Value::Object(_) => cost.clone(),
         units => json!({ "requests": units }),
@@ -16,8 +17,8 @@ pub(super) fn rename_costs(fields: &mut Fields) -> Result<(), HttpError> {
     rename(fields, "costs", "cost", |old, new| by_meter(old) == by_meter(new))
 }
 
-/// Renames the `units` of an adjustment to `by`, and its `costs`, which are then refused as `cost`
-/// is.
+/// Renames an adjustment's `units` to `by`. Also renames `costs`, so that it is rejected like
+/// `cost`.
 pub(super) fn rename_units(fields: &mut Fields) -> Result<(), HttpError> {
     rename_costs(fields)?;
     rename(fields, "units", "by", Value::eq)

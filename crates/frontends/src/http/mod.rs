@@ -1,26 +1,26 @@
-//! HTTP, on two ports. `api` is for gateways: checks as JSON, and forward-auth. The crate
-//! `tollkeeper-admin` has the port for operators, Prometheus and probes.
+//! The HTTP server behind two ports: [`api`], which serves JSON checks and forward-auth to
+//! gateways, and the admin port in `tollkeeper-admin`, which serves operators, Prometheus and
+//! probes.
 //!
-//! A port is a table of routes, and the state that their handlers share. Both ports are served by
-//! the same code:
+//! A *port* is a route table plus the state that its handlers share. Both ports use the same code:
 //!
-//! | file | what it does |
+//! | module | purpose |
 //! | --- | --- |
-//! | `connection` | speaks HTTP with one client, within maxima and deadlines |
-//! | `short_way`, `usual_request` | read and answer what gateways usually send over HTTP/1.1 |
-//! | `general_way` | has hyper read and answer all else |
-//! | `router` | takes a request to its handler, if the client may use it |
-//! | `route` | one method and path, and how the route of a request is found |
-//! | `body` | reads a body within its maxima |
-//! | `hosts` | refuses requests that a web page may have sent. Pure |
-//! | `response`, `error_report` | write answers and errors |
-//! | `check_request`, `json` | read a check from JSON. Pure |
-//! | `legacy` | accepts the fields of the release of format 2. Pure |
-//! | `checks` | has checks, reports and adjustments decided |
+//! | `connection` | serves one client, within size limits and timeouts |
+//! | `fast_path`, `fast_codec` | serve typical HTTP/1.1 gateway requests without hyper |
+//! | `slow_path` | serves everything else with hyper |
+//! | `router` | authorizes a request and calls its handler |
+//! | `route` | defines routes and looks them up |
+//! | `body` | reads a body within its limits |
+//! | `hosts` | rejects requests that a web page may have sent |
+//! | `response`, `error_report` | build responses and errors |
+//! | `check_request`, `json` | parse a check from JSON |
+//! | `legacy` | accepts old JSON field names |
+//! | `checks` | handles checks, reports and adjustments |
 //! | `permits` | releases and renews permits |
-//! | `reservations` | has the routes of reservations |
-//! | `report` | writes the answer to a check as JSON |
-//! | `health` | answers probes |
+//! | `reservations` | handles reservations |
+//! | `report` | encodes the response to a check as JSON |
+//! | `health` | responds to probes |
 
 pub mod api;
 

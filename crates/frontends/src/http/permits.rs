@@ -1,8 +1,8 @@
-//! The routes of permits: release and renew.
+//! The JSON handlers that release and renew permits.
 //!
-//! A request that passes a concurrency limit acquires a permit, and the answer to its check has the
-//! [`PermitId`]. The permit counts against the limit until the caller releases it, or its lease
-//! ends.
+//! A request that passes a concurrency limit acquires a permit, whose [`PermitId`] is in the
+//! response to the check. The permit counts against the limit until the caller releases it or its
+//! lease expires.
 
 use serde_json::{Value, json};
 use tollkeeper_engine::hex;
@@ -45,7 +45,7 @@ pub(super) async fn release<P: HasDecider>(port: &P, request: HttpRequest) -> Ht
     Ok(respond_json(&json!({ "units": units.sum::<Result<u64, _>>()? })))
 }
 
-/// Starts the lease of a permit again.
+/// Restarts the lease of a permit.
 pub(super) async fn renew<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     let mut fields = Fields::parse(&request.body)?.reject_unknown(&["permit", "lease_ms"])?;
     let id = permit_id(&fields.take("permit").unwrap_or_default())?;
@@ -53,7 +53,8 @@ pub(super) async fn renew<P: HasDecider>(port: &P, request: HttpRequest) -> Http
     let item = request.access.renew(&mut batch, id, lease(&mut fields)?);
     batch.decide().await;
     match batch.item(item).outcome() {
-        // The released field `held` says whether the caller still has the permit.
+        // `held` says whether the caller still has the permit. The name is part of the released
+        // API.
         ItemOutcome::Renewed(left) => Ok(respond_json(&json!({
             "held": left.is_some(),
             "expires_after_ms": left.map_or(0, |left| left.get() / 1_000_000),

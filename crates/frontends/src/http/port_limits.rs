@@ -1,31 +1,31 @@
-//! The limits of size and time at a port.
+//! The size and time limits that differ between HTTP ports.
 
 use std::time::Duration;
 
-/// What the connections of one port may do.
+/// The limits that apply to the connections of one port.
 pub struct PortLimits {
-    /// The most bytes of a request's head.
+    /// The maximum size of a request head.
     pub head_bytes: usize,
-    /// The most headers of a request.
+    /// The maximum number of headers in a request.
     pub headers: usize,
-    /// How long a request's head may take. A connection that is idle for so long ends too. The time
-    /// begins again when hyper takes over from the short way.
+    /// The timeout for receiving a request head, which is also the idle timeout. The timer restarts
+    /// when hyper takes over from the fast path.
     pub head_timeout: Duration,
-    /// How long a connection lives. It still answers the request that it has begun, however long
-    /// that takes.
+    /// The maximum age of a connection. A request in progress is still served, however long that
+    /// takes.
     pub connection_lifetime: Duration,
-    /// How long the client may take with that last request and its answer, and the server too if it
-    /// stops. Also how long the rest of a refused request is read.
+    /// The time that the client of a closing connection has for its last request and response.
+    /// During shutdown, this bounds the server's time too. It is also how long the rest of a
+    /// rejected request is drained.
     pub close_timeout: Duration,
-    /// After this many requests of a connection, the other connections of its thread go first.
+    /// A connection yields to the other connections of its thread after this many requests.
     pub requests_per_yield: usize,
-    /// Whether clients may speak HTTP/2, which lets one connection send many requests at a time.
+    /// Whether clients may use HTTP/2, and so multiplex requests on one connection.
     pub http2: bool,
-    /// Whether usual requests take the short way, on which they are read and answered without
-    /// hyper. If so, `head_bytes` and `headers` must allow the largest request that
-    /// `usual_request.rs` reads.
+    /// Whether typical requests bypass hyper. If so, `head_bytes` and `headers` must allow the
+    /// largest request that `fast_codec` accepts.
     pub fast_path: bool,
-    /// The most connections of a thread. One more takes the slot of another. `None`: only the
-    /// listener limits them.
+    /// The maximum number of connections per thread, beyond which a new connection evicts an
+    /// existing one. With `None`, only the listener limits connections.
     pub slots: Option<usize>,
 }

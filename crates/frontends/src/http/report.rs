@@ -1,4 +1,4 @@
-//! The answer to a check as JSON: what both ports send, and what `tollkeeper check --json` prints.
+//! The JSON response to a check, as both ports send it and `tollkeeper check --json` prints it.
 
 use std::collections::BTreeMap;
 
@@ -14,119 +14,118 @@ use super::response::HttpError;
 
 pub use super::error_report::{ErrorReport, ErrorResponse};
 
-/// Room for the JSON of a usual answer, and for each of its limits.
+// The initial buffer capacity for a typical response, and for each of its limits.
 const REPORT_BYTES: usize = 512;
 const LIMIT_BYTES: usize = 256;
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
 
-/// The answer to one check.
+/// The response to one check.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct CheckReport {
-    /// `allow` or `deny`. If there is an `error` too, the limit's `when_unavailable` or `missing`
-    /// chose.
+    /// `allow` or `deny`. If `error` is set, the limit's `when_unavailable` or `missing` setting
+    /// determined the result.
     pub decision: &'static str,
-    /// HTTP status for the gateway's client. With an allow it is 200, and the upstream's status
-    /// goes out instead. A denial may have 200 too.
+    /// The HTTP status for the gateway's client. An allow has 200, and the gateway sends the
+    /// upstream's status instead. A denial may also have 200.
     pub status: u16,
-    /// The limit that denies, or the one with the least left.
+    /// The limit that denied the request, or else the one with the least remaining.
     pub binding: Option<Binding>,
-    /// Each limit that applied.
+    /// Every limit that applied.
     pub limits: Vec<LimitReport>,
-    /// The id of the permit, which releases it, if the request has one.
+    /// The id of the acquired permit, which the caller needs to release it.
     pub permit: Option<String>,
-    /// Headers for the gateway's client.
+    /// The headers for the gateway's client.
     pub headers: BTreeMap<String, String>,
-    /// Content type of the body.
     pub content_type: Option<String>,
-    /// Body for the gateway's client, byte for byte.
+    /// The exact body for the gateway's client.
     pub body: Option<String>,
-    /// The policy's version, 16 hexadecimal digits.
+    /// The policy version, as 16 hexadecimal digits.
     pub policy_version: String,
-    /// Why there is no exact decision.
+    /// The reason why no exact decision was possible.
     pub error: Option<ErrorReport>,
-    /// Whether a node of a cluster allowed it from memory. Absent if not.
+    /// Whether a cluster node allowed the request from its quota share.
     #[serde(skip_serializing_if = "core::ops::Not::not")]
     pub from_memory: bool,
-    /// Whether the node decided by itself, because no exact decision was possible. Absent if not.
+    /// Whether local fallback decided the request.
     #[serde(skip_serializing_if = "core::ops::Not::not")]
     pub local: bool,
-    /// How long the permit lasts unless it is renewed. Absent without a permit.
+    /// The time until the permit expires unless it is renewed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub permit_expires_after_ms: Option<u64>,
-    /// How long a caller that can wait must do so before it starts the request. Absent if not at
-    /// all.
+    /// How long a caller that set `can_wait` must wait before it starts the request. `None` if
+    /// there is no delay.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay_ms: Option<u64>,
-    /// The limit that has paid in each chain. Absent if there is none.
+    /// The limit that paid in each fallback chain.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub paid_by: Vec<String>,
-    /// Whether its id was known, so that it was not charged again. Absent if not.
+    /// Whether this is an idempotent replay, which was not charged again.
     #[serde(skip_serializing_if = "core::ops::Not::not")]
     pub repeated: bool,
 }
 
-/// A limit's name and window.
+/// The name and window of the binding limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Binding {
-    /// The limit.
     pub name: String,
-    /// The window, if the limit has several.
+    /// `None` unless the limit has several windows.
     pub window: Option<String>,
 }
 
-/// One limit's numbers.
+/// The state of one limit after a check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LimitReport {
-    /// The limit.
     pub name: String,
-    /// The window, if the limit has several.
+    /// `None` unless the limit has several windows.
     pub window: Option<String>,
-    /// Kind of the limit.
     pub kind: &'static str,
-    /// A bucket's burst, or the units of another kind. Absent if the limit never denies.
+    /// The burst of a bucket, or the quota of any other kind. `None` if unlimited.
     pub limit: Option<u64>,
-    /// Units left after this check. Absent if the limit never denies.
+    /// The units left after this check. `None` if unlimited.
     pub remaining: Option<u64>,
-    /// How long until the same request passes this limit. For permits: until the first one lapses.
+    /// The time until the same request would pass this limit. For a concurrency limit, the time
+    /// until the first permit expires.
     pub retry_after_ns: Option<u64>,
-    /// How long until one more unit is left. 0 if all are, absent if time alone brings none.
+    /// The time until one more unit is available. 0 if all units are available, and `None` if
+    /// waiting alone frees none.
     pub next_ns: Option<u64>,
-    /// How long until all units are left, or the window ends. Absent for kinds without either.
-    /// The released name says "full" for refilled.
+    /// The time until the limit has fully refilled or its window ends. `None` for kinds that do
+    /// neither.
     pub full_ns: Option<u64>,
     /// `enforce` or `shadow`.
     pub mode: &'static str,
-    /// Whether the same request can pass: `now`, `after` a wait, `never`, or `on_others`, when
+    /// When the same request can pass: `now`, `after` a wait, `never`, or `on_others`, meaning once
     /// other clients release their permits.
     pub retry: &'static str,
-    /// Whether another link of its chain decides. Absent if not.
+    /// Whether another limit of the same fallback chain decides instead.
     #[serde(skip_serializing_if = "core::ops::Not::not")]
     pub standby: bool,
-    /// The units that a link of a split chain has paid. Absent if none, and in a repeated answer.
+    /// The units that this limit paid as part of a split chain. `None` if it paid nothing, and in
+    /// an idempotent replay.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub paid: Option<u64>,
 }
 
-/// Appends fields of a struct as JSON, each with a comma after it. Their names need no escapes, and
-/// serde would spend most of its time to find that out.
+/// Appends struct fields as JSON, each followed by a comma. The names are written directly, because
+/// serde would spend most of its time checking whether they need escaping.
 macro_rules! write_fields {
     ($out:ident, $source:ident: $($field:ident)*) => {$(
         $out.extend_from_slice(concat!('"', stringify!($field), "\":").as_bytes());
-        // Text, numbers and lists of them cannot fail.
+        // Serializing strings, numbers and collections of them cannot fail.
         let _ = serde_json::to_writer(&mut $out, &$source.$field);
         $out.push(b',');
     )*};
 }
 
-/// Ends an object or an array, whose items each have a comma after them.
+/// Closes an object or array, removing the trailing comma.
 fn close(out: &mut Vec<u8>, bracket: u8) {
     out.pop_if(|last| *last == b',');
     out.push(bracket);
 }
 
 impl CheckReport {
-    /// What `Serialize` gives, at half the cost.
+    /// Returns the same JSON as the `Serialize` impl, at half the cost.
     pub(super) fn to_json(&self) -> String {
         let mut out = Vec::with_capacity(REPORT_BYTES + LIMIT_BYTES * self.limits.len());
         out.push(b'{');
@@ -172,7 +171,7 @@ impl CheckReport {
         String::from_utf8(out).unwrap_or_default()
     }
 
-    /// The answer to the check at `index` of a batch that has been decided.
+    /// Builds the response to the check at `index`. `batch` must already be decided.
     pub(super) fn new(batch: &RequestBatch, index: usize) -> Result<Self, HttpError> {
         let undecided = || HttpError::bad_request("INTERNAL", "the check was not decided");
         let handle = batch.handle(index).ok_or_else(undecided)?;
@@ -223,8 +222,8 @@ impl CheckReport {
         }
     }
 
-    /// Fills in the decision. `limits` has, for each of the `readings`, the index of its limit in
-    /// the handle.
+    /// Fills in the decision. For each of the `readings`, `limits` holds the index of its limit in
+    /// `handle`.
     fn with_decision(
         self,
         handle: &Handle,
@@ -270,7 +269,7 @@ impl CheckReport {
     }
 }
 
-/// When a counter takes the same request again: a word, and the time if there is one.
+/// Returns a reading's `retry` keyword, and the time to wait if there is one.
 pub fn retry_fields(reading: &Reading) -> (&'static str, Option<Nanos>) {
     match reading.retry() {
         Retry::Now => ("now", None),
@@ -283,7 +282,8 @@ pub fn retry_fields(reading: &Reading) -> (&'static str, Option<Nanos>) {
 impl LimitReport {
     fn new(limit: &Limit, reading: &Reading) -> Self {
         let (retry, retry_after) = retry_fields(reading);
-        // An override may have given this key another mode than that of its limit.
+        // Use the reading's mode, because an override can give this key a different mode from its
+        // limit.
         let mode = if reading.effect == Effect::Shadow { Mode::Shadow } else { Mode::Enforce };
         Self {
             name: String::from(&*limit.name),

@@ -1,4 +1,4 @@
-//! A request as the router gets it, from `short_way.rs` or from hyper, and as its handler does.
+//! An HTTP request as the router and the handlers see it, whether the fast path or hyper parsed it.
 
 use std::sync::Arc;
 
@@ -14,10 +14,11 @@ use crate::endpoints::Peer;
 use super::headers::Headers;
 use super::response::HttpError;
 
-/// All of a request but its body. It is boxed, because each future that gets it would copy it.
+/// Everything in a request except the body. It is passed in a `Box`, because every future that
+/// receives it would otherwise hold a copy.
 pub struct Head {
     pub(super) method: Method,
-    /// The path and the query, and in HTTP/2 the host.
+    /// The path and query. In HTTP/2, this includes the host.
     pub uri: Uri,
     pub(super) version: Version,
     pub(super) headers: Headers,
@@ -29,43 +30,41 @@ impl From<Parts> for Box<Head> {
     }
 }
 
-/// The body of a request.
 pub enum RequestBody {
-    /// All of it has arrived.
+    /// A body that has been fully received.
     Buffered(Bytes),
-    /// hyper reads it when it is asked to.
+    /// A body that hyper reads on demand.
     Streaming(Incoming),
 }
 
-/// A request whose body has been read, if its route takes one.
+/// A request that is ready for its handler.
 pub struct HttpRequest {
-    /// Method, path and headers.
     pub head: Box<Head>,
-    /// Empty if the route takes none.
+    /// Empty if the route does not read a body.
     pub body: Bytes,
-    /// The client, or the proxy that sends for it.
+    /// The client, or the proxy that acts for the client.
     pub(super) peer: Peer,
-    /// What the client may do.
+    /// The client's principal and permissions.
     pub access: Arc<Access>,
 }
 
 impl HttpRequest {
-    /// Checks that the client may do this with the API of a handle.
+    /// Checks that the client has the `needed` permissions for the API of `handle`.
     pub fn authorize(&self, needed: Permissions, handle: &Handle) -> Result<(), HttpError> {
         self.access.check(needed, handle).map_err(HttpError::from)
     }
 
-    /// Who makes the changes that the request asks for.
+    /// Returns the principal and address to which this request's changes are attributed.
     pub fn author(&self) -> Author {
         Author { principal: Arc::clone(&self.access.name), address: self.peer.ip() }
     }
 
-    /// Logs a change that the client has made.
+    /// Records a change by this client in the audit log.
     pub fn audit(&self, service: &Service, what: String, before: String, after: String) {
         service.audit().push(AuditEntry { author: self.author(), what, before, after });
     }
 
-    /// The decoded value of a query parameter. It is empty if the parameter has only a name.
+    /// Returns the decoded value of a query parameter. A parameter without `=` has an empty value.
     pub fn parameter(&self, name: &str) -> Option<Vec<u8>> {
         let pairs = self.head.uri.query().unwrap_or_default().split('&');
         let mut pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
@@ -73,7 +72,8 @@ impl HttpRequest {
     }
 }
 
-/// Decodes `%XX`, and `+` as a space. A `%` without two hex digits after it stays as it is.
+/// Decodes `%XX`, and `+` as a space. A `%` that is not followed by two hex digits is left
+/// unchanged.
 fn percent_decoded(text: &str) -> Vec<u8> {
     percent_encoding::percent_decode_str(&text.replace('+', " ")).collect()
 }

@@ -1,8 +1,8 @@
-//! The routes of reservations: reserve, prolong, settle and cancel.
+//! The JSON handlers for reservations.
 //!
-//! A caller that does not know a cost yet reserves an estimate, such as 1,000 tokens. It may
-//! prolong the reservation while it works. At the end it settles with the true cost, such as 640,
-//! or cancels. These three later steps are the *follow-ups*.
+//! A caller that does not yet know a cost reserves an estimate, such as 1,000 tokens, and may
+//! extend (`prolong`) the reservation while it works. Finally it either settles at the actual cost,
+//! such as 640, or cancels. These three later steps are called *follow-ups*.
 
 use std::sync::Arc;
 
@@ -20,7 +20,8 @@ use super::report::CheckReport;
 use super::request::HttpRequest;
 use super::response::{HttpError, HttpResult, respond_json};
 
-/// Decides a check whose costs are estimates. The answer is that of a check, with `reservation`.
+/// Decides a check whose costs are estimates. The response is that of a check, plus a `reservation`
+/// field.
 pub(super) async fn reserve<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     let known = [&FIELDS[..], &["at_least", "lease_ms", "request_id"]].concat();
     let mut fields = Fields::parse(&request.body)?.reject_unknown(&known)?;
@@ -48,7 +49,7 @@ pub(super) async fn reserve<P: HasDecider>(port: &P, request: HttpRequest) -> Ht
     Ok(respond_json(&report))
 }
 
-/// Renews a reservation, and raises it to the totals in `cost`.
+/// Renews a reservation's lease, and raises the reservation to the totals in `cost`.
 pub(super) async fn prolong<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     let (id, mut fields) = parse(&request, &["reservation", "cost", "at_least", "lease_ms"])?;
     let named_costs = take_costs(&mut fields, "cost")?;
@@ -57,7 +58,7 @@ pub(super) async fn prolong<P: HasDecider>(port: &P, request: HttpRequest) -> Ht
     update_reservation(port, &request, step, &named_costs).await
 }
 
-/// Replaces the estimate by `cost`.
+/// Replaces a reservation's estimate with the actual `cost`.
 pub(super) async fn settle<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     let (id, mut fields) = parse(&request, &["reservation", "cost"])?;
     let named_costs = take_costs(&mut fields, "cost")?;
@@ -65,7 +66,7 @@ pub(super) async fn settle<P: HasDecider>(port: &P, request: HttpRequest) -> Htt
     update_reservation(port, &request, step, &named_costs).await
 }
 
-/// Ends a reservation, and gives its units back.
+/// Ends a reservation and returns its units.
 pub(super) async fn cancel<P: HasDecider>(port: &P, request: HttpRequest) -> HttpResult {
     let (id, _) = parse(&request, &["reservation"])?;
     update_reservation(port, &request, Step::Cancel(id), &[]).await
@@ -106,7 +107,8 @@ async fn update_reservation(
 
     let mut answer = receipt_json(receipt, named_costs.iter().map(|(name, _)| &**name));
     for link in &receipt.paid {
-        // The policy may have lost the link since, but the totals know its name.
+        // The limit may since have been removed from the policy, but the totals still have its
+        // name.
         if let Some(series) = batch.service().state().totals().lock_head().series.get(&link.series)
         {
             let name = series.limit.split_once('.').map_or(&*series.limit, |(name, _window)| name);
@@ -116,7 +118,7 @@ async fn update_reservation(
     Ok(respond_json(&answer))
 }
 
-/// The error for a step of a reservation or permit that was not performed.
+/// Returns the error for a reservation or permit operation that was not applied.
 pub(super) fn update_error(outcome: &ItemOutcome<'_>) -> HttpError {
     let ItemOutcome::Failed(error) = outcome else {
         return HttpError::bad_request("INTERNAL", "nothing was changed");

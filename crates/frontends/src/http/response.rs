@@ -1,5 +1,6 @@
-//! Answers as HTTP: JSON or text, and one shape for every error,
-//! `{"error": {"code": "...", "message": "..."}}`.
+//! HTTP responses, and the mapping from errors to statuses and error codes.
+//!
+//! Every error has the same shape: `{"error": {"code": "...", "message": "..."}}`.
 
 use std::borrow::Cow;
 
@@ -17,17 +18,17 @@ use crate::access::AccessError;
 use super::error_report::{ErrorReport, ErrorResponse};
 use super::headers::Headers;
 
-/// An answer whose whole body is known.
+/// A response with a fully buffered body.
 #[derive(Debug)]
 pub struct HttpResponse {
     pub(super) status: StatusCode,
-    /// The connection adds the length and the date.
+    /// Excludes `content-length` and `date`, which the connection adds.
     pub headers: Headers,
     pub(super) body: Bytes,
 }
 
 impl HttpResponse {
-    /// Makes this the last response of its connection in HTTP/1.
+    /// Makes this the last response on an HTTP/1 connection.
     pub(super) fn close_connection(&mut self) {
         self.headers.set("connection", "close");
     }
@@ -39,10 +40,9 @@ impl HttpResponse {
     }
 }
 
-/// What a handler returns.
 pub type HttpResult = Result<HttpResponse, HttpError>;
 
-/// An answer with this content type. No cache may keep it, because the next answer may differ.
+/// Builds a response. Caching is disabled, because the next response may differ.
 pub fn respond(
     status: StatusCode,
     content_type: &'static str,
@@ -54,58 +54,55 @@ pub fn respond(
     HttpResponse { status, headers, body: body.into() }
 }
 
-/// A value as JSON, with status 200.
+/// Builds a 200 response with `value` as JSON.
 pub fn respond_json(value: &impl Serialize) -> HttpResponse {
     json_with_status(StatusCode::OK, value)
 }
 
 fn json_with_status(status: StatusCode, value: &impl Serialize) -> HttpResponse {
-    // Only text, numbers and lists of them are ever written, and those cannot fail.
+    // Only strings, numbers and collections of them are serialized, which cannot fail.
     respond_raw_json(status, serde_json::to_string(value).unwrap_or_default())
 }
 
-/// An answer whose JSON is written already.
+/// Builds a response from JSON that is already encoded.
 pub(super) fn respond_raw_json(status: StatusCode, mut json: String) -> HttpResponse {
-    // People read it in a terminal, too. The escapes do not change its value.
+    // The JSON may be shown in a terminal, so escape unprintable characters. This does not change
+    // its value.
     if let Cow::Owned(escaped) = printable(&json) {
         json = escaped;
     }
     respond(status, "application/json", json)
 }
 
-/// Why a request failed: a status, and a code and message for the client.
+/// A failed request's status, error code and message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpError {
     pub(super) status: StatusCode,
-    /// What the body says.
     pub report: ErrorReport,
-    /// The methods that the path has, if the request's is not among them.
+    /// The value of the `Allow` header, for a 405.
     allow: Option<String>,
 }
 
 impl HttpError {
-    /// An error with a code for programs, and a message for people.
+    /// Creates an error with a machine-readable `code` and a human-readable `message`.
     pub fn new(status: StatusCode, code: &str, message: impl Into<String>) -> Self {
         let report = ErrorReport { code: code.to_owned(), message: message.into() };
         Self { status, report, allow: None }
     }
 
-    /// The client must change its request. The code is the binary protocol's if that has one.
+    /// Creates a 400 error. Use the binary protocol's `code` if there is one.
     pub fn bad_request(code: &str, message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, code, message)
     }
 
-    /// The client must say who it is.
     pub(super) fn unauthenticated(message: impl Into<String>) -> Self {
         Self::new(StatusCode::UNAUTHORIZED, "UNAUTHENTICATED", message)
     }
 
-    /// The client may not do this.
     pub(super) fn forbidden(message: impl Into<String>) -> Self {
         Self::new(StatusCode::FORBIDDEN, "FORBIDDEN", message)
     }
 
-    /// The service did not decide a check of this handle, and the client must change it.
     pub(super) fn from_check_error(error: CheckError, handle: &Handle) -> Self {
         let ErrorReport { code, message } = ErrorReport::new(error, handle);
         let status = match error {
@@ -119,14 +116,13 @@ impl HttpError {
         Self::new(status, &code, message)
     }
 
-    /// The path has only the methods that are `allowed`.
     pub(super) fn method_not_allowed(message: String, allowed: String) -> Self {
         let error = Self::new(StatusCode::METHOD_NOT_ALLOWED, "METHOD_NOT_ALLOWED", message);
         Self { allow: Some(allowed), ..error }
     }
 
     pub(super) fn into_response(mut self) -> HttpResponse {
-        // The console and other programs show the message as it is.
+        // The console and other programs display the message without escaping it.
         self.report.message = printable_lines(&self.report.message);
         let mut response = json_with_status(self.status, &ErrorResponse { error: self.report });
         if let Some(allow) = self.allow {

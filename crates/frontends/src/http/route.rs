@@ -1,4 +1,4 @@
-//! The routes of a port, and which of them a request takes. Pure.
+//! Route definitions, and route lookup by method and path.
 
 use std::pin::Pin;
 
@@ -9,16 +9,15 @@ use super::json::excerpt;
 use super::request::HttpRequest;
 use super::response::{HttpError, HttpResult};
 
-/// The most bytes of a request's body, unless its route has another maximum. A value of 64 KiB
-/// fits, even if JSON escapes each of its bytes.
+/// The default maximum body size. A value of 64 KiB fits even if JSON escapes every byte.
 const BODY_BYTES_MAX: usize = 512 * 1024;
 
-/// The most bytes of a change's body. What it stores must fit into a record of 256 KiB.
+/// The maximum body size of an admin change, whose stored form must fit in a 256 KiB record.
 const CHANGE_BYTES_MAX: usize = 240 * 1024;
 
-/// Handles the requests of a route: any async function of the port's state and a request.
+/// A route's request handler. Implemented for every async function that takes the port's state and
+/// a request.
 pub trait Handler<P>: Sync {
-    /// Answers one request.
     fn call<'p>(
         &'static self,
         port: &'p P,
@@ -36,27 +35,27 @@ impl<P, F: AsyncFn(&P, HttpRequest) -> HttpResult + Sync> Handler<P> for F {
     }
 }
 
-/// One method and path of a port, and who answers them.
+/// A method and path, with their handler.
 pub struct HttpRoute<P: 'static> {
-    /// `None` means every method.
+    /// `None` matches any method.
     method: Option<&'static str>,
-    /// It may end in a parameter, as `/v1/authorize/{api}` does.
+    /// May end in a parameter, as in `/v1/authorize/{api}`.
     path: &'static str,
-    /// The path up to its first parameter, if it has one.
+    /// The part of `path` before the first parameter. `None` if there is no parameter.
     prefix: Option<&'static str>,
-    /// `None`: the body is not read. A body that is read must be JSON.
+    /// `None` if the route does not read a body. Otherwise the body must be JSON.
     pub(super) body_bytes_max: Option<usize>,
-    /// What the client must be allowed to do.
+    /// The permissions that the client needs.
     pub(super) permissions: Permissions,
-    /// Whether strangers may use it, because it tells at most whether the node is healthy.
+    /// Whether the route needs no authentication. Such a route may reveal only the node's health.
     pub(super) is_probe: bool,
-    /// Whether to send its answer may take longer than a connection usually lives.
+    /// Whether sending the response may take longer than a connection's normal lifetime.
     pub(super) has_long_response: bool,
     pub(super) handler: &'static dyn Handler<P>,
 }
 
 impl<P> HttpRoute<P> {
-    /// A route for GET. It reads no body.
+    /// Creates a GET route, which reads no body.
     pub const fn get(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
         Self {
             method: Some("GET"),
@@ -70,48 +69,45 @@ impl<P> HttpRoute<P> {
         }
     }
 
-    /// A route for GET that says whether the node is healthy. Anybody may use it.
+    /// Creates an unauthenticated GET route for a health probe.
     pub const fn probe(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
         Self { is_probe: true, ..Self::get(path, handler) }
     }
 
-    /// A file that is the same at all servers. Anybody may read it.
+    /// Creates an unauthenticated GET route for a static file that is identical on all servers.
     pub const fn file(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
         Self::probe(path, handler)
     }
 
-    /// A route that takes a JSON body.
+    /// Creates a POST route that takes a JSON body.
     pub const fn post(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
         let body_bytes_max = Some(BODY_BYTES_MAX);
         Self { method: Some("POST"), body_bytes_max, ..Self::get(path, handler) }
     }
 
-    /// A route that takes a JSON body and changes the server.
+    /// Creates a POST route for an admin change, which requires the `admin` permission.
     pub const fn change(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
         Self::post(path, handler).requires(Permissions::ADMIN).with_body_bytes_max(CHANGE_BYTES_MAX)
     }
 
-    /// A route that takes every method and reads no body.
+    /// Creates a route for proxies, which accepts any method and reads no body.
     pub const fn any_method(path: &'static str, handler: &'static dyn Handler<P>) -> Self {
         Self { method: None, ..Self::get(path, handler) }
     }
 
-    /// The same route for clients with these rights.
     pub const fn requires(self, permissions: Permissions) -> Self {
         Self { permissions, ..self }
     }
 
-    /// The same route, with an answer that may take long to send.
     pub const fn with_long_response(self) -> Self {
         Self { has_long_response: true, ..self }
     }
 
-    /// The same route with another maximum for its body.
     pub const fn with_body_bytes_max(self, bytes: usize) -> Self {
         Self { body_bytes_max: Some(bytes), ..self }
     }
 
-    /// Whether proxies ask here about the requests of their own clients, with any method.
+    /// Whether proxies call this route about their own clients' requests.
     pub(super) fn is_for_proxy(&self) -> bool {
         self.method.is_none()
     }
@@ -123,14 +119,14 @@ impl<P> HttpRoute<P> {
             })
     }
 
-    /// Whether the route must not answer web pages. Health checks and metrics may have any host:
-    /// probes and Prometheus use the names of services. So may routes for every method: proxies
-    /// send them the `Host` and `Origin` of their own clients.
+    /// Whether `Host` and `Origin` are checked, to keep web pages out.
+    ///
+    /// Probes and metrics are exempt, because orchestrators and Prometheus use service names.
+    /// Routes for proxies are exempt, because proxies forward their clients' `Host` and `Origin`.
     pub(super) fn rejects_browsers(&self) -> bool {
         !self.is_for_proxy() && self.path.starts_with("/v1/")
     }
 
-    /// A route for GET also takes HEAD.
     fn matches_method(&self, method: &str) -> bool {
         self.method.is_none_or(|route_method| {
             route_method == method || (route_method == "GET" && method == "HEAD")
@@ -155,7 +151,7 @@ pub(super) fn find<'r, P>(
     path: &str,
 ) -> Result<&'r HttpRoute<P>, HttpError> {
     let mut allowed = Vec::new();
-    // A route with exactly this path comes before one with a parameter.
+    // An exact match takes precedence over a route with a parameter.
     let is_exact = routes.iter().any(|route| route.path == path);
     for route in routes {
         let has_path = if is_exact { route.path == path } else { route.matches_path(path) };

@@ -1,6 +1,7 @@
-//! Takes every HTTP request to its handler, on the port for checks and on the admin port: finds the
-//! route, checks that the client may use it, and reads the body. Rules for all requests belong
-//! here.
+//! Dispatches each request to its handler, on both the gateway port and the admin port.
+//!
+//! The router finds the route, checks that the client may use it, and reads the body. Rules that
+//! apply to all requests belong here.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -28,60 +29,59 @@ use super::request::{Head, HttpRequest, RequestBody};
 use super::response::{HttpError, HttpResponse, HttpResult};
 use super::route::{HttpRoute, find};
 
-/// A longer body makes the buffer of its connection grow.
+/// A longer body makes the connection's buffer grow.
 const LONG_BODY_BYTES: usize = 7 * 1024;
 
-/// Above this length, a [`Head`] needs a [`BufferMemoryGuard`]. Every connection has memory for a shorter one.
+/// A longer [`Head`] needs a [`BufferMemoryGuard`]. Every connection's base allowance covers a
+/// shorter one.
 const LONG_HEAD_BYTES: usize = 8 * 1024;
 
-/// What a request of HTTP/2 takes besides its text, while it waits.
+/// The memory overhead of a pending HTTP/2 request, excluding its headers and body.
 const STREAM_BYTES: usize = 4096;
 
-/// The header with the client's token, where `Authorization` belongs to the request that a proxy
-/// asks about.
+/// The header for the token on routes for proxies, where `Authorization` belongs to the forwarded
+/// request.
 const TOKEN: &str = "tollkeeper-token";
 
-/// What a port serves. The implementor is the state that its handlers share.
+/// The routes, limits and access rules of an HTTP port. The implementing type is the state that the
+/// port's handlers share.
 pub trait Port: Sized + 'static {
-    /// All its routes.
     const ROUTES: &'static [HttpRoute<Self>];
 
-    /// What its connections may do.
     const LIMITS: PortLimits;
 
-    /// The path of the route that answers this path, which an old release may have called
-    /// otherwise.
+    /// Maps a path from an earlier release to its current route.
     fn canonical_path(path: &str) -> &str {
         path
     }
 
-    /// The principals that are in force.
+    /// Returns the principals currently in effect.
     fn principals(&self) -> Arc<Principals>;
 
-    /// How long a client must wait for the answer to its token. Also counts wrong tokens.
+    /// Returns how long to delay the response to a client that presented a token. Also counts
+    /// invalid tokens.
     fn auth_delay(&self, client: IpAddr, token: TokenValidity) -> Duration;
 
-    /// The names by which clients may address the port.
     fn hosts(&self) -> &AllowedHosts;
 
-    /// Who has the right `admin`, if other settings than principals say so.
+    /// Returns a message that says who has the `admin` permission, if settings other than the
+    /// principals determine that.
     fn admin_hint(&self) -> Option<&'static str> {
         None
     }
 
-    /// Checks that the port can answer more than probes.
+    /// Fails if the port can serve only probes so far.
     fn check_started(&self) -> Result<(), HttpError> {
         Ok(())
     }
 
-    /// Counts a request, and whether it was answered with an error.
     fn record_request(&self, method: &Method, is_probe: bool, is_error: bool);
 
-    /// Counts a connection that was closed because its client broke HTTP or a deadline.
+    /// Counts a connection that was closed because of a protocol error, a timeout or eviction.
     fn record_dropped(&self) {}
 }
 
-/// Answers a request, and counts it.
+/// Handles a request, and records it in the metrics.
 pub async fn handle_request<P: Port>(
     port: &P,
     client: &RefCell<Client>,
@@ -121,7 +121,7 @@ fn is_grpc(head: &Head) -> bool {
             .is_some_and(|value| value.starts_with(b"application/grpc"))
 }
 
-/// Whether the route of a request takes a body.
+/// Whether the request's route reads the body.
 pub(super) fn reads_body<P: Port>(head: &Head) -> bool {
     find_route::<P>(head).is_ok_and(|route| route.body_bytes_max.is_some())
 }
@@ -130,8 +130,8 @@ fn find_route<P: Port>(head: &Head) -> Result<&'static HttpRoute<P>, HttpError> 
     find(P::ROUTES, head.method.as_str(), P::canonical_path(head.uri.path()))
 }
 
-/// An error as a proxy's client may see it: without flags, rights, addresses or names of APIs. The
-/// log has those.
+/// Removes flags, permissions, addresses and API names from an error that a proxy may relay to its
+/// client. The log keeps the details.
 fn redact_error(mut error: HttpError) -> HttpError {
     error.report.message = match error.status {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
@@ -144,7 +144,7 @@ fn redact_error(mut error: HttpError) -> HttpError {
     error
 }
 
-/// Reports a request that gets an error in place of a decision.
+/// Reports a request that got an error instead of a decision.
 fn report(client: &Client, error: &HttpError) {
     let code = &error.report.code;
     let message = &error.report.message;
@@ -152,12 +152,12 @@ fn report(client: &Client, error: &HttpError) {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => UnservedCause::NotAllowed,
         StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => UnservedCause::NotFound,
         _ if code == "UNKNOWN_API" => UnservedCause::NotFound,
-        // The message may repeat a customer's values, which do not belong in the log.
+        // The message may quote a customer's values, which must not be logged.
         status if status.is_client_error() => {
             let detail = format_args!("a request was answered with {status} and the code {code}");
             return client.reporter.report_request(UnservedCause::BadRequest, &detail);
         }
-        // The service counts what it could not decide.
+        // The service counts the requests that it could not decide.
         _ => return,
     };
     client.reporter.report_request(cause, message);
@@ -179,7 +179,7 @@ async fn dispatch<P: Port>(
     let route = route?;
 
     let peer = client.borrow().address;
-    // No browser can reach a Unix socket, and its clients invent a host.
+    // Browsers cannot reach a Unix socket, and clients of one send an arbitrary host.
     if route.rejects_browsers() && peer != Peer::UnixSocket {
         port.hosts().check(host, &head.headers)?;
     }
@@ -191,7 +191,8 @@ async fn dispatch<P: Port>(
         }
     };
 
-    // The socket counts a request of HTTP/1. It cannot tell when those of HTTP/2 end.
+    // The socket accounts for the memory of HTTP/1 requests. It cannot tell when an HTTP/2 request
+    // ends, so those are accounted for here.
     let is_http2 = head.version == Version::HTTP_2;
     let mut memory = if is_http2 {
         BufferMemoryGuard::new(&client.borrow().reporter)
@@ -209,7 +210,7 @@ async fn dispatch<P: Port>(
         (Some(_), RequestBody::Buffered(body)) => body,
         (Some(bytes_max), RequestBody::Streaming(body)) => {
             let head_bytes = if is_http2 { STREAM_BYTES + head_size(&head.headers) } else { 0 };
-            // Boxed, so that other requests do not need this memory.
+            // Boxed to keep the future small for all other requests.
             Box::pin(read_body(body, bytes_max, |bytes| memory.try_resize(head_bytes + 2 * bytes)))
                 .await?
         }
@@ -217,7 +218,8 @@ async fn dispatch<P: Port>(
 
     slot.is_busy.set(true);
     slot.has_long_response.set(route.has_long_response);
-    // A connection keeps the buffer of a long request, so only its end gives that memory to others.
+    // A connection's buffer does not shrink after a long request, so only closing the connection
+    // frees that memory.
     let closes =
         !is_http2 && body.len() > LONG_BODY_BYTES && client.borrow().reporter.is_memory_low();
     let mut response = route.handler.call(port, HttpRequest { head, body, peer, access }).await?;
@@ -227,7 +229,7 @@ async fn dispatch<P: Port>(
     Ok(response)
 }
 
-/// Counts the memory of a long head, which is a copy of what the connection has read.
+/// Accounts for the memory of a long head, which is a copy of bytes in the connection's buffer.
 fn reserve_head_memory(
     head: &Head,
     client: &RefCell<Client>,
@@ -243,7 +245,7 @@ fn head_size(headers: &Headers) -> usize {
     headers.iter().map(|(name, value)| name.len() + value.len()).sum()
 }
 
-/// Limits the bytes of the headers of HTTP/2, as hyper does with those of HTTP/1.
+/// Enforces the maximum head size for HTTP/2. For HTTP/1, hyper enforces it.
 fn check_size(headers: &Headers, limits: &PortLimits) -> Result<(), HttpError> {
     let bytes = head_size(headers);
     if bytes <= limits.head_bytes {
@@ -254,7 +256,7 @@ fn check_size(headers: &Headers, limits: &PortLimits) -> Result<(), HttpError> {
     Err(HttpError::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "TOO_LARGE", message))
 }
 
-/// Finds out who sends a request, and checks that it may use the route.
+/// Authenticates the request, and checks that the client has the route's permissions.
 async fn authenticate<P: Port>(
     port: &P,
     client: &RefCell<Client>,
@@ -278,7 +280,7 @@ async fn authenticate<P: Port>(
     Err(access_error(port, &client, route, &access, &principals))
 }
 
-/// Tells a client why it may not use a route, and what would let it.
+/// Returns an error that says why the client may not use the route, and how to get access.
 #[cold]
 fn access_error<P: Port>(
     port: &P,

@@ -1,7 +1,7 @@
-//! Serves a connection with hyper, which knows all of HTTP/1 and HTTP/2.
+//! Serves a connection with hyper, which implements all of HTTP/1 and HTTP/2.
 //!
-//! A connection comes here at once, or when the [short way](super::fast_path) meets a request that
-//! it does not read, such as one with a chunked body.
+//! A connection either starts here, or moves here when the [fast path](super::fast_path) meets an
+//! unsupported request, such as one with a chunked body.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -24,16 +24,18 @@ use super::context::{ConnectionContext, ConnectionError};
 use super::port_limits::PortLimits;
 use super::request::RequestBody;
 
-/// How often the server pings a quiet client of HTTP/2, and how long the client has to answer.
+// The interval and timeout of keep-alive pings to an idle HTTP/2 client.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The most requests at one time on one connection of HTTP/2.
+/// The maximum number of concurrent requests on one HTTP/2 connection.
 const STREAMS_MAX: u32 = 128;
 
-/// The most bytes of a head that are read over HTTP/2. Beyond it a client does not send its
-/// request, or loses its connection. So it is above the 1 MiB that proxies in Go take, and the
-/// router answers 431 to what exceeds [`PortLimits::head_bytes`].
+/// The maximum header list size for HTTP/2.
+///
+/// Beyond this size, a client either does not send its request or loses its connection. The value
+/// therefore exceeds the 1 MiB that Go proxies accept, and the router responds with 431 to any head
+/// above [`PortLimits::head_bytes`].
 const HTTP2_HEAD_BYTES_MAX: u32 = 2 << 20;
 
 pub(super) async fn serve<S: FnMut(&[u8]) + Unpin + 'static>(
@@ -50,7 +52,7 @@ pub(super) async fn serve<S: FnMut(&[u8]) + Unpin + 'static>(
 
     let mut is_shutting_down = false;
     let ended = poll_fn(|context| {
-        // Poll before any shutdown, so that hyper begins the request that it was given.
+        // Poll before shutting down, so that hyper starts the request that it was handed.
         let polled = served.as_mut().poll(context);
         if polled.is_ready() || is_shutting_down || !exchange.is_closing.get() {
             return polled;
@@ -67,7 +69,7 @@ async fn handle_request(
     limits: &PortLimits,
     request: Request<Incoming>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
-    // hyper would answer hundreds of pipelined requests before the runtime looks for input.
+    // Otherwise hyper would serve hundreds of pipelined requests before the runtime polls for I/O.
     if context.begin_request().is_multiple_of(limits.requests_per_yield) {
         tokio::task::yield_now().await;
     }
@@ -89,7 +91,6 @@ fn classify_error(error: &(dyn Error + 'static)) -> ConnectionError {
     }
 }
 
-/// Configures hyper with the maxima of a port.
 fn builder_for(limits: &PortLimits) -> auto::Builder<LocalExecutor> {
     let mut builder = auto::Builder::new(LocalExecutor);
     builder
@@ -108,7 +109,8 @@ fn builder_for(limits: &PortLimits) -> auto::Builder<LocalExecutor> {
     builder
 }
 
-/// Runs the requests of an HTTP/2 connection beside each other, on the connection's thread.
+/// An executor that runs the requests of an HTTP/2 connection concurrently, on the connection's
+/// thread.
 #[derive(Clone, Copy)]
 struct LocalExecutor;
 

@@ -1,5 +1,5 @@
-//! Tests of whole connections, with client and server in one thread: lifetimes, deadlines, health
-//! watches, and calls that the client gives up.
+//! Tests of whole connections, with client and server on one thread: lifetimes, deadlines, health
+//! watches and cancelled calls.
 
 use std::time::Duration;
 

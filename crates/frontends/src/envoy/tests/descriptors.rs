@@ -1,4 +1,5 @@
-//! Odd descriptors, descriptors with half a route, and `envoy` of an API.
+//! Tests of unusual descriptors, descriptors with only a method or only a path, and an API's
+//! `envoy` setting.
 
 use super::super::proto::Unit;
 use super::super::{DESCRIPTORS_MAX, ENTRIES_MAX};

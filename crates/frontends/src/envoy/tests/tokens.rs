@@ -1,4 +1,4 @@
-//! Limits on tokens, as Envoy Gateway and Kuadrant ask for them.
+//! Tests of limits on LLM tokens, as Envoy Gateway and Kuadrant use them.
 
 use tollkeeper_service::fuzz::block_on;
 

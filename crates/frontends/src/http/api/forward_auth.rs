@@ -1,10 +1,12 @@
-//! Forward-auth: a proxy asks about a request before it passes it on. Status, headers and body of
-//! the answer are those that the proxy's client is to get.
+//! Forward-auth: a reverse proxy asks for a decision before it forwards a request.
 //!
-//! For a client's `GET /orders`, the proxy asks `/v1/authorize/shop`, and describes the request in
-//! headers such as `X-Forwarded-Uri`. With the status 200 it lets the request pass. Afterwards it
-//! may tell how the request has ended, as in `/v1/report/shop/401`. Since errors reach the proxy's
-//! client, hints about the setup go to the operator separately, as *advice*.
+//! For a client's `GET /orders`, the proxy calls `/v1/authorize/shop` and describes the request in
+//! headers such as `X-Forwarded-Uri`. On a 200, the proxy forwards the request. Otherwise it relays
+//! the status, headers and body to its client. The proxy may later report how the request ended,
+//! for example with `/v1/report/shop/401`.
+//!
+//! Errors also reach the proxy's client, so they must not reveal the configuration. Configuration
+//! hints are logged for the operator instead, as *advice*.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,30 +30,31 @@ use super::ApiPort;
 use super::forwarded::{AdviceSink, Value};
 use super::nginx::NginxConfig;
 
-/// Header with the id of the permit that an allowed request has.
+/// Carries the id of the permit that an allowed request acquired.
 const PERMIT_HEADER: &str = "x-toll-permit";
 
-/// Header with the code of the error that prevented a decision, so that `when_unavailable` answers.
+/// Carries the code of the error that prevented an exact decision, in which case `when_unavailable`
+/// determined the response.
 const ERROR_HEADER: &str = "x-toll-error";
 
-/// The headers that say where a response ends.
+/// The message framing headers, which a policy must not set.
 const FRAMING: [&str; 2] = ["content-length", "transfer-encoding"];
 
-/// A request as a proxy's headers describe it.
+/// A client's request, as described by the proxy's headers.
 pub(super) struct ForwardedRequest<'p, 'r> {
     pub(super) handle: &'p Handle,
     pub(super) values: Vec<Value<'r>>,
     costs: Vec<u64>,
-    /// Why a header cannot be used. Its value is left out.
+    /// The error for the first missing, repeated or invalid header. That header's value is omitted.
     pub(super) error: Option<HttpError>,
 }
 
-/// Whether a request is about one route.
+/// The routes that a request applies to.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RouteSelection {
-    /// The one that its method and path choose.
+    /// The route that matches the method and path.
     One,
-    /// All of them, so its method and path are left out.
+    /// All routes. The method and path are omitted.
     All,
 }
 
@@ -138,8 +141,8 @@ fn append_builtin_headers(
     }
 }
 
-/// Says so if a concurrency limit has denied a request, and no proxy has ever released a permit
-/// here.
+/// Logs advice if a concurrency limit denied the request and no proxy has ever released a permit at
+/// this node.
 fn advise_on_permits(port: &ApiPort, handle: &Handle, outcome: &ItemOutcome<'_>) {
     if let ItemOutcome::Decided { decision, limits, .. } = outcome
         && let Some(index) = decision.binding.and_then(|charge| limits.get(charge))
@@ -159,15 +162,15 @@ fn advise_on_permits(port: &ApiPort, handle: &Handle, outcome: &ItemOutcome<'_>)
     }
 }
 
-/// The policy's status, unless the proxy would mistake it for something else than a denial.
+/// Returns the policy's status, unless the proxy would not recognize that status as a denial.
 fn status_for_proxy(
     request: &HttpRequest,
     status: StatusCode,
     decision: Option<Decision>,
 ) -> StatusCode {
     match decision {
-        // The policy may want its clients to see 200, but a proxy would let the request pass. A
-        // rule that denies has no binding limit.
+        // A policy may deny with status 200, but the proxy would then forward the request. A denial
+        // without a binding limit comes from a rule.
         Some(Decision { verdict: Verdict::Deny, binding, .. }) if status == StatusCode::OK => {
             if binding.is_some() {
                 StatusCode::TOO_MANY_REQUESTS
@@ -175,13 +178,14 @@ fn status_for_proxy(
                 StatusCode::FORBIDDEN
             }
         }
-        // A proxy that wants a ready node would take this one for sick, and ask the next one.
+        // A proxy that sends `if_ready` would treat a 5xx as a node failure and retry at the next
+        // node.
         _ if status.is_server_error() && requires_ready(request) => StatusCode::TOO_MANY_REQUESTS,
         _ => status,
     }
 }
 
-/// Adds the policy's headers, whose names its compiler has checked.
+/// Appends the policy's headers. The policy compiler has already validated their names.
 fn append_headers(
     port: &ApiPort,
     headers: &mut Headers,
@@ -202,8 +206,10 @@ fn append_headers(
     }
 }
 
-/// The answer to a request that does not fit the policy. The proxy passes it on to its client, so
-/// it has the policy's headers, and the error must have no advice for the operator.
+/// Builds the response to a request that does not fit the policy.
+///
+/// The proxy relays the response to its client, so the response has the policy's headers, and
+/// `error` must not contain advice for the operator.
 fn bad_request_response(
     port: &ApiPort,
     handle: &Handle,
@@ -227,8 +233,8 @@ fn advise(port: &ApiPort, topic: AdviceTopic, text: &dyn Fn() -> String) {
     port.decider.with(|decider| decider.service.denials().advise(topic, now, text));
 }
 
-/// Takes the report of a request that the upstream server has answered, and releases the permit
-/// that the parameter `permit` names.
+/// Records the report of a completed request, and releases the permit named by the `permit` query
+/// parameter.
 pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
     check_ready(port, &request)?;
     let mut batch = RequestBatch::new(&port.decider);
@@ -242,7 +248,8 @@ pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
     }
 
     let mut items = vec![batch.report(handle, Request { values: &values, costs: &costs }, None)];
-    // It comes after the report, so that the next owner of the permit finds the report counted.
+    // Release after reporting, so that the next request to acquire the permit sees the report
+    // counted.
     if let Some(permit) = request.parameter("permit").filter(|permit| !permit.is_empty()) {
         request.authorize(Permissions::PERMITS, handle)?;
         port.has_releases.store(true, Ordering::Relaxed);
@@ -252,7 +259,7 @@ pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
     batch.decide().await;
 
     let mut answer = amendments_response(&batch, handle, &items);
-    // After a 503 this proxy asks the next node, which would count the report again.
+    // On a 503 this proxy retries at the next node, which would count the report twice.
     if let Err(error) = &mut answer
         && error.status == StatusCode::SERVICE_UNAVAILABLE
         && requires_ready(&request)
@@ -266,7 +273,7 @@ pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
     answer
 }
 
-/// Reads `API` or `API/STATUS`.
+/// Parses `API` or `API/STATUS`.
 fn api_and_status(parameters: &str) -> Result<(&str, Option<&str>), HttpError> {
     let Some((api, status)) = parameters.split_once('/') else { return Ok((parameters, None)) };
     if status.len() == 3 && status.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -284,7 +291,7 @@ fn may_be_counted(report: &ItemOutcome<'_>) -> bool {
     )
 }
 
-/// What follows `/v1/authorize/`, `/v1/report/` or `/v1/rate-limit/` in the path.
+/// Returns the part of the path after `/v1/authorize/`, `/v1/report/` or `/v1/rate-limit/`.
 pub(super) fn parameters(request: &HttpRequest) -> &str {
     let path = request.head.uri.path();
     let rest = ["/v1/authorize", "/v1/report", "/v1/rate-limit"]
@@ -293,8 +300,10 @@ pub(super) fn parameters(request: &HttpRequest) -> &str {
     rest.unwrap_or_default().trim_matches('/')
 }
 
-/// Reads a request from the headers of a trusted proxy. `status` replaces the header with that
-/// attribute, which the proxy's client may have sent.
+/// Reads the client's request from the proxy's headers. Fails if the proxy is not trusted.
+///
+/// `status` overrides any header for the `status` attribute, because the client could have sent
+/// that header.
 pub(super) fn parse_request<'p, 'r>(
     port: &ApiPort,
     request: &'r HttpRequest,
@@ -342,7 +351,7 @@ pub(super) fn parse_request<'p, 'r>(
     Ok(ForwardedRequest { handle, values, costs, error })
 }
 
-/// The handle of the API that the path names. It may name none if the policy has only one.
+/// Returns the handle of the API `named`. The name may be empty if the policy has only one API.
 fn find_api<'p>(policy: &'p Policy, path: &str, named: &str) -> Result<&'p Handle, HttpError> {
     let mut known = policy.apis();
     let api = match named {

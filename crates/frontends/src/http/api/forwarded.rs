@@ -1,9 +1,9 @@
-//! Reads which request a proxy asks about, from the proxy's headers: method, path, attributes,
-//! costs, and the client's address. Pure.
+//! Extracts the method, path, attributes, costs and client address from the headers of a
+//! forward-auth request. No I/O.
 //!
-//! Anybody can send such headers, so they count only from peers that the operator trusts. But a
-//! proxy also passes on what its own client has sent. So attributes come only from headers that the
-//! settings or the policy name, and no attribute's header ever replaces the client's address.
+//! Anyone can send such headers, so they are accepted only from trusted proxies. Even a trusted
+//! proxy forwards its client's headers. Attributes therefore come only from headers that the
+//! settings or the policy name, and an attribute header never overrides the client address.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -23,12 +23,12 @@ use crate::http::headers::{Headers, ascii_str};
 use crate::http::json::excerpt;
 use crate::http::response::HttpError;
 
-/// The most entries of each list in the settings.
+/// The maximum length of `http-trusted` and of `http-headers`.
 const ENTRIES_MAX: usize = 256;
 
-/// What the settings call the cost of a request. Other meters are `cost.METER`.
+/// The name of the `requests` meter's cost in the settings. Other meters use `cost.METER`.
 const COST: &str = "cost";
-/// The same, spelled like the other meters.
+/// An alias of [`COST`].
 const COST_OF_REQUESTS: &str = "cost.requests";
 
 const METHOD: [&str; 2] = ["x-forwarded-method", "x-original-method"];
@@ -36,53 +36,53 @@ const URI: [&str; 3] = ["x-forwarded-uri", "x-original-uri", "x-original-url"];
 const FORWARDED_FOR: &str = "x-forwarded-for";
 const FORWARDED_HOST: &str = "x-forwarded-host";
 
-/// Takes advice for the operator. The text is made only if it is logged.
+/// A callback that receives advice for the operator. The text is built only if it is logged.
 pub(super) type AdviceSink<'a> = &'a dyn Fn(AdviceTopic, &dyn Fn() -> String);
 
-/// The value of an attribute. Most are borrowed from a header.
+/// The value of one slot, or `None` if the request has none.
 pub(super) type Value<'h> = Option<Cow<'h, [u8]>>;
 
-/// Which proxies are trusted, and in which headers they describe a request.
+/// The trusted proxies, and the headers in which they describe a request.
 #[derive(Clone, Debug, Default)]
 pub struct ForwardedConfig {
     trusted: TrustedProxies,
     method: Option<String>,
     uri: Option<String>,
-    /// The header with the client's address, if it is not `X-Forwarded-For`.
+    /// The header with the client's address. `None` means `X-Forwarded-For`.
     ip: Option<String>,
     attributes: Vec<(String, String)>,
-    /// `X-Toll-` if each other attribute has a header whose name is this and its own.
+    /// A prefix such as `x-toll-`. Any attribute or cost that is not in `attributes` is read from
+    /// the header made of this prefix and its name.
     prefix: Option<String>,
     diagnostics: Arc<ForwardAuth>,
 }
 
-/// What is wrong with the settings `http-trusted` and `http-headers`.
+/// An error in the `http-trusted` or `http-headers` setting.
 #[derive(Debug, thiserror::Error)]
 pub enum ForwardedError {
-    /// One of the two lists is too long.
     #[error("{name} must have at most {ENTRIES_MAX} entries, but has {found}")]
     TooMany {
-        /// The setting.
+        /// The name of the setting.
         name: &'static str,
-        /// How many entries it has.
         found: usize,
     },
-    /// The list of proxies has an entry that cannot be used.
     #[error("http-trusted: {0}")]
     Trusted(ProxyNetworkError),
-    /// This entry names no header, or is a second prefix.
+    /// The entry names no valid header, or is a second prefix.
     #[error("http-headers: `{0}` must have the form team=X-Team, or once X-Toll-*")]
     Header(String),
 }
 
 impl ForwardedConfig {
-    /// Reads the settings. `trusted` has addresses and networks. `headers` has entries
-    /// `what=Header`, where `what` is `method`, `uri`, `ip`, `cost`, `cost.METER` or the name of an
-    /// attribute. It may also have one entry such as `X-Toll-*`, for all other attributes and
-    /// costs.
+    /// Parses the settings.
+    ///
+    /// `trusted` lists addresses and networks. `headers` lists entries of the form `what=Header`,
+    /// where `what` is `method`, `uri`, `ip`, `cost`, `cost.METER` or an attribute name. One entry
+    /// may be a prefix such as `X-Toll-*`, which covers all other attributes and costs.
     ///
     /// # Errors
-    /// Names the first entry that is wrong.
+    ///
+    /// Fails if a list is too long, or at the first invalid entry.
     pub fn parse(trusted: &[String], headers: &[String]) -> Result<Self, ForwardedError> {
         for (name, list) in [("http-trusted", trusted), ("http-headers", headers)] {
             if list.len() > ENTRIES_MAX {
@@ -119,17 +119,18 @@ impl ForwardedConfig {
         Ok(forwarded)
     }
 
-    /// What the service needs to find mistakes in these settings.
+    /// Returns the state that the service uses to detect mistakes in these settings.
     pub fn diagnostics(&self) -> Arc<ForwardAuth> {
         Arc::clone(&self.diagnostics)
     }
 
-    /// On a Unix socket, the permissions of its file say whom the operator trusts.
+    /// Whether `peer` is a trusted proxy. A Unix socket client always is, because file permissions
+    /// control who can connect.
     pub(super) fn trusts(&self, peer: Peer) -> bool {
         peer == Peer::UnixSocket || self.trusted.contains(peer.ip())
     }
 
-    /// The values of a request, in the order in which the handle expects them.
+    /// Returns the request's values, in the order of the handle's slots.
     pub(super) fn values<'h>(
         &self,
         handle: &Handle,
@@ -152,8 +153,8 @@ impl ForwardedConfig {
                 _ if let Some(Origin::Header(name)) = handle.slots().origin(index) => {
                     declared_header(name, headers).map(Cow::Borrowed)
                 }
-                // The policy takes this attribute from elsewhere in the request. No header of its
-                // own is read, or a client could send one to choose another value.
+                // The policy derives this attribute from another part of the request. Reading a
+                // header for it would let the client choose a different value.
                 _ if handle.slots().origin(index).is_some() => None,
                 (_, name) if slot.is_carrier() => self.carrier(name, headers),
                 (_, name) => self.header(name, headers)?.map(Cow::Borrowed),
@@ -161,7 +162,7 @@ impl ForwardedConfig {
         })
     }
 
-    /// The request's URI, where a proxy need not send one.
+    /// Returns the request's URI, for routes where the proxy need not send one.
     pub(super) fn uri<'h>(
         &self,
         handle: &Handle,
@@ -175,8 +176,8 @@ impl ForwardedConfig {
         is_sent.then(|| self.method_or_uri("uri", headers, &self.uri, &URI, same)).transpose()
     }
 
-    /// All lines of the header with the cookies, the host or the token. The policy decides whether
-    /// they agree.
+    /// Joins all lines of the cookie, host or authorization header. The policy decides whether the
+    /// lines agree.
     fn carrier<'h>(&self, name: &str, headers: &'h Headers) -> Value<'h> {
         let (usual, separator) = carrier_header(name)?;
         let named = self.attributes.iter().find(|(known, _)| known == name);
@@ -189,9 +190,11 @@ impl ForwardedConfig {
         })
     }
 
-    /// The request's method or URI. If the settings name a header for it, only that one counts.
-    /// Otherwise it is in one of the usual headers. If several of them are there and differ, the
-    /// client may have sent one to evade a limit, so that is an error.
+    /// Returns the request's method or URI, from the `named` header if one is configured, and
+    /// otherwise from any of the `usual` headers.
+    ///
+    /// Conflicting headers are an error, because the client may have sent one of them to evade a
+    /// limit.
     fn method_or_uri<'h>(
         &self,
         attribute: &str,
@@ -227,7 +230,7 @@ impl ForwardedConfig {
         Err(HttpError::bad_request("BAD_REQUEST", message))
     }
 
-    /// How a proxy can send an attribute, for people.
+    /// Returns a human-readable hint on how a proxy can send `attribute`.
     pub(super) fn attribute_hint(&self, attribute: &str) -> String {
         let named = self.attributes.iter().find(|(known, _)| known == attribute);
         let header = match (named, &self.prefix) {
@@ -244,21 +247,21 @@ impl ForwardedConfig {
         format!("the proxy must send it in the header `{header}`")
     }
 
-    /// The value of the header that the settings name for an attribute or a cost.
+    /// Returns the value of the header that the settings assign to an attribute or cost.
     fn header<'h>(&self, name: &str, headers: &'h Headers) -> Result<Option<&'h [u8]>, HttpError> {
         if let Some((_, header)) = self.attributes.iter().find(|(known, _)| known == name) {
             return single_header(headers, header);
         }
         let Some(prefix) = &self.prefix else { return Ok(None) };
-        // To search the names costs less than to build the one that is wanted.
+        // Matching names in place is cheaper than allocating the expected name.
         let length = prefix.len() + name.len();
         let values =
             headers.get_all_matching(length, |header| matches_prefixed(header, prefix, name));
         at_most_one(values, || with_prefix(prefix, name).to_ascii_lowercase())
     }
 
-    /// The costs of a request, in the order in which the handle expects them. Empty if no header
-    /// has one. A meter without a header then has its default: 1 for `requests`, 0 for any other.
+    /// Returns the costs in the order of the handle's meters, or an empty vector if no cost header
+    /// is present. A meter without a header defaults to 1 for `requests`, and to 0 otherwise.
     pub(super) fn costs(&self, handle: &Handle, headers: &Headers) -> Result<Vec<u64>, HttpError> {
         let is_configured = |name: &str| self.attributes.iter().any(|(known, _)| known == name);
         let mut costs = Vec::new();
@@ -288,7 +291,8 @@ impl ForwardedConfig {
         Ok(costs)
     }
 
-    /// The value of `ip`. If the header is unreadable, the policy says whether that matters.
+    /// Returns the value of the `ip` attribute. A malformed header yields [`UNKNOWN_ADDRESS`], and
+    /// the policy decides whether that matters.
     fn ip_attribute(&self, headers: &Headers, peer: Peer, advise: AdviceSink<'_>) -> Vec<u8> {
         let name = self.ip.as_deref().unwrap_or(FORWARDED_FOR);
         if headers.get(name).is_none() {
@@ -316,8 +320,8 @@ impl ForwardedConfig {
         client.to_string().into_bytes()
     }
 
-    /// The client's address, or `None` if it is unreadable. Without the header, the peer is the
-    /// client.
+    /// Returns the client's address, or `None` if the header is malformed. Without the header, the
+    /// peer is the client.
     fn client_ip(&self, headers: &Headers, peer: Peer) -> Option<IpAddr> {
         let name = self.ip.as_deref().unwrap_or(FORWARDED_FOR);
         let syntax = if name == "forwarded" { HopSyntax::Elements } else { HopSyntax::Addresses };
@@ -325,8 +329,8 @@ impl ForwardedConfig {
         let mut hops = lines.flat_map(|line| syntax.hops(line));
         let client = self.trusted.client(peer.ip(), &mut hops)?;
 
-        // If another address stands before the client's, the supposed client may be a balancer that
-        // nobody has named as trusted. The service watches for that mistake.
+        // If another address precedes the client's, the apparent client may be a load balancer that
+        // is missing from the trusted list. The service detects that mistake.
         if let Some(Some(origin)) = hops.next() {
             self.diagnostics.record_relay(client, origin);
         }
@@ -334,21 +338,23 @@ impl ForwardedConfig {
     }
 }
 
-/// The name of a header in the settings, in lower case. `None` if it is not valid.
+/// Validates a header name from the settings, and returns it in lower case.
 fn header_name(text: &str) -> Option<String> {
     let name = text.trim().parse::<HeaderName>().ok()?.to_string();
     (!name.contains('*')).then_some(name)
 }
 
-/// Whether two URIs are the same to an API. One may begin with scheme and host, and the other with
-/// the path. The query counts only if the API reads it.
+/// Whether two URIs are equivalent for an API. Either may include a scheme and host. The query is
+/// compared only if the API reads it.
 fn is_same_target(handle: &Handle, a: &[u8], b: &[u8]) -> bool {
     let [query_a, query_b] = [a, b].map(|uri| uri.iter().skip_while(|byte| !b"?#".contains(byte)));
     is_same_path(a, b) && (handle.slot("@query").is_none() || query_a.eq(query_b))
 }
 
-/// The value of a header that the policy names. Many servers take `_` in a name for `-`, so the
-/// lines of all such spellings must agree.
+/// Returns the value of a header that the policy names.
+///
+/// Many servers treat `_` in a header name as `-`, so all such spellings must agree with the exact
+/// one. Otherwise the result is [`AMBIGUOUS_VALUE`].
 fn declared_header<'h>(name: &str, headers: &'h Headers) -> Option<&'h [u8]> {
     let unified = |byte: u8| if byte == b'_' { b'-' } else { byte.to_ascii_lowercase() };
     let is_spelling =
@@ -360,7 +366,8 @@ fn declared_header<'h>(name: &str, headers: &'h Headers) -> Option<&'h [u8]> {
     if is_clear { exact } else { Some(AMBIGUOUS_VALUE) }
 }
 
-/// The usual header with a part of the request, and what joins its lines. The query is in the URI.
+/// Returns the default header for a carrier, and the separator that joins its lines. The query has
+/// no header, because it is part of the URI.
 fn carrier_header(carrier: &str) -> Option<(&'static str, u8)> {
     match carrier {
         "@cookie" => Some(("cookie", b';')),
@@ -370,7 +377,7 @@ fn carrier_header(carrier: &str) -> Option<(&'static str, u8)> {
     }
 }
 
-/// The usual header for an attribute, for people: `X-Toll-Team`.
+/// Returns the conventional header for an attribute, capitalized for display: `X-Toll-Team`.
 pub fn default_header_for(attribute: &str) -> String {
     match attribute {
         _ if CARRIERS.contains(&attribute) => {
@@ -381,13 +388,13 @@ pub fn default_header_for(attribute: &str) -> String {
     }
 }
 
-/// The name of the header for an attribute or a cost: `x-toll-` and `cost.input_tokens` give
-/// `x-toll-cost-input-tokens`.
+/// Returns the header name for an attribute or cost. For example, `x-toll-` and `cost.input_tokens`
+/// give `x-toll-cost-input-tokens`.
 fn with_prefix(prefix: &str, name: &str) -> String {
     format!("{prefix}{}", name.replace(['_', '.'], "-"))
 }
 
-/// Whether a header's name is what [`with_prefix`] gives, in any case.
+/// Whether `header` equals the result of [`with_prefix`], ignoring case.
 fn matches_prefixed(header: &[u8], prefix: &str, name: &str) -> bool {
     let in_header = |byte: u8| match byte {
         b'_' | b'.' => b'-',
@@ -406,8 +413,8 @@ fn capitalized_word(word: &str) -> String {
     first.to_ascii_uppercase() + rest
 }
 
-/// The value of a header. A header that appears twice is an error, because nobody can know which
-/// one the proxy set.
+/// Returns the value of a header. A duplicate is an error, because there is no way to tell which
+/// value the proxy set.
 #[inline]
 fn single_header<'h>(headers: &'h Headers, name: &str) -> Result<Option<&'h [u8]>, HttpError> {
     at_most_one(headers.get_all(name), || name.to_owned())
@@ -589,7 +596,7 @@ mod tests {
         }
     }
 
-    /// Headers in which somebody may try to say something else than the proxy.
+    /// Headers that a client could use to contradict the proxy.
     const SENT: [&str; 13] = [
         "x-forwarded-method",
         "x-forwarded-uri",

@@ -1,4 +1,5 @@
-//! Feeds any bytes to the port for checks, as bodies and as headers of forward-auth.
+//! A fuzz target that feeds arbitrary bytes to the HTTP port, as JSON bodies and as forward-auth
+//! headers.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -19,9 +20,11 @@ use crate::http::router::handle_request;
 
 use super::{ApiPort, ForwardedConfig};
 
-/// Checks that no request panics, and that every path exists. The first byte chooses the service,
-/// and what the rest is: the body for one path, or header lines. Header lines go to forward-auth,
-/// and to reports, once for each API.
+/// Checks that no request panics and that every path exists.
+///
+/// The first byte selects the kind of service, and whether the remaining bytes are the body for one
+/// path or are header lines. Header lines are sent to `/v1/authorize` and `/v1/report` for each
+/// API.
 pub(crate) fn http(input: &[u8]) {
     let Some((&first, rest)) = input.split_first() else { return };
     let kind = Kind { is_clustered: first & 0x40 != 0, is_overridden: first & 0x20 != 0 };

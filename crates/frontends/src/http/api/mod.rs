@@ -1,5 +1,6 @@
-//! The port for gateways: checks as JSON, and forward-auth for proxies that ask before they pass a
-//! request on. `docs/openapi.json` describes every path, field and status.
+//! The HTTP port for gateways: a JSON API, and forward-auth for reverse proxies.
+//!
+//! `docs/openapi.json` describes every path, field and status.
 
 mod forward_auth;
 
@@ -42,12 +43,13 @@ use super::{health, permits, reservations};
 
 pub use forwarded::{ForwardedConfig, ForwardedError, default_header_for};
 
-/// What the handlers of one thread share.
+/// The state shared by the handlers of one thread.
 struct ApiPort {
     decider: Arc<SharedDecider>,
     forwarded: Arc<ForwardedConfig>,
     hosts: AllowedHosts,
-    /// Whether any thread has had a release. Relaxed: it only chooses a line of the log.
+    /// Whether any thread has received a permit release. Relaxed ordering is enough, because the
+    /// flag only suppresses a log message.
     has_releases: Arc<AtomicBool>,
 }
 
@@ -55,7 +57,7 @@ impl Port for ApiPort {
     const ROUTES: &'static [HttpRoute<Self>] = &[
         HttpRoute::post("/v1/check", &checks::check::<Self>).requires(Permissions::CHECK),
         HttpRoute::post("/v1/peek", &checks::peek::<Self>).requires(Permissions::PEEK),
-        // Each check of a batch needs its own right.
+        // Permissions are checked for each item of the batch.
         HttpRoute::post("/v1/batch", &checks::batch::<Self>),
         HttpRoute::post("/v1/report", &checks::report::<Self>).requires(Permissions::CHECK),
         HttpRoute::any_method("/v1/report/{api}", &forward_auth::report)
@@ -81,12 +83,13 @@ impl Port for ApiPort {
     ];
 
     const LIMITS: PortLimits = PortLimits {
-        // Room for a few values of the greatest length.
+        // Enough for a few attribute values of the maximum length.
         head_bytes: 256 * 1024,
-        // Proxies pass on all headers that they were given: nginx up to 1,000, and its own. Above
-        // 100, hyper allocates room for all with each request. The short way does not.
+        // Proxies forward all of their client's headers: nginx up to 1,000, plus its own. With a
+        // limit above 100, hyper allocates space for all headers on every request. The fast path
+        // does not.
         headers: 1100,
-        // Gateways keep idle connections for their next request.
+        // Long, because gateways keep idle connections for reuse.
         head_timeout: Duration::from_secs(120),
         connection_lifetime: Duration::from_secs(3600),
         close_timeout: Duration::from_secs(2),
@@ -141,11 +144,12 @@ async fn leader(port: &ApiPort, request: HttpRequest) -> HttpResult {
     Ok(health::leadership(&service, true, &request))
 }
 
-/// Starts `threads` for `endpoints`. `grace` is how long connections have to end once the
-/// frontend closes.
+/// Starts serving `endpoints` on `threads` threads. `grace` is how long connections have to finish
+/// once the frontend closes.
 ///
 /// # Errors
-/// The operating system cannot start a thread.
+///
+/// Fails if a thread cannot be spawned.
 pub fn open(
     endpoints: Endpoints,
     port_access: Arc<PortAccess>,

@@ -1,6 +1,8 @@
-//! Forward-auth for nginx without modules. Its `auth_request` drops the status, headers and body of
-//! a denial, so nginx proxies the request to us instead. It passes a denial on as it is, and an
-//! allow sends it on to a named location.
+//! Forward-auth for nginx without extra modules.
+//!
+//! nginx's `auth_request` discards the status, headers and body of a denial, so nginx proxies the
+//! request to Tollkeeper instead. A denial is relayed unchanged, and an allow redirects nginx to a
+//! named location with `X-Accel-Redirect`.
 
 use hyper::StatusCode;
 use tollkeeper_policy::{Handle, RenderedReply};
@@ -14,11 +16,11 @@ use super::forwarded::AdviceSink;
 
 const REDIRECT: &str = "x-accel-redirect";
 
-/// What nginx says about its config.
+/// The parts of its configuration that nginx passes in query parameters.
 pub(super) struct NginxConfig {
-    /// The named location for requests that pass.
+    /// The named location for allowed requests.
     location: Vec<u8>,
-    /// The headers that this location adds to its response, with commas between.
+    /// The comma-separated names of the headers that `location` adds to its response.
     headers: Vec<u8>,
 }
 
@@ -31,7 +33,8 @@ impl NginxConfig {
         Ok(Self { location, headers: request.parameter("headers").unwrap_or_default() })
     }
 
-    /// Completes the answer to a request that passes.
+    /// Adds the redirect to the response for an allowed request. Logs advice if nginx would drop
+    /// one of the policy's headers.
     pub(super) fn allow(
         self,
         handle: &Handle,
@@ -57,8 +60,8 @@ impl NginxConfig {
         added.any(|added| added.eq_ignore_ascii_case(name.as_bytes()))
     }
 
-    /// The status of a denial. 502, 503 and 504 become 429, because nginx takes them for a failure
-    /// of the node.
+    /// Returns the status for a denial. 502, 503 and 504 become 429, because nginx treats them as a
+    /// node failure.
     pub(super) fn denial_status(status: StatusCode, advise: AdviceSink<'_>) -> StatusCode {
         if !(StatusCode::BAD_GATEWAY..=StatusCode::GATEWAY_TIMEOUT).contains(&status) {
             return status;

@@ -1,4 +1,5 @@
-//! `/v1/rate-limit/API`: a customer's own limits, for a proxy to pass on. It charges nothing.
+//! `/v1/rate-limit/{api}`: returns a customer's own limits for a proxy to relay, without charging
+//! anything.
 
 use crate::caller_limits::caller_limits;
 use crate::http::request::HttpRequest;
@@ -24,8 +25,9 @@ pub(super) async fn rate_limit(port: &ApiPort, request: HttpRequest) -> HttpResu
 
     let mut values: Vec<_> = values.iter().map(Option::as_deref).collect();
     if let Some(slot) = handle.slot("@query") {
-        // A proxy passes on the customer's query in a header, or as that of its own request. If the
-        // two give an attribute different values, it is unclear, and its counters are left out.
+        // A proxy passes the customer's query either in a header or as the query of its own
+        // request. If the two disagree on an attribute, the attribute is ambiguous and its counters
+        // are omitted.
         values[slot] = request.head.uri.query().map(str::as_bytes);
         if let Some(path) = handle.slot("path") {
             values[path] =
@@ -35,7 +37,7 @@ pub(super) async fn rate_limit(port: &ApiPort, request: HttpRequest) -> HttpResu
     Ok(respond_json(&caller_limits(&service, &loaded, handle, &values)))
 }
 
-/// The proxy passes an error on to the customer, so it must have no advice for the operator.
+/// Removes any advice for the operator, because the proxy relays the error to the customer.
 fn redact_error(error: HttpError) -> HttpError {
     let message = "a header that describes the caller is repeated or not valid";
     HttpError::bad_request(&error.report.code, message)

@@ -1,4 +1,4 @@
-//! The law of the short way: a client cannot tell it from hyper.
+//! Tests that a client cannot distinguish the fast path from hyper, however the input is split.
 
 use proptest::prelude::*;
 use proptest::sample::{Index, select};

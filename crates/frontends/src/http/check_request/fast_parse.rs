@@ -1,8 +1,8 @@
-//! Reads the usual check straight from its bytes, at a third of the cost of a tree of values. It
-//! gives up on everything else, and `check_request` then reads the body and words the error. Pure.
+//! A fast parser for typical checks, at a third of the cost of building a `serde_json::Value`.
 //!
-//! A usual check has only the fields of [`CheckFields`], each at most once. An example is
-//! `{"api":"shop","class":"read","attributes":{"user":"ann"},"cost":2}`.
+//! A typical check has only the fields of [`CheckFields`], each at most once:
+//! `{"api":"shop","class":"read","attributes":{"user":"ann"},"cost":2}`. Anything else is left to the general parser in `check_request`,
+//! which also produces the error messages. No I/O.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -13,10 +13,11 @@ use tollkeeper_policy::REQUESTS;
 
 use super::{CheckRequest, Target};
 
-/// The most fields of an object. Each is compared with all before it.
+/// The maximum number of fields in an object. This bounds the quadratic check for duplicates.
 const FIELDS_MAX: usize = 32;
 
-/// `None` if the body is wrong, or has an old name, a fraction or very many attributes.
+/// Returns `None` if the body is invalid, or has a legacy field name, a fractional number or too
+/// many attributes.
 pub(in crate::http) fn parse(body: &[u8]) -> Option<CheckRequest<'_>> {
     let mut json = serde_json::Deserializer::from_str(core::str::from_utf8(body).ok()?);
     let check = json.deserialize_map(CheckVisitor).ok()?;
@@ -56,7 +57,6 @@ impl<'a> Visitor<'a> for CheckVisitor {
     }
 }
 
-/// The fields that a body has.
 #[derive(Default)]
 struct CheckFields<'a> {
     api: Option<Json<'a>>,
@@ -96,7 +96,7 @@ fn check(fields: CheckFields<'_>) -> Option<CheckRequest<'_>> {
     Some(CheckRequest { api, target, attributes, costs })
 }
 
-/// The values that a usual check has. Text without escapes is borrowed from the body.
+/// The subset of JSON that typical checks use. Strings without escapes are borrowed from the body.
 enum Json<'a> {
     Text(Cow<'a, str>),
     Bool(bool),
