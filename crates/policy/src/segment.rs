@@ -1,26 +1,27 @@
-//! Segments of a route in which parameters stand beside text, such as `{id}.json` or `v{version}`.
+//! Path segments that mix literal text with parameters, such as `{name}.json`.
 
 use core::ops::Range;
 
-/// Stands for a parameter's value when templates are compared. No path in normal form has it.
+/// A stand-in for a parameter's value when templates are compared. No normalized path contains this
+/// byte.
 const UNKNOWN: u8 = b'{';
 
-/// The text around the parameters of one segment. A parameter takes at least one byte, and ends
-/// where the text after it first fits. The last one takes all that is left.
+/// The literal text around a segment's parameters, in lower case. Matching ignores ASCII case.
 ///
-/// For example, `v{major}.{minor}.json` has the prefix `v`, one separator `.`, and the suffix
-/// `.json`. In `v1.2.3.json`, `major` is `1` and `minor` is `2.3`.
+/// Each parameter takes at least one byte, and ends where the following separator first matches.
+/// The last parameter takes the rest. For example, `v{major}.{minor}.json` has the prefix `v`, the
+/// separator `.` and the suffix `.json`. In `v1.2.3.json`, `major` is `1` and `minor` is `2.3`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentTemplate {
-    /// All text is in lower case.
     prefix: Vec<u8>,
-    /// The text between each two parameters. None is empty.
+    /// The text between consecutive parameters. No separator is empty.
     separators: Vec<Vec<u8>>,
     suffix: Vec<u8>,
 }
 
 impl SegmentTemplate {
-    /// Reads a segment, and the names of its parameters. `None` if it has none, or a malformed one.
+    /// Returns the template and its parameter names, or `None` if `segment` is malformed or has no
+    /// parameter.
     pub(crate) fn parse(segment: &str) -> Option<(Self, Vec<String>)> {
         let mut parts = segment.split('{');
         let prefix = parts.next()?;
@@ -41,18 +42,19 @@ impl SegmentTemplate {
         (!is_malformed).then_some((Self { prefix, separators, suffix }, names))
     }
 
-    /// Whether it is one parameter and no text.
+    /// Returns whether the segment is a single parameter without literal text.
     pub(crate) fn is_bare(&self) -> bool {
         self.prefix.is_empty() && self.separators.is_empty() && self.suffix.is_empty()
     }
 
-    /// Whether it matches the segment of a request, in any case.
     #[inline(never)]
     pub(crate) fn matches(&self, segment: &[u8]) -> bool {
         self.parameter_range(self.separators.len(), segment).is_some()
     }
 
-    /// Where the parameter with this index is in a segment.
+    /// Returns the position in `segment` of the parameter at `index`.
+    ///
+    /// Later separators are not checked, so `Some` implies a match only for the last parameter.
     pub(crate) fn parameter_range(&self, index: usize, segment: &[u8]) -> Option<Range<usize>> {
         let mut start = self.prefix.len();
         let end = segment.len().checked_sub(self.suffix.len()).filter(|end| *end > start)?;
@@ -73,12 +75,12 @@ impl SegmentTemplate {
         (start < end).then_some(start..end)
     }
 
-    /// Whether it matches every segment that the other matches.
+    /// Returns whether this template matches every segment that `other` matches.
     pub(crate) fn covers(&self, other: &Self) -> bool {
         self.matches(&other.filled_with(UNKNOWN))
     }
 
-    /// A segment that both match, if there is one.
+    /// Returns a segment that both templates match, if there is one.
     pub(crate) fn overlap(&self, other: &Self) -> Option<Vec<u8>> {
         let both = Self {
             prefix: core::cmp::max_by_key(&self.prefix, &other.prefix, |text| text.len()).clone(),
@@ -88,7 +90,6 @@ impl SegmentTemplate {
         Some(both.example()).filter(|segment| self.matches(segment) && other.matches(segment))
     }
 
-    /// A segment that it matches.
     pub(crate) fn example(&self) -> Vec<u8> {
         self.filled_with(b'x')
     }
@@ -103,17 +104,18 @@ impl SegmentTemplate {
     }
 }
 
-/// Where a route has a parameter.
+/// The location of a parameter in a route's path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Parameter {
-    /// The position of its segment, from 0.
+    /// The zero-based index of the path segment.
     pub(crate) segment: usize,
-    /// If it is only a part of the segment: the template, and its index among the parameters there.
+    /// The segment's template and the parameter's index in it, or `None` if the parameter is the
+    /// whole segment.
     pub(crate) within: Option<(SegmentTemplate, usize)>,
 }
 
 impl Parameter {
-    /// Its value in a path that the route matches.
+    /// Extracts the parameter from a normalized path that matches the route.
     #[inline]
     pub(crate) fn value<'p>(&self, path: &'p [u8]) -> Option<&'p [u8]> {
         let segment = path.split(|byte| *byte == b'/').nth(self.segment + 1)?;

@@ -1,4 +1,6 @@
-//! Turns a decision into an HTTP reply: status, headers and body.
+//! Renders a decision as the HTTP status, headers and body that the policy prescribes.
+//!
+//! All frontends share this code, so a policy produces the same response over every protocol.
 
 use core::fmt::{self, Write};
 
@@ -27,53 +29,53 @@ const STATUS_BAD_REQUEST: u16 = 400;
 
 pub(crate) const STATUS_TOO_MANY_REQUESTS: u16 = 429;
 
-// With this much room, the usual headers and the usual body take one allocation each.
+// With these initial capacities, typical headers and a typical body need one allocation each.
 const TYPICAL_HEADERS_BYTES: usize = 128;
 
 const TYPICAL_BODY_BYTES: usize = 256;
 
-/// The HTTP reply to one check. Its buffers are reused.
+/// A rendered status, headers and body. Reuse one value across requests to avoid allocating.
 #[derive(Clone, Debug, Default)]
 pub struct RenderedReply {
     status: u16,
-    /// The values of all headers, one after the other.
+    /// All header values, concatenated.
     header_values: String,
     headers: Vec<WrittenHeader>,
+    /// Meaningful only if `content_type` is set.
     body: String,
-    /// `None` if there is no body.
     content_type: Option<ContentType>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct WrittenHeader {
-    /// The end of its value in [`RenderedReply::header_values`].
+    /// The end offset in `header_values`. The value starts where the previous one ends.
     end: usize,
     is_present: bool,
 }
 
-/// Where the type of a body comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ContentType {
     Default(BodyType),
-    /// The policy's header with this index. Frontends and clients send the type of a body
-    /// themselves, so that header counts as absent.
+    /// The value of the policy's header with this index. Frontends and clients send a body's
+    /// content type themselves, so the header is marked as absent.
     Header(usize),
 }
 
 impl RenderedReply {
-    /// HTTP status.
     pub fn status(&self) -> u16 {
         self.status
     }
 
-    /// The values, in the order of [`Handle::header_names`]. `None` means to leave out the header.
+    /// Returns the header values in the order of [`Handle::header_names`], with `None` for a header
+    /// that is omitted.
     #[inline]
     pub fn headers(&self) -> impl ExactSizeIterator<Item = Option<&str>> {
         let headers = self.headers.iter().enumerate();
         headers.map(|(index, header)| header.is_present.then(|| self.raw_header(index)))
     }
 
-    /// Content type of the body, if there is one. [`RenderedReply::headers`] then has none.
+    /// Returns the content type of the body, or `None` if there is no body. [`Self::headers`] omits
+    /// the content type of a body.
     #[inline]
     pub fn content_type(&self) -> Option<&str> {
         Some(match self.content_type? {
@@ -82,7 +84,7 @@ impl RenderedReply {
         })
     }
 
-    /// The value that the caller gets for a header of the policy, even if it is the body's type.
+    /// Returns one header value. Unlike [`Self::headers`], this includes the body's `Content-Type`.
     pub(crate) fn header(&self, index: usize) -> Option<&str> {
         if self.content_type == Some(ContentType::Header(index)) {
             return self.content_type();
@@ -90,7 +92,7 @@ impl RenderedReply {
         self.headers().nth(index).flatten()
     }
 
-    /// What was written for a header, whether it is present or not.
+    /// Returns the text that was written for a header, even if the header is omitted.
     #[inline]
     fn raw_header(&self, index: usize) -> &str {
         let start = index.checked_sub(1).map_or(0, |before| self.headers[before].end);
@@ -101,8 +103,8 @@ impl RenderedReply {
         self.headers[index].is_present = false;
     }
 
-    /// Makes a header the type of the body, unless it has no value. Returns the escapes that values
-    /// then need, beyond those of `body_type`.
+    /// Turns the header at `index` into the body's content type, unless the header is blank.
+    /// Returns the extra escaping that this content type requires.
     fn use_as_content_type(&mut self, index: usize, body_type: BodyType) -> Option<Escape> {
         self.omit_header(index);
         if self.raw_header(index).trim_ascii().is_empty() {
@@ -113,7 +115,6 @@ impl RenderedReply {
         Escape::for_content_type(body_type, self.raw_header(index))
     }
 
-    /// The body, if there is one.
     pub fn body(&self) -> Option<&str> {
         self.content_type.map(|_| self.body.as_str())
     }
@@ -126,6 +127,7 @@ impl RenderedReply {
         self.content_type = None;
     }
 
+    /// Appends a header. `write` returns false to omit the header.
     fn push_header(&mut self, write: impl FnOnce(&mut String) -> bool) {
         if self.headers.is_empty() {
             self.header_values.reserve(TYPICAL_HEADERS_BYTES);
@@ -136,17 +138,16 @@ impl RenderedReply {
     }
 }
 
-/// The request that a reply is for, and the records that say whose it is.
+/// The sources of the attribute values that a reply can show.
 #[derive(Clone, Copy)]
 pub struct Requester<'a> {
-    /// Its attributes may be shown in the reply.
     pub request: &'a Request<'a>,
-    /// They give the account and the tier.
     pub identities: &'a Identities,
 }
 
 impl Handle {
-    /// The names and values of the headers that a reply has, without its content type.
+    /// Returns the name and value of each header to send, except for the body's content type.
+    /// `rendered` must come from this handle.
     pub fn headers<'a>(
         &'a self,
         rendered: &'a RenderedReply,
@@ -154,9 +155,11 @@ impl Handle {
         self.header_names().zip(rendered.headers()).filter_map(|(name, value)| Some((name, value?)))
     }
 
-    /// Writes the reply to a request. `resolved` comes from [`Handle::resolve`], and `limits` are
-    /// the limit indexes that it appended for this request. `readings` are the engine's, one for
-    /// each charge. Both are empty if a rule answered the request.
+    /// Renders the reply for `decision` into `out`.
+    ///
+    /// `resolved` and `limits` are what [`Handle::resolve`] produced for this request alone.
+    /// `readings` has one element for each charge. Both slices are empty if a rule decided the
+    /// request.
     pub fn render(
         &self,
         resolved: &Resolved,
@@ -191,7 +194,6 @@ impl Handle {
         self.write(&reply, status, out);
     }
 
-    /// Writes the reply to a request that a rule answered.
     fn render_rule_reply(
         &self,
         resolved: &Resolved,
@@ -251,9 +253,9 @@ impl Handle {
         }
     }
 
-    /// Writes the reply to a request that does not fit the policy, such as one without an attribute
-    /// that a limit needs. The status is 400. With 429 the client would try again later, which does
-    /// not help.
+    /// Renders the reply for a request that is invalid under the policy, for example because a
+    /// required attribute is missing. The status is 400, because 429 would invite a pointless
+    /// retry.
     pub fn render_bad_request(
         &self,
         request: &Request<'_>,
@@ -276,14 +278,14 @@ impl Handle {
         };
         self.write(&reply, STATUS_BAD_REQUEST, out);
 
-        // The body of this reply is the frontend's error, and has a type of its own.
+        // The frontend supplies the error body, with its own content type.
         if let Some(index) = self.reply.content_type {
             out.omit_header(index);
         }
     }
 
-    /// Writes the reply to a request that could not be decided. A denial has only the headers with
-    /// constant values, and no body: there are no quantities to show.
+    /// Renders the reply for a request that could not be decided. There are no readings to show, so
+    /// a denial has only the constant headers and no body, and an allow has no headers.
     pub fn render_unavailable(&self, when_unavailable: WhenUnavailable, out: &mut RenderedReply) {
         let denied = when_unavailable == WhenUnavailable::Deny;
         out.reset(if denied { self.unavailable_reply.denial_status } else { STATUS_OK });
@@ -298,7 +300,7 @@ impl Handle {
     }
 }
 
-/// The values for the placeholders of one reply.
+/// The values of the placeholders for one reply.
 struct ReplyValues<'a> {
     handle: &'a Handle,
     limits: &'a [u16],
@@ -307,7 +309,6 @@ struct ReplyValues<'a> {
     decision: &'a Decision,
     readings: &'a [Reading],
     tier: Option<u16>,
-    /// Index of the rule that decided, if one did.
     rule: Option<u16>,
 }
 
@@ -321,14 +322,14 @@ impl<'a> ReplyValues<'a> {
         self.readings.get(self.decision.binding?)
     }
 
-    /// Each limit that applies, with its reading.
     fn applied_limits(&self) -> impl Iterator<Item = (&'a Limit, &'a Reading)> + Clone {
         let limits = self.limits.iter();
         let limits = limits.filter_map(|index| self.handle.limits.get(usize::from(*index)));
         limits.zip(self.readings)
     }
 
-    /// A limit of the API, by its index there, with its reading. `None` if it does not apply.
+    /// Looks up a limit by its index in the API. Returns `None` if the limit does not apply to the
+    /// request.
     fn limit(&self, limit: u16) -> Option<(&'a Limit, &'a Reading)> {
         let index = (*self.handle.limits.by_api_index.get(usize::from(limit))?)?;
         let position = self.limits.iter().position(|known| *known == index)?;
@@ -353,7 +354,7 @@ impl<'a> ReplyValues<'a> {
         }
     }
 
-    /// The last link that has paid in each chain.
+    /// Returns the last limit that paid in each fallback chain.
     fn payers(&self) -> impl Iterator<Item = (&'a Limit, &'a Reading)> + Clone {
         self.applied_limits().enumerate().filter_map(|(position, (limit, reading))| {
             let is_last = !self.handle.limits.has_later_payer(position, self.limits, self.readings);
@@ -361,7 +362,7 @@ impl<'a> ReplyValues<'a> {
         })
     }
 
-    /// Whether a limit that applies has reached the percentage of its quota at which it warns.
+    /// Returns whether an enforced limit has reached its `warn` percentage.
     fn warns(&self) -> bool {
         self.applied_limits().any(|(limit, reading)| {
             let Some(percent) = limit.alerts.warn else { return false };
@@ -375,7 +376,7 @@ impl<'a> ReplyValues<'a> {
         })
     }
 
-    /// The template for the limit or rule that denied.
+    /// Selects the template for the rule that matched, or else for the binding limit.
     fn for_denial(&self, keyed: &'a DenialTemplates) -> Option<&'a Template> {
         let index = match self.rule {
             Some(rule) => *keyed.by_rule.get(usize::from(rule))?,
@@ -393,7 +394,7 @@ impl<'a> ReplyValues<'a> {
         keyed.templates.get(usize::from(index?))
     }
 
-    /// How long a denied request should wait. `None` if waiting does not help.
+    /// Returns how long a denied caller should wait, or `None` if there is no time to give.
     fn retry_after(&self) -> Option<Nanos> {
         if self.decision.verdict == Verdict::Allow {
             return None;
@@ -401,6 +402,7 @@ impl<'a> ReplyValues<'a> {
 
         match self.binding_reading()?.retry() {
             Retry::After(span) => Some(span),
+            // The engine cannot predict other callers, so use the limit's configured `retry_after`.
             Retry::OnOthers(_) => {
                 Some(self.binding_limit()?.charging.retry_after?.max(self.longest_wait()))
             }
@@ -408,7 +410,7 @@ impl<'a> ReplyValues<'a> {
         }
     }
 
-    /// The time until all limits that only need time let the request pass.
+    /// Returns the longest wait among the enforced limits that have a retry time.
     #[cold]
     fn longest_wait(&self) -> Nanos {
         let enforced = self.readings.iter().filter(|reading| reading.effect == Effect::Enforce);
@@ -423,7 +425,6 @@ impl<'a> ReplyValues<'a> {
         self.handle.tiers.get(usize::from(self.tier?))
     }
 
-    /// The value of an attribute, by its index in the API.
     fn attribute(&self, index: u16) -> Option<&'a [u8]> {
         let slot = (*self.handle.slots.by_attribute.get(usize::from(index))?)?;
         self.handle.attribute(slot.into(), self.request, self.identities)
@@ -440,7 +441,7 @@ impl PlaceholderValues for ReplyValues<'_> {
         match placeholder {
             Placeholder::Limit(selector, quantity) => {
                 let Some((limit, reading)) = self.shown_limit(selector) else {
-                    // A rule has a name, but no quantities.
+                    // A rule has a name, but no numbers to show.
                     let has_name = (selector, quantity) == (ShownLimit::Binding, Quantity::Name);
                     let rule = self.rule.filter(|_| has_name);
                     let rule = rule.and_then(|rule| self.handle.rules.get(usize::from(rule)));
@@ -456,7 +457,7 @@ impl PlaceholderValues for ReplyValues<'_> {
             }
             Placeholder::RetryAfter(time_format) => {
                 let Some(span) = self.retry_after() else { return Ok(false) };
-                // Nobody is told to wait for no time at all.
+                // Never tell a denied caller to retry immediately.
                 time_format.write(span.max(Nanos::new(1)), now, out)?;
                 Ok(true)
             }
@@ -481,7 +482,8 @@ impl PlaceholderValues for ReplyValues<'_> {
     }
 }
 
-/// The one of these limits that would be the binding one if there were no others.
+/// Returns the limit that would be binding if only `limits` had applied. Ignores limits that are
+/// not enforced.
 fn find_binding<'r>(
     limits: impl Iterator<Item = (&'r Limit, &'r Reading)> + Clone,
 ) -> Option<(&'r Limit, &'r Reading)> {
@@ -494,7 +496,6 @@ fn find_binding<'r>(
     })
 }
 
-/// Writes bytes as text, with U+FFFD in place of those that are not UTF-8.
 fn write_lossy(bytes: &[u8], out: &mut impl Write) -> fmt::Result {
     for chunk in bytes.utf8_chunks() {
         out.write_str(chunk.valid())?;
@@ -505,7 +506,7 @@ fn write_lossy(bytes: &[u8], out: &mut impl Write) -> fmt::Result {
     Ok(())
 }
 
-/// Writes a name. Without one, there is no value.
+/// Writes `name`, and returns false if it is empty.
 fn write_name(name: &str, out: &mut impl Write) -> Result<bool, fmt::Error> {
     out.write_str(name)?;
     Ok(!name.is_empty())

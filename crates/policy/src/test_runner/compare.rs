@@ -1,7 +1,7 @@
-//! Compares what a step has found with what its test expects.
+//! Compares the results of a test step with its expectations.
 //!
-//! A step with `expect = "deny"` and `status = 429` has two values. Each either counts as passed,
-//! or adds a [`TestFailure`] to the outcome of the test.
+//! Each expected value is one *assertion*, so a step with `expect = "deny"` and `status = 429` has
+//! two. An assertion either counts as passed, or adds a [`TestFailure`] to the test's outcome.
 
 use tollkeeper_engine::decision::Verdict;
 
@@ -12,10 +12,10 @@ use crate::runtime::render::RenderedReply;
 use super::report::{TestFailure, TestOutcome};
 use super::reservations::NamedReservations;
 
-/// Compares the result of a step with what the test expects.
+/// A recorder of one step's passed and failed assertions.
 pub(super) struct StepChecker<'a> {
     pub(super) step: &'a TestStep,
-    /// Which repetition of the step it is, from 1.
+    /// Counts from 1.
     pub(super) repetition: u64,
     pub(super) outcome: &'a mut TestOutcome,
 }
@@ -49,7 +49,6 @@ impl StepChecker<'_> {
         }
     }
 
-    /// Counts a value as passed, or records a failure. `what` names it in the report.
     pub(super) fn check_value(&mut self, field: &str, found: &str, expected: &str) {
         if found == expected {
             self.outcome.passed += 1;
@@ -74,16 +73,16 @@ fn display_value(value: Option<&str>) -> String {
     value.map_or_else(|| "(none)".to_owned(), |value| format!("{value:?}"))
 }
 
-/// A decision in the words of a test.
+/// A decision in the terms of a step's `expect`.
 pub(super) struct ActualDecision<'a> {
     pub(super) verdict: Verdict,
     pub(super) bypassed: bool,
-    /// The name of the limit, or the code of the rule, that has decided. Empty if there is none.
+    /// The name of the binding limit or the code of the rule. Empty if there is neither.
     pub(super) limit: &'a str,
     pub(super) window: &'a str,
-    /// Why the request does not fit the policy, if it does not.
+    /// The description of an unusable attribute that caused the denial.
     pub(super) request_error: Option<String>,
-    /// The links of chains that have paid.
+    /// The limits in fallback chains that paid.
     pub(super) payers: Vec<&'a str>,
 }
 
@@ -118,6 +117,7 @@ impl Expected {
 }
 
 impl TestStep {
+    /// Formats the expected decision for a failure message.
     pub(super) fn expected(&self) -> String {
         match &self.expect {
             None => "a decision".to_owned(),

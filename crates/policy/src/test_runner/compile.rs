@@ -1,4 +1,7 @@
-//! Compiles tests: looks up the limits, attributes, headers and meters that their steps name.
+//! Compiles a policy's tests against the compiled policy.
+//!
+//! Names of limits, attributes, meters and headers are resolved here, so that a typo is a load
+//! error rather than a test that checks nothing.
 
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::quota::UNITS_MAX;
@@ -20,9 +23,11 @@ use crate::text::tree::{Text, TomlNode, TomlValue};
 
 use super::words::QuoteMode;
 
-/// A source with the ends of its lines. A policy may have thousands of steps, and each has a line.
+/// A map from byte offsets in one source file to line numbers, which count from 1. It avoids
+/// rescanning the source for each of what may be thousands of steps.
 pub(crate) struct LineIndex<'a> {
     name: &'a str,
+    /// The offset of each newline.
     ends: Vec<u32>,
 }
 
@@ -32,13 +37,13 @@ impl<'a> LineIndex<'a> {
         Self { name: source.name, ends: ends.collect() }
     }
 
-    /// The line of a byte, from 1.
     fn line(&self, at: u32) -> usize {
         self.ends.partition_point(|end| *end < at) + 1
     }
 }
 
-/// Compiles one test. `None` if it has errors.
+/// Compiles one test, and adds any problems to `errors`. The result may be incomplete if there are
+/// problems.
 pub(crate) fn compile(
     text: &TestText,
     policy: &Policy,
@@ -97,7 +102,7 @@ pub(crate) fn compile(
     })
 }
 
-/// The version of the policy language that a test needs.
+/// Returns the earliest version of the policy language that supports the test.
 fn required_language(text: &TestText, quote_mode: QuoteMode) -> u8 {
     let mut actions = text.steps.iter().map(|step| &step.action);
     if actions.any(|action| matches!(action, ActionText::Adjust { only: Some(_), .. })) {
@@ -106,7 +111,7 @@ fn required_language(text: &TestText, quote_mode: QuoteMode) -> u8 {
     if quote_mode == QuoteMode::Literal { 1 } else { 5 }
 }
 
-/// Records an identity of a test, with the tier and the attributes of its account.
+/// Records a test's identity, along with the tier and attributes of its account.
 fn record_identity(
     IdentityText { values, account, tier }: &IdentityText,
     handle: &Handle,
@@ -208,7 +213,8 @@ fn compile_step(
     })
 }
 
-/// The headers that a step expects, each by its index in the handle.
+/// Returns the index and expected value of each header that the step checks. `None` expects the
+/// header to be absent.
 fn expected_headers(
     text: &StepText,
     handle: &Handle,
@@ -229,12 +235,11 @@ fn expected_headers(
     headers
 }
 
-/// What a step does, without what it expects.
 struct CompiledAction {
     action: StepAction,
-    /// How a report of the test names the step.
+    /// How the test report refers to the step.
     description: String,
-    /// The request's value for each slot. `None` if the request is malformed.
+    /// The request's attributes by slot, or `None` if the request could not be parsed.
     values: Option<Vec<Option<Vec<u8>>>>,
 }
 
@@ -287,7 +292,8 @@ fn compile_action(
     Some(CompiledAction { action, description, values })
 }
 
-/// The amount of each meter of the handle, if the step names it.
+/// Arranges the amounts by meter index, with `None` for a meter that the step does not name. An
+/// amount without a meter name is for `requests`.
 fn by_meter(
     written: &[(Option<Text>, TomlNode)],
     text: &StepText,
@@ -310,7 +316,6 @@ fn by_meter(
     amounts
 }
 
-/// Reads an amount that must not be negative.
 fn read_unsigned(node: &TomlNode, measure: Measure, errors: &mut Errors) -> Option<u64> {
     let SignedAmount { amount, is_negative } = read_signed(node, measure, errors)?;
     if is_negative {
@@ -326,7 +331,6 @@ struct SignedAmount {
     is_negative: bool,
 }
 
-/// Reads an amount that may be negative.
 fn read_signed(node: &TomlNode, measure: Measure, errors: &mut Errors) -> Option<SignedAmount> {
     let found = match &node.value {
         TomlValue::Integer(Some(number)) => {
@@ -362,7 +366,7 @@ fn read_signed(node: &TomlNode, measure: Measure, errors: &mut Errors) -> Option
     found
 }
 
-/// What the meter of a limit measures.
+/// Returns the measure of the limit's meter, which determines the units that an amount may have.
 fn measure_of(limit: &Text, handle: &Handle) -> Measure {
     let known = handle.limits().iter().find(|known| *known.name == *strip_window(&limit.value));
     let meter = known.and_then(|limit| handle.meters().get(usize::from(limit.pricing.meter)));
@@ -379,7 +383,6 @@ fn compile_amendment(
     Some(if is_negative { Amend::Subtract(amount) } else { Amend::Add(amount) })
 }
 
-/// The index of the prepaid limit that a grant names.
 fn prepaid_index(text: &Text, handle: &Handle, errors: &mut Errors) -> Option<usize> {
     let name = resolve_limit(text, handle, errors)?;
     let index =
@@ -392,7 +395,7 @@ fn prepaid_index(text: &Text, handle: &Handle, errors: &mut Errors) -> Option<us
     index
 }
 
-/// The name of a limit, or of one of its windows, if the API has it.
+/// Checks that `text` names a limit or one of its windows, and returns the name.
 fn resolve_limit(text: &Text, handle: &Handle, errors: &mut Errors) -> Option<String> {
     let limit = text.value.as_str();
     if !handle.limits().iter().any(|known| known.is_named(limit)) {
@@ -408,19 +411,20 @@ fn resolve_limit(text: &Text, handle: &Handle, errors: &mut Errors) -> Option<St
     Some(limit.to_owned())
 }
 
-/// Reads `METHOD PATH name=value ...` into the values of slots.
+/// Parses a request such as `POST /v1/images team=t1` into attribute values by slot.
 fn compile_send(
     text: &Text,
     handle: &Handle,
     quote_mode: QuoteMode,
     errors: &mut Errors,
 ) -> Option<Vec<Option<Vec<u8>>>> {
+    // `word` must be a substring of `text.value`.
     let location = |word: &str| {
         let start = word.as_ptr() as usize - text.value.as_ptr() as usize;
         text.span_of(start..start + word.len())
     };
 
-    // A descriptor with plain keys has no route, so its test needs none.
+    // An Envoy descriptor with plain keys has no route, so its test may omit the route.
     let first = text.value.split_whitespace().next();
     let is_descriptor =
         handle.envoy.has_plain_keys() && first.is_some_and(|word| word.contains('='));

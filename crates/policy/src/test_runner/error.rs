@@ -1,11 +1,10 @@
-//! Why a step of a test could not be performed.
+//! The reasons why a test step cannot be executed. A failure shows the message as the value found.
 
 use tollkeeper_engine::decision::Refusal;
 
 use crate::runtime::handle::Handle;
 use crate::runtime::resolved::ResolveError;
 
-/// What a step found instead of a result. The report of the test shows it beside what was expected.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StepError<'h> {
     #[error("no decision: {}", error.describe(handle))]

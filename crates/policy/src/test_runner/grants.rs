@@ -1,5 +1,5 @@
-//! Performs the `grant` steps of one test. Each adds prepaid credits to the balance of a customer,
-//! as `tollkeeper credits grant` does on a server.
+//! Executes a test's `grant` steps, which add prepaid credits to a customer's balance as
+//! `tollkeeper credits grant` does.
 
 use tollkeeper_engine::billing::credits::{CreditChange, CreditChangeError, NewGrant};
 use tollkeeper_engine::billing::totals::to_epoch_secs;
@@ -10,7 +10,6 @@ use tollkeeper_engine::time::UtcTime;
 use crate::compiled_test::GrantStep;
 use crate::runtime::limit::Limit;
 
-/// Why a step has granted nothing.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum GrantStepError {
     #[error("the request lacks an attribute in the limit's `per`")]
@@ -19,10 +18,11 @@ pub(super) enum GrantStepError {
     Refused(#[from] CreditChangeError),
 }
 
-/// Performs grants, and numbers them for their ids.
 pub(super) struct TestGrants<'a> {
     state: &'a State,
+    /// The start of the test, from which expiry times are measured.
     start: UtcTime,
+    /// The number of grants so far, which gives each grant a unique id.
     count: u64,
 }
 

@@ -1,5 +1,7 @@
-//! Runs the `[[test]]` tables of a policy: their requests go through the real engine, on simulated
-//! time.
+//! Compiles and runs a policy's `[[test]]` tables.
+//!
+//! Each test runs the real engine on a fresh state with a simulated clock, so tests are
+//! deterministic and never sleep.
 
 mod compare;
 pub(crate) mod compile;

@@ -1,60 +1,55 @@
-//! The results of a policy's tests, as values and as text.
+//! The results of a policy's tests, and their human-readable form.
 
 use core::fmt::Write;
 
-/// The results of all tests of a policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TestReport {
-    /// One result for each test, in the order of the policy.
+    /// In the order of the policy.
     pub tests: Vec<TestOutcome>,
 }
 
 impl TestReport {
-    /// The number of values that were as expected. If a step sends its request several times, the
-    /// decision counts each time. All other values count once, after the last time.
+    /// Returns the number of assertions that passed. In a repeated step, the decision counts on
+    /// every repetition, and the other assertions count once.
     pub fn passed(&self) -> u64 {
         self.tests.iter().map(|test| test.passed).sum()
     }
 
-    /// The number of values that were not as expected.
+    /// Returns the number of assertions that failed, across all tests.
     pub fn failed(&self) -> u64 {
         self.tests.iter().map(|test| test.failures.len() as u64).sum()
     }
 }
 
-/// The result of one test.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TestOutcome {
-    /// Name of the test. If it has none, the name of its API.
+    /// The name of the test, or of its API if the test has no name.
     pub name: String,
-    /// Name of the source.
+    /// The name of the file that defines the test.
     pub source: String,
-    /// Line of the test, from 1.
+    /// Counts from 1.
     pub line: usize,
-    /// The number of values that were as expected.
+    /// The number of assertions that passed.
     pub passed: u64,
-    /// The values that were not as expected. The test ends after the first step that has any.
+    /// All from one step, because a test stops after its first failing step.
     pub failures: Vec<TestFailure>,
 }
 
-/// A value that was not as expected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TestFailure {
-    /// Line of the step, from 1.
+    /// The line of the step, counting from 1.
     pub line: usize,
-    /// The request.
+    /// The description of the step.
     pub send: String,
-    /// Which repetition of the request it was, from 1, and how many the step has.
+    /// The repetition that failed, counting from 1, and the step's total number of repetitions.
     pub repetition: (u64, u64),
-    /// What differs, such as `decision`, `status`, `body`, or the name of a header.
+    /// What was compared, such as `status` or a header name.
     pub field: String,
-    /// The value that came.
     pub actual: String,
-    /// The value that the test expects.
     pub expected: String,
 }
 
-/// Writes the results for people: each test, each difference with its line, and a summary.
+/// Formats a line for each test, the details of each failure, and a summary.
 pub fn render_report(report: &TestReport) -> String {
     let mut out = String::new();
     for test in &report.tests {

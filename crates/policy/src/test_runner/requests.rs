@@ -1,4 +1,5 @@
-//! Takes the request of a test's step to the engine, as a check, a report or an adjustment.
+//! Executes a test's checks, reports and adjustments: resolves each one, and applies it directly to
+//! the engine's state.
 
 use tollkeeper_engine::batch::{Command, CommandDetails, Operands, Outcome};
 use tollkeeper_engine::charge::{Amend, Charge};
@@ -19,18 +20,17 @@ use crate::runtime::scratch::Scratch;
 use super::error::StepError;
 use super::reservations::NamedReservations;
 
-/// What the last request has left behind: its charges, their readings, and its answer.
+/// Reusable buffers, which hold the results of the most recent request.
 #[derive(Default)]
 pub(super) struct Buffers {
     scratch: Scratch,
     charges: Vec<Charge>,
-    /// For each charge, the index of its limit in the handle.
+    /// The index in the handle of each charge's limit.
     pub(super) limits: Vec<u16>,
     pub(super) details: CommandDetails,
     pub(super) rendered: RenderedReply,
 }
 
-/// The state and the time of a step, and the identities that are recorded.
 pub(super) struct StepContext<'a> {
     pub(super) state: &'a State,
     pub(super) context: &'a Context<'a>,
@@ -38,7 +38,7 @@ pub(super) struct StepContext<'a> {
 }
 
 impl StepContext<'_> {
-    /// Checks these charges, or amends their counters.
+    /// Applies `charges` as an amendment, or as a check if `amend` is `None`.
     fn apply(
         &self,
         amend: Option<Amend>,
@@ -59,9 +59,8 @@ impl StepContext<'_> {
     }
 }
 
-/// The result of a request.
 pub(super) struct SentRequest {
-    /// An error if the request lacks an attribute that a limit needs. Then it is denied.
+    /// An error if the request was denied because of an unusable attribute.
     pub(super) resolved: Result<Resolved, ResolveError>,
     pub(super) decision: Decision,
 }
@@ -80,6 +79,7 @@ impl Buffers {
         handle.resolve(request, context, scratch, charges, limits)
     }
 
+    /// Resolves and decides a check, or a reservation if `reserves` is given.
     pub(super) fn decide<'h>(
         &mut self,
         handle: &'h Handle,
@@ -90,7 +90,8 @@ impl Buffers {
         let mut costs = Vec::new();
         let mut reservation = None;
         if let Some((ReservationStep { name, at_least, .. }, reservations)) = reserves {
-            // `begin_reservation` lowers each minimum to the amount, so `u64::MAX` asks for all.
+            // `begin_reservation` caps each minimum at the amount, so `u64::MAX` requires the full
+            // amount.
             let at_least: Vec<u64> =
                 at_least.iter().map(|amount| amount.unwrap_or(u64::MAX)).collect();
             let step;
@@ -148,7 +149,6 @@ impl Buffers {
         Ok(SentRequest { resolved: Ok(resolved), decision })
     }
 
-    /// Charges the limits that count the request as a report.
     pub(super) fn report<'h>(
         &mut self,
         handle: &'h Handle,
@@ -166,7 +166,6 @@ impl Buffers {
             .map_err(StepError::RefusedAmendment)
     }
 
-    /// Changes the counters that a request has in a limit.
     pub(super) fn adjust<'h>(
         &mut self,
         handle: &'h Handle,
@@ -188,7 +187,7 @@ impl Buffers {
         }
     }
 
-    /// The charges of a limit, and of the later links of its split chain.
+    /// Returns the request's charges for `limit`, and for the limits after it in a split chain.
     fn charges_from_link(
         &mut self,
         handle: &Handle,
@@ -211,7 +210,8 @@ impl Buffers {
         Ok(reached.map(|(charge, _)| *charge).collect())
     }
 
-    /// The charges of one limit, even if it is blocked or the request's chain ends before it.
+    /// Returns the charges for `limit` alone, even if it is blocked or the request's chain ends
+    /// before it.
     fn charges_of_link(
         &mut self,
         handle: &Handle,
@@ -242,7 +242,8 @@ impl Buffers {
         Ok(link_charges)
     }
 
-    /// Units that are left in a limit that the last request was checked on.
+    /// Returns the units that `limit` had left after the most recent request, or `None` if the
+    /// limit did not apply.
     pub(super) fn remaining(&self, handle: &Handle, limit: &str) -> Option<u64> {
         let position =
             self.limits.iter().position(|index| is_limit_named(handle, *index, limit))?;
@@ -261,7 +262,6 @@ impl Buffers {
     }
 }
 
-/// Whether `name` means the limit with this index.
 fn is_limit_named(handle: &Handle, index: u16, name: &str) -> bool {
     handle.limits().get(usize::from(index)).is_some_and(|limit| limit.is_named(name))
 }

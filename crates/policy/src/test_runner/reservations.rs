@@ -1,7 +1,7 @@
-//! The reservations of one test, by the names that its steps give them.
+//! Tracks a test's reservations by name.
 //!
-//! The engine knows a reservation by an id, which the author of a test cannot know. So one step
-//! reserves under a name, and later steps prolong, settle or cancel by that name.
+//! The engine identifies a reservation by an id, which the author of a test cannot know. One step
+//! therefore reserves under a name, and later steps use that name to extend, settle or cancel.
 
 use std::collections::HashMap;
 
@@ -19,11 +19,12 @@ use super::error::StepError;
 
 #[derive(Default)]
 pub(super) struct NamedReservations {
-    /// The last receipt of each name.
+    /// The latest receipt of each reservation.
     receipts: HashMap<String, Receipt>,
 }
 
 impl NamedReservations {
+    /// Applies `step`, and replaces the receipt that is stored under `name`.
     pub(super) fn apply(
         &mut self,
         name: &str,
@@ -49,7 +50,7 @@ impl NamedReservations {
         }
     }
 
-    /// Prolongs, settles or cancels.
+    /// Extends, settles or cancels a reservation.
     pub(super) fn follow_up(
         &mut self,
         step: &ReservationStep,
@@ -75,7 +76,7 @@ impl NamedReservations {
         self.apply(name, &step, &[], state, now, &mut CommandDetails::default())
     }
 
-    /// How much of a meter a reservation has.
+    /// Returns the amount of `meter` in the latest receipt, or 0 if there is no receipt.
     pub(super) fn granted(&self, name: &str, meter: &str) -> u64 {
         self.receipts
             .get(name)

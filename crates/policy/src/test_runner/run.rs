@@ -1,8 +1,8 @@
-//! Runs tests. Each has a state of its own, and ends at the first step with an unexpected result.
+//! Runs a policy's tests step by step, on a simulated clock.
 //!
-//! A step such as `{ at = "1s", send = "GET /", times = 3, expect = "allow" }` sets the simulated
-//! clock to one second after the start, sends three requests through the engine, and compares each
-//! decision. Status, headers and body are compared only for the last of them.
+//! The step `{ at = "1s", send = "GET /", times = 3, expect = "allow" }` sets the clock to one
+//! second after the start, sends three requests through the engine, and checks each decision. The
+//! status, headers and body are checked only for the last request.
 
 use std::collections::HashMap;
 
@@ -29,14 +29,14 @@ use super::report::{TestOutcome, TestReport};
 use super::requests::{Buffers, SentRequest, StepContext};
 use super::reservations::NamedReservations;
 
-/// The most counters in the table of one test.
+/// The maximum number of counters in one test's table.
 const KEYS_MAX: u64 = 1 << 20;
 
-/// The table is private to the test, so the seed need not be secret.
+/// The table is private to the test, so the seed does not need to be secret.
 const SEED: Seed = Seed::new([0; 16]);
 
 impl Policy {
-    /// Runs every test.
+    /// Runs each test on a fresh state. A test stops after its first failing step.
     pub fn run_tests(&self) -> TestReport {
         TestReport { tests: self.tests().iter().map(|test| self.run_test(test)).collect() }
     }
@@ -77,7 +77,6 @@ impl Policy {
     }
 }
 
-/// The state of one test.
 struct TestRun<'a> {
     handle: &'a Handle,
     state: &'a State,
@@ -128,7 +127,6 @@ impl TestRun<'_> {
         }
     }
 
-    /// Prolongs, settles or cancels the reservation of a step.
     fn follow_up(&mut self, now: Now, mut step_checker: StepChecker<'_>) {
         let Some(step) = &step_checker.step.reservation else { return };
         match self.reservations.follow_up(step, self.handle, self.state, now) {
@@ -139,7 +137,6 @@ impl TestRun<'_> {
         }
     }
 
-    /// Reports the request of a step as often as the step says.
     fn report(
         &mut self,
         request: &Request<'_>,
@@ -154,7 +151,6 @@ impl TestRun<'_> {
         }
     }
 
-    /// Releases the permit with this name.
     fn release(&self, name: &str, now: Now, mut step_checker: StepChecker<'_>) {
         let released = self.permits.get(name).map(|permit| {
             let command = Command::Release(*permit);
@@ -165,7 +161,6 @@ impl TestRun<'_> {
         }
     }
 
-    /// Sends the request of a step as often as the step says, and compares the answers.
     fn send(
         &mut self,
         request: &Request<'_>,
@@ -212,7 +207,6 @@ impl TestRun<'_> {
         }
     }
 
-    /// Compares what a step expects only of its last repetition.
     fn check_last_reply(&self, sent: &SentRequest, step_checker: &mut StepChecker<'_>) {
         let step = step_checker.step;
         step_checker.check_granted(self.handle, &self.reservations);

@@ -1,4 +1,4 @@
-//! Tests of the `[[test]]` tables: which pass, which fail, and what the report says.
+//! Tests of the compiler and runner for policy tests.
 
 use super::report::{TestReport, render_report};
 use crate::testing::{BUILT_IN, Policy, SEED, Source, compile_text};

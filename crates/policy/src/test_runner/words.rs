@@ -1,23 +1,21 @@
-//! Splits the request of a step into words, and knows when quotes keep a value together.
+//! Splits a test's request into words, allowing quoted values.
 //!
-//! In `GET / agent="a b"` the quotes delimit the value `a b`. In `GET / etag="x"` they may belong
-//! to the value. [`QuoteMode::detect`] chooses one meaning for all steps of a test.
+//! In `GET / agent="a b"` the quotes delimit the value, but in `GET / etag="x"` they may be part of
+//! it. Delimiting quotes require version 5 of the policy language, so [`QuoteMode::detect`] selects
+//! them only for a test that needs them.
 
 use crate::runtime::handle::Handle;
 
-/// What quotes around a value mean in a test.
+/// The meaning of quotes in all requests of one test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum QuoteMode {
-    /// They are part of the value, as in an ETag.
+    /// Quotes are part of the value, as in an ETag.
     Literal,
-    /// They are not part of the value, which may have spaces.
+    /// Quotes enclose a value, which may contain spaces.
     Delimiters,
 }
 
 impl QuoteMode {
-    /// Quotes are delimiters in a test with a request that cannot be read otherwise, or that has
-    /// them around the value of a name such as `@cookie`, or of an attribute that the policy
-    /// declares.
     pub(super) fn detect<'t>(mut requests: impl Iterator<Item = &'t str>, handle: &Handle) -> Self {
         if requests.any(|request| needs_delimiters(request, handle)) {
             Self::Delimiters
@@ -26,7 +24,7 @@ impl QuoteMode {
         }
     }
 
-    /// The words of a request, with their quotes.
+    /// Splits `request` at whitespace outside quoted values. The words keep their quotes.
     pub(super) fn words(self, request: &str) -> impl Iterator<Item = &str> {
         let mut rest = request;
         core::iter::from_fn(move || {
@@ -41,13 +39,13 @@ impl QuoteMode {
         })
     }
 
-    /// The value that the text after the `=` of a word stands for.
+    /// Strips the delimiting quotes from a value, if there are any.
     pub(super) fn value(self, written: &str) -> &str {
         self.quoted_length(written).map_or(written, |length| &written[1..length - 1])
     }
 
-    /// The length of the quoted value that a text begins with. It ends with the first quote of the
-    /// same kind that ends a word.
+    /// Returns the length, including quotes, of the quoted value that starts `text`. The value ends
+    /// at the first matching quote that is followed by whitespace or the end of `text`.
     fn quoted_length(self, text: &str) -> Option<usize> {
         let is_quote = |first: &char| self == Self::Delimiters && matches!(first, '"' | '\'');
         let quote = text.chars().next().filter(is_quote)?;
@@ -56,6 +54,8 @@ impl QuoteMode {
     }
 }
 
+/// Returns whether `request` would be invalid with literal quotes, or quotes the value of a
+/// declared attribute or of a carrier such as `@cookie`.
 fn needs_delimiters(request: &str, handle: &Handle) -> bool {
     QuoteMode::Delimiters.words(request).any(|word| {
         let mut after_spaces = word.split_whitespace().skip(1);
@@ -63,7 +63,6 @@ fn needs_delimiters(request: &str, handle: &Handle) -> bool {
     })
 }
 
-/// Whether a word gives a quoted value to a name such as `@cookie`, or to a declared attribute.
 fn is_always_delimited(word: &str, handle: &Handle) -> bool {
     let Some((name, value)) = word.split_once('=') else { return false };
     let is_special = name.starts_with('@') || handle.slots.declaration(name).is_some();

@@ -1,6 +1,8 @@
-//! Conditions: which requests a limit or a rule is for.
+//! Predicates over requests, as used by a limit's `on` and `except` and a rule's `when` and
+//! `unless`.
 //!
-//! This is the compiled form of `on`, `except`, `when` and `unless`.
+//! A matcher is in disjunctive normal form: it matches if any of its conditions holds, and a
+//! condition holds if all of its clauses do.
 
 use core::net::IpAddr;
 use std::sync::Arc;
@@ -15,61 +17,56 @@ use crate::runtime::collections::bytes::bytes_equal;
 use super::regex::Regex;
 use super::router::RouteSetId;
 
-/// Matches a request if any of its entries does.
+/// A disjunction of route sets and conditions. An empty matcher matches nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Matcher {
-    /// Matches requests in any of these route sets.
+    /// The route sets that match without any further condition.
     pub(crate) sets: BitSet,
     pub(crate) conditions: Box<[Condition]>,
 }
 
-/// Matches a request if all of its clauses do.
+/// A conjunction of clauses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
     pub(crate) clauses: Box<[Clause]>,
 }
 
-/// Matches a request if any of its values does. Handles share the values.
+/// A test of one property of a request. A `u16` is an attribute's slot. A list of patterns matches
+/// if any of the patterns does, and is shared between handles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Clause {
     /// The request is in one of these route sets.
     Routes(BitSet),
-    /// The customer has one of these tiers.
+    /// The request has one of these tiers.
     Tier(BitSet),
     Method(Arc<[Pattern]>),
     Path(Arc<[Pattern]>),
-    /// Compares the attribute in this slot.
     Attribute(u16, Arc<[Pattern]>),
-    /// The same for an address, which also matches by its usual spelling.
+    /// An IP address, which may match in canonical form or as it was sent.
     Address(u16, Arc<[Pattern]>),
-    /// The same for a claim. If that is a list, one of its values must match.
+    /// A token claim. If the claim is a list, one of its values must match.
     Claim(u16, Arc<[Pattern]>),
-    /// The request does not have the attribute in this slot.
     Absent(u16),
-    /// Neither the request nor its account names a tier.
+    /// Neither the request nor its account specifies a tier. The default tier does not count.
     TierAbsent,
-    /// One of these limits is for the request. They are named by [`Limit::number`], and have no
-    /// such clause themselves.
-    ///
-    /// [`Limit::number`]: crate::runtime::limit::Limit::number
+    /// One of these limits, identified by `Limit::number`, applies to the request. Those limits
+    /// have no `Limits` clause themselves.
     Limits(BitSet),
 }
 
-/// What a value is compared with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Pattern {
     Equal(Box<[u8]>),
-    /// The pieces of text around each `*`.
+    /// The literal pieces around each `*`.
     Glob(Box<[Box<[u8]>]>),
-    /// An IP address in this network.
     Net(IpNetwork),
     Range(NumberRange),
     Regex(Arc<Regex>),
 }
 
 impl Pattern {
-    /// Reads a value of a condition: `a*z` is a glob, `10.0.0.0/8` a network. An address is a
-    /// network of one, because requests may write IPv4 addresses as IPv6.
+    /// Parses a glob, an IP address or network, or else a literal. An address becomes a single-host
+    /// network, because requests may write an IPv4 address in IPv6 form.
     pub(crate) fn parse(text: &str) -> Self {
         if text.contains('*') {
             return Self::Glob(text.split('*').map(|piece| piece.as_bytes().into()).collect());
@@ -86,12 +83,12 @@ impl Pattern {
         }
     }
 
-    /// Reads a value that is only text, in which `*` stands for any text.
+    /// Parses a glob or a literal, without recognizing addresses.
     pub(crate) fn from_text(text: &str) -> Self {
         if text.contains('*') { Self::parse(text) } else { Self::Equal(text.as_bytes().into()) }
     }
 
-    /// Whether it is plain to see that no value fits both.
+    /// Returns true only if no value can match both patterns. False may mean unknown.
     pub(crate) fn is_disjoint(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Equal(one), Self::Equal(other)) => one != other,
@@ -100,11 +97,12 @@ impl Pattern {
         }
     }
 
-    /// Whether it is an expression that tells `HEAD` from `GET`.
+    /// Returns whether this is a regular expression that matches `HEAD` but not `GET`.
     pub(crate) fn is_regex_for_head(&self) -> bool {
         matches!(self, Self::Regex(_)) && self.matches(b"HEAD") && !self.matches(b"GET")
     }
 
+    /// Returns whether the pattern appears to be meant for numbers only.
     fn is_number(&self) -> bool {
         match self {
             Self::Equal(text) => text.iter().all(u8::is_ascii_digit),
@@ -127,9 +125,8 @@ impl Pattern {
     }
 }
 
-/// Whether `value` consists of these pieces with anything between them. The first piece must be at
-/// the beginning and the last at the end; each piece between them is taken where it occurs first.
-/// The time is at most proportional to the product of the lengths.
+/// Returns whether `value` consists of `pieces` with any text between them. The worst-case time is
+/// proportional to the product of the lengths.
 #[cold]
 fn glob_matches(pieces: &[Box<[u8]>], value: &[u8]) -> bool {
     let [first, middle @ .., last] = pieces else {
@@ -153,7 +150,8 @@ fn is_within(net: &IpNetwork, value: &[u8]) -> bool {
 }
 
 impl Condition {
-    /// Route sets of each clause that has some. A request must be in one of each.
+    /// Returns the route sets of each `Routes` clause. A request must be in one set from every
+    /// clause.
     pub(crate) fn sets(&self) -> impl Iterator<Item = &BitSet> {
         self.clauses.iter().filter_map(|clause| match clause {
             Clause::Routes(sets) => Some(sets),
@@ -161,7 +159,7 @@ impl Condition {
         })
     }
 
-    /// Limits of each clause that has some. One of each must be for the request.
+    /// Returns the limits of each `Limits` clause. One limit from every clause must apply.
     pub(crate) fn limits(&self) -> impl Iterator<Item = &BitSet> {
         self.clauses.iter().filter_map(|clause| match clause {
             Clause::Limits(limits) => Some(limits),
@@ -171,7 +169,7 @@ impl Condition {
 }
 
 impl Clause {
-    /// Whether it fails only because a range meets a [malformed number](is_malformed_number).
+    /// Returns whether the clause fails to match while comparing a non-numeric value with a range.
     pub(in crate::runtime) fn has_malformed_number(&self, facts: &Facts<'_>) -> bool {
         let (Self::Attribute(slot, patterns) | Self::Claim(slot, patterns)) = self else {
             return false;
@@ -181,8 +179,7 @@ impl Clause {
             && !self.matches(facts)
     }
 
-    /// Not inlined, though its callers are: inlined, it would load for each clause what only some
-    /// kinds of clause need.
+    // Inlining would load, for every clause, data that only some kinds of clause need.
     #[inline(never)]
     pub(in crate::runtime) fn matches(&self, facts: &Facts<'_>) -> bool {
         let any =
@@ -214,7 +211,6 @@ impl Clause {
 }
 
 impl Matcher {
-    /// Whether it matches the request.
     #[inline]
     pub(crate) fn matches(&self, facts: &Facts<'_>) -> bool {
         facts.is_in(&self.sets)
@@ -224,7 +220,7 @@ impl Matcher {
                 .any(|all| all.clauses.iter().all(|clause| clause.matches(facts)))
     }
 
-    /// Whether it would match the request if that had a fitting address.
+    /// Returns whether the request would match if every address clause held.
     pub(crate) fn matches_for_some_address(&self, facts: &Facts<'_>) -> bool {
         let may_hold =
             |clause: &Clause| matches!(clause, Clause::Address(..)) || clause.matches(facts);
@@ -232,12 +228,11 @@ impl Matcher {
             || self.conditions.iter().any(|all| all.clauses.iter().all(may_hold))
     }
 
-    /// Whether it matches no request at all.
     pub(crate) fn is_empty(&self) -> bool {
         self.conditions.is_empty() && self.sets.is_empty()
     }
 
-    /// The number of its conditions and their clauses.
+    /// Returns the total number of conditions and clauses.
     pub(crate) fn entry_count(&self) -> usize {
         self.conditions.len() + self.clauses().count()
     }
@@ -246,7 +241,8 @@ impl Matcher {
         self.conditions.iter().flat_map(|all| &all.clauses)
     }
 
-    /// Attributes that it reads, by index or slot.
+    /// Returns the attributes that the clauses read: indexes in the API before
+    /// [`Self::remap_slots`], and slots afterwards.
     pub(crate) fn attributes(&self) -> impl Iterator<Item = u16> {
         self.clauses().filter_map(|clause| match clause {
             Clause::Attribute(slot, _)
@@ -257,7 +253,8 @@ impl Matcher {
         })
     }
 
-    /// Whether it compares the attribute in a slot, and only with numbers such as `200` or `2*`.
+    /// Returns whether the matcher compares `slot`, and only with numeric patterns such as `200` or
+    /// `2*`.
     pub(crate) fn expects_number(&self, slot: u16) -> bool {
         let patterns = self.clauses().flat_map(|clause| match clause {
             Clause::Attribute(clause_slot, patterns) if *clause_slot == slot => &patterns[..],
@@ -268,28 +265,27 @@ impl Matcher {
         patterns.peek().is_some() && patterns.all(Pattern::is_number)
     }
 
-    /// Whether it reads the customer's tier.
     pub(crate) fn reads_tier(&self) -> bool {
         self.clauses().any(|clause| matches!(clause, Clause::Tier(_) | Clause::TierAbsent))
     }
 
-    /// Whether it compares the method or the path themselves.
+    /// Returns whether a clause tests the method or the path directly, rather than through a route
+    /// set.
     pub(crate) fn reads_path(&self) -> bool {
         self.clauses().any(|clause| matches!(clause, Clause::Method(_) | Clause::Path(_)))
     }
 
-    /// Whether it asks what other limits are for.
     pub(crate) fn reads_limits(&self) -> bool {
         self.conditions.iter().any(|all| all.limits().next().is_some())
     }
 
-    /// All route sets that it names.
     pub(crate) fn all_sets(&self) -> impl Iterator<Item = RouteSetId> {
         let within = self.conditions.iter().flat_map(Condition::sets);
         core::iter::once(&self.sets).chain(within).flat_map(BitSet::ids)
     }
 
-    /// Moves each attribute to its slot of a handle.
+    /// Replaces each attribute's index in the API with its slot in a handle. An attribute without a
+    /// slot is absent from every request.
     pub(crate) fn remap_slots(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
         for clause in self.conditions.iter_mut().flat_map(|condition| &mut condition.clauses) {
             if let Clause::Attribute(slot, _)

@@ -1,4 +1,8 @@
-//! Matches requests against routes and conditions, and selects the rules and values that apply.
+//! Decides which limits, rules and table entries apply to a request.
+//!
+//! The router maps a method and path to route sets. Matchers combine route sets with conditions on
+//! attributes, and are the building block of rules and of each limit's scope. Value tables select a
+//! quota or a cost.
 
 pub(crate) mod router;
 

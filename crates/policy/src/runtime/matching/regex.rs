@@ -1,7 +1,7 @@
-//! Regular expressions in conditions.
+//! Regular expressions for conditions.
 //!
-//! Each is compiled to a whole automaton when the policy loads. So a match takes one step for each
-//! byte, and needs neither memory nor a lock.
+//! Values come from untrusted clients, so each expression is compiled to a DFA of bounded size when
+//! the policy is loaded. Matching takes one step per byte, and neither allocates nor locks.
 
 use regex_automata::Input;
 use regex_automata::dfa::{Automaton, StartKind, dense};
@@ -9,24 +9,22 @@ use regex_automata::nfa::thompson::{self, WhichCaptures};
 
 use crate::maxima::REGEX_AUTOMATON_BYTES_MAX;
 
-/// How deep groups and repetitions may be nested. The library's compiler recurses for each level.
+/// The maximum depth of groups and repetitions. The regex compiler recurses for each level.
 const NESTING_MAX: u32 = 32;
 
-/// Whether `A` differs from `a`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Case {
     Sensitive,
     Insensitive,
 }
 
-/// A compiled expression.
+/// An unanchored regular expression over bytes. Equality compares only the source text.
 #[derive(Debug)]
 pub(crate) struct Regex {
     source: Box<str>,
     automaton: dense::DFA<Vec<u32>>,
 }
 
-/// Why an expression cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RegexError {
     #[error("the expression is not valid: {0}")]
@@ -46,7 +44,8 @@ impl From<regex_syntax::Error> for RegexError {
 }
 
 impl Regex {
-    /// Compiles an expression over bytes. `.` matches every byte, so that no line break evades it.
+    /// Compiles `source`. `.` matches every byte, so that a client cannot evade an expression with
+    /// a line break.
     pub(crate) fn new(source: &str, case: Case) -> Result<Self, RegexError> {
         let syntax = regex_syntax::ParserBuilder::new()
             .unicode(false)
@@ -76,25 +75,26 @@ impl Regex {
         Ok(Self { source: source.into(), automaton: automaton.map_err(|_| RegexError::TooLarge)? })
     }
 
-    /// The memory that it takes.
+    /// Returns the memory usage of the automaton.
     pub(crate) fn bytes(&self) -> usize {
         self.automaton.memory_usage()
     }
 
-    /// Whether it is plain to see that it matches every value, as `bot|` does.
+    /// Returns true only if the expression matches every value, as `bot|` does. False may mean
+    /// unknown.
     pub(crate) fn matches_all(&self) -> bool {
         self.is_match(b"") && !self.source.contains(['^', '$', '\\'])
     }
 
-    /// Whether it names no letter, as `^2\d\d$` does.
+    /// Guesses whether the expression is meant for numbers: its source has no letters except in
+    /// `\d`.
     pub(crate) fn is_for_numbers(&self) -> bool {
         self.source.split("\\d").all(|part| !part.contains(char::is_alphabetic))
     }
 
-    /// Whether it matches some part of a value.
     #[inline(never)]
     pub(crate) fn is_match(&self, value: &[u8]) -> bool {
-        // A search fails only with settings that `new` does not use.
+        // The search can fail only with options that `new` does not enable.
         matches!(self.automaton.try_search_fwd(&Input::new(value).earliest(true)), Ok(Some(_)))
     }
 }

@@ -1,11 +1,11 @@
-//! Finds the route sets that a request matches.
+//! Maps a request's method and path to the route sets that contain the request.
 //!
-//! A route set is a class, or the routes that one limit or rule lists. Several routes may match one
-//! request, and all of them count. So the router does not look for the best match: it walks the
-//! tree of all routes of an API along every branch that fits. It visits each node at most once, and
-//! allocates nothing.
+//! A *route set* is a class, or the routes that one limit or rule lists. Unlike an HTTP router,
+//! this one must find every match rather than the best one, because limits apply independently.
 //!
-//! The compiler walks the same tree to compare route sets with each other.
+//! An API's routes are stored in a trie of path segments. A lookup follows every matching branch,
+//! and produces a bitmap of route sets. It visits each node at most once, and does not allocate.
+//! The policy compiler searches the same trie to compare route sets with each other.
 
 use crate::maxima::STEPS_MAX;
 use crate::path::normalize_method;
@@ -13,55 +13,54 @@ use crate::runtime::collections::bit_set::set_bit;
 use crate::segment::SegmentTemplate;
 use crate::text::route::{PathSegment, Route};
 
-/// The steps of compiling a policy that it takes to compare a segment with a template.
+/// The cost of one comparison with a segment template, in the steps that [`STEPS_MAX`] bounds.
 const TEMPLATE_STEPS: u64 = 10;
 
-/// Number of a route set within its API.
+/// Unique within one API.
 pub(crate) type RouteSetId = u16;
 
-/// How the routes that [`Router::mark_related`] finds relate to the given one.
+/// How a route in the router relates to a given route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Relation {
-    /// Some request matches both.
+    /// Some request matches both routes.
     Overlaps,
-    /// They match every request that the given route matches.
+    /// The router's route matches every request that the given route matches.
     Covers,
 }
 
-/// All routes of an API, as one tree over the segments of paths.
 #[derive(Clone, Debug)]
 pub(crate) struct Router {
+    /// The distinct methods that the routes name.
     methods: Vec<Box<[u8]>>,
+    /// The trie. The root is at index 0.
     nodes: Vec<RouteNode>,
-    /// Words in a bit set that has one bit for each route set.
     words: usize,
-    /// Whether a route or a condition of the API names `HEAD`. Otherwise it counts as `GET`.
+    /// Whether a route or condition of the API names `HEAD`. If not, `HEAD` is normalized to `GET`.
     pub(crate) distinguishes_head: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 struct RouteNode {
-    /// The next node for each literal segment, sorted by segment.
+    /// Children for literal segments, sorted by segment.
     literals: Vec<(Box<[u8]>, u32)>,
-    /// The next node for each segment with parameters beside text.
+    /// Children for segments that mix parameters with literal text.
     templates: Vec<(SegmentTemplate, u32)>,
-    /// The next node for any other segment.
+    /// The child for a parameter that spans a whole segment.
     any: Option<u32>,
-    /// Routes that end at this node.
     ends: Vec<RouteEnd>,
-    /// Routes that end at this node in `*`, and so match all paths below it.
+    /// Routes that end in `*`, and so match this node's path and every path below it.
     wildcard_ends: Vec<RouteEnd>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct RouteEnd {
-    /// Index in [`Router::methods`]; `None` is any method.
+    /// An index into `Router::methods`, or `None` for any method.
     method: Option<u16>,
     set: RouteSetId,
 }
 
 impl RouteNode {
-    /// The next node for a literal segment. Literals are in lower case, and requests in any.
+    /// Looks up `segment`, ignoring ASCII case. Literals are stored in lower case.
     fn literal_child(&self, segment: &[u8]) -> Option<u32> {
         let exact = self.literals.binary_search_by(|(literal, _)| (**literal).cmp(segment));
         let found = match exact {
@@ -74,7 +73,8 @@ impl RouteNode {
         found.ok().map(|index| self.literals[index].1)
     }
 
-    /// The next node for a segment of a route. If there is none yet, it becomes `fresh`.
+    /// Returns the child for `segment`. A new child gets the index `fresh`, and the caller must
+    /// then create that node.
     fn child_or_insert(&mut self, segment: &PathSegment, fresh: u32) -> u32 {
         match segment {
             PathSegment::Literal(literal) => {
@@ -99,7 +99,6 @@ impl RouteNode {
     }
 }
 
-/// A method and a path that a route matches.
 pub(crate) struct ExampleRoute {
     pub(crate) method: String,
     pub(crate) path: String,
@@ -123,7 +122,7 @@ impl Default for Router {
 }
 
 impl Router {
-    /// An example of each route, such as `POST /images/1` for `POST /images/:id`.
+    /// Returns an example of each route, such as `POST /images/1` for `POST /images/:id`.
     pub(crate) fn example_routes(&self) -> Vec<ExampleRoute> {
         let mut examples = Vec::new();
         let mut unvisited = vec![(&self.nodes[0], String::new())];
@@ -150,30 +149,27 @@ impl Router {
         examples
     }
 
-    /// Words in a bit set that has one bit for each route set.
+    /// Returns the length of a bitmap of route sets, in 64-bit words.
     pub(crate) fn words(&self) -> usize {
         self.words
     }
 
-    /// The number of nodes in the tree.
     pub(crate) fn node_count(&self) -> usize {
         self.nodes.len()
     }
 
-    /// The method of a request as conditions and keys have it.
     #[inline]
     pub(crate) fn normalize_method<'m>(&self, method: &'m [u8]) -> &'m [u8] {
         let is_apart = self.distinguishes_head && method.eq_ignore_ascii_case(b"HEAD");
         if is_apart { b"HEAD" } else { normalize_method(method) }
     }
 
-    /// The index of a method. If no route names it, only routes for all methods match.
+    /// Returns `None` if no route names `method`. Only routes for any method match such a request.
     #[inline]
     fn index_of(&self, method: &[u8]) -> Option<u16> {
         self.methods.iter().position(|known| **known == *method).map(|index| index as u16)
     }
 
-    /// The index of a method. It is added if it is new.
     fn add_method(&mut self, method: &[u8]) -> u16 {
         if let Some(index) = self.index_of(method) {
             return index;
@@ -182,7 +178,6 @@ impl Router {
         (self.methods.len() - 1) as u16
     }
 
-    /// Adds a route of a route set.
     pub(crate) fn add(&mut self, set: RouteSetId, route: &Route) {
         self.distinguishes_head |= route.is_head();
         self.words = self.words.max(usize::from(set / 64) + 1);
@@ -203,7 +198,8 @@ impl Router {
         if route.ends_in_wildcard { node.wildcard_ends.push(end) } else { node.ends.push(end) }
     }
 
-    /// Sets one bit in `matched` for each route set that a request is in. The path must be normal.
+    /// Overwrites `matched` with the bitmap of route sets that contain the request. `method` and
+    /// `path` must be normalized.
     pub(crate) fn mark_matches(&self, method: &[u8], path: &[u8], matched: &mut Vec<u64>) {
         matched.clear();
         matched.resize(self.words, 0);
@@ -211,13 +207,14 @@ impl Router {
         let path = path.strip_prefix(b"/").unwrap_or(path);
         let rest = (!path.is_empty()).then_some(path);
         self.walk(0, rest, self.index_of(method), matched);
+        // A route for `GET` also matches `HEAD`.
         if method == b"HEAD" {
             self.walk(0, rest, self.index_of(b"GET"), matched);
         }
     }
 
-    /// The route sets of a request. If `method` is empty, there is one result for each method that
-    /// makes a difference.
+    /// Returns the distinct bitmaps that `path` can produce. An empty `method` stands for any
+    /// method.
     pub(crate) fn matches_per_method(&self, method: &[u8], path: &[u8]) -> Vec<Vec<u64>> {
         let any = self.methods.iter().map(|method| &**method).chain([&b""[..]]);
         let methods: Vec<&[u8]> = if method.is_empty() { any.collect() } else { vec![method] };
@@ -233,7 +230,7 @@ impl Router {
         found
     }
 
-    /// The route sets of which only the path can say whether a request with this method is in them.
+    /// Returns the route sets whose membership depends on the path, for requests with `method`.
     pub(crate) fn path_dependent_sets(&self, method: &[u8]) -> Vec<u64> {
         let also = if method == b"HEAD" { b"GET" } else { method };
         let mut some = vec![0; self.words];
@@ -249,7 +246,7 @@ impl Router {
         some.iter().zip(all).map(|(some, all)| some & !all).collect()
     }
 
-    /// The route sets of which only the method can say whether a request with this path is in them.
+    /// Returns the route sets whose membership depends on the method, for requests with `path`.
     pub(crate) fn method_dependent_sets(&self, path: &[u8]) -> Vec<u64> {
         let each = self.matches_per_method(b"", path);
         let differing =
@@ -257,9 +254,11 @@ impl Router {
         (0..self.words).map(differing).collect()
     }
 
-    /// Sets one bit in `found` for each route set with a route that relates to this one. `found`
-    /// must have [`Router::words`]. Each node on the way adds to `spent_steps`, the work of
-    /// compiling the policy so far. Once that exceeds [`STEPS_MAX`], the result is incomplete.
+    /// Sets the bit in `found` of each route set that has a route in `relation` to `route`. `found`
+    /// must be [`Self::words`] long.
+    ///
+    /// `spent_steps` accumulates the work of compiling the policy. Once it exceeds [`STEPS_MAX`],
+    /// the search stops and `found` is incomplete.
     pub(crate) fn mark_related(
         &self,
         route: &Route,
@@ -291,7 +290,8 @@ impl Router {
         search.visit(0, &route.segments);
     }
 
-    /// Follows every branch that fits `rest`. It goes at most `ROUTE_SEGMENTS_MAX` deep.
+    /// Marks the matches at and below `node`. `rest` is `None` once the path has no segments left.
+    /// The recursion is at most `ROUTE_SEGMENTS_MAX` deep.
     fn walk(&self, node: u32, rest: Option<&[u8]>, method: Option<u16>, matched: &mut [u64]) {
         let node = &self.nodes[node as usize];
         mark(&node.wildcard_ends, method, matched);
@@ -321,32 +321,30 @@ impl Router {
     }
 }
 
-/// The method of the route with which a [`RouteSearch`] compares the others.
+/// The method of the route that a search starts from.
 #[derive(Clone, Copy)]
 enum GivenMethod {
-    /// The route names no method, so it matches all.
     Any,
-    /// The method with this index in [`Router::methods`].
+    /// An index into `Router::methods`.
     Listed(u16),
-    /// A method that no route in the tree names.
+    /// A method that no route in the router names.
     Unlisted,
 }
 
-/// Searches the tree for routes that relate to one route.
+/// The state of one call to [`Router::mark_related`].
 struct RouteSearch<'r> {
     router: &'r Router,
     relation: Relation,
     method: GivenMethod,
-    /// Another method that relates to it, since `GET` matches `HEAD` too.
+    /// A second method that counts as related, because routes for `GET` also match `HEAD`.
     paired_method: Option<u16>,
-    /// Whether the given route ends in `*`.
     ends_in_wildcard: bool,
     spent_steps: &'r mut u64,
     found: &'r mut [u64],
 }
 
 impl RouteSearch<'_> {
-    /// Visits a node that fits the segments so far. `segments` are those that follow.
+    /// Visits a node that matches the given route so far. `segments` is the rest of that route.
     fn visit(&mut self, node: u32, segments: &[PathSegment]) {
         *self.spent_steps += 1;
         if *self.spent_steps > STEPS_MAX {
@@ -357,7 +355,7 @@ impl RouteSearch<'_> {
         let node = &router.nodes[node as usize];
         let overlaps = self.relation == Relation::Overlaps;
 
-        // Only a route that ends in `*`, too, covers one that does.
+        // A wildcard route can be covered only by another wildcard route.
         let reaches_ends = segments.is_empty() && (overlaps || !self.ends_in_wildcard);
         let ends = if reaches_ends { &*node.ends } else { &[] };
         for end in node.wildcard_ends.iter().chain(ends) {
@@ -418,7 +416,6 @@ impl RouteSearch<'_> {
     }
 }
 
-/// Adds to `matched` the sets of those routes that are for this method.
 fn mark(ends: &[RouteEnd], method: Option<u16>, matched: &mut [u64]) {
     for end in ends {
         if end.method.is_none() || end.method == method {

@@ -1,4 +1,6 @@
-//! Finds the `deny` or `bypass` rule that answers a request.
+//! Rules, which deny a request or let it bypass all limits without touching a counter.
+//!
+//! Rules are evaluated in order before any limit, and the first match wins.
 
 use std::sync::Arc;
 
@@ -13,19 +15,21 @@ use crate::text::keywords::RuleEffect;
 
 use super::matcher::Matcher;
 
-/// The rules of an API, in the order in which they are tried.
+/// An API's rules, in evaluation order.
 #[derive(Clone)]
 pub struct Rules {
     pub(crate) list: Arc<[Rule]>,
-    /// For each rule its scope, with this handle's slots.
+    /// The conditions of each rule, parallel to `list`. They use this handle's slots.
     pub(crate) scopes: Box<[RuleScope]>,
-    /// Slot of the attribute `ip`, if a condition or a table reads it.
+    /// The slot of the `ip` attribute, if a condition or table reads that attribute.
     pub(crate) address_slot: Option<u16>,
 }
 
 impl Rules {
-    /// The first rule that is for this request. Fails if a rule needs an address that is
-    /// unreadable.
+    /// Returns the index of the first rule that matches.
+    ///
+    /// Fails if the client address is invalid and a deny rule might match, depending on the
+    /// address.
     #[inline]
     pub(crate) fn rule_for(&self, facts: &Facts<'_>) -> Result<Option<u16>, ResolveError> {
         if let Some(slot) = self.address_slot
@@ -38,7 +42,8 @@ impl Rules {
         Ok(first.map(|index| index as u16))
     }
 
-    /// An unreadable address may be any address. So it evades no `deny`, and earns no `bypass`.
+    /// Evaluates the rules for a request whose address cannot be parsed. Fails closed: an invalid
+    /// address never evades a deny rule or earns a bypass.
     #[cold]
     fn rule_without_address(
         &self,
@@ -66,8 +71,7 @@ impl Rules {
         Ok(None)
     }
 
-    /// The decision of the rule that answers a request. `None` if no rule does: then the engine
-    /// decides.
+    /// Returns the decision of the rule that matched, or `None` if the limits must decide.
     #[inline]
     pub fn decision(&self, resolved: &Resolved, now: Now) -> Option<Decision> {
         let rule = self.get(usize::from(resolved.rule?))?;
@@ -78,9 +82,11 @@ impl Rules {
         Some(Decision::plain(verdict, None, now))
     }
 
-    /// Joins several requests of this handle into one check. Their charges must be next to each
-    /// other in the buffer. A rule that denies one request denies the check. A rule that lets one
-    /// request bypass the limits changes nothing for the others.
+    /// Merges several requests on this handle into one check. Their charges must be contiguous and
+    /// in order. Returns `None` if there are no parts.
+    ///
+    /// The check is denied if a rule denies any part. A part that bypasses the limits does not
+    /// affect the other parts.
     pub fn join(&self, parts: impl IntoIterator<Item = Resolved>) -> Option<Resolved> {
         parts.into_iter().reduce(|all, part| Resolved {
             charges_at: all.charges_at,
@@ -107,29 +113,26 @@ impl Rules {
 
 deref_to_slice!(Rules, Rule);
 
-/// A rule that answers a request before any limit is looked at.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// Whether it denies, or lets the request bypass all limits.
     pub effect: RuleEffect,
-    /// HTTP status of its denials.
+    /// The HTTP status of a denial.
     pub status: u16,
-    /// Its name in bodies and metrics; empty if it has none.
+    /// The rule's name in bodies and metrics. Empty if the rule has no name.
     pub code: Box<str>,
-    /// Its position among the API's rules with the same effect, from 1.
+    /// The position among the API's rules with the same effect, counting from 1.
     pub position: u16,
-    /// Its index in metrics: see [`RuleMetricIds`](crate::RuleMetricIds).
+    /// The rule's index in metrics, assigned by [`RuleMetricIds`](crate::RuleMetricIds).
     pub metric_id: u16,
 }
 
 impl Rule {
-    /// The rule's code, or its position, as in `#2`, if it has none.
+    /// Returns the rule's code, or `#` and its position if the rule has no code.
     pub fn title(&self) -> String {
         if self.code.is_empty() { format!("#{}", self.position) } else { self.code.to_string() }
     }
 }
 
-/// Which requests a rule is for.
 #[derive(Clone)]
 pub(crate) struct RuleScope {
     /// `None` matches every request.

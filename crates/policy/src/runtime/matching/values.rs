@@ -1,8 +1,9 @@
-//! Values that depend on the request, such as one quota for each tier.
+//! Settings that vary by request, such as quotas and costs.
 //!
-//! In a policy they are tables by tier, class, route or attribute, nested in any order. Here they
-//! are flat, and a request finds its value in one step for each level. Handles share the tables,
-//! and have only the choices of their own, because these know the slots.
+//! A policy writes them as tables keyed by tier, class, route or attribute, nested in any order.
+//! The tables compile to a flattened decision tree with one [`Choice`] each, and a lookup takes one
+//! step per level. Handles share the entries and values, but each has its own choices, because
+//! those contain the handle's slots.
 
 use std::sync::Arc;
 
@@ -13,62 +14,58 @@ use crate::runtime::collections::bit_set::has_bit;
 
 use super::router::RouteSetId;
 
-/// One value for all requests, or a choice among several.
+/// A constant, or a decision tree that selects a value for each request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Values<T> {
-    /// One value for all requests.
     Constant(T),
-    /// Several values. `choices` leads from `root` to the index of one.
     Conditional { root: NextNode, choices: Box<[Choice]>, values: Arc<[T]> },
 }
 
-/// The next step towards a value.
+/// An edge of the decision tree. The numbers index `values` and `choices` respectively.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NextNode {
-    /// The value with this index.
     Value(u16),
-    /// The choice with this index.
     Choice(u16),
-    /// No value: the limit is not for this request.
+    /// The limit does not apply to the request.
     NoValue,
 }
 
-/// One level of tables. Each picks the next step.
+/// One table of the decision tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Choice {
-    /// By the index of the tier.
+    /// Indexed by tier. Without a `default`, a request must have a known tier.
     Tier { entries: Arc<[NextNode]>, default: Option<NextNode> },
-    /// By the first route set that the request is in. Narrower sets come first.
+    /// The first entry whose route set contains the request wins. Narrower sets come first.
     Routes { entries: Arc<[(RouteSetId, NextNode)]>, default: NextNode },
-    /// By the value of the attribute in this slot: first by whole values, which are sorted, and
-    /// then by how a value begins, the longest beginning first, or by ranges.
+    /// An exact key wins, then a range or a prefix, then `default`.
     Attribute {
         slot: u16,
-        /// Whether the value is an address. Its usual spelling is looked up first.
+        /// Whether to look up the canonical form of an IP address before the raw value.
         is_address: bool,
+        /// Sorted by key.
         entries: Arc<[TableEntry]>,
+        /// Keys that end in `*`, without the `*`, longest first.
         prefixes: Arc<[TableEntry]>,
-        /// The ranges, sorted, each with the index of its key in `entries`.
+        /// Sorted ranges, each with the index of its key in `entries`.
         ranges: Arc<[(NumberRange, usize)]>,
         default: NextNode,
     },
 }
 
-/// A key of a table by an attribute, and where it leads.
 pub(crate) type TableEntry = (Box<[u8]>, NextNode);
 
-/// The tables need the customer's tier, but the request has none that is known.
+/// The error for a request without a known tier, when a tier table has no default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NoTier;
 
 impl<T> Values<T> {
-    /// The value for a request; `None` if the tables have none for it.
+    /// Returns the value for the request, or `None` if the tables have none.
     #[inline]
     pub(crate) fn find(&self, facts: &Facts<'_>) -> Result<Option<&T>, NoTier> {
         match self {
             Self::Constant(value) => Ok(Some(value)),
             Self::Conditional { root, choices, values } => {
-                // Most tables are by tier only.
+                // Fast path for a single table keyed by tier.
                 if let Some(tier) = facts.tier
                     && let [Choice::Tier { entries, .. }] = &**choices
                     && let Some(NextNode::Value(index)) = entries.get(usize::from(tier))
@@ -82,8 +79,8 @@ impl<T> Values<T> {
         }
     }
 
-    /// Whether all requests have the same value that are in the route sets of `facts`, and perhaps
-    /// in some of those for which `may_be_in` is true.
+    /// Returns whether the request gets the same value even if it also belongs to any of the route
+    /// sets that `may_be_in` accepts.
     pub(in crate::runtime) fn are_same_for(
         &self,
         facts: &Facts<'_>,
@@ -127,7 +124,6 @@ impl<T> Values<T> {
         true
     }
 
-    /// All values.
     pub(crate) fn all(&self) -> &[T] {
         match self {
             Self::Constant(value) => core::slice::from_ref(value),
@@ -135,7 +131,6 @@ impl<T> Values<T> {
         }
     }
 
-    /// The value, if it is the same for all requests.
     pub(crate) fn as_constant(&self) -> Option<&T> {
         match self {
             Self::Constant(value) => Some(value),
@@ -143,7 +138,8 @@ impl<T> Values<T> {
         }
     }
 
-    /// Moves each attribute to its slot of a handle.
+    /// Replaces each attribute's index in the API with its slot in a handle. An attribute without a
+    /// slot is absent from every request.
     pub(crate) fn remap_slots(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
         let Self::Conditional { choices, .. } = self else { return };
         for choice in choices {
@@ -160,7 +156,7 @@ impl<T> Values<T> {
         }
     }
 
-    /// The tables that a request passes on the way to its value.
+    /// Returns the tables that a lookup for this request passes through, outermost first.
     pub(in crate::runtime) fn choices_for(
         &self,
         facts: &Facts<'_>,
@@ -173,12 +169,12 @@ impl<T> Values<T> {
         core::iter::successors(first, move |last| choice(last.next(facts).ok()?))
     }
 
-    /// The number of its tables.
     pub(crate) fn table_count(&self) -> usize {
         self.choices().len()
     }
 
-    /// Attributes that choose a value, by index or slot.
+    /// Returns the attributes that select a value: indexes in the API before [`Self::remap_slots`],
+    /// and slots afterwards.
     pub(crate) fn attributes(&self) -> impl Iterator<Item = u16> {
         self.choices().iter().filter_map(|choice| match choice {
             Choice::Attribute { slot, .. } => Some(*slot),
@@ -186,7 +182,8 @@ impl<T> Values<T> {
         })
     }
 
-    /// For each table by the attribute in this slot, the key of the entry for a value.
+    /// Returns the key that `value` selects in each table keyed by `attribute`, as written in the
+    /// policy. The default is `*`.
     pub(crate) fn keys_for(&self, attribute: u16, value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
         self.choices().iter().filter_map(move |choice| match choice {
             Choice::Attribute { slot, entries, prefixes, ranges, .. } if *slot == attribute => {
@@ -203,7 +200,6 @@ impl<T> Values<T> {
         })
     }
 
-    /// Route sets that choose a value.
     pub(crate) fn sets(&self) -> impl Iterator<Item = RouteSetId> {
         self.choices().iter().flat_map(|choice| match choice {
             Choice::Routes { entries, .. } => entries.iter().map(|(set, _)| *set).collect(),
@@ -211,29 +207,28 @@ impl<T> Values<T> {
         })
     }
 
-    /// Whether nothing but the tier chooses.
     pub(crate) fn depends_only_on_tier(&self) -> bool {
         self.choices().iter().all(|choice| matches!(choice, Choice::Tier { .. }))
     }
 
-    /// Whether the tier takes part in the choice.
     pub(crate) fn reads_tier(&self) -> bool {
         self.choices().iter().any(|choice| matches!(choice, Choice::Tier { .. }))
     }
 
-    /// Whether there is no value for a request without a known tier.
+    /// Returns whether a lookup can fail with [`NoTier`].
     pub(crate) fn needs_tier(&self) -> bool {
         self.choices().iter().any(|choice| matches!(choice, Choice::Tier { default: None, .. }))
     }
 }
 
+/// Walks the tree, and returns the index of the selected value.
 fn descend(root: NextNode, choices: &[Choice], facts: &Facts<'_>) -> Result<Option<u16>, NoTier> {
     let mut next = root;
     loop {
         let choice = match next {
             NextNode::Value(index) => return Ok(Some(index)),
             NextNode::NoValue => return Ok(None),
-            // A choice leads to later ones only, so this loop ends.
+            // A choice leads only to later choices, so the loop terminates.
             NextNode::Choice(index) => match choices.get(usize::from(index)) {
                 Some(choice) => choice,
                 None => return Ok(None),
@@ -243,7 +238,6 @@ fn descend(root: NextNode, choices: &[Choice], facts: &Facts<'_>) -> Result<Opti
     }
 }
 
-/// The entry of a [`Choice::Attribute`] for a value.
 #[inline]
 fn find_entry<'t>(
     entries: &'t [TableEntry],
@@ -258,7 +252,7 @@ fn find_entry<'t>(
     }
 }
 
-/// The index of the entry whose range has a value.
+/// Returns the index of the entry whose range contains `value`.
 #[inline(never)]
 fn in_ranges(ranges: &[(NumberRange, usize)], value: &[u8]) -> Option<usize> {
     let number = parse_unsigned(value)?;
@@ -267,8 +261,8 @@ fn in_ranges(ranges: &[(NumberRange, usize)], value: &[u8]) -> Option<usize> {
 }
 
 impl Choice {
-    /// Whether it has ranges, and the request a [malformed number](is_malformed_number) that is
-    /// none of its words.
+    /// Returns whether the table has ranges, and the request's value is neither a number nor one of
+    /// the table's literal keys.
     pub(in crate::runtime) fn has_malformed_number(&self, facts: &Facts<'_>) -> bool {
         let Self::Attribute { slot, entries, ranges, .. } = self else { return false };
         let value = facts.value(*slot).unwrap_or_default();
@@ -277,11 +271,12 @@ impl Choice {
         }
 
         let found = entries.binary_search_by(|(known, _)| (**known).cmp(value)).ok();
+        // A value that spells a range's own key is not a literal match.
         found.is_none_or(|found| ranges.iter().any(|(_, entry)| *entry == found))
     }
 
-    /// Whether the table chooses by the attribute in a slot, and only has keys such as `200` or
-    /// `2*` besides its default.
+    /// Returns whether the table is keyed by `expected_slot`, and has only numeric keys such as
+    /// `200` or `2*`, apart from its default.
     pub(in crate::runtime) fn expects_number(&self, expected_slot: u16) -> bool {
         let Self::Attribute { slot, entries, prefixes, .. } = self else { return false };
         let mut keys = entries.iter().chain(prefixes.iter()).map(|(key, _)| key).peekable();
@@ -290,7 +285,6 @@ impl Choice {
             && keys.all(|key| key.iter().all(u8::is_ascii_digit))
     }
 
-    /// Picks the next step for a request.
     #[inline(always)]
     fn next(&self, facts: &Facts<'_>) -> Result<NextNode, NoTier> {
         Ok(match self {

@@ -1,22 +1,25 @@
-//! What a handle finds out about a request before it looks at limits: its route sets and its
-//! customer.
+//! Derives a request's facts, and checks that they are sufficient for a decision.
 //!
-//! For `GET /orders` with `api_key=k1`, the [`Facts`] may say that the route is in the class
-//! `read`, and that the key is recorded for the account `acme` in the tier `pro`.
+//! The [`Facts`] are the request's attributes plus what follows from them. For `GET /orders` with
+//! `api_key=k1`, they might say that the route is in the class `read`, and that the key belongs to
+//! the account `acme` in the tier `pro`.
 //!
 //! # Declared attributes
 //!
-//! Gives a request the values of the attributes that its API declares.
+//! The attributes that an API declares are extracted and normalized once, when the request arrives,
+//! so keys, conditions, tables, identities and replies all see the same value. The operation is
+//! idempotent.
 //!
-//! This happens once, where a request comes in. So keys, conditions, tables, identities and replies
-//! all see the same normal form. To do it a second time changes nothing.
+//! An attribute is *indeterminate* if it was sent but has no single usable value, for example
+//! because it is ambiguous or malformed. Treating such an attribute as absent would let a client
+//! evade a limit. The request is therefore rejected, but only if a rule or an enforced limit
+//! depends on the attribute.
 //!
-//! # Incomplete routes
+//! # Partial routes
 //!
-//! Requests that have a method and no path, or a path and no method.
-//!
-//! Such a request can be decided if the missing half makes no difference. `GET *` needs no path,
-//! and `POST /login` needs no method if the path is another.
+//! A request that has only a method or only a path can be decided if the missing half makes no
+//! difference. `GET *` needs no path, and `POST /login` needs no method if the request has a
+//! different path.
 
 use crate::path::normalize;
 use crate::range::is_malformed_number;
@@ -44,17 +47,14 @@ use crate::text::keywords::{Mode, RuleEffect};
 
 use super::partial_request::{PartialRequest, Truth, UnknownPart};
 
-/// Whose request it is.
 #[derive(Clone, Copy, Debug)]
 pub struct AccountAndTier<'a> {
-    /// Name of the account.
     pub account: Option<&'a [u8]>,
-    /// Name of the tier.
     pub tier: Option<&'a [u8]>,
 }
 
 impl Handle {
-    /// Finds the route sets and the customer of a request.
+    /// Derives the request's facts. Fails if the method or path is required but missing.
     #[inline(always)]
     pub(crate) fn facts<'f>(
         &'f self,
@@ -93,7 +93,7 @@ impl Handle {
         Ok(())
     }
 
-    /// Finds the customer of a request, but not its route sets.
+    /// Derives the account and the tier, without routing the request.
     pub(crate) fn subject_facts<'f>(
         &'f self,
         request: &Request<'f>,
@@ -104,8 +104,8 @@ impl Handle {
         facts
     }
 
-    /// The value of an attribute in a request. For `account` and its attributes it is what was
-    /// found.
+    /// Returns the value of the attribute in `slot`, from the request or else from the identity
+    /// records.
     pub fn attribute<'f>(
         &'f self,
         slot: usize,
@@ -126,7 +126,6 @@ impl Handle {
         self.subject_facts(request, &context).value(slot as u16)
     }
 
-    /// The account and the tier of a request, as far as the policy reads them.
     pub fn account_and_tier<'f>(
         &'f self,
         request: &Request<'f>,
@@ -140,7 +139,7 @@ impl Handle {
         AccountAndTier { account, tier: facts.tier_name }
     }
 
-    /// The facts of a request before its route and its customer are found.
+    /// Returns the facts before the route, account and tier are resolved.
     #[inline]
     pub(crate) fn initial_facts<'f>(&'f self, request: &Request<'f>) -> Facts<'f> {
         Facts {
@@ -159,8 +158,8 @@ impl Handle {
         }
     }
 
-    /// Finds the account and the tier. The request names them, or it brings an identity that was
-    /// recorded for an account.
+    /// Resolves the account and the tier. Values in the request take precedence over identity
+    /// records.
     fn resolve_subject<'f>(
         &'f self,
         request: &Request<'f>,
@@ -179,7 +178,6 @@ impl Handle {
 
             let is_complete = facts.account.is_some() && tier.is_some();
             if !is_complete && let Some(identities) = context.identities {
-                // What the request says wins over what was recorded.
                 let identified = slots.identify(request, identities);
                 facts.account = facts.account.or(identified.map(|found| found.account));
                 tier = tier.or_else(|| slots.recorded_tier(facts.account?, identified, identities));
@@ -195,8 +193,11 @@ impl Handle {
         facts.tier_name = tier.map(|tier| tier.name.as_bytes());
     }
 
-    /// The method or the target. Its length is not checked here, because a limit must not fail when
-    /// a client makes its path longer. Each frontend has its own maximum for what it reads.
+    /// Returns the method or the request target. A missing value is an error only if the API can
+    /// deny requests, and is otherwise treated as empty.
+    ///
+    /// The length is not checked, because a client must not be able to make a limit fail by padding
+    /// the path. Each frontend bounds what it reads.
     fn route_value<'r>(
         &self,
         request: &Request<'r>,
@@ -213,8 +214,8 @@ impl Handle {
         }
     }
 
-    /// Whether the API denies any requests. If it does, one without a route must not pass, because
-    /// it would evade whatever is for its route.
+    /// Returns whether the API has a deny rule or an enforced limit, which a request could evade by
+    /// omitting its route.
     #[cold]
     fn can_deny(&self, context: &Context<'_>) -> bool {
         let facts = Facts::for_tier(None);
@@ -222,8 +223,8 @@ impl Handle {
             || self.limits.iter().any(|limit| limit.mode_for(&facts, context) == Mode::Enforce)
     }
 
-    /// Fails if an unclear value could change what a rule or an enforced limit does with the
-    /// request. `named` are the limits that the caller picked.
+    /// Fails if a rule or an enforced limit depends on an indeterminate attribute or a malformed
+    /// number. `named` restricts the check to the limits that the caller named.
     #[inline(never)]
     pub(in crate::runtime) fn check_indeterminate(
         &self,
@@ -234,7 +235,6 @@ impl Handle {
         self.check_indeterminate_except(named, facts, context, &|_| false)
     }
 
-    /// Like [`Handle::check_indeterminate`], but ignores the limits for which `is_ignored` returns true.
     pub(super) fn check_indeterminate_except(
         &self,
         named: Option<&[u16]>,
@@ -249,7 +249,8 @@ impl Handle {
             }
         }
 
-        // They are unknown together, or the marker of one would settle a condition on both.
+        // The slots must be unknown together. Otherwise a condition on two of them would be decided
+        // by comparing the marker value in one.
         let mut slots = 0;
         for BadSlot { slot, problem } in self.slots.indeterminate_slots(facts) {
             slots |= 1 << slot;
@@ -262,8 +263,8 @@ impl Handle {
         Ok(())
     }
 
-    /// Returns the request's malformed number, if one of the limit's ranges depends on that number.
-    /// `is_named` means that the limit applies regardless of its scope.
+    /// Returns the slot of a malformed number, if one of the limit's ranges depends on that number.
+    /// If `is_named`, the limit applies regardless of its scope.
     pub(super) fn malformed_number_for(
         &self,
         limit: &Limit,
@@ -277,13 +278,13 @@ impl Handle {
         request.affects(limit, applies).then_some(BadSlot { slot, problem })
     }
 
-    /// Whether the policy reads the attribute in a slot as a number.
+    /// Returns whether the policy compares `slot` with a range, or scales a quota by it.
     pub(in crate::runtime) fn is_number(&self, slot: u16) -> bool {
         self.slots.range_slots.contains(&slot)
             || self.limits.iter().any(|limit| limit.capacity.is_scaled_by(slot))
     }
 
-    /// The first unclear value that a limit reads, in its key, its tables or its conditions.
+    /// Returns the first indeterminate attribute that `limit` reads or tests.
     pub(in crate::runtime) fn indeterminate_slot_for(
         &self,
         limit: &Limit,
@@ -297,10 +298,11 @@ impl Handle {
         })
     }
 
-    /// The limits for a request that has only one of method and path, as indexes in
-    /// [`Handle::limits`]. The caller checks them with an empty value for the other.
+    /// Returns the indexes of the limits that apply to a request that has a method or a path, but
+    /// not both. The caller checks those limits with an empty value for the missing half.
     ///
-    /// `None` if a rule or a limit needs the other, so that the request must be denied.
+    /// Returns `None` if a rule or an enforced limit needs the missing half. The request must then
+    /// be denied.
     pub fn limits_for_partial_route(
         &self,
         part: &RequestPart<'_>,
@@ -328,8 +330,7 @@ impl Handle {
             let denies = self.rules[index].effect == RuleEffect::Deny;
             match half.matches_unless(when.as_ref(), unless) {
                 Truth::Yes => return Some(Vec::new()),
-                // The request must neither evade a denial, nor bypass the limits by the empty
-                // value.
+                // The empty value must neither evade a deny rule nor earn a bypass.
                 Truth::Maybe if denies || rule_for_empty_value == Some(index) => return None,
                 Truth::No | Truth::Maybe => {}
             }
@@ -361,7 +362,8 @@ impl Handle {
 }
 
 impl Limits {
-    /// Fails if the client's address is unknown, and would choose an enforced limit or its quota.
+    /// Fails if the client address is unknown, and an enforced limit needs the address for its
+    /// scope, quota or cost.
     #[inline(never)]
     pub(super) fn check_address(
         &self,
@@ -393,7 +395,8 @@ impl Limits {
 }
 
 impl Slots {
-    /// The first slot whose value is clear, but cannot be compared with its ranges.
+    /// Returns the first slot that is compared with a range but does not hold a number.
+    /// Indeterminate attributes are reported separately.
     fn malformed_number(&self, facts: &Facts<'_>) -> Option<u16> {
         self.range_slots.iter().copied().find(|slot| {
             let value = facts.value(*slot).unwrap_or_default();
@@ -415,8 +418,11 @@ impl Slots {
         })
     }
 
-    /// Appends the value that limits see in a slot, and returns whether there is one. Cookies and
-    /// tokens themselves are left behind. `buffer` is only for the work.
+    /// Appends the value of the attribute in `slot` to `out`, extracting and normalizing it as
+    /// declared. `buffer` is scratch space.
+    ///
+    /// Returns false if the attribute is absent. Carriers, such as whole cookies and tokens, are
+    /// never copied.
     pub fn write_value(
         &self,
         slot: usize,
@@ -438,7 +444,8 @@ impl Slots {
         attribute.write(RawAttribute { value, carrier, target }, buffer, out)
     }
 
-    /// Calls `take` with the request as limits see it. It allocates, so it is not for each check.
+    /// Calls `f` with a copy of `request` in which the declared attributes have been extracted and
+    /// normalized. This allocates, so it is not for the hot path.
     pub fn with_attributes<R>(
         &self,
         request: &Request<'_>,
@@ -461,11 +468,10 @@ impl Slots {
     }
 }
 
-/// What needs an unclear value.
+/// The rule or limit that needs an attribute's value.
 #[derive(Clone, Copy)]
 enum ValueConsumer {
     Rule,
-    /// The limit with this index.
     Limit(u16),
 }
 
@@ -480,7 +486,7 @@ impl ValueConsumer {
 }
 
 impl PartialRequest<'_> {
-    /// The first rule or limit to which the unclear values matter.
+    /// Returns the first rule or enforced limit whose outcome depends on the unknown values.
     fn first_affected(
         &self,
         named: Option<&[u16]>,
@@ -489,6 +495,7 @@ impl PartialRequest<'_> {
     ) -> Option<ValueConsumer> {
         for RuleScope { when, unless } in &self.handle.rules.scopes {
             match self.matches_unless(when.as_ref(), unless) {
+                // This rule decides the request, so no limit is evaluated.
                 Truth::Yes => return None,
                 Truth::No => {}
                 Truth::Maybe => return Some(ValueConsumer::Rule),
@@ -510,7 +517,7 @@ impl PartialRequest<'_> {
         None
     }
 
-    /// Whether the unclear values could change what the limit charges.
+    /// Returns whether the unknown values could change what `limit` charges.
     fn affects(&self, limit: &Limit, applies: Truth) -> bool {
         let depends_on_them = match applies {
             Truth::Yes => self.is_read_by(limit) || self.needs_malformed_number(limit),
@@ -520,13 +527,13 @@ impl PartialRequest<'_> {
         depends_on_them && !self.is_certainly_free(limit)
     }
 
-    /// Whether the request is free, and no unclear value takes part in choosing its cost.
+    /// Returns whether the limit's cost is zero, whatever the unknown values are.
     fn is_certainly_free(&self, limit: &Limit) -> bool {
         limit.pricing.is_zero_cost_for(self.facts)
             && limit.pricing.costs.choices_for(self.facts).all(|choice| self.is_certain(choice))
     }
 
-    /// Whether a table picks its entry without an unclear value.
+    /// Returns whether `choice` selects its entry without reading an unknown value.
     fn is_certain(&self, choice: &Choice) -> bool {
         match choice {
             Choice::Tier { .. } => !self.is_tier_indeterminate(),
@@ -537,8 +544,8 @@ impl PartialRequest<'_> {
         }
     }
 
-    /// Whether a malformed number would choose the limit's quota or cost, or say if a report
-    /// counts.
+    /// Returns whether a malformed number would select the limit's quota or cost, or decide whether
+    /// a report counts.
     fn needs_malformed_number(&self, limit: &Limit) -> bool {
         let facts = self.facts;
         let weights =
@@ -549,6 +556,8 @@ impl PartialRequest<'_> {
             || limit.charging.reports.iter().any(|reports| self.matches(reports) == Truth::Maybe)
     }
 
+    /// Returns whether the limit's key, calendar, quota, cost or report conditions read an
+    /// indeterminate value.
     fn is_read_by(&self, limit: &Limit) -> bool {
         let of_key = limit.keys.parts.iter().filter_map(KeyPart::slot);
         let of_calendar = limit.capacity.calendar.iter().flat_map(CalendarWindow::slots);
@@ -572,7 +581,7 @@ impl PartialRequest<'_> {
     }
 }
 
-/// Whether the key of a limit depends on the missing half.
+/// Returns whether the limit's key depends on the missing half of the route.
 fn is_in_key(half: &PartialRequest<'_>, limit: &Limit) -> bool {
     limit.keys.parts.iter().any(|part| match part {
         KeyPart::Endpoint => true,

@@ -1,4 +1,8 @@
-//! Turns a request into charges. Start with [`resolve`], which runs for every check.
+//! Resolves a request into the charges that the engine decides.
+//!
+//! The engine knows only keys, quotas and costs, so that no policy code runs when a Raft entry is
+//! applied. Resolving derives the request's facts (route sets, account and tier), evaluates the
+//! rules, and builds a charge for each limit that applies. The entry points are in [`resolve`].
 
 pub(crate) mod resolve;
 

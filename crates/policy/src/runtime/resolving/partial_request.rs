@@ -1,8 +1,9 @@
-//! Evaluates conditions for a request of which a part is unknown.
+//! Evaluates matchers for a request that is only partly known.
 //!
-//! Whether a condition matches is then a [`Truth`] with three values. If one clause may or may not
-//! match, so does its condition, unless the other clauses settle it, as in Kleene's logic. A
-//! request of which all is known does not come here: [`Matcher::matches`] is quicker.
+//! Evaluation uses Kleene's three-valued logic. `Yes` and `No` hold for every value of the unknown
+//! part. `Maybe` means that the result may depend on that part, as it does when `POST /login` is
+//! matched against `/login` without a method. Fully known requests use [`Matcher::matches`], which
+//! is faster.
 
 use crate::maxima::SLOTS_MAX;
 use crate::runtime::attributes::extract::Indeterminate;
@@ -13,12 +14,10 @@ use crate::runtime::limit::Limit;
 use crate::runtime::matching::matcher::{Clause, Matcher};
 use crate::runtime::matching::router::RouteSetId;
 
-/// Whether a condition matches a [`PartialRequest`] request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::runtime) enum Truth {
     Yes,
     No,
-    /// It depends on what is unknown, as `POST /login` does for `/login` without a method.
     Maybe,
 }
 
@@ -28,23 +27,22 @@ impl From<bool> for Truth {
     }
 }
 
-/// The part of a request that is unknown.
 pub(in crate::runtime) enum UnknownPart {
-    /// The values in these slots, one bit each, and the account and the tier that follow from them.
-    /// Also whether a malformed number is in a range.
+    /// A bit mask of the indeterminate slots. An account or tier derived from them is unknown too,
+    /// and so is whether a malformed number is in a range.
     Values(u32),
-    /// The method, and so whether the request is in these route sets.
+    /// The method, with the bitmap of route sets that depend on it.
     Method(Vec<u64>),
-    /// The path, and so whether the request is in these route sets.
+    /// The path, with the bitmap of route sets that depend on it.
     Path(Vec<u64>),
-    /// What an operator has not named: the route if the facts have no path, and the attributes
-    /// without a value.
+    /// Everything that an operator's query leaves out: the route if there is no path, and each
+    /// attribute without a value.
     Unspecified,
 }
 
+// `UnknownPart::Values` has one bit for each slot.
 const _: () = assert!(SLOTS_MAX <= u32::BITS as usize);
 
-/// A request of which a part is unknown.
 pub(in crate::runtime) struct PartialRequest<'a> {
     pub(in crate::runtime) handle: &'a Handle,
     pub(in crate::runtime) facts: &'a Facts<'a>,
@@ -52,12 +50,11 @@ pub(in crate::runtime) struct PartialRequest<'a> {
 }
 
 impl PartialRequest<'_> {
-    /// Whether the request fits a limit's `on` and not its `except`.
     pub(in crate::runtime) fn applies(&self, limit: &Limit) -> Truth {
         self.matches_unless(limit.scope.on.as_ref(), &limit.scope.except)
     }
 
-    /// Whether the request fits `when` and not `unless`. Without `when`, all requests fit.
+    /// Evaluates `when && !unless`. An absent `when` matches every request.
     pub(in crate::runtime) fn matches_unless(
         &self,
         when: Option<&Matcher>,
@@ -114,8 +111,8 @@ impl PartialRequest<'_> {
         }))
     }
 
-    /// Whether a limit with one of these numbers is for the request. Such limits name no others, so
-    /// the recursion ends.
+    /// Evaluates a `Limits` clause. The limits in `numbers` have no such clause, so the recursion
+    /// terminates.
     fn any_limit_applies(&self, numbers: &BitSet) -> Truth {
         let mut named = self.handle.limits.iter().filter(|limit| numbers.contains(limit.number));
         match self.unknown {
@@ -136,7 +133,8 @@ impl PartialRequest<'_> {
         }
     }
 
-    /// Whether the tables of a limit choose by a route set that the request may or may not be in.
+    /// Returns whether the limit's quota or cost depends on a route set that the request may or may
+    /// not be in.
     pub(super) fn has_uncertain_routes(&self, limit: &Limit) -> bool {
         limit
             .capacity
@@ -146,7 +144,6 @@ impl PartialRequest<'_> {
             .any(|set| self.is_set_uncertain(set))
     }
 
-    /// Whether the request may or may not be in a route set.
     pub(super) fn is_set_uncertain(&self, set: RouteSetId) -> bool {
         match &self.unknown {
             UnknownPart::Values(_) => false,
@@ -155,8 +152,8 @@ impl PartialRequest<'_> {
         }
     }
 
-    /// Whether the value in a slot is one of [`UnknownPart::Values`]. An identity chooses the account,
-    /// and the account chooses the tier and its attributes, unless the request names them.
+    /// Returns whether `slot` is indeterminate, or would be looked up through an identity or
+    /// account that is.
     pub(super) fn is_indeterminate(&self, slot: u16) -> bool {
         let UnknownPart::Values(slots) = self.unknown else { return false };
         let has = |slot: u16| slots.checked_shr(slot.into()).is_some_and(|bits| bits & 1 == 1);
@@ -176,7 +173,8 @@ impl PartialRequest<'_> {
         follows_account && self.facts.request.value(slot).is_none()
     }
 
-    /// A list is no value for a key or a table, but a condition can look at each of its entries.
+    /// Like [`Self::is_indeterminate`], but excludes lists. A key or table needs a single value,
+    /// whereas a condition can test each element.
     pub(super) fn is_indeterminate_in_conditions(&self, slot: u16) -> bool {
         let reason = || self.facts.request.value(slot).and_then(Indeterminate::from_marker);
         self.is_indeterminate(slot) && reason() != Some(Indeterminate::List)

@@ -1,42 +1,35 @@
-//! Turns a request into charges: one for each limit that applies.
+//! Turns checks, reports and reservations into charges, one for each limit that applies.
 //!
-//! This runs for every check. It allocates nothing once its buffers have grown, and it hashes only
-//! the values of keys.
+//! | Entry point | Used for |
+//! | --- | --- |
+//! | [`Handle::resolve`] | A check against every limit that applies |
+//! | [`Handle::resolve_fast`] | The same, if prepared charges are sufficient |
+//! | [`Handle::resolve_named`] | A check against limits that the caller names |
+//! | [`Handle::resolve_report`] | The outcome of a request that was already served |
 //!
-//! # Prepared charges
-//!
-//! Resolves requests that need nothing but [prepared charges](crate::runtime::handle::prepared).
-//! The table in [`charge`](crate::runtime::limit::charge) compares this with the other ways.
+//! Each appends to two buffers that the caller owns: `charges`, and `limits`, which holds the index
+//! of each charge's limit. Resolving a check is on the hot path. It hashes only key values, and
+//! does not allocate once the buffers have grown. See [`charge`](crate::runtime::limit::charge) for
+//! a comparison of the paths that build a charge.
 //!
 //! # Reports
 //!
-//! Resolves a report: the outcome of a request that was already served.
-//!
-//! A report can be usable for some limits and not for others. With `status=timeout`, a limit on
+//! A report can be usable for some limits but not for others. Given `status=timeout`, a limit on
 //! tokens can charge the reported cost, but a limit that bills `status = "2*"` cannot tell whether
-//! the call was billable. Rejecting the report would lose the tokens, and treating the status as a
-//! mismatch would let a misconfigured gateway make every call free. So the report is applied to the
-//! limits that can use it, and the others are returned as [`SkippedLimit`]s.
+//! the call was billable. Rejecting the report would lose the tokens. Treating the status as a
+//! mismatch would let a misconfigured gateway make every call free. The report is therefore applied
+//! to the limits that can use it, and each of the others is returned as a [`SkippedLimit`].
 //!
-//! An error means that nothing is charged, so the caller may correct the report and send it again.
-//! A report is an error if no limit can use it and an enforced limit that applies is skipped. It is
-//! also an error if a check with the same values would be, for example for a missing key attribute.
+//! A report is rejected if no limit can use it and an enforced limit that applies was skipped. It
+//! is also rejected if a check with the same values would be, for example for a missing key
+//! attribute. A rejected report charges nothing, so the caller can correct and resend it.
 //!
 //! # Reservations
 //!
-//! Turns a request into a reservation.
-//!
-//! A settlement names only amounts, so the reservation must know what each limit charges for one
-//! unit of its meter. The request is therefore resolved with at least 1 of every meter, and each
-//! cost is then divided by the amount.
-//!
-//! For example, an estimate of 500 tokens that is charged 1,000 units shows a price of 2. A
-//! settlement of 300 tokens then costs 600.
-//!
-//! # Envoy descriptors
-//!
-//! What a handle says about the calls of Envoy's rate limit service. A call has several requests,
-//! its descriptors.
+//! A settlement names only amounts, so a reservation must record each limit's cost per unit of its
+//! meter. The request is resolved with at least 1 of every meter, and each cost is then divided by
+//! the amount. If an estimate of 500 tokens is charged 1,000 units, the unit cost is 2, and a
+//! settlement of 300 tokens costs 600.
 
 use tollkeeper_engine::charge::{CHARGES_MAX, Charge, ChargeOn, CostSharing};
 use tollkeeper_engine::delay::MaxDelay;
@@ -68,23 +61,19 @@ use super::partial_request::{PartialRequest, Truth, UnknownPart};
 
 const _: () = assert!(METERS_MAX <= reservation::METERS_MAX);
 
-/// A report that can be applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResolvedReport {
-    /// The positions of the report's charges.
     pub resolved: Resolved,
-    /// The limits that cannot use the report.
     pub skipped: Vec<SkippedLimit>,
 }
 
 /// A limit that cannot tell whether a report counts, or how much the report costs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SkippedLimit {
-    /// Index in [`Handle::limits`].
+    /// An index into [`Handle::limits`].
     pub limit: u16,
-    /// Index in [`Handle::slots`] of the attribute that the limit needs.
+    /// The slot of the attribute that the limit needs.
     pub slot: u16,
-    /// What is wrong with the attribute.
     pub problem: ValueProblem,
 }
 
@@ -99,23 +88,20 @@ impl SkippedLimit {
     }
 }
 
-/// What a reservation must know of one limit, and cannot read from its charge.
+/// The pricing of one limit that a reservation needs, but cannot derive from the limit's charge.
 #[derive(Default)]
 pub struct Price {
     weights: Weights,
-    /// The units for each unit of the meter, if the charge does not show them.
+    /// The cost per unit of the meter, or `None` if it can be derived from the charge.
     unit_cost: Option<u64>,
-    /// Whether the limit says `block`, and not just a quota of 0.
+    /// True for an explicit `block`, as opposed to a quota of 0.
     is_blocked: bool,
 }
 
 impl Handle {
-    /// Resolves one request. Appends its charges to `charges`, ordered by limit name and then its
-    /// fallbacks, and the index of each charge's limit in [`Handle::limits`] to `limits`. If a rule
-    /// answers the request, it appends nothing: see [`Resolved::rule`].
-    ///
-    /// # Errors
-    /// See [`ResolveError`]. Nothing is appended then.
+    /// Appends a charge for each limit that applies to the request, ordered by limit name and then
+    /// by fallback. Appends nothing on error, or if a rule decides the request (see
+    /// [`Resolved::rule`]).
     #[inline]
     pub fn resolve(
         &self,
@@ -195,8 +181,8 @@ impl Handle {
                     charges.push(charge);
                 }
                 Ok(None) => {
-                    // Otherwise the limit's tables leave out this request, so the limit does not
-                    // match it.
+                    // A limit that is off or free still counts as a match. Otherwise its tables
+                    // exclude the request.
                     resolved.unmatched &=
                         limit.mode != Mode::Off && !limit.pricing.is_zero_cost_for(&facts);
                     resolved.is_unbilled |= limit.may_miss_totals(&facts, context);
@@ -226,12 +212,10 @@ impl Handle {
         Ok(())
     }
 
-    /// Resolves one request on the limits that the caller picked, by their indexes in
-    /// [`Handle::limits`]. They are charged even if they are for other requests. Rules still come
-    /// first. The request may lack both method and path.
+    /// Like [`Self::resolve`], but charges the limits in `named` regardless of their scopes.
+    /// `named` holds indexes into [`Handle::limits`].
     ///
-    /// # Errors
-    /// See [`ResolveError`]. Nothing is appended then.
+    /// Rules still take precedence. The request may omit both its method and its path.
     pub fn resolve_named(
         &self,
         named: &[u16],
@@ -246,8 +230,7 @@ impl Handle {
             .inspect_err(|_| start.discard(charges, limits))
     }
 
-    /// Resolves a request without prepared charges. After an error, the caller discards what this
-    /// has appended.
+    /// On error, the caller must discard what was appended.
     fn append_named(
         &self,
         named: &[u16],
@@ -276,6 +259,7 @@ impl Handle {
         let mut cache = RequestCache::new(calendars);
         for &index in named {
             let Some(limit) = self.limits.get(usize::from(index)) else { continue };
+            // `append_links` adds this limit as part of its chain.
             if limit.chain.is_fallback && self.limits.reaches(named, limit) {
                 continue;
             }
@@ -306,7 +290,7 @@ impl Handle {
         Ok(resolved)
     }
 
-    /// Computes the facts of a request that may have neither method nor path.
+    /// Derives the facts, and skips routing if the request has neither a method nor a path.
     #[inline(always)]
     fn facts_with_optional_route<'a>(
         &'a self,
@@ -321,12 +305,14 @@ impl Handle {
         }
     }
 
-    /// Does what [`Handle::resolve`] does, in far less time, if all limits are for all requests,
-    /// their charges are prepared, and each counts by one attribute or has no counter. No override
-    /// may change them. `value` gives the value in a slot, and `calendar` is
-    /// [`Context::calendar`](crate::runtime::limit::charge::Context::calendar).
+    /// The fast path of [`Self::resolve`], for a handle whose limits all apply to every request,
+    /// have prepared charges, and are keyed by one attribute or have no counter.
     ///
-    /// `None`: the request needs [`Handle::resolve`]. The caller drops what was appended then.
+    /// The caller must ensure that no override affects the limits. `value` returns the attribute in
+    /// a slot, and `calendar` is [`Context::calendar`].
+    ///
+    /// Returns `None` if the request needs [`Self::resolve`]. The caller must then discard anything
+    /// that was appended.
     #[inline(always)]
     pub fn resolve_fast<'v>(
         &self,
@@ -356,6 +342,7 @@ impl Handle {
             return None;
         }
 
+        // Consecutive limits are often keyed by the same attribute, and share its hash.
         let mut last_hashed: Option<(u16, ValuesHash)> = None;
         for (index, prepared) in row.iter().enumerate() {
             let key = match (prepared.missing, last_hashed) {
@@ -385,11 +372,10 @@ impl Handle {
         Some(())
     }
 
-    /// Resolves a report on the limits that count reports, or on those of them in `named`. Rules
-    /// come first, so a request that bypasses the limits is not counted.
+    /// Appends a charge for each limit that counts the report, considering only `named` if it is
+    /// given. Appends nothing on error.
     ///
-    /// # Errors
-    /// See [`ResolveError`]. Nothing is appended then.
+    /// Rules take precedence, so a request that bypasses the limits is not counted.
     pub fn resolve_report(
         &self,
         named: Option<&[u16]>,
@@ -484,9 +470,9 @@ impl Handle {
         Ok(ResolvedReport { resolved, skipped })
     }
 
-    /// Returns the attribute that keeps a limit from using a report, if there is one.
+    /// Returns the attribute that prevents `limit` from using the report, if any.
     fn reason_to_skip(&self, limit: &Limit, is_named: bool, facts: &Facts<'_>) -> Option<BadSlot> {
-        // The first link of a chain decides for its fallbacks.
+        // The first limit of a chain decides for its fallbacks.
         let uses_reports =
             limit.charging.counts_reports() || limit.charging.is_cleared_by_reports();
         if !uses_reports || limit.chain.is_fallback {
@@ -498,7 +484,7 @@ impl Handle {
             .or_else(|| self.unusable_billing_attribute(limit, facts))
     }
 
-    /// Returns a malformed number that decides how a chain divides the cost of a report.
+    /// Returns a malformed number that would determine how a split chain divides the report's cost.
     fn malformed_number_in_fallbacks(&self, limit: &Limit, facts: &Facts<'_>) -> Option<BadSlot> {
         if !limit.chain.is_split || !limit.scope.includes(facts) {
             return None;
@@ -509,8 +495,8 @@ impl Handle {
         })
     }
 
-    /// Returns a missing or malformed attribute that would make a report free on a limit that
-    /// bills. For other limits, such an attribute just does not match.
+    /// Returns the missing or invalid attribute that would make a billing limit treat the report as
+    /// free. For other limits, such an attribute simply fails to match.
     fn unusable_billing_attribute(&self, limit: &Limit, facts: &Facts<'_>) -> Option<BadSlot> {
         let bills = limit.chain.is_split || limit.retention.keep.is_some();
         let is_cleared = limit.charging.clears.as_ref().is_some_and(|clear| clear.matches(facts));
@@ -529,14 +515,15 @@ impl Handle {
             return Some(status);
         }
 
-        // A split chain also needs at least one of the attributes that its condition reads.
+        // A split chain also requires at least one of the attributes that its condition reads.
         let condition = condition.filter(|_| applies && limit.chain.is_split)?;
         let has_none = condition.attributes().all(|slot| facts.value(slot).is_none());
         let slot = condition.attributes().next().filter(|_| has_none)?;
         Some(BadSlot { slot, problem: ValueProblem::Missing })
     }
 
-    /// Returns the status if it is missing, or is a word where the limit expects a number.
+    /// Returns the problem with `status`, if it is missing, or is not a number although the limit
+    /// expects one.
     fn unusable_status(&self, limit: &Limit, facts: &Facts<'_>) -> Option<BadSlot> {
         let slot = self.slot("status")? as u16;
         let expects_number = || {
@@ -554,8 +541,8 @@ impl Handle {
         Some(BadSlot { slot, problem })
     }
 
-    /// Whether the limit could charge the report if the attribute in `slot` had another value. A
-    /// report that the limit's `except` matches is free on purpose.
+    /// Returns whether some value of `slot` could make `limit` charge this report. A report that
+    /// matches the limit's `except` is intentionally free.
     fn could_charge(&self, limit: &Limit, slot: u16, facts: &Facts<'_>) -> bool {
         let report =
             PartialRequest { handle: self, facts, unknown: UnknownPart::Values(1 << slot) };
@@ -569,7 +556,8 @@ impl Handle {
             && matches!(limit.capacity.quotas.find(facts), Ok(Some(Some(_))))
     }
 
-    /// The price of a request at the limit with this index, which has made `charge` of it.
+    /// Returns the pricing of a reservation for the limit at index `limit`. `charge` is that
+    /// limit's charge for the request.
     pub fn price(
         &self,
         limit: u16,
@@ -594,8 +582,11 @@ impl Handle {
         price
     }
 
-    /// The code of the rule that answers a request, or else the names of the limits that apply to
-    /// it. A limit is named once for each window, so the request has at most that many charges.
+    /// Returns the code of the rule that matches a request, such as one Envoy descriptor, or else
+    /// the names of the limits that apply and are not off.
+    ///
+    /// A limit appears once for each window, so the length is an upper bound on the request's
+    /// charges.
     pub fn matching_names(&self, part: &RequestPart<'_>, context: &Context<'_>) -> Vec<&str> {
         let mut buffers = RouteBuffers::default();
         let facts = self.facts(&part.request, context, &mut buffers);
@@ -620,7 +611,6 @@ impl Handle {
     }
 }
 
-/// Decides about a request that a limit could not make a charge for. An error denies the request.
 #[inline(always)]
 fn handle_charge_error(
     limit: &Limit,
@@ -635,8 +625,8 @@ fn handle_charge_error(
     }
 }
 
-/// Decides about a request that has no usable value for a limit, which is given with its index. An
-/// error denies the request.
+/// Applies the limit's mode to an unusable attribute: an enforced limit rejects the request, and a
+/// shadow limit only reports the attribute.
 #[cold]
 fn handle_unusable_value(
     limit: &Limit,
@@ -653,7 +643,8 @@ fn handle_unusable_value(
 }
 
 impl Limits {
-    /// The window of a limit whose calendar needs nothing from the request.
+    /// Returns the current window of a calendar limit whose boundaries do not depend on the
+    /// request.
     #[inline(never)]
     fn fixed_window(
         &self,
@@ -666,8 +657,9 @@ impl Limits {
     }
 }
 
-/// Whether a [`Price`] has more than weights. A check costs nothing on a chain that counts reports,
-/// but a reservation holds its estimate there.
+/// Returns whether the unit cost must be looked up in the cost table, because `charge` does not
+/// reflect it. For example, a check is free on a chain that counts reports, but a reservation holds
+/// its estimate there.
 fn depends_on_route(limit: &Limit, charge: &Charge) -> bool {
     if limit.charging.counts_reports() {
         return limit.chain.is_split;
@@ -675,11 +667,10 @@ fn depends_on_route(limit: &Limit, charge: &Charge) -> bool {
     limit.retention.keep.is_some() && matches!(charge.quota, Quota::Blocked(_))
 }
 
-/// The amounts of a prolongation or a settlement. A meter that is not in `at_least` is reserved
-/// whole or not at all.
+/// Builds the amounts for extending or settling a reservation. A meter that is not in `at_least` is
+/// reserved in full or not at all.
 ///
-/// # Errors
-/// The first name in `at_least` that is not in `costs`.
+/// Fails with the first name in `at_least` that is not in `costs`.
 pub fn follow_up_amounts<'n, N: AsRef<str>>(
     costs: &[(N, u64)],
     at_least: &'n [(N, u64)],
@@ -697,10 +688,12 @@ pub fn follow_up_amounts<'n, N: AsRef<str>>(
 }
 
 impl Limits {
-    /// Completes the step from the resolved request. Each charge then costs the least that the
-    /// client accepts. So if the table denies these charges, it would deny the reservation too.
+    /// Fills in the terms of a step from [`Meters::begin_reservation`], and rewrites each charge to
+    /// cost the minimum that the client accepts. If the table denies these charges, it would deny
+    /// the reservation too.
     ///
-    /// `price_at` gives the [`Handle::price`] for a position in `limits`. Few limits need it.
+    /// `price_at` returns [`Handle::price`] for a position in `limits`. It is called only for the
+    /// limits that need a price.
     pub fn complete_reservation(
         &self,
         step: &mut Step,
@@ -725,7 +718,7 @@ impl Limits {
             let min_amount = limit_terms.amount(amounts, |requested| requested.at_least);
             charge.cost = limit_terms.unit_cost.saturating_mul(min_amount).min(UNITS_MAX);
 
-            // Even an estimate of 0 needs a limit that could pay its settlement.
+            // Even an estimate of 0 needs a limit that could pay for the settlement.
             let is_empty_link =
                 limit.chain.is_in_chain() && matches!(charge.quota, Quota::Blocked(_));
             if limit_terms.unit_cost > 0 && (charge.is_payment() || is_empty_link || is_blocked) {
@@ -733,14 +726,14 @@ impl Limits {
             }
             terms.push(limit_terms);
 
-            // An estimate has not been used yet, so it must fit.
+            // An estimate has not been consumed yet, so it must fit.
             if charge.on == ChargeOn::Retroactive {
                 charge.on = ChargeOn::Allow;
             } else if charge.on.is_retroactive() {
                 *charge = charge.with_sharing(CostSharing::Split);
             }
-            // A reservation is never delayed. It still takes a turn, so that its refund does not
-            // shorten the queue of the requests that are.
+            // A reservation is never delayed. It still takes a place in the queue, so that its
+            // refund does not shorten the wait of delayed requests.
             if limit.charging.delay.is_some() {
                 charge.on = ChargeOn::Delay(MaxDelay::NONE);
             }
@@ -749,8 +742,11 @@ impl Limits {
 }
 
 impl Meters {
-    /// Begins a reservation of a request's costs. Returns its step, and the costs with which the
-    /// request must be resolved. Like `costs`, `at_least` is indexed by meter. It may be shorter.
+    /// Returns a reserve step without terms, and the costs to resolve the request with. Pass the
+    /// resulting charges to [`Limits::complete_reservation`].
+    ///
+    /// `costs` and `at_least` are indexed by meter. A meter beyond the end of `at_least` must be
+    /// reserved in full.
     pub fn begin_reservation(
         &self,
         costs: &[u64],

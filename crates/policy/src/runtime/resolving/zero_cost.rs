@@ -1,8 +1,9 @@
-//! Free requests: those for which a limit's `cost` is 0.
+//! Free requests, for which a limit's `cost` is 0.
 //!
-//! Such a request only reads the counter, so that its reply has the usual quantities. For the
-//! engine that is a charge of 0 units in shadow mode, which takes nothing, makes no counter and
-//! never denies. After the decision, [`Limits::mark_zero_cost_allowed`] gives the reading the mode of its limit.
+//! A free request must pass even if the counter is exhausted, but its reply should still show the
+//! limit's numbers. It is therefore sent to the engine as a shadow charge of cost 0, which consumes
+//! nothing, creates no counter and never denies. After the decision,
+//! [`Limits::mark_zero_cost_allowed`] restores the limit's own mode in the reading.
 
 use tollkeeper_engine::charge::{Charge, ChargeOn, CostSharing, Effect};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict, binding_index};
@@ -15,8 +16,8 @@ use crate::runtime::limit::charge::{ChargeError, Context, RequestCache};
 use crate::runtime::limit::key::KeyPart;
 
 impl Limit {
-    /// As [`Limit::charge`], for a check. A free request gets no charge if it lacks a value of the
-    /// key, or if its key or quota depends on an [`Indeterminate`] value.
+    /// Builds this limit's charge for a check. A free request gets a shadow charge, or no charge if
+    /// a key attribute is missing or if the key or quota depends on an [`Indeterminate`] value.
     pub(in crate::runtime) fn charge_for_check(
         &self,
         facts: &Facts<'_>,
@@ -46,8 +47,9 @@ impl Limit {
 }
 
 impl Limits {
-    /// Makes free requests pay together with others of the same check that are on the same counter,
-    /// because the engine decides once for each counter. `limits` has the limit of each charge.
+    /// Makes each free charge consistent with any paying charge of the same check on the same
+    /// counter, because the engine decides once per counter. `limits` holds the limit of each
+    /// charge.
     #[cold]
     pub fn merge_zero_cost(&self, charges: &mut [Charge], limits: &[u16]) {
         for (position, index) in limits.iter().enumerate() {
@@ -61,7 +63,8 @@ impl Limits {
             let Some(paying) = on_counter.find(|other| !is_free(other)) else { continue };
 
             charges[position] = match paying.on.split_chain() {
-                // It stays a chain of its own, or its cost would count for the other one.
+                // The free charge remains a separate chain, or its cost would count towards the
+                // paying chain.
                 Some(_) => {
                     Charge { effect: paying.effect, ..zero_cost.with_sharing(CostSharing::Split) }
                 }
@@ -70,8 +73,8 @@ impl Limits {
         }
     }
 
-    /// Shows the limits for which a request was free as limits that have allowed it. `limits` has
-    /// the limit of each reading.
+    /// Marks the readings of free charges as allowed, in their limits' own modes, and reselects the
+    /// binding limit of an allowed request. `limits` holds the limit of each reading.
     #[cold]
     pub fn mark_zero_cost_allowed(
         &self,

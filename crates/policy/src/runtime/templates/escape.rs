@@ -1,5 +1,8 @@
-//! Writes a body whose `Content-Type` the policy sets. Customers choose the values of attributes,
-//! so those must stay text for whoever reads that type. No byte becomes more than six.
+//! Escapes placeholder values in a body whose `Content-Type` the policy sets.
+//!
+//! A body can echo attributes that the client controls, so values are escaped for the syntax that
+//! the recipient will parse. Escaping expands one byte to at most six. The policy's literal text is
+//! trusted, so bodies and named texts may contain tags.
 
 use core::fmt::{self, Write};
 
@@ -10,28 +13,28 @@ use super::template::{
     JsonStringWriter, Placeholder, PlaceholderValues, Placement, Template, TemplatePart,
 };
 
-/// The types in which no character begins markup, apart from those of JSON. Any other type counts
-/// as markup, because a browser may take an unknown or malformed one for HTML.
+/// Content types that need no escaping. Every other type except JSON is treated as markup, because
+/// a browser may interpret an unknown or malformed type as HTML.
 const PLAIN_TYPES: [&str; 3] = ["text/plain", "text/csv", "text/event-stream"];
 
-/// How the values in a body are escaped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::runtime) enum Escape {
-    /// For a text that is sent as HTML or XML.
+    /// HTML and XML entities.
     Markup,
-    /// For a text that is sent as JSON.
+    /// JSON string escapes, for a text body that is sent as JSON.
     Json,
-    /// For JSON that is sent as HTML or XML. It stays JSON, with the same values.
+    /// JSON string escapes that also cover markup characters, for a JSON body that is sent as HTML
+    /// or XML. The body remains JSON with the same values.
     JsonAsMarkup,
 }
 
 impl Escape {
-    /// What a body needs if it is sent as `content_type`. `None`: it is written as usual.
+    /// Returns `None` if the body type's own escaping is sufficient.
     pub(in crate::runtime) fn for_content_type(
         body_type: BodyType,
         content_type: &str,
     ) -> Option<Self> {
-        // Of a list of types, browsers take the last.
+        // Given a list of types, browsers use the last, so a list is treated as markup.
         let is_single = !content_type.contains(',');
         let name = content_type.split(';').next().unwrap_or_default().trim_ascii();
         let syntax = name.split_once('/').and_then(|(_, subtype)| subtype.rsplit('+').next());
@@ -50,7 +53,6 @@ impl Escape {
         }
     }
 
-    /// Writes a body. The policy's own words are not escaped, so a text may have tags too.
     #[inline(never)]
     pub(in crate::runtime) fn write_body(
         self,
@@ -62,10 +64,9 @@ impl Escape {
     }
 }
 
-/// Writes values with escapes.
 struct EscapingWriter<'a> {
     escape: Escape,
-    /// Values are cut after so many bytes, counted without their escapes.
+    /// How many more bytes of placeholder values may be written, counted before escaping.
     bytes_left: usize,
     out: &'a mut String,
 }
@@ -92,7 +93,8 @@ impl EscapingWriter<'_> {
         }
     }
 
-    /// Only the values of a long text are cut. Otherwise a customer could cut off a closing quote.
+    /// Writes a named text. Only values are truncated to fit [`TEXT_BYTES_MAX`], or a client could
+    /// push a closing quote out of the text.
     fn write_text(&mut self, text: &Template, values: &impl PlaceholderValues) {
         let mut bytes_left = TEXT_BYTES_MAX;
         for part in &text.parts {
@@ -132,7 +134,7 @@ fn push_markup(character: char, out: &mut String) {
         '"' => out.push_str("&quot;"),
         '\'' => out.push_str("&#39;"),
         '\t' | '\n' | '\r' => out.push(character),
-        // XML cannot have these, not even as references.
+        // XML 1.0 forbids these characters, even as references.
         ..' ' | '\u{fffe}' | '\u{ffff}' => out.push(char::REPLACEMENT_CHARACTER),
         _ => out.push(character),
     }

@@ -1,4 +1,5 @@
-//! Templates for the headers and bodies of replies. [`render`](super::render) fills them in.
+//! Compiled templates for reply headers and bodies, and the formatting of their placeholders.
+//! [`render`](super::render) supplies the values.
 
 pub(crate) mod template;
 

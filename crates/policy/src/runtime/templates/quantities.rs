@@ -1,7 +1,7 @@
-//! Writes the quantities of a limit into headers and bodies.
+//! Formats the numbers and times that placeholders show.
 //!
-//! A [`Field`] says which number of a [`Reading`] to write. If a quota is refilled in 1.25 seconds,
-//! `reset_s` is `2`, `reset_ms` is `1250`, and `reset_go` is `1.25s`.
+//! A [`Field`] selects a number from a [`Reading`], and its format. If a quota refills in 1.25
+//! seconds, `reset_s` is `2`, `reset_ms` is `1250` and `reset_go` is `1.25s`.
 
 use core::fmt::{self, Write};
 
@@ -18,7 +18,8 @@ const NANOS_PER_MILLI: u64 = 1_000_000;
 const MILLIS_PER_MINUTE: u64 = 60_000;
 
 impl Field {
-    /// Writes the value. Returns `false` if there is none.
+    /// Writes this field of `reading`. Returns false, and writes nothing, if the field has no
+    /// value.
     pub(crate) fn write(
         self,
         reading: &Reading,
@@ -57,7 +58,7 @@ fn is_unlimited(reading: &Reading) -> bool {
     reading.limit() == UNLIMITED
 }
 
-/// An unlimited number has no value.
+/// Returns false for an absent or unlimited number.
 fn write_units(units: Option<u64>, out: &mut impl Write) -> Result<bool, fmt::Error> {
     let Some(units) = units.filter(|units| *units != UNLIMITED) else { return Ok(false) };
     write!(out, "{units}")?;
@@ -72,7 +73,8 @@ fn used(reading: &Reading) -> Option<u64> {
 }
 
 impl TimeFormat {
-    /// Writes the time that is this long after now.
+    /// Writes the duration `after`, or the time that is `after` from `now`. Rounds up, so that a
+    /// client never retries too early.
     pub(crate) fn write(self, after: Nanos, now: Now, out: &mut impl Write) -> fmt::Result {
         let at = now.utc.after(after);
         let millis = |nanos: u64| nanos.div_ceil(NANOS_PER_MILLI);
@@ -91,7 +93,7 @@ impl TimeFormat {
     }
 }
 
-/// Writes a duration in milliseconds as Go's `Duration.String` does.
+/// Writes a duration as Go's `Duration.String` does, such as `250ms` or `6m0s`.
 fn write_go_duration(millis: u64, out: &mut impl Write) -> fmt::Result {
     if (1..1000).contains(&millis) {
         return write!(out, "{millis}ms");
@@ -109,7 +111,7 @@ fn write_go_duration(millis: u64, out: &mut impl Write) -> fmt::Result {
     out.write_char('s')
 }
 
-/// Writes a number of thousandths with as many decimals as it needs: `1`, `1.25`, `0.005`.
+/// Writes `thousandths / 1000` as a decimal without trailing zeros.
 fn write_thousandths(thousandths: u128, out: &mut impl Write) -> fmt::Result {
     write!(out, "{}", thousandths / 1000)?;
     match thousandths % 1000 {

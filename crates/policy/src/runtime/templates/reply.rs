@@ -1,4 +1,4 @@
-//! Templates for the headers, texts and bodies of an API's replies.
+//! The compiled headers and bodies of an API's replies.
 
 use tollkeeper_engine::decision::Verdict;
 
@@ -7,59 +7,55 @@ use crate::text::keywords::{BodyType, Pick};
 
 use super::template::{Placeholder, Quantity, ShownLimit, Template};
 
-/// The header with which a policy replaces the type of its bodies.
 pub(crate) const CONTENT_TYPE: &str = "Content-Type";
 
-/// The templates of one API. All its handles share them.
+/// The templates of one API, shared by all of its handles.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplyTemplates {
     pub(crate) headers: Vec<ReplyHeader>,
-    /// The limits from which [`ShownLimit::From`] picks one.
+    /// Indexed by [`ShownLimit::From`].
     pub(crate) sources: Vec<LimitCandidates>,
+    /// Indexed by [`Placeholder::Text`].
     pub(crate) texts: Vec<DenialTemplates>,
     pub(crate) bodies: DenialTemplates,
     pub(crate) body_type: BodyType,
-    /// The index of [`CONTENT_TYPE`] among the headers, if the policy sets it.
+    /// The index of `Content-Type` in `headers`, if the policy sets that header.
     pub(crate) content_type: Option<usize>,
 }
 
-/// Limits of which a reply shows one.
+/// The limits that a placeholder may show, and how to pick one of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LimitCandidates {
     pub(crate) pick: Pick,
     pub(crate) limits: Vec<ShownLimit>,
 }
 
-/// Templates of which the limit or rule that denied picks one.
+/// Templates that are selected by the cause of a denial. The other fields hold indexes into
+/// `templates`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DenialTemplates {
     pub(crate) templates: Vec<Template>,
-    /// For each limit of the API the index of its template.
+    /// Indexed by the binding limit's index in the API.
     pub(crate) by_limit: Vec<Option<u16>>,
-    /// The same for requests that would never pass the limit.
+    /// Replaces `by_limit` if the cost can never fit.
     pub(crate) never_by_limit: Vec<Option<u16>>,
-    /// For each rule of the API the index of its template.
     pub(crate) by_rule: Vec<Option<u16>>,
 }
 
-/// One header of a reply. If several of its settings apply, `denied` wins over `warned`, and that
-/// wins over `always`. A setting is `None` if the policy does not mention the header there.
+/// A header's settings. Of those that apply, `denied` overrides `warned`, which overrides `always`.
+/// A setting is `None` if the policy does not mention the header for that case.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplyHeader {
     pub(crate) name: Box<str>,
-    /// For every reply.
     pub(crate) always: Option<HeaderSetting>,
-    /// If a limit warns.
     pub(crate) warned: Option<HeaderSetting>,
-    /// If the request is denied.
     pub(crate) denied: Option<HeaderSetting>,
 }
 
-/// What a policy says about a header for one kind of reply.
 #[derive(Clone, Debug)]
 pub(crate) enum HeaderSetting {
     Send(Template),
-    /// The header is left out, as with `Retry-After = false`.
+    /// Suppresses the header, as in `Retry-After = false`.
     Omit,
 }
 
@@ -88,8 +84,8 @@ impl ReplyHeader {
         denied.or(warned).or(self.always.as_ref())?.template()
     }
 
-    /// Its value on a denial without quantities, if it is the same for all requests. Such a
-    /// denial lacks the policy's body, and so its type.
+    /// Returns the header's value on a denial, if the value has no placeholders and so needs no
+    /// decision. Excludes `Content-Type`, because such a denial does not have the policy's body.
     pub(crate) fn constant_on_denial(&self) -> Option<&str> {
         self.template_for(Verdict::Deny, false)
             .and_then(Template::as_text)
@@ -106,7 +102,6 @@ impl ReplyTemplates {
         self.headers.iter().map(|header| &*header.name)
     }
 
-    /// Everything that the templates show.
     pub(crate) fn placeholders(&self) -> impl Iterator<Item = Placeholder> {
         let headers = self.headers.iter();
         let headers = headers
@@ -117,7 +112,7 @@ impl ReplyTemplates {
         headers.chain(keyed).flat_map(Template::placeholders).map(|(placeholder, _)| placeholder)
     }
 
-    /// Attributes of the request that the templates show, by index.
+    /// Returns the attributes that the templates show, by their indexes in the API.
     pub(crate) fn attributes(&self) -> impl Iterator<Item = u16> {
         self.placeholders().filter_map(|placeholder| match placeholder {
             Placeholder::Attribute(index) => Some(index),
@@ -125,14 +120,12 @@ impl ReplyTemplates {
         })
     }
 
-    /// Whether they need version 2 of the language, see [`Policy::language`].
-    ///
-    /// [`Policy::language`]: crate::Policy::language
+    /// Returns whether the templates use a feature of version 2 of the policy language. See
+    /// [`Policy::language`](crate::Policy::language).
     pub(crate) fn needs_language_2(&self) -> bool {
         self.body_type == BodyType::Text || self.placeholders().any(is_http_date)
     }
 
-    /// Whether any template shows the customer's tier.
     pub(crate) fn shows_tier(&self) -> bool {
         self.placeholders()
             .any(|placeholder| matches!(placeholder, Placeholder::Tier | Placeholder::TierName))

@@ -1,5 +1,4 @@
-//! Writes limits as structured fields (RFC 9651), as the IETF's drafts on rate limit headers have
-//! them.
+//! Formats limits as structured fields (RFC 9651), following the IETF drafts on rate limit headers.
 
 use core::fmt::{self, Write};
 
@@ -13,14 +12,14 @@ use crate::runtime::limit::Limit;
 use crate::text::field::Field;
 use crate::text::presets::{ItemKeys, PolicyForm};
 
-/// The largest integer of a structured field. A parser drops a whole field that has a larger one.
-/// No time in seconds comes near it.
+/// The largest integer in a structured field. Parsers discard a whole field that contains a larger
+/// one. No duration in seconds comes close.
 const INTEGER_MAX: u64 = 999_999_999_999_999;
 
-/// The most bytes before a list of the form [`PolicyForm::Envoy`]: an integer, a comma and a space.
+/// The space for the integer, comma and space that precede the list in Envoy's form.
 const BEFORE_LIST_BYTES_MAX: usize = INTEGER_MAX.ilog10() as usize + 3;
 
-/// A quota as the drafts can say it: whole units in whole seconds.
+/// A quota expressed as units per whole number of seconds, as the headers require.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct AdvertisedQuota {
     units: u64,
@@ -44,9 +43,11 @@ impl AdvertisedQuota {
         Self::from_fractional_window(quota, window)
     }
 
-    /// For a quota that returns within `window`, which has a fraction of a second. Rounding the
-    /// time alone would lower the rate. So this takes the next whole second at which the units are
-    /// whole too. They are then at least the quota, and so never fewer than those that remain.
+    /// Scales the quota to the next whole second at which the units are whole too, because rounding
+    /// only the window would understate the rate. The result is at least the quota, and so never
+    /// less than the remaining units.
+    ///
+    /// If those numbers are too large, rounds the window up and the units down.
     fn from_fractional_window(quota: &Quota, window: Nanos) -> Self {
         let (rate_units, rate_span) = match quota {
             Quota::Bucket(bucket) => bucket.rate(),
@@ -55,6 +56,7 @@ impl AdvertisedQuota {
         let numerator = u128::from(rate_units) * u128::from(SECOND);
         let denominator = u128::from(rate_span.get());
 
+        // The fewest seconds in which the rate yields a whole number of units.
         let step = rate_span.get() / gcd(rate_span.get(), (numerator % denominator) as u64);
         let exact_secs = window.as_secs_ceil().next_multiple_of(step);
         let exact_units = numerator.saturating_mul(exact_secs.into()) / denominator;
@@ -68,8 +70,11 @@ impl AdvertisedQuota {
     }
 }
 
-/// The units that remain if `field` names them, or else the quota. Clients find a limit in the list
-/// of policies by its quota, so that is the [`AdvertisedQuota`] one.
+/// Writes the remaining units for [`Field::Remaining`], and otherwise the quota. Returns false if
+/// unlimited.
+///
+/// Clients find a limit in the list of policies by its quota, so this must be the
+/// [`AdvertisedQuota`].
 pub(crate) fn write_units(
     field: Field,
     reading: &Reading,
@@ -86,7 +91,8 @@ pub(crate) fn write_units(
     Ok(units != UNLIMITED)
 }
 
-/// `"name";r=50;t=30`: the units that remain, and the seconds until there are more.
+/// Writes an item such as `"api";r=5;t=30`: the remaining units, and the seconds until there are
+/// more. Returns false if the limit is unlimited.
 pub(crate) fn write_item(
     keys: ItemKeys,
     limit: &Limit,
@@ -105,8 +111,11 @@ pub(crate) fn write_item(
     Ok(true)
 }
 
-/// A list of all limits that have a window, or that limit concurrent requests. It ends before the
-/// first one that does not fit a header, because a list that is cut within an item is invalid.
+/// Writes the list of limits that have a window or cap concurrent requests, and returns false if
+/// the list is empty.
+///
+/// The list ends before the first item that would exceed the maximum header size, because a
+/// truncated item would invalidate the field.
 pub(crate) fn write_policies<'a>(
     form: PolicyForm,
     limits: impl Iterator<Item = (&'a Limit, &'a Reading)>,
@@ -142,7 +151,6 @@ pub(crate) fn write_policies<'a>(
     Ok(any)
 }
 
-/// One limit in a list of policies.
 struct PolicyItem<'a> {
     limit: &'a Limit,
     quota: u64,
@@ -179,7 +187,6 @@ impl PolicyItem<'_> {
     }
 }
 
-/// Counts the bytes that are written.
 struct ByteCounter(usize);
 
 impl Write for ByteCounter {
@@ -189,7 +196,7 @@ impl Write for ByteCounter {
     }
 }
 
-/// Names contain nothing that needs an escape.
+/// Writes the name in quotes. Valid names contain nothing that needs escaping.
 fn write_name(limit: &Limit, out: &mut impl Write) -> fmt::Result {
     match &*limit.window {
         "" => write!(out, "\"{}\"", limit.name),
@@ -197,8 +204,8 @@ fn write_name(limit: &Limit, out: &mut impl Write) -> fmt::Result {
     }
 }
 
-/// The seconds in which the whole quota returns, rounded up. For a bucket it is the time from empty
-/// to refilled, for a calendar month 30 days, for a quarter 90, and for a year 365.
+/// Returns the seconds in which the whole quota is restored, rounded up, or `None` if the quota has
+/// no window. Calendar periods have nominal lengths.
 pub fn window_secs(quota: &Quota) -> Option<u64> {
     const DAY: u64 = 86_400;
 

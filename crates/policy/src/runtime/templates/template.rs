@@ -1,7 +1,8 @@
-//! Writes header values, texts and JSON bodies from templates.
+//! Templates, which are sequences of literal text and placeholders, and their expansion into
+//! headers, text and JSON.
 //!
-//! `compile/template.rs` reads templates and finds everything that can be wrong with them, so
-//! writing cannot fail. Text around placeholders is sent byte for byte.
+//! The policy compiler validates templates, so expansion cannot fail. Literal text is sent byte for
+//! byte.
 
 use core::fmt::{self, Write};
 
@@ -9,49 +10,45 @@ use crate::maxima::HEADER_VALUE_BYTES_MAX;
 use crate::text::field::{Field, TimeFormat};
 use crate::text::presets::{ItemKeys, PolicyForm};
 
-/// What a placeholder stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Placeholder {
-    /// Something about a limit.
     Limit(ShownLimit, Quantity),
-    /// When the same request would pass. No value if it never would, or if nobody knows.
+    /// When the same request would pass. Has no value if that is never, or unknown.
     RetryAfter(TimeFormat),
-    /// An attribute of the request, by its index in the API.
+    /// An attribute, by its index in the API rather than its slot.
     Attribute(u16),
-    /// All limits that apply, with quota and window.
+    /// The list of all quotas that apply to the request.
     Policies(PolicyForm),
-    /// Name of the customer's tier.
     Tier,
-    /// The tier's name for people.
+    /// The tier's display name.
     TierName,
-    /// A text of the policy, by its index.
+    /// A named text, which varies with the cause of the denial.
     Text(u16),
 }
 
-/// A limit that a placeholder shows.
+/// The limit that a placeholder describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ShownLimit {
-    /// The one that denied, or the one with the smallest fraction left if the request is allowed.
+    /// The limit that denied the request, or for an allowed request the limit with the smallest
+    /// fraction remaining.
     Binding,
-    /// The link of a chain that has paid.
+    /// The limit in a fallback chain that paid for the request.
     Payer,
-    /// The limit with this index in the API.
+    /// A limit, by its index in the API.
     Limit(u16),
-    /// One of several, by the index in
-    /// [`ReplyTemplates::sources`](super::reply::ReplyTemplates::sources).
+    /// One of several candidates, by index into `ReplyTemplates::sources`.
     From(u16),
 }
 
-/// What a placeholder shows of a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Quantity {
     Name,
-    /// The window, if it has a name.
+    /// The window's name, if it has one.
     Window,
     Field(Field),
-    /// The quota or what remains, as an integer of a structured field.
+    /// The quota or the remaining units, as a structured-field integer.
     Integer(Field),
-    /// The whole limit as `"name";r=50;t=30`.
+    /// The whole limit as a structured-field item, such as `"api";r=50;t=30`.
     Item(ItemKeys),
 }
 
@@ -65,7 +62,6 @@ impl Placeholder {
     }
 }
 
-/// A template without errors: pieces of text, and placeholders between them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Template {
     pub(crate) parts: Vec<TemplatePart>,
@@ -83,26 +79,25 @@ impl TemplatePart {
     }
 }
 
-/// Where a placeholder stands. This decides how its value is written.
+/// The syntactic context of a placeholder, which determines how its value is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Placement {
     Header,
     JsonString,
+    /// In JSON, outside any string. A missing value is written as `null`.
     JsonBare,
 }
 
 impl Template {
-    /// A header value that is one placeholder.
     pub(crate) fn header_value(placeholder: Placeholder) -> Self {
         Self { parts: vec![TemplatePart::in_header(placeholder)] }
     }
 
-    /// A header value that is one text.
     pub(crate) fn header_text(text: &str) -> Self {
         Self { parts: vec![TemplatePart::Literal(text.to_owned())] }
     }
 
-    /// The text, if the template has no placeholders.
+    /// Returns the text of a template that has no placeholders.
     pub(crate) fn as_text(&self) -> Option<&str> {
         match self.parts.as_slice() {
             [] => Some(""),
@@ -111,7 +106,6 @@ impl Template {
         }
     }
 
-    /// The placeholders, each with its placement.
     pub(crate) fn placeholders(&self) -> impl Iterator<Item = (Placeholder, Placement)> {
         self.parts.iter().filter_map(|part| match part {
             TemplatePart::Value { placeholder, placement } => Some((*placeholder, *placement)),
@@ -119,8 +113,8 @@ impl Template {
         })
     }
 
-    /// Writes the value of a header. Returns `false` and writes nothing if a placeholder has no
-    /// value.
+    /// Appends a header value, truncated to the maximum size. Returns false, and appends nothing,
+    /// if any placeholder has no value.
     pub(crate) fn write_header(&self, values: &impl PlaceholderValues, out: &mut String) -> bool {
         let start = out.len();
         for part in &self.parts {
@@ -136,12 +130,12 @@ impl Template {
             }
         }
 
-        // Only ASCII was written, so this cuts no character in two.
+        // The value is ASCII, so truncation cannot split a character.
         out.truncate(out.len().min(start + HEADER_VALUE_BYTES_MAX));
         true
     }
 
-    /// Writes a text. Placeholders without a value are left empty.
+    /// Appends the text without escaping. A placeholder without a value is left empty.
     pub(crate) fn write_text(&self, values: &impl PlaceholderValues, out: &mut String) {
         for part in &self.parts {
             // Writing to a `String` cannot fail.
@@ -152,7 +146,6 @@ impl Template {
         }
     }
 
-    /// Writes a JSON body.
     pub(crate) fn write_json(&self, values: &impl PlaceholderValues, out: &mut String) {
         for part in &self.parts {
             match part {
@@ -163,7 +156,7 @@ impl Template {
                     }
                 }
                 TemplatePart::Value { placeholder, .. } => {
-                    // Without a value the string stays empty. Writing to a `String` cannot fail.
+                    // A missing value leaves the string empty. Writing to a `String` cannot fail.
                     let _ = values.write(*placeholder, &mut JsonStringWriter(out));
                 }
             }
@@ -171,16 +164,15 @@ impl Template {
     }
 }
 
-/// Gives placeholders their values.
 pub(crate) trait PlaceholderValues {
-    /// The template of a [`Placeholder::Text`], if it has one for this reply.
+    /// Returns the template for a [`Placeholder::Text`], if the text has one for this reply.
     fn text(&self, index: u16) -> Option<&Template>;
 
-    /// Writes the value. Returns `false` if there is none.
+    /// Writes the placeholder's value without escaping. Returns false if there is no value.
     fn write(&self, placeholder: Placeholder, out: &mut impl Write) -> Result<bool, fmt::Error>;
 }
 
-/// Writes into a header. Every character that is not visible ASCII becomes `?`.
+/// A writer that replaces everything but printable ASCII with `?`, to prevent header injection.
 struct HeaderWriter<'a>(&'a mut String);
 
 impl Write for HeaderWriter<'_> {
@@ -191,7 +183,7 @@ impl Write for HeaderWriter<'_> {
     }
 }
 
-/// Writes into a JSON string, with escapes where JSON needs them.
+/// A writer that escapes text for use inside a JSON string.
 pub(in crate::runtime) struct JsonStringWriter<'a>(pub(in crate::runtime) &'a mut String);
 
 impl Write for JsonStringWriter<'_> {

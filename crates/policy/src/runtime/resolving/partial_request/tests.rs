@@ -1,5 +1,5 @@
-//! The law of the evaluator: it agrees with what all completions of the unknown part have in
-//! common.
+//! A property test that compares three-valued evaluation with every completion of a partial
+//! request.
 
 use proptest::collection::vec;
 use proptest::prelude::*;

@@ -1,4 +1,5 @@
-//! Tests of resolving reports.
+//! Tests which limits a report charges or skips when an attribute is unusable, and when the whole
+//! report is rejected.
 
 use tollkeeper_engine::time::UtcTime;
 

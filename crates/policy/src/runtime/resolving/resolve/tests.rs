@@ -1,4 +1,4 @@
-//! Tests of resolving checks.
+//! Tests how checks resolve to charges.
 
 use tollkeeper_engine::time::UtcTime;
 
