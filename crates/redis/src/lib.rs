@@ -1,29 +1,34 @@
-//! Evaluates Redis' commands and scripts against the [store](tollkeeper_engine::store). A single
-//! node does that for its own clients. In a cluster the leader does it for all, and the log carries
-//! the effects.
+//! Evaluates Redis commands and Lua scripts against the [store](tollkeeper_engine::store), so that
+//! rate limiters written for Redis run unchanged.
 //!
-//! | file | owns |
+//! A request is a sequence of *atomic units*: single commands or transactions. The evaluator runs
+//! each unit within a budget of steps, time and memory, and stages its writes. A standalone node
+//! then applies the writes to its store. In a cluster only the leader evaluates, and the log
+//! carries the effects, so client code never runs in `apply` or during replay.
+//!
+//! | module | responsibility |
 //! | --- | --- |
-//! | `reply` | replies as values and as bytes |
-//! | `number_text` | numbers as Redis and Lua write them |
-//! | `budget` | how much work a command may be |
-//! | `request` | commands on their way to the evaluator, and its answer |
-//! | `change` | what a command has done to the keys |
-//! | `ahead` | what a leader has evaluated and not applied |
-//! | `stored` | how known limiters store times and tokens |
-//! | `draft` | the keys as a command sees them |
-//! | `commands` | Redis' commands on keys |
-//! | `lua` | the interpreter and its libraries |
-//! | `known`, `projects` | the scripts that run without Lua, and the names of their limiters |
-//! | `scripts`, `watches` | `EVAL` and `SCRIPT`, and `WATCH` |
-//! | `unit` | one command or transaction |
-//! | `evaluator`, `slow` | all requests in one order, and the thread for the long ones |
-//! | `early` | replies that a leader sends before the log has committed their effects |
-//! | `sizes` | thresholds that tests make smaller |
-//! | `legacy` | requests while a cluster has a node of format 3 |
+//! | `reply` | replies and their RESP encoding |
+//! | `number_text` | number formatting compatible with Redis and Lua |
+//! | `budget` | limits on the work of a unit |
+//! | `thresholds` | thresholds that tests lower |
+//! | `request` | the encoding of the evaluator's requests and responses |
+//! | `change` | a unit's changes to keys |
+//! | `pending_effects` | writes that the leader has evaluated but not applied |
+//! | `limiter_layout` | how known limiters store times and tokens |
+//! | `staged_writes` | a unit's uncommitted writes and its view of the store |
+//! | `commands` | Redis commands on keys |
+//! | `lua` | the sandboxed interpreter and its libraries |
+//! | `known`, `limiters` | scripts that run natively, and the limiters they belong to |
+//! | `scripts`, `watches` | `EVAL`, `SCRIPT` and `WATCH` |
+//! | `unit` | running one command or transaction |
+//! | `evaluator` | evaluating all requests in a single order |
+//! | `early` | replies that the leader sends before their effects are committed |
+//! | `slow_thread` | the thread for long-running units |
+//! | `legacy` | requests while a cluster member supports only format 3 |
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
-// Fuzz builds include the helpers of unit tests, but use only some of them.
+// Fuzz builds include the unit tests' helpers, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 
 pub mod reply;

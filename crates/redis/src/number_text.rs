@@ -1,17 +1,17 @@
-//! Numbers as Redis and Lua write them.
+//! Formats numbers exactly as Redis and Lua do.
 
 use core::ops::Deref;
 
-/// The significant digits with which Redis writes a double.
+/// The precision of Redis's `%.17g`.
 pub(crate) const REDIS_DIGITS: usize = 17;
 
-/// The significant digits with which Lua writes a number.
+/// The precision of Lua's `%.14g`.
 pub(crate) const LUA_DIGITS: usize = 14;
 
-/// The length of the longest `i64`, with its sign.
+/// The length of `i64::MIN` in decimal.
 const INTEGER_BYTES_MAX: usize = 20;
 
-/// A number as C's `%g` writes it with so many digits.
+/// Formats `number` like C's `%g` with `digits` significant digits.
 pub(crate) fn format_general(number: f64, digits: usize) -> String {
     if let Some(whole) = as_integer(number, digits) {
         return whole.to_string();
@@ -43,17 +43,18 @@ pub(crate) fn format_general(number: f64, digits: usize) -> String {
     [sign, whole, if fraction.is_empty() { "" } else { "." }, fraction, &end].concat()
 }
 
-/// [`format_general`] for usual times and balances. It is exact, and several times as fast.
+/// Formats a number in `1.0..1e13`, which covers typical times and balances. The result is exact,
+/// and several times faster to compute than on the general path.
 fn format_fixed(number: f64, digits: usize) -> String {
     let decimals = digits as u32 - 1 - (number as u64).ilog10();
-    // From 1 on, a number has at most 52 bits after its point.
+    // A double of at least 1 has at most 52 fractional bits.
     let scaled = u128::from((number.fract() * (1_u64 << 52) as f64) as u64) * 10_u128.pow(decimals);
-    // Rounds to the nearest number. A tie goes to the even one.
+    // Round half to even.
     let rounded = ((scaled + (1 << 51) - 1 + (scaled >> 52 & 1)) >> 52) as i64;
 
     let one = 10_i64.pow(decimals);
     let whole = Decimal::new(number as i64 + rounded / one);
-    // A leading 1 keeps the zeros after the point, and is cut off again.
+    // Adding `one` preserves the leading zeros. The extra digit is skipped below.
     let fraction = Decimal::new(one + rounded % one);
     let fraction = &fraction.text[fraction.start + 1..];
 
@@ -63,21 +64,21 @@ fn format_fixed(number: f64, digits: usize) -> String {
     String::from_utf8(parts.concat()).unwrap_or_default()
 }
 
-/// The integer as which [`format_general`] writes a number, if it does.
+/// Returns `number` as an integer if `%g` with `digits` digits would print it as one. Excludes
+/// negative zero.
 pub(crate) fn as_integer(number: f64, digits: usize) -> Option<i64> {
     let whole = number as i64;
     let is_same = (whole as f64).to_bits() == number.to_bits();
     (is_same && whole.unsigned_abs() < 10_u64.pow(digits.min(REDIS_DIGITS) as u32)).then_some(whole)
 }
 
-/// The text of an integer. It takes no allocation.
+/// The decimal text of an integer, without heap allocation.
 pub(crate) struct Decimal {
     text: [u8; INTEGER_BYTES_MAX],
     start: usize,
 }
 
 impl Decimal {
-    /// Writes an integer.
     pub(crate) fn new(number: i64) -> Self {
         let mut text = [b'-'; INTEGER_BYTES_MAX];
         let mut start = INTEGER_BYTES_MAX;

@@ -1,7 +1,8 @@
-//! What a leader has evaluated and not applied yet. Later commands see it in place of the store.
+//! The writes that the leader has evaluated but not yet applied.
 //!
-//! Each change has the serial number of the [`Record`](tollkeeper_engine::store::effects::Record)
-//! that carries it.
+//! The leader evaluates each command against the state that its earlier records will produce, so
+//! these effects overlay the store. Each effect carries the serial number of its record, and is
+//! dropped once that record is applied.
 
 use std::collections::BTreeMap;
 
@@ -9,22 +10,22 @@ use tollkeeper_engine::store::{Location, StoreEntry};
 
 use super::change::Clear;
 
-/// The changes that are on their way through the log. A single node has none.
+/// An overlay of the writes that are in flight in the log. Always empty on a standalone node.
 #[derive(Default)]
 pub(super) struct PendingEffects {
+    /// The latest pending write to each key.
     keys: BTreeMap<Location, PendingKey>,
     clears: Vec<PendingClear>,
     growth: Vec<PendingGrowth>,
-    /// The sum of the bytes in `growth`.
+    /// The sum of `growth`.
     growth_bytes: u64,
-    /// The serial number of the last record that the store has applied.
+    /// The serial number of the last applied record.
     applied: u64,
 }
 
-/// What a key will be once the record with this serial number is applied.
 pub(super) struct PendingKey {
     serial: u64,
-    /// `None`: the key is deleted.
+    /// `None` if the key will be deleted.
     pub(super) entry: Option<StoreEntry>,
 }
 
@@ -33,19 +34,19 @@ struct PendingClear {
     clear: Clear,
 }
 
-/// By how many bytes a record makes the store larger.
 struct PendingGrowth {
     serial: u64,
     bytes: u64,
 }
 
 impl PendingEffects {
-    /// The last change of a key, if one is on its way. A [`Clear`] does not count as one.
+    /// Returns the latest pending write to a key. A pending [`Clear`] alone does not count as a
+    /// write.
     pub(super) fn get(&self, location: Location) -> Option<&PendingKey> {
         self.keys.get(&location)
     }
 
-    /// The changed keys of a page.
+    /// Returns the pending writes to one page of the store.
     pub(super) fn page(
         &self,
         index: usize,
@@ -55,12 +56,12 @@ impl PendingEffects {
             .map(|(location, key)| (*location, key.entry.as_ref()))
     }
 
-    /// Whether a key of the store is about to be cleared.
+    /// Returns whether a pending clear will delete the stored `entry`.
     pub(super) fn will_clear(&self, entry: &StoreEntry) -> bool {
         self.clears.iter().any(|pending| pending.clear.covers(entry))
     }
 
-    /// The bytes that the store is about to gain.
+    /// Returns how many bytes the pending effects will add to the store.
     pub(super) fn growth(&self) -> u64 {
         self.growth_bytes
     }
@@ -85,7 +86,7 @@ impl PendingEffects {
         }
     }
 
-    /// Forgets what the store has, now that it has applied the record with this serial number.
+    /// Drops the effects of the records up to and including `serial`.
     pub(super) fn record_applied(&mut self, serial: u64) {
         if self.applied == serial {
             return;

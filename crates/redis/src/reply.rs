@@ -1,66 +1,55 @@
-//! Values to bytes, in both versions of Redis' protocol, RESP2 and RESP3.
+//! Redis replies, and their encoding in RESP2 and RESP3.
 
 use std::borrow::Cow;
 
 use super::number_text::{Decimal, REDIS_DIGITS, as_integer, format_general};
 
-/// What `TTL` replies for a key without an expiry.
+/// The reply of `TTL` for a key that does not expire.
 pub(crate) const TTL_NO_EXPIRY: i64 = -1;
 
-/// What `TTL` replies for a missing key.
+/// The reply of `TTL` for a missing key.
 pub(crate) const TTL_NO_KEY: i64 = -2;
 
-/// An error quotes at most so many bytes of what a client has sent.
 const EXCERPT_BYTES_MAX: usize = 128;
 
-/// A version of Redis' protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Version {
-    /// RESP2. Every connection starts with it.
+    /// The version that every connection starts with.
     #[default]
     Resp2,
-    /// RESP3, which adds maps and nulls.
     Resp3,
 }
 
-/// What a command or a script replies.
+/// A reply, independent of the RESP version.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// No value.
     Null,
-    /// No array. Only RESP2 tells it from [`Reply::Null`].
+    /// The null that RESP2 encodes as `*-1`.
     NullArray,
-    /// A short text such as `OK`.
     Status(Cow<'static, [u8]>),
-    /// An error. Its first word is its code.
+    /// An error message, whose first word is the error code.
     Error(Cow<'static, str>),
-    /// An integer.
     Integer(i64),
-    /// An array of two integers. It takes no allocation.
+    /// An array of two integers, without heap allocation.
     Integers([i64; 2]),
-    /// Any bytes.
     Bulk(Vec<u8>),
-    /// A number with a fraction. RESP2 has it as text.
+    /// A bulk string in RESP2.
     Double(f64),
-    /// The same for the digits of a number that a double cannot represent.
+    /// The digits of a number that an `f64` cannot represent. Encoded like [`Reply::Double`].
     LongDouble(String),
-    /// True or false. RESP2 has it as 1 or 0.
+    /// The integer 1 or 0 in RESP2.
     Bool(bool),
-    /// An array.
     Array(Vec<Reply>),
-    /// A set. RESP2 has it as an array.
     Set(Vec<Reply>),
-    /// Names and values in turns. RESP2 has them as an array.
+    /// Alternating keys and values. A flat array in RESP2.
     Map(Vec<Reply>),
-    /// Members and scores in turns. RESP2 has one array of all, and RESP3 an array of pairs.
+    /// Alternating members and scores. A flat array in RESP2, and an array of pairs in RESP3.
     Pairs(Vec<Reply>),
 }
 
 impl Reply {
-    /// The status `OK`.
     pub const OK: Self = Self::Status(Cow::Borrowed(b"OK"));
 
-    /// Appends the reply's bytes.
     pub fn write(&self, version: Version, out: &mut Vec<u8>) {
         let is_resp3 = version == Version::Resp3;
 
@@ -109,7 +98,6 @@ fn write_all(replies: &[Reply], version: Version, out: &mut Vec<u8>) {
     }
 }
 
-/// Writes the text of a number that may have a fraction.
 fn double(out: &mut Vec<u8>, version: Version, text: &[u8]) {
     match version {
         Version::Resp2 => bulk(out, text),
@@ -117,29 +105,28 @@ fn double(out: &mut Vec<u8>, version: Version, text: &[u8]) {
     }
 }
 
-/// What the client sent, cut to a length that fits into an error.
+/// Returns the start of a client's input, for use in an error message.
 pub fn excerpt(found: &[u8]) -> String {
     String::from_utf8_lossy(&found[..found.len().min(EXCERPT_BYTES_MAX)]).into_owned()
 }
 
-/// Writes a status.
 pub fn simple(out: &mut Vec<u8>, text: &str) {
     line(out, b'+', text.as_bytes());
 }
 
-/// Writes an error. The first word of `text` is the error's code.
+/// Writes an error. The first word of `text` is the error code.
 pub fn error(out: &mut Vec<u8>, text: &str) {
     line(out, b'-', text.as_bytes());
 }
 
+/// Writes a one-line reply. Control characters become spaces, so that `text` cannot break the
+/// framing.
 fn line(out: &mut Vec<u8>, kind: u8, text: &[u8]) {
-    // A line break in the text would end the reply, so control characters become blanks.
     out.push(kind);
     out.extend(text.iter().map(|&byte| if byte.is_ascii_control() { b' ' } else { byte }));
     out.extend_from_slice(b"\r\n");
 }
 
-/// Writes an integer.
 pub fn integer(out: &mut Vec<u8>, number: i64) {
     if let Ok(digit @ 0..10) = u8::try_from(number) {
         return out.extend_from_slice(&[b':', b'0' + digit, b'\r', b'\n']);
@@ -149,7 +136,6 @@ pub fn integer(out: &mut Vec<u8>, number: i64) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Writes a bulk string.
 #[inline]
 pub fn bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     header(out, b'$', bytes.len());
@@ -157,7 +143,7 @@ pub fn bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// A bulk string that is made of several texts.
+/// Writes the concatenation of `parts` as one bulk string.
 pub fn joined(out: &mut Vec<u8>, parts: &[&str]) {
     header(out, b'$', parts.iter().map(|part| part.len()).sum());
     for part in parts {
@@ -166,13 +152,13 @@ pub fn joined(out: &mut Vec<u8>, parts: &[&str]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Begins an array. The caller then writes its elements.
+/// Writes the header of an array. The caller writes the elements.
 #[inline]
 pub fn array(out: &mut Vec<u8>, length: usize) {
     header(out, b'*', length);
 }
 
-/// Begins a map. The caller then writes each name and its value. In RESP2 this is an array.
+/// Writes the header of a map. The caller writes the keys and values.
 #[inline]
 pub fn map(out: &mut Vec<u8>, version: Version, pairs: usize) {
     match version {
@@ -181,7 +167,6 @@ pub fn map(out: &mut Vec<u8>, version: Version, pairs: usize) {
     }
 }
 
-/// Writes that there is no value.
 #[inline]
 pub fn null(out: &mut Vec<u8>, version: Version) {
     out.extend_from_slice(match version {
@@ -190,7 +175,6 @@ pub fn null(out: &mut Vec<u8>, version: Version) {
     });
 }
 
-/// Writes the kind of a value and its length.
 fn header(out: &mut Vec<u8>, kind: u8, length: usize) {
     if let Ok(digit @ 0..10) = u8::try_from(length) {
         return out.extend_from_slice(&[kind, b'0' + digit, b'\r', b'\n']);

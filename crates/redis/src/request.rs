@@ -1,9 +1,11 @@
-//! A request to the store and its answer, as bytes. In a cluster a request is forwarded to the
-//! leader, and its answer comes back in the log. `docs/internals/formats/cluster.md` describes
-//! both.
+//! The encoding of requests to the evaluator and of its responses.
 //!
-//! A request is a sequence of [`AtomicUnit`]s, and an answer is a sequence of [`ResponsePart`]s. An answer may
-//! end early: if it has three replies for five units, the last two units must be sent again.
+//! In a cluster, a request is forwarded to the leader, and the response returns through the log.
+//! `docs/internals/formats/cluster.md` specifies both formats.
+//!
+//! A request is a sequence of [`AtomicUnit`]s. A response is a sequence of [`ResponsePart`]s, in
+//! which each unit's parts end with its reply. A response may cover only a prefix of the units, and
+//! the caller must then send the rest again.
 
 use tollkeeper_engine::store::framing::{put_bytes, put_bytes_with, read_array, read_bytes};
 use tollkeeper_engine::store::{DATABASES, QuotaUsage};
@@ -12,49 +14,44 @@ use super::reply::Version;
 
 /// The bits of [`AtomicUnit::flags`].
 pub mod flag {
-    /// The client speaks RESP3.
     pub const RESP3: u8 = 1;
-    /// The commands came between `MULTI` and `EXEC`.
+    /// The commands came from `MULTI` and `EXEC`, so the reply is an array.
     pub const TRANSACTION: u8 = 2;
-    /// Its scripts may delete all keys.
+    /// The client's scripts may delete all keys.
     pub const MAY_CLEAR: u8 = 4;
-    /// Its scripts may list keys.
+    /// The client's scripts may list keys.
     pub const MAY_LIST: u8 = 8;
 }
 
-/// A single command, or a transaction. It is atomic.
+/// A command or transaction that is evaluated atomically.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AtomicUnit<'a> {
-    /// See [`flag`].
     pub flags: u8,
-    /// The client's database.
     pub database: u8,
-    /// What [`ResponsePart::Watched`] has said about the keys that must not have changed.
+    /// The concatenated [`ResponsePart::Watched`] bytes that a transaction depends on.
     pub watched: &'a [u8],
-    /// The commands, each as [`put_command`] writes it.
+    /// Commands encoded by [`put_command`].
     pub commands: &'a [u8],
 }
 
 impl<'a> AtomicUnit<'a> {
-    /// Appends the unit to a request.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend([self.flags, self.database]);
         put_bytes(out, self.watched);
         put_bytes(out, self.commands);
     }
 
-    /// Takes a unit from the front of a request.
     pub fn decode(bytes: &mut &'a [u8]) -> Option<Self> {
         let [flags, database] = read_array(bytes).filter(|[_, database]| *database < DATABASES)?;
         Some(Self { flags, database, watched: read_bytes(bytes)?, commands: read_bytes(bytes)? })
     }
 
-    /// The units of a request, up to the first that is not valid.
+    /// Decodes the units of a request, stopping at the first malformed one.
     pub fn decode_all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
         core::iter::from_fn(move || Self::decode(&mut bytes))
     }
 
-    /// The words of each command. There is at least one.
+    /// Returns the words of each command. Every command has at least one word.
     pub fn commands(&self) -> impl Iterator<Item = Vec<&'a [u8]>> + use<'a> {
         let mut bytes = self.commands;
         core::iter::from_fn(move || {
@@ -65,7 +62,8 @@ impl<'a> AtomicUnit<'a> {
         })
     }
 
-    /// The words of its first command, without an allocation. `None` also if they do not fit.
+    /// Decodes the first command into `buffer` without allocating. Returns `None` if the command is
+    /// malformed or does not fit.
     pub(super) fn first_command<'b>(&self, buffer: &'b mut [&'a [u8]]) -> Option<&'b [&'a [u8]]> {
         let mut bytes = self.commands;
         let count = usize::from(u16::from_le_bytes(read_array(&mut bytes)?));
@@ -76,18 +74,16 @@ impl<'a> AtomicUnit<'a> {
         (count > 0).then_some(words)
     }
 
-    /// Whether it has one of the [`flag`]s.
     pub fn has_flag(&self, flag: u8) -> bool {
         self.flags & flag != 0
     }
 
-    /// The protocol of its replies.
     pub fn version(&self) -> Version {
         if self.has_flag(flag::RESP3) { Version::Resp3 } else { Version::Resp2 }
     }
 }
 
-/// Appends a command.
+/// Appends a command: a little-endian `u16` word count, then each word with a length prefix.
 pub fn put_command<'a>(out: &mut Vec<u8>, words: impl IntoIterator<Item = &'a [u8]>) {
     let from = out.len();
     out.extend([0; 2]);
@@ -100,50 +96,49 @@ pub fn put_command<'a>(out: &mut Vec<u8>, words: impl IntoIterator<Item = &'a [u
     out[from..from + 2].copy_from_slice(&count.to_le_bytes());
 }
 
-/// Why a command was not performed, for operators.
+/// The category of a problem that is reported to operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProblemKind {
-    /// A script has called a command that does not exist here.
+    /// A script called a command that Tollkeeper does not have.
     UnknownCommand = 0,
-    /// A script does not compile, or has exceeded its budget.
+    /// A script was rejected, for example because it does not compile or exceeded its budget.
     RefusedScript = 1,
-    /// A command or a script has got an error.
+    /// A command or script failed with an error.
     FailedCommand = 2,
 }
 
-/// One part of an answer.
+/// A unit's reply, or a side effect of the unit for the origin node to record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResponsePart<'a> {
-    /// The reply to a unit, in its protocol. The other notes about the unit come before it.
+    /// The RESP-encoded reply, which ends the unit.
     Reply(&'a [u8]),
-    /// Stands for the reply of a unit that tells how many keys it has cleared. It ends the answer.
+    /// A placeholder for a reply with the number of cleared keys, which is not known yet. Ends the
+    /// response.
     ClearCount,
-    /// A limiter has counted a request, or has got an error for it.
+    /// A rate-limit request to count in the limiter's metrics.
     Counted {
-        /// The number of the [project](crate::limiters).
+        /// The number of the [limiter](crate::limiters).
         limiter: u8,
-        /// Whether it has got no error.
+        /// False if the request got an error.
         is_ok: bool,
     },
-    /// A limiter has counted a request. This has the number of its project, the key's usage after
-    /// the request, and the key's name.
+    /// The limiter's number, the key's usage after a request, and the key's name.
     Usage(u8, QuotaUsage, &'a [u8]),
-    /// A command has deleted keys.
+    /// The unit deleted keys.
     Deleted {
-        /// Whether it deleted all keys with a prefix or of a database, and not keys that it named.
+        /// True if keys were deleted by prefix or database, rather than by name.
         is_clear: bool,
-        /// Whether it surely happened.
+        /// False if the unit's outcome is unknown.
         is_certain: bool,
     },
-    /// All scripts were removed.
     ScriptsFlushed,
-    /// What the next `EXEC` must carry about the keys of a `WATCH`.
+    /// The tokens from `WATCH`, which the connection sends back with its transaction.
     Watched(&'a [u8]),
-    /// Something that operators should know, with a sentence about it.
+    /// A message for operators.
     Problem(ProblemKind, &'a [u8]),
 }
 
-// A note begins with one of these codes, and two bytes whose meaning depends on it.
+// A part starts with one of these codes, followed by two bytes whose meaning depends on the code.
 const REPLY: u8 = 0;
 const CLEAR_COUNT: u8 = 1;
 const COUNTED: u8 = 2;
@@ -154,7 +149,6 @@ const PROBLEM: u8 = 6;
 const SCRIPTS_FLUSHED: u8 = 7;
 
 impl<'a> ResponsePart<'a> {
-    /// Appends the note to an answer.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let (front, bytes): ([u8; 3], &[u8]) = match *self {
             Self::Reply(bytes) => ([REPLY, 0, 0], bytes),
@@ -176,18 +170,17 @@ impl<'a> ResponsePart<'a> {
         }
     }
 
-    /// Appends a [`ResponsePart::Reply`] with what `write` appends.
+    /// Encodes a [`Self::Reply`] whose bytes `write` produces in place.
     pub fn encode_reply(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
         out.extend([REPLY, 0, 0]);
         put_bytes_with(out, write);
     }
 
-    /// The notes of an answer, up to the first that is not valid.
+    /// Decodes the parts of a response, stopping at the first malformed one.
     pub fn decode_all(mut answer: &'a [u8]) -> impl Iterator<Item = Self> {
         core::iter::from_fn(move || Self::decode(&mut answer))
     }
 
-    /// Takes a note from the front of an answer.
     #[inline]
     fn decode(answer: &mut &'a [u8]) -> Option<Self> {
         use ProblemKind::{FailedCommand, RefusedScript, UnknownCommand};

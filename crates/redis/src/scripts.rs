@@ -1,5 +1,7 @@
-//! `EVAL`, `EVALSHA` and `SCRIPT`. The text of a script is a key in a database that clients cannot
-//! select, with its hash as the name. So it is replicated and saved like any other key.
+//! `EVAL`, `EVALSHA` and `SCRIPT`.
+//!
+//! Known scripts run natively, and all others in the Lua sandbox. Script texts are stored as keys
+//! in a hidden database, so they are replicated and saved like any other key.
 
 use tollkeeper_engine::store::{Call, DATABASES, Program, StoreEntry, ValueKind, millis};
 
@@ -12,27 +14,26 @@ use super::reply::{Reply, excerpt};
 use super::request::{AtomicUnit, ProblemKind, ResponsePart, flag};
 use super::staged_writes::StagedWrites;
 
-/// The database with the texts of scripts. It comes after the last one that clients can select.
+/// The database that maps hashes to script texts. Clients cannot select it.
 pub(super) const SCRIPTS_DATABASE: u8 = DATABASES;
 
-/// The most bytes of all scripts in a store of this size. Beyond half of this, `EVAL` runs a script
-/// without keeping it.
+/// Returns how many bytes all stored scripts may take.
 pub(super) fn bytes_max(store_bytes_max: u64) -> u64 {
     (store_bytes_max / 8).clamp(64 << 10, 8 << 20)
 }
 
-/// How long a script is kept that came only with `EVAL`. Some clients make a new text for each
-/// call.
+/// The TTL of a script that was only sent with `EVAL`. It is short because some clients generate a
+/// new text for each call.
 const EVAL_TTL_MILLIS: i64 = 86_400_000;
 
-/// How long a script is kept after `SCRIPT LOAD`, and at least half as long after each `EVALSHA`.
+/// The TTL after `SCRIPT LOAD`. At least half of it remains after each `EVALSHA`.
 const LOADED_TTL_MILLIS: i64 = 90 * EVAL_TTL_MILLIS;
 
-/// The steps of calling an unknown command. A loop may do so again and again, and each call adds a
-/// note.
+/// The cost of calling an unknown command. It is high because each call adds a part to the
+/// response, and a script may call in a loop.
 const UNKNOWN_COMMAND_STEPS: usize = 2000;
 
-/// Commands that exist, but that Redis does not let scripts call.
+/// Commands that clients can send but scripts cannot call.
 const NOT_FOR_SCRIPTS: [&str; 14] = [
     "auth",
     "client",
@@ -50,17 +51,20 @@ const NOT_FOR_SCRIPTS: [&str; 14] = [
     "watch",
 ];
 
-/// An `EVAL` or `EVALSHA` in a request. Its words are those of `EVALSHA`, with the hash in lower
-/// case. `EVAL` has the script's text after them.
+/// A parsed `EVAL`, `EVALSHA` or read-only variant.
+///
+/// In a request, all variants have the words of `EVALSHA`, with the hash in lower case. `EVAL` has
+/// the script's text as an extra last word.
 pub(super) struct EvalRequest<'a> {
     pub(super) hash: &'a [u8],
+    /// `None` for `EVALSHA`.
     text: Option<&'a [u8]>,
     inputs: Inputs<'a, 'a>,
     is_read_only: bool,
 }
 
 impl<'a> EvalRequest<'a> {
-    /// `None`: it is another command. An `Err` has the text of the error reply.
+    /// Returns `None` for any other command. An `Err` holds the error reply.
     pub(super) fn parse(words: &'a [&'a [u8]]) -> Option<Result<Self, &'static str>> {
         let [name, hash, count, rest @ ..] = words else { return None };
         let (text, rest) = match (*name, rest) {
@@ -73,7 +77,7 @@ impl<'a> EvalRequest<'a> {
         Some(split_inputs(count, rest).map(|inputs| Self { hash, text, inputs, is_read_only }))
     }
 
-    /// The call of a [`KnownScript`] script.
+    /// Translates the request into a call of the known script's native program.
     pub(super) fn call(&self, known: &KnownScript) -> Result<Call<'a>, CallError> {
         if self.is_read_only && !known.program.is_read_only() {
             return Err(CallError::ReadOnly);
@@ -81,8 +85,7 @@ impl<'a> EvalRequest<'a> {
         known.call(self.inputs)
     }
 
-    /// Runs the script. Returns `None` if the reply is the number of cleared keys, which is not
-    /// known yet: see [`ResponsePart::ClearCount`].
+    /// Runs the script. Returns `None` if the reply is a [`ResponsePart::ClearCount`].
     pub(super) fn run(
         &self,
         unit: &AtomicUnit<'_>,
@@ -138,7 +141,8 @@ impl<'a> EvalRequest<'a> {
             if self.text.is_some() { ScriptRetention::Sent } else { ScriptRetention::Loaded };
         store_text(script, stored.as_ref(), retention, staged);
 
-        // An error that a script returns on purpose does not say where it was raised.
+        // An error that the script returns deliberately has no source position, and is not a
+        // failure.
         let has_failed = matches!(&reply, Reply::Error(text) if text.contains("user_script:"));
         ResponsePart::Counted { limiter: RedisLimiter::SCRIPTS.number(), is_ok: !has_failed }
             .encode(response);
@@ -151,7 +155,6 @@ impl<'a> EvalRequest<'a> {
     }
 }
 
-/// Takes the first `count` words as keys, and the others as arguments.
 fn split_inputs<'a>(count: &[u8], words: &'a [&'a [u8]]) -> Result<Inputs<'a, 'a>, &'static str> {
     let count = commands::integer(count)?;
     let count = usize::try_from(count).or(Err("ERR Number of keys can't be negative"))?;
@@ -161,7 +164,7 @@ fn split_inputs<'a>(count: &[u8], words: &'a [&'a [u8]]) -> Result<Inputs<'a, 'a
     Ok(Inputs { keys, arguments })
 }
 
-/// A script that was kept, perhaps by an earlier command of the draft.
+/// Returns the stored script, which may have been loaded earlier in the same unit.
 fn find(hash: &[u8], staged: &mut StagedWrites<'_>) -> Option<StoreEntry> {
     staged.peek(SCRIPTS_DATABASE, hash).or_else(|| {
         let key = staged.open_in(SCRIPTS_DATABASE, hash);
@@ -169,12 +172,12 @@ fn find(hash: &[u8], staged: &mut StagedWrites<'_>) -> Option<StoreEntry> {
     })
 }
 
-/// How a client uses a script. That says how long its text is stored, and how much room it finds.
+/// How a client uses a script, which determines the TTL and capacity for storing its text.
 #[derive(Clone, Copy)]
 enum ScriptRetention {
-    /// The client sends the text with `EVAL`.
+    /// Sent with `EVAL`.
     Sent,
-    /// The client relies on the stored text: it uses `SCRIPT LOAD` or `EVALSHA`.
+    /// The client relies on the stored text, through `SCRIPT LOAD` or `EVALSHA`.
     Loaded,
 }
 
@@ -186,7 +189,8 @@ impl ScriptRetention {
         }
     }
 
-    /// The most bytes that all scripts may have together with a new one.
+    /// Returns the total size of all scripts up to which a new one is stored. Beyond half of the
+    /// maximum, `EVAL` runs a script without storing it.
     fn capacity(self, staged: &StagedWrites<'_>) -> u64 {
         let capacity = bytes_max((staged.store_bytes_max)());
         match self {
@@ -196,7 +200,8 @@ impl ScriptRetention {
     }
 }
 
-/// Stores a script, or renews its expiry. Returns false if it is new and there is no room for it.
+/// Stores the script, or renews it once half of its TTL has passed. Returns `false` if the script
+/// is new and does not fit.
 fn store_text(
     script: Script<'_>,
     stored: Option<&StoreEntry>,
@@ -223,7 +228,8 @@ fn store_text(
     true
 }
 
-/// Runs `SCRIPT`. Its second word is in lower case, and `load` has the hash before the text.
+/// Runs a `SCRIPT` subcommand. The subcommand must be in lower case, and `load` must have the hash
+/// before the text.
 pub(super) fn script(
     words: &[&[u8]],
     staged: &mut StagedWrites<'_>,
@@ -252,7 +258,6 @@ pub(super) fn script(
     }
 }
 
-/// `SCRIPT LOAD`.
 fn load(script: Script<'_>, staged: &mut StagedWrites<'_>, response: &mut Vec<u8>) -> Reply {
     let hash = script.hash;
     let stored = find(hash, staged);
@@ -270,26 +275,27 @@ fn load(script: Script<'_>, staged: &mut StagedWrites<'_>, response: &mut Vec<u8
     report_refusal(hash, message, response)
 }
 
-/// `SCRIPT EXISTS`, for one hash in any case.
 fn exists(hash: &[u8], staged: &mut StagedWrites<'_>) -> bool {
-    // One more byte keeps a longer word from passing for a hash.
+    // Keep one extra byte, so that a longer word cannot match a hash.
     let hash = hash[..hash.len().min(lua::HASH_DIGITS + 1)].to_ascii_lowercase();
     KnownScript::from_hash(&hash).is_some() || find(&hash, staged).is_some()
 }
 
+/// Reports a failed script to operators, and returns the error reply.
 fn report_failure(hash: &[u8], message: String, response: &mut Vec<u8>) -> Reply {
     let text = format!("the script {} has failed: {}", excerpt(hash), excerpt(message.as_bytes()));
     ResponsePart::Problem(ProblemKind::FailedCommand, text.as_bytes()).encode(response);
     Reply::Error(message.into())
 }
 
+/// Reports a script that was not accepted to operators, and returns the error reply.
 fn report_refusal(hash: &[u8], message: String, response: &mut Vec<u8>) -> Reply {
     let text = format!("the script {} is refused: {}", excerpt(hash), excerpt(message.as_bytes()));
     ResponsePart::Problem(ProblemKind::RefusedScript, text.as_bytes()).encode(response);
     Reply::Error(message.into())
 }
 
-/// What a running script reaches.
+/// A script host that runs commands against staged writes, with the client's permissions.
 struct StoreHost<'a, 'd> {
     unit: &'a AtomicUnit<'a>,
     staged: &'a mut StagedWrites<'d>,

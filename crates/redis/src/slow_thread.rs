@@ -1,17 +1,21 @@
-//! The thread for commands and scripts that take long. It has a low priority, so that checks of
-//! policies never wait for it, and it stays, so that it keeps its compiled scripts.
+//! The thread for commands and scripts that exceed the fast budget.
+//!
+//! The thread has a low priority, so that policy checks never wait for it. It is never stopped, so
+//! it keeps its cache of compiled scripts.
 
 use std::sync::LazyLock;
 use std::sync::mpsc::{SendError, SyncSender, sync_channel};
 
 use tollkeeper_platform::priority::Priority;
 
-/// The most jobs that wait. A node has one at a time, and one more from each term that it has left.
+/// The queue's capacity. A node has one job at a time, plus at most one left over from each earlier
+/// term.
 const JOBS_MAX: usize = 64;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Starts a job on the thread. If the system has given no thread, the job is done in place.
+/// Queues `job`, blocking while the queue is full. Runs `job` on the calling thread if the slow
+/// thread is unavailable.
 pub fn spawn(job: impl FnOnce() + Send + 'static) {
     static JOBS: LazyLock<SyncSender<Job>> = LazyLock::new(|| {
         let (sender, jobs) = sync_channel::<Job>(JOBS_MAX);

@@ -1,7 +1,15 @@
-//! The keys as one command, transaction or script sees and changes them. Nobody else sees a change
-//! before the draft is finished, so a draft that is dropped has changed nothing.
+//! The uncommitted writes of one atomic unit, and its view of the store.
 //!
-//! Times are Unix times here, as in Redis. The store has expiries in cluster time.
+//! A unit that exceeds its budget must change nothing, and a running script must not hold a lock
+//! that `apply` needs. Commands therefore work on private copies of the keys that they open. A read
+//! sees the unit's own writes, then the leader's pending effects, then the store. The evaluator
+//! commits or discards the writes when the unit ends.
+//!
+//! Operations charge the budget but do not fail. Once the budget is exceeded, writes may be
+//! skipped, and the whole unit must be discarded.
+//!
+//! Commands use Unix time, whereas the store keeps expiry times in cluster time, which is immune to
+//! clock steps. This module converts between the two.
 
 pub(crate) mod legacy;
 mod unique_time;
@@ -24,89 +32,87 @@ use super::change::{Clear, KeyChange, PreviousState};
 use super::pending_effects::PendingEffects;
 use super::thresholds::Thresholds;
 
-/// The most bytes of the items of one key.
+/// The maximum total size of one key's items.
 pub const VALUE_BYTES_MAX: usize = 256 << 20;
 
-/// To copy so many bytes counts as one step.
+/// How many bytes can be copied for one step.
 pub const BYTES_PER_STEP: usize = 32;
 
-/// A key that expires [soon](Thresholds::expiring_millis) is logged whole if it has at most so many bytes.
+/// A value up to this size that expires [soon](Thresholds::expiring_millis) is replicated whole
+/// instead of as splices.
 const EXPIRING_BYTES_MAX: usize = 32 << 10;
 
-/// The steps of opening a key or changing it.
+/// The cost of one operation on a key.
 const KEY_STEPS: usize = 20;
 
-/// The memory that an open key counts besides its name and its changes.
+/// The memory charged for each open key, besides its name.
 const KEY_BYTES: usize = 512;
 
-/// The memory that a new item counts besides its bytes.
+/// The memory charged for each item, besides its content.
 const ITEM_BYTES: usize = 16;
 
-/// The steps of looking at the name of a key in a page.
+/// The cost of listing one key.
 const NAME_STEPS: usize = 4;
 
-/// Names a key that a draft has opened.
+/// A handle to an open key, valid only for the [`StagedWrites`] that returned it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyId(usize);
 
 struct OpenKey {
     location: Location,
     database: u8,
-    /// Where its name is in [`StagingBuffers::names`].
+    /// A range of `StagingBuffers::names`.
     name: Range<usize>,
+    /// `None` if the key does not exist.
     value: Option<Value>,
-    /// `None`: it did not exist.
+    /// The key's state before this unit, or `None` if it did not exist or has been cleared.
     previous: Option<PreviousState>,
     is_changed: bool,
-    /// The edits that turn its old items into the new ones, encoded for the log. If this is `None`,
-    /// the log gets the whole value.
+    /// The encoded edits since the key was opened, or `None` if the value must be replicated whole.
     splices: Option<Vec<u8>>,
 }
 
-/// Memory that one draft after the other uses.
+/// State that is reused between units, mostly to avoid allocation.
 #[derive(Default)]
 pub(super) struct StagingBuffers {
     keys: Vec<OpenKey>,
-    /// The names of those keys, one after the other.
+    /// The concatenated names of `keys`.
     names: Vec<u8>,
-    /// Scratch space for [`StoreEntry::new`].
+    /// Scratch space for `StoreEntry::new`.
     head: Vec<u8>,
     time_source: UniqueTime,
 }
 
-/// A key with more than [`LARGE_KEY_BYTES`]. Keys compare by their size first.
+/// A key larger than [`LARGE_KEY_BYTES`], to name in the report if the unit fails. Ordered by size.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LargeKey {
     pub(super) bytes: usize,
     pub(super) name: Vec<u8>,
 }
 
-/// The keys as one command, transaction or script sees them.
+/// A unit's uncommitted writes, layered over the store.
 pub struct StagedWrites<'a> {
     state: &'a State,
     pending: &'a PendingEffects,
     buffers: &'a mut StagingBuffers,
-    /// Clears come before all other changes.
+    /// Bulk deletions, which must be applied before the changes to keys.
     pub(super) clears: Vec<Clear>,
-    /// The memory that it has taken.
+    /// The memory charged for keys and items so far.
     memory_bytes: usize,
-    /// The largest key that it has opened, if any is large.
     pub(super) largest: Option<LargeKey>,
-    /// Unix time less cluster time, in milliseconds.
+    /// Unix time minus cluster time, in milliseconds.
     unix_offset: i64,
-    /// The time at which it began. Keys expire by this.
+    /// The time at which the unit started. Keys do not expire during a unit.
     pub now: Now,
     clock: &'a dyn Fn() -> Now,
-    /// Works out the store's maximum, of which the texts of scripts may take a part.
+    /// Computes the store's capacity, from which the capacity for script texts is derived.
     pub(super) store_bytes_max: &'a dyn Fn() -> u64,
     pub(super) thresholds: Thresholds,
-    /// The database in which it opens keys.
+    /// The selected database.
     pub database: u8,
-    /// The number of the [project](crate::limiters) under which operators see the keys that it
-    /// changes. With 0, each key stays in the project that it has.
+    /// The number of the [limiter](crate::limiters) to attribute changed keys to. 0 leaves each
+    /// key's attribution unchanged.
     pub limiter: u8,
-    /// What is left for it. Once that is exceeded, the draft is dropped, whatever its command
-    /// replies.
     pub budget: WorkBudget,
 }
 
@@ -128,7 +134,7 @@ impl<'a> StagedWrites<'a> {
         buffers.names.clear();
 
         let unix_offset = (now.utc.as_nanos() as i64).saturating_sub(now.time.as_nanos() as i64);
-        // Cluster time begins at 1 ns, which must not cost a whole millisecond.
+        // Cluster time starts at 1 ns, which must not round the offset down by a whole millisecond.
         let unix_offset = unix_offset.saturating_add(1).div_euclid(1_000_000);
 
         Self {
@@ -149,38 +155,41 @@ impl<'a> StagedWrites<'a> {
         }
     }
 
-    /// Unix time in milliseconds, by which keys expire.
+    /// Returns the unit's Unix time in milliseconds.
     pub fn millis(&self) -> i64 {
         millis(self.now.time) + self.unix_offset
     }
 
-    /// Unix time in microseconds.
+    /// Returns the unit's Unix time in microseconds.
     pub fn micros(&self) -> i64 {
         (self.now.utc.as_nanos() / 1000) as i64
     }
 
-    /// Unix time in microseconds for `TIME`. It goes on during a script, as in Redis. Two calls get
-    /// two times unless the clock stands still, because scripts name the members of a log by it.
+    /// Returns the Unix time in microseconds for `TIME`. As in Redis, this time advances during a
+    /// script. Successive calls return distinct values unless the clock is paused.
     pub fn next_micros(&mut self) -> i64 {
         self.buffers.time_source.next_micros((self.clock)().utc.as_nanos())
     }
 
-    /// Counts steps. `false`: the budget is exceeded, so a loop should end.
+    /// Charges `steps`. Returns `false` if the budget is exceeded, and the caller should then stop
+    /// looping.
     pub fn spend(&mut self, steps: usize) -> bool {
         self.budget.spend(steps as u64).is_ok()
     }
 
-    /// Opens a key of the present database. Each command opens its keys again.
+    /// Opens a key in the selected database. The key need not exist. Each command must open its
+    /// keys again.
     pub fn open(&mut self, name: &[u8]) -> KeyId {
         self.open_in(self.database, name)
     }
 
-    /// Opens a key of any database.
+    /// Opens a key in `database`. Opening a key again returns the same id.
     pub fn open_in(&mut self, database: u8, name: &[u8]) -> KeyId {
         self.spend(KEY_STEPS + self.buffers.keys.len() / 8 + name.len() / BYTES_PER_STEP);
         let store = self.state.store();
         let location = store.location(database, name);
         if let Some(at) = self.buffers.keys.iter().rposition(|key| key.location == location) {
+            // As in Redis, a collection that has become empty no longer exists.
             self.buffers.keys[at].value.take_if(|value| value.items.is_empty());
             return KeyId(at);
         }
@@ -229,6 +238,7 @@ impl<'a> StagedWrites<'a> {
         key
     }
 
+    /// Extends the budget in proportion to the key's size, and remembers the largest key.
     #[cold]
     fn record_large_key(&mut self, key: KeyId, name: &[u8]) {
         let items = self.items(key).len();
@@ -242,14 +252,15 @@ impl<'a> StagedWrites<'a> {
         self.largest = self.largest.take().max(Some(LargeKey { bytes, name: name.to_vec() }));
     }
 
-    /// A key as it was before this draft. Unlike opening it, this copies nothing.
+    /// Returns a key's entry without opening it or copying its value. Ignores this unit's writes,
+    /// except for clears.
     pub(super) fn peek(&self, database: u8, name: &[u8]) -> Option<StoreEntry> {
         let store = self.state.store();
         let location = store.location(database, name);
         self.find(&store, location, database, name).cloned()
     }
 
-    /// A key as the store will have it once all that is ahead is applied.
+    /// Returns the entry that the store will have once all pending effects are applied.
     #[inline(always)]
     fn find<'s>(
         &'s self,
@@ -271,7 +282,7 @@ impl<'a> StagedWrites<'a> {
         entry.is_live(self.now.time) && !self.clears.iter().any(|clear| clear.covers(entry))
     }
 
-    /// The bytes of a database in the store, without what is on its way there.
+    /// Returns the size of `database`, excluding staged and pending writes.
     pub(super) fn database_bytes(&self, database: u8) -> u64 {
         self.state.store().size_of(database).bytes
     }
@@ -280,29 +291,29 @@ impl<'a> StagedWrites<'a> {
         self.buffers.keys[key.0].location
     }
 
-    /// The value of a key, if it exists.
     pub fn value(&self, key: KeyId) -> Option<&Value> {
         self.buffers.keys[key.0].value.as_ref()
     }
 
-    /// The kind of a key, if it exists.
     pub fn kind(&self, key: KeyId) -> Option<ValueKind> {
         self.value(key).map(|value| value.kind)
     }
 
-    /// The items of a key. A missing one has none, and a string has one.
+    /// Returns the key's items. A missing key has none, and a string has one.
     pub fn items(&self, key: KeyId) -> &Items {
         static NONE: LazyLock<Items> = LazyLock::new(Items::default);
         self.value(key).map_or(&NONE, |value| &value.items)
     }
 
-    /// The last millisecond of a key, if it exists and has an expiry.
+    /// Returns the last Unix millisecond in which the key exists, or `None` if it is missing or
+    /// does not expire.
     pub fn expires_at(&self, key: KeyId) -> Option<i64> {
         let at = self.value(key).map(|value| value.expires_at).filter(|at| *at != NEVER);
         at.map(|at| at.saturating_add(self.unix_offset))
     }
 
-    /// Replaces a key by one without items and expiry. If it gets no item, it does not exist.
+    /// Replaces the value with an empty one that does not expire. The key does not exist unless
+    /// items are added. The label is kept, except for its usage.
     pub fn create(&mut self, key: KeyId, kind: ValueKind) {
         let label = self.value(key).map(|value| KeyLabel { used: None, ..value.label });
         let items = Items::default();
@@ -310,7 +321,7 @@ impl<'a> StagedWrites<'a> {
         self.put(key, Some(Value { kind, items, expires_at: NEVER, label }));
     }
 
-    /// Replaces a key by the value of another one, or deletes it.
+    /// Replaces the value. `None` deletes the key.
     pub fn put(&mut self, key: KeyId, value: Option<Value>) {
         self.spend(KEY_STEPS);
         let key = &mut self.buffers.keys[key.0];
@@ -319,14 +330,16 @@ impl<'a> StagedWrites<'a> {
         key.splices = None;
     }
 
-    /// Replaces a range of the items of an existing key. If none is left, the key is deleted.
+    /// Replaces the items in `range` with `items`. Does nothing if the key does not exist. A key
+    /// that is left empty is deleted.
     pub fn splice(&mut self, key: KeyId, range: Range<usize>, items: &[&[u8]]) {
         self.spend(items.len());
         let equal = items.chunk_by(|one, next| one.len() <= REPEATED_BYTES_MAX && one == next);
         self.splice_repeated(key, range, equal.map(|equal| (equal[0], equal.len())));
     }
 
-    /// The same for items with their counts. A count takes neither memory nor steps.
+    /// Works like [`Self::splice`], with a repeat count for each item. Repetitions cost neither
+    /// memory nor steps.
     pub fn splice_repeated<'b>(
         &mut self,
         key: KeyId,
@@ -368,8 +381,8 @@ impl<'a> StagedWrites<'a> {
         }
     }
 
-    /// Removes the items at ascending indexes. However scattered they are, the log gets at most a
-    /// bit for each item of the key.
+    /// Removes the items at `indexes`, which must be in ascending order. However scattered the
+    /// indexes are, the log needs at most one bit per item of the key.
     pub fn remove_all(&mut self, key: KeyId, indexes: &[usize]) {
         let from = self.buffers.keys[key.0].splices.as_ref().map_or(0, Vec::len);
         for range in ranges_backwards(indexes) {
@@ -380,12 +393,12 @@ impl<'a> StagedWrites<'a> {
         }
     }
 
-    /// Changes the kind of an existing key, and keeps the rest.
     pub fn set_kind(&mut self, key: KeyId, kind: ValueKind) {
         self.modify(key, |value| value.kind = kind);
     }
 
-    /// Sets or removes the expiry of an existing key. A time that has come deletes it.
+    /// Sets the expiry in Unix milliseconds, or removes it. A time that is not in the future
+    /// deletes the key.
     pub fn set_expiry(&mut self, key: KeyId, at: Option<i64>) {
         if at.is_some_and(|at| at <= self.millis()) {
             return self.put(key, None);
@@ -394,7 +407,8 @@ impl<'a> StagedWrites<'a> {
         self.modify(key, |value| value.expires_at = at);
     }
 
-    /// Tells operators the quota of an existing key, and what is used unless its value says that.
+    /// Sets the quota and usage that operators see for an existing key. `used` is `None` if the
+    /// value itself gives the usage.
     pub fn set_label(&mut self, key: KeyId, quota: Option<u64>, used: Option<u64>) {
         let Some(Value { label, .. }) = self.value(key) else { return };
         if label.quota != quota || label.used != used {
@@ -410,7 +424,7 @@ impl<'a> StagedWrites<'a> {
         }
     }
 
-    /// Deletes the keys with a prefix, in one database or in
+    /// Deletes the keys whose names start with `prefix`, in one database or in
     /// [all](tollkeeper_engine::store::effects::ALL_DATABASES).
     pub fn clear(&mut self, database: u8, prefix: &[u8]) {
         self.spend(KEY_STEPS + self.buffers.keys.len());
@@ -433,7 +447,7 @@ impl<'a> StagedWrites<'a> {
         }
     }
 
-    /// Shows the name of each key of the present database that is in one of the
+    /// Calls `show` with the name of each key of the selected database in one of the store's
     /// [`PAGES`](tollkeeper_engine::store::PAGES).
     pub fn for_each_name(&mut self, page: usize, mut show: impl FnMut(&[u8])) {
         let StagingBuffers { keys, names, .. } = &*self.buffers;
@@ -441,7 +455,7 @@ impl<'a> StagedWrites<'a> {
         let is_visible =
             |entry: &&StoreEntry| entry.database() == self.database && self.is_visible(entry);
 
-        // What this draft and the pending changes say overrides the store. `None`: not shown.
+        // Staged and pending writes override the store. `None` hides a key.
         let mut newer: BTreeMap<Location, Option<&[u8]>> = BTreeMap::new();
         for (location, entry) in self.pending.page(page) {
             newer.insert(location, entry.filter(is_visible).map(StoreEntry::name));
@@ -470,14 +484,14 @@ impl<'a> StagedWrites<'a> {
         self.spend(steps);
     }
 
-    /// Counts the memory of a key or a clear. A name that is too long exceeds the budget.
+    /// Charges for the memory of an open key or a clear. A name that is too long exceeds the
+    /// budget.
     #[inline]
     fn charge_name(&mut self, name: &[u8]) {
         let is_too_long = name.len() > NAME_BYTES_MAX;
         self.charge_memory(if is_too_long { usize::MAX } else { KEY_BYTES + name.len() });
     }
 
-    /// Counts memory, and the steps of filling it.
     fn charge_memory(&mut self, bytes: usize) {
         self.memory_bytes = self.memory_bytes.saturating_add(bytes);
         if self.memory_bytes > BYTES_MAX {
@@ -486,7 +500,8 @@ impl<'a> StagedWrites<'a> {
         self.spend(bytes / BYTES_PER_STEP);
     }
 
-    /// Moves the changed keys to `changes`. Returns whether any key that it has opened existed.
+    /// Moves the changed keys into `changes`. Returns whether the unit opened an existing key other
+    /// than a script.
     pub(super) fn finish(&mut self, changes: &mut Vec<KeyChange>) -> bool {
         let StagingBuffers { keys, names, head, .. } = &mut *self.buffers;
         let has_existing_key =
@@ -506,7 +521,8 @@ impl<'a> StagedWrites<'a> {
                 value.label.project = self.limiter;
             }
 
-            // Splices are kept only if they are shorter than the value.
+            // Splices cannot be applied once the previous value has expired. Prefer the whole value
+            // if that is imminent, or if the splices are no smaller.
             let soon = millis(self.now.time) + self.thresholds.expiring_millis;
             let ends_soon = previous.is_some_and(|previous| previous.expires_at < soon);
             let whole_max = if ends_soon { EXPIRING_BYTES_MAX } else { 0 };
@@ -520,7 +536,7 @@ impl<'a> StagedWrites<'a> {
     }
 }
 
-/// A store of its own, for tests of commands and scripts.
+/// Runs `run`, and applies its writes directly to the store.
 #[cfg(any(test, fuzzing))]
 pub(super) fn with_staged_writes<T>(
     state: &State,

@@ -1,4 +1,4 @@
-//! Runs the commands of one [`AtomicUnit`] on a [`StagedWrites`], and writes the [`ResponsePart`]s about it.
+//! Runs the commands of one [`AtomicUnit`], and writes its response.
 
 use tollkeeper_engine::store::Program;
 
@@ -11,13 +11,14 @@ use super::scripts::{self, EvalRequest};
 use super::staged_writes::{LargeKey, StagedWrites};
 use super::watches::Watches;
 
-/// The [steps](crate::budget) of a command besides its work on keys.
+/// The fixed cost of a command, besides its work on keys.
 const COMMAND_STEPS: usize = 40;
 
-/// A single command with at most so many words needs no allocation for them. Each `INCREX` fits.
+/// A single command with up to this many words is decoded without allocating. Every `INCREX` fits.
 const SHORT_WORDS_MAX: usize = 12;
 
-/// Appends the notes about a unit, which end with its reply.
+/// Runs `unit` and appends its response. If the budget is exceeded, no reply is written, and the
+/// caller must discard the partial response.
 pub(super) fn run(
     unit: &AtomicUnit<'_>,
     staged: &mut StagedWrites<'_>,
@@ -42,7 +43,7 @@ pub(super) fn run(
     }
 }
 
-/// Runs all commands of a unit, unless a key that it watches has changed.
+/// Runs the commands of `EXEC`, or returns a null array if a watched key may have changed.
 fn run_transaction(
     unit: &AtomicUnit<'_>,
     staged: &mut StagedWrites<'_>,
@@ -60,8 +61,7 @@ fn run_transaction(
     Reply::Array(replies)
 }
 
-/// Returns `None` if the reply is the number of cleared keys, which is not known yet: see
-/// [`ResponsePart::ClearCount`].
+/// Returns `None` if the reply is a [`ResponsePart::ClearCount`].
 fn run_command(
     words: &[&[u8]],
     unit: &AtomicUnit<'_>,
@@ -90,7 +90,6 @@ fn run_command(
     })
 }
 
-/// `WATCH key...`.
 fn watch(
     names: &[&[u8]],
     staged: &mut StagedWrites<'_>,
@@ -105,7 +104,6 @@ fn watch(
     Reply::OK
 }
 
-/// Runs one of the [`commands`], and notes what operators should know of it.
 #[inline]
 fn run_on_keys(
     command: &Command,
@@ -139,8 +137,8 @@ fn run_on_keys(
     })
 }
 
-/// Appends the notes about a unit that gets an error as a whole. `may_be_done`: it is not known
-/// whether it was performed.
+/// Appends an error response for `unit`, and counts its rate-limit requests as failed.
+/// `may_be_applied` means that the outcome is unknown.
 pub fn refuse(unit: &AtomicUnit<'_>, message: &str, may_be_applied: bool, response: &mut Vec<u8>) {
     let counters = RedisLimiter::COUNTERS.number();
     for words in unit.commands() {
@@ -171,8 +169,8 @@ pub fn refuse(unit: &AtomicUnit<'_>, message: &str, may_be_applied: bool, respon
     ResponsePart::encode_reply(response, |out| reply::error(out, message));
 }
 
-/// As [`refuse`], for a reason that operators should hear of. If the unit has a script, they hear
-/// of it as `trouble_of_script`. `large` is a large key that it has used.
+/// Refuses a unit that changed nothing, and reports the problem to operators. `script_problem`
+/// applies if the unit has a script.
 pub(super) fn fail(
     unit: &AtomicUnit<'_>,
     message: &str,
@@ -187,7 +185,7 @@ pub(super) fn fail(
         None => (ProblemKind::FailedCommand, format!("`{}`", name().unwrap_or_default())),
     };
 
-    // The key first, because the text is cut where it is shown.
+    // The key comes first, because the text is truncated for display.
     let about_key = match large {
         Some(LargeKey { bytes, name }) => {
             format!("the key `{}` has {} MiB, and ", excerpt(&name), bytes.div_ceil(1 << 20))

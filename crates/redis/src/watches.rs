@@ -1,6 +1,9 @@
-//! The keys that clients watch. `WATCH` gives the client a version of each, and `EXEC` runs only if
-//! these versions are still here. A change removes a key's version, and a new leader has none. So a
-//! transaction aborts unless it is proven that nothing has changed.
+//! Optimistic locking for `WATCH` and `EXEC`.
+//!
+//! The evaluator keeps no state per connection. `WATCH` returns a token with the key's location and
+//! version, and `EXEC` sends the token back. Changing a key removes its version, and a new leader
+//! starts with none. A transaction runs only if all of its versions are still present, which proves
+//! that nothing changed. Forgetting a version is therefore always safe.
 
 use std::collections::HashMap;
 
@@ -9,29 +12,32 @@ use tollkeeper_engine::store::{Location, NEVER, millis};
 
 use super::staged_writes::StagedWrites;
 
-/// The bytes that `EXEC` carries for each key: its [`Location`] and its version.
+/// The size of a token: the location and the version, each a little-endian `u64`.
 pub const WATCH_BYTES: usize = 16;
 
-/// The low bits of a version count watches. The others are the leader's term.
+/// The bits of a version below the Raft term, which keeps different leaders' versions distinct.
 const VERSION_BITS: u32 = 40;
 
 #[derive(Clone, Copy)]
 struct Watch {
     version: u64,
-    /// The key's database if it exists.
+    /// `None` if the key does not exist, so that clearing the database does not change it.
     database: Option<u8>,
+    /// In milliseconds of cluster time. Expiry counts as a change.
     expires_at: i64,
 }
 
+/// The versions of watched keys. Memory is bounded by keeping two generations, and dropping the
+/// older when the current one is full.
 pub(super) struct Watches {
-    /// Once it is full, it replaces `older`, whose watches are forgotten.
     current: HashMap<Location, Watch>,
     previous: HashMap<Location, Watch>,
     last_version: u64,
 }
 
 impl Watches {
-    /// No two evaluators that a connection can reach may have the same `term`.
+    /// Creates an empty set. `term` must be unique among the evaluators that a connection can
+    /// reach.
     pub(super) fn new(term: u64) -> Self {
         Self {
             current: HashMap::new(),
@@ -40,15 +46,15 @@ impl Watches {
         }
     }
 
-    /// Appends what `EXEC` must carry for a key.
+    /// Watches the key `name`, and appends its token to `out`.
     pub(super) fn watch(&mut self, staged: &mut StagedWrites<'_>, name: &[u8], out: &mut Vec<u8>) {
         let key = staged.open(name);
         let location = staged.location(key);
         let value = staged.value(key);
 
         self.last_version += 1;
-        // A key that is watched already keeps its version. Its database and expiry are read again,
-        // because an earlier `WATCH` may have seen effects that were then lost.
+        // A key that is already watched keeps its version. Its database and expiry are refreshed,
+        // because an earlier `WATCH` may have seen effects that were later lost.
         let watch = Watch {
             version: self.find(location, staged).map_or(self.last_version, |watch| watch.version),
             database: value.map(|_| staged.database),
@@ -68,7 +74,7 @@ impl Watches {
         Some(*watch).filter(|watch| watch.expires_at >= millis(staged.now.time))
     }
 
-    /// Whether none of these keys has changed or expired.
+    /// Returns whether every token in `watched` is still valid.
     pub(super) fn are_unchanged(&self, watched: &[u8], staged: &StagedWrites<'_>) -> bool {
         let (numbers, _) = watched.as_chunks::<8>();
         let (pairs, _) = numbers.as_chunks::<2>();
@@ -78,7 +84,7 @@ impl Watches {
         })
     }
 
-    /// Lets all transactions abort, because their clients may have read effects that are lost.
+    /// Invalidates every watch, for when clients may have read effects that were lost.
     pub(super) fn invalidate_all(&mut self) {
         self.current = HashMap::new();
         self.previous = HashMap::new();
@@ -92,6 +98,7 @@ impl Watches {
         }
     }
 
+    /// Invalidates the watches on all existing keys in the database `cleared`.
     pub(super) fn record_clear(&mut self, cleared: u8) {
         let stays = |database| cleared != database && cleared != ALL_DATABASES;
         for generation in [&mut self.current, &mut self.previous] {

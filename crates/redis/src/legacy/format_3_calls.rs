@@ -1,6 +1,10 @@
-//! Requests while a node of format 3 is a member of the cluster. Such a node knows only
-//! [some programs](tollkeeper_engine::store::legacy::format_3), so commands become calls of those,
-//! or get an error.
+//! Serves Redis commands while a cluster member supports only format 3, as during a rolling
+//! upgrade.
+//!
+//! Such a member can apply only calls of [built-in
+//! programs](tollkeeper_engine::store::legacy::format_3). This module translates the known scripts
+//! and the basic counter commands into calls, and the outcomes back into replies. Any other command
+//! gets an error that asks the operator to finish the upgrade.
 
 use std::borrow::Cow;
 
@@ -19,14 +23,13 @@ const SYNTAX: &str = "ERR syntax error";
 const OUTDATED_NODE_ERROR: &str =
     "ERR a node runs a version that cannot do this; upgrade all nodes first";
 
-/// The longest time to live. Redis refuses one that overflows when it adds the time since 1970.
+/// The largest TTL. Redis rejects a TTL that overflows when added to the current Unix time.
 const TTL_MILLIS_MAX: i64 = i64::MAX - (1 << 42);
 
-/// Why a command has no calls.
 enum TranslateError {
-    /// Operator: a node of format 3 cannot perform it.
+    /// Format 3 cannot express the command, so the whole unit fails.
     Unsupported,
-    /// Caller: it is wrong. This is the text of the error reply.
+    /// The arguments are invalid. Only this command fails, with the given error reply.
     Invalid(Cow<'static, str>),
 }
 
@@ -36,24 +39,24 @@ impl<T: Into<Cow<'static, str>>> From<T> for TranslateError {
     }
 }
 
-/// How a command's reply follows from the replies of its calls.
+/// How to build a command's reply from the outcomes of its calls.
 enum ReplyShape {
-    /// One call, and its reply.
+    /// The reply of the only call.
     One,
-    /// One call, and the reply `OK`.
+    /// `OK`, after a call that clears the database.
     Ok,
-    /// One call that clears keys, and their count.
+    /// The number of keys that a clearing script deleted.
     Count,
-    /// So many calls, and how many of them have replied 1.
+    /// How many of this many calls returned 1.
     Sum(usize),
-    /// So many calls, and the list of their texts.
+    /// An array of the strings that this many calls returned, as for `MGET`.
     List(usize),
-    /// No call.
+    /// A reply that needs no call.
     Fixed(Reply),
 }
 
 impl ReplyShape {
-    /// The reply of a command. `next` gives those of its calls in turn.
+    /// Builds the reply. `next` yields the replies of the command's calls, in order.
     fn reply(self, mut next: impl FnMut() -> Reply) -> Reply {
         match self {
             Self::One | Self::Count => next(),
@@ -73,7 +76,7 @@ impl ReplyShape {
     }
 }
 
-/// The calls for the first units of a request.
+/// A request translated into format 3 calls.
 pub struct Format3Calls<'a> {
     /// The encoded calls.
     pub bytes: Vec<u8>,
@@ -82,12 +85,12 @@ pub struct Format3Calls<'a> {
 
 struct TranslatedUnit<'a> {
     unit: AtomicUnit<'a>,
-    /// One for each of its commands, or `None` if an older node cannot perform the unit.
+    /// One shape per command, or `None` if format 3 cannot express the unit.
     shapes: Option<Vec<ReplyShape>>,
 }
 
 impl<'a> Format3Calls<'a> {
-    /// Translates units, up to the first that clears keys.
+    /// Translates the units of `request`, up to and including the first one that clears keys.
     pub fn new(request: &'a [u8]) -> Self {
         let mut bytes = Vec::new();
         let mut units = Vec::new();
@@ -109,7 +112,8 @@ impl<'a> Format3Calls<'a> {
         Self { bytes, units }
     }
 
-    /// Appends the answer, given what came of the calls.
+    /// Appends the response for the translated units. `called` holds the outcome of each call, in
+    /// order.
     pub fn write_response(self, called: &[CallOutcome], response: &mut Vec<u8>) {
         let mut called = Call::decode_all(&self.bytes).zip(called);
         for TranslatedUnit { unit, shapes } in self.units {
@@ -137,7 +141,8 @@ impl<'a> Format3Calls<'a> {
     }
 }
 
-/// The reply of a call, if it has an outcome. Also notes what operators should know.
+/// Converts a call's outcome to a reply, and appends the parts for metrics and auditing to
+/// `response`.
 fn reply_for_call(called: Option<(Call<'_>, &CallOutcome)>, response: &mut Vec<u8>) -> Reply {
     let Some((call, CallOutcome { reply, usage })) = called else {
         return Reply::Error(OUTDATED_NODE_ERROR.into());
@@ -151,7 +156,8 @@ fn reply_for_call(called: Option<(Call<'_>, &CallOutcome)>, response: &mut Vec<u
     known::reply_from_result(*reply)
 }
 
-/// Appends the calls for all commands of a unit. `None`: an older node cannot perform one of them.
+/// Appends the unit's calls to `calls`. Returns `None` if any command is unsupported, and the
+/// caller must then discard the appended calls.
 fn translate_unit(unit: &AtomicUnit<'_>, calls: &mut Vec<u8>) -> Option<Vec<ReplyShape>> {
     let mut shapes = Vec::new();
     for words in unit.commands() {
@@ -176,7 +182,6 @@ fn push_call(calls: &mut Vec<u8>, call: Call<'_>) -> Result<(), TranslateError> 
     Ok(())
 }
 
-/// Appends the calls for a command.
 fn translate(words: &[&[u8]], calls: &mut Vec<u8>) -> Result<ReplyShape, TranslateError> {
     if let Some(eval_request) = EvalRequest::parse(words).transpose()? {
         let known = KnownScript::from_hash(eval_request.hash).ok_or(TranslateError::Unsupported)?;
@@ -198,7 +203,6 @@ fn translate(words: &[&[u8]], calls: &mut Vec<u8>) -> Result<ReplyShape, Transla
     translate_plain(command.ok_or(TranslateError::Unsupported)?.name, words, calls)
 }
 
-/// Appends the calls for a command on keys, which has this name.
 fn translate_plain(
     name: &str,
     words: &[&[u8]],
@@ -263,7 +267,7 @@ fn translate_plain(
     Ok(ReplyShape::One)
 }
 
-/// The reply to `SCRIPT`, as far as the known scripts give one.
+/// Answers a `SCRIPT` subcommand from the table of known scripts, if possible.
 fn script_command_reply(words: &[&[u8]]) -> Option<Reply> {
     match *words {
         [b"script", b"load", hash, _] => {
@@ -280,12 +284,15 @@ fn script_command_reply(words: &[&[u8]]) -> Option<Reply> {
     }
 }
 
+/// Converts `ttl` to milliseconds, and checks that the result is at least `min` and cannot
+/// overflow.
 fn millis(command: &str, ttl: i64, unit_millis: i64, min: i64) -> Result<i64, TranslateError> {
     let millis =
         ttl.checked_mul(unit_millis).filter(|millis| (min..=TTL_MILLIS_MAX).contains(millis));
     millis.ok_or_else(|| format!("ERR invalid expire time in '{command}' command").into())
 }
 
+/// Parses `SET` into the value, the TTL in milliseconds (0 for none) and the option bits.
 fn set(arguments: &[&[u8]]) -> Result<[i64; 3], TranslateError> {
     let mut words = arguments[3..].iter().copied();
     let mut options = 0;

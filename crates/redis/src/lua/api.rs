@@ -1,6 +1,6 @@
-//! The table `redis`, through which a script performs commands, as in `redis.call('incr',
-//! KEYS[1])`. If the command fails, `redis.call` raises its error, and `redis.pcall` returns it as
-//! a value.
+//! The `redis` library, through which scripts run commands, as in `redis.call('incr', KEYS[1])`.
+//!
+//! If the command fails, `redis.call` raises the error, and `redis.pcall` returns it as a value.
 
 use std::borrow::Cow;
 
@@ -14,8 +14,7 @@ use super::machine::{FunctionOutcome, Lua, LuaError, Slot, Value};
 use super::settings::ScriptSettings;
 use super::{replies, sha1_hex};
 
-/// The steps of the [budget](crate::budget) for passing on a command and its reply. The command
-/// counts its own work.
+/// The cost of passing a command and its reply. The command charges for its own work.
 const STEPS_PER_COMMAND: usize = 20;
 
 /// The argument of `redis.call` that is usually the key.
@@ -35,7 +34,7 @@ pub(super) const REDIS: Library = Library {
         ("setresp", setresp),
         ("set_repl", set_repl),
         ("replicate_commands", |lua| lua.return_value(Value::Bool(true))),
-        // What these do in Redis while no debugger is attached.
+        // `breakpoint` and `debug` behave as in Redis without a debugger attached.
         ("breakpoint", |lua| lua.return_value(Value::Bool(false))),
         ("debug", |_| Ok(FunctionOutcome::Values(0))),
     ],
@@ -54,7 +53,7 @@ pub(super) const REDIS: Library = Library {
     ],
 };
 
-/// Performs a command, pushes its reply, and returns whether that is no error.
+/// Runs the arguments as a command and pushes the reply. Returns `false` if the reply is an error.
 fn run_command(lua: &mut Lua<'_>) -> Result<bool, LuaError> {
     let mut words: Vec<Cow<[u8]>> = Vec::with_capacity(lua.argument_count() as usize);
     for at in 1..=lua.argument_count() {
@@ -62,7 +61,8 @@ fn run_command(lua: &mut Lua<'_>) -> Result<bool, LuaError> {
             Value::Text(text) => Cow::Borrowed(text),
             Value::Number(number) => {
                 lua.spend(STEPS_PER_NUMBER)?;
-                // The key is written as for other commands, so that they all find it.
+                // A numeric key is formatted as for other commands, so that all of them address the
+                // same key.
                 let is_for_increx =
                     at > KEY_SLOT && words[0].eq_ignore_ascii_case(INCREX.as_bytes());
                 let text = if is_for_increx {
@@ -86,7 +86,7 @@ fn run_command(lua: &mut Lua<'_>) -> Result<bool, LuaError> {
     }
 
     let words: Vec<&[u8]> = words.iter().map(|word| &**word).collect();
-    // The command may store all of them.
+    // The command may store every word.
     lua.charge_external(words.iter().map(|word| word.len()).sum())?;
     lua.spend(STEPS_PER_COMMAND + words.len())?;
 
@@ -95,8 +95,8 @@ fn run_command(lua: &mut Lua<'_>) -> Result<bool, LuaError> {
     Ok(!matches!(reply, Reply::Error(_)))
 }
 
-/// A number as Redis 8 passes it to a command. With the 17 digits of Redis 7.0, three steps of 0.1
-/// would exceed a bound of 0.3.
+/// Formats `number` with the fewest digits that round-trip, as Redis 8 does for command arguments.
+/// With the 17 digits of Redis 7.0, three increments of 0.1 would exceed a bound of 0.3.
 fn format_shortest(number: f64) -> String {
     const EXACT_MAX: f64 = (1_u64 << 62) as f64;
     if number.fract() == 0.0 && number.abs() <= EXACT_MAX {
@@ -107,12 +107,13 @@ fn format_shortest(number: f64) -> String {
     if text.ends_with("00000000") { format!("{number:e}") } else { text }
 }
 
-/// Raises an error in the form that a command's error has.
+/// Raises `text` as an error table, like the error of a command.
 fn throw(lua: &mut Lua<'_>, text: &str) -> FunctionResult {
     replies::push_error(lua, text)?;
     Err(LuaError::Thrown)
 }
 
+/// Returns an error table without raising it, as Redis does.
 fn wrong_arguments(lua: &mut Lua<'_>) -> FunctionResult {
     replies::push_error(lua, "ERR wrong number or type of arguments")?;
     Ok(FunctionOutcome::Values(1))
@@ -149,7 +150,7 @@ fn sha1hex(lua: &mut Lua<'_>) -> FunctionResult {
     lua.return_value(Value::Text(&sha1_hex(text)))
 }
 
-/// Writes nothing, since clients must not be able to fill the log.
+/// Validates the arguments and discards the message, so that clients cannot flood the server log.
 fn log(lua: &mut Lua<'_>) -> FunctionResult {
     match lua.to_number(1).map(|level| level as i32) {
         _ if lua.argument_count() < 2 => {
@@ -172,7 +173,7 @@ fn setresp(lua: &mut Lua<'_>) -> FunctionResult {
     Ok(FunctionOutcome::Values(0))
 }
 
-/// Changes nothing, since every write is replicated.
+/// Validates the argument and ignores it. Writes are always replicated.
 fn set_repl(lua: &mut Lua<'_>) -> FunctionResult {
     match (lua.argument_count(), lua.to_integer(1)) {
         (1, 0..=3) => Ok(FunctionOutcome::Values(0)),

@@ -1,19 +1,17 @@
-//! What all libraries need: arguments with Lua's conversions and errors, fields, and buffers.
+//! Safe helpers for library functions: argument checks, results, and charging the budget for
+//! buffers. The counterpart of Lua's `lauxlib`.
 
 use super::machine::{FunctionOutcome, Lua, LuaError, Slot, Value};
 use super::meter::BYTES_PER_STEP;
 
-/// The result of a function that scripts can call.
 pub(super) type FunctionResult = Result<FunctionOutcome, LuaError>;
 
-/// To write a number that may have a fraction.
+/// The cost of formatting a number as text.
 pub(super) const STEPS_PER_NUMBER: usize = 30;
 
-/// An error that quotes a script's text has at most so many bytes of it.
 const QUOTED_BYTES_MAX: usize = 64 << 10;
 
 impl Value<'_> {
-    /// The name of the type.
     pub(super) fn type_name(self) -> &'static str {
         match self {
             Self::Absent => "no value",
@@ -37,7 +35,8 @@ impl Value<'_> {
 }
 
 impl<'a> Lua<'a> {
-    /// How many keys a table has, and the largest. That is infinite if some key is not an index.
+    /// Returns the number of keys in `table` and the largest key. The largest key is infinite
+    /// unless all keys are positive integers.
     pub(super) fn count_keys(&mut self, table: Slot) -> Result<(u64, f64), LuaError> {
         let mut count = 0;
         let mut last = 0.0_f64;
@@ -52,12 +51,11 @@ impl<'a> Lua<'a> {
         Ok((count, last))
     }
 
-    /// The error for an argument of another type.
     pub(super) fn type_error(&self, at: Slot, kind: &str) -> LuaError {
         LuaError::Argument(at, format!("{kind} expected, got {}", self.argument(at).type_name()))
     }
 
-    /// An argument that must be a string or a number.
+    /// Returns a string argument. A number is converted in place, as by `luaL_checklstring`.
     pub(super) fn text(&self, at: Slot) -> Result<&'a [u8], LuaError> {
         match self.argument(at) {
             Value::Text(text) => Ok(text),
@@ -70,7 +68,7 @@ impl<'a> Lua<'a> {
         }
     }
 
-    /// An argument that must be a number, or a string with one.
+    /// Returns a number argument, parsing it if it is a string.
     pub(super) fn number(&self, at: Slot) -> Result<f64, LuaError> {
         let number = match self.argument(at) {
             Value::Number(number) => Some(number),
@@ -83,34 +81,30 @@ impl<'a> Lua<'a> {
         number.ok_or_else(|| self.type_error(at, "number"))
     }
 
-    /// The same without its fraction.
     pub(super) fn integer(&self, at: Slot) -> Result<i64, LuaError> {
         self.number(at)?;
         Ok(self.to_integer(at))
     }
 
-    /// The same if it may be left out.
     pub(super) fn integer_or(&self, at: Slot, default: i64) -> Result<i64, LuaError> {
         if self.argument(at).is_nil() { Ok(default) } else { self.integer(at) }
     }
 
-    /// Returns one value.
     pub(super) fn return_value(&self, value: Value<'_>) -> FunctionResult {
         self.push(value).map(|_| FunctionOutcome::Values(1))
     }
 
-    /// Returns all that the function has pushed.
+    /// Returns everything above the arguments as the function's results.
     pub(super) fn return_pushed(&self) -> FunctionResult {
         Ok(FunctionOutcome::Values(self.top() - self.argument_count()))
     }
 
-    /// Pushes a field of a table.
+    /// Pushes `table[name]`, ignoring metamethods.
     pub(super) fn push_field(&mut self, table: Slot, name: &str) -> Result<Slot, LuaError> {
         self.push(Value::Text(name.as_bytes()))?;
         self.get_raw(table)
     }
 
-    /// Sets a field of a table.
     pub(super) fn set_field(
         &mut self,
         table: Slot,
@@ -122,7 +116,6 @@ impl<'a> Lua<'a> {
         self.set(table)
     }
 
-    /// Sets a field of a table to what a slot has.
     pub(super) fn set_field_from_slot(
         &mut self,
         table: Slot,
@@ -134,19 +127,20 @@ impl<'a> Lua<'a> {
         self.set(table)
     }
 
-    /// Checks that a buffer of this size fits the budget, and counts the steps to fill it.
+    /// Charges for a temporary Rust buffer of `bytes`. Call this before allocating the buffer.
     pub(super) fn charge_buffer(&self, bytes: usize) -> Result<(), LuaError> {
         self.meter().has_capacity(bytes);
         self.spend(1 + bytes / BYTES_PER_STEP)
     }
 
-    /// Counts bytes that stay outside the interpreter until the script ends.
+    /// Charges for memory outside Lua's heap that counts against the limit until it is released or
+    /// the script ends.
     pub(super) fn charge_external(&self, bytes: usize) -> Result<(), LuaError> {
         self.meter().charge_external(bytes);
         self.spend(1 + bytes / BYTES_PER_STEP)
     }
 
-    /// Adds to a buffer, within the budget. A buffer may have twice the capacity that it uses.
+    /// Appends `bytes` to `out`. The memory check allows for a capacity of twice the length.
     pub(super) fn append(&self, out: &mut Vec<u8>, bytes: &[u8]) -> Result<(), LuaError> {
         self.meter().has_capacity(2 * (out.len() + bytes.len()));
         self.spend(1 + bytes.len() / BYTES_PER_STEP)?;
@@ -155,27 +149,26 @@ impl<'a> Lua<'a> {
     }
 }
 
-/// An error with the caller's line.
+/// Returns an error that Lua prefixes with the script's line.
 pub(super) fn fail<T>(message: &str) -> Result<T, LuaError> {
     Err(LuaError::Message(message.to_owned()))
 }
 
-/// An error about an argument.
 pub(super) fn argument_error<T>(at: Slot, message: &str) -> Result<T, LuaError> {
     Err(LuaError::Argument(at, message.to_owned()))
 }
 
-/// What C sees of a string.
+/// Returns `text` up to its first NUL byte, which is what C code would see.
 pub(super) fn before_nul(text: &[u8]) -> &[u8] {
     text.split(|&byte| byte == 0).next().unwrap_or_default()
 }
 
-/// A script's string as a part of an error.
+/// Converts `text` to a string of bounded length for an error message.
 pub(super) fn quoted(text: &[u8]) -> String {
     String::from_utf8_lossy(before_nul(&text[..text.len().min(QUOTED_BYTES_MAX)])).into_owned()
 }
 
-/// A number without its fraction. What does not fit is the least integer, as in Redis on x86.
+/// Casts `number` as C does on x86-64, where NaN and out-of-range values become `i64::MIN`.
 pub(super) fn truncated(number: f64) -> i64 {
     if number.abs() < -(i64::MIN as f64) { number as i64 } else { i64::MIN }
 }

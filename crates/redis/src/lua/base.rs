@@ -1,5 +1,7 @@
-//! Lua's base, table and math libraries. Most functions are Lua's own. A guard before one counts
-//! its steps, or keeps it from a shared table.
+//! Lua's base, `table` and `math` libraries.
+//!
+//! Most functions are Lua's own. Some are wrapped in a *guard*, which charges the budget or
+//! protects shared tables, and then delegates to the original.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -12,13 +14,13 @@ use super::registry;
 use super::settings::ScriptSettings;
 use super::views::{self, READ_ONLY};
 
-/// The most values on the stack of a function of Lua's library.
+/// Lua's limit on the stack of a C function, `LUAI_MAXCSTACK`.
 const SLOTS_MAX: i64 = 8_000;
 
-/// A longer number is left to Lua.
+/// The longest string that `tonumber` parses on its fast path.
 const DECIMAL_BYTES_MAX: usize = 32;
 
-// The constants of drand48(3).
+// The parameters of `lrand48`, which Redis uses for `math.random`.
 const RAND48_FACTOR: u64 = 0x5_DEEC_E66D;
 const RAND48_ADDEND: u64 = 11;
 const RAND48_MASK: u64 = (1 << 48) - 1;
@@ -60,7 +62,7 @@ pub(super) const MATH: Library = Library {
     constants: &[],
 };
 
-/// Guards a function that works through a string byte by byte.
+/// Charges for one pass over the first argument, then delegates.
 pub(super) fn guard_string_read(lua: &mut Lua<'_>) -> FunctionResult {
     if let Value::Text(text) = lua.argument(1) {
         lua.spend(5 + text.len() / 2)?;
@@ -68,7 +70,8 @@ pub(super) fn guard_string_read(lua: &mut Lua<'_>) -> FunctionResult {
     Ok(FunctionOutcome::Delegate)
 }
 
-/// Limiters mostly read plain decimals. Rust gives the same number for those, and much sooner.
+/// Parses plain decimals, the common case in limiters, in Rust. The result is the same as Lua's,
+/// but much faster.
 fn tonumber(lua: &mut Lua<'_>) -> FunctionResult {
     if lua.argument_count() == 1
         && let Value::Text(text) = lua.argument(1)
@@ -91,7 +94,7 @@ fn tostring(lua: &mut Lua<'_>) -> FunctionResult {
     }
 }
 
-/// Guards a function that reads a table: for a view, it gets the real table.
+/// Delegates, substituting the real table if the first argument is a view.
 fn guard_table_read(lua: &mut Lua<'_>) -> FunctionResult {
     Ok(if views::push_real_table(lua)? {
         FunctionOutcome::DelegateWith(1)
@@ -100,7 +103,7 @@ fn guard_table_read(lua: &mut Lua<'_>) -> FunctionResult {
     })
 }
 
-/// Guards a function that changes a table, which must not be a view.
+/// Delegates, unless the first argument is a view.
 fn guard_table_write(lua: &mut Lua<'_>) -> FunctionResult {
     if views::push_real_table(lua)? {
         return Err(lua.throw_text(READ_ONLY.as_bytes()));
@@ -120,7 +123,7 @@ fn pairs(lua: &mut Lua<'_>) -> FunctionResult {
     Ok(FunctionOutcome::Values(3))
 }
 
-/// Lua's own overflows with a wide range (CVE-2025-46817).
+/// Replaces Lua's `unpack`, which overflows on a wide range (CVE-2025-46817).
 fn unpack(lua: &mut Lua<'_>) -> FunctionResult {
     if lua.argument(1) != Value::Table {
         return Err(lua.type_error(1, "table"));
@@ -140,7 +143,8 @@ fn unpack(lua: &mut Lua<'_>) -> FunctionResult {
     lua.return_pushed()
 }
 
-/// As in Redis, the error of a command comes as its text.
+/// Implements Redis's `pcall`, which unwraps the message of an error table. Budget errors are not
+/// caught.
 fn pcall(lua: &mut Lua<'_>) -> FunctionResult {
     if lua.argument_count() == 0 {
         return argument_error(1, "value expected");
@@ -169,7 +173,8 @@ fn pcall(lua: &mut Lua<'_>) -> FunctionResult {
     Ok(FunctionOutcome::Values(2))
 }
 
-/// The handler runs after the stack is unwound, as an ordinary function within the budget.
+/// Implements `xpcall`. Unlike in Lua, the handler runs after the stack has unwound, as an ordinary
+/// function that is subject to the budget.
 fn xpcall(lua: &mut Lua<'_>) -> FunctionResult {
     if lua.argument_count() < 2 {
         return argument_error(2, "value expected");
@@ -189,7 +194,7 @@ fn xpcall(lua: &mut Lua<'_>) -> FunctionResult {
     lua.push_copy(error)?;
     match lua.try_call(1) {
         Ok(()) => {
-            // Keeps the first result of the handler, or nil if it has none.
+            // Keep only the handler's first result, or nil if it returned none.
             lua.push(Value::Nil)?;
             lua.truncate_from(result + 1);
         }
@@ -235,7 +240,8 @@ fn maxn(lua: &mut Lua<'_>) -> FunctionResult {
     Ok(FunctionOutcome::Delegate)
 }
 
-/// Guards a function that moves all elements after a position. That may be far below 1.
+/// Charges for the elements that an insertion or removal moves, then delegates. The position may be
+/// far below 1.
 fn guard_shift(lua: &mut Lua<'_>) -> FunctionResult {
     if lua.argument(1) == Value::Table {
         let position = i64::from(lua.integer(2)? as i32);
@@ -244,7 +250,7 @@ fn guard_shift(lua: &mut Lua<'_>) -> FunctionResult {
     Ok(FunctionOutcome::Delegate)
 }
 
-/// Each comparison becomes a call, since calls are counted.
+/// Supplies a default comparison function, so that the call hook charges for each comparison.
 fn sort(lua: &mut Lua<'_>) -> FunctionResult {
     if lua.argument(1) != Value::Table || !lua.argument(2).is_nil() {
         return Ok(FunctionOutcome::Delegate);
@@ -254,7 +260,8 @@ fn sort(lua: &mut Lua<'_>) -> FunctionResult {
     Ok(FunctionOutcome::DelegateWith(2))
 }
 
-/// POSIX's `lrand48`, which Redis uses. A script that sets no seed gets other numbers each time.
+/// Implements `math.random` with `lrand48`, as Redis does. A script that sets no seed gets a
+/// different sequence on each run.
 fn random(lua: &mut Lua<'_>) -> FunctionResult {
     let state = lua.settings().random.unwrap_or_else(|| RandomState::new().hash_one(()));
     let state = state.wrapping_mul(RAND48_FACTOR).wrapping_add(RAND48_ADDEND) & RAND48_MASK;

@@ -1,4 +1,4 @@
-//! The library `bit`: operations on signed integers of 32 bits.
+//! The `bit` library: operations on signed 32-bit integers, as in Redis.
 
 use super::arguments::FunctionResult;
 use super::library::Library;
@@ -23,10 +23,9 @@ pub(super) const BIT: Library = Library {
     constants: &[],
 };
 
-/// Rounds an argument to the nearest integer, and returns the low 32 bits: -1 gives `0xffff_ffff`.
+/// Rounds an argument to the nearest integer, and returns its low 32 bits.
 fn bits(lua: &Lua<'_>, at: Slot) -> Result<u32, LuaError> {
-    // Doubles of this size are exactly 1 apart. So adding it rounds a number, and leaves the
-    // integer in the low bits of the sum.
+    // Adding 2^52 + 2^51 leaves the rounded integer in the low bits of the mantissa.
     const ROUNDER: f64 = (3_u64 << 51) as f64;
 
     Ok((lua.number(at)? + ROUNDER).to_bits() as u32)
@@ -50,7 +49,7 @@ fn shift(lua: &Lua<'_>, shift: fn(u32, u32) -> u32) -> FunctionResult {
     return_bits(lua, shift(bits(lua, 1)?, bits(lua, 2)? % u32::BITS))
 }
 
-/// `bit.tohex(number, digits)`. Negative `digits` ask for capitals: 255 and -4 give `00FF`.
+/// Implements `bit.tohex(number, digits)`. Negative `digits` select upper case.
 fn tohex(lua: &mut Lua<'_>) -> FunctionResult {
     let number = bits(lua, 1)?;
     let digits = if lua.argument_count() < 2 { 8 } else { bits(lua, 2)? as i32 };

@@ -1,15 +1,16 @@
-//! The rules of the fuzz target `lua`. The first byte of the input chooses one.
+//! The fuzz target for the Lua sandbox and the libraries that are written in Rust.
 
 use crate::budget::WorkBudget;
 use crate::reply::Reply;
 
 use super::{CompileError, Inputs, Script, ScriptHost, run, sha1_hex};
 
-/// The steps of one input.
 const STEPS: u64 = 200_000;
 
-/// Each gets the input in `ARGV[1]`, and its parts before and after the first `|` in the next two.
-/// It must return 1.
+/// Properties of `cjson`, `struct`, `cmsgpack` and patterns. Each script returns true or a positive
+/// number if its property holds.
+///
+/// `ARGV[1]` is the input. `ARGV[2]` and `ARGV[3]` are the parts before and after its first `|`.
 const RULES: [&str; 4] = [
     "local function same(a, b)
        if type(a) == 'number' then return tostring(a) == tostring(b) or math.abs(a) > 1e308 end
@@ -46,13 +47,13 @@ const RULES: [&str; 4] = [
      return first >= 1 and last >= first - 1 and last <= #text and (not ok or replaced == text)",
 ];
 
-/// What no earlier script may have changed.
+/// A script that checks that the previous script left the globals intact.
 const UNCHANGED: &str = "local count = 0
     for _ in pairs(_G) do count = count + 1 end
     return count == 30 and ('a'):rep(2) == 'aa' and math.floor(1.5) == 1 and #math == 0
       and cjson.encode(1 / 3) == '0.33333333333333' and redis.call('x') == 'x'";
 
-/// A world whose commands reply with their last word.
+/// A host that replies to each command with its last word.
 struct Echo(WorkBudget);
 
 impl ScriptHost for Echo {
@@ -67,6 +68,7 @@ impl ScriptHost for Echo {
     fn forbid_writes(&mut self) {}
 }
 
+/// Checks one property against `input`, or runs `input` as a script. The first byte selects which.
 pub(crate) fn lua(input: &[u8]) {
     let Some((choice, input)) = input.split_first() else { return };
     let mut parts = input.splitn(2, |&byte| byte == b'|');
@@ -80,7 +82,7 @@ pub(crate) fn lua(input: &[u8]) {
     assert!(matches!(result, None | Some(Ok(Reply::Integer(1..)))), "{result:?}");
 }
 
-/// Runs a script. `None`: it has exceeded its budget.
+/// Returns `None` if the script exceeds its budget.
 fn run_script(text: &[u8], arguments: &[&[u8]]) -> Option<Result<Reply, CompileError>> {
     let script = Script { hash: &sha1_hex(text), text };
     let mut world = Echo(WorkBudget::with_steps(STEPS));

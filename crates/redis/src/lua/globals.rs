@@ -1,4 +1,4 @@
-//! All that a script can reach. What is not listed here does not exist for it.
+//! Builds the global environment of scripts from an allowlist, and makes it read-only.
 
 use super::arguments::{FunctionResult, fail, quoted};
 use super::library::{Library, push_library};
@@ -18,7 +18,7 @@ const LIBRARIES: [(&str, &Library); 8] = [
     ("bit", &bit::BIT),
 ];
 
-/// Gives a new interpreter its globals.
+/// Replaces Lua's globals with the sandbox's. Called once per interpreter.
 pub(super) fn install(lua: &mut Lua<'_>) -> Result<(), LuaError> {
     lua.push(Value::Table)?;
     lua.register(REAL_TABLES)?;
@@ -51,7 +51,7 @@ pub(super) fn install(lua: &mut Lua<'_>) -> Result<(), LuaError> {
     lua.register(GLOBALS)
 }
 
-/// Sets `KEYS` and `ARGV`.
+/// Sets `KEYS` and `ARGV` to new tables.
 pub(super) fn set_inputs(lua: &mut Lua<'_>, inputs: Inputs<'_, '_>) -> Result<(), LuaError> {
     let globals = lua.push_registered(GLOBALS)?;
     for (name, words) in [(b"KEYS", inputs.keys), (b"ARGV", inputs.arguments)] {
@@ -67,7 +67,8 @@ pub(super) fn set_inputs(lua: &mut Lua<'_>, inputs: Inputs<'_, '_>) -> Result<()
     Ok(())
 }
 
-/// Replaces the metatable of strings, which leads to Lua's own functions.
+/// Replaces the metatable of strings, which would expose Lua's unguarded functions. `getmetatable`
+/// returns only a read-only copy.
 fn set_string_metatable(lua: &mut Lua<'_>, methods: Slot) -> Result<(), LuaError> {
     let text = lua.push(Value::Text(b""))?;
     let shown = lua.push(Value::Table)?;
@@ -80,6 +81,7 @@ fn set_string_metatable(lua: &mut Lua<'_>, methods: Slot) -> Result<(), LuaError
     lua.set_metatable(text)
 }
 
+/// Raises the error for reading a global that does not exist.
 fn undefined(lua: &mut Lua<'_>) -> FunctionResult {
     let name = quoted(lua.text(2)?);
     fail(&format!("Script attempted to access nonexistent global variable '{name}'"))

@@ -1,37 +1,31 @@
-//! The line `#!lua flags=...` with which a script may begin.
+//! Parses a script's optional shebang line, such as `#!lua flags=no-writes`.
 
 use super::arguments::quoted;
 
-/// These allow what we always allow, or concern only Redis Cluster.
+/// Flags that permit what Tollkeeper always permits, or that concern only Redis Cluster.
 const IGNORED_FLAGS: [&[u8]; 4] =
     [b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"];
 
-/// A script's text, taken apart.
 pub(super) struct ParsedScript<'a> {
-    /// It has the flag `no-writes`.
+    /// Whether the script has the `no-writes` flag.
     pub(super) is_read_only: bool,
-    /// The Lua code. It keeps the line break of a `#!lua` line, so that lines keep their numbers.
+    /// The text after the shebang. The newline is kept, so that line numbers stay correct.
     pub(super) code: &'a [u8],
 }
 
-/// What is wrong with the first line of a script. The messages are those of Redis.
+/// An invalid shebang line. The messages match those of Redis.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
-    /// The line has no end.
     #[error("ERR Invalid script shebang")]
     Unterminated,
-    /// The line begins with this word instead of `#!lua`.
     #[error("ERR Unexpected engine in script shebang: {0}")]
     UnknownEngine(String),
-    /// This word does not begin with `flags=`.
     #[error("ERR Unknown lua shebang option: {0}")]
     UnknownOption(String),
-    /// Redis has no such flag.
     #[error("ERR Unexpected flag in script shebang: {0}")]
     UnknownFlag(String),
 }
 
-/// Reads the first line.
 pub(super) fn split(text: &[u8]) -> Result<ParsedScript<'_>, HeaderError> {
     if !text.starts_with(b"#!") {
         return Ok(ParsedScript { is_read_only: false, code: text });

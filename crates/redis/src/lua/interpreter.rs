@@ -1,4 +1,7 @@
-//! The interpreter of a thread, with the scripts that it has compiled.
+//! The per-thread interpreter, with its cache of compiled scripts.
+//!
+//! Creating a Lua state and compiling a script cost far more than a typical run, so each thread
+//! reuses both. This module bounds the memory that a thread retains between runs.
 
 use std::cell::Cell;
 use std::collections::{HashMap, VecDeque};
@@ -11,28 +14,28 @@ use super::header::HeaderError;
 use super::machine::{Lua, LuaError, Machine, Value};
 use super::{HASH_DIGITS, Inputs, Script, ScriptHost, globals, header, registry, replies};
 
-/// The most compiled scripts of a thread, and their memory. The oldest makes room for a new one.
+// Limits of each thread's script cache. The oldest scripts are evicted first.
 const SCRIPTS_MAX: u16 = 512;
 const COMPILED_BYTES_MAX: usize = 1 << 20;
 
-/// If one script makes the interpreter grow by more than this, the interpreter is dropped. That
-/// frees all its memory at once.
+/// The interpreter is dropped if one use grows its heap by more than this, which frees all of its
+/// memory at once.
 const GROWTH_BYTES_MAX: usize = 512 << 10;
 
-/// Lua collects garbage as it runs. We do so if there is this much more than Lua should leave.
+/// Lua collects garbage incrementally. A full collection is forced once the heap exceeds twice its
+/// live size by this much.
 const GARBAGE_BYTES_MAX: usize = 256 << 10;
 
-/// No garbage of this size stays. The next script would get such a string without allocating it,
-/// and the meter would not know that it has a large value.
+/// A full collection is forced after any use that involved a larger block. Lua interns strings, so
+/// the next script could otherwise obtain a large string without an allocation for the meter to
+/// see.
 const GARBAGE_BLOCK_BYTES_MAX: usize = 32 << 10;
 
-/// The [steps](crate::budget) of beginning and ending a script. They also cover the instructions
-/// that it runs after they were last counted.
+/// The fixed cost of a run. Also covers the instructions after the last call of the hook.
 const STEPS_PER_RUN: usize = 100;
 
-/// Compiling counts fewer steps than it takes, and extends the budget's time by what it needs.
-/// Otherwise a long script would never fit a quick budget, and so never be compiled on the thread
-/// that needs it.
+// Compilation is deliberately undercharged, and extends the time budget. Otherwise a long script
+// would never fit the fast budget, and so would never be cached on the thread that needs it.
 const COMPILED_BYTES_PER_STEP: usize = 2;
 const NANOS_PER_COMPILED_BYTE: u64 = 50;
 const EXTRA_NANOS_MAX: u64 = 1_000_000;
@@ -44,41 +47,38 @@ thread_local! {
 pub(super) struct Interpreter {
     machine: Machine,
     scripts: HashMap<[u8; HASH_DIGITS], CompiledScript>,
-    /// Their hashes, the oldest first.
     eviction_order: VecDeque<[u8; HASH_DIGITS]>,
+    /// The total size of the cached scripts.
     script_bytes: usize,
-    /// The index of the next script, below [`SCRIPTS_MAX`].
+    /// The next script's offset from `FIRST_SCRIPT`. Eviction is FIFO, so the offsets are reused as
+    /// a ring.
     next_index: u16,
-    /// The memory after the last complete collection.
+    /// The heap size after the last full collection.
     live_bytes: usize,
 }
 
-/// A compiled script.
 #[derive(Clone, Copy)]
 pub(super) struct CompiledScript {
-    /// The number of its function in the [`registry`].
     registry_number: u16,
     is_read_only: bool,
     bytes: usize,
-    /// None of its constants is larger.
+    /// An upper bound on the length of the script's string constants.
     largest_constant_bytes: usize,
 }
 
-/// Why a script was not compiled. The message is the error reply for the client.
+/// The reason that a script could not be compiled. The message is the error reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CompileError {
-    /// The line `#!lua` is malformed.
     #[error(transparent)]
     Header(#[from] HeaderError),
-    /// Lua has rejected the code with this message.
     #[error("ERR Error compiling script (new function): {0}")]
     Syntax(String),
-    /// No client sees this, since the caller asks the budget first.
+    /// Never shown to clients, because callers check the budget first.
     #[error("ERR the script has exceeded its budget")]
     OverBudget,
 }
 
-/// Lends the thread's interpreter, and cleans up afterwards.
+/// Runs `work` with this thread's interpreter, creating one if necessary.
 pub(super) fn with_interpreter<T>(work: impl FnOnce(&mut Interpreter) -> T) -> T {
     let mut interpreter = INTERPRETER.take().unwrap_or_else(|| Box::new(Interpreter::new()));
     let before = interpreter.machine.meter().used();
@@ -90,7 +90,7 @@ pub(super) fn with_interpreter<T>(work: impl FnOnce(&mut Interpreter) -> T) -> T
     result
 }
 
-/// The [`ScriptHost`] while no script runs.
+/// A host that supplies only a budget, for work that runs no script.
 struct IdleHost<'a>(&'a mut WorkBudget);
 
 impl ScriptHost for IdleHost<'_> {
@@ -122,7 +122,7 @@ impl Interpreter {
         }
     }
 
-    /// Finds a script by its hash, or compiles it.
+    /// Returns the cached script, or compiles and caches it.
     pub(super) fn compile(
         &mut self,
         script: Script<'_>,
@@ -149,7 +149,6 @@ impl Interpreter {
             })?;
             let bytes = lua.meter().used().saturating_sub(before).max(length);
 
-            // The oldest scripts make room.
             while (eviction_order.len() >= SCRIPTS_MAX.into()
                 || *script_bytes + bytes > COMPILED_BYTES_MAX)
                 && let Some(oldest) =
@@ -191,6 +190,7 @@ impl Interpreter {
         }))
     }
 
+    /// Runs a full garbage collection if the last use left a large block or much garbage.
     fn reclaim_memory(&mut self) {
         let meter = self.machine.meter();
         let has_large_block = meter.largest() > GARBAGE_BLOCK_BYTES_MAX;
@@ -205,14 +205,12 @@ impl Interpreter {
         }
     }
 
-    /// The memory, with garbage.
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
         self.machine.meter().used()
     }
 }
 
-/// Calls a compiled script, and turns its result or its error into a reply.
 fn call(
     lua: &mut Lua<'_>,
     script: Script<'_>,

@@ -1,5 +1,4 @@
-//! The library `cjson`: values to JSON, and back. It has the quirks and the errors of Redis'
-//! library.
+//! The `cjson` library, with the same quirks and error messages as in Redis.
 
 mod decode;
 mod encode;
@@ -13,10 +12,10 @@ use super::library::Library;
 use super::machine::{Lua, LuaError, Slot, Value};
 use super::settings::{ScriptSettings, SparseArrayConfig};
 
-/// Redis allows 1,000 levels. Those could overflow the stack of an unoptimised build.
+/// The maximum nesting. Redis allows 1,000 levels, which could overflow the stack in a debug build.
 const DEPTH_MAX: usize = 200;
 
-/// The letter after a backslash, and the byte that it stands for.
+/// Pairs of the character after a backslash and the byte that it stands for.
 const ESCAPES: [(u8, u8); 8] = [
     (b'"', b'"'),
     (b'\\', b'\\'),
@@ -65,8 +64,7 @@ fn encode_sparse_array(lua: &mut Lua<'_>) -> FunctionResult {
     lua.return_pushed()
 }
 
-/// Reads the new value of a setting from the argument `at`, or keeps `old` if there is none. Pushes
-/// the value as a result for the script, and returns it.
+/// Pushes and returns the argument at `at`, or `old` if the argument is nil.
 fn push_setting(
     lua: &Lua<'_>,
     at: Slot,

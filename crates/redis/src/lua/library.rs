@@ -1,16 +1,18 @@
-//! A library that scripts can call, and how it becomes a table.
+//! Declarative descriptions of the libraries that scripts can use.
 
 use super::machine::{Function, Lua, LuaError, Slot, Value};
 
-/// A table of functions.
+/// The allowlist of a library's members.
 pub(super) struct Library {
-    /// What it takes unchanged from Lua's library of the same name.
+    /// The space-separated names of members that are copied unchanged from Lua's library.
     pub(super) inherited: &'static str,
-    /// Our functions. Each guards or replaces Lua's function of that name, if there is one.
+    /// Functions written in Rust. Each can delegate to Lua's function of the same name.
     pub(super) functions: &'static [(&'static str, Function)],
     pub(super) constants: &'static [(&'static str, Value<'static>)],
 }
 
+/// Pushes a new table with the members of `library`. `original` holds Lua's own library, or nil if
+/// there is none.
 pub(super) fn push_library(
     lua: &mut Lua<'_>,
     library: &Library,
@@ -33,7 +35,7 @@ pub(super) fn push_library(
     Ok(table)
 }
 
-/// Pushes a name, and what Lua's own library has under it.
+/// Pushes `name`, then the original member of that name or nil.
 fn push_original(lua: &mut Lua<'_>, original: Slot, name: &str) -> Result<Slot, LuaError> {
     lua.push(Value::Text(name.as_bytes()))?;
     if lua.get(original).is_nil() { lua.push(Value::Nil) } else { lua.push_field(original, name) }

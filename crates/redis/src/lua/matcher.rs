@@ -1,46 +1,42 @@
-//! Matches Lua's patterns. Unlike Lua's own matcher, it counts its steps and limits its depth.
+//! Lua 5.1's pattern matching, with a [budget](crate::budget).
 //!
-//! It backtracks by recursion. To match `%d+0` in `100`, `%d+` first takes all three digits. The
-//! rest of the pattern then fails, so `%d+` gives one digit back. A *class* is a piece of a pattern
-//! that matches one byte: `a`, `.`, `%d` or `[a-f]`. Steps are those of the
-//! [budget](crate::budget).
+//! The matcher backtracks by recursion, which can take exponential time. Unlike Lua's own matcher,
+//! it charges for each step and limits its depth.
+//!
+//! A *class* is a part of a pattern that matches one byte: `a`, `.`, `%d` or `[a-f]`.
 
-/// As in Lua.
+/// The same limit as in Lua.
 const CAPTURES_MAX: usize = 32;
 
-/// The deepest recursion. Each parenthesis and each repetition in a pattern can add a level. Later
+/// The maximum recursion depth. Each parenthesis or repetition in a pattern can add a level. Later
 /// versions of Lua have such a limit too.
 const DEPTH_MAX: usize = 200;
 
-/// Why there is no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MatchError {
-    /// The pattern is wrong. This is Lua's message.
+    /// The pattern is invalid. Holds Lua's error message.
     Invalid(&'static str),
-    /// The steps are used up.
     OverBudget,
 }
 
-/// What a pair of parentheses has matched.
+/// A capture, as byte offsets into the text.
 #[derive(Clone, Copy)]
 pub(super) enum Capture {
-    /// It begins here, and has not ended yet.
+    /// The start of a capture that has not been closed yet.
     Open(usize),
-    /// From one offset to another.
     Text(usize, usize),
-    /// `()`, at this offset.
+    /// The position capture `()`.
     Position(usize),
 }
 
-/// The offset after a match, if there is one.
+/// The end offset of the match, or `None` if there is no match.
 type MatchResult = Result<Option<usize>, MatchError>;
 
-/// Matches patterns in one text.
 pub(super) struct Matcher<'a> {
     text: &'a [u8],
-    /// Counts steps, and says whether the work may go on.
+    /// Charges steps, and returns `false` once the budget is exceeded.
     spend: &'a dyn Fn(usize) -> bool,
-    /// Those of the last match.
+    /// The captures of the last match.
     pub(super) captures: Vec<Capture>,
 }
 
@@ -49,24 +45,21 @@ impl<'a> Matcher<'a> {
         Self { text, spend, captures: Vec::new() }
     }
 
-    /// Matches a pattern that begins exactly at an offset.
+    /// Matches `pattern` at exactly `at`. The caller handles a leading `^`.
     pub(super) fn match_at(&mut self, at: usize, pattern: &[u8]) -> MatchResult {
         self.captures.clear();
         self.match_rest(at, pattern, 0)
     }
 
-    /// Counts the steps of reading so many bytes.
     fn spend_on_bytes(&self, bytes: usize) -> Result<(), MatchError> {
         if (self.spend)(1 + bytes / 4) { Ok(()) } else { Err(MatchError::OverBudget) }
     }
 
-    /// Whether the byte at an offset belongs to a class.
     fn class_matches(&self, at: usize, class: &[u8]) -> Result<bool, MatchError> {
         self.spend_on_bytes(class.len())?;
         Ok(self.text.get(at).is_some_and(|&byte| is_in_class(byte, class)))
     }
 
-    /// Matches what is left of a pattern. `depth` is the depth of the recursion.
     fn match_rest(&mut self, mut at: usize, mut pattern: &[u8], depth: usize) -> MatchResult {
         if depth > DEPTH_MAX {
             return Err(MatchError::Invalid("pattern too complex"));
@@ -112,7 +105,8 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// `*` and `+`: takes all bytes of a class, and gives them back until the rest matches.
+    /// Matches `*` or `+`: consumes the longest run of `class`, then backtracks until `rest`
+    /// matches.
     fn match_greedy(
         &mut self,
         at: usize,
@@ -134,7 +128,7 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// `-`: takes bytes of a class one by one until the rest matches.
+    /// Matches `-`: consumes bytes of `class` one at a time until `rest` matches.
     fn match_lazy(
         &mut self,
         mut at: usize,
@@ -151,7 +145,6 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// `(`: begins a capture, and undoes that if the rest does not match.
     fn open_capture(
         &mut self,
         capture: Capture,
@@ -171,7 +164,6 @@ impl<'a> Matcher<'a> {
         Ok(end)
     }
 
-    /// `)`: ends the last open capture, and undoes that if the rest does not match.
     fn close_capture(&mut self, at: usize, rest: &[u8], depth: usize) -> MatchResult {
         let last_open = self.captures.iter().enumerate().rev().find_map(|(index, capture)| {
             if let Capture::Open(start) = capture { Some((index, *start)) } else { None }
@@ -186,8 +178,7 @@ impl<'a> Matcher<'a> {
         Ok(end)
     }
 
-    /// `%b()`: matches from an `open` byte to the `close` that balances it, such as all of
-    /// `(a(b))`.
+    /// Matches `%bxy`: from an `open` byte to the `close` byte that balances it.
     fn balanced(&self, at: usize, open: u8, close: u8) -> MatchResult {
         if self.text.get(at) != Some(&open) {
             return Ok(None);
@@ -206,8 +197,8 @@ impl<'a> Matcher<'a> {
         Ok(length.map(|length| at + length + 2))
     }
 
-    /// `%f[set]`: matches the empty text between a byte outside the set and one inside. Both ends
-    /// of the text count as a zero byte. It also returns the pattern after the set.
+    /// Matches `%f[set]`: the empty string between a byte outside the set and a byte inside it.
+    /// Both ends of the text count as NUL. Also returns the rest of the pattern.
     fn frontier<'p>(
         &self,
         at: usize,
@@ -223,7 +214,6 @@ impl<'a> Matcher<'a> {
         Ok(((!has(at.wrapping_sub(1)) && has(at)).then_some(at), rest))
     }
 
-    /// `%1` to `%9`: matches the text of that capture once more.
     fn back_reference(&self, at: usize, digit: u8) -> MatchResult {
         match self.captures.get(usize::from(digit.wrapping_sub(b'1'))) {
             Some(&Capture::Text(start, end)) => {
@@ -236,13 +226,13 @@ impl<'a> Matcher<'a> {
     }
 }
 
-/// Splits a pattern after its first class: a byte, an escape or a set.
+/// Splits the leading character class off `pattern`.
 fn split_class(pattern: &[u8]) -> Result<(&[u8], &[u8]), MatchError> {
     let length = match pattern {
         [b'%'] => return Err(MatchError::Invalid("malformed pattern (ends with '%')")),
         [b'%', ..] => 2,
         [b'[', rest @ ..] => {
-            // The first byte of a set may be `]`.
+            // A `]` at the start of a set is a literal.
             let first = 1 + usize::from(rest.starts_with(b"^"));
             let mut at = first;
             loop {
@@ -284,7 +274,7 @@ fn is_in_set(byte: u8, mut set: &[u8]) -> bool {
     }
 }
 
-/// Whether a byte belongs to a class such as `%d`. A capital letter names the opposite.
+/// Returns whether `byte` is in a class such as `%d`. An upper-case letter negates the class.
 fn is_in_named_class(byte: u8, letter: u8) -> bool {
     let is_in = match letter.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),

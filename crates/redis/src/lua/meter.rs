@@ -1,35 +1,37 @@
-//! Counts the memory of an interpreter, and says how often a script must stop to read the clock.
+//! Accounts for a script's memory, and derives how often to check the clock.
+//!
+//! One instruction, such as a string comparison, can take time proportional to the size of its
+//! operands. The hook interval therefore shrinks as the largest value grows.
 
 use std::cell::Cell;
 
-/// A [step](crate::budget) makes, copies or compares so many bytes.
+/// How many bytes can be allocated or copied for one step.
 pub(super) const BYTES_PER_STEP: usize = 16;
 
-/// The steps of allocating a block of memory, and of collecting it later.
+/// The cost of allocating a block and later collecting it.
 const STEPS_PER_BLOCK: u64 = 6;
 
-/// The most instructions, and the most calls, between two readings of the clock.
+/// The maximum number of instructions, or of calls, between clock checks.
 const INTERVAL_MAX: usize = 100;
 
-/// What an interpreter and its current script use.
 #[derive(Default)]
 pub(super) struct MemoryMeter {
-    /// The bytes of the interpreter, with garbage.
+    /// The size of Lua's heap in bytes, including garbage.
     used: Cell<usize>,
-    /// What `used` may reach. What the script has outside the interpreter lowers it.
+    /// The maximum for `used`. Memory that the script holds outside Lua's heap lowers it.
     limit: Cell<usize>,
-    /// The script has asked for more than the limit.
+    /// Stays true until the next `begin`.
     is_exceeded: Cell<bool>,
-    /// The largest string, table or stack that the script has.
+    /// The size of the largest string, table or stack of the current run.
     largest: Cell<usize>,
-    /// The instructions between two readings of the clock may work through so many bytes.
+    /// How many bytes the script may process between clock checks: half of its memory budget.
     bytes_per_clock_check: Cell<usize>,
-    /// The steps of allocations that have not been taken from the budget yet.
+    /// The cost of allocations that has not been charged to the budget yet.
     uncharged_steps: Cell<u64>,
 }
 
 impl MemoryMeter {
-    /// Begins a script. What the interpreter has now does not count against it.
+    /// Starts a run that may grow the heap by `bytes_max`.
     pub(super) fn begin(&self, bytes_max: usize) {
         self.limit.set(self.used.get().saturating_add(bytes_max));
         self.bytes_per_clock_check.set(bytes_max / 2);
@@ -38,21 +40,21 @@ impl MemoryMeter {
         self.uncharged_steps.set(0);
     }
 
-    /// Lets the script have `bytes_max`, if that is more than it began with.
+    /// Raises the run's allowed growth to `bytes_max`, if that is larger.
     pub(super) fn raise_limit(&self, bytes_max: usize) {
         let more = (bytes_max / 2).saturating_sub(self.bytes_per_clock_check.get());
         self.limit.set(self.limit.get().saturating_add(2 * more));
         self.bytes_per_clock_check.set(self.bytes_per_clock_check.get() + more);
     }
 
-    /// Whether there is room for so many more bytes. If not, the script must end.
+    /// Returns whether `bytes` more would fit. If not, also marks the limit as exceeded.
     pub(super) fn has_capacity(&self, bytes: usize) -> bool {
         let fits = self.used.get().saturating_add(bytes) <= self.limit.get();
         self.is_exceeded.set(self.is_exceeded.get() || !fits);
         fits
     }
 
-    /// Counts a block that has changed its size.
+    /// Records that a block changed from `old` to `new` bytes.
     pub(super) fn resize(&self, old: usize, new: usize) {
         self.used.set(self.used.get() + new - old);
         if new > old {
@@ -61,18 +63,17 @@ impl MemoryMeter {
         }
     }
 
-    /// Counts bytes that stay outside the interpreter until the script ends.
+    /// Counts memory outside Lua's heap against the limit.
     pub(super) fn charge_external(&self, bytes: usize) {
         self.has_capacity(bytes);
         self.limit.set(self.limit.get().saturating_sub(bytes));
     }
 
-    /// Takes back bytes that [`MemoryMeter::charge_external`] has counted.
     pub(super) fn release_external(&self, bytes: usize) {
         self.limit.set(self.limit.get() + bytes);
     }
 
-    /// Notes a value's size, and returns the interval if that has changed.
+    /// Records a value of `bytes`, and returns the new hook interval if it has changed.
     pub(super) fn record_value_size(&self, bytes: usize) -> Option<usize> {
         if bytes <= self.largest.get() {
             return None;
@@ -82,15 +83,13 @@ impl MemoryMeter {
         Some(self.interval()).filter(|&interval| interval != before)
     }
 
-    /// The instructions between two readings of the clock. One of them can work through a whole
-    /// value, so they are fewer for a script with large values.
+    /// Returns the number of instructions between runs of the hook.
     pub(super) fn interval(&self) -> usize {
         let bytes = self.bytes_per_clock_check.get();
         let largest = self.largest.get();
         if largest <= bytes / INTERVAL_MAX { INTERVAL_MAX } else { (bytes / largest).max(1) }
     }
 
-    /// The steps of allocations since the last call.
     pub(super) fn take_uncharged_steps(&self) -> u64 {
         self.uncharged_steps.take()
     }

@@ -1,8 +1,19 @@
-//! Runs scripts in Redis' dialect of Lua.
+//! A sandbox that runs clients' scripts in the Lua dialect of Redis.
 //!
-//! The interpreter is Lua 5.1.5, in C. Only `machine` calls it, and gives the other files a safe
-//! interface. `meter` counts what a script uses. `interpreter` compiles, keeps and runs scripts,
-//! and `globals` lists all that they can reach. The other files are the libraries.
+//! Scripts are untrusted, and run on threads that serve other requests. The interpreter is the C
+//! implementation of Lua 5.1.5. An instruction limit alone would not contain it: a single library
+//! call can run for a long time or allocate without bound, and `pcall` catches errors. The sandbox
+//! therefore maintains these invariants:
+//!
+//! - All work is charged to a [`WorkBudget`]. Library functions whose cost depends on their input
+//!   are guarded or reimplemented, and a script cannot catch the error for exceeding the budget.
+//! - A script reaches the outside only through its [`ScriptHost`].
+//! - A script leaves no state for the next one. Globals and libraries are read-only, and settings
+//!   are reset for each run.
+//!
+//! `machine` wraps the C API, and contains all unsafe code. `meter` accounts for memory,
+//! `interpreter` compiles, caches and runs scripts, and `globals` lists everything that a script
+//! can access. Most other modules implement libraries.
 
 mod machine;
 
@@ -54,41 +65,38 @@ use super::reply::Reply;
 pub use header::HeaderError;
 pub use interpreter::CompileError;
 
-/// The length of a SHA-1 in hex.
+/// The length of a SHA-1 hash in hexadecimal.
 pub const HASH_DIGITS: usize = 40;
 
-/// A script, with its SHA-1 in lower-case hex.
 #[derive(Clone, Copy)]
 pub struct Script<'a> {
-    /// The hash of the text.
+    /// The [`sha1_hex`] of `text`. Compiled scripts are cached by hash, so the caller must ensure
+    /// that the two match.
     pub hash: &'a [u8; HASH_DIGITS],
-    /// The text. It may begin with a line `#!lua` and flags.
+    /// The source code, which may start with a `#!lua` line.
     pub text: &'a [u8],
 }
 
-/// What a client passes to a script.
+/// A script's `KEYS` and `ARGV`.
 #[derive(Clone, Copy, Default)]
 pub struct Inputs<'list, 'word> {
-    /// `KEYS`.
     pub keys: &'list [&'word [u8]],
-    /// `ARGV`.
     pub arguments: &'list [&'word [u8]],
 }
 
-/// What a script can reach.
+/// The environment in which a script runs.
 pub trait ScriptHost {
-    /// Performs a command for `redis.call`. It counts its own steps. An error is a
-    /// [`Reply::Error`].
+    /// Runs a command for `redis.call` or `redis.pcall`, and charges the command's work to the
+    /// budget. A failure is returned as [`Reply::Error`].
     fn call(&mut self, words: &[&[u8]]) -> Reply;
 
-    /// The budget of the script.
     fn budget(&mut self) -> &mut WorkBudget;
 
-    /// Refuses later commands that write, because the script has the flag `no-writes`.
+    /// Makes write commands fail. Called before running a script that has the `no-writes` flag.
     fn forbid_writes(&mut self);
 }
 
-/// The SHA-1 of some bytes in lower-case hex.
+/// Returns the SHA-1 hash of `text` in lower-case hexadecimal.
 pub fn sha1_hex(text: &[u8]) -> [u8; HASH_DIGITS] {
     let hash = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, text);
     let digit = |nibble: u8| b"0123456789abcdef"[usize::from(nibble)];
@@ -101,18 +109,22 @@ pub fn sha1_hex(text: &[u8]) -> [u8; HASH_DIGITS] {
     hex
 }
 
-/// Compiles a script, for `SCRIPT LOAD`. The result means nothing if the budget is exceeded.
+/// Compiles `script` into this thread's cache, for `SCRIPT LOAD`. The caller must ignore the result
+/// if the budget is exceeded.
 ///
 /// # Errors
+///
 /// See [`CompileError`].
 pub fn compile(script: Script<'_>, budget: &mut WorkBudget) -> Result<(), CompileError> {
     interpreter::with_interpreter(|interpreter| interpreter.compile(script, budget).map(drop))
 }
 
-/// Runs a script. The result means nothing if the budget is exceeded.
+/// Runs `script`, compiling it first unless this thread has it cached. A runtime error becomes an
+/// error reply. The caller must ignore the result if the budget is exceeded.
 ///
 /// # Errors
-/// It does not compile, so it has not begun.
+///
+/// Fails if the script does not compile, in which case none of it has run.
 pub fn run(
     script: Script<'_>,
     inputs: Inputs<'_, '_>,

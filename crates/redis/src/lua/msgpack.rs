@@ -1,22 +1,20 @@
-//! The library `cmsgpack`: values to MessagePack, and back.
-//!
-//! Each value begins with a tag. The tags have their names from the format's specification. A `FIX`
-//! tag carries a small number in its low bits.
+//! The `cmsgpack` library: MessagePack `pack` and `unpack`, compatible with Redis.
 
 use super::arguments::{FunctionResult, argument_error, fail, truncated};
 use super::library::Library;
 use super::machine::{Lua, LuaError, Slot, Value};
 
-/// As in Redis, a table that lies deeper is packed as nil.
+/// Tables that are nested deeper are packed as nil, as in Redis.
 const PACKED_DEPTH_MAX: usize = 16;
 
-/// Input that is nested more deeply is an error.
 const UNPACKED_DEPTH_MAX: usize = 200;
 
-/// The steps of the [budget](crate::budget) for packing one value, and for unpacking one.
+// The cost of packing and of unpacking one value.
 const PACK_STEPS: usize = 2;
 const UNPACK_STEPS: usize = 4;
 
+// Tags, named as in the MessagePack specification. A `FIX` tag carries a small number in its low
+// bits.
 const FIXMAP: u8 = 0x80;
 const FIXARRAY: u8 = 0x90;
 const FIXSTR: u8 = 0xa0;
@@ -76,8 +74,7 @@ fn write(lua: &mut Lua<'_>, at: Slot, depth: usize, out: &mut Vec<u8>) -> Result
     write_header(lua, head, out)
 }
 
-/// How a packed value begins: with a tag, and a number in so many bytes. A text of 300 bytes begins
-/// with [`STR_16`] and the number 300 in 2 bytes.
+/// A tag, followed by the low `bytes` bytes of `number` in big-endian order.
 #[derive(Clone, Copy)]
 struct Header {
     tag: u8,
@@ -121,7 +118,7 @@ fn integer_header(number: i64) -> Header {
     Header { tag, number: number as u64, bytes }
 }
 
-/// A table is an array if its keys are 1 to n.
+/// Writes `table` as an array if its keys are 1 to n, and otherwise as a map.
 fn write_table(
     lua: &mut Lua<'_>,
     table: Slot,
@@ -169,7 +166,7 @@ fn read_number(input: &mut &[u8], bytes: u64) -> Result<u64, LuaError> {
     Ok(read_bytes(input, bytes)?.iter().fold(0, |number, &byte| number << 8 | u64::from(byte)))
 }
 
-/// Pushes the next value.
+/// Decodes and pushes one value.
 fn read(lua: &mut Lua<'_>, input: &mut &[u8], depth: usize) -> Result<(), LuaError> {
     lua.spend(UNPACK_STEPS)?;
     if depth > UNPACKED_DEPTH_MAX {
@@ -177,7 +174,7 @@ fn read(lua: &mut Lua<'_>, input: &mut &[u8], depth: usize) -> Result<(), LuaErr
     }
 
     let tag = read_number(input, 1)? as u8;
-    // The bits of a number, or the length of a text or of a table.
+    // The bits of a number, or the length of a string, array or map.
     let number = match tag {
         FIXMAP..FIXARRAY => (tag - FIXMAP).into(),
         FIXARRAY..FIXSTR => (tag - FIXARRAY).into(),

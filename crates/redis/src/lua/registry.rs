@@ -1,17 +1,16 @@
-//! The numbers under which the interpreter [stores](super::machine::Lua::register) values in Lua's
-//! registry, a table that no script can reach.
+//! The numbers of the values kept in Lua's registry, which scripts cannot access.
 
-/// The real table of globals.
+/// The real, writable globals table.
 pub(super) const GLOBALS: u16 = 0;
 
-/// A table that gives the real table of each [view](super::views).
+/// A table that maps each read-only view to its real table.
 pub(super) const REAL_TABLES: u16 = 1;
 
-/// Lua's own `next`.
+/// Lua's original `next`.
 pub(super) const NEXT: u16 = 2;
 
-/// The `next` that also walks a view.
+/// The guarded `next`, which also iterates over views.
 pub(super) const NEXT_OF_VIEW: u16 = 3;
 
-/// Compiled scripts have the numbers from here on.
+/// The first of the cached scripts.
 pub(super) const FIRST_SCRIPT: u16 = 4;

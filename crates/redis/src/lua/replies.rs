@@ -1,8 +1,7 @@
-//! Replies to values of Lua, and back, by Redis' rules.
+//! Converts between Redis replies and Lua values, by the rules of Redis.
 //!
-//! The reply to `redis.call` becomes a value: `+OK` becomes the table `{ok = 'OK'}`. What the
-//! script returns becomes a reply: `{1, 2.9, nil, 4}` becomes the array 1, 2, because numbers are
-//! truncated and an array ends at the first nil.
+//! For example, the reply `+OK` becomes the table `{ok = 'OK'}`. The result `{1, 2.9, nil, 4}`
+//! becomes the array `[1, 2]`, because numbers are truncated and an array ends at the first nil.
 
 use crate::number_text::{LUA_DIGITS, REDIS_DIGITS, format_general};
 use crate::reply::{Reply, Version};
@@ -11,11 +10,10 @@ use super::HASH_DIGITS;
 use super::arguments::{before_nul, quoted, truncated};
 use super::machine::{Lua, LuaError, Slot, Value};
 
-/// A table that lies deeper in a script's result becomes an error. So does one that contains
-/// itself.
+/// A table that is nested deeper in a script's result becomes an error. This also breaks cycles.
 const DEPTH_MAX: usize = 32;
 
-/// Pushes the reply of a command.
+/// Pushes a command's reply, in the RESP version that the script has selected.
 pub(super) fn push(lua: &mut Lua<'_>, reply: &Reply) -> Result<(), LuaError> {
     lua.spend(2)?;
     let is_resp3 = lua.settings().version == Version::Resp3;
@@ -66,13 +64,14 @@ pub(super) fn push(lua: &mut Lua<'_>, reply: &Reply) -> Result<(), LuaError> {
     pushed.map(drop)
 }
 
-/// Pushes a table with the field `err`. A text of one word gets the code `ERR`.
+/// Pushes `{err = text}`. A text of one word gets the error code `ERR`.
 pub(super) fn push_error(lua: &mut Lua<'_>, text: &str) -> Result<Slot, LuaError> {
     let (code, message) = text.split_once(' ').unwrap_or(("ERR", text));
     let text = format!("{code} {}", message.trim_matches(['\r', '\n']));
     push_wrapped(lua, "err", Value::Text(text.as_bytes()))
 }
 
+/// Pushes a table with the single field `name`.
 fn push_wrapped(lua: &mut Lua<'_>, name: &str, value: Value<'_>) -> Result<Slot, LuaError> {
     let table = lua.push(Value::Table)?;
     lua.set_field(table, name, value)?;
@@ -92,6 +91,7 @@ fn push_list<T>(
     Ok(())
 }
 
+/// Pushes a table whose field `name` is a table of `entries`.
 fn push_entries<'r>(
     lua: &mut Lua<'_>,
     name: &str,
@@ -108,13 +108,13 @@ fn push_entries<'r>(
     lua.set(outer)
 }
 
-/// The reply for what a script returns.
+/// Converts a script's result to a reply. The reply counts against the memory limit.
 pub(super) fn from_value(lua: &mut Lua<'_>, at: Slot) -> Result<Reply, LuaError> {
     convert(lua, at, 0)
 }
 
 fn convert(lua: &mut Lua<'_>, at: Slot, depth: usize) -> Result<Reply, LuaError> {
-    // A list may have twice the capacity that it uses.
+    // A `Vec` may have a capacity of twice its length.
     lua.charge_external(2 * size_of::<Reply>())?;
     Ok(match lua.get(at) {
         Value::Text(text) => Reply::Bulk(copy(lua, text)?),
@@ -140,9 +140,10 @@ fn copy(lua: &Lua<'_>, text: &[u8]) -> Result<Vec<u8>, LuaError> {
     Ok(text.to_vec())
 }
 
-/// The reply for a table with a field that names a type of reply.
+/// Converts a table with a special field such as `err` or `map`. Returns `None` for any other
+/// table.
 fn from_fields(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<Option<Reply>, LuaError> {
-    // Most tables are short arrays. To walk one is quicker than to look for all the names.
+    // Most tables are short arrays, and scanning one is faster than looking up every name.
     let mut has_names = false;
     lua.for_each_entry(table, |lua, key| {
         has_names |= matches!(lua.get(key), Value::Text(_));
@@ -190,7 +191,7 @@ fn from_fields(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<Option<Re
     Ok(None)
 }
 
-/// The elements before the first nil.
+/// Converts the elements before the first nil to an array.
 fn from_elements(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<Reply, LuaError> {
     let mut list = Vec::new();
     loop {
@@ -203,7 +204,7 @@ fn from_elements(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<Reply, 
     }
 }
 
-/// The reply for an error that a script has not caught.
+/// Converts an uncaught error to a reply that names the script and the line.
 pub(super) fn from_error(
     lua: &mut Lua<'_>,
     at: Slot,

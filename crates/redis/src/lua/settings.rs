@@ -1,27 +1,27 @@
-//! What a script can set for itself. Each script begins with the defaults.
+//! Settings that a script can change. They are reset for each run, so scripts cannot affect each
+//! other.
 
 use crate::number_text::LUA_DIGITS;
 use crate::reply::Version;
 
-/// The settings of the current script.
 #[derive(Clone, Copy)]
 pub(super) struct ScriptSettings {
-    /// The form in which `redis.call` returns replies.
+    /// The RESP version of `redis.call` replies, set by `redis.setresp`.
     pub(super) version: Version,
-    /// The state of `math.random`, once the script has used it.
+    /// The state of `math.random`, or `None` until it is seeded or first used.
     pub(super) random: Option<u64>,
-    /// The digits of numbers in JSON.
+    /// Significant digits for numbers in `cjson.encode`.
     pub(super) json_digits: usize,
-    /// What `cjson.encode` does with an array that has holes.
     pub(super) sparse: SparseArrayConfig,
 }
 
-/// An array is too sparse if it is longer than `safe`, and than `ratio` times its elements.
+/// The settings of `cjson.encode_sparse_array`. An array is too sparse if its largest index exceeds
+/// both `safe` and `ratio` times its element count.
 #[derive(Clone, Copy)]
 pub(super) struct SparseArrayConfig {
-    /// Otherwise it is an error.
+    /// Whether such an array is encoded as an object instead of raising an error.
     pub(super) becomes_object: bool,
-    /// With 0, no array is too sparse.
+    /// 0 disables the check.
     pub(super) ratio: i32,
     pub(super) safe: i32,
 }

@@ -1,7 +1,5 @@
-//! Lua's string library. The functions with patterns are ours, and so is `rep`.
-//!
-//! Ours count their work in the steps of the script's [budget](crate::budget). A function that
-//! *guards* one of Lua's only counts the steps, and leaves the work to [`FunctionOutcome::Delegate`].
+//! The `string` library. Pattern functions and `rep` are reimplemented so that the budget can
+//! interrupt them. Other expensive functions are charged before they delegate to Lua.
 
 use std::ops::Range;
 
@@ -32,15 +30,14 @@ pub(super) const STRING: Library = Library {
     constants: &[],
 };
 
-// The elements of the table that an iterator of `gmatch` owns.
+// Indexes into the state table of a `gmatch` iterator.
 const STATE_TEXT: i32 = 1;
 const STATE_PATTERN: i32 = 2;
 const STATE_OFFSET: i32 = 3;
 
-/// The argument of `gsub` that says what replaces a match.
+/// The replacement argument of `gsub`.
 const REPLACEMENT: Slot = 3;
 
-/// A match in a text.
 struct Match<'a> {
     text: &'a [u8],
     range: Range<usize>,
@@ -48,7 +45,7 @@ struct Match<'a> {
 }
 
 impl<'a> Match<'a> {
-    /// Finds the first match that begins at one of these offsets.
+    /// Returns the first match that begins at an offset in `starts`.
     fn search(
         lua: &Lua<'_>,
         text: &'a [u8],
@@ -70,12 +67,13 @@ impl<'a> Match<'a> {
         Ok(None)
     }
 
-    /// Where the next search begins. After an empty match it must move on.
+    /// Returns where the next search begins. Advances by one byte after an empty match.
     fn next_start(&self) -> usize {
         self.range.end.max(self.range.start + 1)
     }
 
-    /// A capture. If there are none, the first is the whole match.
+    /// Returns a capture by its 0-based index. If there are no captures, index 0 is the whole
+    /// match.
     fn capture(&self, index: usize) -> Result<Value<'a>, LuaError> {
         match self.captures.get(index) {
             Some(&Capture::Text(start, end)) => Ok(Value::Text(&self.text[start..end])),
@@ -86,12 +84,11 @@ impl<'a> Match<'a> {
         }
     }
 
-    /// Pushes all captures, or the whole match if there are none. Returns the number of values.
     fn push_captures_or_match(&self, lua: &Lua<'_>) -> Result<Slot, LuaError> {
         self.push_captures(lua, self.captures.len().max(1))
     }
 
-    /// Pushes the first `count` captures, and returns their number.
+    /// Pushes the first `count` captures and returns `count`.
     fn push_captures(&self, lua: &Lua<'_>, count: usize) -> Result<Slot, LuaError> {
         for index in 0..count {
             lua.push(self.capture(index)?)?;
@@ -100,14 +97,14 @@ impl<'a> Match<'a> {
     }
 }
 
-/// The second argument. Lua's patterns end at a zero byte.
+/// Returns the pattern argument, which ends at a NUL byte in Lua 5.1.
 fn pattern<'a>(lua: &Lua<'a>) -> Result<&'a [u8], LuaError> {
     let pattern = lua.text(2)?;
     lua.spend(pattern.len() / 4)?;
     Ok(before_nul(pattern))
 }
 
-/// Searches from an offset, or only there if the pattern begins with `^`.
+/// Searches the first argument from offset `from`, honouring a leading `^`.
 fn search<'a>(lua: &Lua<'a>, pattern: &[u8], from: usize) -> Result<Option<Match<'a>>, LuaError> {
     let text = lua.text(1)?;
     match pattern.strip_prefix(b"^") {
@@ -116,8 +113,8 @@ fn search<'a>(lua: &Lua<'a>, pattern: &[u8], from: usize) -> Result<Option<Match
     }
 }
 
-/// The offset at which a search begins. The third argument counts from 1, or from the end if it is
-/// negative: in a text of 5 bytes, both 4 and -2 mean the offset 3.
+/// Converts the optional start position to an offset into `text`. The position counts from 1, or
+/// from the end if it is negative.
 fn start(lua: &Lua<'_>, text: &[u8]) -> Result<usize, LuaError> {
     let position = lua.integer_or(3, 1)?;
     let length = text.len() as i64;
@@ -125,7 +122,6 @@ fn start(lua: &Lua<'_>, text: &[u8]) -> Result<usize, LuaError> {
     Ok(offset.clamp(0, length) as usize)
 }
 
-/// `string.find(text, pattern, start, is_plain)`.
 fn find(lua: &mut Lua<'_>) -> FunctionResult {
     let text = lua.text(1)?;
     let pattern = pattern(lua)?;
@@ -166,7 +162,6 @@ fn find_plain<'a>(
     Ok(None)
 }
 
-/// `string.match(text, pattern, start)`.
 fn first_match(lua: &mut Lua<'_>) -> FunctionResult {
     let text = lua.text(1)?;
     let pattern = pattern(lua)?;
@@ -176,8 +171,6 @@ fn first_match(lua: &mut Lua<'_>) -> FunctionResult {
     }
 }
 
-/// `string.gmatch(text, pattern)`. It returns [`next_match`] as an iterator, which owns a table
-/// with the text, the pattern and the next offset.
 fn gmatch(lua: &mut Lua<'_>) -> FunctionResult {
     let _ = lua.text(1)?;
     let pattern = pattern(lua)?;
@@ -193,6 +186,7 @@ fn gmatch(lua: &mut Lua<'_>) -> FunctionResult {
     Ok(FunctionOutcome::Values(1))
 }
 
+/// Advances a `gmatch` iterator.
 fn next_match(lua: &mut Lua<'_>) -> FunctionResult {
     let upvalues = lua.push_upvalue()?;
     let field = |index| lua.push_element(upvalues, index).map(|slot| lua.get(slot));
@@ -214,7 +208,6 @@ fn next_match(lua: &mut Lua<'_>) -> FunctionResult {
     Ok(FunctionOutcome::Values(values))
 }
 
-/// `string.gsub(text, pattern, replacement, count_max)`.
 fn gsub(lua: &mut Lua<'_>) -> FunctionResult {
     let text = lua.text(1)?;
     let pattern = pattern(lua)?;
@@ -240,7 +233,8 @@ fn gsub(lua: &mut Lua<'_>) -> FunctionResult {
     {
         lua.append(&mut out, &text[copied..found.range.start])?;
         if matches!(lua.argument(REPLACEMENT), Value::Table | Value::Function) {
-            // The script runs again, and may begin another buffer while this one waits.
+            // The script runs next and may start another buffer, so `out` must count against the
+            // memory limit.
             lua.charge_external(out.capacity() - counted_bytes)?;
             counted_bytes = out.capacity();
             replace_by_script(lua, &found, &mut out)?;
@@ -279,6 +273,7 @@ fn replace_by_template(
     lua.append(out, template)
 }
 
+/// Appends the replacement from a table or function. A nil or false result keeps the match.
 fn replace_by_script(
     lua: &mut Lua<'_>,
     found: &Match<'_>,
@@ -315,8 +310,8 @@ fn append_value(lua: &Lua<'_>, out: &mut Vec<u8>, value: Value<'_>) -> Result<()
     }
 }
 
-/// `string.rep(text, times)`. It replaces Lua's own function, which would loop up to two thousand
-/// million times for an empty string, without counting a step.
+/// Replaces Lua's `string.rep`, which would loop up to 2^31 times for an empty string without being
+/// charged.
 fn rep(lua: &mut Lua<'_>) -> FunctionResult {
     let text = lua.text(1)?;
     let times = (lua.integer(2)? as i32).max(0) as usize;
@@ -324,7 +319,6 @@ fn rep(lua: &mut Lua<'_>) -> FunctionResult {
     lua.return_value(Value::Text(&text.repeat(if text.is_empty() { 0 } else { times })))
 }
 
-/// Guards `string.byte(text, first, last)`.
 fn byte(lua: &mut Lua<'_>) -> FunctionResult {
     if let Value::Text(text) = lua.argument(1)
         && !lua.argument(3).is_nil()
@@ -338,12 +332,11 @@ fn byte(lua: &mut Lua<'_>) -> FunctionResult {
     Ok(FunctionOutcome::Delegate)
 }
 
-/// Guards `string.format`.
 fn format(lua: &mut Lua<'_>) -> FunctionResult {
     for at in 1..=lua.argument_count() {
         lua.spend(match lua.argument(at) {
             Value::Text(text) => 10 + text.len() / 4,
-            // `%f` writes all digits of a large number.
+            // `%f` prints every digit of a large number.
             Value::Number(number) if number.abs() > 1e20 => 20 * STEPS_PER_NUMBER,
             _ => STEPS_PER_NUMBER,
         })?;

@@ -1,13 +1,13 @@
-//! The library `struct`: values to binary records, and back. Sizes are those of 64-bit Linux.
+//! The `struct` library, which packs and unpacks binary records. Sizes are those of 64-bit Linux.
 //!
-//! A format has a letter for each field. In `struct.pack(">HB", 258, 3)`, `>` chooses big-endian
-//! order, `H` is an unsigned integer of two bytes and `B` of one. The result is the bytes 1, 2, 3.
+//! A format has one letter per field. In `struct.pack(">HB", 258, 3)`, `>` selects big-endian
+//! order, and `H` and `B` are unsigned integers of two bytes and one byte. The result is the bytes
+//! 1, 2, 3.
 
 use super::arguments::{FunctionResult, argument_error, before_nul, fail, truncated};
 use super::library::Library;
 use super::machine::{Lua, LuaError, Value};
 
-/// The most bytes of an integer.
 const INTEGER_BYTES_MAX: usize = 32;
 
 pub(super) const STRUCT: Library = Library {
@@ -22,14 +22,14 @@ enum Kind {
     Unsigned,
     Float,
     Padding,
-    /// A string of a fixed size, such as `c5`. For `c0`, `pack` writes the whole string, and
-    /// `unpack` takes the length from the number that it has just unpacked.
+    /// `cN`: a string of N bytes. `c0` packs the whole string, and unpacks as many bytes as the
+    /// previous value says.
     Fixed,
-    /// A string that ends with a zero byte.
+    /// `s`: a NUL-terminated string.
     Terminated,
 }
 
-/// What is left of a format.
+/// A parser for format strings.
 struct Format<'a> {
     rest: &'a [u8],
     is_big_endian: bool,
@@ -39,7 +39,7 @@ struct Format<'a> {
 struct Field {
     kind: Kind,
     size: usize,
-    /// The bytes before it that align it.
+    /// Alignment bytes before the field.
     padding: usize,
 }
 
@@ -50,7 +50,7 @@ impl<'a> Format<'a> {
         Ok(Self { rest: before_nul(text), is_big_endian: false, alignment: 1 })
     }
 
-    /// The next field, if the last one ends at this offset.
+    /// Parses the next field, and aligns it for the data offset `offset`.
     fn next_field(&mut self, offset: usize) -> Result<Option<Field>, LuaError> {
         while let Some(&letter) = self.rest.split_off_first() {
             let integer = if letter.is_ascii_lowercase() { Kind::Signed } else { Kind::Unsigned };
@@ -78,8 +78,7 @@ impl<'a> Format<'a> {
                 }
             };
 
-            // A field is aligned to its size, but to no more than the format's alignment. After
-            // `!4`, a double that would begin at offset 5 gets a gap of 3.
+            // A field is aligned to the smaller of its size and the format's alignment.
             let mask = if kind == Kind::Fixed { 0 } else { size.clamp(1, self.alignment) - 1 };
             let padding = (mask + 1 - (offset & mask)) & mask;
             return Ok(Some(Field { kind, size, padding }));
@@ -105,7 +104,6 @@ impl<'a> Format<'a> {
         Ok(())
     }
 
-    /// Reads the digits after a letter, if there are any.
     fn read_number_or(&mut self, default: usize) -> Result<usize, LuaError> {
         let digits = self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
         let next = |sum: i32, digit: &u8| sum.checked_mul(10)?.checked_add((digit - b'0').into());
@@ -116,7 +114,7 @@ impl<'a> Format<'a> {
         }
     }
 
-    /// Turns little-endian bytes into the format's order, or back.
+    /// Converts between little-endian and the format's byte order.
     fn reorder(&self, bytes: &mut [u8]) {
         if self.is_big_endian {
             bytes.reverse();
@@ -124,7 +122,6 @@ impl<'a> Format<'a> {
     }
 }
 
-/// `struct.pack(format, value...)`.
 fn pack(lua: &mut Lua<'_>) -> FunctionResult {
     let mut format = Format::from_args(lua)?;
     let mut out = Vec::new();
@@ -135,7 +132,7 @@ fn pack(lua: &mut Lua<'_>) -> FunctionResult {
         if kind != Kind::Padding {
             at += 1;
         }
-        // Redis calls the first missing value nil.
+        // Redis reports the first missing argument as nil.
         if kind != Kind::Padding && at > lua.argument_count() {
             let expected =
                 if matches!(kind, Kind::Fixed | Kind::Terminated) { "string" } else { "number" };
@@ -172,7 +169,8 @@ fn pack(lua: &mut Lua<'_>) -> FunctionResult {
     lua.return_value(Value::Text(&out))
 }
 
-/// `struct.unpack(format, data, start)`. It returns the values, and the position after them.
+/// Implements `struct.unpack(format, data, start)`, which returns the values and the position after
+/// them.
 fn unpack(lua: &mut Lua<'_>) -> FunctionResult {
     let mut format = Format::from_args(lua)?;
     let data = lua.text(2)?;
@@ -231,7 +229,6 @@ fn unpack_number(format: &Format<'_>, kind: Kind, bytes: &[u8]) -> f64 {
     }
 }
 
-/// `struct.size(format)`.
 fn size(lua: &mut Lua<'_>) -> FunctionResult {
     let mut format = Format::from_args(lua)?;
     let mut total = 0;

@@ -1,4 +1,5 @@
-//! Scripts in a world without a store. The expected replies are those of redis-server 7.0.15.
+//! Tests of the Lua sandbox against a fake host: compatibility, isolation between scripts, and
+//! budgets. The expected replies are those of redis-server 7.0.15.
 
 use super::{Inputs, Script, ScriptHost, compile, interpreter, run, sha1_hex};
 use crate::budget::{ExceededResource, WorkBudget};

@@ -1,14 +1,17 @@
-//! Scripts share an interpreter, so none may change a shared table. They get only *views*: empty
-//! tables that read from the real one and refuse to be written.
+//! Read-only tables. Scripts share an interpreter, so they must not modify its globals or
+//! libraries.
+//!
+//! Scripts see only *views*: empty proxy tables whose metatable forwards reads to the real table
+//! and rejects writes. Library functions that bypass metatables must check for views with
+//! [`push_real_table`].
 
 use super::arguments::fail;
 use super::machine::{Function, Lua, LuaError, Slot, Value};
 use super::registry::REAL_TABLES;
 
-/// Redis' error for a change of a shared table.
 pub(super) const READ_ONLY: &str = "Attempt to modify a readonly table";
 
-/// Pushes a new view of the table in the slot `real`.
+/// Pushes a new view of the table `real`.
 pub(super) fn push_view(lua: &mut Lua<'_>, real: Slot) -> Result<Slot, LuaError> {
     let view = lua.push(Value::Table)?;
     let metatable = lua.push(Value::Table)?;
@@ -25,7 +28,8 @@ pub(super) fn push_view(lua: &mut Lua<'_>, real: Slot) -> Result<Slot, LuaError>
     Ok(view)
 }
 
-/// Whether the first argument is a view. If so, its real table is now on top. No script may get it.
+/// Pushes the real table and returns true if the first argument is a view. Otherwise leaves the
+/// stack unchanged. The caller must never expose the real table to a script.
 pub(super) fn push_real_table(lua: &mut Lua<'_>) -> Result<bool, LuaError> {
     if lua.argument(1) != Value::Table {
         return Ok(false);
@@ -41,6 +45,7 @@ pub(super) fn push_real_table(lua: &mut Lua<'_>) -> Result<bool, LuaError> {
     Ok(is_view)
 }
 
+/// Sets `table[name]` to a function that has no original to delegate to.
 pub(super) fn put_function(
     lua: &mut Lua<'_>,
     table: Slot,

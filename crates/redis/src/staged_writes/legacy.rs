@@ -1,6 +1,8 @@
-//! Converts a key of data format 3 to what its limiter's Lua would have stored.
+//! Converts format 3 values to what the limiters' own Lua scripts would have stored. A key is
+//! converted when it is first opened.
 //!
-//! Old values have cluster time, and scripts store Unix time. A time keeps its distance from now.
+//! Format 3 values hold cluster time, whereas scripts store Unix time. The conversion preserves
+//! each time's distance from now.
 
 use tollkeeper_engine::store::legacy::format_3::{Hits, LegacyValue};
 use tollkeeper_engine::store::{ITEMS_MAX, Items, KeyLabel, StoreEntry, Value, ValueKind, micros};
@@ -12,24 +14,24 @@ use crate::number_text::{REDIS_DIGITS, format_general};
 
 use super::{KeyId, StagedWrites};
 
-/// The new form of a key. It keeps its project and its quota.
 struct ConvertedKey {
     kind: ValueKind,
     items: Items,
-    /// Its last millisecond of cluster time.
+    /// In milliseconds of cluster time.
     expires_at: i64,
-    /// The units that it has used, unless its value is that number.
+    /// The units used, or `None` if the value itself gives the usage.
     used: Option<u64>,
     timestamp_key: Option<TimestampKey>,
 }
 
-/// The second key of one of Spring's buckets. Format 3 had its time in the same key as its tokens.
+/// The second key of a Spring Cloud Gateway bucket. Format 3 kept the time in the tokens key.
 struct TimestampKey {
     name: Vec<u8>,
     items: Items,
 }
 
-/// Gives an old key its new form. It is written with the draft, even if that only reads it.
+/// Stages the converted value of `key`, and of its timestamp key if it has one. The conversion is
+/// written even if the unit only reads the key.
 pub(super) fn convert_key(
     staged: &mut StagedWrites<'_>,
     key: KeyId,
@@ -50,7 +52,7 @@ pub(super) fn convert_key(
     }
 }
 
-/// A missing key may be the timestamp of an old bucket of Spring. Opening that bucket creates it.
+/// Converts the bucket that the missing key `name` belongs to, if any, which creates `name`.
 #[inline]
 pub(super) fn convert_if_timestamp(staged: &mut StagedWrites<'_>, database: u8, name: &[u8]) {
     let Some(bucket) = tokens_key(name) else { return };
@@ -88,7 +90,7 @@ fn convert(entry: &StoreEntry, old: &LegacyValue, now: Now, slots: usize) -> Con
         LegacyValue::Hits(hits) => {
             new.kind = ValueKind::List;
             new.items = hit_times(hits, micros(now.time), slots, unix);
-            // A read finds the window by the expiry, which a request of cost 0 may have moved.
+            // Readers derive the window from the expiry, which a request of cost 0 may have moved.
             let end = hits.list.back().map_or(0, |[at, _]| at.saturating_add(hits.window) / 1000);
             new.expires_at = new.expires_at.min(end);
         }
@@ -96,7 +98,8 @@ fn convert(entry: &StoreEntry, old: &LegacyValue, now: Now, slots: usize) -> Con
     new
 }
 
-/// The list of a moving window: a time for each unit that still counts, with the newest first.
+/// Returns one Unix timestamp per unit in the window, newest first. With more than `slots` hits,
+/// the hits in a slot share the slot's latest timestamp.
 fn hit_times(hits: &Hits, now: i64, slots: usize, unix: impl Fn(i64) -> i64) -> Items {
     let first = hits.current(now).0;
     let is_merged = hits.list.len() - first > slots;
@@ -119,8 +122,11 @@ fn hit_times(hits: &Hits, now: i64, slots: usize, unix: impl Fn(i64) -> i64) -> 
     times
 }
 
-/// For an old bucket of Spring: the Unix second of its last request. As many whole seconds have
-/// begun since then as on the cluster's clock, so as many tokens have come.
+/// Returns the Unix second of the last request if `entry` is a format 3 bucket of Spring Cloud
+/// Gateway.
+///
+/// As many second boundaries have passed since then as in cluster time, so the bucket refills by
+/// the same amount.
 pub(crate) fn last_request_second(entry: &StoreEntry, now: Now) -> Option<i64> {
     let spring = RedisLimiter::for_package("spring-cloud-gateway")?;
     match (entry.project() == spring.number()).then(|| entry.value())? {
@@ -131,7 +137,6 @@ pub(crate) fn last_request_second(entry: &StoreEntry, now: Now) -> Option<i64> {
     }
 }
 
-/// Whether a key is old, and becomes two.
 fn splits_into_two_keys(entry: &StoreEntry) -> bool {
     last_request_second(entry, Now::default()).is_some()
 }

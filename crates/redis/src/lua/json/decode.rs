@@ -1,7 +1,4 @@
-//! `cjson.decode`: JSON to values.
-//!
-//! [`Reader`] splits the text into tokens, and builds the value on Lua's stack. For `{"a":1}` it
-//! pushes a table, `a` and 1, and then sets that field of the table.
+//! `cjson.decode`: a recursive-descent parser that builds its result on the Lua stack.
 
 use crate::lua::arguments::{FunctionResult, argument_error, before_nul, fail};
 use crate::lua::machine::{FunctionOutcome, Lua, LuaError, Slot, Value};
@@ -35,9 +32,8 @@ pub(super) fn decode(lua: &mut Lua<'_>) -> FunctionResult {
 
 #[derive(Clone, Copy, PartialEq)]
 enum Token {
-    /// One of `{}[]:,`.
     Punctuation(u8),
-    /// Its bytes are in the reader.
+    /// A string, whose unescaped bytes are in `Reader::string`.
     String,
     Number(f64),
     Bool(bool),
@@ -49,14 +45,13 @@ enum Token {
 struct Reader<'a> {
     text: &'a [u8],
     offset: usize,
-    /// Where the last token begins, or where it is wrong.
+    /// The start of the last token, or the position of the error within it.
     token_start: usize,
-    /// The bytes of the last [`Token::String`].
     string: Vec<u8>,
 }
 
 impl Reader<'_> {
-    /// Pushes the value that begins with this token.
+    /// Parses and pushes the value that starts with `token`.
     fn push(&mut self, lua: &mut Lua<'_>, token: Token, depth: usize) -> Result<(), LuaError> {
         let Token::Punctuation(open @ (b'{' | b'[')) = token else {
             return self.push_scalar(lua, token);
@@ -92,8 +87,8 @@ impl Reader<'_> {
         lua.push(Value::Table)
     }
 
-    /// Pushes the index of an array, or reads the key of an object. Returns the value's first
-    /// token.
+    /// Pushes an element's key, and returns the first token of its value. `index` is `None` in an
+    /// object.
     fn push_key(
         &mut self,
         lua: &Lua<'_>,
@@ -205,7 +200,7 @@ impl Reader<'_> {
     }
 }
 
-/// The letter of one escape `\uXXXX`, or of a pair.
+/// Decodes a leading `\uXXXX` escape or surrogate pair.
 fn unicode(text: &[u8]) -> Option<char> {
     let units = text.as_chunks::<UNICODE_ESCAPE_BYTES>().0.iter().map_while(|escape| {
         let next =
@@ -215,8 +210,8 @@ fn unicode(text: &[u8]) -> Option<char> {
     char::decode_utf16(units).next()?.ok()
 }
 
-/// The number at the start of a text, and its length. Like C, this reads `+1`, `0x1f`, `inf` and
-/// `nan`.
+/// Parses a leading number, and returns it with its length. Like `strtod`, accepts hexadecimal,
+/// `inf` and `nan`.
 fn number(text: &[u8]) -> Option<(f64, usize)> {
     let sign = |at: usize| usize::from(matches!(text.get(at), Some(b'+' | b'-')));
     let digits = |at: usize| text.iter().skip(at).take_while(|byte| byte.is_ascii_digit()).count();

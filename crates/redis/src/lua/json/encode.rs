@@ -1,7 +1,8 @@
-//! `cjson.encode`: values to JSON.
+//! `cjson.encode`.
 //!
-//! A table whose keys are all positive integers becomes an array, unless it is too [`SparseArrayConfig`]:
-//! `{[1]=7, [3]=9}` gives `[7,null,9]`. An empty table, or one with other keys, becomes an object.
+//! A table whose keys are all positive integers becomes an array, unless it is [too
+//! sparse](SparseArrayConfig): `{[1]=7, [3]=9}` gives `[7,null,9]`. Any other table, including an
+//! empty one, becomes an object.
 
 use crate::lua::arguments::{FunctionResult, STEPS_PER_NUMBER, argument_error, fail};
 use crate::lua::machine::{Lua, LuaError, Slot, Value};
@@ -47,7 +48,7 @@ fn write(lua: &mut Lua<'_>, at: Slot, depth: usize, out: &mut Vec<u8>) -> Result
     lua.append(out, if is_array { b"]" } else { b"}" })
 }
 
-/// The length of a table that is written as an array, and 0 for an object.
+/// Returns the length of `table` as a JSON array, or 0 if it must be encoded as an object.
 fn array_length(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<i32, LuaError> {
     if depth > DEPTH_MAX {
         return fail(&format!("Cannot serialise, excessive nesting ({depth})"));

@@ -1,4 +1,7 @@
-//! The functions that Lua's C library calls. The rules in [`machine`](super) apply to them.
+//! The functions that Lua calls from C. The invariants of [`machine`](super) apply.
+//!
+//! Lua may `longjmp` out of these functions, so they hold nothing with a destructor when they call
+//! an API function that can raise.
 
 use std::alloc::{self, Layout};
 use std::ffi::{c_char, c_int, c_void};
@@ -9,16 +12,16 @@ use mlua_sys::{self as c, lua_State};
 
 use super::{Function, FunctionOutcome, Lua, LuaError, STEPS_PER_CALL, Shared, Slot};
 
-/// The parser stops after so many bytes, to read the clock.
 const PARSED_BYTES_PER_CLOCK_CHECK: usize = 128;
 
-/// No type of Lua needs more.
+/// The alignment that Lua's objects need.
 const ALIGN: usize = 8;
 
-/// The line of an error is sought in so many of the innermost calls.
+/// How many stack frames to search for a script line.
 const FRAMES_MAX: c_int = 7;
 
-/// How [`dispatch`] ends. It owns nothing, and any message is on top of the stack.
+/// A function's result in a form that has no destructor. An error's message or value is on top of
+/// the stack.
 #[derive(Clone, Copy)]
 enum DispatchOutcome {
     Done(FunctionOutcome),
@@ -27,7 +30,8 @@ enum DispatchOutcome {
     Thrown,
 }
 
-/// Runs a [`Function`]. All that it owns is dropped when this returns.
+/// Runs `function`, and moves any error message to the Lua stack. Not inlined, so that its frame is
+/// gone before `dispatch` raises.
 #[inline(never)]
 fn invoke(mut lua: Lua<'_>, function: Function) -> DispatchOutcome {
     let (dispatch_outcome, text) = match function(&mut lua) {
@@ -37,7 +41,8 @@ fn invoke(mut lua: Lua<'_>, function: Function) -> DispatchOutcome {
         Err(LuaError::Message(text)) => (DispatchOutcome::Message, text),
         Err(LuaError::Argument(at, text)) => (DispatchOutcome::Argument(at), text),
     };
-    // Safety: the function has returned, so nothing borrows from the stack. An empty one has room.
+    // SAFETY: The function has returned, so nothing borrows from the stack. The emptied stack has
+    // capacity, and allocation is not refused.
     unsafe {
         c::lua_settop(lua.state, 0);
         c::lua_pushlstring(lua.state, text.as_ptr().cast(), text.len());
@@ -45,10 +50,15 @@ fn invoke(mut lua: Lua<'_>, function: Function) -> DispatchOutcome {
     dispatch_outcome
 }
 
-/// Lua calls this for each [`Function`].
+/// Runs the `Function` in the second upvalue, then returns, delegates or raises.
+///
+/// # Safety
+///
+/// Must be called by Lua, through a closure from `make_closure`.
 pub(super) unsafe extern "C-unwind" fn dispatch(state: *mut lua_State) -> c_int {
-    // Safety: `make_function` has made the closure, and scripts cannot change its upvalues. Lua
-    // has called us within a protected call, and this frame owns nothing, so it may raise errors.
+    // SAFETY: `make_closure` stored a `Function` in the second upvalue, which scripts cannot
+    // change. Raising is sound, because this runs within a protected call and no local has a
+    // destructor.
     unsafe {
         let shared = Shared::from_state(state);
         let argument_count = c::lua_gettop(state);
@@ -70,7 +80,8 @@ pub(super) unsafe extern "C-unwind" fn dispatch(state: *mut lua_State) -> c_int 
                     c::lua_replace(state, at);
                     c::lua_settop(state, argument_count.max(at));
                 }
-                // An original that has upvalues would find ours instead.
+                // The original runs in this frame, so it must have no upvalues: it would see this
+                // closure's instead.
                 let upvalue = c::lua_upvalueindex(1);
                 return match c::lua_tocfunction(state, upvalue) {
                     Some(original) if c::lua_getupvalue(state, upvalue, 1).is_null() => {
@@ -93,9 +104,14 @@ pub(super) unsafe extern "C-unwind" fn dispatch(state: *mut lua_State) -> c_int 
     }
 }
 
-/// Lua calls this before each call, and after each interval of instructions.
+/// Charges for instructions and calls, and aborts a script that has exceeded its budget.
+///
+/// # Safety
+///
+/// Must be called by Lua, as the hook of a `Machine`.
 pub(super) unsafe extern "C-unwind" fn hook(state: *mut lua_State, event: *mut c::lua_Debug) {
-    // Safety: a hook gets a valid event, has room for 20 values, and may raise an error.
+    // SAFETY: A hook gets a valid event and 20 free slots, and may raise. No local has a
+    // destructor.
     unsafe {
         let shared = Shared::from_state(state);
         let is_call = (*event).event == c::LUA_HOOKCALL;
@@ -109,9 +125,17 @@ pub(super) unsafe extern "C-unwind" fn hook(state: *mut lua_State, event: *mut c
     }
 }
 
-/// The only handler of errors. Hooks may be off while one runs, so none may come from a script.
+/// Records the innermost script line on the call stack, and returns the error unchanged.
+///
+/// This is the only error handler. Hooks may be disabled while a handler runs, so a script must
+/// never supply one.
+///
+/// # Safety
+///
+/// Must be called by Lua, as the error handler of a `Machine`.
 pub(super) unsafe extern "C-unwind" fn record_error_line(state: *mut lua_State) -> c_int {
-    // Safety: zeros are a valid `lua_Debug`, and asking for the line pushes nothing.
+    // SAFETY: All zeros is a valid `lua_Debug`. `lua_getinfo` gets only frames that `lua_getstack`
+    // filled in, and pushes nothing for `l`.
     unsafe {
         let shared = Shared::from_state(state);
         let mut frame = mem::zeroed::<c::lua_Debug>();
@@ -127,16 +151,24 @@ pub(super) unsafe extern "C-unwind" fn record_error_line(state: *mut lua_State) 
     1
 }
 
-/// Does what `<` does.
+/// Returns whether the first argument is less than the second.
+///
+/// # Safety
+///
+/// Must be called by Lua.
 pub(super) unsafe extern "C-unwind" fn less(state: *mut lua_State) -> c_int {
-    // Safety: Lua accepts absent arguments here, and this frame owns nothing.
+    // SAFETY: `lua_lessthan` accepts absent arguments, and this frame has nothing to drop.
     unsafe { c::lua_pushboolean(state, c::lua_lessthan(state, 1, 2)) };
     1
 }
 
-/// Does what `table[key]` does.
+/// Indexes the first argument with the second.
+///
+/// # Safety
+///
+/// Must be called by Lua.
 pub(super) unsafe extern "C-unwind" fn index(state: *mut lua_State) -> c_int {
-    // Safety: there are two values then, and this frame owns nothing.
+    // SAFETY: Both slots exist after `lua_settop`, and this frame has nothing to drop.
     unsafe {
         c::lua_settop(state, 2);
         c::lua_gettable_(state, 1);
@@ -144,26 +176,33 @@ pub(super) unsafe extern "C-unwind" fn index(state: *mut lua_State) -> c_int {
     1
 }
 
-/// A text that the parser reads.
+/// The script text that the parser has not read yet.
 pub(super) struct Source<'a> {
     pub(super) shared: &'a Shared,
     pub(super) has_started: bool,
     pub(super) rest: &'a [u8],
 }
 
-/// Gives the parser the next piece of a [`Source`].
+/// Feeds the parser small chunks, so that the clock is checked during compilation. Ends the input
+/// if the budget is exceeded.
+///
+/// # Safety
+///
+/// `source` must point to a [`Source`] that is not otherwise borrowed, and `length` must be
+/// writable.
 pub(super) unsafe extern "C-unwind" fn read(
     _: *mut lua_State,
     source: *mut c_void,
     length: *mut usize,
 ) -> *const c_char {
-    // Safety: `push_compiled` has passed this pointer.
+    // SAFETY: The caller passes the `Source` from `push_compiled`.
     let source = unsafe { &mut *source.cast::<Source<'_>>() };
     source.shared.meter.take_uncharged_steps();
     source.shared.check_clock();
 
+    // Lua recognizes bytecode by its first byte. The leading space forces it to parse the input as
+    // source text.
     let piece = if !mem::replace(&mut source.has_started, true) {
-        // Lua knows bytecode by its first byte. After a blank, all is text.
         b" "
     } else if source.shared.spend(0).is_ok() {
         let length = source.rest.len().min(PARSED_BYTES_PER_CLOCK_CHECK);
@@ -171,27 +210,33 @@ pub(super) unsafe extern "C-unwind" fn read(
     } else {
         &[]
     };
-    // Safety: Lua passes a valid pointer.
+    // SAFETY: The caller passes a writable `length`.
     unsafe { *length = piece.len() };
     piece.as_ptr().cast()
 }
 
-/// Allocates, resizes or frees a block of `old` bytes, and tells the meter.
+/// Allocates, resizes or frees a block for Lua, and enforces the memory limit.
+///
+/// # Safety
+///
+/// `shared` must point to a live [`Shared`]. `block` must be null, or a block of `old` bytes from
+/// this function.
 pub(super) unsafe extern "C" fn allocate(
     shared: *mut c_void,
     block: *mut c_void,
     old: usize,
     new: usize,
 ) -> *mut c_void {
-    // Safety: `Machine::new` has given Lua this pointer.
+    // SAFETY: `Machine` keeps its `Shared` alive until the state is closed.
     let shared = unsafe { &*shared.cast::<Shared>() };
     let may_refuse = new > old && shared.may_raise.get();
     if new > old && !shared.meter.has_capacity(new - old) && may_refuse {
         return ptr::null_mut();
     }
 
-    // Safety: Lua passes a block of ours with its size, or null. A size that the meter admits is
-    // far below `isize::MAX`, and so is that of a copy of something that exists.
+    // SAFETY: `block` is null or was allocated with the layout for `old`, and no allocation has
+    // size zero. `new` is within the memory limit or is the size of a copy of existing data, so it
+    // is far below `isize::MAX`.
     let moved = unsafe {
         let layout = |bytes| Layout::from_size_align_unchecked(bytes, ALIGN);
         let moved = match (block.is_null(), new) {
@@ -207,6 +252,7 @@ pub(super) unsafe extern "C" fn allocate(
             if !may_refuse {
                 alloc::handle_alloc_error(layout(new));
             }
+            // Marks the memory limit as exceeded.
             shared.meter.has_capacity(usize::MAX);
             return ptr::null_mut();
         }
