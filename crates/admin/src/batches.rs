@@ -1,5 +1,7 @@
-//! Many identities or overrides in one request, for `identity import` and `override import`. A
-//! batch with a wrong row changes nothing, and a dry run says what each row would do.
+//! Bulk changes to identities and overrides, for `identity import` and `override import`.
+//!
+//! A batch is a list of rows. Every row is validated before any is applied, so one invalid row
+//! rejects the whole batch. A dry run changes nothing, and reports the effect or error of each row.
 
 use std::collections::BTreeSet;
 
@@ -24,34 +26,34 @@ use super::bodies::{
 use super::input::invalid_request;
 use super::overrides::{override_record, removal_row};
 
-/// The most bytes of the error of one row.
+/// Row errors are truncated to this length, because they may quote the input.
 const ERROR_BYTES_MAX: usize = 512;
 
-/// The most objects and arrays of a body: each row and its key, the body, `rows` and `room_for`.
+/// The maximum number of JSON objects and arrays in a body: a row and its `key` for each row, plus
+/// the body, `rows` and `room_for`.
 const CONTAINERS_MAX: usize = 2 * ROWS_MAX + 3;
 
-/// The most bytes that `room_for` counts, so that no sum with what the server has can overflow.
+/// The cap on the bytes in `room_for`, which keeps later sums from overflowing.
 pub(super) const RESERVED_BYTES_MAX: u64 = u64::MAX / 4;
 
-/// Rows that are checked or applied together.
+/// The request body of a batch endpoint.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Batch<T> {
     pub(super) rows: Vec<T>,
     #[serde(default)]
     pub(super) dry_run: bool,
-    /// Asks whether the server has capacity for this much more.
+    /// The growth to check against the node's capacity, typically that of a whole import.
     pub(super) room_for: Option<BatchGrowth>,
 }
 
-/// A row that has been read.
 enum ParsedRow {
+    /// The row still has to be checked or applied by the service.
     Pending(Row),
-    /// The service need not see it.
+    /// The outcome is known without the service.
     Resolved(RowOutcome),
 }
 
-/// Reads a row of one kind.
 type RowParser<T> = fn(T, &LoadedPolicy, UtcTime) -> Result<ParsedRow, HttpError>;
 
 pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
@@ -62,25 +64,28 @@ pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpRes
     run_batch(port, request, override_row, key_attributes).await
 }
 
-/// The attributes that a row of identities may name.
+/// Returns the attributes that an identity row for `api` may name.
 pub fn identity_attributes(api: &Handle) -> BTreeSet<String> {
     api.identities().chain(api.account_attributes()).map(str::to_owned).collect()
 }
 
-/// The attributes that the key of an override may name.
+/// Returns the attributes that the key of an override in `api` may name.
 pub fn key_attributes(api: &Handle) -> BTreeSet<String> {
     let names = api.limits().iter().flat_map(|limit| limit.keys.names());
-    // For `ip/64` the name `ip` is enough.
+    // A key part such as `ip/64` may also be named as `ip`.
     let names = names.flat_map(|name| [&**name, name.split('/').next().unwrap_or(name)]);
     names.map(str::to_owned).collect()
 }
 
-/// A text that is equal for policies that hash subjects alike.
+/// Returns a fingerprint of the hash seed. Exported hashes are valid only on servers with the same
+/// fingerprint.
 pub fn seed_fingerprint(policy: &Policy) -> String {
-    // No identity has an API without a name.
+    // No API has an empty name, so this cannot be the hash of a real identity.
     short_hash(&policy.identity_hash("", "", b"origin"))
 }
 
+/// Validates a batch and, unless it is a dry run, applies it. The report lists rows in request
+/// order.
 async fn run_batch<T: DeserializeOwned + 'static>(
     port: &AdminPort,
     request: HttpRequest,
@@ -142,7 +147,7 @@ async fn run_batch<T: DeserializeOwned + 'static>(
     run_blocking(move || respond_json(&report)).await
 }
 
-/// Fails with the error of the first wrong row, if there is one.
+/// Fails with the error of the first invalid row.
 pub(super) fn reject_invalid_rows(rows: &[RowOutcome]) -> Result<(), HttpError> {
     for (row, number) in rows.iter().zip(1..) {
         if let Some(error) = &row.error {
@@ -154,7 +159,7 @@ pub(super) fn reject_invalid_rows(rows: &[RowOutcome]) -> Result<(), HttpError> 
     Ok(())
 }
 
-/// The thread of this port also answers probes, so it does not read or write a batch.
+/// Runs `work` on the blocking pool, so that it does not stall the admin port's only thread.
 pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, HttpError> {
@@ -177,7 +182,7 @@ fn parse_rows<T: DeserializeOwned>(
 }
 
 pub(super) fn parse_batch<T: DeserializeOwned>(body: &[u8]) -> Result<Batch<T>, HttpError> {
-    // Rows take far more memory than their text, so count them first.
+    // Parsed rows take far more memory than their text, so count them before parsing.
     if count_delimiters(body, b"{[") > CONTAINERS_MAX {
         return Err(invalid_request(format!(
             "a batch may have at most {ROWS_MAX} rows, but has more"
@@ -226,16 +231,17 @@ fn identity_row(row: IdentityRow, _: &LoadedPolicy, _: UtcTime) -> Result<Parsed
     }))
 }
 
-/// What is wrong with a row.
+/// The reason why an [`OverrideRow`] is invalid.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .0.report.message)]
 pub struct RowError(HttpError);
 
 impl OverrideRow {
-    /// The override that the row sets at this time.
+    /// Converts the row to a record that is set at `now`, without checking it against a policy.
     ///
     /// # Errors
-    /// A field is missing or wrong.
+    ///
+    /// Fails if a field is missing or invalid.
     pub fn into_record(self, now: UtcTime) -> Result<OverrideRecord, RowError> {
         let Self { api, limit, key, quota, mode, until, who: author, reason, layer, .. } = self;
         let span = None;
@@ -278,8 +284,9 @@ fn override_row(
     })
 }
 
-/// Whether this very override is stored, though it could not be set so today: it does not fit the
-/// policy any more, or has an address in an unusual spelling. An export has such overrides.
+/// Returns whether `record` is already stored, but could not be set in this form today, because it
+/// no longer fits the policy or spells an address non-canonically. Exports contain such overrides,
+/// and must remain importable.
 fn is_stored_but_invalid(record: &OverrideRecord, loaded: &LoadedPolicy) -> bool {
     let stored = loaded.overrides().records().get(record.id());
     if !stored.is_some_and(|stored| is_equivalent(&stored.record, record)) {
@@ -291,6 +298,8 @@ fn is_stored_but_invalid(record: &OverrideRecord, loaded: &LoadedPolicy) -> bool
         || key.as_ref().is_some_and(|key| loaded.policy.canonical_key(api, limit, key) != *key)
 }
 
+/// Returns whether two overrides are equal apart from their author and the time they were set.
+/// Expiry is compared at the precision of an export.
 fn is_equivalent(one: &OverrideRecord, other: &OverrideRecord) -> bool {
     one.quota == other.quota
         && one.mode == other.mode
@@ -312,7 +321,7 @@ impl RowOutcome {
     }
 
     fn invalid(message: &str) -> Self {
-        // A row has the `id` of an identity as its `hash`.
+        // The service's `id` is called `hash` in a row.
         let error = Some(truncate_message(message.replacen("`id` ", "`hash` ", 1)));
         Self { error, ..Self::from_effect(Effect::Wrong) }
     }

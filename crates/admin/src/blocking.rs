@@ -1,5 +1,4 @@
-//! Does long work on another thread, because the admin port's own thread also answers health
-//! checks. That work gives way to checks.
+//! Runs expensive admin work without stalling health probes or competing with checks.
 
 use std::sync::Arc;
 
@@ -8,20 +7,20 @@ use tokio::sync::Mutex;
 use tollkeeper_frontends::http::response::HttpError;
 use tollkeeper_platform::priority::Priority;
 
-/// One kind of long work. Its requests take turns, so many of them take no more memory and no more
-/// processors than one.
+/// A queue that runs one job at a time on a low-priority thread, so that many requests use no more
+/// memory or CPU than one.
 #[derive(Default)]
 pub(super) struct BlockingQueue(Arc<Mutex<()>>);
 
 impl BlockingQueue {
-    /// Runs `work` after the work that came before it.
+    /// Waits for earlier jobs, then runs `work`.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, HttpError> {
         let guard = Arc::clone(&self.0).lock_owned().await;
         let result = tokio::task::spawn_blocking(move || {
-            // The turn lasts until the work ends, also if the client has gone.
+            // The job owns the guard, so the queue stays locked even if the request is cancelled.
             let _guard = guard;
             Priority::Low.run("admin work", work)
         });

@@ -1,5 +1,6 @@
-//! Makes the changes that operators ask for while the daemon runs, and answers what came of them. A
-//! change is answered once it is on disk, or applied by the cluster.
+//! Submits single operator changes, and converts their results to responses.
+//!
+//! A change is acknowledged only once it is on disk or the cluster has applied it.
 
 use serde_json::Map;
 use tollkeeper_frontends::http::request::HttpRequest;
@@ -13,6 +14,8 @@ use super::bodies::{
 };
 use super::{AdminPort, legacy};
 
+/// Applies a change to an override, identity or account, and responds with the result and any
+/// warning.
 pub(super) async fn apply_row(port: &AdminPort, request: &HttpRequest, row: Row) -> HttpResult {
     Ok(match port.service.submitter().apply_row(request.author(), row).await? {
         AppliedRow { result: ChangeResult::IdentityPut { api, before }, note, warning, .. } => {
@@ -41,8 +44,6 @@ pub(super) async fn apply_row(port: &AdminPort, request: &HttpRequest, row: Row)
     })
 }
 
-/// Makes a change on this node, or on all nodes of its cluster, logs it, and answers what came of
-/// it.
 pub(super) async fn apply_change(
     port: &AdminPort,
     request: &HttpRequest,

@@ -1,5 +1,4 @@
-//! Routes to manage a cluster: the state of its nodes, its members, and what it does in an
-//! emergency.
+//! Handlers for `/v1/cluster/*`: membership, leadership and repairs.
 
 use std::time::Duration;
 
@@ -20,16 +19,15 @@ use super::bodies::{
 use super::input::{deserialize, deserialize_error, invalid_request};
 use super::{AdminPort, legacy};
 
-/// A change of the members is answered with an error after this many seconds without a majority.
+/// How long the node may be continuously without a quorum before a membership change fails.
 const UNREADY_SECONDS_MAX: u32 = 15;
 
-/// The cluster cannot do what it was asked.
 pub(super) fn refusal_error(message: String) -> HttpError {
     HttpError::new(StatusCode::CONFLICT, "REFUSED", message)
 }
 
-/// Waits for a change of the members, unless this node is not ready for too long. Raft itself would
-/// wait for a majority without end.
+/// Waits for `change`, unless `problem` keeps reporting that the node is unready. Raft itself would
+/// wait for a quorum forever. An abandoned change may still commit later.
 async fn while_ready<T>(
     problem: impl Fn() -> Option<String>,
     change: impl Future<Output = Result<T, ClusterError>>,
@@ -57,6 +55,7 @@ pub(super) async fn status(port: &AdminPort, _: HttpRequest) -> HttpResult {
     Ok(respond_json(&port.service.peers().status().await?))
 }
 
+/// Always fails, because only a [`crate::JoiningPort`] can create a cluster.
 pub(super) async fn init(port: &AdminPort, _: HttpRequest) -> HttpResult {
     port.service.cluster_control()?;
     let message =
@@ -131,6 +130,7 @@ pub(super) async fn transfer(port: &AdminPort, request: HttpRequest) -> HttpResu
     Ok(respond_json(&TransferResponse { leader }))
 }
 
+/// Takes a snapshot and compacts the Raft log.
 pub(super) async fn snapshot(port: &AdminPort, _: HttpRequest) -> HttpResult {
     let cluster = port.service.cluster_control()?;
     let log_bytes = || cluster.disk().map(|disk| disk.log_bytes);
@@ -144,12 +144,13 @@ pub(super) async fn repair_clock(port: &AdminPort, request: HttpRequest) -> Http
     Ok(respond_json(&operator::repair_clock(&port.service, request.author()).await?))
 }
 
+/// Asks the nodes to compare checksums of their state.
 pub(super) async fn request_hash(port: &AdminPort, _: HttpRequest) -> HttpResult {
     port.service.cluster_control()?.request_hash().await?;
     Ok(respond_json(&json!({})))
 }
 
-/// Sets what this node answers for an API while it has no majority.
+/// Sets or removes this node's outage override for an API. Needs no quorum.
 pub(super) async fn set_outage_override(port: &AdminPort, request: HttpRequest) -> HttpResult {
     port.service.cluster_control()?;
     let SetOutageOverride { api, answer, span } = deserialize(&request)?;
@@ -185,7 +186,7 @@ pub(super) async fn set_outage_override(port: &AdminPort, request: HttpRequest) 
     Ok(respond_json(&SetOutageOverrideResponse { api, answer: after }))
 }
 
-/// Forgives all customers the write-offs of a limit.
+/// Restores the quota that a limit has written off for lost nodes.
 pub(super) async fn forgive(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let ForgiveRequest { limit } = deserialize(&request)?;
     let write_offs =

@@ -1,4 +1,4 @@
-//! How fast all nodes answer, and by which ways, in the words of the console and of `top`.
+//! Aggregates and formats the latency and decision paths of recent checks.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ impl DecisionReport {
         }
     }
 
-    /// The median and the 99th percentile in words: `≤ 250 µs`.
+    /// Formats the median and the 99th percentile as bounds of their histogram buckets.
     pub fn percentiles(&self) -> [String; 2] {
         [self.p50, self.p99].map(|range| match range {
             Some(DurationRange { at_most_ns: Some(nanos), .. }) => format!("≤ {}", duration(nanos)),
@@ -40,7 +40,7 @@ impl DecisionReport {
         })
     }
 
-    /// Says which nodes the figures lack, if any.
+    /// Names the nodes whose checks are not included, if any.
     pub fn caveat(&self) -> Option<String> {
         let nodes: Vec<String> = self.without.iter().map(u64::to_string).collect();
         match &nodes[..] {
@@ -52,7 +52,6 @@ impl DecisionReport {
 }
 
 impl DecisionPathRow {
-    /// The name of the way for people.
     pub fn title(&self) -> &'static str {
         match self.way {
             DecisionPathLabel::Alone => "by this node",

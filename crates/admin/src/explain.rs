@@ -1,5 +1,4 @@
-//! Why a request would be allowed or denied: what `tollkeeper explain` prints. It charges no
-//! counter.
+//! `POST /v1/explain`, which reports how a request would be decided and why, without charging it.
 
 use std::collections::BTreeSet;
 
@@ -21,27 +20,28 @@ use super::AdminPort;
 use super::bodies::{ExplainReport, LimitState};
 use super::limit_state::reserved_units;
 
-/// A server that runs alone explains answers for a cluster of this many nodes.
+/// The number of nodes that a standalone node assumes when it explains quota shares.
 const DEFAULT_CLUSTER_SIZE: u64 = 3;
 
 impl ExplainReport {
-    /// What people are told about the answer in a cluster, after the words "in a cluster".
+    /// Returns the text that follows "In a cluster" in a sentence about the decision path.
     pub fn cluster_path_text(&self) -> Option<String> {
         let reason = self.answer_why.as_ref()?;
-        // A node denies by its own table, whatever `answer` says.
+        // A node denies from its own table, regardless of `answer`.
         let is_denied = self.answer.is_some() && self.decision.as_deref() == Some("deny");
         Some(format!("{}: {reason}", if is_denied { ", if it were allowed" } else { "" }))
     }
 }
 
-/// Explains what would become of a request now.
 pub(super) async fn explain(port: &AdminPort, request: HttpRequest) -> HttpResult {
     Ok(respond_json(&explain_check(port, &request, &CheckRequest::parse(&request.body)?)?))
 }
 
-/// A meter without a cost counts 0, which even a spent limit allows. That is not what people ask
-/// about. So if a limit has no headroom for 1 of such a meter, the explanation is for that cost,
-/// and says so.
+/// Explains `check`.
+///
+/// A meter without a given cost costs 0, which passes even on an exhausted limit and would mislead
+/// the operator. If a cost of 1 on such a meter does not fit, the report is for that cost, and says
+/// so.
 pub(super) fn explain_check(
     port: &AdminPort,
     request: &HttpRequest,
@@ -53,7 +53,7 @@ pub(super) fn explain_check(
     for (meter, _) in &check.costs {
         unnamed.remove(meter);
     }
-    // A weighted sum gets its cost from its parts.
+    // A weighted meter derives its cost from other meters.
     for limit in original.limits.iter().filter(|limit| limit.cost > Some(0)) {
         if let Some(meter) = &limit.meter {
             unnamed.remove(meter);
@@ -151,7 +151,7 @@ fn explain_with_given_costs(
     })
 }
 
-/// The charges of a request whose caller can wait for its turn.
+/// Returns the charges of the request, for a caller that accepts any delay.
 fn request_charges(handle: &Handle, explained: &Explanation) -> Result<Vec<Charge>, HttpError> {
     let charged =
         explained.limits.iter().filter_map(|limit| Some((limit_charge(limit)?, limit.limit)));
@@ -165,21 +165,20 @@ fn request_charges(handle: &Handle, explained: &Explanation) -> Result<Vec<Charg
     Ok(charges)
 }
 
-/// What a request would get, found without charging it.
 struct PeekResult {
     now: Now,
+    /// One reading for each limit that has a charge.
     readings: Vec<Reading>,
     decision: Option<Verdict>,
-    /// The index of the reading that binds.
+    /// An index into `readings`.
     binding: Option<usize>,
-    /// The index of the first limit that denies the request because it lacks an attribute.
+    /// The index, among the explained limits, of the one that denies because an attribute is
+    /// missing.
     missing_attribute_limit: Option<usize>,
-    /// Whether a rule answers before any limit is asked.
     is_decided_by_rule: bool,
 }
 
 impl PeekResult {
-    /// Joins what the policy says about each limit with the reading of its counter.
     fn limit_states(
         self,
         port: &AdminPort,
@@ -189,7 +188,6 @@ impl PeekResult {
         let Self { now, readings, decision, binding, missing_attribute_limit, is_decided_by_rule } =
             self;
 
-        // Only limits with a charge have a reading, in the same order.
         let mut readings = readings.iter().enumerate();
         let mut limits = Vec::new();
         for (index, explained) in explanations.into_iter().enumerate() {
@@ -225,7 +223,6 @@ impl PeekResult {
     }
 }
 
-/// Says why a limit applies or not, and how long it delays the request.
 fn applicability_text(part: &Applicability, counter: Option<&Reading>) -> String {
     match counter.map(Reading::delay).filter(|delay| *delay != Nanos::ZERO) {
         Some(delay) => format!(
@@ -237,8 +234,8 @@ fn applicability_text(part: &Applicability, counter: Option<&Reading>) -> String
     }
 }
 
-/// Peeks at charges that are in the order of their names. The engine needs links in the order in
-/// which they pay.
+/// Peeks at `charges` in chain order, as the engine requires, and maps the results back to the
+/// original order.
 fn peek_by_rank(
     port: &AdminPort,
     charges: &[Charge],

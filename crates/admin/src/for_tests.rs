@@ -1,4 +1,5 @@
-//! Routes by which the tests of an application reset the server and move its clock.
+//! Handlers for `/v1/test/*`, with which users' test suites reset a test server and advance its
+//! clock.
 
 use hyper::StatusCode;
 use serde::Deserialize;

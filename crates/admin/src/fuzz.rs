@@ -1,4 +1,4 @@
-//! Feeds any bytes to the operators' port as requests.
+//! A fuzz target that sends arbitrary requests to the admin port.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -14,7 +14,6 @@ use tollkeeper_service::fuzz::{Kind, block_on, service};
 
 use super::{AdminPort, NodeMonitor};
 
-/// The first [`POST_PATH_COUNT`] of them get a body, the others a query.
 const PATHS: [&str; 15] = [
     "/v1/overrides",
     "/v1/overrides/remove",
@@ -33,13 +32,15 @@ const PATHS: [&str; 15] = [
     "/readyz",
 ];
 
+/// The number of leading entries in `PATHS` that take POST.
 const POST_PATH_COUNT: usize = 11;
 
-/// The most requests of one input.
 const REQUESTS_MAX: usize = 12;
 
-/// No request panics. A change that one input makes stays for the next inputs. Each request is a
-/// byte for its path, two for the length of its body, and the body.
+/// Checks that no request in `input` panics. Each request is a path index (1 byte), a length (2
+/// bytes, little-endian) and a body or query string.
+///
+/// Changes made by one input persist for later inputs.
 pub(crate) fn admin(input: &[u8]) {
     let service = service(Kind::default(), 100);
     let port_access = PortAccess::new(None, true, Permissions::ALL, Principals::default());
@@ -63,7 +64,7 @@ pub(crate) fn admin(input: &[u8]) {
                 .header("content-type", "application/json")
                 .body(Bytes::copy_from_slice(body)),
         };
-        // The query may have bytes that no client can send.
+        // The query may contain bytes that are invalid in a URI.
         let Ok(request) = request else { continue };
         let (head, body) = request.into_parts();
         block_on(handle_request(

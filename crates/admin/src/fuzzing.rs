@@ -1,6 +1,6 @@
-//! The fuzz target of this crate.
+//! The crate's fuzz targets.
 
 tollkeeper_engine::fuzz_targets! {
-    /// Requests of operators to the admin port.
+    /// Requests to the admin port.
     admin => crate::fuzz::admin;
 }

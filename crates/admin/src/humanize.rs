@@ -1,4 +1,4 @@
-//! Writes numbers for people. The console and the commands share it, so they say the same. Pure.
+//! Human-readable numbers for the console and the CLI.
 
 const MICROSECOND: u64 = 1_000;
 const MILLISECOND: u64 = 1_000 * MICROSECOND;
@@ -7,12 +7,13 @@ const MINUTE: u64 = 60 * SECOND;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
 
-/// A unit of time: its nanoseconds, and its name.
+/// A unit's length in nanoseconds, and its symbol.
 type Unit = (u64, &'static str);
 
-/// A duration for people: `12 µs`, `350 ms`, `1.5 s`, `120 s`, `15 min 14 s`, `3 h`. It is rounded
-/// up, so that a caller who waits this long has waited long enough. Up to two minutes are printed
-/// in seconds, because windows of a minute are common.
+/// Formats a duration, such as `12 µs`, `1.5 s`, `120 s`, `15 min 14 s` or `3 h`.
+///
+/// Rounds up, so that a caller who waits this long has waited long enough. Durations of up to two
+/// minutes are in seconds, because one-minute windows are common.
 pub fn duration(nanos: u64) -> String {
     if nanos >= 2 * DAY {
         format_two_units(nanos, (DAY, "d"), (HOUR, "h"))
@@ -35,7 +36,7 @@ fn format_two_units(nanos: u64, (large, large_name): Unit, (small, small_name): 
     }
 }
 
-/// A short duration with two significant digits, or three from 100 s on.
+/// Formats a short duration with two significant digits, or three from 100 s on.
 fn format_one_unit(nanos: u64) -> String {
     const SHORT_UNITS: [Unit; 3] = [(SECOND, "s"), (MILLISECOND, "ms"), (MICROSECOND, "µs")];
     let unit_of = |nanos| SHORT_UNITS.into_iter().find(|(unit, _)| nanos >= *unit);
@@ -50,7 +51,7 @@ fn format_one_unit(nanos: u64) -> String {
     };
     let rounded = nanos.div_ceil(step) * step;
 
-    // 995 ms rounds up to 1000 ms, which is printed as 1 s.
+    // Rounding may reach the next unit: 995 ms becomes 1 s.
     let (unit, name) = unit_of(rounded).unwrap_or((unit, name));
     let whole = rounded / unit;
     let tenths = rounded % unit * 10 / unit;
@@ -60,7 +61,7 @@ fn format_one_unit(nanos: u64) -> String {
     }
 }
 
-/// A size: `25.0 MB`.
+/// Formats a size in decimal units, such as `25.0 MB`.
 pub fn bytes(bytes: u64) -> String {
     let units = [("GB", 1e9), ("MB", 1e6), ("kB", 1e3)];
     match units.into_iter().find(|(_, size)| bytes as f64 >= *size) {
@@ -69,7 +70,7 @@ pub fn bytes(bytes: u64) -> String {
     }
 }
 
-/// A count: `1,204,000`.
+/// Formats a number with thousands separators.
 pub fn thousands(number: u64) -> String {
     match number {
         ..1000 => number.to_string(),
@@ -77,9 +78,8 @@ pub fn thousands(number: u64) -> String {
     }
 }
 
-/// A rate, without its unit: `0`, `2.5`, `1,204`.
+/// Formats a rate, with one decimal below 10. A positive rate is never shown as 0.
 pub fn rate(rate: f32) -> String {
-    /// From here on, a rate with one decimal would be printed as `10.0` or more.
     const ROUNDS_TO_TEN: f32 = 9.95;
 
     if rate > 0.0 && rate < ROUNDS_TO_TEN {

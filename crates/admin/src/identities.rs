@@ -1,4 +1,6 @@
-//! The routes that find, record and remove one identity, and how an identity is reported.
+//! Handlers that store, find and remove single identities and accounts.
+//!
+//! An identity maps the hash of an attribute value, such as an API key, to an account.
 
 use tollkeeper_frontends::http::json::required;
 use tollkeeper_frontends::http::request::HttpRequest;
@@ -13,7 +15,8 @@ use super::bodies::{IdentityList, IdentityReport, IdentityRequest};
 use super::changes::apply_row;
 use super::input::{invalid_request, parse};
 
-/// Finds an identity by its value, which is in the body and not in the path: others may log paths.
+/// Responds with the identity or account, followed by the account's attributes. The value is in the
+/// body because proxies may log URLs.
 pub(super) async fn find_identity(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let name = parse_identity_or_account(&request)?;
     let loaded = port.service.loaded();
@@ -51,7 +54,6 @@ pub(super) async fn remove_identity(port: &AdminPort, request: HttpRequest) -> H
     apply_row(port, &request, Row::RemoveIdentity(parse_identity_or_account(&request)?)).await
 }
 
-/// Reads a request that names an identity, or else an account.
 fn parse_identity_or_account(request: &HttpRequest) -> Result<IdentityName, HttpError> {
     let IdentityRequest { api, attribute, value, account, .. } =
         parse(request, &["api", "attribute", "value", "account"])?;
@@ -75,7 +77,7 @@ fn identity_name(
 }
 
 impl IdentityReport {
-    /// Returns what reports the identities of an attribute, each from its hash and its record.
+    /// Returns a function that builds the reports of one index, reusing the hashers.
     pub(super) fn factory<'a>(
         loaded: &'a LoadedPolicy,
         api: &'a str,
@@ -102,7 +104,7 @@ impl IdentityReport {
         }
     }
 
-    /// The attributes that are recorded for an account.
+    /// Returns the attributes that are recorded for `account`.
     pub(super) fn for_account(loaded: &LoadedPolicy, api: &str, account: &str) -> Vec<Self> {
         let mut reports = Vec::new();
         for (_, IdentityIndex { attribute, .. }) in loaded.identities.account_indexes(api) {
@@ -112,7 +114,6 @@ impl IdentityReport {
         reports
     }
 
-    /// The identity with this hash, if it is recorded.
     pub(super) fn find(
         loaded: &LoadedPolicy,
         api: &str,

@@ -1,4 +1,4 @@
-//! Reads the bodies of operators' requests. Pure.
+//! Parses request bodies, with errors that name the field and the allowed values.
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -8,25 +8,24 @@ use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::HttpError;
 use tollkeeper_policy::maxima::LAYERS_MAX;
 
-/// As a key: everybody.
 const ALL_KEYS: &str = "*";
 
-/// The key of an override. `None` is every key.
+/// The attributes of an override's key. `None` means all keys.
 pub(super) type OverrideKey = Option<Vec<(String, String)>>;
 
-/// The error for a request that the client must change.
 pub(super) fn invalid_request(message: impl ToString) -> HttpError {
     HttpError::bad_request("BAD_REQUEST", message.to_string())
 }
 
-/// Reads the fields of a change. One that is `null` counts as absent.
+/// Parses a JSON object that has only the fields in `allowed`. Null fields count as absent.
 pub(super) fn parse_fields(request: &HttpRequest, allowed: &[&str]) -> Result<Fields, HttpError> {
     let mut fields = Fields::parse(&request.body)?.reject_unknown(allowed)?;
     fields.0.retain(|_, value| !value.is_null());
     Ok(fields)
 }
 
-/// Reads a change. Unlike those of serde, its errors name the field that has the wrong type.
+/// Deserializes a body that has only the fields in `allowed`. Checks their types first, because
+/// serde's errors do not name the field.
 pub(super) fn parse<T: DeserializeOwned>(
     request: &HttpRequest,
     allowed: &[&str],
@@ -55,8 +54,8 @@ pub(super) fn parse<T: DeserializeOwned>(
     serde_json::from_value(fields.into()).map_err(|error| invalid_request(error.to_string()))
 }
 
-/// Reads the attributes of the subjects that an override is for. `None` is everybody, which a
-/// client must write as `"*"`: to leave the field out may be a mistake.
+/// Parses an override's key. All keys must be requested explicitly with `"*"`, because an omitted
+/// field may be a mistake.
 pub(super) fn parse_key(found: Option<Value>) -> Result<OverrideKey, HttpError> {
     let wrong_key =
         || invalid_request("field `key` must be an object of strings, or \"*\" for everybody");
@@ -70,7 +69,6 @@ pub(super) fn parse_key(found: Option<Value>) -> Result<OverrideKey, HttpError> 
     }
 }
 
-/// Reads a body as serde does.
 pub(super) fn deserialize<T: DeserializeOwned>(request: &HttpRequest) -> Result<T, HttpError> {
     serde_json::from_slice(&request.body).map_err(|error| deserialize_error(&error))
 }

@@ -1,5 +1,7 @@
-//! The operators' port of a node that has not joined its cluster yet. It has only health
-//! checks, the node's state, and the route that starts a cluster.
+//! The admin port of a node that has not joined a cluster yet.
+//!
+//! Such a node has no service, so the port serves only health probes, a minimal status and
+//! `cluster init`.
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
@@ -20,21 +22,17 @@ use super::bodies::InitRequest;
 use super::input::deserialize;
 use super::{LIMITS, cluster, legacy};
 
-/// How long the first answer to a token waits. Also to a right one: otherwise, a client that
-/// guesses could hang up sooner.
+/// The delay before the first response to a token. Valid tokens wait too, or a guessing client
+/// could hang up early.
 const TOKEN_DELAY: Duration = Duration::from_secs(1);
 
-/// What the handlers share.
 pub struct JoiningPort {
-    /// The node's seat.
     pub stable_node_id: u64,
-    /// Why the node cannot join, once it knows.
+    /// Why the node cannot join, once that is known.
     pub problem: Arc<OnceLock<String>>,
-    /// Creates a cluster.
     pub initialize: InitCluster,
-    /// Those that `--init-by` makes. The cluster has the others.
+    /// The principals from `--init-by`. All others are in the cluster's state.
     pub principals: Arc<Principals>,
-    /// The names by which clients may address the port.
     pub hosts: AllowedHosts,
 }
 
@@ -75,11 +73,10 @@ impl Port for JoiningPort {
         &self.hosts
     }
 
-    /// There is no service yet whose counts this could be in.
+    // There is no service yet, and therefore no metrics.
     fn record_request(&self, _: &Method, _is_probe: bool, _is_error: bool) {}
 }
 
-/// Why the node can do nothing else yet.
 const NOT_JOINED: &str = "the node has not joined a cluster yet: if the cluster is new, create it with \
                           `tollkeeper cluster init`. Otherwise add the node with `tollkeeper cluster \
                           add`, unless it replaces itself";

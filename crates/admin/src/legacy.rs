@@ -1,5 +1,7 @@
-//! The routes and JSON fields of the release of format 2 that have other names today, or none.
-//! Programs may still use them, but no error message offers them. Pure.
+//! Paths, fields and parameters from the release with format 2 that have since been renamed or
+//! dropped.
+//!
+//! Clients may still use them, but error messages never suggest them.
 
 use serde_json::{Value, json};
 use tollkeeper_frontends::http::json::Fields;
@@ -8,14 +10,14 @@ use tollkeeper_service::LoadedPolicy;
 
 use super::bodies::{IdentityList, IdentityReport};
 
+/// The old path of `/v1/overrides/remove`.
 const CLEAR_OVERRIDE: &str = "/v1/overrides/clear";
 
-/// The path of the route that answers this path.
 pub(super) fn canonical_path(path: &str) -> &str {
     if path == CLEAR_OVERRIDE { "/v1/overrides/remove" } else { path }
 }
 
-/// The answer to a change, if it was asked for at an old path.
+/// Returns the response in its old format, if the request used an old path.
 pub(super) fn legacy_response(path: &str, change: &ChangeResult) -> Option<Value> {
     match (path, change) {
         (CLEAR_OVERRIDE, ChangeResult::OverrideRemoved(was)) => Some(json!({ "cleared": was })),
@@ -23,21 +25,21 @@ pub(super) fn legacy_response(path: &str, change: &ChangeResult) -> Option<Value
     }
 }
 
-/// Drops the `peer` of a node that is promoted or removed. It has no effect.
+/// Drops the `peer` field that old clients send with `promote` and `remove`. It has no effect.
 pub(super) fn remove_peer_field(fields: &mut Fields) {
     fields.take("peer");
 }
 
-/// Adds `snapshot` to the answer of `/v1/cluster/snapshot`.
+/// Adds the `snapshot` field that old clients expect.
 pub(super) fn with_snapshot(mut answer: Value) -> Value {
     answer["snapshot"] = json!("asked for");
     answer
 }
 
-/// The `?value=` of a request to list identities. It asks for those with this value only.
+/// The query parameter that filters a list of identities by value. `POST /v1/identities/find`
+/// replaces it.
 pub(super) const VALUE_PARAMETER: &str = "value";
 
-/// The answer to a request with [`VALUE_PARAMETER`].
 pub(super) fn identities_with_value(
     loaded: &LoadedPolicy,
     indexes: &[&IdentityIndex],

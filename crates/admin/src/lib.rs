@@ -1,12 +1,14 @@
-//! The port for operators, Prometheus and probes.
+//! The admin port: health probes, metrics, the JSON API and the web console.
 //!
-//! Anybody may ask whether the node is healthy. Whoever may connect may read the stats. All other
-//! routes need a right, and what shows the keys of customers needs the right `admin`, or `credits`
-//! for their statements.
+//! Probes need no credentials, and any client that may connect can read the statistics. All other
+//! endpoints require a permission, as listed in `AdminPort::ROUTES`. Customers' keys are shown only
+//! with `admin`, or with `credits` in statements.
 //!
-//! This crate has the routes, their [`bodies`] and the console. [`tollkeeper_frontends::http`]
-//! serves them, as it does those for gateways. It is a part of the program `tollkeeper`, and no
-//! public API.
+//! [`tollkeeper_frontends::http`] serves the port on one thread. That thread must stay responsive
+//! to probes, so handlers move expensive work to blocking threads.
+//!
+//! The CLI shares the types in [`bodies`]. This crate is internal to the `tollkeeper` binary, and
+//! is not a public API.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 
@@ -105,24 +107,25 @@ pub use joining::JoiningPort;
 
 pub use monitor::NodeMonitor;
 
-/// The most connections. One more waits until another ends, which is soon: see [`SLOTS`].
+/// A connection beyond this number waits until another closes, which `SLOTS` ensures is soon.
 const CONNECTIONS_MAX: u64 = 256;
 
-/// The most connections that are served. One more takes the slot of one that waits for its client.
-/// With fewer slots, a flood of connections could take a probe's before its request arrives.
+/// The number of connections that are served at once. A further connection evicts one that is
+/// waiting for its client. With fewer slots, a connection flood could evict a probe before its
+/// request arrives.
 const SLOTS: usize = 240;
 
 const _: () = assert!((SLOTS as u64) < CONNECTIONS_MAX);
 
-/// The most bytes of a body with a policy. An entry of the cluster's log has room for fewer; the
-/// rest is for the escapes of JSON.
+/// The maximum size of a body that contains a policy. A log entry holds less, and the difference
+/// allows for JSON escapes.
 const POLICY_BODY_BYTES_MAX: usize = 1 << 20;
 
 const LIMITS: PortLimits = PortLimits {
     head_bytes: 16 * 1024,
     headers: 64,
     head_timeout: Duration::from_secs(5),
-    // A client that stays gives its slot up soon.
+    // Bounds how long one client can hold a slot.
     connection_lifetime: Duration::from_secs(20),
     close_timeout: Duration::from_millis(500),
     requests_per_yield: 1,
@@ -131,23 +134,22 @@ const LIMITS: PortLimits = PortLimits {
     slots: Some(SLOTS),
 };
 
-// A head and a body that come as slowly as they may must fit into a connection's life.
+// The slowest permitted head and body must fit within a connection's lifetime.
 const _: () = assert!(
     LIMITS.head_timeout.as_millis() + BODY_TIME_MAX.as_millis()
         < LIMITS.connection_lifetime.as_millis()
 );
 
-/// What the handlers share.
 struct AdminPort {
     service: Arc<Service>,
     monitor: Arc<NodeMonitor>,
     decider: Arc<SharedDecider>,
     hosts: AllowedHosts,
-    /// Compiles pasted policies.
+    /// Compiles policies for comparison.
     compile_queue: BlockingQueue,
-    /// Writes the metrics, the status and the policy's page, which have all limits.
+    /// Renders the metrics, the status and the policy page, which grow with the number of limits.
     report_queue: BlockingQueue,
-    /// Reads all keys of Redis clients, or all totals.
+    /// Runs scans, such as of all totals or all Redis keys.
     search_queue: BlockingQueue,
 }
 
@@ -242,15 +244,17 @@ impl Port for AdminPort {
         &self.hosts
     }
 
-    /// Until the log is replayed, the node does not know who may do what.
+    /// Fails during log replay, because the principals are not known yet.
     fn check_started(&self) -> Result<(), HttpError> {
+        // Pairs with the node's `Release` store at the end of the replay.
         if !self.monitor.is_replaying.load(Ordering::Acquire) {
             return Ok(());
         }
         Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "STARTING", health::REPLAYING))
     }
 
-    /// No route for GET may change a counter on this port: no snapshot would follow.
+    /// Counts GET and HEAD as probes, which trigger no snapshot. No GET route may therefore change
+    /// a counter.
     fn record_request(&self, method: &Method, _is_probe: bool, is_error: bool) {
         match *method {
             Method::GET | Method::HEAD => self.decider.count_probe(is_error),
@@ -275,10 +279,11 @@ impl AdminPort {
     }
 }
 
-/// Starts the thread of the admin port.
+/// Starts the admin port's thread for a running node.
 ///
 /// # Errors
-/// The operating system cannot start a thread.
+///
+/// Fails if the thread cannot be spawned.
 pub fn open(
     endpoints: Endpoints,
     port_access: Arc<PortAccess>,
@@ -291,10 +296,11 @@ pub fn open(
     listen(endpoints, port_access, AdminPort::new(service, node_stats, hosts), connections)
 }
 
-/// Starts the thread of the admin port for a node that has not joined its cluster yet.
+/// Starts the admin port's thread for a node that has not joined a cluster yet.
 ///
 /// # Errors
-/// The operating system cannot start a thread.
+///
+/// Fails if the thread cannot be spawned.
 pub fn open_joining(
     endpoints: Endpoints,
     port_access: Arc<PortAccess>,
@@ -315,7 +321,8 @@ fn listen<P: Port + Send + Sync>(
         protocol: Protocol::Admin,
         connections,
         alpn_names: &["http/1.1"],
-        // To refuse a probe would tell its sender that the node is ill.
+        // When the port is full, connections wait: a refused probe would mark the node as
+        // unhealthy.
         encode_refusal: Arc::new(|reason| {
             if reason == ConnectionRefusal::Full { None } else { encode_refusal(reason) }
         }),
@@ -324,7 +331,6 @@ fn listen<P: Port + Send + Sync>(
     Listener::open(frontend, endpoints, port_access, NonZeroUsize::MIN, 2 * LIMITS.close_timeout)
 }
 
-/// Passes while the node takes requests.
 async fn ready(port: &AdminPort, request: HttpRequest) -> HttpResult {
     if port.check_started().is_err() {
         return Ok(health::report("readyz", &[("cluster", Err(NotReady::Replaying))], &request));
@@ -332,7 +338,7 @@ async fn ready(port: &AdminPort, request: HttpRequest) -> HttpResult {
     Ok(health::readiness(&port.service, port.monitor.is_serving.load(Ordering::Relaxed), &request))
 }
 
-/// Passes while the node takes requests, and no other one leads.
+/// Passes while the node is ready and no other node leads.
 async fn leader_probe(port: &AdminPort, request: HttpRequest) -> HttpResult {
     if port.check_started().is_err() {
         return Ok(health::report("leaderz", &[("cluster", Err(NotReady::Replaying))], &request));
@@ -357,7 +363,7 @@ async fn snapshot(port: &AdminPort, _: HttpRequest) -> HttpResult {
     Ok(respond_json(&take_snapshot(port).await?.report))
 }
 
-/// Sends a new snapshot, which has the node's whole state.
+/// Takes a snapshot and sends it as the response body.
 async fn backup(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let snapshot = take_snapshot(port).await?;
     let sent = format!("sent with {} bytes", snapshot.report.bytes);

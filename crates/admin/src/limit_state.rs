@@ -1,4 +1,4 @@
-//! The state of one counter, as `explain` and `usage` both report it.
+//! Builds the [`LimitState`] rows that `explain` and `usage` share.
 
 use serde_json::Value;
 use tollkeeper_engine::charge::Charge;
@@ -13,7 +13,8 @@ use super::AdminPort;
 use super::bodies::LimitState;
 
 impl LimitState {
-    /// What explanations and usage have in common.
+    /// Fills in what the limit and the reading determine. Fields that depend on the request, such
+    /// as `applies` and `why`, are left to the caller.
     pub(super) fn new(
         handle: &Handle,
         limit: &Limit,
@@ -66,7 +67,7 @@ fn used_units(reading: &Reading) -> Option<u64> {
     reading.fill.used().or_else(|| Some(finite(reading.limit())? - reading.remaining()))
 }
 
-/// The units that open reservations have on the counter of a charge.
+/// Returns the units that open reservations have charged or hold on the counter.
 pub(super) fn reserved_units(port: &AdminPort, charge: Option<Charge>) -> u64 {
     let Some(charge) = charge else { return 0 };
     let state = port.service.state();

@@ -1,8 +1,8 @@
-//! Lists identities and overrides, a page at a time. A page costs in proportion to its length.
+//! Paginated lists of overrides and identities.
 //!
-//! Records are in the order of their ids, and a cursor names the first record of the next page. So
-//! it works on every node and after any change, and a record that exists during a whole walk is
-//! listed exactly once.
+//! Records are ordered by id, and a cursor names the first record of the next page. A cursor is
+//! therefore valid on every node and after any change, and a record that exists throughout a walk
+//! is listed exactly once. The cost of a page is proportional to its length.
 
 use std::sync::Arc;
 
@@ -22,20 +22,20 @@ use super::bodies::{
 use super::input::invalid_request;
 use super::{AdminPort, legacy};
 
-/// The most records of a page.
 const PAGE_RECORDS_MAX: usize = 10_000;
 
-/// If the client pages, a page ends once its texts have so many bytes. JSON may need six times as
-/// many, and the commands read up to 8 MiB.
+/// With `limit`, a page ends once its records contain this much text. JSON escaping may multiply
+/// the size by six, and the CLI reads at most 8 MiB.
 const TEXT_BYTES_MAX: usize = 768 << 10;
 
-/// How many more records, and bytes of their texts, fit on a page.
+/// The records and bytes that still fit on a page.
 pub(super) struct PageBudget {
     records: usize,
     bytes: usize,
 }
 
 impl PageBudget {
+    /// Reads the `limit` parameter. Without it, only the number of records is bounded.
     pub(super) fn from_request(request: &HttpRequest) -> Result<Self, HttpError> {
         let Some(limit) = query_param(request, "limit") else {
             return Ok(Self { records: PAGE_RECORDS_MAX, bytes: usize::MAX });
@@ -50,12 +50,13 @@ impl PageBudget {
         Ok(Self { records, bytes: TEXT_BYTES_MAX })
     }
 
-    /// Bounds the texts also if the client does not page.
+    /// Bounds the bytes even if the request has no `limit`.
     pub(super) fn bounded(self) -> Self {
         Self { bytes: TEXT_BYTES_MAX, ..self }
     }
 
-    /// Takes the space for a record. Returns false if the page was full already.
+    /// Accounts for one record, and returns false if the page was already full. The first record
+    /// always fits.
     pub(super) fn try_consume(&mut self, bytes: usize) -> bool {
         let has_space = self.records > 0 && self.bytes > 0;
         self.records = self.records.saturating_sub(1);
@@ -68,7 +69,7 @@ pub(super) fn query_param(request: &HttpRequest, name: &str) -> Option<String> {
     request.parameter(name).map(|value| String::from_utf8_lossy(&value).into_owned())
 }
 
-/// Reads the cursor in `after`: `N` names and an id, with dots between. The first page has none.
+/// Parses `after` as `N` names and a hex id, separated by dots.
 fn parse_cursor<const N: usize>(request: &HttpRequest) -> Result<([String; N], u128), HttpError> {
     let Some(after) = query_param(request, "after").filter(|after| !after.is_empty()) else {
         return Ok(([const { String::new() }; N], 0));
@@ -83,7 +84,7 @@ fn parse_cursor<const N: usize>(request: &HttpRequest) -> Result<([String; N], u
     })
 }
 
-/// Makes a page on another thread, so that this one goes on answering probes.
+/// Builds and serializes a page on the blocking pool.
 async fn respond_with_page<T: serde::Serialize>(
     port: &AdminPort,
     page: impl FnOnce(&LoadedPolicy) -> T + Send + 'static,
@@ -93,8 +94,8 @@ async fn respond_with_page<T: serde::Serialize>(
     answer.map_err(|_| SubmitError::Stopping.into())
 }
 
-/// Lists overrides that have not ended. `?api=` filters a page after it is cut, so a page may be
-/// empty although more follow.
+/// Lists unexpired overrides. `?api=` filters a page after it is cut, so an empty page may have a
+/// `next`.
 pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let space = PageBudget::from_request(&request)?;
     let ([], from) = parse_cursor(&request)?;
@@ -130,8 +131,8 @@ fn page_of_overrides(
     list
 }
 
-/// Lists identities. `?api=` and `?attribute=` select some of them, and `?attribute=account` lists
-/// the tiers of accounts instead. `?attribute=account.*` lists their other attributes.
+/// Lists identities, filtered by `?api=` and `?attribute=`. `?attribute=account` lists the tiers of
+/// accounts instead, and `?attribute=account.*` their other attributes.
 pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let space = PageBudget::from_request(&request)?;
     let ([api, attribute], id) = parse_cursor(&request)?;
@@ -151,13 +152,14 @@ pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpRe
     .await
 }
 
-/// The first identity of a page.
 struct IdentityCursor {
     api: String,
     attribute: String,
     id: u128,
 }
 
+/// Returns whether `index` matches the filters. Account records match only if `attribute` asks for
+/// them.
 fn is_selected(index: &IdentityIndex, api: Option<&str>, attribute: Option<&str>) -> bool {
     let has_attribute = match attribute {
         None => !is_account_record(&index.attribute),

@@ -1,5 +1,4 @@
-//! What the operators' port reports beside the service's own counts: rates, and the wall clock's
-//! offset. The node calls [`NodeMonitor::observe`] about once a second.
+//! Node state that the admin port reports but the service does not track.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -14,35 +13,35 @@ use tollkeeper_service::Service;
 
 use super::bodies::CountAndRate;
 
-/// The time over which rates are averaged.
+/// Rates are averaged over about this period.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
 
-/// The most samples: one a second, with room for some that come early.
+/// One sample per second, with slack for samples that arrive early.
 const SAMPLES_MAX: usize = 2 * RATE_WINDOW.as_secs() as usize;
 
-/// Collects the node's rates and clock offset.
+/// The node's startup state, clock offset, certificates and recent check rates.
 pub struct NodeMonitor {
+    /// How far the system clock is ahead of the service's wall time.
     wall_offset_nanos: AtomicI64,
-    /// Whether the node still replays its log. A thread that loads `false` with `Acquire` also sees
-    /// the state that was replayed.
+    /// Whether the node is still replaying its log. An `Acquire` load that reads false also sees
+    /// the replayed state.
     pub is_replaying: AtomicBool,
-    /// Whether the ports for clients are open.
+    /// Whether the node's frontends are open.
     pub is_serving: AtomicBool,
-    /// Who may use the port. Its certificates are those of all ports.
+    /// The admin port's access settings. All ports use the same certificates.
     port_access: Arc<PortAccess>,
     samples: Mutex<VecDeque<CheckSample>>,
 }
 
-/// The counts of checks at one time.
+/// Cumulative counts at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct CheckSample {
-    /// The service's uptime.
+    /// The node's uptime.
     pub(super) at: Timestamp,
     pub(super) checks: u64,
     pub(super) denials: u64,
 }
 
-/// Checks and denials so far, each with its rate over the last [`RATE_WINDOW`].
 #[derive(Debug, PartialEq)]
 pub(super) struct CheckRates {
     pub(super) checks: CountAndRate,
@@ -50,7 +49,6 @@ pub(super) struct CheckRates {
 }
 
 impl NodeMonitor {
-    /// Begins with a service that starts now. `port_access` is that of the admin port.
     pub fn start(service: &Service, port_access: Arc<PortAccess>) -> Self {
         let sample = CheckSample::capture(service);
         Self {
@@ -62,19 +60,19 @@ impl NodeMonitor {
         }
     }
 
-    /// Keeps a sample of the counts, and how far the system's wall clock is ahead of the service's.
+    /// Records a sample, and how far the system clock is ahead of the service's wall time. Call
+    /// this about once per second.
     pub fn observe(&self, service: &Service, wall_offset_nanos: i64) {
         self.wall_offset_nanos.store(wall_offset_nanos, Ordering::Relaxed);
         let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         push_sample(&mut samples, CheckSample::capture(service));
     }
 
-    /// The files with certificates, and when the first certificate in each expires.
+    /// Returns each certificate file, and when its first certificate expires.
     pub(super) fn certificates(&self) -> Vec<(&'static str, UtcTime)> {
         self.port_access.certificate_expirations()
     }
 
-    /// How far the system's wall clock is ahead of the service's.
     pub(super) fn wall_offset_nanos(&self) -> i64 {
         self.wall_offset_nanos.load(Ordering::Relaxed)
     }
@@ -86,8 +84,8 @@ impl NodeMonitor {
 }
 
 impl CheckSample {
-    /// The counts now. Checks of inline limits are counted with their limits, all others with their
-    /// APIs.
+    /// Reads the current counts. Inline checks are counted under their limit, and all others under
+    /// their API.
     pub(super) fn capture(service: &Service) -> Self {
         let cells = service.cells();
         let of_all = |outcome| cells.total_checks(outcome);
@@ -107,10 +105,10 @@ fn rate_window() -> Nanos {
     Nanos::new(RATE_WINDOW.as_nanos() as u64)
 }
 
-/// Adds a sample, and drops those that no rate needs any more.
+/// Appends `sample`, and drops the samples that are no longer needed to cover `RATE_WINDOW`.
 fn push_sample(samples: &mut VecDeque<CheckSample>, sample: CheckSample) {
     samples.push_back(sample);
-    // The window begins at the last sample that is as old as the window, so that one stays.
+    // Keep the newest sample that is at least a window old, because rates start from it.
     while samples.len() > SAMPLES_MAX
         || samples.get(1).is_some_and(|second| sample.at.since(second.at) >= rate_window())
     {

@@ -1,4 +1,4 @@
-//! The routes that set and remove one override, and how an override is reported.
+//! Handlers that set and remove single overrides.
 
 use serde_json::Value;
 use tollkeeper_engine::time::UtcTime;
@@ -24,7 +24,7 @@ pub(super) async fn set_override(port: &AdminPort, request: HttpRequest) -> Http
     apply_row(port, &request, Row::SetOverride(record, layer_selector)).await
 }
 
-/// Reads an override that is set at this time.
+/// Converts a request to a record in layer 0. The service validates the record against the policy.
 pub(super) fn override_record(
     set: SetOverride,
     set_at: UtcTime,
@@ -55,7 +55,6 @@ pub(super) async fn remove_override(port: &AdminPort, request: HttpRequest) -> H
     apply_row(port, &request, removal_row(named, port.service.now().utc)?).await
 }
 
-/// The row that removes an override at this time.
 pub(super) fn removal_row(named: OverrideSelector, set_at: UtcTime) -> Result<Row, HttpError> {
     let api = required("api", named.api)?;
     let limit = required("limit", named.limit)?;
@@ -81,7 +80,7 @@ fn parse_mode(word: &str) -> Result<Mode, HttpError> {
     })
 }
 
-/// Reads the end of an override, which is `until` a time or `for` a duration.
+/// Returns the expiry given by `until` or `for`, or `None` for a permanent override.
 fn parse_expiry(
     until: Option<String>,
     span: Option<String>,

@@ -1,4 +1,4 @@
-//! The routes that read and replace the policy in force.
+//! Handlers for `/v1/policy`, which read and replace the active policy.
 
 use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_frontends::http::request::HttpRequest;
@@ -12,7 +12,6 @@ use super::changes::change_response;
 use super::cluster::refusal_error;
 use super::input::deserialize;
 
-/// Sends the files of the policy in force.
 pub(super) async fn policy(port: &AdminPort, _: HttpRequest) -> HttpResult {
     let loaded = port.service.loaded();
     let files =
@@ -20,7 +19,6 @@ pub(super) async fn policy(port: &AdminPort, _: HttpRequest) -> HttpResult {
     Ok(respond_json(&PolicyFiles { origin: loaded.origin.clone(), files: files.collect() }))
 }
 
-/// Puts a policy in force on all nodes.
 pub(super) async fn set_policy(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let PolicyFiles { origin, files } = deserialize(&request)?;
     let texts = files.into_iter().map(|file| (file.name, file.text)).collect();

@@ -1,4 +1,4 @@
-//! The routes by which operators say who may do what. A token never comes here, only its hash.
+//! Handlers for `/v1/principals`, which manage clients and their permissions.
 
 use tollkeeper_frontends::http::json::required;
 use tollkeeper_frontends::http::request::HttpRequest;
@@ -36,7 +36,8 @@ pub(super) async fn put(port: &AdminPort, request: HttpRequest) -> HttpResult {
         apis: put.apis.into_iter().map(Into::into).collect(),
     };
 
-    // A stored one must still be able to get a new token.
+    // An admin cannot be restricted to some APIs, but one that is already stored may still get a
+    // new token.
     let is_stored = port.decider.principals().find_by_name(&principal.name).is_some_and(|stored| {
         stored.permissions == principal.permissions && stored.apis == principal.apis
     });

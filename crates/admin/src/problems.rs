@@ -1,4 +1,4 @@
-//! The sentences with which `top` and the console say what is wrong.
+//! The list of current problems that `tollkeeper top` and the console show.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +11,9 @@ use tollkeeper_service::observe::activity::{ClusterResult, NodeReport, Rates};
 use super::AdminPort;
 use super::humanize::{rate, thousands};
 
-/// The report warns of a certificate this long before it expires.
 const CERTIFICATE_WARNING_PERIOD: Nanos = Nanos::from_secs(30 * 86_400);
 
-/// What is wrong right now. A problem that several nodes report appears once.
+/// Returns one sentence per distinct problem, without a final full stop.
 pub(super) fn current_problems(
     port: &AdminPort,
     reports: &ClusterResult<BTreeMap<u64, NodeReport>>,
@@ -34,7 +33,7 @@ pub(super) fn current_problems(
     }
 
     let admin_errors = &port.service.connections(Protocol::Admin).unserved;
-    // Browsers cause the other failures on their way to the console.
+    // Browsers cause the other kinds of failure when they open the console.
     let recent = admin_errors.recent(Protocol::Admin).into_iter();
     for error_group in
         recent.filter(|error_group| error_group.cause == UnservedCause::WrongProtocol)
@@ -52,7 +51,8 @@ pub(super) fn current_problems(
     all
 }
 
-/// Adds to a problem how often it has occurred, or else which nodes have it, unless all do.
+/// Adds the cluster-wide count to a problem. A problem without a count names its nodes instead,
+/// unless all nodes have it.
 fn annotate_problem(sentence: &str, reports: &ClusterResult<BTreeMap<u64, NodeReport>>) -> String {
     let mut nodes = Vec::new();
     let mut total = 0_u64;

@@ -1,5 +1,7 @@
-//! The keys of Redis clients in `usage`, `top` and the console. They appear as the API `redis`,
-//! with one limit for each project: the limiter that uses the keys, such as express-rate-limit.
+//! Presents the limiters that use the Redis frontend in `top`, `usage` and the console.
+//!
+//! These limiters have no policy. They appear as a pseudo-API named `redis`, with one limit for
+//! each *project*: a rate-limiting library, such as express-rate-limit.
 
 use std::sync::Arc;
 
@@ -19,13 +21,12 @@ use super::bodies::{LimitLoad, LimitState, OffenderRow, UsageReport};
 
 pub(super) const API: &str = "redis";
 
-/// Shown instead of a quota, because the policy has none for a project.
+/// The quota shown for a project. It also marks a row as belonging to the pseudo-API.
 pub(super) const QUOTA_PLACEHOLDER: &str = "set by its clients";
 
-/// The most keys in a report.
 pub(super) const KEYS_MAX: usize = 20;
 
-/// Whether the client may see the API `redis`. An API of that name in the policy hides it.
+/// Returns whether the caller may see the pseudo-API. A real API named `redis` hides it.
 pub(super) fn is_visible(port: &AdminPort, request: &HttpRequest) -> bool {
     request.access.allows_all_apis()
         && request.access.has_permission(Permissions::PEEK)
@@ -70,8 +71,7 @@ pub(super) fn offender_row(
     }
 }
 
-/// The fullest keys that match all given attributes: `project`, `key` and the hash. With the right
-/// `admin`, `key` may be a part of a name.
+/// Returns the fullest keys that match `attributes`.
 pub(super) async fn usage(
     port: &AdminPort,
     request: &HttpRequest,
@@ -92,10 +92,8 @@ pub(super) async fn usage(
     Ok(UsageReport { api: API.to_owned(), policy_version, limits, ..UsageReport::default() })
 }
 
-/// Which keys a client asks for.
 struct KeyFilter {
     project: Option<RedisLimiter>,
-    /// A part of their name. Without the right `admin`, it must be the whole.
     substring: Option<String>,
     hash: Option<u64>,
     is_admin: bool,
@@ -132,17 +130,18 @@ impl KeyFilter {
             && self.matches_name(entry)
     }
 
+    /// Matches a substring only for admins. Other callers could use that to guess hidden names one
+    /// character at a time.
     fn matches_name(&self, entry: &StoreEntry) -> bool {
         match &self.substring {
             None => true,
             Some(part) if self.is_admin => String::from_utf8_lossy(entry.name()).contains(part),
-            // If a part were enough, a client could guess hidden names letter by letter.
             Some(whole) => entry.name() == whole.as_bytes(),
         }
     }
 }
 
-/// A key in the form of a counter. Only an admin sees its name.
+/// Presents a key as a counter. Only admins see the key's name.
 fn key_state(key: Key, entry: &StoreEntry, is_admin: bool, now: Timestamp) -> LimitState {
     let (name, value) = match is_admin {
         true => ("key", entry.name().escape_ascii().to_string()),

@@ -1,4 +1,4 @@
-//! The route that resets a counter.
+//! `POST /v1/reset`, which resets one of the counters that `usage` shows.
 
 use std::sync::Arc;
 
@@ -15,8 +15,8 @@ use super::AdminPort;
 use super::input::{invalid_request, parse_fields};
 use super::usage::{SubjectCounters, find_counters};
 
-/// Resets one counter of a subject. The body is that of `/v1/usage`, with the `limit` and `place`
-/// of one entry of its answer, and a `reason`.
+/// Takes the body of `/v1/usage`, plus the `limit` and `place` of one entry in its response, and a
+/// `reason`.
 pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult {
     const FIELDS: [&str; 7] = ["api", "method", "path", "attributes", "limit", "place", "reason"];
     let mut fields = parse_fields(&request, &FIELDS)?;
@@ -40,7 +40,6 @@ pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult 
         )));
     };
 
-    // Without a reading, the log says nothing of before.
     let reading = port.service.read_counter(charge, port.service.now());
     let before =
         reading.map(|reading| format!("{} of {} left", reading.remaining(), reading.limit()));
@@ -52,7 +51,7 @@ pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult 
     let item = batch.amend_inline(charge, Amend::Set(0), None);
     let after = format!("asked to reset, reason {}", tollkeeper_policy::printable_quoted(reason));
 
-    // Logged first, because the client may leave while the cluster decides.
+    // Audit first, because the client may disconnect while the cluster applies the reset.
     request.audit(&port.service, target, before.unwrap_or_default(), after);
     checks::amend(batch, api, &[item]).await
 }

@@ -1,4 +1,4 @@
-//! Writes the page of `GET /metrics` from the service's counts. [`catalog`] declares the metrics.
+//! Renders `GET /metrics`. [`catalog`] declares the metrics.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +18,6 @@ use tollkeeper_service::{LoadedPolicy, RedisLimiter, Service, UnservedCause};
 
 use super::monitor::NodeMonitor;
 
-/// Writes all metrics.
 pub(super) fn render(service: &Service, node_monitor: &NodeMonitor) -> String {
     let loaded = service.loaded();
     let mut page = MetricsPage::default();
@@ -33,7 +32,7 @@ pub(super) fn render(service: &Service, node_monitor: &NodeMonitor) -> String {
     write_policy(&mut page, service, &loaded);
     write_program(&mut page, service, node_monitor);
     service.peers().write_metrics(&mut page);
-    // Those of a cluster's node are among its stats.
+    // A cluster node reports its snapshots with the cluster's metrics.
     if service.snapshots().are_enabled() && !service.is_in_cluster() {
         write_snapshots(&mut page, service);
     }
@@ -49,7 +48,7 @@ fn write_apis(page: &mut MetricsPage, service: &Service, loaded: &LoadedPolicy) 
         let checks = |outcome| cells.checks(api, outcome);
         (name, checks(Allow) + checks(Unmatched), checks(Deny), checks(Unavailable), checks(Error))
     });
-    // All inline limits share one entry, on which each check is counted once, with its outcome.
+    // All inline limits share one entry, which counts each check once.
     let inline_denials = cells.sum(|worker| &worker.limit(LimitId::INLINE.0).deny);
     let inline = (INLINE, allowed_by_limit(cells, LimitId::INLINE.0), inline_denials, 0, 0);
     let checks = decisions.chain([inline]).flat_map(|(name, allow, deny, unavailable, error)| {
@@ -261,7 +260,7 @@ fn write_process(page: &mut MetricsPage, process: &ProcessStats) {
     page.write_single(&catalog::START_TIME, process.start_time_seconds);
 }
 
-/// Returns a row for each API, and a zero row for inline checks. `count` gets the API's number.
+/// Returns one row per API, and a row of 0 for inline limits.
 fn per_api(
     loaded: &LoadedPolicy,
     count: impl Fn(usize) -> u64,
@@ -269,7 +268,6 @@ fn per_api(
     loaded.apis().map(move |(name, api)| ([name], count(api))).chain([([INLINE], 0)])
 }
 
-/// Returns a row for each of the [`labeled_limits`].
 fn per_limit(
     loaded: &LoadedPolicy,
     count: impl Fn(LimitId) -> u64,
@@ -277,7 +275,6 @@ fn per_limit(
     labeled_limits(loaded).map(move |(labels, id)| (labels, count(id)))
 }
 
-/// Returns a row for each of the [`distinct_rules`]. `count` gets the rule's number.
 fn per_rule(
     loaded: &LoadedPolicy,
     count: impl Fn(u16) -> u64,
@@ -291,8 +288,7 @@ fn per_protocol<V>(value: impl Fn(Protocol) -> V) -> impl Iterator<Item = ([&'st
     Protocol::ALL.into_iter().map(move |protocol| ([protocol.name()], value(protocol)))
 }
 
-/// Returns the labels `api` and `limit` for each window of each limit, and once for all inline
-/// limits.
+/// Returns the `api` and `limit` labels of every limit, and one entry for all inline limits.
 fn labeled_limits(loaded: &LoadedPolicy) -> impl Iterator<Item = ([String; 2], LimitId)> {
     let limits = loaded.policy.limits().iter();
     limits
@@ -307,13 +303,13 @@ fn qualified_name(limit: &tollkeeper_policy::LimitInfo) -> String {
     }
 }
 
-/// Counts the checks that had enough units left in a limit, even if another limit denied them.
+/// Counts the checks that the limit allowed, including those that another limit denied.
 fn allowed_by_limit(cells: &Cells, limit: u16) -> u64 {
     cells.sum(|worker| &worker.limit(limit).allow)
         + cells.sum(|worker| &worker.limit(limit).denied_elsewhere)
 }
 
-/// Rules with the same name share one count, so each name is listed once.
+/// Returns each API's rules. Rules with the same name share a count, so each name appears once.
 pub(super) fn distinct_rules(loaded: &LoadedPolicy) -> impl Iterator<Item = (&str, &Rule)> {
     let mut listed = HashSet::new();
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
@@ -321,8 +317,8 @@ pub(super) fn distinct_rules(loaded: &LoadedPolicy) -> impl Iterator<Item = (&st
         .filter(move |(api, rule)| listed.insert((*api, rule.effect.name(), rule.title())))
 }
 
-/// Each attribute of each API that a limit may need, and how many requests were denied because it
-/// was missing or could not be used.
+/// Returns each attribute that a limit may need, with its API and the number of requests denied
+/// because it was missing or invalid.
 pub(super) fn missing_attributes<'l>(
     cells: &Cells,
     loaded: &'l LoadedPolicy,

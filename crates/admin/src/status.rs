@@ -1,4 +1,4 @@
-//! A node at a glance: `GET /v1/status`, and what `tollkeeper status` prints.
+//! Builds the response of `GET /v1/status`.
 
 use std::sync::atomic::Ordering;
 
@@ -92,7 +92,6 @@ impl Status {
     }
 }
 
-/// A limit without its own maximum may have `default_keys_max` counters.
 fn limits(service: &Service, loaded: &LoadedPolicy, default_keys_max: u64) -> Vec<LimitStatus> {
     let limits = loaded.policy.limits().iter().map(|limit| LimitStatus {
         api: limit.api.to_string(),
@@ -109,10 +108,11 @@ fn limits(service: &Service, loaded: &LoadedPolicy, default_keys_max: u64) -> Ve
     limits.collect()
 }
 
-/// After this many seconds without any check, a single node gets a note.
+/// How long a standalone node may go without any check before the status mentions it.
 const IDLE_SECS_MIN: u64 = 45;
 
-/// A note about the APIs without any check. A gateway may name the wrong one, or not ask at all.
+/// Returns a warning if some APIs get checks and others do not, or if a standalone node gets none.
+/// The gateway may name the wrong API, or send no checks at all.
 fn idle_apis_warning(service: &Service, loaded: &LoadedPolicy) -> Option<String> {
     let mut unasked = Vec::new();
     for (name, number) in loaded.apis() {
@@ -147,7 +147,6 @@ fn rules(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleStatus> {
     rules.collect()
 }
 
-/// How long each certificate is still valid. The time is negative for one that has expired.
 fn certificates(node_stats: &NodeMonitor, now: UtcTime) -> Vec<CertificateStatus> {
     let statuses =
         node_stats.certificates().into_iter().map(|(file, expires_at)| CertificateStatus {

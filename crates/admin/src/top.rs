@@ -1,4 +1,5 @@
-//! All nodes at a glance: `POST /v1/top`. The console and `tollkeeper top` both show this report.
+//! `POST /v1/top`, which merges the recent activity of all nodes into one report for the console
+//! and `tollkeeper top`.
 
 use std::collections::BTreeMap;
 
@@ -20,22 +21,19 @@ use super::input::{deserialize, invalid_request};
 use super::problems::current_problems;
 use super::{AdminPort, redis};
 
-/// The most limits in a report. A filter finds the others.
 const LIMITS_MAX: usize = 100;
 
-/// The most offenders in each list.
 const OFFENDERS_MAX: usize = 20;
 
 pub(super) async fn top(port: &AdminPort, request: HttpRequest) -> HttpResult {
     Ok(respond_json(&TopReport::new(port, &request, &deserialize(&request)?).await?))
 }
 
-/// A subject as the client may see it. Only the right `admin` shows the keys of customers.
+/// Removes the subject's attribute values unless the caller is an admin.
 pub(super) fn redact_subject(subject: Subject, request: &HttpRequest) -> Subject {
     if request.access.has_permission(Permissions::ADMIN) { subject } else { subject.redacted() }
 }
 
-/// `API.LIMIT`, with the window if the limit has one.
 pub(super) fn qualified_limit_name(api: &Handle, limit: &Limit) -> String {
     format!("{}.{}", api.api(), limit.qualified_name())
 }
@@ -60,7 +58,8 @@ impl TopReport {
             offenders(Ranking::Denied),
             offenders(Ranking::Nearest)
         );
-        // A node that reports without details counts as older, so one late answer must not decide.
+        // A node that reports without details is shown as an older release, so retry once in case
+        // the details were only late.
         if reports.value.keys().any(|node| !details.contains_key(node)) {
             details.extend(service.cluster_query().details().await);
         }
@@ -102,7 +101,7 @@ impl TopReport {
     }
 }
 
-/// What a query takes, of all that its client may see.
+/// The limits and Redis projects that match the query and that the caller may see.
 struct TopSelection<'a> {
     port: &'a AdminPort,
     request: &'a HttpRequest,
@@ -139,7 +138,6 @@ impl<'a> TopSelection<'a> {
             .collect()
     }
 
-    /// The row of an offender, if its limit or project is selected.
     fn offender_row(&self, offender: &Offender, score: u64) -> Option<OffenderRow> {
         let Self { port, request, limits, projects } = self;
         let subject = redact_subject(offender.subject, request);
@@ -158,7 +156,7 @@ impl<'a> TopSelection<'a> {
         rows.collect()
     }
 
-    /// The rows of the most urgent limits.
+    /// Returns rows for the first `LIMITS_MAX` limits in order of priority.
     fn into_limit_rows(
         mut self,
         limit_traffics: &BTreeMap<LimitId, LimitTraffic>,
@@ -178,7 +176,7 @@ impl<'a> TopSelection<'a> {
 }
 
 impl TopQuery {
-    /// The limits whose offenders are asked for, of those that the query takes. `None` means all.
+    /// Returns the limits to rank offenders for. A single `None` ranks across all limits.
     fn limit_ids(
         &self,
         limits: &[(&Handle, &Limit)],
@@ -198,7 +196,7 @@ impl TopQuery {
     }
 
     fn matches(&self, name: &str) -> bool {
-        // A limit without its window means all its windows.
+        // A limit's name without a window selects all of its windows.
         let is_window = |rest: &str| rest.starts_with('.') && self.limit.contains('.');
         let matches_limit =
             name.strip_prefix(&self.limit).is_some_and(|rest| rest.is_empty() || is_window(rest));
@@ -206,7 +204,6 @@ impl TopQuery {
     }
 }
 
-/// The offenders of these limits together. `None` stands for all limits.
 async fn query_offenders(
     cluster_query: ClusterQuery<'_>,
     span: Lookback,
@@ -226,7 +223,6 @@ async fn query_offenders(
     all
 }
 
-/// The figures of all nodes together.
 struct ClusterTotals {
     rates: Rates,
     history: Vec<Rates>,
@@ -239,6 +235,7 @@ fn aggregate(reports: &BTreeMap<u64, NodeReport>) -> ClusterTotals {
     let mut limit_traffics: BTreeMap<LimitId, LimitTraffic> = BTreeMap::new();
     for report in reports.values() {
         rates = rates + Rates::recent(&report.history);
+        // Align the histories at their newest sample, because nodes started at different times.
         for (sum, rates) in history.iter_mut().rev().zip(report.history.iter().rev()) {
             *sum = *sum + *rates;
         }
@@ -257,6 +254,7 @@ fn aggregate(reports: &BTreeMap<u64, NodeReport>) -> ClusterTotals {
     }
 }
 
+/// Returns one row per cluster member, or none on a standalone node.
 async fn node_rows(
     port: &AdminPort,
     reports: &BTreeMap<u64, NodeReport>,
@@ -294,13 +292,14 @@ async fn node_rows(
 }
 
 impl LimitLoad {
-    /// What the fullest key of the last minute had left, in words.
+    /// Formats how much of its quota the fullest key of the last minute had left.
     pub fn headroom_text(&self) -> String {
         match self.load.peak_percent {
             _ if self.load.rates.denied > 0.0 => "none".to_owned(),
             100.. => "none".to_owned(),
             0 if self.load.rates.allowed == 0.0 => "idle".to_owned(),
             0 if self.quota == redis::QUOTA_PLACEHOLDER => "unknown".to_owned(),
+            // Peaks below half of the quota are not tracked.
             0 => "over 50%".to_owned(),
             peak => format!("{}%", 100 - peak),
         }
@@ -330,17 +329,15 @@ impl OffenderRow {
         Self { api, limit, name, hash: subject.hash_text(), score, error, shadow }
     }
 
-    /// `API.LIMIT`, with a mark if the limit only would have denied.
     pub fn limit_title(&self) -> String {
         format!("{}.{}{}", self.api, self.limit, if self.shadow { " (shadow)" } else { "" })
     }
 
-    /// Its name, or else its hash.
     pub fn title(&self) -> &str {
         if self.name.is_empty() { &self.hash } else { &self.name }
     }
 
-    /// Its denials: `1,204`, or `1,190–1,204` if they are not known exactly.
+    /// Formats the number of denials, as a range if it is approximate.
     pub fn denials_text(&self) -> String {
         match self.error {
             0 => thousands(self.score),
@@ -352,11 +349,10 @@ impl OffenderRow {
 }
 
 impl NodeRow {
-    /// The names of its [stats](Self::stats).
     pub const STAT_NAMES: [&str; 8] =
         ["Version", "Full", "Counters", "Checks/s", "Entries behind", "Clock", "Log", "Disk free"];
 
-    /// Its stats in words.
+    /// Formats the columns in [`Self::STAT_NAMES`].
     pub fn stats(&self) -> [String; 8] {
         let profile = self.profile.as_ref();
         let older = self.is_older.then(|| "older".to_owned());

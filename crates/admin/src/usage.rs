@@ -1,4 +1,4 @@
-//! What a subject has used of every limit: what `tollkeeper usage` prints. It charges no counter.
+//! `POST /v1/usage`, which reads all counters of one subject without charging them.
 
 use hyper::StatusCode;
 use serde_json::{Map, Value};
@@ -18,7 +18,6 @@ use super::limit_state::reserved_units;
 use super::top::redact_subject;
 use super::{AdminPort, redis};
 
-/// Reports what a subject has used of every limit.
 pub(super) async fn usage(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let subject = Fields::parse(&request.body)?;
     let is_redis = subject.0.get("api").is_some_and(|api| api == redis::API);
@@ -30,14 +29,14 @@ pub(super) async fn usage(port: &AdminPort, request: HttpRequest) -> HttpResult 
     }))
 }
 
-/// The counters of a subject in one API, and the rules that concern it.
 pub(super) struct SubjectCounters<'l> {
     pub(super) handle: &'l Handle,
     pub(super) usage: Usage,
     rules: DenyingRules,
 }
 
-/// Finds the counters of a subject, which the fields name by its attributes or by its hash.
+/// Resolves a subject, given by attributes or by hash, to its counters. Requires the `peek`
+/// permission.
 pub(super) async fn find_counters<'l>(
     port: &AdminPort,
     request: &HttpRequest,
@@ -64,7 +63,7 @@ pub(super) async fn find_counters<'l>(
     Ok(SubjectCounters { handle, usage: handle.usage_of(&seen, &context), rules })
 }
 
-/// The offenders of an API that have this hash, as the client may see them. At least one.
+/// Looks up `hash` among the offenders of all nodes. Fails if none in this API has the hash.
 async fn subjects_with_hash(
     port: &AdminPort,
     request: &HttpRequest,
@@ -104,9 +103,9 @@ pub(super) async fn usage_report(
     let mut readings = Vec::new();
     for found in usage.counters.iter().cloned() {
         let limit = &handle.limits()[usize::from(found.limit)];
-        // With this cost, the reading also says when the next unit fits.
+        // A cost of 1 shows whether one more request would fit.
         let charge = found.charge.clone().ok().map(|charge| Charge { cost: 1, ..charge });
-        // If the engine refuses there is no reading, and the limit is listed without numbers.
+        // If the engine refuses the read, the limit is listed without numbers.
         let reading = charge.and_then(|charge| port.service.read_counter(charge, now));
         let forecast = charge.zip(reading).map(|(charge, reading)| {
             port.service.activity().forecast(charge.key, &reading, now.time)

@@ -1,136 +1,114 @@
-//! Many identities or overrides in one request.
+//! Bodies of the batch endpoints for identities, overrides and credits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The most bytes of a batch.
+/// The maximum size of a batch's request body.
 pub const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// Puts or removes an identity. Without an identity, it is about the tier of its account.
+/// A row of `POST /v1/identities/batch`. A row without an identity sets or removes the account's
+/// tier.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct IdentityRow {
     /// Required if several APIs are possible.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub api: Option<String>,
-    /// Such as `api_key`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub attribute: Option<String>,
-    /// The attribute's value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
-    /// Instead of the value: the `id` that a list shows.
+    /// The identity's `id` from a list, as an alternative to `value`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hash: Option<String>,
-    /// The account.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub account: Option<String>,
-    /// The account's tier. `None` leaves it as it is.
+    /// The tier of the account. `None` leaves it unchanged.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tier: Option<String>,
-    /// A tier that an earlier release stored with this one identity.
+    /// A tier that an earlier release stored with this identity alone.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_tier: Option<String>,
-    /// Whether to remove the record.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub remove: bool,
 }
 
-/// Sets or removes an override. The fields are those of [`SetOverride`](super::SetOverride).
+/// A row of `POST /v1/overrides/batch`. See [`crate::bodies::SetOverride`] for the fields.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct OverrideRow {
-    /// Name of the API. Required.
     pub api: Option<String>,
-    /// Name of the limit. Required.
     pub limit: Option<String>,
-    /// The subjects' attributes, or `"*"` for everybody. Required.
     pub key: Option<Value>,
-    /// The quota instead of the policy's.
     pub quota: Option<String>,
-    /// The mode instead of the policy's.
     pub mode: Option<String>,
-    /// When it ends.
     pub until: Option<String>,
-    /// Who changes it.
     pub who: Option<String>,
-    /// Why.
     pub reason: Option<String>,
-    /// As lists show it. Absent for an override that is not on top.
+    /// The position in a stack of overrides. The default is 0, the bottom.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub layer: Option<u8>,
-    /// Whether to remove the record.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub remove: bool,
 }
 
-/// What a batch has done, or would do.
+/// The response to a batch or its dry run.
 #[derive(Serialize, Deserialize)]
 pub struct BatchReport {
-    /// One for each row, in their order.
+    /// One outcome per row, in request order.
     pub rows: Vec<RowOutcome>,
-    /// What the rows add.
     pub growth: BatchGrowth,
-    /// Why there is no capacity for what `room_for` asks.
+    /// Why the growth in `room_for` would not fit. `None` if it fits or was not given.
     pub no_room: Option<String>,
-    /// By API, the attributes that a row may name.
+    /// The attributes that rows may name, by API.
     pub attributes: BTreeMap<String, BTreeSet<String>>,
-    /// Those of them that accounts have, and that identify none.
+    /// The members of `attributes` that describe an account instead of identifying one.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub account_attributes: BTreeSet<String>,
-    /// Equal for servers that hash subjects alike.
+    /// The fingerprint of the server's hash seed.
     pub origin: String,
 }
 
-/// What one row does.
 #[derive(Serialize, Deserialize)]
 pub struct RowOutcome {
-    /// To the record, as it was before the batch.
+    /// The effect relative to the state before the batch.
     pub effect: Effect,
     /// The record's `id` in lists.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// Of an identity with a tier: the `id` of its account.
+    /// The `id` of the account, for an identity with a tier.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub account_id: Option<String>,
-    /// What is wrong with the row.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// What the row probably does not mean as it is written, or when it takes effect.
+    /// A probable mistake in the row, or when the row takes effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }
 
-/// What a row does to its record.
+/// What a row did, or would do in a dry run.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Effect {
-    /// There was no such record.
     Added,
-    /// The record was different.
     Changed,
-    /// The record is gone.
     Removed,
-    /// The server was as the row says.
     Unchanged,
-    /// The row is skipped, because its `until` has passed.
+    /// The override has already expired, and is skipped.
     Ended,
-    /// The row has an error.
+    /// The row is invalid.
     Wrong,
 }
 
-/// New records, and the memory that they take.
+/// The records and memory that a batch adds.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BatchGrowth {
-    /// New identities.
     pub identities: u32,
     /// Accounts that get their first tier.
     pub accounts: u32,
-    /// New overrides.
     pub overrides: u32,
-    /// Bytes of all of them.
     pub bytes: u64,
 }

@@ -1,164 +1,135 @@
-//! Grants of prepaid credits, and the statements of customers.
+//! Bodies of the `/v1/credits` endpoints.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::history::GapRow;
 
-/// A request about credits, or a row of a batch. Each route takes some of the fields.
+/// A request to a credits endpoint, or a row of a batch. Each endpoint accepts a subset of the
+/// fields.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CreditRow {
-    /// Name of the API.
     pub api: Option<String>,
-    /// Name of the prepaid limit.
     pub limit: Option<String>,
-    /// The customer, as for an override.
+    /// The customer, in the format of an override's key.
     pub key: Option<Value>,
-    /// The id of the grant.
+    /// The grant's id, which is unique within the limit and serves as an idempotency key.
     pub id: Option<String>,
-    /// Its units.
     pub amount: Option<u64>,
-    /// The first second in which it pays nothing.
+    /// The first second in which the grant can no longer be spent.
     pub expires: Option<String>,
-    /// Why it is given.
     pub reason: Option<String>,
-    /// What it has paid elsewhere. More than `amount` is debt.
+    /// Units of an imported grant that are already spent. Any excess over `amount` becomes debt.
+    /// Batches only.
     pub used: Option<u64>,
-    /// What its customer owes beyond `used`.
+    /// The customer's debt in addition to `used`. Batches only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub debt: Option<u64>,
-    /// Whether it is revoked.
+    /// Whether to revoke the grant in full. Batches only.
     pub revoked: Option<bool>,
-    /// The units that are refunded in all so far, for a partial revocation.
+    /// The cumulative number of refunded units, for a partial revocation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refunded: Option<u64>,
 }
 
-/// What has become of granted units: granted = used + expired + revoked + balance.
+/// The ledger of a grant or a customer, in which `granted = used + expired + revoked + balance`.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub struct CreditBreakdown {
-    /// All that was granted.
     pub granted: u64,
-    /// What was used, with any debt.
+    /// Includes any debt.
     pub used: u64,
-    /// What has lapsed at an expiry.
     pub expired: u64,
-    /// What was taken back.
     pub revoked: u64,
-    /// What can be used. It is negative after an overrun.
+    /// Negative after an overrun.
     pub balance: i64,
-    /// The part of `used` that open reservations hold.
+    /// The part of `used` that belongs to open reservations.
     pub reserved: u64,
 }
 
-/// One grant in a statement.
 #[derive(Serialize, Deserialize)]
 pub struct GrantReport {
-    /// Its id.
     pub id: String,
-    /// Its units.
     #[serde(flatten)]
     pub breakdown: CreditBreakdown,
-    /// When it came.
     pub granted_at: String,
-    /// The first second in which it pays nothing.
+    /// The first second in which the grant can no longer be spent.
     pub expires: Option<String>,
-    /// When it was revoked.
     pub revoked_at: Option<String>,
-    /// The largest number that a partial revocation has named.
+    /// The largest amount that a partial revocation has named.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refunded: Option<u64>,
-    /// Why it was given.
     pub reason: String,
 }
 
-/// What came of a grant or a revocation.
+/// The response to a grant or a revocation.
 #[derive(Serialize, Deserialize)]
 pub struct CreditReceipt {
-    /// `granted`, `repeated`, `void`, `revoked`, `unknown_id` or `expired`.
+    /// One of `granted`, `revoked`, `repeated`, `void`, `expired` and `unknown_id`.
     pub outcome: String,
-    /// The same for people.
     pub message: String,
-    /// What the caller probably did not expect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
-    /// The customer's balance afterwards. Absent if no grant has the id.
+    /// The customer's balance after the change. `None` if no grant has the id.
     pub balance: Option<i64>,
-    /// The grant afterwards.
     pub grant: Option<GrantReport>,
 }
 
-/// The credits of one customer.
+/// One customer's balance and grants in one prepaid limit.
 #[derive(Serialize, Deserialize)]
 pub struct CreditStatement {
-    /// Name of the API.
     pub api: String,
-    /// Name of the limit.
     pub limit: String,
-    /// The stored attributes of the customer.
+    /// The customer's stored attributes.
     pub key: Map<String, Value>,
-    /// The hash of the customer.
     pub hash: String,
-    /// Whether `key` has all that names the customer.
+    /// Whether `key` is enough to identify the customer.
     pub named: bool,
-    /// The sums, also of grants that are no longer listed.
+    /// Includes old grants that are no longer listed.
     #[serde(flatten)]
     pub breakdown: CreditBreakdown,
-    /// What overruns have used beyond all grants.
+    /// The overrun that the next grant pays first.
     pub debt: u64,
-    /// The oldest first.
+    /// Oldest first.
     pub grants: Vec<GrantReport>,
-    /// When charges or orders may have been lost.
+    /// Periods in which charges, grants or revocations may have been lost.
     pub gaps: Vec<GapRow>,
 }
 
-/// An id that was revoked before any grant had it.
+/// A grant id that was revoked before its grant arrived.
 #[derive(Serialize, Deserialize)]
 pub struct VoidedId {
-    /// Name of the API.
     pub api: String,
-    /// Name of the limit.
     pub limit: String,
-    /// The id.
     pub id: String,
 }
 
-/// A partial revocation whose grant has not come yet.
+/// A partial revocation that arrived before its grant.
 #[derive(Serialize, Deserialize)]
 pub struct EarlyRefund {
-    /// Name of the API.
     pub api: String,
-    /// Name of the limit.
     pub limit: String,
-    /// The id of the grant.
     pub id: String,
-    /// The units that the grant will lack.
     pub refunded: u64,
 }
 
-/// A page of statements.
+/// A page of `GET /v1/credits`.
 #[derive(Default, Serialize, Deserialize)]
 pub struct CreditList {
-    /// In no useful order.
+    /// In no particular order.
     pub statements: Vec<CreditStatement>,
-    /// Ids without a customer.
     pub voided: Vec<VoidedId>,
-    /// Partial revocations without a grant.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub early_refunds: Vec<EarlyRefund>,
-    /// How many statements all pages have.
+    /// The number of statements on all pages.
     pub all: usize,
-    /// The cursor of the next page.
+    /// The cursor of the next page, to be sent as `after`.
     pub next: Option<String>,
-    /// What a seller must know about all of them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }
 
-/// The balances of a limit are dropped.
 #[derive(Serialize, Deserialize)]
 pub struct BalancesDeleted {
-    /// How many there were.
     pub customers: u64,
 }

@@ -1,124 +1,113 @@
-//! What a request would be charged, and what a customer has used.
+//! Responses of `POST /v1/explain` and `POST /v1/usage`.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tollkeeper_service::observe::activity::Forecast;
 
-/// Why a request would be allowed or denied.
+/// How a request would be decided, and why.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ExplainReport {
-    /// Name of the API.
     pub api: String,
-    /// `allow` or `deny`. Absent if there is no decision, because the cost is too large or the
+    /// `allow` or `deny`. `None` if there is no decision, because the cost is too large or the
     /// table is full.
     pub decision: Option<String>,
-    /// The rule of the policy that answers before any limit. It is `deny` or `bypass` with the
-    /// rule's code, or with its position in that list (`deny #2`).
+    /// The rule that decides the request before any limit is consulted: `deny` or `bypass`,
+    /// followed by the rule's code or position, as in `deny #2`.
     pub rule: Option<String>,
-    /// The customer's tier.
     pub tier: Option<String>,
-    /// Whose it is, where identities stand for accounts.
     pub account: Option<String>,
-    /// The policy's version, 16 hexadecimal digits.
     pub policy_version: String,
-    /// How a cluster would allow the request: `memory` or `log`. Absent if it charges no counter.
+    /// The decision path by which a cluster would allow the request: `log` or `memory`. `None` if
+    /// the request charges no counter.
     pub answer: Option<String>,
-    /// The same in words, with the reason. Absent if the API does not use the key `answer`.
+    /// The reason for that path. `None` unless the API's policy sets `answer`.
     pub answer_why: Option<String>,
-    /// Every limit of the API or class, by name.
+    /// Every limit of the API or class, sorted by name.
     pub limits: Vec<LimitState>,
 }
 
-/// What one subject has used of the limits of an API.
+/// The counters of one subject.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct UsageReport {
-    /// Name of the API.
     pub api: String,
-    /// The customer's tier.
     pub tier: Option<String>,
-    /// Whose it is, where identities stand for accounts.
     pub account: Option<String>,
-    /// The policy's version, 16 hexadecimal digits.
     pub policy_version: String,
-    /// Every limit that may apply to the subject, by name.
+    /// Every limit that may apply to the subject, sorted by name.
     pub limits: Vec<LimitState>,
-    /// The rule that denies all requests of the subject.
+    /// A rule that denies all of the subject's requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub denied_by: Option<String>,
-    /// If there is none: the rules that may deny some, by their route or by other attributes.
+    /// Without `denied_by`, the rules that may deny some requests, by their route or other
+    /// attributes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub may_deny: Vec<String>,
 }
 
-/// One limit, and the counter that it has for a request or subject.
+/// The state of one limit's counter for a request or a subject.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LimitState {
-    /// Its name, with that of its window.
+    /// The limit's name, with its window.
     pub limit: String,
-    /// Its kind.
     pub kind: String,
-    /// What it counts. Absent for the keys of Redis clients.
+    /// `None` for the keys of Redis clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub meter: Option<String>,
-    /// The quota as a policy would have it: `60/min burst 120`. Absent if it depends on something
-    /// that is not known.
+    /// The quota in policy syntax, such as `60/min burst 120`. `None` if it depends on something
+    /// unknown.
     pub quota: Option<String>,
-    /// `enforce`, `shadow` or `off`: an override's if there is one, else the policy's.
+    /// `enforce`, `shadow` or `off`, after any override.
     pub mode: String,
-    /// Whether the request would charge it.
+    /// Whether the request would charge the limit.
     pub applies: bool,
-    /// Whether it is the limit that denies, or else the one with the least left.
+    /// Whether this is the binding limit: the one that denies, or else the one with the least
+    /// remaining.
     pub binds: bool,
-    /// Why it applies, or why not.
+    /// Why the limit does or does not apply.
     pub why: String,
-    /// What a query about a subject must add so that the counter can be found: attributes,
-    /// `method`, `path`.
+    /// What a usage query must add to locate the counter: attributes, `method` or `path`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<String>,
-    /// The route or class whose counter it is, where a subject has several.
+    /// The counter's route or class, if the subject has several counters in this limit.
     pub place: Option<String>,
-    /// The attributes that select the counter.
     pub key: Map<String, Value>,
-    /// The units that the request would charge.
     pub cost: Option<u64>,
-    /// A bucket's burst, or the units of another kind. Absent if the limit never denies.
+    /// The burst of a bucket, or the quota of any other kind. `None` if it is unlimited or unknown.
     pub of: Option<u64>,
-    /// Units that are used, or taken by permits.
     pub used: Option<u64>,
-    /// Units that open reservations were charged. While they count, they are part of `used`.
+    /// Units of open reservations. They are part of `used` as long as they count against the limit.
     #[serde(default)]
     pub reserved: u64,
-    /// Units that count as spent because a node has crashed. They are part of `used`, although the
-    /// customer may not have used them.
+    /// Units forfeited with the quota shares of crashed nodes. They are part of `used`, although
+    /// the customer may not have used them.
     #[serde(default)]
     pub written_off: u64,
     /// Units left before the request.
     pub remaining: Option<u64>,
-    /// Whether there are enough units for the request. For a subject: whether one unit is left.
+    /// Whether the cost fits. A usage query assumes a cost of 1. `None` if the counter was not
+    /// read.
     pub fits: Option<bool>,
-    /// When there will be enough: `now`, `after` a wait, `never`, or `on_others`, when other
-    /// clients release their permits.
+    /// When the cost fits: `now`, `after` a wait, `never`, or `on_others` (once other clients
+    /// release permits).
     pub retry: Option<String>,
-    /// How long until there will be enough.
     pub retry_after_ns: Option<u64>,
-    /// How long until all units are left, or the window ends.
-    /// The released name says "full" for refilled.
+    /// The time until the counter has refilled or its window ends.
     pub full_ns: Option<u64>,
-    /// What becomes of a subject's counter at the present rate.
+    /// Whether the quota lasts at the subject's current rate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forecast: Option<Forecast>,
-    /// The units of each counter that one node of a cluster may admit from memory. Absent if the
-    /// limit uses the log.
+    /// The size of a node's quota share, in units. `None` if the limit always uses the log.
     pub share: Option<u64>,
-    /// What an override changes.
+    /// A description of the override in force.
     pub overridden: Option<String>,
-    /// The limit that pays if this one lacks the units.
+    /// The next limit in the fallback chain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub otherwise: Option<String>,
-    /// Whether it is the link of its chain that would pay. For a subject: for one more unit.
+    /// Whether this is the limit of its chain that would be charged. A usage query assumes a cost
+    /// of 1.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub pays: bool,
-    /// Whether another link of its chain decides, so that this one neither pays nor denies.
+    /// Whether another limit of the chain decides, so that this one neither pays nor denies.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub standby: bool,
 }

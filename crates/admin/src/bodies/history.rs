@@ -1,4 +1,4 @@
-//! Past denials and totals.
+//! Bodies of the `/v1/history/*` endpoints.
 
 use std::collections::BTreeMap;
 
@@ -7,201 +7,178 @@ use serde_json::{Map, Value};
 use tollkeeper_engine::billing::totals::GapDirection;
 use tollkeeper_service::observe::denial_spans::DenierKind;
 
-/// The body of a query about the history.
+/// A request to list totals or denials, or to erase a customer.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HistoryQuery {
-    /// The API.
     pub api: String,
-    /// The customer. Empty: all customers.
+    /// Selects one customer. Empty selects all.
     pub attributes: Map<String, Value>,
-    /// Only what reaches this time or a later one.
+    /// Selects rows that extend to this time or later.
     pub from: Option<String>,
-    /// Only what begins before this time.
+    /// Selects rows that begin before this time.
     pub to: Option<String>,
-    /// Only what limits in shadow mode would have denied.
+    /// Lists shadow-mode denials instead of enforced ones.
     pub shadow: bool,
-    /// About how many rows the page may have.
+    /// The approximate page size.
     pub limit: Option<u32>,
-    /// The `next` of the page before.
+    /// The `next` cursor of the previous page.
     pub after: Option<String>,
-    /// Only the totals whose last day is in this month.
+    /// Selects the totals whose last day is in this month, such as `2026-11`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub month: Option<String>,
-    /// Only the final totals that ended after this time.
+    /// Selects the final totals whose windows ended after this time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ended_after: Option<String>,
-    /// Only the totals of this limit, or of this window of it.
+    /// Selects the totals of one limit, or of one of its windows.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limit_name: Option<String>,
-    /// Erase nothing if some units are not final.
+    /// Refuses to erase a customer who has totals that are not final.
     #[serde(skip_serializing_if = "core::ops::Not::not")]
     pub only_if_final: bool,
 }
 
-/// What was erased.
+/// Counts of what was erased.
 #[derive(Serialize, Deserialize)]
 pub struct EraseResponse {
-    /// How many totals.
     pub totals: usize,
-    /// The units of those that were not final.
+    /// Units in erased totals that were not final yet.
     #[serde(default)]
     pub units_not_final: u64,
-    /// How many balances have lost the name and their grants' reasons. `None`: a node is too old
-    /// for that, so they keep both.
+    /// The number of balances whose name and grant reasons were erased. `None` if a node is too old
+    /// to support that, so that both remain.
     #[serde(default)]
     pub balances: Option<usize>,
-    /// The account that was erased along with the key that the query names.
+    /// The account that was erased along with the named identity.
     #[serde(default)]
     pub account: Option<String>,
-    /// How many denial spans, at all nodes together.
+    /// The number of denial spans, on all nodes.
     pub denials: u64,
-    /// The nodes that may still have some.
+    /// Nodes that may still have the customer's denials.
     pub missing: Vec<MissingNode>,
 }
 
-/// A denial span: denials of one subject by one cause, with at most a minute between them.
+/// A denial span: the denials of one subject by one cause, at most a minute apart.
 #[derive(Serialize, Deserialize)]
 pub struct DenialRow {
-    /// The attributes of the subject that the client may see.
+    /// Empty unless the caller has the `admin` permission.
     pub key: Map<String, Value>,
     /// Stands for all attributes, as `@hash=…`.
     pub hash: String,
-    /// What has denied.
     pub by: DenierKind,
-    /// The name of that limit, rule or attribute.
+    /// The name of the limit, rule or attribute that caused the denials.
     pub name: String,
-    /// The first denial.
     pub first: String,
-    /// The last denial.
     pub last: String,
-    /// How many there were.
     pub count: u64,
-    /// The policy that was in force.
     pub policy_version: String,
 }
 
-/// A node whose denials are not in an answer.
+/// A node whose denial history could not be reached.
 #[derive(Serialize, Deserialize, PartialEq)]
 pub struct MissingNode {
-    /// Its number. A single node has number 0.
+    /// 0 for a standalone node.
     pub node: u64,
-    /// Why.
     pub why: String,
 }
 
-/// A page of denial spans. It may be empty and still have a `next`.
+/// A page of denial spans. An empty page may still have a `next`.
 #[derive(Serialize, Deserialize)]
 pub struct DenialList {
-    /// By hour, and within an hour by subject.
+    /// Sorted by hour, then by subject.
     pub denials: Vec<DenialRow>,
-    /// The attributes that `log_attrs` lists.
+    /// The attributes that a row's `key` may contain.
     pub attributes: Vec<String>,
-    /// How many denials of the API in those hours are in no denial span, for lack of capacity.
+    /// The API's denials in these hours that were not recorded for lack of capacity.
     pub dropped: u64,
-    /// Before this time, some node has kept no denials.
+    /// Before this time, at least one node has no history.
     pub since: String,
-    /// The nodes whose denials are missing.
     pub missing: Vec<MissingNode>,
-    /// Where the next page begins.
     pub next: Option<String>,
 }
 
-/// What one customer was charged on one limit in one window.
+/// One customer's usage of one limit in one window.
 #[derive(Serialize, Deserialize)]
 pub struct TotalRow {
-    /// The same at all nodes, and in every export.
+    /// A stable id, which is the same on all nodes and in every export.
     pub id: String,
-    /// The limit, with its window.
+    /// The limit's name, with its window.
     pub limit: String,
-    /// The attributes of the key that the client may see.
     pub key: Map<String, Value>,
     /// Stands for all attributes, as `@hash=…`.
     pub hash: String,
-    /// When the window has opened.
     pub from: String,
-    /// When it ends.
     pub to: String,
-    /// What the limit counts.
     pub meter: String,
-    /// How much of that was charged.
     pub units: i64,
-    /// Whether it can no longer change.
+    /// Whether the row can no longer change.
     #[serde(rename = "final")]
     pub is_final: bool,
-    /// Whether it has no gaps.
+    /// Whether `gaps` is empty.
     #[serde(rename = "complete")]
     pub is_complete: bool,
-    /// The part of its units that corrects earlier totals.
+    /// The part of `units` that corrects earlier windows, which were already final.
     #[serde(default)]
     pub carried: i64,
-    /// When its units may differ from what callers were told.
     #[serde(default)]
     pub gaps: Vec<GapRow>,
-    /// The part of its units that was reserved, and that nobody settled.
+    /// The part of `units` that comes from reservations that were never settled.
     #[serde(default)]
     pub estimated: i64,
-    /// The direction of all its gaps together. `None`: it has none.
+    /// The combined direction of `gaps`.
     #[serde(default)]
     pub direction: Option<String>,
 }
 
-/// A time in which totals may lack units, or have too many.
+/// A period in which a total may differ from what was served.
 #[derive(Serialize, Deserialize)]
 pub struct GapRow {
-    /// Its first second.
     pub from: String,
-    /// The first second after it.
+    /// Exclusive.
     pub to: String,
-    /// Why.
     pub cause: String,
-    /// Whether totals may be `too_low`, `too_high` or `both`.
+    /// How the total may be wrong: `too_low`, `too_high` or `both`.
     #[serde(default = "unknown_direction")]
     pub direction: String,
 }
 
-/// A server of 0.4.0 names no direction.
+/// Returns the direction to assume for release 0.4.0, which sends none.
 fn unknown_direction() -> String {
     GapDirection::Both.name().to_owned()
 }
 
-/// A gap in which customers of a limit may have been served who have no total.
+/// A gap in which a limit may have served customers who have no total.
 #[derive(Serialize, Deserialize)]
 pub struct LimitGap {
-    /// The limit, with its window.
     pub limit: String,
-    /// The gap.
     #[serde(flatten)]
     pub gap: GapRow,
 }
 
-/// A page of totals.
 #[derive(Serialize, Deserialize)]
 pub struct TotalList {
-    /// Those of one key follow each other, the oldest first.
+    /// The totals of one key are adjacent, oldest first.
     pub totals: Vec<TotalRow>,
-    /// The gaps that also concern customers without a total. Only the first page has them.
+    /// Gaps that may affect customers who have no row. Only on the first page.
     #[serde(default)]
     pub gaps: Vec<LimitGap>,
-    /// The nodes that may still owe these totals units or gaps, each with since when it has been
-    /// away.
+    /// Disconnected nodes that may have deferred writes for the period, and since when.
     #[serde(default)]
     pub away: BTreeMap<u64, String>,
-    /// If a `month` is not closed yet: when it is expected to be.
+    /// With `month`, when the last row is expected to become final. `None` if all are final.
     #[serde(default)]
     pub final_at: Option<String>,
-    /// With `ended_after`: its value for the next call, once all pages are read.
+    /// With `ended_after`, the value to send in the next poll, after reading all pages.
     #[serde(default)]
     pub next_ended_after: Option<String>,
-    /// If `ended_after` reaches back further than `keep`: rows that ended before this time are
-    /// gone.
+    /// Set if `ended_after` reaches back beyond the retention period. Rows that ended before this
+    /// time are gone.
     #[serde(default)]
     pub expired_before: Option<String>,
-    /// Why a bill from these totals may lack units that no gap shows.
+    /// Reasons why an invoice may lack units although no gap shows it.
     #[serde(default)]
     pub warnings: Vec<String>,
-    /// The attributes that `log_attrs` lists.
+    /// The attributes that a row's `key` may contain.
     pub attributes: Vec<String>,
-    /// Where the next page begins.
     pub next: Option<String>,
 }

@@ -1,9 +1,9 @@
-//! The requests and answers that the server, the console and the commands share. The files that
-//! serve the routes fill them in.
+//! The JSON request and response bodies of the admin API, shared by the server, the console and the
+//! CLI.
 //!
-//! Commands read answers of other versions. So a new field of an answer needs a default, and no
-//! answer refuses unknown fields. A required field of a request is an `Option` where its handler
-//! says that it is missing.
+//! The CLI talks to servers of other versions, so a new response field needs a default, and
+//! responses must not reject unknown fields. A required request field is an `Option` if its handler
+//! reports the omission itself. Timestamps are RFC 3339 strings.
 
 mod overrides;
 
@@ -66,28 +66,29 @@ pub use top::{
     DecisionPathRow, DecisionReport, LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport,
 };
 
-/// An identity or a principal is recorded.
+/// The response to storing an identity or a principal.
 #[derive(Serialize, Deserialize)]
 pub struct PutResponse<T> {
-    /// The API of an identity.
+    /// The API, for an identity.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub api: Option<Box<str>>,
-    /// What it has replaced.
+    /// The record that was replaced.
     pub before: Option<T>,
-    /// Why a tier is not for the whole account, or when another anchor or zone takes effect.
+    /// Explains why a tier does not apply to the whole account, or when a new billing anchor or
+    /// time zone takes effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
 }
 
-/// The answer to a removal.
+/// The response to removing a record or a cluster member.
 #[derive(Serialize, Deserialize)]
 pub struct RemoveResponse<T> {
-    /// The API of an identity.
+    /// The API, for an identity.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub api: Option<Box<str>>,
-    /// The account, principal or node. Of an override: whether there was one.
+    /// The account, principal or node. For an override, whether one existed.
     pub removed: T,
-    /// When the removal of an anchor or a zone takes effect.
+    /// When the removal of a billing anchor or time zone takes effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
 }

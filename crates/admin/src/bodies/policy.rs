@@ -1,36 +1,31 @@
-//! A new policy.
+//! Bodies of the `/v1/policy` endpoint.
 
 use serde::{Deserialize, Serialize};
 
-/// Puts a policy in force on all nodes.
+/// The source text of a policy.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PolicyFiles {
-    /// Where the policy comes from, for people.
+    /// Where the policy came from, for display.
     pub origin: String,
-    /// Its files.
     pub files: Vec<PolicyFile>,
 }
 
-/// One file of a policy.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PolicyFile {
-    /// Its name.
     pub name: String,
-    /// Its content.
     pub text: String,
 }
 
-/// A policy is in force.
 #[derive(Serialize, Deserialize)]
 pub struct PolicyApplied {
-    /// 16 hexadecimal digits.
+    /// 16 hex digits.
     pub version: String,
-    /// Says that a restart forgets the policy's totals and credits, if it does.
+    /// Set if a restart would lose the policy's totals and credits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
-    /// Where the settings of this node for forward-auth do not fit the policy.
+    /// Mismatches between this node's forward-auth settings and the policy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }

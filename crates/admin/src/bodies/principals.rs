@@ -1,44 +1,36 @@
-//! Who may use the server.
+//! Bodies of the `/v1/principals` endpoints.
 
 use serde::{Deserialize, Serialize};
 
-/// Records a principal.
+/// The body of `POST /v1/principals`. Requires `name` and `rights`.
 #[derive(Serialize, Deserialize)]
 pub struct PutPrincipal {
-    /// Its name. Required.
     pub name: Option<String>,
-    /// What it may do, with commas between. Required.
+    /// The principal's permissions, separated by commas.
     pub rights: Option<String>,
-    /// The only APIs that it may use. Empty: all.
+    /// The APIs that the principal may use. Empty means all.
     #[serde(default)]
     pub apis: Vec<String>,
-    /// The hash of its token, in hexadecimal digits.
+    /// The token's hash in hex. The token itself is never sent.
     pub token_sha256: Option<String>,
 }
 
-/// Removes a principal.
 #[derive(Serialize, Deserialize)]
 pub struct RemovePrincipal {
-    /// Its name. Required.
     pub name: Option<String>,
 }
 
-/// All principals.
 #[derive(Serialize, Deserialize)]
 pub struct PrincipalList {
-    /// Empty: every client may do everything.
+    /// If this is empty, clients are not restricted.
     pub principals: Vec<PrincipalReport>,
 }
 
-/// One principal, as it is listed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrincipalReport {
-    /// Its name.
     pub name: String,
-    /// What it may do, with commas between.
     pub rights: String,
-    /// The only APIs that it may use. Empty: all.
+    /// Empty means all APIs.
     pub apis: Vec<String>,
-    /// Whether it has a token.
     pub has_token: bool,
 }

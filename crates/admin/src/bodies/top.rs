@@ -1,4 +1,4 @@
-//! The busiest limits and customers.
+//! Bodies of `POST /v1/top`, which feeds `tollkeeper top` and the console.
 
 use serde::{Deserialize, Serialize};
 use tollkeeper_service::observe::activity::{
@@ -6,130 +6,114 @@ use tollkeeper_service::observe::activity::{
     ShareReport,
 };
 
-/// What a report is about.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TopQuery {
-    /// How far offenders are counted back.
+    /// The period over which offenders are ranked.
     pub span: Lookback,
-    /// Only this limit and its offenders: `API.LIMIT`. Empty: all.
+    /// Selects `API.LIMIT` or `API.LIMIT.WINDOW`. Empty selects all limits.
     pub limit: String,
-    /// Only limits with this in their names.
+    /// A substring that the names of limits must contain.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub filter: String,
 }
 
-/// All nodes at a glance.
+/// The current activity of the whole cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct TopReport {
-    /// What is wrong right now, in sentences.
+    /// Current problems, one sentence each.
     pub trouble: Vec<String>,
-    /// Checks a second, as the average of ten seconds.
+    /// Checks per second, averaged over ten seconds.
     pub rates: Rates,
-    /// Checks in each of the last seconds, the oldest first.
+    /// One sample per second, oldest first.
     pub history: Vec<Rates>,
-    /// Limits: first those that deny, then those that are busy.
+    /// Limits that deny come first, then the busiest.
     pub limits: Vec<LimitLoad>,
-    /// How many limits there are, listed or not.
+    /// The number of matching limits, before `limits` was truncated.
     pub limits_total: usize,
-    /// The keys that were denied most.
+    /// The keys with the most denials.
     pub denied: Vec<OffenderRow>,
-    /// The keys that came nearest to their quotas, except for those that were denied most.
+    /// The keys nearest to their quota, other than those in `denied`.
     pub nearest: Vec<OffenderRow>,
-    /// The nodes of the cluster. Empty for a node that runs alone.
+    /// Empty on a standalone node.
     pub nodes: Vec<NodeRow>,
-    /// Answers from memory. `None` unless this is a cluster whose policy has them.
+    /// Decisions from quota shares. `None` unless this is a cluster whose policy uses them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<ShareReport>,
-    /// How fast answers are, and which ways they take. An older release does not report it.
+    /// `None` from older servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub answers: Option<DecisionReport>,
-    /// The version of a node that runs alone, and how full it is.
+    /// The profile of a standalone node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alone: Option<NodeProfile>,
 }
 
-/// The answers of all nodes in the last ten seconds.
+/// The latency and decision paths of all nodes over the last ten seconds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DecisionReport {
-    /// The median time from reading a request to deciding it. `None` if there was no request.
+    /// The median time from reading a request to deciding it. `None` if there were no requests.
     pub p50: Option<DurationRange>,
-    /// The 99th percentile of that time.
     pub p99: Option<DurationRange>,
-    /// The leader's median time for a log entry, since its start.
+    /// The leader's median commit latency since it started.
     pub commit_p50_ns: Option<u64>,
-    /// The ways that checks have taken.
     pub ways: Vec<DecisionPathRow>,
-    /// The nodes that these figures lack, because they are silent or run an older release.
+    /// Nodes that are not included, because they do not respond or run an older release.
     pub without: Vec<u64>,
 }
 
-/// One way to an answer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DecisionPathRow {
-    /// The way.
     pub way: DecisionPathLabel,
-    /// The checks that take it in a second.
+    /// Checks per second.
     pub checks: f32,
 }
 
-/// A limit, and how busy it is.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LimitLoad {
-    /// `API.LIMIT`, with the window if it has one.
+    /// `API.LIMIT`, followed by the window if there is one.
     pub name: String,
-    /// Its kind and quota, as the policy has them.
     pub quota: String,
-    /// `enforce`, `shadow` or `off`, as the policy has it.
+    /// The mode in the policy, regardless of overrides.
     pub mode: String,
-    /// How many counters it has.
     pub keys: u64,
-    /// Its checks a second, and how full its fullest key was.
     pub load: LimitTraffic,
 }
 
-/// One key of one limit.
+/// A key that is often denied or is near its quota.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct OffenderRow {
-    /// Name of the API.
     pub api: String,
-    /// Name of the limit.
     pub limit: String,
-    /// The key's attributes that the client may see: `team=red`. Often there are none.
+    /// The key's attributes. Empty if they are unknown or hidden from the caller.
     pub name: String,
     /// Stands for all attributes in `usage` and `override`, as `@hash=…`.
     pub hash: String,
-    /// Denials, or the percentage of the quota.
+    /// The number of denials, or the percentage of the quota that is used.
     pub score: u64,
-    /// The number of denials is an estimate. It is never too low, and at most this much too high.
+    /// The maximum by which `score` overestimates the denials. `score` never underestimates them.
     pub error: u64,
-    /// Whether the limit is in shadow mode for this key, so that its requests have passed.
+    /// Whether the limit is in shadow mode for this key, so that the requests passed.
     #[serde(default)]
     pub shadow: bool,
 }
 
-/// A node of the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NodeRow {
-    /// Its number.
     pub node: u64,
-    /// Its address for peers.
     pub peer: String,
     /// `leader`, `follower`, `learner` or `unreachable`.
     pub state: String,
-    /// The checks that it answers in a second.
+    /// Checks per second.
     pub checks: Option<f32>,
-    /// How many log entries it was behind, up to a second ago.
+    /// How many log entries the node was behind, up to a second ago.
     pub lag: Option<u64>,
-    /// How far its clock is ahead of that of the node that reports.
+    /// How far the node's clock is ahead of the reporting node's.
     pub clock_offset_ms: Option<f64>,
-    /// Its disk.
     pub disk: Option<DiskReport>,
-    /// The number of its counters, which nodes of all releases tell.
+    /// The number of counters. Unlike `profile`, every release reports it.
     pub keys: Option<u64>,
-    /// Its version, and how full it is.
     pub profile: Option<NodeProfile>,
-    /// Whether it has no profile because it runs an older release.
+    /// Whether the node responds, but runs a release that sends no profile.
     #[serde(default)]
     pub is_older: bool,
 }

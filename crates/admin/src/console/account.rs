@@ -1,4 +1,4 @@
-//! An account on the page of a subject: its tier, the form that changes it, and its keys.
+//! The account card of the subject page, with the account's tier, attributes and keys.
 
 use std::sync::Arc;
 
@@ -16,20 +16,19 @@ use crate::input::invalid_request;
 use super::components::render_message;
 use super::{PageRequest, PageResult};
 
-/// The most keys that are shown.
 const KEYS_MAX: usize = 50;
 
-/// Nothing leads from an account to its keys, so all identities of the API must be read. Up to so
-/// many, each refresh of the page does that. With more, the operator asks for it.
+/// There is no index from accounts to keys, so listing keys scans all identities of the API. Up to
+/// this many, every refresh scans them. Above it, the operator must ask.
 const AUTO_SCAN_MAX: usize = 20_000;
 
-/// The tier that is recorded for an account.
+/// Returns the tier in the account's own record.
 pub(super) fn tier(loaded: &LoadedPolicy, api: &Handle, account: &str) -> Option<Box<str>> {
     let accounts = loaded.policy.identity_hasher(api.api(), ACCOUNT);
     Account::from(loaded.identities.find(&accounts, account.as_bytes())?).tier
 }
 
-/// The indexes with the keys of an API.
+/// Returns the indexes of `api` that hold identities rather than account records.
 pub(super) fn identity_indexes<'l>(loaded: &'l LoadedPolicy, api: &str) -> Vec<&'l IdentityIndex> {
     let mut identity_indexes = loaded.identities.identity_indexes();
     identity_indexes.retain(|identity_index| {
@@ -38,7 +37,7 @@ pub(super) fn identity_indexes<'l>(loaded: &'l LoadedPolicy, api: &str) -> Vec<&
     identity_indexes
 }
 
-/// Like the commands, it shows and changes identities only with the right `admin`.
+/// Renders the card. As in the CLI, seeing or changing identities requires `admin`.
 pub(super) async fn card(
     page_request: &PageRequest<'_>,
     loaded: &LoadedPolicy,
@@ -63,7 +62,7 @@ pub(super) async fn card(
     let is_known = api.tiers().any(|known| Some(known) == tier.as_deref());
 
     Ok(html! {
-        // With an id, a form that is half filled in never becomes that of another account.
+        // The id keeps a refresh from reusing a half-filled form for another account.
         section .card.stack.account id={ "account/" (api.api()) "/" (account) } {
             div .heading {
                 h3 {
@@ -115,7 +114,7 @@ pub(super) async fn card(
     })
 }
 
-/// The answer to the button "Show keys".
+/// Handles the "Show keys" button.
 pub(super) async fn show_keys(page_request: &PageRequest<'_>) -> PageResult {
     let loaded = page_request.port.service.loaded_arc();
     let name = &page_request.query.api;
@@ -125,7 +124,7 @@ pub(super) async fn show_keys(page_request: &PageRequest<'_>) -> PageResult {
     render_keys(page_request, name, &page_request.query.who).await
 }
 
-/// Reads a copy of the identities on another thread, so it delays neither checks nor changes.
+/// Scans a snapshot of the identities on another thread, so it delays neither checks nor changes.
 async fn render_keys(
     page_request: &PageRequest<'_>,
     api: &str,
@@ -157,7 +156,7 @@ async fn render_keys(
     })
 }
 
-/// The first keys of an account, and how many it has in all.
+/// Returns the account's first `KEYS_MAX` keys, and the number of all its keys.
 fn find_keys(loaded: &LoadedPolicy, api: &str, account: &str) -> (Vec<IdentityReport>, usize) {
     let mut keys = Vec::new();
     let mut count = 0;

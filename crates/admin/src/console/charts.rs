@@ -1,18 +1,18 @@
-//! Charts of bars, as SVG. Pure.
+//! Stacked bar charts in inline SVG.
 
 use maud::{Markup, html};
 
 use crate::humanize::thousands;
 
-/// One bar of a chart: its parts from the bottom up, each with a class of the style sheet.
 pub struct Bar {
-    /// What it says when it is pointed at.
+    /// The tooltip.
     pub title: String,
-    /// The class and the height of each part.
+    /// The CSS class and value of each segment, from the bottom up.
     pub segments: Vec<(&'static str, u64)>,
 }
 
-/// A chart of bars, with a mark under its first and its last.
+/// Renders a bar chart. `label` is for screen readers, and `axis_labels` mark both ends of the x
+/// axis.
 pub fn bar_chart(label: &str, bars: &[Bar], axis_labels: [Markup; 2]) -> Markup {
     let height = |bar: &Bar| bar.segments.iter().map(|(_, units)| *units as f32).sum();
     let top = round_axis_max(bars.iter().map(height).fold(0.0, f32::max));
@@ -25,7 +25,7 @@ pub fn bar_chart(label: &str, bars: &[Bar], axis_labels: [Markup; 2]) -> Markup 
                 aria-label=(label) {
                 path .grid d={ "M0 0H" (width) "M0 50H" (width) "M0 100H" (width) } {}
                 @for (x, bar) in bars.iter().enumerate() {
-                    // The highest part is drawn first, and lower ones over it.
+                    // Segments are drawn from the top down, each over the previous one.
                     @for (count, (class, _)) in bar.segments.iter().enumerate().rev().filter(|(_, (_, units))| *units > 0) {
                         @let units: f32 = bar.segments[..=count].iter().map(|(_, units)| *units as f32).sum();
                         path .(class)
@@ -40,7 +40,7 @@ pub fn bar_chart(label: &str, bars: &[Bar], axis_labels: [Markup; 2]) -> Markup 
     }
 }
 
-/// A round number for the top of a chart, so that its scale rarely changes.
+/// Rounds up to a coarse step, so that a chart's scale rarely changes.
 pub(super) fn round_axis_max(max_value: f32) -> u64 {
     let mut candidates =
         (1..19).flat_map(|power| [1, 2, 4, 6].map(|digit| digit * 10_u64.pow(power)));

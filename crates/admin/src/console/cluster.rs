@@ -1,4 +1,4 @@
-//! The page of the cluster: who leads, and how each node is doing.
+//! The cluster page, which shows each node's role, progress and capacity.
 
 use maud::{Markup, html};
 use tollkeeper_service::observe::activity::NodeProfile;

@@ -1,4 +1,4 @@
-//! What several pages show.
+//! Markup and helpers that several console pages share.
 
 use maud::{Markup, html};
 use serde_json::{Map, Value, json};
@@ -16,13 +16,13 @@ use crate::humanize::thousands;
 use super::PageRequest;
 use super::amounts::{find_meter, format_quota};
 
-/// The most overrides on a page.
+/// The maximum number of overrides on a page.
 const OVERRIDES_MAX: usize = 20;
 
-/// A page looks through so many of the newest overrides.
+/// How many of the newest overrides a page scans.
 const OVERRIDES_SEARCHED_MAX: usize = 2000;
 
-/// One of our messages. Text in backticks is shown as code.
+/// Renders a message, with text between backticks as code.
 pub fn render_message(text: &str) -> Markup {
     html! {
         @for (index, part) in text.split('`').enumerate() {
@@ -31,17 +31,17 @@ pub fn render_message(text: &str) -> Markup {
     }
 }
 
-/// A time. The browser shows it in its own zone.
+/// Renders an empty `<time>` element, which the script fills in using the browser's time zone.
 pub(super) fn time(at: UtcTime) -> Markup {
     html! { time datetime=(format_time(at)) {} }
 }
 
-/// A large number with its name.
+/// Renders one figure for a `<dl>`.
 pub fn stat_tile(class: &str, name: &str, value: &str, unit: &str) -> Markup {
     html! { div .(class) { dt { (name) } dd { (value) " " small { (unit) } } } }
 }
 
-/// The stats of answers from memory, if the policy has them.
+/// Renders statistics on quota shares, if any limit uses them.
 pub(super) fn share_stats(top: &TopReport) -> Markup {
     html! {
         @if let Some(memory) = &top.memory {
@@ -54,7 +54,6 @@ pub(super) fn share_stats(top: &TopReport) -> Markup {
     }
 }
 
-/// A bar that is filled to `percent`.
 pub(super) fn progress_bar(percent: u64, class: &str) -> Markup {
     html! {
         svg .bar.(class) aria-hidden="true" {
@@ -63,7 +62,7 @@ pub(super) fn progress_bar(percent: u64, class: &str) -> Markup {
     }
 }
 
-/// A bar for the used part of a quota. Its colour says how close the quota is to being used up.
+/// Renders a progress bar that changes colour as it fills.
 pub(super) fn gauge(percent: u64) -> Markup {
     let class = match percent {
         ..80 => "good",
@@ -73,18 +72,18 @@ pub(super) fn gauge(percent: u64) -> Markup {
     progress_bar(percent, class)
 }
 
-/// Marks a limit that is in shadow mode, or off.
+/// Renders a badge for any mode but `enforce`.
 pub(super) fn mode_badge(mode: &str) -> Markup {
     html! { @if mode != "enforce" { " " span .tag { (mode) } } }
 }
 
-/// `team=red ip=192.0.2.1`.
 pub(super) fn key_text(key: &Map<String, Value>) -> String {
     let pairs = key.iter().map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or("?")));
     pairs.collect::<Vec<_>>().join(" ")
 }
 
-/// Reads attributes as people type them. A word without `=` belongs to the value before it.
+/// Parses `name=value` pairs that are separated by spaces. A word without `=` continues the
+/// previous value.
 pub(super) fn parse_attributes(text: &str) -> Map<String, Value> {
     let mut pairs: Vec<(&str, String)> = Vec::new();
     for word in text.split_whitespace() {
@@ -97,7 +96,6 @@ pub(super) fn parse_attributes(text: &str) -> Map<String, Value> {
     pairs.into_iter().map(|(name, value)| (name.to_owned(), value.into())).collect()
 }
 
-/// What is wrong right now.
 pub(super) fn problem_list(top: &TopReport) -> Markup {
     html! {
         div .stack {
@@ -112,7 +110,6 @@ pub(super) fn problem_list(top: &TopReport) -> Markup {
     }
 }
 
-/// One entry in a list of offenders.
 pub(super) fn offender(row: &OffenderRow, score: &str, bar: &Markup) -> Markup {
     html! {
         li {
@@ -126,7 +123,7 @@ pub(super) fn offender(row: &OffenderRow, score: &str, bar: &Markup) -> Markup {
     }
 }
 
-/// The two lists of offenders, each with at most `count`.
+/// Renders the two offender rankings, with at most `count` rows each.
 pub(super) fn offenders(page_request: &PageRequest<'_>, top: &TopReport, count: usize) -> Markup {
     let span = page_request.query.span;
     let max_score = top.denied.first().map_or(1, |row| row.score.max(1));
@@ -175,8 +172,9 @@ pub(super) fn offenders(page_request: &PageRequest<'_>, top: &TopReport, count: 
     }
 }
 
-/// The overrides that `is_meant` accepts, the newest first. It looks among the newest, and at those
-/// with the `likely` ids.
+/// Renders the newest unexpired overrides that `is_selected` accepts. Only admins see any.
+///
+/// The scan is bounded, so the ids in `likely` are also looked up directly.
 pub(super) fn overrides(
     page_request: &PageRequest<'_>,
     likely: &[OverrideId],
@@ -214,7 +212,6 @@ pub(super) fn overrides(
     }
 }
 
-/// One override, with the button that removes it.
 fn override_form(
     page_request: &PageRequest<'_>,
     loaded: &LoadedPolicy,
@@ -232,7 +229,7 @@ fn override_form(
     };
 
     html! {
-        // With an id, a refresh never turns the focused button into that of another override.
+        // The id keeps a refresh from reusing the focused button for another override.
         form .heading id={ (api) "." (limit) "/" (key_label) @if layer > 0 { "/" (layer) } }
             data-post="v1/overrides/remove" data-with=(json!(named))
             data-done="The override is removed." {
@@ -251,7 +248,7 @@ fn override_form(
     }
 }
 
-/// What a form sends to name an override. Without a key, it is for everybody.
+/// Returns a selector with the caller as its author. A `key` of `None` means all keys.
 pub(super) fn override_selector(
     page_request: &PageRequest<'_>,
     api: &str,

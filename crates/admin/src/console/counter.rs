@@ -1,4 +1,4 @@
-//! One counter on the page of a subject: its figures, and the forms that override and reset it.
+//! The card of one counter on the subject page.
 
 use maud::{Markup, html};
 use serde_json::{Map, Value, json};
@@ -13,6 +13,7 @@ use super::amounts::{format_amount, format_counter_quota};
 use super::components::{gauge, mode_badge, override_selector};
 use super::verdict::time_after;
 
+/// Renders the counter's usage. `denials` covers the last hour.
 pub(super) fn stats(
     page_request: &PageRequest<'_>,
     api: &Handle,
@@ -88,6 +89,8 @@ pub(super) fn stats(
     }
 }
 
+/// Renders the override and reset forms that the caller may use. A prepaid balance can only be
+/// blocked.
 pub(super) fn forms(
     page_request: &PageRequest<'_>,
     api: &Handle,

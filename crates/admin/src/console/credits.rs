@@ -1,4 +1,4 @@
-//! The statements of a customer's prepaid balances, on the page of a subject.
+//! Credit statements on the subject page.
 
 use std::sync::Arc;
 
@@ -17,10 +17,10 @@ use crate::usage::find_counters;
 
 use super::{PageRequest, PageResult};
 
-/// The most grants of a statement on the page.
 const GRANTS_MAX: usize = 20;
 
-/// A card for each balance of a subject, if the visitor may read statements.
+/// Renders a statement for each prepaid balance of the subject, if the caller has the `credits`
+/// permission.
 pub(super) async fn statements(
     page_request: &PageRequest<'_>,
     loaded: &LoadedPolicy,

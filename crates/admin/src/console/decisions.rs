@@ -1,4 +1,4 @@
-//! The overview's cards about answers: how fast they are, and which ways they take.
+//! The overview's cards for decision latency and decision paths.
 
 use maud::{Markup, html};
 use tollkeeper_service::observe::activity::DecisionPathLabel;

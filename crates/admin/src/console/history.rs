@@ -1,5 +1,4 @@
-//! The history on the console: what one customer has used and when they were denied, and the
-//! denials of all in a day or two weeks.
+//! Charts of usage totals and past denials.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,30 +20,28 @@ use super::charts::{Bar, bar_chart};
 use super::components::{key_text, render_message, stat_tile, time};
 use super::{PageRequest, PageResult};
 
-/// The most windows in a chart of totals, and the most such charts.
+/// The number of bars in a chart of daily totals.
 const WINDOWS_MAX: usize = 35;
 const CHARTS_MAX: usize = 6;
 
-/// The most rows of a table.
 const ROWS_MAX: usize = 12;
 
-/// The most pages of denial spans that one part of the console reads.
+/// The maximum number of result pages that one denial query fetches.
 const PAGES_MAX: usize = 12;
 
 const DAY: u32 = 24 * HOUR;
 
-/// The length of the average month, in seconds.
+/// The average length of a Gregorian month, in seconds.
 const MONTH: u32 = 2_629_746;
 
-/// The bars of a chart whose windows are longer than days: a year of months, and the current one.
+/// The number of bars for windows longer than a day: twelve months and the current one.
 const LONG_WINDOWS_MAX: usize = 13;
 
-/// How far a chart of denials looks back.
+/// The time range and resolution of a denial chart.
 #[derive(Clone, Copy)]
 pub(super) struct Period {
-    /// Its name in the query.
+    /// The value of the `period` parameter.
     pub(super) name: &'static str,
-    /// Its name for people.
     pub(super) label: &'static str,
     bars: u32,
     hours_per_bar: u32,
@@ -63,7 +60,8 @@ fn parse_unix_seconds(text: &str) -> u32 {
     parse_time(text).map_or(0, to_epoch_secs)
 }
 
-/// The day in the middle of a window of a day, or the first day of a longer one, in any zone.
+/// Returns the date of the day that starts at `second`. Rounding to the nearest UTC midnight
+/// accounts for the limit's time zone.
 fn format_day(second: u32) -> String {
     crate::history::format_timestamp(second.saturating_add(DAY / 2))
         .chars()
@@ -88,7 +86,7 @@ fn bar_title(row: &TotalRow) -> String {
     title
 }
 
-/// The mark under the bar of a window: its day, or its month if bars are an average `step` apart.
+/// Labels a window with its first day, or with its month if the windows are monthly.
 fn window_label(opens_at: u32, length: u32, step: u32) -> Markup {
     if step == length {
         return html! { (format_day(opens_at)) };
@@ -97,13 +95,14 @@ fn window_label(opens_at: u32, length: u32, step: u32) -> Markup {
     html! { (middle[.."YYYY-MM".len()]) }
 }
 
-/// The last totals of one key as a chart. Windows without a total stay empty.
+/// Renders the latest totals of one limit and key, leaving windows without a total empty. `rows`
+/// must be in chronological order.
 fn totals_chart(rows: &[TotalRow]) -> Markup {
     let Some(last) = rows.last() else { return Markup::default() };
     let opens_at = parse_unix_seconds(&last.from);
     let length = parse_unix_seconds(&last.to).saturating_sub(opens_at).max(1);
     let count = if length < 3 * DAY { WINDOWS_MAX } else { LONG_WINDOWS_MAX };
-    // Months differ in length, so windows are counted back by the average one.
+    // Months differ in length, so bars are spaced by the average month.
     let is_month = (27..33).contains(&(length / DAY));
     let step = if is_month { MONTH } else { length };
 
@@ -165,7 +164,6 @@ fn totals_chart(rows: &[TotalRow]) -> Markup {
     }
 }
 
-/// The [`DenialSpan`]s of up to [`PAGES_MAX`] pages.
 #[derive(Default)]
 struct SpanResults {
     denial_spans: Vec<DenialSpan>,
@@ -196,7 +194,7 @@ impl SpanResults {
         Ok(found)
     }
 
-    /// How many customers the limit with this name has denied, in words.
+    /// Formats the number of distinct customers that `limit` denied.
     fn customer_count_text(&self, limit: &str) -> String {
         let spans = self.denial_spans.iter().filter(|span| span.id.by == limit);
         let count = spans.map(|span| span.id.subject).collect::<BTreeSet<_>>().len();
@@ -214,7 +212,6 @@ fn missing_nodes_warning(nodes: &[MissingNode]) -> Markup {
     }
 }
 
-/// Sums of denials, apart by whether they were enforced.
 #[derive(Clone, Copy, Default)]
 struct DenialCounts {
     enforced: u64,
@@ -236,7 +233,8 @@ impl DenialCounts {
     }
 }
 
-/// Denials as a chart of a period that begins at the hour `first`.
+/// Renders `(hour, denier, count)` samples from the hour `first` on. Hours count from the Unix
+/// epoch.
 fn denials_chart(
     first: u32,
     period: Period,
@@ -262,14 +260,15 @@ fn cause(denier: DenierKind, name: &str) -> Markup {
     }
 }
 
-/// The first hour of a chart that ends now.
+/// Returns the first hour of a chart whose last bar contains the current time.
 fn first_hour(page_request: &PageRequest<'_>, Period { bars, hours_per_bar, .. }: Period) -> u32 {
     let hour = to_epoch_secs(page_request.port.service.now().utc) / HOUR;
     let end_of_last_bar = hour - hour % hours_per_bar + hours_per_bar;
     end_of_last_bar.saturating_sub(bars * hours_per_bar)
 }
 
-/// A customer's totals, and their denials in two weeks.
+/// Renders a customer's totals and recent denials. Returns an empty history if the attributes are
+/// not a valid query.
 pub(super) async fn customer_history(
     page_request: &PageRequest<'_>,
     api: &Handle,
@@ -329,14 +328,13 @@ pub(super) async fn customer_history(
     Ok(CustomerHistory { cards, has_entries: !totals.is_empty() || !denial_spans.is_empty() })
 }
 
-/// What the history has about one customer.
 #[derive(Default)]
 pub(super) struct CustomerHistory {
     pub(super) cards: Markup,
     pub(super) has_entries: bool,
 }
 
-/// The denials of all customers in a period.
+/// Renders the denials in `period`, for all APIs that the caller may see.
 pub(super) async fn denial_history(page_request: &PageRequest<'_>, period: Period) -> PageResult {
     let first = first_hour(page_request, period);
     let loaded = page_request.port.service.loaded_arc();

@@ -1,4 +1,4 @@
-//! The list of limits, and the page of one limit.
+//! The limits page, which lists all limits or shows one in detail.
 
 use maud::{Markup, html};
 use tollkeeper_policy::{Permissions, Policy};
@@ -13,7 +13,7 @@ use super::components::{mode_badge, offenders, overrides, stat_tile};
 use super::policy_coverage::CoverageWarnings;
 use super::{PageRequest, PageResult, redis};
 
-/// The most values of one setting. The policy's text has all.
+/// The maximum number of values shown for one setting.
 const VALUES_MAX: usize = 12;
 
 pub(super) async fn page(page_request: &PageRequest<'_>, top: &TopReport) -> PageResult {
@@ -82,7 +82,7 @@ fn detail_page(page_request: &PageRequest<'_>, top: &TopReport, limit_load: &Lim
     };
 
     let names = ["*", &limit.name, &limit.qualified_name()];
-    // Conditions and tables may name customers.
+    // Settings may name customers, so other callers see only the quota range.
     let settings = match page_request.has_permissions(Permissions::ADMIN) {
         true => policy.settings_of(api, &limit.name),
         false => vec![(limit.kind().name(), vec![limit.quota_range()])],

@@ -1,10 +1,9 @@
-//! The console: pages for operators, at `/` of the admin address. `docs/operating/console.md` shows
-//! them.
+//! The web console, at `/` of the admin port. See `docs/operating/console.md`.
 //!
-//! The browser loads an empty page, which is the same for everybody. Every two seconds,
-//! `console.js` gets the content as HTML from `POST /v1/console`, and updates what has changed.
-//! Forms that change something use the same routes as the commands. So the console has no rights of
-//! its own, and no cookie that another site could use.
+//! The browser loads a static shell. Every two seconds, `console.js` fetches the page as an HTML
+//! fragment from `POST /v1/console` and patches what has changed. Forms post to the same endpoints
+//! as the CLI, so the console has no permissions of its own, and no cookie that another site could
+//! abuse.
 
 mod overview;
 
@@ -56,11 +55,10 @@ pub use charts::{Bar, bar_chart};
 pub use components::{render_message, stat_tile};
 pub(super) use policy::compare;
 
-/// The style sheet.
+/// The console's stylesheet.
 pub const STYLE: &str = include_str!("console.css");
 
-/// The Content-Security-Policy: nothing from other hosts, no inline scripts, and no embedding in a
-/// frame.
+/// The Content-Security-Policy, which forbids inline scripts and styles, other origins and framing.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
                               connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
@@ -70,7 +68,7 @@ const ICON: &str = "data:image/svg+xml,<svg xmlns='http://www.w3.org/2000/svg' v
                     <path d='M4 7h16v6H4zM6 13h2v6H6zM16 13h2v6h-2z' fill='white'/>\
                     <path d='m6 12 2-4h2l-2 4zm4 0 2-4h2l-2 4zm4 0 2-4h2l-2 4z' fill='%230f766e'/></svg>";
 
-/// Which page, and the fields of its form.
+/// The parameters of a page, from the URL fragment or a form.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Query {
@@ -81,14 +79,13 @@ struct Query {
     limit: String,
     filter: String,
     api: String,
-    /// Attributes as people type them: `team=red tier=pro`.
+    /// The search text: a name, a hash, or attributes such as `team=red tier=pro`.
     who: String,
     tier: String,
-    /// A method and a path, or a class.
+    /// The method and path, or the class, to explain.
     request: String,
 }
 
-/// One request for a page.
 struct PageRequest<'a> {
     port: &'a AdminPort,
     request: &'a HttpRequest,
@@ -109,6 +106,7 @@ impl PageRequest<'_> {
     }
 }
 
+/// Renders the HTML fragment that the query names.
 pub(super) async fn page(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let page_request = PageRequest { port, request: &request, query: deserialize(&request)? };
     let page = match &*page_request.query.page {
@@ -125,6 +123,7 @@ pub(super) async fn page(port: &AdminPort, request: HttpRequest) -> HttpResult {
     Ok(respond_html(page))
 }
 
+/// Serves the static shell, which contains no data.
 pub(super) async fn index_page(_: &AdminPort, _: HttpRequest) -> HttpResult {
     Ok(respond_html(html! {
         (DOCTYPE)
@@ -183,10 +182,10 @@ pub(super) async fn script(_: &AdminPort, _: HttpRequest) -> HttpResult {
     Ok(respond(StatusCode::OK, "text/javascript; charset=utf-8", include_str!("console.js")))
 }
 
-/// Shows as escapes what could hide or reorder text on a page. Only `pre` keeps its lines. The JSON
-/// that forms carry keeps its value, so they name the same subject.
+/// Escapes characters that could hide or reorder text. Only `<pre>` elements keep their line
+/// breaks. JSON in form attributes keeps its value, so forms still name the same subject.
 fn printable_html(html: &str) -> String {
-    // Each `<` begins a tag, because those in texts are `&lt;`.
+    // Every `<` starts a tag, because text has it escaped as `&lt;`.
     let mut parts = html.split("<pre");
     let mut out = printable(parts.next().unwrap_or_default()).into_owned();
     for part in parts {

@@ -1,4 +1,4 @@
-//! The first page: what is wrong, how many checks there are, and who is denied.
+//! The overview page, which shows current activity or the denials of a past period.
 
 use maud::{Markup, html};
 use tollkeeper_service::observe::activity::Rates;
@@ -12,10 +12,9 @@ use super::history::{self, PERIODS, Period};
 use super::policy_coverage::CoverageWarnings;
 use super::{PageRequest, PageResult, decisions};
 
-/// The most offenders in each list. The page of a limit shows more.
 const OFFENDERS_MAX: usize = 6;
 
-/// The chart spans a multiple of this many seconds. So it grows in steps after a node starts.
+/// The chart's time axis grows in steps of this size while history accumulates.
 const STEP_SECONDS: usize = 30;
 
 pub(super) async fn page(page_request: &PageRequest<'_>, top: &TopReport) -> PageResult {
@@ -62,7 +61,7 @@ fn current_activity(
     }
 }
 
-/// Checks a second, as a stacked chart of the outcomes.
+/// Renders a stacked area chart of allowed, denied and undecided checks.
 fn chart(history: &[Rates]) -> Markup {
     let seconds = history.len().max(1).next_multiple_of(STEP_SECONDS);
     let top = round_axis_max(history.iter().map(|rates| rates.total()).fold(0.0, f32::max));
@@ -83,8 +82,8 @@ fn chart(history: &[Rates]) -> Markup {
     }
 }
 
-/// The SVG path of an area in a chart that is `seconds` wide and 100 high, where `top` is at the
-/// top.
+/// Returns the SVG path of one area, right-aligned in a chart that is `seconds` wide and 100 high.
+/// The value `top` maps to the upper edge.
 fn area_path(history: &[Rates], height: fn(Rates) -> f32, seconds: usize, top: u64) -> String {
     let from = seconds - history.len();
     let mut path = format!("M{from} 100");

@@ -1,4 +1,4 @@
-//! The page of the policy: try a request, read the text in force, and compare it with another.
+//! The policy page, which shows the active policy, explains requests and compares policies.
 
 use std::sync::Arc;
 
@@ -22,7 +22,8 @@ use super::components::{mode_badge, parse_attributes, render_message, time};
 use super::verdict::{chain_summary, retry_hint};
 use super::{PageRequest, PageResult, respond_html};
 
-/// A seed only places keys in the table, and a pasted policy is compared but never put in force.
+/// The seed only places keys in the table, and a pasted policy is never applied, so any seed will
+/// do.
 const DUMMY_SEED: Seed = Seed::new([0; 16]);
 
 pub(super) async fn page(page_request: &PageRequest<'_>) -> HttpResult {
@@ -33,7 +34,7 @@ pub(super) async fn page(page_request: &PageRequest<'_>) -> HttpResult {
 }
 
 fn content(loaded: &LoadedPolicy, access: &Access) -> Markup {
-    // A policy has one handle for each API as a whole, and one for each class of its requests.
+    // Skip the additional handles that an API has for its classes.
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
     let sources = loaded.policy.sources();
 
@@ -98,7 +99,7 @@ fn content(loaded: &LoadedPolicy, access: &Access) -> Markup {
     }
 }
 
-/// The answer to the form "Try a request".
+/// Handles the "Try a request" form.
 pub(super) fn explain(page_request: &PageRequest<'_>) -> PageResult {
     let query = &page_request.query;
     let target = match query.request.trim().split_once(' ') {
@@ -121,7 +122,7 @@ pub(super) fn explain(page_request: &PageRequest<'_>) -> PageResult {
     )?;
     let is_allowed = report.decision.as_deref() == Some("allow");
     let binding_limit = report.limits.iter().find(|limit| limit.binds);
-    // There is no decision if, for example, the engine refuses the charges of the request.
+    // There may be no decision, for example if the engine refuses the charges.
     let deciding_limit = binding_limit.filter(|_| report.decision.is_some());
 
     Ok(html! {
@@ -137,7 +138,7 @@ pub(super) fn explain(page_request: &PageRequest<'_>) -> PageResult {
                 strong { "It would get no decision." }
             }
         }
-        // The rest begins with its own punctuation: ": …" or ", if it were allowed: …".
+        // The text starts with its own punctuation.
         @if let Some(rest_of_sentence) = report.cluster_path_text() {
             p .muted { "In a cluster" (render_message(&rest_of_sentence)) "." }
         }
@@ -163,7 +164,7 @@ pub(super) fn explain(page_request: &PageRequest<'_>) -> PageResult {
     })
 }
 
-/// The answer to the form "Compare with another policy".
+/// Handles `POST /v1/console/diff`. The submitted policy is not applied.
 pub(crate) async fn compare(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let mut form = parse_fields(&request, &["file", "text"])?;
     let file = form.take_required_text("file")?;
@@ -174,6 +175,7 @@ pub(crate) async fn compare(port: &AdminPort, request: HttpRequest) -> HttpResul
     worker.run(compare).await
 }
 
+/// Renders what would change if `new` replaced the source file of the same name.
 fn render_diff(old: &Policy, new: Source<'_>) -> Markup {
     let others = old.sources().iter().filter(|(name, _)| name != new.name);
     let sources: Vec<_> = others.map(|(name, text)| Source { name, text }).chain([new]).collect();

@@ -1,4 +1,4 @@
-//! The limits and rules that have applied at no node, and what else may be a mistake.
+//! Warnings about limits and rules that no check has matched.
 
 use maud::{Markup, html};
 use tollkeeper_service::observe::activity::{ClusterResult, UnmatchedTarget};
@@ -8,10 +8,8 @@ use crate::humanize::thousands;
 use super::PageRequest;
 use super::components::render_message;
 
-/// The most rows on the overview.
 const OVERVIEW_ROWS_MAX: usize = 5;
 
-/// What the visitor may see of it.
 pub(super) struct CoverageWarnings {
     never_applied: Vec<UnmatchedTarget>,
     messages: Vec<String>,
@@ -19,6 +17,7 @@ pub(super) struct CoverageWarnings {
 }
 
 impl CoverageWarnings {
+    /// Collects the warnings from all nodes, for the APIs that the caller may see.
     pub(super) async fn collect(page_request: &PageRequest<'_>) -> Self {
         let service = &page_request.port.service;
         let ClusterResult { value, unresponsive } = service.cluster_query().coverage().await;
@@ -47,7 +46,7 @@ impl CoverageWarnings {
         }
     }
 
-    /// Those that a page of limits is about.
+    /// Renders the warnings that match the limits page's selection.
     pub(super) fn for_limits(mut self, page_request: &PageRequest<'_>) -> Markup {
         let query = &page_request.query;
         self.never_applied.retain(|UnmatchedTarget { api, kind, name, .. }| match &*query.limit {

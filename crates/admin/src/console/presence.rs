@@ -1,5 +1,7 @@
-//! Tells a customer from a name that nobody has. Every name has counters with all units left, so
-//! those prove nothing.
+//! Distinguishes an idle customer from a mistyped name.
+//!
+//! Any name has fresh counters with their full quota, so the console looks for other records of the
+//! name.
 
 use tollkeeper_engine::billing::totals::page_of;
 use tollkeeper_engine::decision::Reading;
@@ -7,27 +9,27 @@ use tollkeeper_engine::key::Key;
 use tollkeeper_policy::Limit;
 use tollkeeper_service::{LoadedPolicy, Service};
 
-/// A search reads at most so many records of each kind.
+/// The maximum number of records of each kind that one search scans.
 pub(super) const RECORDS_MAX: usize = 100_000;
 
-/// Whether the server has anything under a name. Stronger evidence sorts later.
+/// Whether any usage or record of a name exists. Stronger evidence compares greater.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Presence {
     #[default]
     Absent,
-    /// None was found, but there are too many identities to read all.
+    /// Nothing was found, but there are too many identities to scan them all.
     Unknown,
     Found,
 }
 
-/// Whether a counter has credits or totals, which outlast its usage.
+/// Returns whether `key` has prepaid credits or usage totals, which outlive its counter's usage.
 pub(super) fn has_billing(service: &Service, limit: &Limit, key: Key, reading: &Reading) -> bool {
     let has_credits = limit.is_prepaid() && reading.remaining() > 0;
     has_credits
         || service.state().totals().page(page_of(key)).is_some_and(|page| page.get(&key).is_some())
 }
 
-/// Looks for a key of an account. It takes the identities that it reads off `left`.
+/// Scans for an identity that belongs to `account`. `left` is the remaining budget of records.
 pub(super) fn find_account_key(
     loaded: &LoadedPolicy,
     api: &str,

@@ -1,4 +1,4 @@
-//! The keys of Redis clients: the page of a project, and that of a search.
+//! Console pages for the keys of limiters that use the Redis frontend.
 
 use maud::html;
 
@@ -9,6 +9,7 @@ use crate::redis::{API, KEYS_MAX, usage};
 use super::components::{offenders, parse_attributes, stat_tile};
 use super::{PageRequest, PageResult};
 
+/// Renders the traffic and fullest keys of one Redis limiter.
 pub(super) async fn project_page(
     page_request: &PageRequest<'_>,
     top: &TopReport,

@@ -1,4 +1,7 @@
-//! Finds the API, and the attribute, in which something happens to a customer.
+//! Works out which customer a search text refers to.
+//!
+//! An operator often has only a bare value, without its API or attribute. The search tries the
+//! value as each attribute of each API, and ranks these candidates by their activity.
 
 use std::collections::BTreeSet;
 
@@ -22,32 +25,32 @@ use super::PageRequest;
 use super::components::parse_attributes;
 use super::presence::{Presence, RECORDS_MAX, find_account_key, has_billing};
 
-/// A search stops reading counters after so many. It has read those of the likeliest APIs then.
+/// Once a search has read this many counters, it ranks the remaining candidates by their denials
+/// alone.
 const COUNTERS_MAX: usize = 5000;
 
-/// The most pairs of API and attribute that a search tries.
 const CANDIDATES_MAX: usize = 256;
 
-/// One way to read what the operator has typed.
+/// One interpretation of the search text.
 pub(super) struct Candidate<'a> {
     pub(super) api: &'a Handle,
     pub(super) attributes: Map<String, Value>,
     pub(super) activity: Activity,
-    /// The customer's keys among those that were denied most in the last hour.
+    /// The candidate's entries among the most denied keys of the last hour.
     pub(super) offenders: Vec<Offender>,
 }
 
-/// What happens to a customer in one API. Earlier fields weigh more.
+/// The rank of a candidate. Fields are compared in order.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Activity {
     denials_last_minute: u64,
     is_denied_now: bool,
     denials_last_hour: u64,
-    /// The same for limits in shadow mode.
+    /// Shadow-mode denials in the last hour.
     would_deny: u64,
-    /// Of the fullest counter. `None` if none is in use.
+    /// The usage of the fullest counter. `None` if all are unused.
     percent_used: Option<u8>,
-    /// Whether it has an account, an override, credits or totals.
+    /// Whether the candidate has an account, an override, credits or totals.
     records: Presence,
 }
 
@@ -62,20 +65,20 @@ impl Activity {
     }
 }
 
-/// The attribute by which most limits of an API count.
+/// Returns the attribute that the API's limits use most often in their keys.
 pub(super) fn primary_attribute(api: &Handle) -> &str {
     let keys = || api.limits().iter().flat_map(|limit| limit.keys.names());
     let uses = |name: &&str| keys().filter(|per| per.split('/').next() == Some(name)).count();
     customer_attributes(api).max_by_key(uses).unwrap_or_default()
 }
 
-/// The attributes that may name a customer.
+/// Returns the attributes that may identify a customer.
 pub(super) fn customer_attributes(api: &Handle) -> impl Iterator<Item = &str> {
     let slots = api.slots().iter().filter(|slot| slot.slot_use != SlotUse::Route);
     slots.map(|slot| &*slot.name).filter(|name| *name != "tier")
 }
 
-/// The fields of `/v1/usage` for what was typed.
+/// Builds the body of a usage request from typed attributes.
 pub(super) fn subject_fields(api: &Handle, mut typed: Map<String, Value>) -> Map<String, Value> {
     let mut subject = Map::from_iter([("api".to_owned(), api.api().into())]);
     subject.extend(["method", "path"].into_iter().filter_map(|name| typed.remove_entry(name)));
@@ -83,7 +86,7 @@ pub(super) fn subject_fields(api: &Handle, mut typed: Map<String, Value>) -> Map
     subject
 }
 
-/// Reads `who` as attributes of this API. A value without a name may be that of any attribute.
+/// Returns the attribute sets that `search_text` could mean, most likely first.
 pub(super) fn interpret_query(api: &Handle, search_text: &str) -> Vec<Map<String, Value>> {
     if search_text.contains('=') {
         return vec![parse_attributes(search_text)];
@@ -93,7 +96,7 @@ pub(super) fn interpret_query(api: &Handle, search_text: &str) -> Vec<Map<String
     names.map(|name| parse_attributes(&format!("{name}={search_text}"))).collect()
 }
 
-/// All ways to read `who` that fit an API, the one with the most signs first.
+/// Returns the candidates in `apis`, most active first.
 pub(super) async fn search<'a>(
     page_request: &PageRequest<'_>,
     loaded: &LoadedPolicy,
@@ -119,6 +122,7 @@ pub(super) async fn search<'a>(
     apis.retain(|api| {
         seen.is_empty() || seen.iter().any(|subject| api.limit(subject.limit()).is_some())
     });
+    // The number of candidates is bounded, so try the most likely APIs first.
     apis.sort_by_cached_key(|api| {
         let denies =
             hour.value.iter().any(|offender| api.limit(offender.subject.limit()).is_some());
@@ -150,7 +154,8 @@ pub(super) async fn search<'a>(
     Ok(guesses)
 }
 
-/// If a name has no trace so far, looks for keys that belong to an account of that name.
+/// Scans the identities for accounts of the given name, unless a candidate is already known to
+/// exist.
 async fn find_accounts(
     page_request: &PageRequest<'_>,
     guesses: &mut [Candidate<'_>],
@@ -175,12 +180,10 @@ async fn find_accounts(
     Ok(())
 }
 
-/// Whether an operator may name a customer of the API by this attribute.
 fn identifies_customer(api: &Handle, name: &str) -> bool {
     name == HASH || api.slot(name).is_some() || (name == ACCOUNT && has_accounts(api))
 }
 
-/// Whether operators can record identities and tiers for the API.
 pub(super) fn has_accounts(api: &Handle) -> bool {
     api.identities().next().is_some()
 }
@@ -194,7 +197,8 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// `None` if the attributes make no request. The page says why.
+    /// Returns the activity and offender entries of a candidate, or `None` if the attributes are
+    /// invalid for `api`.
     fn evaluate(
         &mut self,
         api: &Handle,
@@ -214,9 +218,9 @@ impl Search<'_> {
         if self.counters_read < COUNTERS_MAX {
             let subject_usage = api.usage(&prepared.request(), &context, &mut Scratch::default());
             self.counters_read += subject_usage.counters.len();
-            // A rule that denies everybody without attributes says nothing about this customer.
             let rule = |request: &Request<'_>| api.denying_rules(request, &context).denies_all;
             let own_rule = rule(&prepared.request());
+            // A rule that denies everybody says nothing about this candidate.
             activity.is_denied_now = own_rule.is_some() && own_rule != rule(&Request::default());
             let is_recorded = subject_usage.account.as_ref().is_some_and(|account| {
                 !attributes.contains_key(ACCOUNT)
@@ -238,7 +242,7 @@ impl Search<'_> {
         Some((activity, of_hour))
     }
 
-    /// Adds what a customer's own counters show to `signs`, and their keys to `keys`.
+    /// Adds the state of per-customer counters to `activity`, and their keys to `keys`.
     fn read_counters(
         &self,
         api: &Handle,
@@ -250,7 +254,6 @@ impl Search<'_> {
         let service = &self.visit.port.service;
         let mut readings = Vec::new();
         for found in &uses {
-            // If the engine refuses, there is no reading, and so no sign.
             let charge = found.charge.as_ref().ok().map(|charge| Charge { cost: 1, ..*charge });
             readings.push(charge.and_then(|charge| service.read_counter(charge, now)));
         }
@@ -271,8 +274,8 @@ impl Search<'_> {
                 activity.records = Presence::Found;
             }
 
-            // Write-offs and a quota of 0 concern every name that one may type, so they are no
-            // signs.
+            // Write-offs and a quota of 0 affect every possible name, so neither counts as
+            // activity.
             let unused = reading
                 .remaining()
                 .saturating_add(service.write_offs().written_off_units(&charge, now));
@@ -286,7 +289,7 @@ impl Search<'_> {
     }
 }
 
-/// All by which a customer is recognized in a list of offenders.
+/// A filter for the offender entries that belong to one customer.
 struct CustomerMatcher<'a> {
     api: &'a Handle,
     attributes: &'a Map<String, Value>,
@@ -310,7 +313,7 @@ impl CustomerMatcher<'_> {
             return true;
         }
 
-        // A key may have more attributes than were typed. Then only its name tells whose it is.
+        // A compound key matches if it agrees on every attribute that it shares with the search.
         let are_equal: Vec<bool> = subject
             .attributes(limit)
             .filter_map(|(name, value)| Some(self.attributes.get(name)? == value))
@@ -319,7 +322,6 @@ impl CustomerMatcher<'_> {
     }
 }
 
-/// How often limits in this mode have denied these offenders, at least.
 fn denials_in_mode(api: &Handle, offenders: &[Offender], mode: Mode) -> u64 {
     offenders
         .iter()
@@ -330,7 +332,7 @@ fn denials_in_mode(api: &Handle, offenders: &[Offender], mode: Mode) -> u64 {
         .fold(0, u64::saturating_add)
 }
 
-/// An offender's score is an estimate. It was denied at least this often.
+/// Returns a lower bound on the offender's denials.
 pub(super) fn min_denials(offender: &Offender) -> u64 {
     offender.score.saturating_sub(offender.error)
 }

@@ -1,4 +1,4 @@
-//! The page of one subject: whether it is denied and until when, and each of its counters.
+//! The subject page, which shows what one customer has used, why they are denied, and until when.
 
 use maud::{Markup, html};
 use serde_json::{Map, Value};
@@ -26,13 +26,12 @@ use super::search::{
 use super::verdict::{UncheckedLimit, unchecked_limits, verdict};
 use super::{PageRequest, PageResult, account, credits, history, suggestions};
 
-/// The most APIs that the help lists, and the most links in other lists.
+/// The maximum number of APIs in the help, and of links in other lists.
 const APIS_MAX: usize = 12;
 
-/// The page asks the nodes about at most this many hashes of one subject.
+/// The maximum number of hashes to look up for one subject. Each lookup queries all nodes.
 const HASHES_MAX: usize = 4;
 
-/// The most counters on the page.
 const COUNTERS_MAX: usize = 50;
 
 pub(super) async fn page(page_request: &PageRequest<'_>) -> PageResult {
@@ -63,8 +62,8 @@ pub(super) async fn page(page_request: &PageRequest<'_>) -> PageResult {
 
     let choice = html! {
         @if apis.len() > 1 {
-            // The script keeps this choice, so that no form changes its API under the operator's
-            // hands.
+            // `data-keep` makes the script pin this choice, so that a refresh cannot switch a form
+            // to another API.
             select name="api" aria-label="API" data-keep {
                 @for other in &apis {
                     option selected[other.api() == candidate.api.api()] { (other.api()) }
@@ -74,7 +73,7 @@ pub(super) async fn page(page_request: &PageRequest<'_>) -> PageResult {
     };
 
     match candidate_page(page_request, &loaded, candidate, &others, &choice).await {
-        // The operator may have meant another API.
+        // The operator may have meant another API, so keep offering the alternatives.
         Err(error) if error.report.code == "BAD_ATTRIBUTE" => Ok(html! {
             div .heading { h1 { (search_text) } (choice) }
             p .notice.bad { (render_message(&error.report.message)) "." }
@@ -84,14 +83,13 @@ pub(super) async fn page(page_request: &PageRequest<'_>) -> PageResult {
     }
 }
 
-/// The address of a subject's page.
 fn subject_url(api: &Handle, search_text: &str) -> String {
     let search_text =
         percent_encoding::utf8_percent_encode(search_text, percent_encoding::NON_ALPHANUMERIC);
     format!("#subject?api={}&who={search_text}", api.api())
 }
 
-/// Leads to the other APIs and attributes under which the customer is denied.
+/// Links to other interpretations of the search text that have denials.
 fn other_matches(others: &[Candidate<'_>]) -> Markup {
     let others: Vec<_> = others.iter().filter(|other| other.activity.has_denials()).collect();
     html! {
@@ -127,7 +125,7 @@ fn help(apis: &[&Handle]) -> Markup {
     }
 }
 
-/// What the lists of offenders know of a subject.
+/// What the nodes' offender rankings know about a subject.
 #[derive(Default)]
 struct OffenderMatches {
     hashes: Vec<String>,
@@ -162,8 +160,8 @@ impl OffenderMatches {
     }
 }
 
-/// The ids that overrides of these counters usually have: with or without the window and the route,
-/// by the subject's hash, or for everybody.
+/// Returns the ids that overrides of these counters typically have, so that the page finds them
+/// without a full scan.
 fn likely_overrides(
     loaded: &LoadedPolicy,
     api: &Handle,
@@ -185,11 +183,11 @@ fn likely_overrides(
     ids
 }
 
-/// The keys by which an override may name a counter.
+/// Returns the keys by which an override may name `counter`.
 fn likely_keys(counter: &LimitState, hashes: &[String]) -> Vec<Vec<(String, String)>> {
     let mut whole = Vec::new();
     for (name, value) in &counter.key {
-        // The attribute of `ip/64` is `ip`.
+        // The attribute of a key part such as `ip/64` is `ip`.
         if let Some(attribute) = name.split('/').next()
             && let Some(value) = value.as_str()
         {
@@ -208,7 +206,7 @@ fn likely_keys(counter: &LimitState, hashes: &[String]) -> Vec<Vec<(String, Stri
     keys
 }
 
-/// Whether an override is for the subject with this usage and these hashes, or for everybody.
+/// Returns whether the override is for this subject or for all keys.
 fn is_for_subject(
     set: &OverrideRecord,
     loaded: &LoadedPolicy,
@@ -243,7 +241,7 @@ async fn candidate_page(
     let OffenderMatches { hashes, mut subjects, mut denials } =
         OffenderMatches::find(&page_request.port.service, loaded, &subject).await?;
     denials.retain(|offender| api.limit(offender.subject.limit()).is_some());
-    // Keys that have more than the typed attributes, such as a route or an address.
+    // These keys have more attributes than were typed, such as a route or an address.
     let mut wider = offenders;
     wider.retain(|offender| denials.iter().all(|known| known.key != offender.key));
     subjects.extend(wider.iter().map(|offender| offender.subject));
@@ -301,8 +299,10 @@ fn account_without_counters(title: &str, choice: &Markup, card: &Markup) -> Mark
     }
 }
 
-/// The subject's usage and its account. With `asks_tier`, the usage is for the tier that the
-/// operator has chosen or in which the subject was `seen`, and `subject` gets that tier.
+/// Returns the subject's usage and account.
+///
+/// If `needs_tier` is set, adds to `subject` the tier that the operator chose, or else the tier
+/// seen in its requests unless the account records one.
 async fn usage_in_tier(
     page_request: &PageRequest<'_>,
     loaded: &LoadedPolicy,
@@ -315,8 +315,8 @@ async fn usage_in_tier(
         usage_report(page_request.port, page_request.request, Fields(subject.clone())).await?;
     let account = usage.account.clone().filter(|_| has_accounts(api));
 
-    // Operators rarely know the tier, and with the wrong tier all stats would be wrong. The lists
-    // of offenders may be older than the tier of an account.
+    // Operators rarely know the tier, and the wrong one would falsify every figure. A recorded tier
+    // beats an observed one, because the offender rankings may predate it.
     let is_recorded =
         account.as_ref().is_some_and(|name| account::tier(loaded, api, name).is_some());
     let chosen = api.tiers().find(|tier| *tier == page_request.query.tier);
@@ -329,7 +329,8 @@ async fn usage_in_tier(
     Ok((usage, account))
 }
 
-/// The counters to show: first those that deny now, then those that denied in the last hour.
+/// Returns the counters that could be read: exhausted ones first, then recently denied ones. Shared
+/// counters follow the customer's own.
 fn sorted_counters<'a>(
     api: &Handle,
     usage: &'a UsageReport,
@@ -347,13 +348,11 @@ fn sorted_counters<'a>(
     counters
 }
 
-/// How often the limit of a counter has denied the subject.
 fn counter_denials(api: &Handle, denials: &[Offender], counter: &LimitState) -> u64 {
     let is_its = |id| api.limit(id).is_some_and(|limit| limit.qualified_name() == counter.limit);
     denials.iter().find(|offender| is_its(offender.subject.limit())).map_or(0, min_denials)
 }
 
-/// The sum of the denials, without those of limits that are not enforced for the subject.
 fn enforced_denials<'a>(
     api: &Handle,
     usage: &UsageReport,
@@ -371,7 +370,7 @@ fn is_enforced(api: &Handle, usage: &UsageReport, offender: &Offender) -> bool {
     states.all(|state| state.mode == "enforce")
 }
 
-/// An attribute that chooses the quota of a counter, and whose value the page does not know.
+/// Returns an attribute on which the counter's quota depends, but whose value is unknown.
 fn unspecified_attribute<'a>(
     api: &'a Handle,
     counter: &LimitState,

@@ -1,7 +1,8 @@
-//! Suggests customers from the start of a name, to admins only.
+//! Suggests customer names for a prefix or a mistyped name.
 //!
-//! Counters have no names. So names come from offenders, overrides, accounts and totals. None of
-//! these is sorted by name, so a search reads a bounded number of each, on another thread.
+//! Counters have no names, so names come from offenders, overrides, accounts and totals. None of
+//! these is sorted by name, so a search scans a bounded number of each. Only admins get
+//! suggestions, and attributes that may be secrets are never suggested.
 
 use core::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,16 +20,16 @@ use super::presence::RECORDS_MAX;
 use super::search::{customer_attributes, has_accounts};
 use super::{PageRequest, PageResult};
 
-/// The most suggestions.
 const SUGGESTIONS_MAX: usize = 8;
 
-/// A similar name may differ from what was typed in so many characters at its end.
+/// How many trailing characters of the search text a similar name may differ in.
 const TYPO_CHARS_MAX: usize = 2;
 
-/// But it must share so many at its start.
+/// How many leading characters a similar name must share with the search text.
 const PREFIX_CHARS_MIN: usize = 3;
 
-/// An attribute with one of these words in its name is taken for a secret, even in `log_attrs`.
+/// An attribute whose name contains one of these words is treated as a secret, even if it is in
+/// `log_attrs`.
 const SECRET_WORDS: [&str; 9] = [
     "key",
     "token",
@@ -41,7 +42,7 @@ const SECRET_WORDS: [&str; 9] = [
     "credential",
 ];
 
-/// The list under the search field.
+/// Renders completions for the search box.
 pub(super) async fn list(page_request: &PageRequest<'_>) -> PageResult {
     let found = NameSearch::new(&page_request.query.who).run(page_request).await?;
     Ok(html! {
@@ -52,7 +53,7 @@ pub(super) async fn list(page_request: &PageRequest<'_>) -> PageResult {
     })
 }
 
-/// Offers names that are like one which was not found.
+/// Renders alternatives to a name that was not found.
 pub(super) async fn similar(page_request: &PageRequest<'_>) -> PageResult {
     let mut search = NameSearch::new(&page_request.query.who);
     let typed = search.prefix.len();
@@ -69,10 +70,9 @@ pub(super) async fn similar(page_request: &PageRequest<'_>) -> PageResult {
     })
 }
 
-/// The best suggestion sorts first.
+/// A suggested name. Names that share a longer prefix with the search text sort first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Suggestion {
-    /// How many characters at its start were typed.
     prefix_len: Reverse<usize>,
     value: String,
     attribute: String,
@@ -87,16 +87,14 @@ impl Suggestion {
 
 #[derive(Default)]
 struct NameSearch {
-    /// The attribute, if one was typed.
     attribute: Option<String>,
-    /// The start of the value, in lower case.
+    /// The search text in lower case.
     prefix: Vec<char>,
-    /// How many of these characters a name must have.
     prefix_len_min: usize,
-    /// The attributes that may be suggested, for each API that the visitor may use.
+    /// The attributes that may be suggested, for each API that the caller may see.
     public_attributes: BTreeMap<String, Vec<String>>,
     best: BTreeSet<Suggestion>,
-    /// Whether some records were not read.
+    /// Whether a scan stopped at its bound.
     is_partial: bool,
 }
 
@@ -122,7 +120,7 @@ impl NameSearch {
             self.public_attributes.insert(api.api().to_owned(), public_attributes(api));
         }
 
-        // The worst of a day may have crowded out those who are denied right now.
+        // The day's worst offenders may have displaced those that are denied right now.
         for span in [Lookback::Minute, Lookback::Day] {
             let (denied, nearest) = tokio::join!(
                 service.cluster_query().offenders(span, Ranking::Denied, None),
@@ -166,7 +164,7 @@ impl NameSearch {
         indexes.retain(|index| {
             self.public_attributes.contains_key(&*index.api) && !is_transition(&index.attribute)
         });
-        // So an API with many keys does not hide the accounts of the others.
+        // Smallest first, so that one API with many keys cannot use up the budget for the others.
         indexes.sort_by_cached_key(|index| index.count());
 
         let mut left = RECORDS_MAX;
@@ -205,7 +203,6 @@ impl NameSearch {
         }
     }
 
-    /// Keeps a name if it fits, is no secret, and is among the best so far.
     fn add_candidate(&mut self, api: &str, attribute: &str, value: &str) {
         let characters = value.chars().flat_map(char::to_lowercase);
         let shared = characters
@@ -233,12 +230,12 @@ impl NameSearch {
     }
 }
 
-/// The attributes that name a customer of the API, and are no secrets.
 fn public_attributes(api: &Handle) -> Vec<String> {
     let logged = customer_attributes(api).filter(|name| is_public(api, name));
     logged.chain(has_accounts(api).then_some(ACCOUNT)).map(str::to_owned).collect()
 }
 
+/// Returns whether `attribute` is in `log_attrs` and does not look like a credential.
 fn is_public(api: &Handle, attribute: &str) -> bool {
     let Some(slot) = api.slot(attribute) else { return false };
     let is_secret = api.identities().any(|identity| identity == attribute)

@@ -1,5 +1,7 @@
-//! The first sentence about a subject. It says that there is headroom only if the page has looked
-//! at everything that can deny, and has found a trace of the subject.
+//! The sentence at the top of the subject page that says whether the customer is denied.
+//!
+//! The page reports that requests pass only if it could check everything that can deny, and found
+//! evidence that the subject exists.
 
 use maud::{Markup, html};
 use tollkeeper_engine::time::Nanos;
@@ -15,14 +17,15 @@ use super::presence::Presence;
 
 const NO_RECORDS: &str = "No usage or record of this name was found.";
 
-/// Something that may deny the subject, and why the page cannot tell.
+/// A limit or rule whose effect on the subject is unknown.
 pub(super) struct UncheckedLimit {
     pub(super) name: String,
     pub(super) reason: String,
     pub(super) can_deny: bool,
 }
 
-/// `unnamed` gives an attribute that chooses a limit's quota, and that the operator has not named.
+/// Returns what could not be checked. `unnamed` returns an unknown attribute on which a limit's
+/// quota depends.
 pub(super) fn unchecked_limits<'a>(
     usage: &UsageReport,
     unnamed: impl Fn(&LimitState) -> Option<&'a str>,
@@ -54,7 +57,7 @@ pub(super) fn unchecked_limits<'a>(
     all
 }
 
-/// `denials` are those of the last hour.
+/// Renders the verdict. `denials` counts the enforced denials of the last hour.
 pub(super) fn verdict(
     page_request: &PageRequest<'_>,
     usage: &UsageReport,
@@ -64,7 +67,7 @@ pub(super) fn verdict(
 ) -> Markup {
     let denying =
         usage.limits.iter().filter(|limit| limit.kind != "cap" && limit.mode == "enforce");
-    // The limit for which the subject must wait longest.
+    // Report the limit with the longest wait.
     let denying = denying
         .filter(|limit| limit.fits == Some(false) && !limit.standby)
         .max_by_key(|limit| limit.retry_after_ns.unwrap_or(u64::MAX));
@@ -133,11 +136,11 @@ fn unknown_subject_verdict(presence: Presence) -> Markup {
     }
 }
 
-/// Says what each link of a limit's chain has left. An operator who sees only one may raise the
-/// wrong one.
+/// Lists what is left in each limit of the fallback chain that contains `limit`, if there is one.
+/// An operator who saw only one limit might raise the wrong one.
 pub(super) fn chain_summary(limits: &[LimitState], limit: &LimitState) -> Markup {
     let links = chain_links(limits, limit);
-    // A subject's usage omits the limits that cannot apply to it.
+    // A usage report omits the limits that cannot apply to the subject.
     let absent = links.last().and_then(|link| link.otherwise.as_deref());
     html! {
         @if links.len() > 1 || absent.is_some() {
@@ -151,7 +154,6 @@ pub(super) fn chain_summary(limits: &[LimitState], limit: &LimitState) -> Markup
     }
 }
 
-/// What a link has left, or why it cannot pay.
 fn remaining_text(link: &LimitState) -> String {
     let mut quotas = link.overridden.iter().chain(&link.quota);
     if link.mode == "off" {
@@ -165,7 +167,7 @@ fn remaining_text(link: &LimitState) -> String {
     }
 }
 
-/// The links of the longest chain that has this limit, in their order.
+/// Returns the longest chain that contains `limit`, which must be an element of `limits`.
 fn chain_links<'a>(limits: &'a [LimitState], limit: &LimitState) -> Vec<&'a LimitState> {
     let next = |link: &&LimitState| next_link(limits, link, limit);
     let read = limits.iter().filter(|state| state.fits.is_some());
@@ -174,8 +176,8 @@ fn chain_links<'a>(limits: &'a [LimitState], limit: &LimitState) -> Vec<&'a Limi
     with_limit.max_by_key(Vec::len).unwrap_or_default()
 }
 
-/// The link after `link`. Of several windows it is `preferred`, or else the one with the least
-/// left.
+/// Returns the fallback of `link`. Among several windows, picks `preferred`, or else the one with
+/// the fewest units left.
 fn next_link<'a>(
     limits: &'a [LimitState],
     link: &LimitState,
@@ -189,7 +191,7 @@ fn next_link<'a>(
     })
 }
 
-/// A link that has no units left, and the one that pays in its place.
+/// Returns an exhausted limit and the fallback that pays in its place.
 fn active_fallback(usage: &UsageReport) -> Option<(&LimitState, &LimitState)> {
     for used_up in usage.limits.iter().filter(|limit| limit.standby && limit.fits == Some(false)) {
         let fallback = used_up.otherwise.as_deref();
@@ -201,7 +203,6 @@ fn active_fallback(usage: &UsageReport) -> Option<(&LimitState, &LimitState)> {
     None
 }
 
-/// Says when a limit that denies lets the next request pass.
 pub(super) fn retry_hint(page_request: &PageRequest<'_>, limit: &LimitState) -> Markup {
     // A balance has a quota only if it is blocked.
     let needs_grant = limit.kind == "prepaid" && limit.quota.is_none();
@@ -218,7 +219,7 @@ pub(super) fn retry_hint(page_request: &PageRequest<'_>, limit: &LimitState) -> 
     }
 }
 
-/// The time after so many nanoseconds.
+/// Renders the time that is `nanos` from now.
 pub(super) fn time_after(page_request: &PageRequest<'_>, nanos: u64) -> Markup {
     time(page_request.port.service.now().utc.after(Nanos::new(nanos)))
 }

@@ -1,5 +1,4 @@
-//! Many grants in one request, for `credits import`. A batch with a wrong row changes nothing, and
-//! a dry run says what each row would do.
+//! Bulk grants and revocations, for `credits import`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,6 +19,8 @@ use crate::bodies::{BatchGrowth, BatchReport, CreditRow, Effect, RowOutcome};
 
 use super::{find_limit, grant_warning, new_grant};
 
+/// Validates all rows and, unless the request is a dry run, applies them. One invalid row rejects
+/// the batch.
 pub(crate) async fn batch(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let body = request.body.clone();
     let Batch { rows, dry_run, room_for } =
@@ -31,7 +32,7 @@ pub(crate) async fn batch(port: &AdminPort, request: HttpRequest) -> HttpResult 
         run_blocking(move || dry_run_rows(&service, &access, &rows)).await?;
     port.service.credit_submitter().check_members_support(&credit_changes)?;
 
-    // An import does not send what is unchanged, so that must be on disk.
+    // An import skips the rows that are reported as unchanged, so their state must be on disk.
     if port.service.change_queue().is_failing()
         && report.rows.iter().any(|row| row.effect == Effect::Unchanged)
     {
@@ -41,7 +42,7 @@ pub(crate) async fn batch(port: &AdminPort, request: HttpRequest) -> HttpResult 
     if !dry_run {
         reject_invalid_rows(&report.rows)?;
         port.service.credit_submitter().admit(report.growth.bytes)?;
-        // Another client may have taken an id since the check.
+        // Another client may have taken an id since the dry run.
         for outcome in
             port.service.credit_submitter().submit(request.author(), credit_changes).await?
         {
@@ -60,7 +61,7 @@ pub(crate) async fn batch(port: &AdminPort, request: HttpRequest) -> HttpResult 
     run_blocking(move || respond_json(&report)).await
 }
 
-/// The orders of rows, and what they would do.
+/// Returns the changes that `rows` amount to, and a report of their effects.
 fn dry_run_rows(
     service: &Service,
     access: &Access,
@@ -102,7 +103,7 @@ fn dry_run_rows(
     (credit_changes, report)
 }
 
-/// Adds the grant of a row, its revocation, or both.
+/// Appends the one to three changes of `row`. Appends nothing on error.
 fn add_credit_changes(
     service: &Service,
     loaded: &LoadedPolicy,
@@ -117,7 +118,7 @@ fn add_credit_changes(
     let has_grant = row.amount.is_some() || row.debt.is_some() || !revokes;
     let grant = has_grant.then(|| new_grant(service, loaded, prepaid, row)).transpose()?;
 
-    // The refunded part goes first, so that it never pays.
+    // The refund precedes the grant, so that the refunded units can never be spent.
     if let Some(refunded) = row.refunded {
         let series = prepaid.limit.series();
         credit_changes.push(CreditChange::RevokePart { series, id: id.as_str().into(), refunded });
@@ -129,7 +130,7 @@ fn add_credit_changes(
     Ok(())
 }
 
-/// What a row does, whose orders are at `range`.
+/// Combines the outcomes of the changes in `range`, which belong to `row`.
 fn row_outcome(
     row: &CreditRow,
     credit_changes: &[CreditChange],

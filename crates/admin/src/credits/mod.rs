@@ -1,6 +1,7 @@
-//! Prepaid credits: single grants and revocations here, many at once in `batch.rs`, and what
-//! customers have in `statements.rs`. Each route first catches up with the cluster, so it sees all
-//! that was answered.
+//! Handlers for prepaid credits: grants, revocations and statements.
+//!
+//! Grants and revocations are idempotent by grant id, so a payment webhook can retry them. Each
+//! handler starts with a read barrier, so that it sees the changes acknowledged by any node.
 
 mod batch;
 mod statements;
@@ -29,8 +30,8 @@ use super::input::{invalid_request, parse_key};
 pub(super) use batch::batch;
 pub(super) use statements::{StatementBuilder, list, show};
 
-/// Checks wait while balances are given up. So after each step they get the log for this many times
-/// as long, and catch up.
+/// Checks wait during each step of a deletion. The deletion then pauses for this multiple of the
+/// step's duration, so that checks catch up.
 const STEP_PAUSE_FACTOR: u32 = 2;
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
@@ -110,7 +111,7 @@ pub(super) async fn revoke(port: &AdminPort, request: HttpRequest) -> HttpResult
     Ok(respond_json(&CreditReceipt { outcome: outcome.to_owned(), message, ..receipt }))
 }
 
-/// Drops all balances of a limit, so that a policy may remove it.
+/// Deletes all balances of a prepaid limit in steps, so that a policy may remove the limit.
 pub(super) async fn delete_balances(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let row = parse_credit_row(&request, &["api", "limit"])?;
     port.service.credit_submitter().read_barrier().await?;
@@ -131,6 +132,7 @@ pub(super) async fn delete_balances(port: &AdminPort, request: HttpRequest) -> H
     Ok(respond_json(&BalancesDeleted { customers }))
 }
 
+/// Validates one change with a dry run, checks that it fits in memory, and submits it.
 async fn submit_credit_change(
     port: &AdminPort,
     request: &HttpRequest,
@@ -149,7 +151,7 @@ async fn submit_credit_change(
     Ok(outcomes.pop().ok_or(SubmitError::UnknownOutcome)??)
 }
 
-/// A receipt with the stats of a grant, and no words yet.
+/// Returns a receipt for the grant `id`. The caller fills in `outcome` and `message`.
 async fn build_receipt(
     port: &AdminPort,
     series: SeriesId,
@@ -167,6 +169,7 @@ async fn build_receipt(
     })
 }
 
+/// Returns a warning if the grant was accepted but gives the customer nothing.
 fn grant_warning(grant: &NewGrant, outcome: CreditChangeOutcome, now: u32) -> Option<&'static str> {
     match outcome {
         CreditChangeOutcome::Void => Some(VOID_WARNING),
@@ -179,10 +182,9 @@ fn grant_warning(grant: &NewGrant, outcome: CreditChangeOutcome, now: u32) -> Op
     }
 }
 
-/// Reads a request that may have these fields.
 fn parse_credit_row(request: &HttpRequest, allowed: &[&str]) -> Result<CreditRow, HttpError> {
     let mut fields = Fields::parse(&request.body)?.reject_unknown(allowed)?;
-    // `null` is an error in this field alone: to leave it out would revoke the whole grant.
+    // Read before nulls are dropped: a null `refunded` must not turn into a full revocation.
     let refunded = take_units(&mut fields, "refunded")?;
     fields.0.retain(|_, value| !value.is_null());
 
@@ -204,7 +206,7 @@ fn take_units(fields: &mut Fields, name: &str) -> Result<Option<u64>, HttpError>
     found.as_u64().map(Some).ok_or_else(|| invalid_field(name, &found, "a positive whole number"))
 }
 
-/// The limit that a row names, if the client may use it.
+/// Returns the prepaid limit that `row` names, and checks the caller's permission for its API.
 fn find_limit<'p>(
     policy: &'p Policy,
     access: &Access,
@@ -233,7 +235,7 @@ fn unknown_limit_error(policy: &Policy, access: &Access, title: &str) -> HttpErr
     invalid_request(format!("there is no prepaid limit `{}`; {help}", excerpt(title)))
 }
 
-/// The attributes of a row's customer. A limit without `per` has one balance, whose key is `"*"`.
+/// Returns the attributes in `key`. A limit without `per` has a single balance, whose key is `"*"`.
 fn customer_attributes(row: &CreditRow) -> Result<Vec<(String, String)>, HttpError> {
     let attributes = parse_key(row.key.clone()).map_err(|_| {
         invalid_request("field `key` must be an object of strings that names the customer")
@@ -241,7 +243,7 @@ fn customer_attributes(row: &CreditRow) -> Result<Vec<(String, String)>, HttpErr
     Ok(attributes.unwrap_or_default())
 }
 
-/// The hash, if the attributes name a customer by that.
+/// Returns the hash, if the customer is given by hash instead of by attributes.
 fn customer_hash(attributes: &[(String, String)]) -> Result<Option<u64>, HttpError> {
     match attributes {
         [(name, hash)] if name == HASH => {
@@ -262,8 +264,8 @@ fn new_grant(
     let attributes = customer_attributes(row)?;
     let (key, name) = match customer_hash(&attributes)? {
         None => prepaid.resolve_customer(attributes, &loaded.identities)?,
-        // An export names a customer so if its attributes are not stored. That is enough for a
-        // repeat.
+        // An export uses the hash if the customer's attributes are not stored. A hash suffices to
+        // repeat an existing grant, but not to make a new one.
         Some(hash) => {
             let owner = core.state().credits().find(series, &id).map(|(key, _)| key);
             let owner = owner.filter(|key| series.subject_hash(*key) == hash);
@@ -284,8 +286,9 @@ fn new_grant(
     })
 }
 
+/// Parses an expiry into Unix seconds.
 fn parse_expiry(text: &str) -> Result<u32, HttpError> {
-    // Files store the last second as "never".
+    // Files use `u32::MAX` to mean that a grant never expires.
     parse_time(text).map(to_epoch_secs).filter(|second| *second < u32::MAX).ok_or_else(|| {
         let text = excerpt(text);
         invalid_request(format!(

@@ -1,4 +1,4 @@
-//! The statements of customers: one, or a page at a time. A cursor works on every node.
+//! Credit statements, for one customer or as a paginated list. A cursor is valid on every node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,17 +28,18 @@ use super::{
     customer_attributes, customer_hash, find_limit, parse_credit_row, unknown_limit_error,
 };
 
-/// The most gaps of a statement. Beyond that, neighbours merge.
+/// A statement's gaps are merged down to this many.
 const GAPS_MAX: usize = 32;
 
-/// On a page, a statement, a grant and a gap each count as so many bytes besides their texts.
+/// What a statement, grant or gap costs of the page budget, in addition to its text.
 const ENTRY_BYTES: usize = 64;
 
-/// Makes statements while charges go on.
+/// A builder that shares one scan of the open reservations among many statements. Charges continue
+/// while it is in use.
 pub(crate) struct StatementBuilder<'s> {
     core: &'s Core,
-    /// What reservations of old releases, which charge in place of a hold, have taken from each
-    /// grant.
+    /// Units taken by reservations of old releases, which charge instead of placing a hold. Indexed
+    /// by customer key and grant number.
     charged: BTreeMap<(Key, u32), u64>,
     now: u32,
 }
@@ -60,7 +61,7 @@ impl<'s> StatementBuilder<'s> {
         grant_report(grant, charged.saturating_add(held.map_or(0, |draw| draw.units)), self.now)
     }
 
-    /// The statement of a customer. It has only zeros if there was no grant.
+    /// Returns a customer's statement, which is all zeros if there has been no grant.
     pub(crate) fn statement(&self, prepaid: PrepaidLimit<'_>, key: Key) -> CreditStatement {
         let series = prepaid.limit.series();
         let statement = self.read(series, key);
@@ -92,8 +93,8 @@ impl<'s> StatementBuilder<'s> {
         }
     }
 
-    /// The [`Gap`]s of a customer. They include those before its first grant, because a restore may
-    /// have lost an earlier grant.
+    /// Returns the gaps of the limit and of the customer, oldest first. Gaps before the first grant
+    /// are included, because a restore may have lost an earlier grant.
     fn gaps(&self, series: SeriesId, key: Key) -> Vec<GapRow> {
         let totals = self.core.state().totals();
         let common =
@@ -111,7 +112,7 @@ impl<'s> StatementBuilder<'s> {
     }
 }
 
-/// A grant, and the balance of its customer.
+/// Returns the grant `id` and its customer's balance.
 pub(super) fn find_grant(core: &Core, series: SeriesId, id: &str) -> Option<(GrantReport, i64)> {
     let (key, _) = core.state().credits().find(series, id)?;
     let builder = StatementBuilder::new(core);
@@ -150,11 +151,10 @@ fn find_statement(core: &Core, access: &Access, row: &CreditRow) -> HttpResult {
     Ok(respond_json(&builder.statement(prepaid, key)))
 }
 
-/// Which statements a page is asked for.
 struct CreditQuery {
     api: Option<String>,
     limit: Option<String>,
-    /// The number of a page of the state in the high half, and a hash of a key in the low one.
+    /// The cursor: a storage page in the upper 64 bits, and a hash of the key in the lower.
     start: u128,
     budget: PageBudget,
 }
@@ -215,7 +215,7 @@ fn fill_page(
     start: u128,
     mut space: PageBudget,
 ) -> CreditList {
-    // Keys are secret, so customers are listed by a hash of them.
+    // Keys are secret, so customers are ordered by a hash of the key.
     let ids = KeySpace::derive(builder.core.state().seed(), [&b"statement"[..]]);
     let balances = builder.core.state().credits().balances();
     let mut list = CreditList::default();
@@ -250,7 +250,7 @@ fn fill_page(
     list
 }
 
-/// Lists an id that was revoked or refunded before any grant had it.
+/// Lists a revocation whose grant has not arrived.
 fn push_tombstone(list: &mut CreditList, statement: CreditStatement, tombstone: &Grant) {
     let CreditStatement { api, limit, .. } = statement;
     let id = tombstone.id.to_string();
@@ -264,7 +264,7 @@ fn push_tombstone(list: &mut CreditList, statement: CreditStatement, tombstone: 
 fn grant_report(grant: &Grant, reserved: u64, now: u32) -> GrantReport {
     GrantReport {
         id: grant.id.to_string(),
-        // Another request's refund may have come off this grant.
+        // Another request's refund may have lowered `used` below the reserved units.
         breakdown: credit_breakdown(grant.breakdown(now), reserved.min(grant.used)),
         granted_at: format_timestamp(grant.granted_at),
         expires: grant.expires_at.map(format_timestamp),

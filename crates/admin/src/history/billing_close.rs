@@ -1,5 +1,12 @@
-//! Chooses the totals of a bill, so that successive exports have each of them once, and only when
-//! it is final.
+//! Selects the totals of a billing period, so that successive exports contain each total exactly
+//! once, and only when it is final.
+//!
+//! Customers have different billing days, so totals are selected by the last second of their
+//! window. A total is final once its limit's `final_after` has passed and its reservations have
+//! ended. The listed rows cannot show that other rows are missing or still to come, so this module
+//! also computes finality and gaps for the period as a whole.
+//!
+//! All times are Unix seconds.
 
 use std::collections::BTreeMap;
 
@@ -18,13 +25,13 @@ use crate::input::invalid_request;
 
 use super::{QueryScope, parse_time_field};
 
-/// Which totals a query is about, by the ends of their windows.
+/// A selection of totals by the end of their window.
 #[derive(Clone, Copy)]
 pub(crate) enum WindowEndFilter {
     Any,
-    /// Those whose last second is in this month.
+    /// Windows whose last day is in this month.
     InMonth(Month),
-    /// Those that are final, and ended after this second.
+    /// Windows that ended after this time, up to the time through which all totals are final.
     FinalAfter(u32),
 }
 
@@ -46,42 +53,43 @@ impl WindowEndFilter {
     }
 }
 
-/// The totals that a query is about, at one instant.
+/// The finality and completeness of the period that a query selects.
 pub(super) struct BillingClose {
     pub(super) finality: Finality,
-    /// For each limit that is asked for: when the last second of a total must be.
+    /// For each selected series, the range that must contain a window's last second.
     pub(super) last_seconds: BTreeMap<SeriesId, Window>,
-    /// All totals that ended at this second or before are final.
+    /// Every selected total whose window ends by this time is final.
     pub(super) final_through: u32,
-    /// If a month is not closed: when it is expected to be.
+    /// When the requested month is expected to become final. `None` if it is final, or no month was
+    /// requested.
     pub(super) final_at: Option<u32>,
-    /// The gaps in which customers may have got no total, each with its limit.
+    /// Gaps that may affect customers without a row, with the limit's name.
     pub(super) gaps: Vec<(String, Gap)>,
-    /// If totals after the time of [`WindowEndFilter::FinalAfter`] have expired: those that ended before this
-    /// second.
+    /// The start of retention, if a poll reaches further back.
     pub(super) expired_before: Option<u32>,
 }
 
-/// A total that waits for reservations.
+/// A total that open reservations keep from becoming final.
 struct PendingTotal {
     series: SeriesId,
     last_second: u32,
+    /// When the last of the reservations ends.
     until: u32,
 }
 
-/// The totals of one limit that a query is about.
+/// The windows that a query selects in one series.
 struct SeriesSelection<'a> {
     series: &'a Series,
-    /// When the last second of a total must be.
     last_seconds: Window,
-    /// The earliest opening and the earliest end of their windows.
+    /// The earliest start and the earliest end that a selected window can have.
     first: Window,
-    /// The latest end.
+    /// The end of the latest selected window.
     last_end: u32,
 }
 
 impl BillingClose {
-    /// A later page must end where the first one has, which `first_through` says.
+    /// `first_through` is the first page's `final_through`, so that all pages cover the same
+    /// period.
     pub(super) fn new(service: &Service, scope: &QueryScope, first_through: Option<u32>) -> Self {
         let finality = service.finality();
         let now = finality.head.last_applied_second;
@@ -119,7 +127,8 @@ impl BillingClose {
         Self { finality, last_seconds, final_through, final_at, gaps, expired_before }
     }
 
-    /// Since when none of the limits keeps totals, if the query reaches beyond that.
+    /// Returns when the last selected limit stopped keeping totals, if all of them stopped before
+    /// the end of the period.
     pub(super) fn ended_at(&self) -> Option<u32> {
         let mut last = 0;
         for id in self.last_seconds.keys() {
@@ -141,7 +150,6 @@ impl<'a> SeriesSelection<'a> {
         Self { series, last_seconds, first, last_end }
     }
 
-    /// The gaps in which customers may have got none of these totals.
     fn gaps(&self, scope: &QueryScope) -> impl Iterator<Item = Gap> {
         let opens_at = self.first.opens_at.max(scope.from);
         let ends_at = self.last_end.min(scope.to);
@@ -151,13 +159,13 @@ impl<'a> SeriesSelection<'a> {
             .filter(move |gap| opens_at < ends_at && gap.intersect(covered).is_some())
     }
 
-    /// If some are older than `keep`: the earliest end that is still kept.
+    /// Returns the start of retention, if a selected window has expired.
     fn expired_before(&self, now: u32) -> Option<u32> {
         let kept_from = self.series.retained_from(now);
         (self.first.ends_at < kept_from && self.first.ends_at <= self.last_end).then_some(kept_from)
     }
 
-    /// The gap of a bill whose totals are older than `keep`.
+    /// Returns a gap for the part of the period whose totals have expired.
     fn retention_gap(&self, filter: WindowEndFilter, now: u32) -> Option<Gap> {
         let requested = self.last_seconds;
         let kept_from = self.expired_before(now)?;
@@ -165,7 +173,7 @@ impl<'a> SeriesSelection<'a> {
             WindowEndFilter::InMonth(_) => {
                 Span { from: requested.opens_at, to: kept_from }.clamp_to(requested)
             }
-            // They expire while those of a slower limit are not final.
+            // These totals expired while the poll waited for a slower limit to become final.
             WindowEndFilter::FinalAfter(_) if requested.ends_at < kept_from => {
                 Span::from_window(requested)
             }
@@ -174,7 +182,7 @@ impl<'a> SeriesSelection<'a> {
         Some(Gap { cause: GapCause::NotKept, span })
     }
 
-    /// When all are expected to be final. `None`: they are.
+    /// Returns when the last selected total becomes final, or `None` if all are final.
     fn final_at(&self, id: SeriesId, waiting: &[PendingTotal], now: u32) -> Option<u32> {
         let is_open =
             self.last_end > self.series.closed_through(now) && !has_ended(self.series, now);
@@ -186,7 +194,7 @@ impl<'a> SeriesSelection<'a> {
     }
 }
 
-/// The latest end up to which all totals of a scope are final.
+/// Returns the latest window end up to which all selected totals are final.
 fn final_through(finality: &Finality, scope: &QueryScope, waiting: &[PendingTotal]) -> u32 {
     let now = finality.head.last_applied_second;
     let running = finality
@@ -198,13 +206,13 @@ fn final_through(finality: &Finality, scope: &QueryScope, waiting: &[PendingTota
     closed.chain(waiting.iter().map(|total| total.last_second)).min().unwrap_or(now)
 }
 
-/// A limit that has lost its `keep` gets no new totals, and must not delay the others for good.
+/// Returns whether the series has stopped and all of its windows have closed. Such a series gets no
+/// new totals, and must not hold back the others forever.
 fn has_ended(series: &Series, now: u32) -> bool {
     let last_end = series.ended_at.map(|ended_at| ended_at.saturating_add(longest_window(series)));
     last_end.is_some_and(|last_end| last_end < series.closed_through(now))
 }
 
-/// When the last second of a limit's total must be.
 fn last_second_range(filter: WindowEndFilter, limit: Option<&Limit>, final_through: u32) -> Window {
     match filter {
         WindowEndFilter::Any => Window { opens_at: 0, ends_at: u32::MAX },
@@ -218,8 +226,8 @@ fn last_second_range(filter: WindowEndFilter, limit: Option<&Limit>, final_throu
     }
 }
 
-/// Longer than any window of a limit, in seconds. The policy may have lost the limit, so its name
-/// must tell.
+/// Returns an upper bound on the length of the series' windows. The limit may have left the policy,
+/// so the bound is derived from its name.
 fn longest_window(series: &Series) -> u32 {
     let days = match series.limit.rsplit('.').next() {
         Some("day") => 2,
@@ -230,10 +238,10 @@ fn longest_window(series: &Series) -> u32 {
     days * 86_400
 }
 
-/// The totals of a scope that wait for reservations.
 fn pending_totals(core: &Core, finality: &Finality, scope: &QueryScope) -> Vec<PendingTotal> {
     let totals = core.state().totals();
-    // A link that has not paid yet lacks the customer's name, so the other links speak for it.
+    // A limit in a chain that has not been charged yet lacks the customer's name, so the chain's
+    // other limits decide whether the customer is selected.
     let mut selected_by_hash: BTreeMap<u64, bool> = BTreeMap::new();
     for (ReservedTotal { key, .. }, _) in finality.reserved() {
         totals.with_customer(key, |customer| {

@@ -1,4 +1,4 @@
-//! Finds the hashes and names in the history that belong to the customer of a query.
+//! Converts the attributes of a history query into a filter for one customer's records.
 
 use std::collections::BTreeSet;
 
@@ -11,16 +11,16 @@ use tollkeeper_service::observe::denial_spans::CustomerFilter;
 
 use crate::bodies::HistoryQuery;
 
-/// Parts of keys that many customers share.
+/// Attributes that many customers share, and that therefore identify nobody.
 const SHARED_ATTRIBUTES: [&str; 4] = ["tier", "class", "route", "method"];
 
-/// How a query names a customer.
 pub(super) enum CustomerSelector {
     Hash(u64),
     Attributes(Vec<(String, String)>),
 }
 
 impl CustomerSelector {
+    /// Returns `None` if the query has no attributes.
     pub(super) fn from_query(
         loaded: &LoadedPolicy,
         handle: Option<&Handle>,
@@ -50,12 +50,11 @@ impl CustomerSelector {
         Ok((!attributes.is_empty()).then_some(Self::Attributes(attributes)))
     }
 
-    /// Whether it has only attributes that many customers share, and so names none of them.
     pub(super) fn is_shared_only(&self) -> bool {
         matches!(self, Self::Attributes(given) if given.iter().all(is_shared))
     }
 
-    /// All keys that a request with these attributes has, those of its account too.
+    /// Returns a filter for queries, which also matches the account that an identity belongs to.
     pub(super) fn into_filter_with_account(
         self,
         loaded: &LoadedPolicy,
@@ -74,6 +73,7 @@ impl CustomerSelector {
         };
 
         let context = Context { identities: Some(&loaded.identities), ..Context::default() };
+        // Leave out the counters that the shared attributes alone select.
         let hashes = &subject_hashes(api, &named_attributes, &context)
             - &subject_hashes(api, &shared, &context);
 
@@ -91,7 +91,7 @@ impl CustomerSelector {
         }
     }
 
-    /// The account whose recorded key this is, if it is nothing else.
+    /// Returns the account, if the selector consists only of identities.
     pub(super) fn account(&self, loaded: &LoadedPolicy, handle: Option<&Handle>) -> Option<String> {
         let Self::Attributes(named_attributes) = self else { return None };
         let api = handle?;
@@ -109,7 +109,7 @@ impl CustomerSelector {
         Some(String::from_utf8_lossy(account?).into_owned())
     }
 
-    /// Only the keys that have all of these attributes.
+    /// Returns a filter for erasure, which matches only keys that involve every given attribute.
     pub(super) fn into_exact_filter(self, handle: Option<&Handle>) -> CustomerFilter {
         let named_attributes = match self {
             Self::Hash(hash) => {
@@ -135,6 +135,7 @@ fn is_shared((name, _): &(String, String)) -> bool {
     SHARED_ATTRIBUTES.contains(&&**name)
 }
 
+/// Arranges `attributes` in the order of the API's slots.
 pub(super) fn slot_values<'v>(
     api: &Handle,
     attributes: &'v [(String, String)],

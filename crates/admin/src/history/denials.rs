@@ -1,4 +1,4 @@
-//! Lists the [`DenialSpan`]s of all nodes, a page at a time.
+//! `POST /v1/history/denials`, which merges the denial spans of all nodes.
 
 use hyper::StatusCode;
 use tollkeeper_frontends::http::request::HttpRequest;
@@ -16,16 +16,14 @@ use crate::input::deserialize;
 
 use super::{QueryScope, bad_cursor, format_timestamp};
 
-/// Which denials are listed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DenialKind {
-    /// Requests that were denied.
     Enforced,
-    /// Requests that a limit in shadow mode would have denied.
     Shadow,
 }
 
 impl MissingNode {
+    /// Derives the reason from the node's response, which is `None` if the node did not respond.
     pub(super) fn new(node: u64, answer: Option<HistoryResponse>) -> Self {
         let reason = match answer {
             Some(HistoryResponse::Unavailable(reason)) => reason,
@@ -41,6 +39,7 @@ impl MissingNode {
 fn format_cursor(
     DenialSpanId { hour, subject, denier, by, policy, first }: &DenialSpanId,
 ) -> String {
+    // The name comes last because it may contain dots.
     format!("{hour}.{subject}.{}.{policy}.{first}.{by}", *denier as u8)
 }
 
@@ -95,7 +94,8 @@ fn denial_row(scope: &QueryScope, DenialSpan { id, last, count, name }: DenialSp
     }
 }
 
-/// A page of the denial spans of all nodes that answer, and the other nodes.
+/// Returns one merged page of spans, and the nodes that are missing from it. Fails if all nodes are
+/// missing.
 pub(crate) async fn find_denial_spans(
     cluster_query: ClusterQuery<'_>,
     scope: &QueryScope,
@@ -132,7 +132,8 @@ pub(crate) async fn find_denial_spans(
     }
 }
 
-/// The sums of all nodes from an hour on, over `step` hours each, and the nodes that are missing.
+/// Returns every node's denial counts from `hour` on, in buckets of `step` hours, and the nodes
+/// that are missing.
 pub(crate) async fn find_hourly_sums(
     cluster_query: ClusterQuery<'_>,
     hour: u32,

@@ -1,4 +1,4 @@
-//! The route that erases a customer's history.
+//! `POST /v1/history/erase`, which deletes one customer's totals and denials.
 
 use hyper::StatusCode;
 use tollkeeper_frontends::http::request::HttpRequest;
@@ -14,8 +14,8 @@ use crate::input::{deserialize, invalid_request};
 use super::customer_selector::CustomerSelector;
 use super::{find_api, selects_totals};
 
-/// Erases a customer from the totals, and from the denials of all nodes. Their balances lose the
-/// name, and keep the units.
+/// Erases the customer from the totals and from every node's denials. Prepaid balances lose the
+/// name but keep their units.
 pub(crate) async fn erase(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let query: HistoryQuery = deserialize(&request)?;
     let loaded = port.service.loaded_arc();
@@ -31,6 +31,7 @@ pub(crate) async fn erase(port: &AdminPort, request: HttpRequest) -> HttpResult 
     let selector =
         selector.ok_or_else(|| invalid_request("`attributes` must name one customer"))?;
 
+    // Usage is recorded under the account, so erasing an identity erases its account too.
     let account = selector.account(&loaded, handle);
     let mut filter = selector.into_exact_filter(handle);
     if let Some(account) = &account {
@@ -48,7 +49,7 @@ pub(crate) async fn erase(port: &AdminPort, request: HttpRequest) -> HttpResult 
         _ => HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "NOT_ERASED", error.to_string()),
     })?;
     let totals = found.totals;
-    // The audit log has no name, or it would keep what was erased.
+    // The audit log gets only hashes, so that it does not retain the erased name.
     let hashes: Vec<String> = filter.hashes.iter().map(|hash| format!("{hash:016x}")).collect();
     let target = format!("history of {} {HASH}={}", query.api, hashes.join(","));
     let mut erased = EraseResponse {
@@ -74,7 +75,7 @@ pub(crate) async fn erase(port: &AdminPort, request: HttpRequest) -> HttpResult 
     Ok(respond_json(&erased))
 }
 
-/// Whether a query asks for less than the whole history of its customer.
+/// Returns whether the query selects less than a customer's whole history.
 fn is_partial_query(query: &HistoryQuery) -> bool {
     let has_span = query.from.is_some() || query.to.is_some();
     let is_paged = query.limit.is_some() || query.after.is_some();

@@ -1,6 +1,8 @@
-//! The history: what customers have used (`totals.rs`), when they were denied (`denials.rs`), and
-//! how to erase both (`erase.rs`). This file reads what a query is about. As with offenders, only
-//! the right `admin` shows names.
+//! Handlers for `/v1/history/*`, which query and erase customers' history.
+//!
+//! *Totals* are the exact usage per customer and calendar window. They are replicated state, so any
+//! node can list them. *Denial spans* are runs of denials. Each node stores its own, so a query
+//! goes to all nodes. Only admins see customers' names.
 
 mod billing_close;
 mod customer_selector;
@@ -35,23 +37,26 @@ pub(super) use denials::{DenialKind, denials, find_denial_spans, find_hourly_sum
 pub(super) use erase::erase;
 pub(super) use totals::{find_totals, totals};
 
-/// The most rows that a page is asked for.
+/// The default and maximum page size.
 const ROWS_MAX: u32 = 10_000;
 
-/// A query that is valid, and that its client may ask.
+/// A validated and authorized [`HistoryQuery`].
 #[derive(Clone)]
 pub(super) struct QueryScope {
     pub(super) api: String,
+    /// `None` selects all customers.
     pub(super) customer_filter: Option<CustomerFilter>,
-    /// In seconds since the epoch.
+    /// Unix seconds, inclusive.
     pub(super) from: u32,
+    /// Unix seconds, exclusive.
     pub(super) to: u32,
     pub(super) end_filter: WindowEndFilter,
-    /// The name of a limit, or of one window of it.
+    /// The name of a limit, with or without its window.
     pub(super) limit: Option<String>,
     pub(super) rows_max: u32,
+    /// Whether the caller may see customers' attributes.
     pub(super) shows_names: bool,
-    /// The attributes that the API's names may have.
+    /// The API's `log_attrs`.
     pub(super) attributes: Vec<String>,
 }
 
@@ -93,14 +98,14 @@ impl QueryScope {
         })
     }
 
-    /// Whether it asks for the totals of a limit.
     fn includes_series(&self, series: &Series) -> bool {
         series.api == self.api
             && series.is_listed()
             && self.limit.as_ref().is_none_or(|name| matches_limit_name(series, name))
     }
 
-    /// The numbers of the pages that may have its customers of these limits.
+    /// Returns the storage pages that may hold selected customers: all pages, unless the customer's
+    /// keys are known for every one of `limits`.
     fn pages(
         &self,
         loaded: &LoadedPolicy,
@@ -113,7 +118,7 @@ impl QueryScope {
         }
     }
 
-    /// Its customer's keys at the limits where they are known.
+    /// Returns the selected customer's keys, for the limits where they can be computed.
     fn keys(&self, loaded: &LoadedPolicy) -> Option<BTreeMap<SeriesId, Vec<Key>>> {
         let api = loaded.policy.find_handle(&self.api, None)?;
         let names = &self.customer_filter.as_ref()?.attributes;
@@ -122,26 +127,26 @@ impl QueryScope {
         Some(api.keys_of(&request, &context, names))
     }
 
-    /// Whether it asks for a customer.
     fn includes_customer(&self, key: Key, customer: &Customer) -> bool {
         self.customer_filter
             .as_ref()
             .is_none_or(|filter| filter.matches(customer.series.subject_hash(key), &customer.name))
     }
 
-    /// A name as the client may see it.
     fn visible_key(&self, name: &[u8]) -> Map<String, Value> {
         let attributes = name_attributes(if self.shows_names { name } else { &[] });
         attributes.into_iter().map(|(attribute, value)| (attribute, value.into())).collect()
     }
 }
 
-/// Whether a name is that of a series' limit, with or without its window.
 fn matches_limit_name(series: &Series, name: &str) -> bool {
     series.limit.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
-/// The handle of an API. `None`: the policy no longer has the API, but its totals are still there.
+/// Returns the API's handle, after checking the permissions in `needed`.
+///
+/// Returns `None` for an API that has left the policy but still has totals. Only an unrestricted
+/// admin may access those.
 fn find_api<'l>(
     port: &AdminPort,
     request: &HttpRequest,
@@ -175,12 +180,11 @@ fn parse_time_field(field: &str, text: &str) -> Result<u32, HttpError> {
     })
 }
 
-/// Whether a query has a field that only totals know.
+/// Returns whether the query has a field that applies only to totals.
 fn selects_totals(query: &HistoryQuery) -> bool {
     query.month.is_some() || query.ended_after.is_some() || query.limit_name.is_some()
 }
 
-/// A second since the epoch as RFC 3339.
 pub(super) fn format_timestamp(second: u32) -> String {
     format_time(from_epoch_secs(second))
 }

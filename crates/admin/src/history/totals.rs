@@ -1,5 +1,5 @@
-//! Lists totals, a page at a time. A page has all totals of its customers, and its cursor works on
-//! every node.
+//! `POST /v1/history/totals`, which lists usage totals for invoicing. A cursor is valid on every
+//! node.
 
 use std::sync::Arc;
 
@@ -22,21 +22,21 @@ use crate::input::{deserialize, invalid_request};
 use super::billing_close::{BillingClose, WindowEndFilter};
 use super::{QueryScope, bad_cursor, format_timestamp, matches_limit_name};
 
-/// A page ends once its names have so many bytes. JSON may need six times as many, and the commands
-/// read up to 8 MiB.
+/// A page ends once its names and gaps exceed this size. JSON escaping may multiply the size by
+/// six, and the CLI reads at most 8 MiB.
 const NAME_BYTES_MAX: usize = 512 << 10;
 
-/// A gap counts as so many bytes of a name.
+/// What one gap counts towards `NAME_BYTES_MAX`.
 const GAP_BYTES: usize = 20;
 
-/// Where a page begins.
+/// The position at which the next page starts.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Cursor {
-    /// With `ended_after`, the latest end that the first page has taken.
+    /// With `ended_after`, the first page's `final_through`. Otherwise 0.
     through: u32,
-    /// The number of a page of the state.
+    /// The storage page.
     page: usize,
-    /// The id of a customer on that page.
+    /// The id of the first customer to list.
     customer: u64,
 }
 
@@ -72,19 +72,18 @@ pub(crate) async fn totals(port: &AdminPort, request: HttpRequest) -> HttpResult
     answer.await?
 }
 
-/// Whether the query polls with `ended_after`. Billing scripts that do so raise an alarm for each
-/// new warning, so they only get warnings about usage that may go unbilled.
+/// Returns whether the query polls with `ended_after`. Billing scripts that poll raise an alert for
+/// each new warning, so they are warned only about usage that may go unbilled.
 fn is_polling(scope: &QueryScope) -> bool {
     matches!(scope.end_filter, WindowEndFilter::FinalAfter(_))
 }
 
-/// Replaces the old name of a balance, whose totals have moved to the new one. Returns a warning
-/// if it has.
+/// Points `scope` to the new name of a renamed prepaid limit, and returns a warning if it did.
 fn resolve_renamed_limit(core: &Core, scope: &mut QueryScope) -> Option<String> {
     let loaded = core.loaded();
     let old_name = scope.limit.as_deref()?;
     let name = loaded.policy.renamed_balance(&scope.api, old_name)?;
-    // Another limit may have totals under that name.
+    // Another limit may have totals under the old name.
     if core.state().totals().lock_head().series.values().any(|series| scope.includes_series(series))
     {
         return None;
@@ -95,7 +94,7 @@ fn resolve_renamed_limit(core: &Core, scope: &mut QueryScope) -> Option<String> 
     Some(warning)
 }
 
-/// Refuses a query that no total could ever answer, because an empty list would bill nobody.
+/// Fails if no selected limit keeps totals, because an empty list would look like zero usage.
 fn require_totals(core: &Core, scope: &QueryScope) -> Result<(), HttpError> {
     let head = core.state().totals().lock_head();
     if head.series.values().any(|series| scope.includes_series(series)) {
@@ -119,7 +118,7 @@ fn require_totals(core: &Core, scope: &QueryScope) -> Result<(), HttpError> {
     }))
 }
 
-/// The first page of totals, or the one that begins at a cursor.
+/// Returns one page of totals. May scan all customers, so call it on a blocking thread.
 pub(crate) fn find_totals(
     service: &Service,
     scope: &QueryScope,
@@ -177,8 +176,9 @@ pub(crate) fn find_totals(
     })
 }
 
-/// Whether the usage of the queried limits, which have all ended, may have continued into the
-/// queried period: a limit only lost its `keep`, or another limit of the API replaced it.
+/// Returns whether the usage of the selected limits, which have all stopped keeping totals, may
+/// have continued into the period. That is so if a limit only lost its `keep`, or another limit of
+/// the API replaced it.
 fn may_have_continued(core: &Core, scope: &QueryScope, close: &BillingClose) -> bool {
     let loaded = core.loaded();
     let is_in_policy = |series: &Series| {
@@ -187,7 +187,7 @@ fn may_have_continued(core: &Core, scope: &QueryScope, close: &BillingClose) -> 
     };
     let period_start = close.last_seconds.values().map(|span| span.opens_at).min();
 
-    // A replacement may have been replaced in turn, so visit the limits in order of their ends.
+    // A replacement may itself have been replaced, so visit the series in order of their ends.
     let mut all: Vec<&Series> =
         close.finality.head.series.values().filter(|series| series.api == scope.api).collect();
     all.cold_sort_by_key(|series| series.ended_at.unwrap_or(u32::MAX));
@@ -209,8 +209,8 @@ fn may_have_continued(core: &Core, scope: &QueryScope, close: &BillingClose) -> 
     false
 }
 
-/// Whether a series began at `second` and may have taken over earlier usage. A series does not
-/// store its start, but in that case it has a gap that ends there.
+/// Returns whether `series` began at `second` and may have taken over earlier usage. A series does
+/// not store its start, but in that case it has a gap that ends there.
 fn started_at(series: &Series, second: u32) -> bool {
     let mut gaps = series.gaps_without_total();
     gaps.any(|gap| {
@@ -218,7 +218,7 @@ fn started_at(series: &Series, second: u32) -> bool {
     })
 }
 
-/// Says that the policy no longer has the limits that were asked for, and which it has.
+/// Returns the warning for a query whose limits no longer keep totals.
 fn ended_limits_message(close: &BillingClose, scope: &QueryScope, ended_at: u32) -> String {
     let of_api = close.finality.head.series.values().filter(|series| series.api == scope.api);
     let running = of_api.filter(|series| series.is_listed() && series.ended_at.is_none());
@@ -236,7 +236,8 @@ fn ended_limits_message(close: &BillingClose, scope: &QueryScope, ended_at: u32)
     )
 }
 
-/// Some rows from a position on, and the position of the next ones.
+/// Returns the rows from `start` on, and the next cursor. One customer's rows for a limit are never
+/// split across pages.
 fn page_of_rows(
     core: &Core,
     scope: &QueryScope,
@@ -276,8 +277,8 @@ fn page_of_rows(
     (found, None)
 }
 
-/// Keys are secret, so customers are listed by a hash of them. One who was erased comes back with
-/// another.
+/// Returns the stable prefix of a customer's row ids. It is a hash, because keys are secret. A
+/// customer who returns after an erasure gets a new one.
 fn customer_id(ids: &KeySpace, key: Key, customer: &Customer) -> u64 {
     let key = key.to_words().map(u64::to_le_bytes);
     match customer.generation {
@@ -318,7 +319,7 @@ fn rows(
             is_final: close.finality.is_final(series, key, window),
             is_complete: gaps.is_empty(),
             carried: customer.carried(window),
-            // A refund does not say which units it means.
+            // A refund does not say which units it cancels, so the estimate may exceed the total.
             estimated: customer.estimated(window).min(units.max(0)),
             direction: GapDirection::from_gaps(&gaps).map(|direction| direction.name().to_owned()),
             gaps: gaps.into_iter().map(gap_row).collect(),
