@@ -1,5 +1,5 @@
-//! Helpers for the unit tests of policies. `runtime` may not import the compiler, so its tests
-//! get it from here.
+//! Helpers that compile policies for tests. `runtime` must not import the compiler, so its tests
+//! use these helpers instead.
 
 use tollkeeper_engine::key::Seed;
 
@@ -15,17 +15,17 @@ pub(crate) use super::id_registry::IdRegistry;
 
 pub(crate) const SEED: Seed = Seed::new([7; 16]);
 
-/// Compiles sources that have no errors.
+/// Compiles `sources` with a fixed seed, and panics if the policy has errors.
 pub fn compile(sources: &[Source<'_>]) -> Policy {
     Policy::compile(sources, &SEED).unwrap_or_else(|errors| panic!("{errors}"))
 }
 
-/// Compiles a text that has no errors.
+/// Compiles a policy that consists of one file, and panics if it has errors.
 pub fn compile_text(text: &str) -> Policy {
     compile(&[Source { name: "p.toml", text }])
 }
 
-/// The messages of all errors in a text, in its order.
+/// Returns the policy's error messages, or an empty list if it compiles.
 pub fn errors_of(text: &str) -> Vec<String> {
     match Policy::compile(&[Source { name: "p.toml", text }], &SEED) {
         Ok(_) => Vec::new(),

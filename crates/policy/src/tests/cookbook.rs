@@ -1,5 +1,5 @@
-//! Runs the cookbook in `docs/guides/cookbook.md`: each row must do what the page that it quotes
-//! promises.
+//! Tests that each row of `docs/guides/cookbook.md` behaves like the API documentation it quotes,
+//! and that the examples in the reference work.
 
 use tollkeeper_engine::key::Seed;
 

@@ -1,7 +1,7 @@
-//! Policies as tired people write them. Each must be refused or cause a warning.
-//! Each error must show the line and say what to write instead.
+//! Tests that common mistakes in a policy produce a warning, or an error with the right line and a
+//! suggested fix.
 //!
-//! Each text is followed by its errors, on lines that begin with `!`: line, message and help.
+//! In the fixtures, each policy is followed by its expected errors, as `! LINE: MESSAGE; HELP`.
 
 use tollkeeper_engine::key::Seed;
 

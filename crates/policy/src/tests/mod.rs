@@ -1,4 +1,4 @@
-//! Tests of whole policies, from their text to their answers.
+//! Tests that exercise whole policies, including those in the manual.
 
 mod cookbook;
 mod mistakes;

@@ -1,5 +1,5 @@
-//! Tests parameters in segments, ranges, expressions, headers and quotas from attributes, and the
-//! warnings of what only looks like a pattern.
+//! Tests of route parameters, regular expressions, numeric ranges, header attributes and scaled
+//! quotas, and of the warnings for strings that only look like patterns.
 
 use proptest::prelude::*;
 use tollkeeper_engine::key::Key;

@@ -1,4 +1,4 @@
-//! Runs the recipes in `docs/guides/plans.md`, and the rules that it states about chains and accounts.
+//! Tests of pricing plans: the recipes in `docs/guides/plans.md`, fallback chains and overrides.
 
 use tollkeeper_engine::batch::{Command, CommandDetails, Operands, Outcome};
 use tollkeeper_engine::decision::Verdict;

@@ -1,4 +1,4 @@
-//! Tests split chains and prepaid balances, from the text of a policy to its decisions.
+//! Tests of split chains (spillover billing) and prepaid balances.
 
 use crate::describe::diff::{diff, render_changes};
 use crate::testing::{OverrideText, compile_text, errors_of};

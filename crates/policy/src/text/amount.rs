@@ -1,6 +1,5 @@
-//! Reads and writes numbers with their units: amounts such as `10MB`, and durations such as `90s`.
-//!
-//! A space before a unit is optional. Many units have several spellings, and output uses the first.
+//! Parses and formats amounts (`10MB`) and durations (`90min`), and provides the tokenizer for
+//! quota strings. A space before a unit is optional.
 
 use core::fmt;
 use core::ops::Range;
@@ -10,18 +9,17 @@ use tollkeeper_engine::time::{Nanos, SECOND};
 
 const MILLISECOND: u64 = SECOND / 1_000;
 
-/// The digits after each comma in `10,000`.
+/// The number of digits after a thousands separator.
 const GROUP_DIGITS: usize = 3;
 
-/// Words of the grammar of quotas, as in `60 per min burst 120`. They are never an amount's unit.
+/// Keywords that may follow a number, and must not be mistaken for its unit.
 const QUOTA_WORDS: [&str; 2] = ["per", "burst"];
 
-/// A unit of time.
 pub(super) struct TimeUnit {
-    /// Its spellings.
+    /// The accepted spellings. The first is used for output.
     pub(super) spellings: &'static [&'static str],
     pub(super) nanos: u64,
-    /// The name of a window that long.
+    /// The name of a window that is one unit long.
     pub(super) window: &'static str,
 }
 
@@ -29,7 +27,7 @@ const fn unit(spellings: &'static [&'static str], nanos: u64, window: &'static s
     TimeUnit { spellings, nanos, window }
 }
 
-/// Units of time from the shortest. `m` is missing, since it could be `min` or `month`.
+/// The units of time, shortest first. `m` is omitted because it could mean `min` or `month`.
 pub(super) const TIME_UNITS: [TimeUnit; 8] = [
     unit(&["ns"], 1, "ns"),
     unit(&["us", "µs"], 1_000, "us"),
@@ -41,7 +39,7 @@ pub(super) const TIME_UNITS: [TimeUnit; 8] = [
     unit(&["week", "weeks", "w"], 604_800_000_000_000, "week"),
 ];
 
-/// Units of data: as written, and in bytes.
+/// The units of data, with their sizes in bytes.
 const SIZES: [(&str, u64); 9] = [
     ("B", 1),
     ("kB", 1_000),
@@ -54,14 +52,14 @@ const SIZES: [(&str, u64); 9] = [
     ("TiB", 1 << 40),
 ];
 
-/// The help for the unit `m`. Only the author knows which one was meant.
 pub(super) const MINUTE_OR_MONTH: &str = "did you mean `min` or `month`?";
 
 const TIME_UNIT_HELP: &str = "a unit of time is s, min, hour, day or week";
 
-/// An error in a text: where it is, what is wrong, and what to write instead.
+/// An error in an amount, duration or quota string.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct ValueTextError {
+    /// The offending byte range within the string.
     pub(crate) at: Range<usize>,
     pub(crate) message: String,
     pub(crate) help: Option<String>,
@@ -77,13 +75,12 @@ impl ValueTextError {
         self
     }
 
-    /// Adds help if the error has none.
+    /// Sets the help text unless the error already has one.
     pub(super) fn or_help(self, help: &str) -> Self {
         if self.help.is_some() { self } else { self.with_help(help) }
     }
 }
 
-/// The error in one line, for texts that are not in a policy.
 impl fmt::Display for ValueTextError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.help {
@@ -93,29 +90,29 @@ impl fmt::Display for ValueTextError {
     }
 }
 
-/// What a meter measures. The end of its name says so, and it decides which units amounts may have.
+/// What a meter counts, as given by the suffix of its name. This determines which units its amounts
+/// may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Measure {
-    /// Anything that is counted.
+    /// A plain number, with no unit.
     Count,
-    /// `…_bytes`.
+    /// The name ends in `_bytes`.
     Bytes,
-    /// `…_seconds`.
+    /// The name ends in `_seconds`.
     Seconds,
-    /// `…_ms`.
+    /// The name ends in `_ms`.
     Millis,
 }
 
 impl Measure {
-    /// What the meter with this name measures.
     pub(crate) fn for_meter(meter: &str) -> Self {
         let ends = [("_bytes", Self::Bytes), ("_seconds", Self::Seconds), ("_ms", Self::Millis)];
         let measure = ends.into_iter().find(|(end, _)| meter.ends_with(end));
         measure.map_or(Self::Count, |(_, measure)| measure)
     }
 
-    /// How many units of the meter one written unit is: `min` is 60 for `media_seconds`, and 60,000
-    /// for `gpu_ms`. `None` if the meter does not have such a unit.
+    /// Returns how many of the meter's base units make one `unit`, such as 60 for `min` in seconds.
+    /// Returns `None` if the meter does not accept `unit`.
     fn factor(self, unit: &str) -> Option<u64> {
         let time = |meter_nanos: u64| {
             let nanos = TIME_UNITS[time_unit(unit)?].nanos;
@@ -129,7 +126,7 @@ impl Measure {
         }
     }
 
-    /// Writes an amount in the largest unit that divides it exactly: 5,400 seconds are `90min`.
+    /// Formats `amount` in the largest unit that divides it exactly.
     pub(crate) fn format_amount(self, amount: u64) -> String {
         let sizes = SIZES.iter().map(|(written, _)| *written);
         let times = TIME_UNITS.iter().map(|unit| unit.spellings[0]);
@@ -142,7 +139,7 @@ impl Measure {
         }
     }
 
-    /// What is wrong with a unit that the meter does not have, and what to write instead.
+    /// Returns the message and the help text for a unit that the meter does not accept.
     fn wrong_unit_error(self, number: u64, unit: &str) -> (String, String) {
         let mut sizes = SIZES.iter().map(|(written, _)| *written);
         let size = sizes.find(|size| size.eq_ignore_ascii_case(unit));
@@ -178,29 +175,30 @@ impl Measure {
     }
 }
 
-/// The index in [`TIME_UNITS`] of the unit with this spelling.
+/// Returns the index of `word` in `TIME_UNITS`.
 fn time_unit(word: &str) -> Option<usize> {
     TIME_UNITS.iter().position(|unit| unit.spellings.contains(&word))
 }
 
-/// Reads a text that is one amount in the units of `measure`, such as `10MB`.
 pub(crate) fn parse_amount_in(text: &str, measure: Measure) -> Result<u64, ValueTextError> {
     let amount = Tokenizer::new(text).parse_all(|reader| reader.amount(measure));
     amount.map_err(|error| error.or_help("an amount is one number, as in \"10MB\""))
 }
 
-/// Reads an amount of the meter with this name, from outside a policy.
+/// Parses an amount such as `10MB` into the base units of `meter`.
 ///
 /// # Errors
-/// The text is malformed, or the meter does not have its unit.
+///
+/// Fails if `text` is malformed, or has a unit that the meter does not accept.
 pub fn parse_amount(meter: &str, text: &str) -> Result<u64, ValueTextError> {
     parse_amount_in(text, Measure::for_meter(meter))
 }
 
-/// Reads a duration: `1500ms`, `10s`, `2 hours`.
+/// Parses a duration such as `1500ms` or `2 hours`. The result saturates on overflow.
 ///
 /// # Errors
-/// The text is not one whole number with one unit of time.
+///
+/// Fails unless `text` is one whole number followed by one unit of time.
 pub fn parse_duration(text: &str) -> Result<Nanos, ValueTextError> {
     let duration = Tokenizer::new(text).parse_all(|reader| {
         let count = reader.number()?;
@@ -211,14 +209,14 @@ pub fn parse_duration(text: &str) -> Result<Nanos, ValueTextError> {
         .map_err(|error| error.or_help("a duration is one number and one unit, as in \"90min\""))
 }
 
-/// Writes a duration in policy syntax, in the longest unit that divides it exactly: `90s`, `2min`.
+/// Formats `duration` in the longest unit that divides it exactly.
 pub fn format_duration(duration: Nanos) -> String {
     let (count, unit) = in_longest_unit(duration);
     format!("{count}{}", TIME_UNITS[unit].spellings[0])
 }
 
-/// A duration as a count of the longest unit that divides it exactly, and the index of that unit in
-/// [`TIME_UNITS`].
+/// Returns `duration` as a count and an index into `TIME_UNITS`, using the longest unit that
+/// divides it exactly.
 pub(super) fn in_longest_unit(duration: Nanos) -> (u64, usize) {
     let nanos = duration.get();
     let divides = |unit: &TimeUnit| nanos >= unit.nanos && nanos.is_multiple_of(unit.nanos);
@@ -226,16 +224,18 @@ pub(super) fn in_longest_unit(duration: Nanos) -> (u64, usize) {
     (nanos / TIME_UNITS[unit].nanos, unit)
 }
 
-/// A tokenizer. It splits a text into numbers, words, and single other characters.
+/// A cursor that splits a string into numbers, words and single punctuation characters, skipping
+/// whitespace.
 pub(super) struct Tokenizer<'t> {
     text: &'t str,
     position: usize,
 }
 
-/// A token and its position. It is empty at the end of the text.
 #[derive(Clone, Copy)]
 pub(super) struct Token<'t> {
+    /// The token's byte offset in the input.
     pub(super) at: usize,
+    /// Empty at the end of the input.
     pub(super) text: &'t str,
 }
 
@@ -258,17 +258,15 @@ impl<'t> Tokenizer<'t> {
         Self { text, position: 0 }
     }
 
-    /// The end of the last token that was taken.
+    /// Returns the byte offset of the end of the last consumed token.
     pub(super) fn position(&self) -> usize {
         self.position
     }
 
-    /// What was taken from this position on.
     pub(super) fn text_from(&self, start: usize) -> &'t str {
         &self.text[start..self.position]
     }
 
-    /// The next token. It is not taken.
     pub(super) fn peek(&self) -> Token<'t> {
         let rest = self.text[self.position..].trim_start();
         let length = match rest.chars().next() {
@@ -288,7 +286,7 @@ impl<'t> Tokenizer<'t> {
         token
     }
 
-    /// Takes the next token if it is one of these.
+    /// Consumes the next token if it is one of `pieces`, and returns whether it did.
     pub(super) fn eat(&mut self, pieces: &[&str]) -> bool {
         let is_there = pieces.contains(&self.peek().text);
         if is_there {
@@ -297,7 +295,7 @@ impl<'t> Tokenizer<'t> {
         is_there
     }
 
-    /// Reads the whole text. It is an error if something is left.
+    /// Runs `read`, and fails if any input is left over.
     pub(super) fn parse_all<T>(
         mut self,
         read: impl FnOnce(&mut Self) -> Result<T, ValueTextError>,
@@ -313,14 +311,15 @@ impl<'t> Tokenizer<'t> {
         }
     }
 
-    /// Reads a whole number, at most [`UNITS_MAX`]. Its digits may be grouped: `10,000`, `10_000`.
+    /// Parses a whole number of at most `UNITS_MAX`. Digits may be grouped, as in `10,000` or
+    /// `10_000`.
     pub(super) fn number(&mut self) -> Result<u64, ValueTextError> {
         let token = self.next();
         if !token.is_number() {
             return Err(self.not_a_number(token.at, token.text.len()));
         }
 
-        // Decimals, and digits that are grouped in another way: `1.5`, `10.000`, `10 000`.
+        // Reject fractions, and digit groups such as `10.000`, `10'000` and `10 000`.
         let after = self.text[self.position..].strip_prefix(['.', '\'', ' ']);
         if let Some(more) = after.filter(|more| more.starts_with(|c: char| c.is_ascii_digit())) {
             let digits = number_length(more);
@@ -337,7 +336,6 @@ impl<'t> Tokenizer<'t> {
         number.ok_or_else(|| above_maximum(token.range(), token.text))
     }
 
-    /// The error for so many bytes from `start` on, where a number should be.
     fn not_a_number(&self, start: usize, length: usize) -> ValueTextError {
         let found = &self.text[start..start + length];
         let message = match found {
@@ -347,7 +345,7 @@ impl<'t> Tokenizer<'t> {
         ValueTextError::new(start..start + length, message)
     }
 
-    /// Reads a whole number of a meter's units, at most [`UNITS_MAX`].
+    /// Parses a number with an optional unit, and returns it in the meter's base units.
     pub(super) fn amount(&mut self, measure: Measure) -> Result<u64, ValueTextError> {
         let start = self.peek().at;
         let number = self.number()?;
@@ -365,7 +363,7 @@ impl<'t> Tokenizer<'t> {
         units.ok_or_else(|| above_maximum(start..self.position, self.text_from(start)))
     }
 
-    /// Reads a unit of time. Returns its index in [`TIME_UNITS`].
+    /// Parses a unit of time, and returns its index in `TIME_UNITS`.
     pub(super) fn time_unit(&mut self) -> Result<usize, ValueTextError> {
         let token = self.peek();
         if !token.is_word() {
@@ -393,7 +391,6 @@ fn not_a_time_unit(token: Token<'_>) -> ValueTextError {
     ValueTextError::new(token.range(), message).with_help(help)
 }
 
-/// The error for a calendar period of about so many days, where a unit of time should be.
 fn no_fixed_length(token: Token<'_>, period: &str, days: u32) -> ValueTextError {
     let help = format!(
         "write `{days}day` if {days} days are meant, or count by the calendar: \
@@ -402,8 +399,8 @@ fn no_fixed_length(token: Token<'_>, period: &str, days: u32) -> ValueTextError 
     ValueTextError::new(token.range(), format!("a {period} has no fixed length")).with_help(help)
 }
 
-/// The length of the number at the start of a text. A comma belongs to it if exactly three digits
-/// follow.
+/// Returns the length in bytes of the number at the start of `text`. A comma is part of the number
+/// only if exactly three digits follow it.
 fn number_length(text: &str) -> usize {
     let digits = |from: usize| text[from..].bytes().take_while(u8::is_ascii_digit).count();
     let mut end = text.bytes().take_while(|byte| byte.is_ascii_digit() || *byte == b'_').count();

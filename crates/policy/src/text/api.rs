@@ -1,4 +1,4 @@
-//! Reads `[api.NAME]`: tiers, classes, rules, limits and replies of one API.
+//! Parses an `[api.NAME]` table: its tiers, classes, rules, limits and reply settings.
 
 use std::sync::Arc;
 
@@ -17,7 +17,8 @@ use super::table_reader::{
 use super::tree::{Text, TomlEntry, TomlNode, TomlValue};
 use super::{attribute, envoy, limit, reply};
 
-/// The name under which metrics count limits that callers bring themselves. No API may have it.
+/// The API name under which metrics count inline limits, which callers define in the request. No
+/// API may have this name.
 const INLINE: &str = "inline";
 
 const HINTS: Hints = Hints {
@@ -30,8 +31,8 @@ const HINTS: Hints = Hints {
     fallback: None,
 };
 
-/// The keys of an API, except `envoy`, `answer`, `attribute` and `meter`: APIs had these names
-/// before they were keys.
+/// The keys of an API table. `envoy`, `answer`, `attribute` and `meter` are omitted for
+/// compatibility with existing APIs that have those names.
 const SETTINGS: [&str; 11] = [
     "tiers",
     "tier_default",
@@ -46,13 +47,13 @@ const SETTINGS: [&str; 11] = [
     "denied",
 ];
 
-/// Whether a name has another meaning, so that an imported API does not get it.
+/// Returns whether `name` has another meaning, so that an imported API must not be given it.
 pub(crate) fn is_reserved(name: &str) -> bool {
     name == INLINE || SETTINGS.contains(&name)
 }
 
-/// Whether an entry such as `[api.limit]` is a setting whose API was left out. It is an API of that
-/// name if it is empty or has a key of an API.
+/// Returns whether the API's name was left out, as in `[api.limit]`. A table that is empty or
+/// contains a setting is treated as an API with that name.
 fn is_misplaced_setting(entry: &TomlEntry) -> bool {
     let is_setting = |entry: &TomlEntry| SETTINGS.contains(&entry.key.value.as_str());
     let is_api = matches!(&entry.node.value, TomlValue::Table(table)
@@ -107,7 +108,6 @@ pub(super) fn read_api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText
     Some(api)
 }
 
-/// Reads what applies to all limits of an API.
 fn read_settings(table_reader: &mut TableReader<'_>, api: &mut ApiText, errors: &mut Errors) {
     if let Some(entry) = table_reader.lookup("tiers") {
         api.tiers = read_tiers(&entry.node, errors);
@@ -129,7 +129,6 @@ fn read_settings(table_reader: &mut TableReader<'_>, api: &mut ApiText, errors: 
     }
 }
 
-/// Reads classes, rules, limits and meters, and checks the limits against each other.
 fn read_rules_and_limits(
     table_reader: &mut TableReader<'_>,
     api: &mut ApiText,
@@ -168,7 +167,6 @@ fn read_rules_and_limits(
     super::warnings::check_totals_are_named(api, errors);
 }
 
-/// Reads the headers, texts and bodies of replies.
 fn read_reply(table_reader: &mut TableReader<'_>, api: &mut ApiText, errors: &mut Errors) {
     if let Some(entry) = table_reader.lookup("headers") {
         api.headers = reply::read_headers(&entry.node, errors);
@@ -199,7 +197,6 @@ fn read_reply(table_reader: &mut TableReader<'_>, api: &mut ApiText, errors: &mu
     }
 }
 
-/// Reads `log_attrs`: a list of attributes without duplicates.
 fn read_log_attrs(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
     let names = read_texts(node, errors);
     report_if_too_many("attributes", names.len(), SLOTS_MAX, node.span, errors);
@@ -217,7 +214,7 @@ fn read_log_attrs(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
     known
 }
 
-/// Reads `tiers`: a list of names, or a table that also has a name for people for each.
+/// Reads `tiers`, which is a list of names or a table from names to display names.
 fn read_tiers(node: &TomlNode, errors: &mut Errors) -> Vec<TierText> {
     let mut tiers: Vec<TierText> = Vec::new();
     let count = match &node.value {
@@ -253,7 +250,7 @@ fn add_tier(tiers: &mut Vec<TierText>, name: &Text, display: Option<String>, err
     tiers.push(TierText { name: name.clone(), display });
 }
 
-/// Reads `subject.account`: the attributes that identify an account.
+/// Reads `subject.account`, the attributes that identify an account.
 fn read_identities(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
     let help = "write `subject.account = [\"api_key\"]`";
     let Some(subject) = read_table_with_help(node, help, errors) else { return Vec::new() };
@@ -308,10 +305,9 @@ const RULE_HINTS: Hints = Hints {
     fallback: Some("conditions go into `when`, as in `when = { tier = \"free\" }`"),
 };
 
-/// The HTTP status of a rule that names none.
+/// The default HTTP status of a `deny` rule.
 const FORBIDDEN: u16 = 403;
 
-/// Reads `deny` or `bypass`.
 fn read_rules(
     node: &TomlNode,
     effect: RuleEffect,

@@ -1,4 +1,5 @@
-//! Reads `[api.NAME.attribute]`: where attributes come from, and which spellings count as the same.
+//! Parses `attribute.NAME` declarations, which say where an attribute's value comes from and how it
+//! is compared.
 
 use core::fmt;
 
@@ -12,27 +13,29 @@ use super::table_reader::{
 };
 use super::tree::{Text, TomlEntry, TomlNode, TomlValue};
 
-/// The longest name of a parameter, a cookie, a header or a claim.
+/// The maximum length of the name of a query parameter, cookie, claim or header.
 const SOURCE_NAME_BYTES_MAX: usize = 256;
 
-/// Names whose values the language defines.
+/// Attribute names with a built-in meaning, which a policy cannot redefine.
 pub(crate) const BUILT_IN: [&str; 7] =
     ["ip", "method", "path", "route", "class", ENDPOINT, "limit"];
 
-/// The one of them that a policy may declare, and only with `ignore_case`.
+/// The only built-in attribute that a policy may declare, and only to set `ignore_case`.
 pub(crate) const ENDPOINT: &str = "endpoint";
 
-/// The names under which callers send the parts of a request that have attributes in them.
+/// The names under which callers send the raw parts of an HTTP request. Declared attributes are
+/// extracted from these *carriers*.
 pub const CARRIERS: [&str; 4] = ["@query", "@cookie", "@host", "@authorization"];
 
-/// What commands and files about accounts have beside their attributes.
+/// Field names of account records, which an account attribute must not collide with.
 const RECORD_FIELDS: [&str; 7] =
     ["account", "tier", "api", "attribute", "value", "hash", "key_tier"];
 
-/// The key by which a policy confirms that customers cannot choose an attribute's value.
+/// The key with which a policy asserts that customers cannot choose an attribute's value.
 pub(crate) const VERIFIED: &str = "verified_by_gateway";
 
-/// The visible characters that no name of a header has, and the `*` that looks like a pattern.
+/// The printable characters that a header name cannot contain, plus `*`, which would look like a
+/// glob.
 const INVALID_HEADER_CHARS: &str = " \"(),/:;<=>?@[\\]{}*";
 
 const ATTRIBUTE_HELP: &str = "write `{ header = \"X-Team\" }`, `{ query = \"api_key\" }`, \
@@ -51,44 +54,41 @@ const HINTS: Hints = Hints {
     fallback: None,
 };
 
-/// One entry of `attribute`.
+/// An `attribute.NAME` declaration.
 #[derive(Clone, Debug)]
 pub(crate) struct AttributeText {
     pub(crate) name: Text,
-    /// `None` if only callers name its value.
+    /// `None` if the value is not extracted from an HTTP request, and callers must supply it.
     pub(crate) origin: Option<Origin>,
-    /// Whether the gateway sets or checks its value.
+    /// Whether the policy asserts that the gateway sets or verifies the value.
     pub(crate) is_verified: bool,
-    /// Whether case and outer spaces make no difference.
+    /// Whether case and surrounding spaces are ignored.
     pub(crate) ignores_case: bool,
-    /// Whether operators record it for each account.
+    /// Whether the value is stored in the account's record.
     pub(crate) is_account_attribute: bool,
-    /// Its value for accounts that have none.
+    /// The value for accounts that have none.
     pub(crate) default: Option<Text>,
-    /// Whether it has a key that is new in version 6 of the language, whatever its value is.
+    /// Whether the declaration has the key `bearer` or `account`, even if set to `false`.
     pub(crate) needs_language_6: bool,
 }
 
-/// Where in a request an attribute is.
+/// The part of an HTTP request that an attribute is extracted from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// In the query parameter with this name.
     Query(Box<str>),
-    /// In the cookie with this name.
     Cookie(Box<str>),
-    /// It is the host.
     Host,
-    /// In this claim of the bearer token.
+    /// A claim of the bearer token. Tollkeeper does not verify the token.
     Claim(Box<str>),
-    /// It is the bearer token, such as an API key.
+    /// The bearer token itself.
     Bearer,
-    /// In the header with this name, in lower case.
+    /// A header, with its name in lower case.
     Header(Box<str>),
 }
 
 impl Origin {
-    /// The name under which callers send the part of the request that has the attribute. A header
-    /// has none: callers send its value under the attribute's own name.
+    /// Returns the entry of [`CARRIERS`] that holds this part of the request. Returns `None` for a
+    /// header, whose value callers send under the attribute's own name.
     pub fn carrier(&self) -> Option<&'static str> {
         let [query, cookie, host, authorization] = CARRIERS;
         match self {
@@ -183,7 +183,6 @@ fn read_attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeTex
     })
 }
 
-/// Reads all keys that say where an attribute comes from. A valid attribute has at most one.
 fn read_origins(
     table_reader: &mut TableReader<'_>,
     name: &Text,
@@ -200,7 +199,7 @@ fn read_origins(
     origins
 }
 
-/// Reports a second origin, and a [`VERIFIED`] that is missing or misplaced.
+/// Checks that there is at most one origin, and that `verified_by_gateway` is consistent with it.
 fn check_origins(name: &Text, origins: &[Origin], is_verified: bool, errors: &mut Errors) {
     match (origins, is_verified) {
         ([first, second, ..], _) => {
@@ -229,6 +228,7 @@ fn check_origins(name: &Text, origins: &[Origin], is_verified: bool, errors: &mu
     }
 }
 
+/// Rejects the declaration of a built-in attribute, except for `ignore_case` on `endpoint`.
 fn check_not_built_in(entry: &TomlEntry, errors: &mut Errors) {
     let name = &entry.key;
     let is_only_case = matches!(&entry.node.value, TomlValue::Table(table)
@@ -243,7 +243,7 @@ fn check_not_built_in(entry: &TomlEntry, errors: &mut Errors) {
     errors.push_with_help(ErrorCode::ReservedName, name.span, message, help);
 }
 
-/// Reads `header`. Some headers have a source of their own, which reads them as servers do.
+/// Reads `header`, and reports headers that are secret or that have a dedicated origin.
 fn read_header(
     table_reader: &mut TableReader<'_>,
     attribute: &Text,
@@ -291,6 +291,7 @@ fn read_default(entry: &TomlEntry, is_of_account: bool, errors: &mut Errors) -> 
     Some(value)
 }
 
+/// Checks an attribute with `account = true`. `origin` is its unverified origin, if it has one.
 fn check_account_attribute(name: &Text, origin: Option<&Origin>, errors: &mut Errors) {
     if let Some(origin) = origin {
         let message = format!("`{}` comes from the account and from {origin}", name.value);
@@ -304,7 +305,8 @@ fn check_account_attribute(name: &Text, origin: Option<&Origin>, errors: &mut Er
     }
 }
 
-/// Reads the name of a parameter, a cookie, a header or a claim. It must have none of `separators`.
+/// Reads the name of a query parameter, cookie, claim or header from `key`. The name must not
+/// contain any character in `separators`.
 fn read_source_name(
     table_reader: &mut TableReader<'_>,
     key: &'static str,
@@ -320,7 +322,8 @@ fn read_source_name(
         errors.push(ErrorCode::Name, name.span, message);
     }
 
-    // Names in requests are decoded, so an encoded name would miss its other spellings.
+    // Names in requests are decoded before they are compared, so an encoded name would miss the
+    // other spellings.
     let is_escape = |bytes: &[u8]| bytes[0] == b'%' && bytes[1..].iter().all(u8::is_ascii_hexdigit);
     let has_escape = name.value.as_bytes().windows(3).any(is_escape);
     let is_encoded = (has_escape && key != "claim") || (name.value.contains('+') && key == "query");
@@ -333,6 +336,7 @@ fn read_source_name(
     Some(name.value.as_str().into())
 }
 
+/// Reads a boolean that defaults to `false`.
 fn read_flag(table_reader: &mut TableReader<'_>, key: &'static str, errors: &mut Errors) -> bool {
     let Some(entry) = table_reader.lookup(key) else { return false };
     if let TomlValue::Boolean(is_set) = entry.node.value {

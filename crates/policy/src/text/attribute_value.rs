@@ -1,5 +1,7 @@
-//! Checks the values that conditions and tables compare attributes with. Some are easy to write and
-//! can never match, such as a network with a mistake.
+//! Detects attribute values in a policy that no request could match.
+//!
+//! Addresses and paths are normalized before they are compared. A value in another spelling would
+//! never match, and would silently disable its limit or rule.
 
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,7 +10,8 @@ use super::error::{Errors, TextProblem};
 use super::route::{check_method, check_path, check_trimmed};
 use super::tree::Text;
 
-/// Reports a value that the attribute never has.
+/// Reports an error if `value` can never match, and warns about an address glob that is not in
+/// canonical form.
 pub(crate) fn report_if_invalid(attribute: &str, value: &Text, errors: &mut Errors) {
     if let Err(problem) = check(attribute, &value.value) {
         errors.push_problem(ErrorCode::NoMatch, value.span, problem);
@@ -19,8 +22,8 @@ pub(crate) fn report_if_invalid(attribute: &str, value: &Text, errors: &mut Erro
     }
 }
 
-/// Whether a value with `*` has what no address has in its usual spelling: a capital, a bracket, a
-/// zone, a leading zero, or IPv4 within IPv6.
+/// Returns whether `value` is a glob that contains something a canonical IP address never has:
+/// upper case, brackets, a zone, a leading zero or an IPv4-mapped address.
 fn is_noncanonical_glob(value: &str) -> bool {
     let is_padded = |group: &str| matches!(group.as_bytes(), [b'0', next, ..] if *next != b'*');
     let has_odd_char =
@@ -30,7 +33,7 @@ fn is_noncanonical_glob(value: &str) -> bool {
     value.contains('*') && (has_odd_char || has_leading_zero || is_mapped)
 }
 
-/// Refuses a value that the attribute never has. `*` in it stands for any text.
+/// Checks that a request could have `value` for `attribute`.
 pub(crate) fn check(attribute: &str, value: &str) -> Result<(), TextProblem> {
     check_trimmed(value)?;
     let literal = || TextProblem::new(format!("`{value}` is compared as it is written"));
@@ -50,8 +53,8 @@ pub(crate) fn check(attribute: &str, value: &str) -> Result<(), TextProblem> {
     }
 }
 
-/// Refuses a value that looks like an address or a network, but is not a valid one. The attribute
-/// `ip` is always an address, so for it this refuses all other texts, too.
+/// Checks that an IP address or network is in canonical form. Any other value is accepted unless
+/// the attribute is `ip`.
 fn check_address(attribute: &str, value: &str) -> Result<(), TextProblem> {
     if let Ok(address) = value.parse::<IpAddr>() {
         let usual = address.to_canonical().to_string();
@@ -83,7 +86,6 @@ fn check_address(attribute: &str, value: &str) -> Result<(), TextProblem> {
     }
 }
 
-/// Whether `address/length` is clearly meant as a network, even if it is not a valid one.
 fn looks_like_network(address: &str, length: &str) -> bool {
     let is_address = match address.matches(':').count() {
         0 => address.contains('.') && address.bytes().all(|b| b.is_ascii_digit() || b == b'.'),
@@ -93,7 +95,6 @@ fn looks_like_network(address: &str, length: &str) -> bool {
     is_address && length.starts_with(|c: char| c.is_ascii_digit())
 }
 
-/// Refuses a network that no address is in. `problem` is what to say if it is not a network.
 fn check_network(address: &str, length: &str, problem: TextProblem) -> Result<(), TextProblem> {
     let parsed = address.parse::<IpAddr>().ok();
     if let Some(IpAddr::V6(address)) = parsed
@@ -117,8 +118,8 @@ fn check_network(address: &str, length: &str, problem: TextProblem) -> Result<()
     }
 }
 
-/// The network that is meant by `10.0.0/24`, `10.0.0.0/255.0.0.0` or `10.0.0.5/24`, and its prefix
-/// length.
+/// Returns the network that the author probably meant. Fills in missing octets, converts a netmask
+/// to a prefix length, and clears the host bits.
 fn intended_network(address: &str, length: &str) -> Option<(IpAddr, u32)> {
     let bits = length.parse().ok().or_else(|| prefix_length_of(length))?;
     let missing_octets = 3_usize.saturating_sub(address.matches('.').count());
@@ -136,20 +137,20 @@ fn intended_network(address: &str, length: &str) -> Option<(IpAddr, u32)> {
     })
 }
 
-/// The prefix length that a mask such as `255.0.0.0` stands for.
+/// Converts a netmask such as `255.255.0.0` to a prefix length.
 fn prefix_length_of(mask: &str) -> Option<u32> {
     let mask = mask.parse::<Ipv4Addr>().ok()?.to_bits();
     let bits = mask.leading_ones();
     (bits > 0 && bits + mask.trailing_zeros() == Ipv4Addr::BITS).then_some(bits)
 }
 
-/// The networks that cover exactly a range of addresses, written as the items of a policy's list.
+/// Formats the CIDR blocks that exactly cover an inclusive range of addresses.
 fn networks_between(from: Ipv4Addr, to: Ipv4Addr) -> String {
     let mut next = u64::from(from.to_bits());
     let end = u64::from(to.to_bits()) + 1;
     let mut networks = Vec::new();
     while next < end {
-        // The largest network that begins here and does not go beyond the end.
+        // Take the largest aligned block that fits in the rest of the range.
         let varying = next.trailing_zeros().min((end - next).ilog2());
         networks.push(format!(
             "\"{}/{}\"",

@@ -1,112 +1,105 @@
-//! Codes of errors, for programs. A code never changes its meaning.
+//! Machine-readable codes for policy errors and warnings. The meaning of a code never changes.
 
 use core::fmt;
 
-/// The sort of an error.
+/// The category of a policy error or warning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ErrorCode {
-    /// The text is not TOML 1.0.
+    /// The file is not valid TOML 1.0.
     Syntax,
-    /// `schema` is missing.
+    /// The `schema` key is missing.
     Schema,
-    /// A key that does not exist.
     UnknownKey,
-    /// An unknown word or name.
+    /// An unknown keyword or name.
     UnknownName,
-    /// A value of the wrong type.
+    /// A value has the wrong type.
     Type,
-    /// A number outside its range.
+    /// A number is out of range.
     Range,
-    /// Too many, or too long.
+    /// A count or length exceeds its maximum.
     Maximum,
-    /// Something required is missing.
+    /// A required key or value is missing.
     Missing,
-    /// Something is listed twice.
     Duplicate,
-    /// A key that does not fit the others.
+    /// A key conflicts with other settings.
     Misplaced,
-    /// Not a valid name.
+    /// An invalid name.
     Name,
-    /// Not a valid route.
+    /// An invalid route.
     Route,
-    /// A route that no request reaches.
+    /// No request can reach a route.
     Unreachable,
-    /// Routes or classes that overlap where only one may match.
+    /// Routes or classes overlap where at most one may match.
     Overlap,
-    /// A limit without a kind.
+    /// A limit has no kind.
     Kind,
-    /// Not a valid quota, rate, amount or duration.
+    /// An invalid quota, rate, amount or duration.
     Quota,
-    /// A cost that never fits.
+    /// A cost can never fit in the quota.
     Cost,
-    /// `concurrent` without `lease`.
+    /// A `concurrent` limit has no `lease`.
     MissingLease,
-    /// A tier without a value.
+    /// A table has no value for some tier.
     TierGap,
-    /// Tables of values that cannot be combined.
+    /// Value tables cannot be combined.
     Tables,
-    /// An anchor that does not fit the windows.
+    /// An anchor does not suit the limit's windows.
     Anchor,
-    /// Something that cannot be part of a key.
+    /// An entry cannot be part of a counter's key.
     Key,
-    /// A header with characters that cannot be sent.
+    /// A header contains characters that cannot be sent.
     Header,
-    /// A wrong placeholder.
+    /// An invalid placeholder.
     Template,
-    /// A body that is not JSON.
+    /// A body is not valid JSON.
     Json,
-    /// A step of a test that cannot be understood.
+    /// An invalid test step.
     Test,
-    /// A class that the API does not have.
     UnknownClass,
-    /// A tier that the API does not have.
     UnknownTier,
     /// An unknown time zone.
     UnknownZone,
-    /// A limit, window or rule that the API does not have.
+    /// The API has no such limit, window or rule.
     UnknownLimit,
-    /// A meter that no limit reads.
+    /// No limit uses the meter.
     UnknownMeter,
-    /// A test of an API that does not exist.
+    /// A test names an API that does not exist.
     UnknownApi,
-    /// An attribute that nothing reads, or that identifies no account.
+    /// An attribute is never read, or does not identify an account.
     UnknownAttribute,
-    /// A permit that no earlier step got.
+    /// No earlier test step acquired the permit.
     UnknownPermit,
-    /// A name that has another meaning in the language.
     ReservedName,
-    /// Not a valid name of a header.
+    /// An invalid header name.
     HeaderName,
-    /// A limit with two kinds.
+    /// A limit has more than one kind.
     SecondKind,
-    /// A limit whose `except` leaves out everything in its `on`.
+    /// A limit's `except` excludes everything in its `on`.
     UnreachableLimit,
-    /// An empty list or table.
+    /// A list or table is empty.
     Empty,
-    /// Tables of values that are nested too deep.
+    /// Tables are nested too deeply.
     Nesting,
-    /// A segment in `per` that the limit's routes do not have.
+    /// `per` names a path parameter that the limit's routes lack.
     Segment,
-    /// A prefix in `per` that does not fit addresses.
+    /// `per` has an invalid address prefix.
     AddressKey,
-    /// Not a valid time in a test.
+    /// An invalid time in a test.
     Moment,
-    /// A step that is earlier than the one above it.
+    /// A test step is earlier than the step before it.
     StepOrder,
-    /// An identity of a test that is not one attribute and its account.
+    /// A test identity is not one attribute and its account.
     Identity,
-    /// A placeholder without its `}`.
     UnclosedPlaceholder,
-    /// A text placeholder without quotes in a JSON body.
+    /// A string placeholder in a JSON body is not quoted.
     UnquotedText,
-    /// `unlimited` where nothing says in which windows.
+    /// A limit is `unlimited` but names no window.
     Unlimited,
-    /// A value in a condition or table that no request has.
+    /// No request can match a value in a condition or table.
     NoMatch,
 }
 
 impl ErrorCode {
-    /// All codes.
     pub const ALL: [Self; 49] = [
         Self::Syntax,
         Self::Schema,
@@ -159,7 +152,7 @@ impl ErrorCode {
         Self::NoMatch,
     ];
 
-    /// The word for the code.
+    /// Returns the code as it is shown in diagnostics.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Syntax => "syntax",

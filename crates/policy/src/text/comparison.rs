@@ -1,4 +1,5 @@
-//! Reads what a condition compares an attribute with: a text, a range or a regular expression.
+//! Parses what a condition compares an attribute with: a string, a numeric range or a regular
+//! expression.
 
 use tollkeeper_engine::quota::UNITS_MAX;
 
@@ -23,29 +24,31 @@ const HINTS: Hints = Hints {
     fallback: Some(HELP),
 };
 
-/// One value of a condition.
+/// One alternative for an attribute in a condition.
 #[derive(Debug)]
 pub(crate) struct Comparison {
-    /// The text itself, or else the range or the expression as a policy would write it.
+    /// The string itself, or a canonical rendering of the range or regular expression.
     pub(crate) text: Text,
     pub(crate) form: ComparisonForm,
 }
 
 #[derive(Debug)]
 pub(crate) enum ComparisonForm {
+    /// A string, in which `*` matches any text.
     Text,
     Range(NumberRange),
     Regex(Text),
 }
 
 impl Comparison {
-    /// Its text, unless it is a range or an expression.
+    /// Returns `None` for a range or a regular expression.
     pub(crate) fn as_text(&self) -> Option<&Text> {
         matches!(self.form, ComparisonForm::Text).then_some(&self.text)
     }
 }
 
-/// Reads one value for the key of a condition.
+/// Reads one alternative for the attribute `key`, and rejects forms that the attribute does not
+/// support.
 pub(super) fn read_comparison(
     key: &str,
     node: &TomlNode,

@@ -1,5 +1,9 @@
-//! A policy's text as typed values. Every key is known and every value is in its range, but names
-//! are not looked up yet.
+//! The syntax tree of a policy file.
+//!
+//! A type whose name ends in `Text` is a part of the policy as written. Its keys and ranges have
+//! been validated, but names are not yet resolved, and values keep their source spans for
+//! diagnostics. Most fields correspond to the policy key of the same name, and are `None` if the
+//! key is absent.
 
 use std::sync::Arc;
 
@@ -22,103 +26,101 @@ use super::scale::ScaleText;
 use super::tree::{Text, TomlNode};
 use super::value_tree::ValueTree;
 
-/// The meter that a limit charges if the policy names none. A check that names no amount brings 1
-/// of it.
+/// The default meter. A check that gives no amount for this meter costs 1.
 pub const REQUESTS: &str = "requests";
 
-/// The contents of one source.
+/// One parsed policy file.
 #[derive(Debug, Default)]
 pub(crate) struct Document {
     pub(crate) apis: Vec<ApiText>,
     pub(crate) tests: Vec<TestText>,
 }
 
-/// `[api.NAME]`.
 #[derive(Debug)]
 pub(crate) struct ApiText {
     pub(crate) name: Text,
     pub(crate) tiers: Vec<TierText>,
     pub(crate) tier_default: Option<Text>,
-    /// `subject.account`: attributes that identify an account.
+    /// `subject.account`: the attributes that identify an account.
     pub(crate) identities: Vec<Text>,
-    /// `log_attrs`: attributes that may be logged when a request is denied.
+    /// `log_attrs`: the attributes whose values may be logged on a denial and stored with totals.
     pub(crate) log_attributes: Vec<Text>,
-    /// `attribute`: those that come from the request, or that ignore case.
     pub(crate) attributes: Vec<AttributeText>,
-    /// `answer`: the default for its limits. `None` if the API does not say.
+    /// The default for the API's limits.
     pub(crate) answer: Option<AnswerFrom>,
     pub(crate) classes: Vec<ClassText>,
-    /// First those that deny, then those that let requests bypass the limits.
+    /// The `deny` rules, followed by the `bypass` rules.
     pub(crate) rules: Vec<RuleText>,
     pub(crate) limits: Vec<LimitText>,
-    /// Whether a limit had errors and is missing in `limits`.
+    /// Whether a limit was dropped because of an error. References to unknown limits are then not
+    /// reported, to avoid cascading errors.
     pub(crate) incomplete: bool,
     pub(crate) headers: HeadersText,
+    /// The named templates under `text`.
     pub(crate) texts: Vec<(Text, TextsByDenial)>,
+    /// `denied.body`.
     pub(crate) body: TextsByDenial,
     pub(crate) body_type: BodyType,
-    /// All handles of the API share it.
+    /// Shared with all of the API's handles.
     pub(crate) envoy: Arc<EnvoyText>,
 }
 
 impl ApiText {
-    /// Whether `log_attrs` lists the attribute of an entry of `per`.
+    /// Returns whether the attribute in `part`, an entry of `per`, is listed in `log_attrs`.
     pub(crate) fn logs(&self, part: &Text) -> bool {
         let attribute = part.value.split('/').next();
         self.log_attributes.iter().any(|logged| Some(&*logged.value) == attribute)
     }
 
-    /// Whether the API or one of its limits has the key `answer`.
+    /// Returns whether the API or any of its limits sets `answer`.
     pub(crate) fn has_answer_key(&self) -> bool {
         self.answer.is_some() || self.limits.iter().any(|limit| limit.answer.is_some())
     }
 }
 
-/// `envoy` of an API.
+/// An API's `envoy` settings.
 #[derive(Debug, Default)]
 pub(crate) struct EnvoyText {
-    /// `None` if the API has no such table.
+    /// `None` if the API has no `envoy` key.
     pub(crate) span: Option<Span>,
     pub(crate) keys: DescriptorKeys,
     pub(crate) descriptors: CountedDescriptors,
-    /// Limits and rules, each with those that it replaces.
+    /// Pairs of a limit or rule and the limits and rules that it replaces.
     pub(crate) replaces: Vec<(Text, Vec<Text>)>,
 }
 
-/// One entry of `tiers`.
 #[derive(Debug)]
 pub(crate) struct TierText {
     pub(crate) name: Text,
-    /// The tier's name for people, if it has one.
     pub(crate) display: Option<String>,
 }
 
-/// `class.NAME = [...]`.
 #[derive(Debug)]
 pub(crate) struct ClassText {
     pub(crate) name: Text,
     pub(crate) routes: Vec<RouteText>,
 }
 
-/// A route, with its location in the text.
 #[derive(Debug)]
 pub(crate) struct RouteText {
     pub(crate) text: Text,
     pub(crate) route: Route,
 }
 
-/// One entry of `on`, `except`, `when` or `unless`.
+/// One entry of a match list such as `on` or `when`. A list matches if any entry does.
 #[derive(Debug)]
 pub(crate) enum MatchText {
     Class(Text),
     Route(RouteText),
-    /// A table: each key must match one of its values. A key without values must be absent.
+    /// A condition. Every attribute must match one of its alternatives. An empty list of
+    /// alternatives requires the attribute to be absent.
     All(Vec<(Text, Vec<Comparison>)>),
 }
 
-/// One entry of `deny` or `bypass`.
+/// A `deny` or `bypass` rule.
 #[derive(Debug)]
 pub(crate) struct RuleText {
+    /// False for a `bypass` rule.
     pub(crate) denies: bool,
     pub(crate) when: Vec<MatchText>,
     pub(crate) unless: Vec<MatchText>,
@@ -126,11 +128,10 @@ pub(crate) struct RuleText {
     pub(crate) code: Option<Text>,
 }
 
-/// `limit.NAME`.
 #[derive(Debug)]
 pub(crate) struct LimitText {
     pub(crate) name: Text,
-    /// `None` is every request.
+    /// `None` if the limit applies to every request.
     pub(crate) on: Option<Vec<MatchText>>,
     pub(crate) except: Vec<MatchText>,
     pub(crate) per: Vec<Text>,
@@ -142,109 +143,108 @@ pub(crate) struct LimitText {
     pub(crate) tz: Option<Text>,
     pub(crate) anchor: Option<Text>,
     pub(crate) meter: Option<Text>,
-    /// If the meter is a weighted sum, its parts, sorted by name.
+    /// The parts of the meter, sorted by name. Empty unless the meter is a weighted sum.
     pub(crate) summands: Arc<[SummandText]>,
     pub(crate) costs: ValueTree<u64>,
     pub(crate) mode: Mode,
     pub(crate) charge: ChargeOn,
-    /// For [`ChargeOn::Report`], the reports that count. `None` is every report.
+    /// With `ChargeOn::Report`, the reports that are charged. `None` means every report.
     pub(crate) reports: Option<Vec<MatchText>>,
-    /// The reports that empty the counter.
+    /// `clear`: the reports that reset the counter.
     pub(crate) clears: Option<Vec<MatchText>>,
-    /// `None` if the limit does not say.
     pub(crate) unsettled: Option<UnsettledAction>,
     pub(crate) retry_after: Option<Nanos>,
     pub(crate) delay: Option<Nanos>,
     pub(crate) status: u16,
-    /// From this percentage of the quota on, replies warn.
+    /// The percentage of the quota at which replies start to warn.
     pub(crate) warn: Option<u8>,
-    /// At these percentages of the quota, a notice is sent. Ascending.
+    /// Percentages of the quota that trigger a webhook event, in ascending order.
     pub(crate) notify: Vec<u8>,
-    /// For how long its totals are kept.
+    /// The retention period of the limit's totals.
     pub(crate) keep: Option<Nanos>,
     pub(crate) final_after: Option<Nanos>,
     pub(crate) keys_max: Option<u64>,
-    /// `None` if the limit does not say.
     pub(crate) when_unavailable: Option<WhenUnavailable>,
+    /// Whether `missing = "skip"` is set.
     pub(crate) skip_missing: bool,
-    /// `None` if the limit does not say.
     pub(crate) answer: Option<(AnswerFrom, Span)>,
-    /// The limit that pays if this one lacks the units.
+    /// The next limit in the fallback chain.
     pub(crate) otherwise: Option<Text>,
     pub(crate) payment: PaymentText,
 }
 
 impl LimitText {
-    /// The name from which its keys derive.
+    /// Returns the name that counter keys are derived from: `was` if set, or else the limit's name.
     pub(crate) fn key_name(&self) -> &str {
         &self.payment.was.as_ref().unwrap_or(&self.name).value
     }
 
-    /// Whether it has the same `per` as the other.
     pub(super) fn has_same_per(&self, other: &Self) -> bool {
         let parts = self.per.iter().map(|part| &part.value);
         parts.eq(other.per.iter().map(|part| &part.value))
     }
 
-    /// Whether it is split or prepaid.
+    /// Returns whether the limit is a prepaid balance or part of a split chain.
     pub(crate) fn is_payment(&self) -> bool {
         self.payment.is_split || self.kind == Kind::Prepaid
     }
 }
 
-/// A limit's settings for split chains and balances.
+/// A limit's settings for split chains and prepaid balances.
 #[derive(Debug, Default)]
 pub(crate) struct PaymentText {
-    /// Whether it has the key `split`, whatever its value is.
+    /// Whether `split` is present, even if it is `false`.
     pub(crate) has_split_key: bool,
-    /// Where it says `split = true`.
+    /// The location of `split = true`, if this limit has it.
     pub(crate) split_span: Option<Span>,
-    /// Whether it is a link of a split chain, or a balance alone.
+    /// Whether the limit belongs to a split chain, or is a balance outside any chain. Set by
+    /// `link_split_chains`.
     pub(crate) is_split: bool,
+    /// The balance at which a low-balance event is sent.
     pub(crate) low: Option<u64>,
+    /// The limit's former name, whose balances it keeps.
     pub(crate) was: Option<Text>,
 }
 
-/// One entry of `meter.NAME`.
+/// One part of a weighted sum of meters.
 #[derive(Debug)]
 pub(crate) struct SummandText {
     pub(crate) meter: Text,
     pub(crate) weights: ValueTree<Weight>,
 }
 
-/// `[api.NAME.headers]`.
 #[derive(Debug, Default)]
 pub(crate) struct HeadersText {
     pub(crate) preset: Option<Preset>,
-    /// The limits that are shown, for each role. If there are none, it is the binding limit.
+    /// One entry per role. If empty, the headers describe the binding limit.
     pub(crate) from: Vec<FromText>,
+    /// Replaces the field that the preset uses for the reset time.
     pub(crate) reset: Option<Field>,
     pub(crate) always: Vec<HeaderText>,
     pub(crate) warned: Vec<HeaderText>,
     pub(crate) denied: Vec<HeaderText>,
 }
 
-/// `from`, or one of its roles.
+/// An entry of `headers.from`, which selects the limit that the headers describe.
 #[derive(Debug)]
 pub(crate) struct FromText {
-    /// `None` if `from` has no roles.
+    /// `None` unless `from` is a table of roles.
     pub(crate) role: Option<Text>,
     pub(crate) pick: Pick,
     pub(crate) limits: Vec<Text>,
 }
 
-/// One header that the policy writes itself.
 #[derive(Debug)]
 pub(crate) struct HeaderText {
     pub(crate) name: Text,
-    /// `None` leaves the header out.
+    /// `None` if the header is set to `false`, which removes it.
     pub(crate) value: Option<Text>,
 }
 
-/// Texts by the limit or rule that denied. A text without a key is for all of them.
+/// Templates keyed by the limit or rule that denied the request. A `None` key matches every denial.
 pub(crate) type TextsByDenial = Vec<(Option<Text>, Text)>;
 
-/// `[[test]]`.
+/// A `[[test]]` table.
 #[derive(Debug)]
 pub(crate) struct TestText {
     pub(crate) span: Span,
@@ -255,49 +255,47 @@ pub(crate) struct TestText {
     pub(crate) steps: Vec<StepText>,
 }
 
-/// An identity that is recorded for the time of a test.
+/// A mapping from attribute values to an account, for one test.
 #[derive(Debug)]
 pub(crate) struct IdentityText {
-    /// The identity itself, and attributes of its account.
+    /// The identifying attribute, and any attributes of the account.
     pub(crate) values: Vec<(Text, String)>,
     pub(crate) account: String,
     pub(crate) tier: Option<String>,
 }
 
-/// One step of a test.
+/// One step of a test: an action and its expected results.
 #[derive(Debug)]
 pub(crate) struct StepText {
     pub(crate) span: Span,
-    /// Time since the start of the test.
+    /// The time since the start of the test.
     pub(crate) at: Nanos,
     pub(crate) action: ActionText,
     pub(crate) reservation: Option<ReservationText>,
     pub(crate) times: u64,
     pub(crate) expect: Option<Text>,
     pub(crate) status: Option<u16>,
-    /// Expected values. `None`: the header must be missing.
+    /// Expected headers. `None` means that the header must be absent.
     pub(crate) headers: Vec<(Text, Option<String>)>,
-    /// Units that limits must have left.
+    /// The expected remaining units, by limit.
     pub(crate) remaining: Vec<(Text, TomlNode)>,
-    /// The inner `None`: there must be no body.
+    /// The expected body. `Some(None)` means that there must be no body.
     pub(crate) body: Option<Option<String>>,
     pub(crate) delay: Option<Nanos>,
 }
 
-/// Amounts by meter. One without a name is of `requests`.
+/// Unparsed amounts by meter. `None` stands for the meter `requests`.
 pub(crate) type AmountsText = Vec<(Option<Text>, TomlNode)>;
 
-/// What a step says about a reservation.
 #[derive(Debug)]
 pub(crate) struct ReservationText {
     pub(crate) op: ReservationOp,
-    /// The reservation's name in the test.
+    /// The name by which the test's steps refer to the reservation.
     pub(crate) name: Text,
     pub(crate) at_least: AmountsText,
     pub(crate) granted: AmountsText,
 }
 
-/// What a step does with a reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReservationOp {
     Reserve,
@@ -306,19 +304,18 @@ pub(crate) enum ReservationOp {
     Cancel,
 }
 
-/// What a step does.
 #[derive(Debug)]
 pub(crate) enum ActionText {
-    /// Sends a request. `permit` is a name for the permit that it gets.
+    /// Sends a request. `permit` names the permit that the request acquires.
     Send { send: Text, costs: AmountsText, permit: Option<Text> },
-    /// Reports a request that was answered.
+    /// Reports a request that has been served.
     Report { report: Text, costs: AmountsText },
-    /// Prolongs, settles or cancels a reservation. `said` is the step in a few words.
+    /// Extends, settles or cancels a reservation. `description` is a short label for the step.
     FollowUp { description: String, costs: AmountsText },
-    /// Releases the permit with this name.
+    /// Releases the named permit.
     Release(Text),
-    /// Changes the counter that the request has in this limit.
+    /// Adjusts the counter that `limit` has for the request `send`.
     Adjust { limit: Text, send: Text, by: TomlNode, only: Option<bool> },
-    /// Gives credits to the customer of the request.
+    /// Grants credits to the customer that the request `send` identifies.
     Grant { limit: Text, send: Text, amount: TomlNode, expires: Option<Nanos> },
 }

@@ -1,4 +1,5 @@
-//! Reads `envoy` of an API: how it understands the calls of Envoy's rate limit service.
+//! Parses an API's `envoy` table, which controls how Envoy's rate limit descriptors are
+//! interpreted.
 
 use crate::maxima::LIST_ENTRIES_MAX;
 

@@ -1,7 +1,5 @@
-//! Errors in a policy, shown at their location in the text.
-//!
-//! The compiler collects all errors of all sources, and reports them together. Only this file uses
-//! `annotate-snippets`.
+//! Collects the errors and warnings from all files of a policy, and renders them together with
+//! source excerpts. This is the only module that uses `annotate-snippets`.
 
 use core::fmt;
 
@@ -12,17 +10,18 @@ use super::code::ErrorCode;
 use super::printable::{printable, printable_lines};
 use crate::maxima::{ERRORS_MAX, NAME_BYTES_MAX};
 
-/// The longest line that is shown. For a longer one only the line number is.
+/// A longer source line is not quoted in a diagnostic.
 const LINE_BYTES_MAX: usize = 4096;
 
-/// The most edits between a word and one that is suggested for it.
+/// The maximum edit distance for a spelling suggestion.
 const EDIT_DISTANCE_MAX: usize = 3;
 
 const BOM: &str = "\u{feff}";
 
-/// A range of bytes in one source.
+/// A byte range in one of the policy's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Span {
+    /// The file's index among the policy's sources.
     pub(crate) source: u32,
     pub(crate) start: u32,
     pub(crate) end: u32,
@@ -34,21 +33,19 @@ impl Span {
     }
 }
 
-/// One error in a policy.
+/// An error or warning in a policy, with its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoadError {
     span: Span,
-    /// The sort of error, for programs.
     pub code: ErrorCode,
-    /// Name of the source, as the caller gave it.
+    /// The name of the file.
     pub source: String,
-    /// Line, from 1.
+    /// Starts at 1.
     pub line: usize,
-    /// Column in characters, from 1.
+    /// Starts at 1, and counts characters.
     pub column: usize,
-    /// What is wrong, and what is allowed.
     pub message: String,
-    /// How to fix it, if that is known.
+    /// A suggested fix.
     pub help: Option<String>,
 }
 
@@ -59,28 +56,28 @@ impl fmt::Display for LoadError {
     }
 }
 
-/// All errors of a policy, in the order of the text. There is at least one.
+/// The errors that prevented a policy from loading, in source order. Never empty.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{}", self.render_plain())]
 pub struct LoadErrors {
+    /// The name and contents of each file.
     sources: Vec<(String, String)>,
     errors: Vec<LoadError>,
-    /// Whether there are more errors than [`ERRORS_MAX`].
+    /// Whether errors beyond `ERRORS_MAX` were discarded.
     has_more: bool,
 }
 
 impl LoadErrors {
-    /// Each error.
     pub fn iter(&self) -> impl Iterator<Item = &LoadError> {
         self.errors.iter()
     }
 
-    /// Each error with its line of the source, and marks under the location. Without colour.
+    /// Renders each error with its source line and a caret, without colors.
     pub fn render_plain(&self) -> String {
         self.render(&Renderer::plain())
     }
 
-    /// The same with colours for a terminal.
+    /// Renders the errors with ANSI colors.
     pub fn render_colored(&self) -> String {
         self.render(&Renderer::styled())
     }
@@ -106,6 +103,7 @@ impl LoadErrors {
         let (line, range) = line_and_range(text, error.span);
 
         let mut group = if line.len() <= LINE_BYTES_MAX {
+            // Escaping changes the line's length, so the caret's offsets must be recomputed.
             let shown = |end: usize| printable_lines(&line[..end]);
             let source = shown(line.len());
             let at = |end: usize| source.floor_char_boundary(shown(end).len());
@@ -124,7 +122,7 @@ impl LoadErrors {
     }
 }
 
-/// Why a part of the text cannot be used, and what to write instead.
+/// A problem with a string, to which the caller adds a location and an error code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TextProblem {
     pub(crate) message: String,
@@ -142,19 +140,18 @@ impl TextProblem {
     }
 }
 
-/// Collects errors and warnings while a policy is compiled. It keeps the first [`ERRORS_MAX`] of
-/// each, because a policy may have a million.
+/// The diagnostics collected while a policy is loaded. Stores at most `ERRORS_MAX` errors and as
+/// many warnings.
 #[derive(Debug, Default)]
 pub(crate) struct Errors {
     list: Vec<Diagnostic>,
     warnings: Vec<Diagnostic>,
-    /// All errors, also those that are not kept.
+    /// The number of errors, including those that were not stored.
     count: usize,
-    /// Earlier versions of the language find an error in the text.
+    /// The lowest version of the policy language that supports the syntax seen so far.
     pub(crate) language_min: u8,
 }
 
-/// An error or a warning with its location, and how to fix it.
 #[derive(Debug, PartialEq)]
 struct Diagnostic {
     span: Span,
@@ -164,12 +161,10 @@ struct Diagnostic {
 }
 
 impl Errors {
-    /// Adds an error.
     pub(crate) fn push(&mut self, code: ErrorCode, span: Span, message: impl Into<String>) {
         self.add(Diagnostic { span, code, message: message.into(), help: None });
     }
 
-    /// Adds an error, and how to fix it.
     pub(crate) fn push_with_help(
         &mut self,
         code: ErrorCode,
@@ -180,7 +175,7 @@ impl Errors {
         self.add(Diagnostic { span, code, message: message.into(), help: Some(help.into()) });
     }
 
-    /// Adds a warning: the policy can be used, but probably says something that was not meant.
+    /// Records a warning, which does not prevent the policy from loading.
     pub(crate) fn warn(
         &mut self,
         code: ErrorCode,
@@ -198,12 +193,12 @@ impl Errors {
         }
     }
 
-    /// Notes something that is an error before this version of the language.
+    /// Records that the policy needs at least this version of the policy language.
     pub(crate) fn require_language(&mut self, version: u8) {
         self.language_min = self.language_min.max(version);
     }
 
-    /// Warns of something that is an error up to version 3 of the language.
+    /// Warns about a construct that is only accepted from language version 4 onwards.
     pub(crate) fn warn_since_language_4(
         &mut self,
         code: ErrorCode,
@@ -226,16 +221,18 @@ impl Errors {
         }
     }
 
+    /// Returns the number of errors so far, not counting warnings.
     pub(crate) fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether there are more errors than are reported. Then nobody needs to look for others.
+    /// Returns whether errors are being discarded, so that callers can stop early.
     pub(crate) fn is_full(&self) -> bool {
         self.count > ERRORS_MAX
     }
 
-    /// The warnings if there are no errors.
+    /// Returns the errors if there are any, and otherwise the warnings, in source order. `sources`
+    /// yields the name and contents of each file.
     pub(crate) fn finish<'a>(
         self,
         sources: impl Iterator<Item = (&'a str, &'a str)>,
@@ -264,7 +261,7 @@ impl Errors {
     }
 }
 
-/// Line and column of a byte, both from 1. The column counts characters.
+/// Returns the line and column of the byte offset `at`. Both start at 1.
 pub(crate) fn line_and_column(text: &str, at: usize) -> (usize, usize) {
     let before = &text[..text.floor_char_boundary(at)];
     let number = before.bytes().filter(|byte| *byte == b'\n').count() + 1;
@@ -272,8 +269,8 @@ pub(crate) fn line_and_column(text: &str, at: usize) -> (usize, usize) {
     (number, line[..range.start].chars().count() + 1)
 }
 
-/// The line on which a span begins, and the part of the span on that line. Marks under several
-/// lines would hide the location. A BOM and the CR of a CRLF are no part of a line.
+/// Returns the line on which `span` starts, without any BOM or trailing CR, and the part of `span`
+/// within that line. Highlighting several lines would obscure the location.
 fn line_and_range(text: &str, span: Span) -> (&str, core::ops::Range<usize>) {
     let start = text.floor_char_boundary(span.start as usize);
     let end = text.floor_char_boundary(span.end as usize).max(start);
@@ -287,7 +284,8 @@ fn line_and_range(text: &str, span: Span) -> (&str, core::ops::Range<usize>) {
     (line, within(start)..within(end))
 }
 
-/// Asks for the most similar of the candidates, if one is similar enough.
+/// Returns a help text that suggests the candidate closest to `found`, or `None` if no candidate is
+/// close.
 pub fn did_you_mean<'a>(
     found: &str,
     candidates: impl IntoIterator<Item = &'a str>,
@@ -296,7 +294,6 @@ pub fn did_you_mean<'a>(
         return None;
     }
 
-    // One edit for every three characters.
     let edits_max = (found.chars().count() / 3).clamp(1, EDIT_DISTANCE_MAX);
     candidates
         .into_iter()
@@ -306,8 +303,7 @@ pub fn did_you_mean<'a>(
         .map(|(_, candidate)| format!("did you mean `{candidate}`?"))
 }
 
-/// Asks for the most similar of the candidates. If none is similar, it lists them all after
-/// `intro`.
+/// Returns a spelling suggestion, or else `intro` followed by all candidates.
 pub(crate) fn suggest_or_list<'a>(
     found: &str,
     intro: &str,
@@ -318,7 +314,8 @@ pub(crate) fn suggest_or_list<'a>(
         .unwrap_or_else(|| format!("{intro} {}", all.join(", ")))
 }
 
-/// How many edits lead from one word to the other: insert, remove, replace, or swap two neighbours.
+/// Returns the case-insensitive edit distance, in which a transposition counts as one edit. Returns
+/// `usize::MAX` if the lengths alone rule out a suggestion.
 fn edit_distance(a: &str, b: &str) -> usize {
     let [a, b] = [a, b].map(|word| word.chars().flat_map(char::to_lowercase).collect::<String>());
     let is_far = a.chars().count().abs_diff(b.chars().count()) > EDIT_DISTANCE_MAX;

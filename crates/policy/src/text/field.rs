@@ -1,48 +1,42 @@
-//! The quantities of a limit that headers and bodies may show: `remaining`, `reset_epoch`,
-//! `next_s`.
+//! The fields of a limit that headers and templates can show, such as `remaining` and `reset_s`.
 
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::time::Nanos;
 
-/// A quantity of one limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Field {
-    /// The burst of a bucket, or the units of a window.
+    /// A bucket's burst, or a window's quota.
     Limit,
-    /// Units that could be charged now.
     Remaining,
-    /// Units that are charged.
     Used,
-    /// Units that this request costs.
+    /// The cost of this request.
     Cost,
-    /// Units that flow back into a bucket in this time.
+    /// The units that a bucket refills in this duration.
     Rate(Nanos),
-    /// When the whole quota is back. No value if time brings nothing back.
+    /// When the whole quota is available again. Has no value if units do not return over time.
     Reset(TimeFormat),
-    /// When one more unit is back. No value if all are there, or if time brings none back.
+    /// When one more unit becomes available. Has no value if the quota is unused, or if units do
+    /// not return over time.
     Next(TimeFormat),
 }
 
-/// How a time is written. It is rounded up, so that nobody comes too early.
+/// The format of a time, either as a delay from now or as an absolute time. Times are rounded up,
+/// so that clients do not retry too early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TimeFormat {
-    /// Seconds from now.
     Seconds,
-    /// Milliseconds from now.
     Millis,
-    /// Seconds from now, with up to three decimals: `1.25`.
+    /// A delay in seconds, with up to three decimals.
     Decimal,
-    /// Seconds since the epoch.
+    /// Unix time in seconds.
     Epoch,
-    /// Milliseconds since the epoch.
     EpochMillis,
-    /// Seconds since the epoch, with up to three decimals.
+    /// Unix time in seconds, with up to three decimals.
     EpochDecimal,
-    /// `2024-05-03T15:28:20Z`.
     Rfc3339,
-    /// `6m0s`: a duration as Go writes it, to the millisecond.
+    /// A delay in Go's duration format, such as `6m0s`, with millisecond precision.
     Go,
-    /// `Fri, 03 May 2024 15:28:20 GMT`: a time as HTTP headers have it.
+    /// An HTTP date, such as `Fri, 03 May 2024 15:28:20 GMT`.
     HttpDate,
 }
 
@@ -58,7 +52,6 @@ const TIME_FORMATS: [(&str, TimeFormat); 9] = [
     ("http_date", TimeFormat::HttpDate),
 ];
 
-/// The times for which a rate may be shown.
 const RATES: [(&str, Nanos); 4] = [
     ("s", Nanos::from_secs(1)),
     ("min", Nanos::from_secs(60)),
@@ -81,14 +74,14 @@ impl TimeFormat {
             .map_or("", |(written, _)| written)
     }
 
-    /// Whether the value is a number, which JSON has without quotes.
+    /// Returns whether the value is a number, which needs no quotes in JSON.
     pub(crate) fn is_number(self) -> bool {
         !matches!(self, Self::Rfc3339 | Self::Go | Self::HttpDate)
     }
 }
 
 impl Field {
-    /// The names of all quantities.
+    /// The canonical field names. `from_name` also accepts `full_*` for `reset_*`.
     pub(crate) const NAMES: [&str; 26] = [
         "limit",
         "remaining",
@@ -129,7 +122,6 @@ impl Field {
 
         let (prefix, form) = name.split_once('_')?;
         match prefix {
-            // Policies may write `full` for `reset`: the time when the quota is refilled.
             "reset" | "full" => TimeFormat::from_name(form).map(Self::Reset),
             "next" => TimeFormat::from_name(form).map(Self::Next),
             "rate" => {
@@ -143,7 +135,6 @@ impl Field {
         Self::NAMES.into_iter().find(|name| Self::from_name(name) == Some(self)).unwrap_or_default()
     }
 
-    /// Whether the value is a number, which JSON has without quotes.
     pub(crate) fn is_number(self) -> bool {
         match self {
             Self::Reset(time_format) | Self::Next(time_format) => time_format.is_number(),
@@ -151,7 +142,7 @@ impl Field {
         }
     }
 
-    /// Why limits of this kind never have the quantity. `None` if they have it.
+    /// Returns why a limit of this kind lacks the field, or `None` if it has the field.
     pub(crate) fn unsupported_reason(self, kind: Kind) -> Option<&'static str> {
         match (self, kind) {
             (Self::Rate(_), Kind::Bucket) => None,

@@ -1,16 +1,14 @@
-//! Settings that are one of a few words.
+//! Enums for the policy settings that take one of a fixed set of keywords.
 
-/// What a rule does with a request that it matches.
+/// What a rule does with the requests that it matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RuleEffect {
-    /// Denies it.
     Deny,
-    /// Allows it without looking at any limit.
+    /// Allows the request without checking any limit.
     Bypass,
 }
 
 impl RuleEffect {
-    /// The word in a policy.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Deny => "deny",
@@ -19,22 +17,19 @@ impl RuleEffect {
     }
 }
 
-/// Whether a limit is in force.
+/// Whether a limit is enforced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Mode {
-    /// The limit is in force.
     Enforce,
-    /// The limit counts and is reported, but denies nothing.
+    /// The limit counts requests and is reported, but never denies.
     Shadow,
-    /// The limit does nothing. It is only listed and explained.
+    /// The limit has no effect, but still appears in listings and explanations.
     Off,
 }
 
 impl Mode {
-    /// All modes.
     pub const ALL: [Self; 3] = [Self::Enforce, Self::Shadow, Self::Off];
 
-    /// The word in a policy.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Enforce => "enforce",
@@ -44,16 +39,16 @@ impl Mode {
     }
 }
 
-/// Which of several limits a header shows.
+/// How headers choose among several limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pick {
-    /// The first that applies.
+    /// The first listed limit that applies to the request.
     First,
-    /// The binding one.
+    /// The binding limit among those listed.
     Binding,
 }
 
-/// What the bodies of denials are.
+/// The format of a denial's body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum BodyType {
     #[default]
@@ -62,10 +57,8 @@ pub(crate) enum BodyType {
 }
 
 impl BodyType {
-    /// All types.
     pub(crate) const ALL: [Self; 2] = [Self::Json, Self::Text];
 
-    /// The word in a policy.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Json => "json",
@@ -73,7 +66,6 @@ impl BodyType {
         }
     }
 
-    /// The value of the header `Content-Type`.
     pub(crate) const fn content_type(self) -> &'static str {
         match self {
             Self::Json => "application/json",
@@ -82,20 +74,19 @@ impl BodyType {
     }
 }
 
-/// What to answer during an outage, when a limit cannot be decided.
+/// What a limit does when no exact decision is available. Ordered from least to most strict.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum WhenUnavailable {
-    /// Allow the request.
+    /// Fail open.
     Allow,
-    /// The node decides by itself, by its table and what it has admitted since.
+    /// Use local fallback: the node decides from its table and the units it has admitted locally.
     #[default]
     Local,
-    /// Deny the request. If limits differ, this wins.
+    /// Fail closed. Takes precedence if a request's limits disagree.
     Deny,
 }
 
 impl WhenUnavailable {
-    /// The word in a policy.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Allow => "allow",
@@ -105,20 +96,19 @@ impl WhenUnavailable {
     }
 }
 
-/// How a cluster allows a check.
+/// How a cluster decides a limit's checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AnswerFrom {
-    /// The node answers once the log has the charge.
+    /// Replicate before responding.
     #[default]
     Log,
-    /// The node answers at once, within its share of each counter, and tells the log afterwards.
+    /// Decide from a quota share, and replicate asynchronously.
     Memory,
 }
 
 impl AnswerFrom {
     pub(crate) const ALL: [Self; 2] = [Self::Log, Self::Memory];
 
-    /// The word in a policy.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Log => "log",
@@ -127,20 +117,19 @@ impl AnswerFrom {
     }
 }
 
-/// What the keys of Envoy's descriptors mean.
+/// How the keys of Envoy descriptors are interpreted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum DescriptorKeys {
-    /// Some have a meaning of their own, such as `path`, `tier` and `limit`.
+    /// Keys such as `path`, `tier` and `limit` have their built-in meaning.
     #[default]
     Special,
-    /// A key is only a key, and a value is only text, as in envoyproxy/ratelimit.
+    /// No key is special and values are plain strings, as in envoyproxy/ratelimit.
     Plain,
 }
 
 impl DescriptorKeys {
     pub(crate) const ALL: [Self; 2] = [Self::Special, Self::Plain];
 
-    /// The word in a policy.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Special => "special",
@@ -149,19 +138,18 @@ impl DescriptorKeys {
     }
 }
 
-/// Which descriptors of a call of Envoy are requests.
+/// Which descriptors of an Envoy call are counted as requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum CountedDescriptors {
     #[default]
     All,
-    /// Only the first. Kuadrant sends labels in a second one.
+    /// Only the first. Kuadrant sends labels in a second descriptor.
     First,
 }
 
 impl CountedDescriptors {
     pub(crate) const ALL: [Self; 2] = [Self::All, Self::First];
 
-    /// The word in a policy.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::All => "all",

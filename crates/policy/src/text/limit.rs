@@ -1,4 +1,4 @@
-//! Reads `limit.NAME`: its kind, its quota and its settings.
+//! Parses a limit's table, and checks that its settings are valid for its kind.
 
 use tollkeeper_engine::charge::ChargeOn;
 use tollkeeper_engine::cold_sort::ColdSort;
@@ -29,13 +29,12 @@ use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
 use super::value_tree::ValueTree;
 use super::warnings;
 
-/// Words that have another meaning in templates and tests.
+/// Names that a limit cannot have, because templates and tests use them.
 pub const RESERVED_LIMIT_NAMES: [&str; 5] = ["binding", "attr", "text", "tier", "retry_after"];
 
-/// Words that lose their meaning in the templates and texts of an API if a limit is called so.
+/// Names that lose their built-in meaning in an API's templates if one of its limits has the name.
 pub const SHADOWED_BY_LIMITS: [&str; 2] = ["from", "never"];
 
-/// Every kind with its key.
 const KINDS: [(Kind, &str); 8] = [
     (Kind::Bucket, "bucket"),
     (Kind::Sliding, "sliding"),
@@ -49,16 +48,17 @@ const KINDS: [(Kind, &str); 8] = [
 
 const DAY_SECS: u64 = 86_400;
 
-/// The shortest `keep`. A total must be there when it becomes final.
+/// The minimum retention period. A total must still exist when it becomes final.
 const KEEP_DAYS_MIN: u64 = 1;
 const KEEP_DAYS_MAX: u64 = 3660;
 
 const FINAL_AFTER_MIN: Nanos = Nanos::from_secs(60);
 const FINAL_AFTER_MAX: Nanos = Nanos::from_secs(7 * DAY_SECS);
 
-/// The HTTP status of a limit that names none.
+/// The default HTTP status of a denial.
 const TOO_MANY_REQUESTS: u16 = 429;
 
+/// Reads one limit. Returns `None` if its kind or quota cannot be determined.
 pub(super) fn read_limit(
     entry: &TomlEntry,
     form: DescriptorKeys,
@@ -129,7 +129,7 @@ pub(super) fn read_limit(
     })
 }
 
-/// Settings for which requests a limit counts, by which key and at what cost.
+/// Which requests a limit counts, under which key and at what cost.
 struct CountingSettings {
     on: Option<Vec<MatchText>>,
     except: Vec<MatchText>,
@@ -168,7 +168,7 @@ fn read_counting(
     CountingSettings { on, except, per, meter, costs }
 }
 
-/// Settings for whether a limit is enforced, and when it takes and returns units.
+/// When a limit is enforced, charged and reset.
 struct ChargingSettings {
     mode: Option<Mode>,
     charge: ChargeOn,
@@ -200,7 +200,7 @@ fn read_charging(
     ChargingSettings { mode, charge, reports, clears, unsettled }
 }
 
-/// Settings for what callers and operators get to see of a limit.
+/// What a limit reports in responses, webhook events and totals.
 struct OutputSettings {
     status: Option<u16>,
     warn: Option<u8>,
@@ -222,7 +222,7 @@ fn read_output(table_reader: &mut TableReader<'_>, errors: &mut Errors) -> Outpu
     OutputSettings { status, warn, notify, keep, final_after }
 }
 
-/// Settings for where a limit answers from, and what happens if it cannot serve a request.
+/// How a limit is decided, and what happens when it cannot be.
 struct ServingSettings {
     keys_max: Option<u64>,
     when_unavailable: Option<WhenUnavailable>,
@@ -252,7 +252,6 @@ fn read_serving(table_reader: &mut TableReader<'_>, errors: &mut Errors) -> Serv
     ServingSettings { keys_max, when_unavailable, skip_missing, answer, otherwise }
 }
 
-/// Settings for when windows begin, and how long blocks, leases and waits last.
 struct TimingSettings {
     align: Option<Align>,
     tz: Option<Text>,
@@ -278,14 +277,14 @@ fn read_timing(table_reader: &mut TableReader<'_>, errors: &mut Errors) -> Timin
     TimingSettings { align, tz, anchor, block, lease, retry_after, delay }
 }
 
-/// Reports a key that the table has although it does not fit.
+/// Reports `message` if `table` has `key` and `fits` is false.
 fn check_key_allowed(table: &TomlTable, key: &str, fits: bool, message: &str, errors: &mut Errors) {
     if !fits && let Some(entry) = table.find(key) {
         errors.push(ErrorCode::Misplaced, entry.key.span, message);
     }
 }
 
-/// Reports the settings about time that such a limit cannot have.
+/// Rejects time-related keys that do not apply to this limit.
 fn check_time_keys(table: &TomlTable, kind: Kind, charge: ChargeOn, errors: &mut Errors) {
     let mut only_for = |key, fits, message| check_key_allowed(table, key, fits, message, errors);
 
@@ -330,7 +329,7 @@ fn check_time_keys(table: &TomlTable, kind: Kind, charge: ChargeOn, errors: &mut
     );
 }
 
-/// Reports the settings about counters and their charges that such a limit cannot have.
+/// Rejects counter-related keys that do not apply to this limit.
 fn check_counter_keys(
     table: &TomlTable,
     kind: Kind,
@@ -370,7 +369,6 @@ fn check_counter_keys(
     );
 }
 
-/// Reports a `lease` that is missing or out of range.
 fn check_lease_key(
     table: &TomlTable,
     kind: Kind,
@@ -400,14 +398,13 @@ fn quota_context(kind: Kind, meter: Option<&Text>, timing: &TimingSettings) -> Q
         kind,
         measure,
         align: align.unwrap_or(Align::Clock),
-        // A missing or wrong lease has been reported. With any valid
-        // one, the quota can still be checked.
+        // A missing or invalid lease has been reported. Use a placeholder so that the quota can
+        // still be checked.
         lease: lease.filter(|lease| check_lease(*lease).is_ok()).unwrap_or(Nanos::from_secs(60)),
         block: block.unwrap_or(Nanos::ZERO),
     }
 }
 
-/// Reads the quotas of a limit, and reports those that do not go with its settings.
 fn read_quotas(
     table: &TomlTable,
     quota_entry: &TomlEntry,
@@ -433,13 +430,11 @@ fn read_quotas(
     Some(quotas)
 }
 
-/// Reads `answer`, of a limit or of an API.
 pub(super) fn read_answer(node: &TomlNode, errors: &mut Errors) -> Option<AnswerFrom> {
     read_choice(node, &AnswerFrom::ALL.map(|answer| (answer.name(), answer)), errors)
 }
 
-/// Reads `charge`: which requests the limit is charged for and, if those are reported ones, which
-/// of them.
+/// Reads `charge`, which is either a keyword or a condition on the reports to charge.
 fn read_charge(
     node: &TomlNode,
     form: DescriptorKeys,
@@ -477,7 +472,7 @@ fn read_delay(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
     is_allowed.then_some(delay)
 }
 
-/// The kind of a limit, and the entry with its quota. A limit has exactly one.
+/// Returns the limit's kind and the entry that holds its quota. A limit must have exactly one kind.
 fn read_kind<'t>(
     name: &Text,
     table_reader: &mut TableReader<'t>,
@@ -504,7 +499,6 @@ fn read_kind<'t>(
     }
 }
 
-/// Reads one quota: a text, or a number for kinds without windows.
 fn read_quota(
     node: &TomlNode,
     quota_context: &QuotaContext,
@@ -545,7 +539,7 @@ fn read_quota(
     }
 }
 
-/// Reports a limit with windows that is unlimited everywhere: nothing says which windows it has.
+/// Rejects a `fixed` or `calendar` limit that is unlimited and names no window.
 fn check_unlimited(
     quotas: &ValueTree<QuotaText>,
     quota_context: &QuotaContext,
@@ -562,7 +556,8 @@ fn check_unlimited(
     }
 }
 
-/// Reads an anchor: a day of the month or an hour as a number, a weekday or `attr.NAME` as text.
+/// Reads `anchor`: a day of the month or an hour as an integer, or a weekday or `attr.NAME` as a
+/// string.
 fn read_anchor(node: &TomlNode, errors: &mut Errors) -> Option<Text> {
     if let TomlValue::Integer(_) = node.value {
         let number = read_integer(node, 0, 31, errors)?;
@@ -571,7 +566,6 @@ fn read_anchor(node: &TomlNode, errors: &mut Errors) -> Option<Text> {
     read_text(node, errors).cloned()
 }
 
-/// Reads `final_after`.
 fn read_final_after(node: &TomlNode, keep: Option<Nanos>, errors: &mut Errors) -> Option<Nanos> {
     let after = read_duration(node, errors)?;
     let message = if !(FINAL_AFTER_MIN..=FINAL_AFTER_MAX).contains(&after) {
@@ -585,7 +579,6 @@ fn read_final_after(node: &TomlNode, keep: Option<Nanos>, errors: &mut Errors) -
     None
 }
 
-/// Reads `keep`.
 fn read_keep(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
     let min_retention = Nanos::from_secs(KEEP_DAYS_MIN * DAY_SECS);
     let max_retention = Nanos::from_secs(KEEP_DAYS_MAX * DAY_SECS);
@@ -599,7 +592,7 @@ fn read_keep(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
     Some(keep)
 }
 
-/// Reads `notify`: one percentage of the quota or several, as `80` or `"80%"`.
+/// Reads percentages, written as `80` or `"80%"`, and returns them sorted and deduplicated.
 fn read_notify(node: &TomlNode, errors: &mut Errors) -> Vec<u8> {
     let mut percentages = Vec::new();
     for node in node.as_list() {
@@ -616,7 +609,6 @@ fn read_notify(node: &TomlNode, errors: &mut Errors) -> Vec<u8> {
     percentages
 }
 
-/// Reads a percentage of the quota: `80%`.
 fn read_percent(node: &TomlNode, errors: &mut Errors) -> Option<u8> {
     let (number, found) = match &node.value {
         TomlValue::Text(text) => (text.value.strip_suffix('%'), format!("`{}`", text.value)),
@@ -643,6 +635,7 @@ fn read_per(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
             continue;
         }
 
+        // Validate only the name in forms such as `:id` and `ip/24`.
         let plain = name.strip_prefix(':').unwrap_or(name);
         let plain = plain.split_once('/').map_or(plain, |(name, _)| name);
         check_name("attribute", &text.with_value(plain), errors);

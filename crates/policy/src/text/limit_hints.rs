@@ -1,10 +1,8 @@
-//! What to write instead of keys that a limit does not have.
+//! Help texts for unknown keys in a limit, such as the keys that other rate limiters use.
 
 use super::scale;
 use super::table_reader::Hints;
 
-/// Keys that people know from other rate limiters. Each entry has such keys with spaces between
-/// them, and the help that the error for any of them gets.
 pub(super) const LIMIT_HINTS: Hints = Hints {
     words: &[
         (

@@ -1,6 +1,9 @@
-//! Warns of texts that other routers and limiters would read as patterns, and shows our form.
+//! Warns about strings that look like patterns but are compared literally.
 //!
-//! They are no errors, because a request can have such a text, and a stored policy must still load.
+//! Authors bring syntax from other tools, such as `a|b`, `>100` or `~^/v1`. Such a string is
+//! unlikely to match, so its limit would silently have no effect. The heuristics here guess what
+//! was intended and suggest the supported form. They produce warnings, not errors, because a
+//! request can contain such a string, and because stored policies must still load.
 
 use std::collections::BTreeSet;
 
@@ -11,33 +14,34 @@ use super::code::ErrorCode;
 use super::error::Errors;
 use super::tree::Text;
 
-/// How other programs say that an expression follows, each with the flags that it implies.
+/// Prefixes that mark a regular expression in other tools, each with the flags that it implies.
 const REGEX_PREFIXES: [(&str, &str); 6] =
     [("~*", "(?i)"), ("~", ""), ("=~", ""), ("re:", ""), ("regex:", ""), ("regexp:", "")];
 
-/// Parts of expressions that plain values hardly ever have.
+/// Substrings that are rare outside regular expressions.
 const REGEX_PARTS: [&str; 13] =
     [".+", "(?", ")?", "]+", "]*", "]{", "\\d", "\\w", "\\s", "\\b", "\\.", "\\/", "[^"];
 
-/// Ends of names that mean a parameter. After a colon, others are verbs, as in `/models:predict`.
+/// Common last words of parameter names. Other words after a colon are usually verbs, as in
+/// `/models:predict`.
 const PARAMETER_WORDS: [&str; 6] = ["id", "version", "format", "name", "slug", "number"];
 
-/// An id such as `auth0|5f7c8ec7` ends with at least this many bytes.
+/// A hex string this long after `|` is treated as an id, not as an alternative.
 const ID_BYTES_MIN: usize = 8;
 
-/// What the author of a text has probably meant.
+/// What the author of a literal string probably meant.
 enum IntendedPattern {
     Range(NumberRange),
     List(Vec<String>),
     Glob(String),
     Regex(String),
-    /// The value of a variable.
     Variable,
 }
 
-/// Warns of a value of a condition. `siblings` are the texts of the whole match.
+/// Checks a value of the attribute `key` in a condition. `siblings` holds all values in the same
+/// match list.
 pub(super) fn check_value(key: &str, value: &Text, siblings: &BTreeSet<&str>, errors: &mut Errors) {
-    // Beside `/images`, the text `/images.*` is for its suffixes.
+    // If `/images` is listed too, then `/images.*` is meant to match its file extensions.
     if value.value.strip_suffix(".*").is_some_and(|stem| siblings.contains(stem)) {
         return;
     }
@@ -61,7 +65,7 @@ pub(super) fn check_value(key: &str, value: &Text, siblings: &BTreeSet<&str>, er
     warn(value, help, errors);
 }
 
-/// Warns of a key of a table by an attribute.
+/// Checks a key of a value table that selects by `attribute`.
 pub(crate) fn check_key(attribute: &str, key: &Text, errors: &mut Errors) {
     let help = match guess_intent(attribute, &key.value) {
         None => return,
@@ -75,7 +79,6 @@ pub(crate) fn check_key(attribute: &str, key: &Text, errors: &mut Errors) {
     warn(key, help, errors);
 }
 
-/// Warns of a route that is valid.
 pub(super) fn check_route(route: &Text, errors: &mut Errors) {
     if check_segments(route, "", errors) {
         return;
@@ -92,7 +95,7 @@ pub(super) fn check_route(route: &Text, errors: &mut Errors) {
     warn(route, help, errors);
 }
 
-/// Warns of an expression that is valid, but misses what it seems to be for.
+/// Warns about a regular expression that may never match the attribute `key`.
 pub(crate) fn check_regex(key: &str, regex: &Text, errors: &mut Errors) {
     let source = regex.value.as_str();
     let start = source.strip_prefix('^').unwrap_or_default();
@@ -122,8 +125,8 @@ fn warn(text: &Text, help: String, errors: &mut Errors) {
     errors.warn(ErrorCode::NoMatch, text.span, message, help);
 }
 
-/// Warns of optional parts and of parameters in a path, and returns whether it has. `lead` is what
-/// stands before a route in its place.
+/// Warns about path parameters and optional parts in another router's syntax, and returns whether
+/// it warned. `prefix` goes before the suggested route.
 fn check_segments(path: &Text, prefix: &str, errors: &mut Errors) -> bool {
     let text = path.value.as_str();
     let group =
@@ -142,12 +145,13 @@ fn check_segments(path: &Text, prefix: &str, errors: &mut Errors) -> bool {
     true
 }
 
-/// Whether a text in parentheses is like Rails' `.:format`, and unlike OData's `Products(1)`.
+/// Returns whether text in parentheses is optional, like Rails' `(.:format)`, and not literal, like
+/// OData's `Products(1)`.
 fn is_optional_part(inner: &str) -> bool {
     inner.starts_with(['.', '/']) && !inner.contains(['*', '+'])
 }
 
-/// A path in which all that looks like a parameter or a wildcard has our form.
+/// Rewrites other routers' wildcards and parameters in Tollkeeper's syntax.
 fn with_parameters(path: &str) -> String {
     let segments = path.split('/').map(|segment| match segment {
         "+" | "(.+)" => ":name".to_owned(),
@@ -161,6 +165,7 @@ fn with_parameters(path: &str) -> String {
     segments.collect::<Vec<_>>().join("/")
 }
 
+/// Returns whether a colon inside `segment` probably starts a parameter, as in `v:version`.
 fn has_inner_parameter(segment: &str) -> bool {
     let Some((before, rest)) = segment.split_once(':') else { return false };
     let (name, _) = split_name(rest);
@@ -174,8 +179,8 @@ fn has_inner_parameter(segment: &str) -> bool {
         && (is_named || is_glued)
 }
 
-/// The patterns that one with `{a,b}`, `[12]`, `{/optional}`, `:optional?` or `:id(.:format)`
-/// stands for. No policy that loads has any of these.
+/// Expands `{a,b}`, `[12]`, `{/optional}`, `:optional?` or `:id(.:format)` into plain routes.
+/// Returns `None` if `pattern` has none of these, which holds for every valid route.
 pub(super) fn expand_pattern(pattern: &str) -> Option<Vec<String>> {
     if let Some(whole) = pattern.strip_suffix('?') {
         let (before, _) = whole.rsplit_once("/:")?;
@@ -187,7 +192,7 @@ pub(super) fn expand_pattern(pattern: &str) -> Option<Vec<String>> {
     let (inner, after) = rest.split_once(['}', ']', ')'])?;
     let choices: Vec<String> = match (bracket, before.rsplit_once('/')) {
         ("(", Some((_, last))) if last.starts_with(':') && inner.starts_with(".:") => {
-            // The parameter takes the suffix too, and routes in a list must not overlap.
+            // The parameter already matches the suffix, and the routes in a list must not overlap.
             return Some(vec![format!("{before}{after}")]);
         }
         _ if after.starts_with(['+', '*', '{']) || before.contains('\\') => return None,
@@ -203,7 +208,7 @@ pub(super) fn expand_pattern(pattern: &str) -> Option<Vec<String>> {
     Some(choices.iter().map(|choice| format!("{before}{choice}{after}")).collect())
 }
 
-/// A path that has an expression in it, as one expression without its anchors.
+/// Converts a route that contains regular expression syntax to an unanchored regular expression.
 pub(super) fn as_regex(pattern: &str) -> String {
     let bare = pattern.trim_start_matches(['~', '^']).trim_end_matches('$');
     let segments = bare.split('/').map(|segment| match segment.strip_prefix(':').map(split_name) {
@@ -215,7 +220,7 @@ pub(super) fn as_regex(pattern: &str) -> String {
     segments.collect::<Vec<_>>().join("/")
 }
 
-/// A segment with `{name}` for each `:name`.
+/// Rewrites each `:name` in `segment` as `{name}`.
 pub(super) fn with_braces(segment: &str) -> String {
     let mut parts = segment.split(':');
     let mut written = parts.next().unwrap_or_default().to_owned();
@@ -225,6 +230,7 @@ pub(super) fn with_braces(segment: &str) -> String {
     written
 }
 
+/// Splits `text` after its leading identifier.
 fn split_name(text: &str) -> (&str, &str) {
     let end = text.find(|char: char| !char.is_ascii_alphanumeric() && char != '_');
     text.split_at(end.unwrap_or(text.len()))
@@ -241,7 +247,7 @@ fn guess_intent(key: &str, text: &str) -> Option<IntendedPattern> {
         .or_else(|| intended_list(key, text).map(IntendedPattern::List))
 }
 
-/// The range that `>500`, `<=9`, `500+`, `1-100`, `1..100` or `5xx` stands for.
+/// Parses informal ranges such as `>=10`, `10+`, `4xx`, `1-5` and `1..5`.
 pub(crate) fn intended_range(text: &str) -> Option<NumberRange> {
     let text = text.replace(' ', "").replace("..=", "..").replace("...", "..");
     let (min, max) = if let Some(rest) = text.strip_prefix(">=").or_else(|| text.strip_suffix('+'))
@@ -264,7 +270,8 @@ pub(crate) fn intended_range(text: &str) -> Option<NumberRange> {
     (min < max).then_some(NumberRange { min, max })
 }
 
-/// With a leading zero, it is rather a part of a date or an id.
+/// Parses a number without leading zeros. Digits with a leading zero are more likely part of a date
+/// or an id.
 fn parse_number(text: &str) -> Option<u64> {
     parse_unsigned(text.as_bytes()).filter(|_| text == "0" || !text.starts_with('0'))
 }
@@ -292,7 +299,8 @@ fn intended_regex(key: &str, text: &str) -> Option<String> {
         .then(|| format!("^{}$", text.replace('.', "\\.").replace('?', ".").replace('*', ".*")))
 }
 
-/// Whether a text has something like `[0-9]` or `[Bb]`, and not only a word such as `[bot]`.
+/// Returns whether `text` contains a character class such as `[0-9]` or `[Bb]`, as opposed to a
+/// word such as `[bot]`.
 fn has_char_class(text: &str) -> bool {
     let mut classes = text.split('[').skip(1).filter_map(|rest| rest.split_once(']'));
     classes.any(|(inner, _)| {
@@ -301,7 +309,7 @@ fn has_char_class(text: &str) -> bool {
     })
 }
 
-/// The expression in `/bot/` or `/bot/i`.
+/// Extracts the regular expression from `/regex/` or `/regex/i`.
 fn between_slashes(text: &str) -> Option<String> {
     match text.strip_prefix('/')?.rsplit_once('/')? {
         ("", _) => None,
@@ -311,7 +319,7 @@ fn between_slashes(text: &str) -> Option<String> {
     }
 }
 
-/// Our form of a text with `.*`, `/**/*`, `contains "a"`, or the `%` of SQL.
+/// Converts `.*`, `/**/*`, `contains "a"` or SQL's `%` to a glob.
 fn intended_glob(key: &str, text: &str) -> Option<String> {
     if text.ends_with('%') && text.contains(char::is_alphabetic) {
         return Some(text.replace('%', "*"));
@@ -324,7 +332,7 @@ fn intended_glob(key: &str, text: &str) -> Option<String> {
         return Some(text.replace("/**/*", "/*"));
     }
 
-    // The dot is meant in `10.0.*`, `*.shop.*` and the host `api.*`.
+    // The dot is literal in `10.0.*`, in `*.shop.*` and in the host `api.*`.
     let (before, _) = text.split_once(".*")?;
     let is_dotted_name = key.contains("host") || key.contains("domain") || key == "ip";
     let is_version = key != "path" && before.ends_with(|char: char| char.is_ascii_digit());
@@ -333,7 +341,7 @@ fn intended_glob(key: &str, text: &str) -> Option<String> {
     (!is_dot_intended).then(|| text.replace(".*", "*"))
 }
 
-/// The values that `a|b`, `a,b`, `a or b` or `x{a,b}` lists.
+/// Splits `a|b`, `a,b`, `a or b` or `x{a,b}` into its alternatives.
 fn intended_list(key: &str, text: &str) -> Option<Vec<String>> {
     let braces =
         text.split_once('{').and_then(|(before, rest)| Some((before, rest.split_once('}')?)));
@@ -342,6 +350,7 @@ fn intended_list(key: &str, text: &str) -> Option<Vec<String>> {
     let list = list.replace(" or ", ",").replace(" OR ", ",").replace("||", ",");
     let values: Vec<&str> = list.split(['|', ',']).map(str::trim).collect();
 
+    // A user id such as `auth0|5f7c8ec7` is not a list.
     let is_id = list.split_once('|').is_some_and(|(issuer, id)| {
         (id.len() >= ID_BYTES_MIN || issuer.contains("auth"))
             && id.bytes().all(|byte| byte.is_ascii_hexdigit())

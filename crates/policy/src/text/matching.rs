@@ -1,7 +1,8 @@
-//! Reads which requests a limit or a rule is for.
+//! Parses match lists, which select the requests that a limit or rule applies to in `on`, `except`,
+//! `when` and `unless`.
 //!
-//! An entry is a class (`"write"`), a route (`"POST /orders"`), or a condition whose keys must all
-//! match (`{ tier = "free", method = "POST" }`). In a list, one matching entry is enough.
+//! An entry is a class (`"write"`), a route (`"POST /orders"`) or a condition whose keys must all
+//! match (`{ tier = "free", method = "POST" }`). A list matches if any entry does.
 
 use std::collections::BTreeSet;
 
@@ -19,12 +20,12 @@ use super::table_reader::{
 use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
 use super::{attribute_value, lookalikes, warnings};
 
-/// Words in conditions that people write for `class`, `route` and so on. No attribute may be called
-/// so: the condition would load, and never match.
+/// Plurals of the built-in condition keys. They are rejected as attribute names, because such a
+/// condition would load but never match.
 pub(crate) const NOT_ATTRIBUTES: [&str; 6] =
     ["classes", "routes", "tiers", "methods", "paths", "limits"];
 
-/// Reads `on`, `except`, `when` or `unless`: one match, or a list of them.
+/// Reads a match list, or a single entry.
 pub(super) fn read_matches(
     node: &TomlNode,
     envoy_keys: DescriptorKeys,
@@ -82,7 +83,6 @@ fn check_lookalikes(matches: &[MatchText], errors: &mut Errors) {
     }
 }
 
-/// Reads a route, and warns of what is probably a mistake in it.
 pub(crate) fn read_route(text: &Text, errors: &mut Errors) -> Option<RouteText> {
     let is_route = |part: &str| Route::parse(part.trim()).is_ok();
     if text.value.contains(',') && text.value.split(',').all(is_route) {
@@ -107,7 +107,6 @@ pub(crate) fn read_route(text: &Text, errors: &mut Errors) -> Option<RouteText> 
     }
 }
 
-/// Reads a table such as `{ tier = "free", method = "POST" }`.
 fn read_condition(
     node: &TomlNode,
     table: &TomlTable,
@@ -137,7 +136,6 @@ fn read_condition(
     MatchText::All(all)
 }
 
-/// Reads the values that one key of a condition may have.
 fn read_alternatives(
     entry: &TomlEntry,
     envoy_keys: DescriptorKeys,
@@ -153,7 +151,7 @@ fn read_alternatives(
     }
     report_if_too_many("values", values.len(), LIST_ENTRIES_MAX, entry.key.span, errors);
 
-    // A plain key may have any name, and any text as its value.
+    // Plain descriptor keys may have any name and any value.
     if envoy_keys == DescriptorKeys::Special {
         if !matches!(name, "class" | "route" | "tier") {
             for value in values.iter().filter_map(Comparison::as_text) {
@@ -165,7 +163,8 @@ fn read_alternatives(
     values
 }
 
-/// Checks `NAME = false`, which fits requests that lack the attribute.
+/// Checks a boolean in a condition. Only `false` is valid, and matches requests that lack the
+/// attribute.
 fn check_absence(entry: &TomlEntry, has: bool, envoy_keys: DescriptorKeys, errors: &mut Errors) {
     let name = entry.key.value.as_str();
     if matches!(name, "class" | "route" | "method" | "path" | "limit") {

@@ -1,5 +1,12 @@
-//! Reads the policy language: TOML text becomes a typed [`Document`](document), and every
-//! error has its location in the text.
+//! Parses policy files.
+//!
+//! Policies are written by hand, so one load should report every mistake, with its location and a
+//! suggested fix. Parsing therefore has two steps. `tree` converts the TOML into values that keep
+//! their source spans. The `read_*` functions then convert that tree into a `Document`, which
+//! `compile` turns into a policy.
+//!
+//! A `read_*` function records each problem in `Errors`, returns `None` or a default, and lets
+//! parsing continue. A document may therefore be incomplete if any error was recorded.
 
 pub(crate) mod amount;
 pub(crate) mod api;
@@ -38,7 +45,7 @@ use error::{Errors, Span};
 use table_reader::{Hints, TableReader, read_entries, read_integer};
 use tree::TomlValue;
 
-/// Reads the text of one source. `source` is its index, by which errors say where they are.
+/// Parses one policy file. `source` is the file's index among the policy's sources.
 pub(crate) fn parse(source: usize, text: &str, errors: &mut Errors) -> Document {
     let mut document = Document::default();
     let Some(root) = tree::read(source, text, errors) else { return document };

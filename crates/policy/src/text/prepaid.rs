@@ -1,4 +1,4 @@
-//! Reads `prepaid`, `low`, `was` and `split`, and refuses the settings that a balance cannot have.
+//! Parses and validates prepaid limits, whose counters are balances that grants fill.
 
 use tollkeeper_engine::charge::ChargeOn;
 use tollkeeper_engine::kinds::{Boundaries, Period};
@@ -15,7 +15,7 @@ use super::table_reader::{
 use super::tree::{Text, TomlNode, TomlValue};
 use super::value_tree::ValueTree;
 
-/// Reads `split`, `low` and `was`. `kind` is `None` if the limit's kind has an error.
+/// Reads `split`, `low` and `was`. `kind` is `None` if the limit's kind could not be read.
 pub(super) fn read_payment_settings(
     table_reader: &mut TableReader<'_>,
     kind: Option<Kind>,
@@ -51,7 +51,7 @@ pub(super) fn read_payment_settings(
     payment
 }
 
-/// Reads the value of `prepaid`.
+/// Reads the value of `prepaid`, which must be `true`.
 pub(super) fn read(node: &TomlNode, errors: &mut Errors) -> Option<ValueTree<QuotaText>> {
     if matches!(node.value, TomlValue::Boolean(true)) {
         return Some(quotas(Period::Month));
@@ -62,7 +62,8 @@ pub(super) fn read(node: &TomlNode, errors: &mut Errors) -> Option<ValueTree<Quo
     None
 }
 
-/// The quota of a balance whose totals have this period. Each request sets the boundaries.
+/// Returns the quota of a balance whose totals are kept per `period`. The window boundaries are
+/// placeholders, which are replaced for each request.
 pub(super) fn quotas(period: Period) -> ValueTree<QuotaText> {
     let unset = Boundaries { opens_at: 0, ends_at: 1, next_ends_at: 2 };
     let quota = Quota::prepaid(period, unset).expect("the boundaries are in order");
@@ -70,7 +71,7 @@ pub(super) fn quotas(period: Period) -> ValueTree<QuotaText> {
     ValueTree::Leaf(QuotaText::Windows(vec![window]))
 }
 
-/// Reports what is wrong with the balances of an API.
+/// Checks the settings of each prepaid limit, and that no two limits claim the same balances.
 pub(super) fn check_balances(limits: &[LimitText], errors: &mut Errors) {
     for limit in limits.iter().filter(|limit| limit.kind == Kind::Prepaid) {
         check_settings(limit, errors);
@@ -94,7 +95,8 @@ pub(super) fn check_balances(limits: &[LimitText], errors: &mut Errors) {
     }
 }
 
-/// Whether an entry of `per` depends on neither routes, tiers nor tables, which an edit may change.
+/// Returns whether this entry of `per` is independent of routes, tiers and tables, which an edit of
+/// the policy could change.
 fn is_attribute(part: &Text) -> bool {
     let name = part.value.as_str();
     !(matches!(name, "tier" | "class" | "route" | "method" | "path" | "endpoint")

@@ -1,17 +1,17 @@
-//! Presets: sets of headers that other rate limiters and APIs send.
+//! Header presets, which reproduce the rate limit headers of the IETF drafts and of well-known
+//! APIs.
 
 use super::field::{Field, TimeFormat};
 
-/// A set of headers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Preset {
     pub(crate) name: &'static str,
-    /// The roles that `from` must give limits to. Empty if all headers show the same limit.
+    /// The roles that `headers.from` assigns limits to. Empty if the preset shows a single limit.
     pub(crate) roles: &'static [&'static str],
     pub(crate) headers: &'static [PresetHeader],
 }
 
-/// One header of a preset. It is on every reply.
+/// A header that a preset adds to every reply.
 #[derive(Debug)]
 pub(crate) struct PresetHeader {
     pub(crate) name: &'static str,
@@ -19,56 +19,55 @@ pub(crate) struct PresetHeader {
     pub(crate) value: &'static [PresetPart],
 }
 
-/// The limits that a header may show. It shows the first of them that applies.
+/// The limits that a preset header may describe. The first that applies is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PresetSource {
-    /// Those in `from`.
+    /// The limits in `headers.from`.
     From,
-    /// Those in `from` for this role.
+    /// The limits that `headers.from` assigns to this role.
     Role(&'static str),
-    /// Those in `from` that have a window with this name, or all such limits if `from` is missing.
-    /// The header is left out if there is none.
+    /// The limits in `headers.from`, or all limits if it is absent, that have a window with this
+    /// name. The header is omitted if there are none.
     Window(&'static str),
 }
 
-/// A piece of a header's value.
+/// A part of a preset header's value.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum PresetPart {
     Text(&'static str),
     Field(Field),
-    /// The quota or what remains, as an integer of a structured field.
+    /// A field formatted as an integer of an HTTP structured field.
     Integer(Field),
-    /// The quantity that `reset` names, or else this one.
+    /// The reset time. `headers.reset` can replace the field.
     Reset(Field),
-    /// The name of the limit.
+    /// The limit's name.
     Name,
-    /// The limit as a structured field: `"name";r=50;t=30`.
+    /// An item of the IETF `RateLimit` header, such as `"name";r=50;t=30`.
     Item(ItemKeys),
-    /// All limits that apply, with quota and window.
+    /// The quota and window of every limit that applies.
     Policies(PolicyForm),
 }
 
-/// The parameters of a [`PresetPart::Item`].
+/// The one-letter parameter names of a `RateLimit` item, which differ between drafts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ItemKeys {
-    /// For the units that remain.
+    /// The parameter for the remaining units.
     pub(crate) units: u8,
-    /// For the seconds until there are more.
+    /// The parameter for the seconds until more units are available.
     pub(crate) seconds: u8,
 }
 
-/// How [`PresetPart::Policies`] writes each limit.
+/// The syntax of an entry in a list of quotas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PolicyForm {
-    /// `"name";q=100;w=60`.
+    /// `"LIMIT";q=UNITS;w=SECONDS`
     Named,
-    /// `100;w=60`.
+    /// `UNITS;w=SECONDS`
     Plain,
-    /// `100;w=60;name="name"`.
+    /// `UNITS;w=SECONDS;name="LIMIT"`
     Envoy,
 }
 
-/// Names of all presets.
 pub(crate) const NAMES: [&str; 12] = [
     "x-ratelimit",
     "ietf-12",
@@ -273,13 +272,12 @@ const PRESETS: [Preset; 12] = [
     },
 ];
 
-/// The preset with this name.
 pub(crate) fn find_preset(name: &str) -> Option<Preset> {
     PRESETS.iter().find(|preset| preset.name == name).copied()
 }
 
 impl Preset {
-    /// Whether one of its headers can show another quantity, named by `reset`.
+    /// Returns whether the preset has a reset time that `headers.reset` can replace.
     pub(crate) fn shows_reset(&self) -> bool {
         let mut preset_parts = self.headers.iter().flat_map(|header| header.value);
         preset_parts.any(|preset_part| matches!(preset_part, PresetPart::Reset(_)))

@@ -1,22 +1,22 @@
-//! Makes text from others safe to show in a terminal, a log or the console.
+//! Escapes untrusted text for display in a terminal, a log or the console.
 //!
-//! Control characters can command a terminal. Others begin a line, reverse the text around them, or
-//! cannot be seen, so that two names look the same. All of these become escapes. A joiner or a
-//! selector stays where a script or an emoji needs it.
+//! Control characters can manipulate a terminal or start a new line. Other characters reverse the
+//! text around them, or are invisible and make different names look the same. All are escaped,
+//! except joiners and variation selectors where a script or an emoji needs them.
 
 use alloc::borrow::Cow;
 use core::fmt::Write;
 
-/// The emoji to which tags add the name of a region.
+/// The base character of an emoji flag that is spelled with tag characters.
 const FLAG: char = '\u{1f3f4}';
 
-/// The most tags in the name of a region.
+/// The maximum number of tag characters in a flag's region code.
 const FLAG_TAGS_MAX: usize = 7;
 
-/// Replaces each such character by an escape, such as `\u001b`. The escapes are those of JSON, so
-/// JSON on one line keeps its value.
+/// Replaces control and invisible characters with `\uXXXX` escapes. These are valid in JSON, so
+/// single-line JSON keeps its value.
 pub fn printable(text: &str) -> Cow<'_, str> {
-    // Without an early exit, the compiler checks many bytes at once.
+    // Unlike `all`, `fold` does not short-circuit, so the compiler can vectorize it.
     if text.bytes().fold(true, |all, byte| all & (b' '..=b'~').contains(&byte)) {
         return Cow::Borrowed(text);
     }
@@ -35,13 +35,14 @@ pub fn printable(text: &str) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
-/// The same for a text of several lines. It keeps tabs, and ends of lines become `\n`.
+/// Escapes `text` like [`printable`], but keeps tabs and line breaks. CRLF becomes LF.
 pub fn printable_lines(text: &str) -> String {
     let line = |line: &str| line.split('\t').map(printable).collect::<Vec<_>>().join("\t");
     text.replace("\r\n", "\n").split('\n').map(line).collect::<Vec<_>>().join("\n")
 }
 
-/// A value in quotes, for the log. Its escapes are those of Rust, such as `\n` and `\u{1b}`.
+/// Quotes `text` for a log, with Rust escapes for quotes, backslashes, and control and invisible
+/// characters.
 pub fn printable_quoted(text: &str) -> String {
     let mut out = String::from('"');
     for (c, is_hidden) in classify_chars(text) {
@@ -54,7 +55,8 @@ pub fn printable_quoted(text: &str) -> String {
     out + "\""
 }
 
-/// The same for TOML that has such characters only in comments and in strings with `"`.
+/// Replaces control and invisible characters, other than newlines, with TOML's `\UXXXXXXXX`
+/// escapes. In `text`, such characters must occur only in comments and double-quoted strings.
 pub fn printable_toml(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for (c, is_hidden) in classify_chars(text) {
@@ -67,7 +69,7 @@ pub fn printable_toml(text: &str) -> String {
     out
 }
 
-/// Each character, and whether it needs an escape.
+/// Yields each character, and whether it must be escaped.
 fn classify_chars(text: &str) -> impl Iterator<Item = (char, bool)> {
     let mut before = ' ';
     let mut flag_end = 0;
@@ -81,27 +83,27 @@ fn classify_chars(text: &str) -> impl Iterator<Item = (char, bool)> {
     })
 }
 
-/// Whether a character needs an escape if it follows `before`.
+/// Returns whether `c` must be escaped when it follows `before`.
 fn needs_escape(before: char, c: char) -> bool {
     match c {
-        // Arabic, the scripts of India, and emoji. Latin, Greek and Cyrillic need no joiner.
+        // Arabic, Indic scripts and emoji need joiners. Latin, Greek and Cyrillic do not.
         _ if is_joiner(c) => before < '\u{590}' || is_joiner(before),
-        // An emoji of a key begins with its digit.
+        // A keycap emoji.
         '\u{fe0f}' if matches!(before, '0'..='9' | '#' | '*') => false,
         _ if is_variation_selector(c) => {
             before.is_ascii() || (is_variation_selector(before) && c != '\u{180e}') || before == c
         }
-        // Thai, Lao, Burmese and Khmer part their words with a space of no width.
+        // Thai, Lao, Myanmar and Khmer separate words with a zero-width space.
         '\u{200b}' => {
             !matches!(before, '\u{e00}'..='\u{eff}' | '\u{1000}'..='\u{109f}' | '\u{1780}'..='\u{17ff}')
         }
-        // Marks of direction, and separators of lines and paragraphs.
+        // Directional marks, and line and paragraph separators.
         '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' => true,
-        // Invisible operators, isolates, the BOM, annotations, formats of shorthand and music,
+        // Invisible operators, isolates, the BOM, annotations, shorthand and music formatting, and
         // tags.
         '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff0}'..='\u{fffb}' => true,
         '\u{1bca0}'..='\u{1bca3}' | '\u{1d173}'..='\u{1d17a}' | '\u{e0000}'..='\u{e0fff}' => true,
-        // The soft hyphen, the grapheme joiner, and letters that are only fillers.
+        // The soft hyphen, the combining grapheme joiner, and filler letters.
         '\u{ad}' | '\u{34f}' | '\u{115f}' | '\u{1160}' | '\u{3164}' | '\u{ffa0}' => true,
         '\u{17b4}' | '\u{17b5}' => true,
         _ => c.is_control(),
@@ -112,12 +114,12 @@ fn is_joiner(c: char) -> bool {
     matches!(c, '\u{200c}' | '\u{200d}')
 }
 
-/// Whether a character selects a variant of the one before it.
 fn is_variation_selector(c: char) -> bool {
     matches!(c, '\u{180b}'..='\u{180f}' | '\u{fe00}'..='\u{fe0f}' | '\u{e0100}'..='\u{e01ef}')
 }
 
-/// The bytes of the tags at the start of a text, if they are the name of a region and its end.
+/// Returns the length of the flag's tag sequence at the start of `text`, including its terminator,
+/// or 0 if there is none.
 fn flag_tags_bytes(text: &str) -> usize {
     let in_name = |c| matches!(c, '\u{e0030}'..='\u{e0039}' | '\u{e0061}'..='\u{e007a}');
     match text.char_indices().take(FLAG_TAGS_MAX + 1).find(|(_, c)| !in_name(*c)) {

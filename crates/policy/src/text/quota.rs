@@ -1,4 +1,4 @@
-//! Reads and writes quotas: `60/min burst 120`, `5/min, 50/day`, `25GB`.
+//! Parses and formats quota strings, such as `60/min burst 120` and `20/day, 500/month`.
 
 use core::fmt;
 use core::ops::Range;
@@ -13,7 +13,6 @@ use super::amount::{
     in_longest_unit,
 };
 
-/// Calendar periods, as written.
 const PERIODS: [(&str, Period); 5] = [
     ("day", Period::Day),
     ("week", Period::Week),
@@ -22,24 +21,23 @@ const PERIODS: [(&str, Period); 5] = [
     ("year", Period::Year),
 ];
 
-/// Units per window, as written: `60/min`, `10/5min`.
+/// A number of units per window, as in `5/10min`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Rate {
-    /// Units in each window. [`UNLIMITED`] if `unlimited` is written.
+    /// `UNLIMITED` if the rate is `unlimited`.
     pub(crate) units: u64,
-    /// How many units of time the window has; 1 if no number is written.
+    /// The window's length, in multiples of `unit`.
     count: u64,
-    /// Index in [`TIME_UNITS`].
+    /// An index into `TIME_UNITS`.
     unit: usize,
 }
 
 impl Rate {
-    /// The window's length.
     pub(crate) fn window(self) -> Nanos {
         Nanos::new(self.count.saturating_mul(TIME_UNITS[self.unit].nanos))
     }
 
-    /// The name of such a window: `minute`, `5min`.
+    /// Returns the name by which templates refer to the window, such as `minute` or `10min`.
     pub(crate) fn window_name(self) -> String {
         let unit = &TIME_UNITS[self.unit];
         match self.count {
@@ -60,55 +58,51 @@ impl fmt::Display for Rate {
     }
 }
 
-/// Which window of a limit it is, whatever its name.
+/// The identity of a window among those of one limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum WindowKind {
-    /// The kind has no windows.
+    /// The limit's kind has no windows.
     None,
-    /// A window of this length.
     Length(Nanos),
-    /// A calendar window, by the number of its period.
+    /// A calendar `Period`, as its discriminant.
     Period(u8),
 }
 
-/// One window of a limit.
+/// One window of a limit, and its quota.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Window {
     pub(crate) kind: WindowKind,
-    /// Its name; empty if the kind has no windows.
+    /// Empty if the limit's kind has no windows.
     pub(crate) name: String,
-    /// Its quota. For a calendar window it lacks the boundaries: see [`calendar_quota`].
+    /// For a calendar window, the boundaries are placeholders. See `calendar_quota`.
     pub(crate) quota: Quota,
 }
 
-/// The meaning of one quota in the text.
+/// A parsed quota string.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum QuotaText {
-    /// Unlimited, in all windows that the limit has.
+    /// Unlimited in all of the limit's windows.
     Unlimited,
-    /// The word `block`: no units at all, in any window.
+    /// `"block"`, which denies every request.
     Blocked,
-    /// No units either, but written as the number 0. In a chain, the next link pays.
+    /// A quota of 0. Unlike `Blocked`, it falls through to the next limit of a fallback chain.
     Zero,
-    /// Windows from the shortest. Kinds without windows have one without a name.
+    /// Sorted from shortest to longest. A kind without windows has one unnamed entry.
     Windows(Vec<Window>),
 }
 
-/// What the text of a quota leaves to other settings of the limit.
+/// The settings of a limit that are needed to parse its quota strings.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct QuotaContext {
     pub(crate) kind: Kind,
     pub(crate) measure: Measure,
-    /// For fixed windows.
     pub(crate) align: Align,
-    /// For concurrency limits.
     pub(crate) lease: Nanos,
-    /// For sliding windows. Zero: there is no block.
+    /// The lockout duration of a sliding limit, or zero for none.
     pub(crate) block: Nanos,
 }
 
 impl QuotaContext {
-    /// Reads a quota.
     pub(crate) fn read(&self, text: &str) -> Result<QuotaText, ValueTextError> {
         match text.trim() {
             "unlimited" if self.kind != Kind::Prepaid => return Ok(QuotaText::Unlimited),
@@ -133,7 +127,7 @@ impl QuotaContext {
         read.map_err(|error| error.or_help(self.help()))
     }
 
-    /// How a quota of this kind is written.
+    /// Returns a help text on the quota syntax of this kind.
     pub(super) fn help(&self) -> &'static str {
         match self.kind {
             Kind::Bucket => "a bucket is written as \"60/min burst 120\"",
@@ -146,7 +140,7 @@ impl QuotaContext {
         }
     }
 
-    /// Makes a quota of an amount that is written as a number.
+    /// Builds the quota of a `concurrent`, `level` or `cap` limit.
     pub(crate) fn quota_from_units(&self, units: u64) -> Result<QuotaText, QuotaError> {
         let quota = match self.kind {
             _ if units == 0 => return Ok(QuotaText::Zero),
@@ -157,7 +151,7 @@ impl QuotaContext {
         Ok(QuotaText::Windows(vec![Window { kind: WindowKind::None, name: String::new(), quota }]))
     }
 
-    /// The quota that `unlimited` stands for in a window. It counts if the kind can do that.
+    /// Returns an unlimited quota for `window`. Fixed, calendar and level limits still count usage.
     pub(crate) fn unlimited(&self, window: WindowKind) -> Quota {
         let quota = match (self.kind, window) {
             (Kind::Fixed, WindowKind::Length(length)) => {
@@ -173,8 +167,7 @@ impl QuotaContext {
         quota.unwrap_or(Quota::Unlimited(self.kind))
     }
 
-    /// Reads `RATE [burst N]`. Without a burst, the bucket has room for as many units as the rate
-    /// has.
+    /// Parses `RATE [burst N]`. The burst defaults to the rate's units.
     fn read_bucket(&self, text: &str) -> Result<QuotaText, ValueTextError> {
         let (rate, burst) = Tokenizer::new(text).parse_all(|reader| {
             let rate = Rate::read(reader, self.measure)?;
@@ -203,7 +196,6 @@ impl QuotaContext {
         Ok(QuotaText::Windows(vec![Window { kind: WindowKind::None, name: String::new(), quota }]))
     }
 
-    /// Reads `RATE, RATE`, and sorts them from the shortest window.
     fn read_rates(&self, text: &str) -> Result<QuotaText, ValueTextError> {
         let rates = read_list(text, |reader| Rate::read(reader, self.measure))?;
         if rates.iter().all(|(rate, _)| rate.units == 0) {
@@ -224,7 +216,6 @@ impl QuotaContext {
         windows.collect::<Result<_, _>>().map(QuotaText::Windows)
     }
 
-    /// Reads `N/month, N/day`, and sorts them from the shortest window.
     fn read_periods(&self, text: &str) -> Result<QuotaText, ValueTextError> {
         let rates = read_list(text, |reader| CalendarRate::read(reader, self.measure))?;
         if rates.iter().all(|(rate, _)| rate.units == 0) {
@@ -242,7 +233,7 @@ impl QuotaContext {
     }
 }
 
-/// Writes a quota for people, as a policy could have it: `60/min burst 120`, `25GB`.
+/// Formats `quota` in the syntax of a policy.
 pub fn format_quota(quota: &Quota, measure: Measure) -> String {
     let amount = |units| format_units(units, measure);
     let rate = |units, window| format_rate(units, window, measure);
@@ -281,18 +272,18 @@ fn format_rate(units: u64, window: Nanos, measure: Measure) -> String {
     format!("{}/{count}{}", format_units(units, measure), TIME_UNITS[unit].spellings[0])
 }
 
-/// The rate of a bucket as it was probably written. `1/s`, `60/min` and `3600/hour` are the same,
-/// and people choose the one that is closest to the burst.
+/// Returns the bucket's rate as it was probably written. `1/s`, `60/min` and `3600/hour` are
+/// equivalent, and authors usually choose the form whose units are closest to the burst.
 fn display_rate(bucket: &Bucket) -> (u64, Nanos) {
     let (units, window) = bucket.rate();
     let rates =
         TIME_UNITS.iter().filter_map(|unit| rate_per(unit, bucket)).chain([(units, window)]);
-    // Nobody writes 100 a second as 1 in 10 ms.
+    // Prefer `100/s` to `1/10ms`.
     let rates = rates.filter(|(_, window)| window.get() >= SECOND);
     rates.min_by_key(|(units, _)| units.abs_diff(bucket.burst())).unwrap_or((units, window))
 }
 
-/// The rate of a bucket for one unit of time, if that is a whole number which a policy can have.
+/// Returns the bucket's rate per `unit`, if that is a whole number in the valid range.
 fn rate_per(unit: &TimeUnit, bucket: &Bucket) -> Option<(u64, Nanos)> {
     let (units, window) = bucket.rate();
     let scaled = u128::from(units) * u128::from(unit.nanos);
@@ -303,7 +294,7 @@ fn rate_per(unit: &TimeUnit, bucket: &Bucket) -> Option<(u64, Nanos)> {
     is_valid.then(|| (units, Nanos::new(unit.nanos)))
 }
 
-/// Says which number of a quota is out of range. Durations are written as in a policy.
+/// Formats `error`, showing nanosecond values as durations.
 pub(super) fn describe_error(error: QuotaError) -> String {
     let QuotaError { field, found, min, max } = error;
     let Some(name) = field.strip_suffix("_ns") else { return error.to_string() };
@@ -315,17 +306,18 @@ fn out_of_range(at: Range<usize>, error: QuotaError) -> ValueTextError {
     ValueTextError::new(at, describe_error(error))
 }
 
-/// A calendar quota without boundaries. Those depend on the time, and are set for each request.
+/// Returns a calendar quota with placeholder boundaries. The real boundaries depend on the time,
+/// and are set for each request.
 pub(crate) fn calendar_quota(units: u64, period: Period) -> Result<Quota, QuotaError> {
     Quota::calendar(units, period, Boundaries { opens_at: 0, ends_at: 1, next_ends_at: 2 })
 }
 
-/// The word for a period.
 pub(crate) fn period_name(period: Period) -> &'static str {
     PERIODS.iter().find(|(_, known)| *known == period).map_or("month", |(name, _)| name)
 }
 
-/// The periods of a quota whose limit is not known. There are none unless it is a calendar quota.
+/// Returns the periods in a quota string whose limit is unknown, or an empty list if `text` is not
+/// a calendar quota.
 pub(crate) fn periods_in(text: &str) -> Vec<Period> {
     let mut measures =
         [Measure::Count, Measure::Bytes, Measure::Seconds, Measure::Millis].into_iter();
@@ -334,7 +326,6 @@ pub(crate) fn periods_in(text: &str) -> Vec<Period> {
     rates.into_iter().flatten().map(|(rate, _)| rate.period).collect()
 }
 
-/// Units per calendar period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct CalendarRate {
     units: u64,
@@ -350,7 +341,7 @@ impl fmt::Display for CalendarRate {
     }
 }
 
-/// Reads what is between commas. Each result comes with its location in the text.
+/// Parses a comma-separated list, and returns each item with its byte range.
 fn read_list<T>(
     text: &str,
     read: impl Fn(&mut Tokenizer<'_>) -> Result<T, ValueTextError>,
@@ -373,7 +364,8 @@ fn read_list<T>(
     })
 }
 
-/// Sorts windows by length. No two may be equally long, and none may allow less than a shorter one.
+/// Sorts `rates` by window length. Fails on a duplicate window, or if a longer window allows less
+/// than a shorter one.
 fn sort_windows<T: fmt::Display>(
     mut rates: Vec<(T, Range<usize>)>,
     length: impl Fn(&T) -> u64,
@@ -398,7 +390,6 @@ fn sort_windows<T: fmt::Display>(
 }
 
 impl Rate {
-    /// Reads `60/min`, `60 per minute` or `10/5min`.
     fn read(reader: &mut Tokenizer<'_>, measure: Measure) -> Result<Self, ValueTextError> {
         let units = read_rate_units(reader, measure)?;
         let count = if reader.peek().is_number() { reader.number()? } else { 1 };
@@ -407,7 +398,6 @@ impl Rate {
 }
 
 impl CalendarRate {
-    /// Reads `500/month`.
     fn read(reader: &mut Tokenizer<'_>, measure: Measure) -> Result<Self, ValueTextError> {
         let units = read_rate_units(reader, measure)?;
         let word = reader.peek();
@@ -429,7 +419,7 @@ impl CalendarRate {
     }
 }
 
-/// Reads the units of a rate, and the `/` or `per` after them.
+/// Parses the amount of a rate, and the `/` or `per` after it.
 fn read_rate_units(reader: &mut Tokenizer<'_>, measure: Measure) -> Result<u64, ValueTextError> {
     let start = reader.peek().at;
     let units = if reader.eat(&["unlimited"]) { UNLIMITED } else { reader.amount(measure)? };

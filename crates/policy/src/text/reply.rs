@@ -1,8 +1,8 @@
-//! Reads how an API replies: its `headers`, and the texts and bodies that depend on which limit or
-//! rule has denied a request.
+//! Parses the settings that shape a reply: headers, denial bodies and named texts.
 //!
-//! A [`Preset`] is a ready set of headers, and `from` says which limit they show. A preset that
-//! shows several limits has a role for each, as in `from = { requests = "rpm", tokens = "tpm" }`.
+//! A preset is a predefined set of headers, and `from` selects the limit that they describe. A
+//! preset that describes several limits has a *role* for each, as in
+//! `from = { requests = "rpm", tokens = "tpm" }`.
 
 use crate::maxima::{HEADERS_MAX, LIST_ENTRIES_MAX, NAME_BYTES_MAX};
 
@@ -18,7 +18,6 @@ use super::table_reader::{
 };
 use super::tree::{Text, TomlEntry, TomlNode, TomlValue};
 
-/// In `from`: the binding one of these limits.
 const BINDING: &str = "binding";
 
 const NO_LIMIT: &str = "an empty list names no limit";
@@ -59,7 +58,7 @@ pub(super) fn read_headers(node: &TomlNode, errors: &mut Errors) -> HeadersText 
             _ => vec![read_from(None, &entry.node, errors)],
         };
     }
-    // Without a preset, templates may name any role.
+    // Without preset headers, templates may use any role.
     if let Some(preset) = headers.preset.filter(|preset| !preset.headers.is_empty()) {
         check_roles(preset, preset_text, &headers.from, errors);
     }
@@ -78,7 +77,7 @@ pub(super) fn read_headers(node: &TomlNode, errors: &mut Errors) -> HeadersText 
     headers
 }
 
-/// Reports roles in `from` that the preset lacks, and a preset with roles that gets none.
+/// Checks the roles in `from` against those of the preset.
 fn check_roles(
     preset: Preset,
     preset_text: Option<&Text>,
@@ -112,9 +111,10 @@ fn check_roles(
     }
 }
 
-/// Reads `from` or one of its roles: a limit, a list, or `{ binding = … }`.
+/// Reads a limit name, a list of names or `{ binding = [...] }`.
 fn read_from(role: Option<Text>, node: &TomlNode, errors: &mut Errors) -> FromText {
-    // The release of format 2 loaded an empty list. Without a role, it means the binding limit.
+    // An empty list must still load, because the release with format 2 accepted it. Without a role,
+    // it selects the binding limit.
     if matches!(&node.value, TomlValue::List(list) if list.is_empty()) {
         errors.warn_since_language_4(
             ErrorCode::Empty,
@@ -146,7 +146,8 @@ fn read_names(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
     list.into_iter().take(LIST_ENTRIES_MAX).cloned().collect()
 }
 
-/// Reads a text, or a table of texts by what denied.
+/// Reads a single template, or a table of templates by the limit or rule that denied. The dotted
+/// key `plan.hour` is equivalent to the quoted key `"plan.hour"`.
 pub(super) fn read_texts_by_denial(node: &TomlNode, errors: &mut Errors) -> TextsByDenial {
     let TomlValue::Table(table) = &node.value else {
         return read_text(node, errors).map(|text| (None, text.clone())).into_iter().collect();
@@ -154,7 +155,6 @@ pub(super) fn read_texts_by_denial(node: &TomlNode, errors: &mut Errors) -> Text
     report_if_too_many("entries", table.entries.len(), LIST_ENTRIES_MAX, node.span, errors);
 
     let mut found = TextsByDenial::new();
-    // `"plan.hour" = …` has one key, and `plan.hour = …` two. They mean the same.
     for entry in table.entries.iter().take(LIST_ENTRIES_MAX) {
         if let TomlValue::Table(windows) = &entry.node.value {
             for window in windows.entries.iter().take(LIST_ENTRIES_MAX) {
@@ -170,7 +170,6 @@ pub(super) fn read_texts_by_denial(node: &TomlNode, errors: &mut Errors) -> Text
     found
 }
 
-/// Reads `always`, `warned` or `denied`: headers that the policy writes itself.
 fn read_custom_headers(entry: Option<&TomlEntry>, errors: &mut Errors) -> Vec<HeaderText> {
     let Some(entry) = entry else { return Vec::new() };
     let mut headers: Vec<HeaderText> = Vec::new();
@@ -200,7 +199,7 @@ fn read_custom_headers(entry: Option<&TomlEntry>, errors: &mut Errors) -> Vec<He
     headers
 }
 
-/// Whether a name is a token of HTTP, and not too long.
+/// Returns whether `name` is an HTTP token of at most `NAME_BYTES_MAX` bytes.
 fn is_header_name(name: &str) -> bool {
     let of_token = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(of_token)

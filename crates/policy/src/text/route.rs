@@ -1,4 +1,7 @@
-//! Routes as a policy writes them: a method and a pattern for paths.
+//! Parses routes such as `GET /users/:id/*`, and determines whether two routes overlap.
+//!
+//! Requests are matched by their normalized path, so a pattern that is not normalized, or that uses
+//! another router's syntax, is rejected with a suggested fix.
 
 use crate::maxima::ROUTE_SEGMENTS_MAX;
 use crate::path::{METHODS, normalize};
@@ -7,33 +10,32 @@ use crate::segment::{Parameter, SegmentTemplate, is_parameter_name};
 use super::error::{TextProblem, did_you_mean};
 use super::lookalikes::{as_regex, expand_pattern, with_braces};
 
-/// How other routers begin a parameter.
+/// The characters that start a parameter in other routers.
 const OPENING_BRACKETS: [char; 3] = ['{', '<', '['];
 
-/// A method and a path pattern: `POST /v1/images/:id/cancel`, `GET *`, `/prompt/*`.
+/// An optional method and a path pattern.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
-    /// The route as it is written.
     text: String,
-    /// `None` is any method.
+    /// `None` matches every method.
     pub(crate) method: Option<String>,
     pub(crate) segments: Vec<PathSegment>,
-    /// Whether the pattern ends in `*`, so that more segments may follow, or none.
+    /// Whether the pattern ends in `*`, which matches zero or more further segments.
     pub(crate) ends_in_wildcard: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PathSegment {
-    /// In lower case, since many servers ignore the case of a path.
+    /// Fixed text, in lower case because many servers ignore the case of a path.
     Literal(Vec<u8>),
-    /// Any single segment. The name is for `per`.
+    /// A parameter that matches any one segment. `per` can refer to it by name.
     Any(String),
-    /// Parameters beside text, and their names.
+    /// A mix of text and parameters, such as `{name}.json`, with the parameters' names.
     Template(SegmentTemplate, Vec<String>),
 }
 
 impl PathSegment {
-    /// Reads one segment of a pattern.
+    /// Parses one segment. `pattern` is the whole path, for help texts.
     fn parse(segment: &str, pattern: &str) -> Result<Self, TextProblem> {
         if let Some(name) = segment.strip_prefix(':') {
             if is_parameter_name(name) {
@@ -78,7 +80,7 @@ impl PathSegment {
         })
     }
 
-    /// Whether it matches every segment that the other matches.
+    /// Returns whether `self` matches every segment that `other` matches.
     fn covers(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Any(_), _) => true,
@@ -89,7 +91,7 @@ impl PathSegment {
         }
     }
 
-    /// A segment that both match, if there is one.
+    /// Returns an example of a segment that both match.
     fn overlap(&self, other: &Self) -> Option<Vec<u8>> {
         match (self, other) {
             (Self::Literal(text), _) => other.covers(self).then(|| text.clone()),
@@ -102,12 +104,11 @@ impl PathSegment {
 }
 
 impl Route {
-    /// Whether a text is meant as a route, and not as the name of a class.
+    /// Distinguishes a route from the name of a class.
     pub(crate) fn looks_like_route(text: &str) -> bool {
         text.contains([' ', '/', '*'])
     }
 
-    /// Reads a route.
     pub(crate) fn parse(text: &str) -> Result<Self, TextProblem> {
         check_trimmed(text)?;
         let (method, pattern) = match text.split_once(' ') {
@@ -146,12 +147,11 @@ impl Route {
         Ok(Self { text, method: method.map(str::to_owned), segments, ends_in_wildcard })
     }
 
-    /// The route as it is written.
     pub(crate) fn text(&self) -> &str {
         &self.text
     }
 
-    /// Where the parameter with this name is.
+    /// Returns the position of the parameter `name` in the path.
     pub(crate) fn parameter(&self, name: &str) -> Option<Parameter> {
         self.segments.iter().enumerate().find_map(|(position, segment)| {
             let within = match segment {
@@ -165,7 +165,7 @@ impl Route {
         })
     }
 
-    /// Whether this route matches every request that `other` matches.
+    /// Returns whether `self` matches every request that `other` matches.
     pub(crate) fn covers(&self, other: &Self) -> bool {
         self.covers_method(other) && self.covers_path(other)
     }
@@ -174,17 +174,16 @@ impl Route {
         self.method.is_none() || self.method == other.method || self.is_get_beside_head(other)
     }
 
-    /// Whether this route is for `HEAD` alone.
     pub(crate) fn is_head(&self) -> bool {
         self.method.as_deref() == Some("HEAD")
     }
 
-    /// Whether this route is for `GET`, which matches `HEAD` too, and the other is for `HEAD`.
+    /// Returns whether `self` is for GET and `other` for HEAD. A GET route also matches HEAD
+    /// requests.
     pub(crate) fn is_get_beside_head(&self, other: &Self) -> bool {
         self.method.as_deref() == Some("GET") && other.is_head()
     }
 
-    /// Whether the pattern of this route matches every path that the other's matches.
     pub(crate) fn covers_path(&self, other: &Self) -> bool {
         if other.ends_in_wildcard && !self.ends_in_wildcard {
             return false;
@@ -199,7 +198,7 @@ impl Route {
         length_fits && left.iter().zip(right).all(|(left, right)| left.covers(right))
     }
 
-    /// A request that both routes match, if there is one.
+    /// Returns an example of a request that matches both routes, or `None` if they are disjoint.
     pub(crate) fn overlap(&self, other: &Self) -> Option<String> {
         let method = match (self.covers_method(other), other.covers_method(self)) {
             (true, _) => other.method.as_deref().unwrap_or("GET"),
@@ -231,7 +230,6 @@ impl Route {
     }
 }
 
-/// Refuses the pattern of a route if no request has such a path.
 fn check_pattern(pattern: &str) -> Result<(), TextProblem> {
     check_no_foreign_syntax(pattern)?;
 
@@ -251,7 +249,6 @@ fn check_pattern(pattern: &str) -> Result<(), TextProblem> {
     check_normalized(pattern)
 }
 
-/// Refuses spaces around a text. Requests have none there.
 pub(super) fn check_trimmed(text: &str) -> Result<(), TextProblem> {
     let intended = text.trim();
     if intended == text {
@@ -261,7 +258,7 @@ pub(super) fn check_trimmed(text: &str) -> Result<(), TextProblem> {
         .with_help(format!("write `{intended}`")))
 }
 
-/// Refuses a method that no request has.
+/// Accepts standard methods, and upper-case extension methods that do not look like typos.
 pub(super) fn check_method(method: &str) -> Result<(), TextProblem> {
     if METHODS.contains(&method) {
         return Ok(());
@@ -288,11 +285,10 @@ pub(super) fn check_method(method: &str) -> Result<(), TextProblem> {
         return Err(problem.with_help(help));
     }
 
-    // Other methods exist, but most that look like a usual one are mistyped.
     did_you_mean(method, METHODS).map_or(Ok(()), |help| Err(problem.with_help(help)))
 }
 
-/// Refuses a text that whole paths are compared with, if no path is like it. `*` is any text in it.
+/// Checks a value of `path` in a condition, which supports `*` but no parameters.
 pub(super) fn check_path(text: &str) -> Result<(), TextProblem> {
     check_no_foreign_syntax(text)?;
     let route = with_colons(text).or_else(|| text.contains("/:").then(|| text.to_owned()));
@@ -305,9 +301,9 @@ pub(super) fn check_path(text: &str) -> Result<(), TextProblem> {
     check_normalized(text)
 }
 
-/// Refuses a pattern that is not in normal form.
+/// Rejects a pattern that normalization would change, because no request could match it.
 fn check_normalized(pattern: &str) -> Result<(), TextProblem> {
-    // A `*` at the beginning may stand for the first slash.
+    // A leading `*` may match the initial slash.
     let added = if pattern.starts_with('*') { "/" } else { "" };
     let whole = format!("{added}{pattern}");
     let mut scratch = Vec::new();
@@ -335,21 +331,21 @@ fn check_normalized(pattern: &str) -> Result<(), TextProblem> {
     .with_help(format!("the normal form is `{normal}`{hint}")))
 }
 
-/// Whether all brackets in a pattern are those of parameters such as `{id}`.
+/// Returns whether all brackets in `pattern` are valid `{name}` parameters.
 fn has_only_parameter_brackets(pattern: &str) -> bool {
     let mut with_braces = pattern.split('/').filter(|segment| segment.contains(['{', '}']));
     !pattern.contains(['<', '['])
         && with_braces.all(|segment| SegmentTemplate::parse(segment).is_some())
 }
 
-/// Refuses the alternatives of other routers, and what only a regular expression would have.
+/// Rejects alternatives, optional parts and regular expressions.
 fn check_no_foreign_syntax(pattern: &str) -> Result<(), TextProblem> {
     if let Some(forms) = expand_pattern(pattern) {
         return Err(TextProblem::new(format!("`{pattern}` matches no request"))
             .with_help(format!("list each form: {forms:?}")));
     }
 
-    // Other routers put expressions into their parameters, and `with_colons` helps with those.
+    // Other routers allow regular expressions inside parameters. `with_colons` handles that case.
     if pattern.contains(['{', '<']) {
         return Ok(());
     }
@@ -361,8 +357,8 @@ fn check_no_foreign_syntax(pattern: &str) -> Result<(), TextProblem> {
         .with_help(format!("an expression is written as `{{ path = {{ regex = '^{regex}$' }} }}`")))
 }
 
-/// The pattern with `:name` for segments that vary, if it has any that are written as other routers
-/// do: `{name}`, `<int:name>`, `[name]`. A segment for the rest of a path becomes `*`.
+/// Rewrites `{id}`, `<int:id>` and `[id]` as `:id`, and a catch-all parameter as `*`. Returns
+/// `None` if `pattern` has no brackets.
 fn with_colons(pattern: &str) -> Option<String> {
     if !pattern.contains(OPENING_BRACKETS) {
         return None;

@@ -1,4 +1,5 @@
-//! Reads the `scale` of a limit.
+//! Parses a limit's `scale`, which multiplies its quota by a numeric attribute such as a number of
+//! seats.
 
 use core::fmt;
 
@@ -11,7 +12,6 @@ use super::table_reader::{
 };
 use super::tree::{Text, TomlNode};
 
-/// How a quota comes from an attribute.
 pub(super) const HELP: &str = "write `scale = { by = \"seats\", default = 1, max = 500 }`, which \
                                multiplies the quota by that attribute";
 
@@ -23,12 +23,13 @@ const HINTS: Hints = Hints {
     fallback: None,
 };
 
-/// A [`Scale`](crate::runtime::read_scale::Scale) as it is written.
 #[derive(Debug)]
 pub(crate) struct ScaleText {
-    /// The name of the attribute.
+    /// The attribute that holds the multiplier.
     pub(crate) by: Text,
+    /// The multiplier if the attribute is absent.
     pub(crate) default: u64,
+    /// The maximum multiplier.
     pub(crate) max: u64,
 }
 

@@ -1,5 +1,11 @@
-//! Checks that the units of a split chain are interchangeable, and gives each link the settings of
-//! its chain. The compiler checks the rules that apply to all chains.
+//! Validates split chains (spillover billing), and propagates their shared settings.
+//!
+//! A fallback chain is a sequence of limits, its *links*, joined by `otherwise`. In a split chain
+//! each link pays what it can of a request's cost, so the links' units must be interchangeable: all
+//! need the same window, `per` and `cost`. A prepaid balance outside a chain is treated as a split
+//! chain with one link.
+//!
+//! The compiler checks the rules that apply to all chains.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,11 +23,11 @@ use super::quota::QuotaText;
 use super::tree::Text;
 use super::value_tree::ValueTree;
 
-/// What all links of a split chain have in common.
+/// The settings that all links of a split chain share.
 #[derive(Clone, PartialEq)]
 struct ChainTerms {
     window: ChainWindow,
-    /// When the chain is charged. Its first link alone says which reports count.
+    /// Only the first link determines which reports are charged.
     charge: ChargeOn,
     unsettled: UnsettledAction,
 }
@@ -29,15 +35,16 @@ struct ChainTerms {
 #[derive(Clone, PartialEq)]
 struct ChainWindow {
     period: Period,
-    /// `None` is UTC.
+    /// `None` for UTC.
     zone: Option<String>,
     anchor: Option<String>,
 }
 
 impl ChainWindow {
+    /// The window of a chain that has no calendar limit.
     const MONTH_IN_UTC: Self = Self { period: Period::Month, zone: None, anchor: None };
 
-    /// `None` unless the limit is a `calendar` with exactly one window.
+    /// Returns `None` unless `limit` is a calendar limit with exactly one period.
     fn from_limit(limit: &LimitText) -> Option<Self> {
         let mut periods = Vec::new();
         for leaf in limit.quotas.leaves() {
@@ -56,7 +63,7 @@ impl ChainWindow {
     }
 }
 
-/// Finds the split chains of an API. A balance that is in no chain is one of a single link.
+/// Validates each split chain, and copies its shared settings to its links.
 pub(super) fn link_split_chains(limits: &mut [LimitText], errors: &mut Errors) {
     let mut terms_by_link: BTreeMap<usize, Option<ChainTerms>> = BTreeMap::new();
     for chain in chains(limits) {
@@ -81,7 +88,8 @@ pub(super) fn link_split_chains(limits: &mut [LimitText], errors: &mut Errors) {
     }
 }
 
-/// For each limit that no other falls back on: its index, and those of its later links.
+/// Returns each chain as indexes into `limits`. A limit outside any chain is a chain of one. Chains
+/// are truncated to `LINKS_MAX`, so a cycle cannot cause an endless loop.
 fn chains(limits: &[LimitText]) -> Vec<Vec<usize>> {
     let names = limits.iter().map(|limit| limit.name.value.as_str());
     let indexes: BTreeMap<&str, usize> = names.zip(0..).collect();
@@ -113,7 +121,8 @@ fn check_split_key(links: &[&LimitText], errors: &mut Errors) {
     }
 }
 
-/// The terms of a chain, if it splits. Reports the links that do not meet them.
+/// Returns the chain's shared settings, after checking each link against them. Returns `None` if
+/// the chain is not split.
 fn terms_of(links: &[&LimitText], errors: &mut Errors) -> Option<ChainTerms> {
     let first_link = links[0];
     let splits = match first_link.otherwise {
@@ -174,7 +183,7 @@ fn check_link(link: &LimitText, first_link: &LimitText, terms: &ChainTerms, erro
     errors.push_with_help(ErrorCode::Misplaced, link.name.span, message, help);
 }
 
-/// Whether a link that counts reports only repeats what the first link says.
+/// Returns whether `link` charges the same reports as the first link.
 fn has_same_reports(link: &LimitText, first_link: &LimitText) -> bool {
     if link.name.value == first_link.name.value {
         return true;
@@ -191,7 +200,8 @@ fn has_same_reports(link: &LimitText, first_link: &LimitText) -> bool {
     }
 }
 
-/// The values that a table allows for each of its keys. `None`: it is a route or a class.
+/// Returns a condition in a form that can be compared regardless of order, or `None` for a route or
+/// class.
 fn table_of(entry: &MatchText) -> Option<BTreeMap<&str, BTreeSet<&str>>> {
     let MatchText::All(keys) = entry else { return None };
     let mut table = BTreeMap::new();
@@ -201,7 +211,7 @@ fn table_of(entry: &MatchText) -> Option<BTreeMap<&str, BTreeSet<&str>>> {
     Some(table)
 }
 
-/// Whether two costs have the same entries, in any order.
+/// Compares two cost trees, ignoring the order of their entries.
 fn are_same_costs(one: &ValueTree<u64>, other: &ValueTree<u64>) -> bool {
     match (one, other) {
         (ValueTree::Leaf(one), ValueTree::Leaf(other)) => one == other,
@@ -219,6 +229,7 @@ fn are_same_costs(one: &ValueTree<u64>, other: &ValueTree<u64>) -> bool {
     }
 }
 
+/// Applies the chain's settings to `link`. A balance also adopts the chain's window.
 fn inherit(link: &mut LimitText, terms: ChainTerms) {
     link.payment.is_split = true;
     link.unsettled = Some(terms.unsettled);

@@ -1,4 +1,5 @@
-//! Reads `meter.NAME`: a meter that is a weighted sum of other meters.
+//! Parses meters that are weighted sums of other meters, such as
+//! `meter.price = { input = 1, output = 6 }`.
 
 use std::sync::Arc;
 
@@ -19,7 +20,6 @@ use super::value_tree::{DEFAULT_KEY, Selector, ValueTable, ValueTree};
 
 const HELP: &str = "a sum has a name and weights, as in `meter.price = { input = 1, output = 6 }`";
 
-/// Why a number is not a weight.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum WeightError {
     #[error("a weight must be from 0 to 1000000000")]
@@ -30,7 +30,8 @@ enum WeightError {
     NotDecimal,
 }
 
-/// Reads the sums of an API, and gives their parts to the limits that charge them.
+/// Reads the API's `meter` table, and attaches each sum to the limits that charge it. The limits
+/// must have been read already.
 pub(super) fn read_sums(node: &TomlNode, api: &mut ApiText, errors: &mut Errors) {
     let sums = read_entries_with_help(node, HELP, errors);
     if report_if_too_many("meters", sums.len(), METERS_MAX, node.span, errors) {
@@ -61,6 +62,7 @@ pub(super) fn read_sums(node: &TomlNode, api: &mut ApiText, errors: &mut Errors)
     }
 }
 
+/// Reads the parts of `sum`, sorted by meter name.
 fn read_summands(
     sum: &TomlEntry,
     sums: &[TomlEntry],
@@ -70,7 +72,7 @@ fn read_summands(
     if entries.is_empty() {
         errors.push_with_help(ErrorCode::Empty, sum.key.span, "a sum without parts", HELP);
     }
-    // The sum itself is one of the meters.
+    // The sum itself counts as one meter.
     if report_if_too_many("parts", entries.len(), METERS_MAX - 1, sum.key.span, errors) {
         return None;
     }
@@ -92,7 +94,8 @@ fn read_summands(
     Some(parts.into())
 }
 
-/// Whether a table gives every request a price, whatever the request lacks. Reports it otherwise.
+/// Returns whether a table of weights prices every request, even one that lacks the attribute, and
+/// reports an error if not.
 fn check_table(table: &ValueTable<Weight>, errors: &mut Errors) -> bool {
     if matches!(table.by, Selector::Class | Selector::Route) {
         let message = "weights must be by `.tier`, `.attr.NAME` or `.range.NAME`";
@@ -127,7 +130,7 @@ fn read_weight(node: &TomlNode, errors: &mut Errors) -> Option<Weight> {
     parsed.ok()
 }
 
-/// Reads a decimal number exactly, as billionths: `0.25` is 250,000,000.
+/// Parses a decimal exactly, as billionths: `0.25` becomes 250,000,000.
 fn parse_weight(text: &str) -> Result<Weight, WeightError> {
     if text.starts_with('-') {
         return Err(WeightError::Range);

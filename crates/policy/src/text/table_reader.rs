@@ -1,4 +1,4 @@
-//! Reads tables and values, and reports keys that are unknown and values of the wrong type.
+//! Helpers that read typed values from the TOML tree, and report unknown keys and wrong types.
 
 use tollkeeper_engine::time::Nanos;
 
@@ -9,17 +9,17 @@ use super::code::ErrorCode;
 use super::error::{Errors, Span, did_you_mean, suggest_or_list};
 use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
 
-/// What to write instead of keys that a table does not have.
+/// Help texts for the unknown keys of a table.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Hints {
-    /// Words that people know from other products, separated by spaces, each group with its help.
+    /// Pairs of a space-separated list of keys, typically from other products, and the help for
+    /// those keys.
     pub(super) words: &'static [(&'static str, &'static str)],
-    /// The help for all others that are not just misspelt.
+    /// The help if neither `words` nor a spelling suggestion applies.
     pub(super) fallback: Option<&'static str>,
 }
 
 impl Hints {
-    /// What to write instead of a word from another product.
     pub(super) fn help(&self, word: &str) -> Option<&'static str> {
         let is_it = |known: &str| known.eq_ignore_ascii_case(word);
         let found = self.words.iter().find(|(words, _)| words.split(' ').any(is_it));
@@ -27,7 +27,8 @@ impl Hints {
     }
 }
 
-/// A table, and the keys that were asked for. All others are errors.
+/// A view of a table that records which keys were looked up, so that `finish` can report the rest
+/// as unknown.
 pub(super) struct TableReader<'t> {
     table: &'t TomlTable,
     known: Vec<&'static str>,
@@ -43,12 +44,13 @@ impl<'t> TableReader<'t> {
         Self { table, known: Vec::new(), hints }
     }
 
+    /// Returns the entry for `key`, and marks the key as known.
     pub(super) fn lookup(&mut self, key: &'static str) -> Option<&'t TomlEntry> {
         self.known.push(key);
         self.table.find(key)
     }
 
-    /// Reports all keys that were not asked for.
+    /// Reports every key that was not looked up.
     pub(super) fn finish(self, errors: &mut Errors) {
         for entry in &self.table.entries {
             let key = entry.key.value.as_str();
@@ -67,14 +69,13 @@ impl<'t> TableReader<'t> {
     }
 }
 
-/// Reports a word that is none of the `known` ones.
 pub(super) fn report_unknown(label: &str, text: &Text, known: &[&str], errors: &mut Errors) {
     let code = if label == "key" { ErrorCode::UnknownKey } else { ErrorCode::UnknownName };
     let help = suggest_or_list(&text.value, "use one of", known.iter().copied());
     errors.push_with_help(code, text.span, format!("unknown {label} `{}`", text.value), help);
 }
 
-/// Reports a count that is above its maximum, and returns whether it is.
+/// Reports an error and returns true if `found` exceeds `max`.
 pub(crate) fn report_if_too_many(
     label: &str,
     found: usize,
@@ -89,7 +90,7 @@ pub(crate) fn report_if_too_many(
     found > max
 }
 
-/// Whether a text may be the name of an API, a class, a limit, an attribute or a meter.
+/// Returns whether `text` is a valid name for an API, limit, attribute or other item of a policy.
 pub fn is_name(text: &str) -> bool {
     let first = text.bytes().next();
     text.len() <= NAME_BYTES_MAX
@@ -110,7 +111,7 @@ pub(super) fn check_name(label: &str, name: &Text, errors: &mut Errors) {
     }
 }
 
-/// Shows a text with commas as the list that was probably meant.
+/// Suggests a TOML list in place of a comma-separated string.
 pub(super) fn list_help(text: &str) -> String {
     let entries: Vec<String> =
         text.split(',').map(|entry| format!("\"{}\"", entry.trim())).collect();
@@ -121,7 +122,7 @@ pub(super) fn article(word: &str) -> &'static str {
     if word.starts_with(['a', 'A']) { "an" } else { "a" }
 }
 
-/// Reports a value of the wrong type. `what` is the right one.
+/// Reports a value of the wrong type. `label` describes the expected type.
 pub(super) fn report_expected(node: &TomlNode, label: &str, errors: &mut Errors) {
     let message = format!("expected {label}, but found {}", node.value.kind());
     errors.push(ErrorCode::Type, node.span, message);
@@ -137,7 +138,6 @@ pub(super) fn report_expected_with_help(
     errors.push_with_help(ErrorCode::Type, node.span, message, help);
 }
 
-/// Reads a table. If it is something else, `help` says what to write.
 pub(super) fn read_table_with_help<'t>(
     node: &'t TomlNode,
     help: &str,
@@ -185,11 +185,12 @@ pub(super) fn read_text<'t>(node: &'t TomlNode, errors: &mut Errors) -> Option<&
     None
 }
 
-/// Reads a string, or a list of strings.
+/// Reads a list of strings, or a single string.
 pub(super) fn read_texts<'t>(node: &'t TomlNode, errors: &mut Errors) -> Vec<&'t Text> {
     node.as_list().iter().filter_map(|node| read_text(node, errors)).collect()
 }
 
+/// Reads an integer in `min..=max`.
 pub(super) fn read_integer(
     node: &TomlNode,
     min: u64,
@@ -223,7 +224,8 @@ pub(super) fn read_integer(
     in_range
 }
 
-/// Reads the HTTP status of a denial. Some APIs answer 200 and say in the body what is wrong.
+/// Reads the HTTP status of a denial. 200 is allowed because some APIs report errors only in the
+/// body.
 pub(super) fn read_status(node: &TomlNode, errors: &mut Errors) -> Option<u16> {
     let status = read_integer(node, 0, u16::MAX.into(), errors)? as u16;
     let is_allowed = matches!(status, 200 | 400..=599);
@@ -234,7 +236,6 @@ pub(super) fn read_status(node: &TomlNode, errors: &mut Errors) -> Option<u16> {
     is_allowed.then_some(status)
 }
 
-/// Reads one of a few words.
 pub(super) fn read_choice<T: Copy>(
     node: &TomlNode,
     known: &[(&str, T)],
@@ -266,6 +267,7 @@ pub(super) fn read_duration(node: &TomlNode, errors: &mut Errors) -> Option<Nano
     }
 }
 
+/// Reports `error` at its position within the string `text`.
 pub(super) fn push_value_error(text: &Text, error: ValueTextError, errors: &mut Errors) {
     let span = text.span_of(error.at);
     match error.help {

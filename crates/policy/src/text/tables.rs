@@ -1,4 +1,5 @@
-//! Reads tables of values, such as `fixed.tier = { free = "5/min", pro = "60/min" }`.
+//! Parses quotas, costs and weights that vary by tier, class, route or attribute into a
+//! `ValueTree`.
 
 use crate::maxima::{LIST_ENTRIES_MAX, NESTED_TABLES_MAX};
 
@@ -10,7 +11,8 @@ use super::table_reader::{check_name, read_entries, report_if_too_many};
 use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
 use super::value_tree::{Selector, ValueTable, ValueTree};
 
-/// Reads one value, or tables of values nested in any order.
+/// Reads a single value, or tables of values nested at most `depth_left` deep. Returns `None` if
+/// any entry is invalid.
 pub(super) fn read_value_tree<T>(
     node: &TomlNode,
     depth_left: usize,
@@ -44,8 +46,8 @@ pub(super) fn read_value_tree<T>(
         }
     }
 
-    // If an entry had errors, the whole table is dropped. Otherwise a second error would say that
-    // the entry is missing.
+    // Drop the whole table if an entry was invalid, or a second error would report the entry as
+    // missing.
     (found.len() == list.len()).then_some(ValueTree::Table(ValueTable {
         by,
         selector_key,
@@ -53,7 +55,6 @@ pub(super) fn read_value_tree<T>(
     }))
 }
 
-/// What tables of values may be by.
 const SELECTORS: [&str; 5] = ["tier", "class", "route", "attr", "range"];
 
 fn report_unknown_selector(key: &Text, errors: &mut Errors) {
@@ -70,7 +71,8 @@ fn report_unknown_selector(key: &Text, errors: &mut Errors) {
     errors.push_with_help(ErrorCode::UnknownKey, key.span, format!("unknown key `{name}`"), help);
 }
 
-/// By what a table of values chooses, the key that says so, and the table's entries.
+/// Returns a table's selector, the key that names the selector or its attribute, and the table's
+/// entries.
 fn read_selector<'t>(
     node: &TomlNode,
     table: &'t TomlTable,
@@ -106,7 +108,7 @@ fn read_selector<'t>(
     Some((by, entry.key.clone(), read_entries(&entry.node, errors)))
 }
 
-/// The entry of a table that must have exactly one: its selector.
+/// Returns the table's single entry, which is its selector, or reports an error.
 fn only_entry<'t>(
     node: &TomlNode,
     table: &'t TomlTable,

@@ -1,4 +1,4 @@
-//! Reads `[[test]]`: steps, and what is expected of them.
+//! Parses the `[[test]]` tables of a policy. `test_runner` runs the tests.
 
 use tollkeeper_engine::time::{Nanos, UtcTime};
 
@@ -16,7 +16,7 @@ use super::table_reader::{
 };
 use super::tree::{Text, TomlEntry, TomlNode, TomlValue};
 
-/// When a test starts if it does not say: 2000-01-01T00:00:00Z.
+/// The default start time, 2000-01-01T00:00:00Z.
 const TEST_START: UtcTime = UtcTime::from_nanos(946_684_800 * tollkeeper_engine::time::SECOND);
 
 pub(super) fn read_test(node: &TomlNode, errors: &mut Errors) -> Option<TestText> {
@@ -60,7 +60,6 @@ fn read_start_time(node: &TomlNode, errors: &mut Errors) -> Option<UtcTime> {
     start
 }
 
-/// Reads the entry `steps` of a test.
 fn read_steps(test: &TomlNode, entry: Option<&TomlEntry>, errors: &mut Errors) -> Vec<StepText> {
     let Some(entry) = entry else {
         errors.push(ErrorCode::Missing, test.span, "the test has no `steps`");
@@ -93,7 +92,6 @@ fn read_steps(test: &TomlNode, entry: Option<&TomlEntry>, errors: &mut Errors) -
     steps
 }
 
-/// Reads the identities that are recorded while the test runs.
 fn read_identities(node: &TomlNode, errors: &mut Errors) -> Vec<IdentityText> {
     let TomlValue::List(nodes) = &node.value else {
         errors.push(ErrorCode::Type, node.span, "`identities` is a list of tables");
@@ -133,6 +131,7 @@ const STEP_HINTS: Hints = Hints {
     fallback: None,
 };
 
+/// Reads one step. `before` is the time of the previous step.
 fn read_step(node: &TomlNode, before: Nanos, errors: &mut Errors) -> Option<StepText> {
     let help = "a step is a table, as in `{ send = \"GET /orders user=u\", expect = \"allow\" }`";
     let mut table_reader =
@@ -208,7 +207,7 @@ fn read_step(node: &TomlNode, before: Nanos, errors: &mut Errors) -> Option<Step
     })
 }
 
-/// Reads `at`. A step without it has the time of the step before.
+/// Reads `at`, which defaults to the time of the previous step.
 fn read_step_time(table_reader: &mut TableReader<'_>, before: Nanos, errors: &mut Errors) -> Nanos {
     let at_entry = table_reader.lookup("at");
     let at = at_entry.and_then(|entry| read_duration(&entry.node, errors)).unwrap_or(before);
@@ -230,7 +229,6 @@ fn expected_decision(table_reader: &mut TableReader<'_>, errors: &mut Errors) ->
     })
 }
 
-/// Reads `headers`. A header without a value must be absent from the reply.
 fn expected_headers(
     table_reader: &mut TableReader<'_>,
     errors: &mut Errors,
@@ -250,7 +248,6 @@ fn expected_headers(
     headers
 }
 
-/// The entries of a table in a step, but no more than [`LIST_ENTRIES_MAX`].
 fn read_bounded_entries<'t>(
     label: &str,
     node: &'t TomlNode,
@@ -261,7 +258,7 @@ fn read_bounded_entries<'t>(
     &list[..list.len().min(LIST_ENTRIES_MAX)]
 }
 
-/// Reads one amount, or a table of them by meter.
+/// Reads a single amount, or a table of amounts by meter.
 fn read_amounts(entry: Option<&TomlEntry>, errors: &mut Errors) -> AmountsText {
     match entry.map(|entry| &entry.node) {
         Some(node) if matches!(node.value, TomlValue::Table(_)) => {
@@ -272,8 +269,8 @@ fn read_amounts(entry: Option<&TomlEntry>, errors: &mut Errors) -> AmountsText {
     }
 }
 
-/// Reads what the step says about a reservation, and by which key. Keys that do not go with that
-/// one are left, and so they are reported.
+/// Reads the step's reservation operation, if any, and returns it with the key that named it. Keys
+/// that do not apply to the operation are not looked up, so they are reported as unknown.
 fn read_reservation(
     table_reader: &mut TableReader<'_>,
     errors: &mut Errors,
@@ -296,7 +293,6 @@ fn read_reservation(
     Some((key, ReservationText { op, name, at_least, granted }))
 }
 
-/// Reads a step that grants credits.
 fn read_grant(
     entry: &TomlEntry,
     table_reader: &mut TableReader<'_>,
@@ -336,7 +332,6 @@ fn read_only_flag(
     Some(is_set)
 }
 
-/// Reads what the step does.
 fn read_action(
     node: &TomlNode,
     table_reader: &mut TableReader<'_>,

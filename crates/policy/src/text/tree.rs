@@ -1,6 +1,5 @@
-//! Reads TOML into a tree in which every key and value has its location in the text.
-//!
-//! Only this file uses the crate `toml`.
+//! Converts TOML into an owned tree in which every key and value has a source span, and reports
+//! syntax errors. This is the only module that uses the `toml` crate.
 
 use tollkeeper_engine::cold_sort::ColdSort;
 use toml::de::{DeTable, DeValue};
@@ -8,7 +7,6 @@ use toml::de::{DeTable, DeValue};
 use super::code::ErrorCode;
 use super::error::{Errors, Span};
 
-/// A value and its location.
 #[derive(Clone, Debug)]
 pub(crate) struct TomlNode {
     pub(crate) span: Span,
@@ -16,19 +14,18 @@ pub(crate) struct TomlNode {
 }
 
 impl TomlNode {
-    /// The entries of a list. Any other value counts as a list of one.
+    /// Returns the elements of a list. Any other value is treated as a list of one.
     pub(super) fn as_list(&self) -> &[Self] {
         if let TomlValue::List(list) = &self.value { list } else { core::slice::from_ref(self) }
     }
 }
 
-/// A TOML value.
 #[derive(Clone, Debug)]
 pub(crate) enum TomlValue {
     Text(Text),
-    /// `None` if it does not fit 64 bits.
+    /// `None` if the value does not fit in an `i64`.
     Integer(Option<i64>),
-    /// As it is written, so that no digit is lost.
+    /// The source text, so that decimals can be parsed exactly.
     Float(String),
     Boolean(bool),
     Datetime(String),
@@ -37,7 +34,7 @@ pub(crate) enum TomlValue {
 }
 
 impl TomlValue {
-    /// The type of value for messages, with its article.
+    /// Describes the value's type for error messages.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
             Self::Text(_) => "a string",
@@ -51,31 +48,32 @@ impl TomlValue {
     }
 }
 
-/// A string and its location.
+/// A string or key, with its location.
 #[derive(Clone, Debug)]
 pub(crate) struct Text {
     pub(crate) value: String,
     pub(crate) span: Span,
-    /// The location of its first character. `None` if the string has escapes: then a position in
-    /// the value is not the same position in the source.
+    /// The offset in the file at which the contents start. `None` if they differ from the source
+    /// text, such as through escapes.
     verbatim_at: Option<u32>,
-    /// The positions in the value of each LF that is a CRLF in the source.
+    /// The offsets in `value` of the newlines that are CRLF in the file.
     crlf_at: Vec<u32>,
 }
 
 impl Text {
-    /// A string that is not written like this in the source.
+    /// Creates a string that does not appear literally in the file. Errors in it point to all of
+    /// `span`.
     pub(crate) fn synthetic(value: String, span: Span) -> Self {
         Self { value, span, verbatim_at: None, crlf_at: Vec::new() }
     }
 
-    /// A part of the string, at the same location.
+    /// Returns a copy with another value and the same location.
     pub(crate) fn with_value(&self, part: &str) -> Self {
         Self { value: part.to_owned(), ..self.clone() }
     }
 
-    /// The location of a part of the string. If the string has escapes, it is the location of the
-    /// whole.
+    /// Maps a byte range of `value` to a span in the file, or to the whole string's span if there
+    /// is no exact mapping.
     pub(crate) fn span_of(&self, part: core::ops::Range<usize>) -> Span {
         let offset = |at: usize| position_with_crs(at, &self.crlf_at) as u32;
         match self.verbatim_at {
@@ -89,27 +87,25 @@ impl Text {
     }
 }
 
-/// A table, with its entries in the order of the text.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TomlTable {
+    /// In source order.
     pub(crate) entries: Vec<TomlEntry>,
 }
 
 impl TomlTable {
-    /// The entry with this key.
     pub(crate) fn find(&self, key: &str) -> Option<&TomlEntry> {
         self.entries.iter().find(|entry| entry.key.value == key)
     }
 }
 
-/// A key and its value.
 #[derive(Clone, Debug)]
 pub(crate) struct TomlEntry {
     pub(crate) key: Text,
     pub(crate) node: TomlNode,
 }
 
-/// Reads the text of a source. `source` is its number. `None` if the text is not TOML.
+/// Parses `text` as TOML. Returns `None` if it is not valid TOML or is nested too deeply.
 pub(crate) fn read(source: usize, text: &str, errors: &mut Errors) -> Option<TomlTable> {
     let (table, problems) = DeTable::parse_recoverable(text);
     if problems.is_empty() && is_too_deep(table.get_ref()) {
@@ -130,14 +126,16 @@ pub(crate) fn read(source: usize, text: &str, errors: &mut Errors) -> Option<Tom
     None
 }
 
-/// Reports the first of the parser's problems on each line.
+/// Reports the first syntax error on each line. Later ones are spurious, because the parser
+/// misreads the rest of the line.
 fn report_syntax(
     source: usize,
     text: &str,
     mut problems: Vec<toml::de::Error>,
     errors: &mut Errors,
 ) {
-    // The parser takes the CR after an unclosed string for a second problem.
+    // The parser reports the CR after an unclosed string as a second error, so parse again with LF
+    // line endings.
     let mut crlf_at = crlf_positions(text);
     let lf = text.replace("\r\n", "\n");
     if !crlf_at.is_empty() {
@@ -152,7 +150,6 @@ fn report_syntax(
         let range = problem.span().unwrap_or(0..0);
         let range =
             position_with_crs(range.start, &crlf_at)..position_with_crs(range.end, &crlf_at);
-        // After the first problem of a line, the parser misunderstands the rest of it.
         if reported_to.is_some_and(|end| range.start <= end) {
             continue;
         }
@@ -168,8 +165,8 @@ fn report_syntax(
     }
 }
 
-/// The most tables and lists within one another. Keys with dots nest too: without a maximum, a
-/// short text could exhaust the stack of a thread.
+/// The maximum nesting depth of tables and lists. Dotted keys nest too, so without a maximum a
+/// short file could overflow the stack.
 const DEPTH_MAX: usize = 64;
 
 fn is_too_deep(table: &DeTable<'_>) -> bool {
@@ -192,7 +189,7 @@ fn is_too_deep(table: &DeTable<'_>) -> bool {
     false
 }
 
-/// Drops a table piece by piece. If it is deep, dropping it at once would exhaust the stack.
+/// Drops `table` without recursion, which could overflow the stack on deeply nested input.
 fn drop_iteratively(table: DeTable<'_>) {
     let mut open = vec![DeValue::Table(table)];
     while let Some(value) = open.pop() {
@@ -206,14 +203,13 @@ fn drop_iteratively(table: DeTable<'_>) {
     }
 }
 
-/// The line with this byte, and where it begins.
+/// Returns the start offset and the text of the line that contains `at`.
 fn line_at(text: &str, at: usize) -> (usize, &str) {
     let before = text.get(..at).unwrap_or(text);
     let start = before.rfind('\n').map_or(0, |newline| newline + 1);
     (start, text[start..].lines().next().unwrap_or_default())
 }
 
-/// What was probably meant on a line that is not TOML. `message` is the parser's.
 fn syntax_help(message: &str, line: &str) -> Option<&'static str> {
     let line = line.trim();
     let after_name =
@@ -232,8 +228,8 @@ fn syntax_help(message: &str, line: &str) -> Option<&'static str> {
     }
 }
 
-/// Reports inline tables on several lines. TOML 1.0 does not allow them, so other programs could
-/// not read the policy.
+/// Rejects inline tables that span several lines. TOML 1.0 does not allow them, so other tools
+/// could not read the policy.
 fn check_inline_tables(text: &str, table: &TomlTable, errors: &mut Errors) {
     for entry in &table.entries {
         check_inline_node(text, &entry.node, errors);
@@ -259,7 +255,7 @@ fn check_inline_node(text: &str, node: &TomlNode, errors: &mut Errors) {
     }
 }
 
-/// Whether a table is in braces, and has a line break outside its values.
+/// Returns whether `table` is an inline table with a newline outside its values.
 fn is_inline_on_several_lines(text: &str, span: Span, table: &TomlTable) -> bool {
     let range = span.start as usize..span.end as usize;
     if !text.get(range.clone()).is_some_and(|raw| raw.starts_with('{')) {
@@ -276,12 +272,12 @@ fn is_inline_on_several_lines(text: &str, span: Span, table: &TomlTable) -> bool
     text.get(gap_from..range.end).is_some_and(|gap| gap.contains('\n'))
 }
 
-/// The locations of an inline table's values, also under dotted keys, in the order of the text.
+/// Returns the spans of the table's values in source order, descending through dotted keys.
 fn values_within(table: &TomlTable) -> Vec<Span> {
     let mut spans = Vec::new();
     for entry in &table.entries {
         match &entry.node.value {
-            // The table of a dotted key has the same location as the key.
+            // The implicit table of a dotted key has the key's span.
             TomlValue::Table(inner) if entry.node.span == entry.key.span => {
                 spans.extend(values_within(inner));
             }
@@ -292,7 +288,6 @@ fn values_within(table: &TomlTable) -> Vec<Span> {
     spans
 }
 
-/// Converts the parser's values of one source into ours.
 struct TomlConverter<'a> {
     source: usize,
     text: &'a str,
@@ -336,7 +331,7 @@ impl TomlConverter<'_> {
         let quotes = ["'''", "\"\"\"", "'", "\""].into_iter().find(|q| raw.starts_with(q));
         let opening = quotes.map_or(0, str::len);
 
-        // A newline right after the opening quotes is not part of a long string.
+        // A multi-line string excludes a newline directly after its opening quotes.
         let newline = match quotes {
             Some(quotes) if quotes.len() == 3 => {
                 let rest = &raw[opening..];
@@ -359,17 +354,18 @@ impl TomlConverter<'_> {
     }
 }
 
-/// Where the LF of each CRLF stands once all these CRs are taken out of the text.
+/// Returns the offset that each CRLF would have after conversion to LF.
 fn crlf_positions(text: &str) -> Vec<u32> {
     text.match_indices("\r\n").enumerate().map(|(earlier, (at, _))| (at - earlier) as u32).collect()
 }
 
-/// Turns a position in such a text into the position with the CRs.
+/// Maps an offset in the text with LF line endings back to the original text.
 fn position_with_crs(at: usize, crlf_at: &[u32]) -> usize {
     at + crlf_at.partition_point(|lf| *lf < at as u32)
 }
 
-/// The value of a string as if its file had LF at the end of each line. An escaped `\r` stays.
+/// Parses the string literal `raw` as if the file had LF line endings. An escaped `\r` is
+/// preserved.
 fn normalize_newlines(raw: &str) -> Option<String> {
     let raw = raw.replace("\r\n", "\n");
     DeValue::parse(&raw).ok()?.get_ref().as_str().map(str::to_owned)

@@ -1,44 +1,42 @@
-//! Values that depend on the request, as a policy writes them: tables within tables.
+//! Values that depend on the request, represented as nested tables.
 //!
 //! `fixed = "5/min"` is a single leaf. `fixed.tier = { free = "5/min", pro = "60/min" }` is a table
-//! by tier with two leaves. Either leaf could be a table again, by route for example.
+//! by tier with two leaves, each of which could itself be a table.
 
 use super::tree::Text;
 
-/// One value, or a table of values.
+/// A single value, or a table that selects a subtree by a property of the request.
 #[derive(Clone, Debug)]
 pub(crate) enum ValueTree<T> {
     Leaf(T),
     Table(ValueTable<T>),
 }
 
-/// One table.
 #[derive(Clone, Debug)]
 pub(crate) struct ValueTable<T> {
     pub(crate) by: Selector,
-    /// The key that says what the table chooses by.
+    /// The attribute's name for `Attribute` and `Range`, and otherwise the selector's keyword.
     pub(crate) selector_key: Text,
-    /// The entries. There is at least one.
+    /// Never empty.
     pub(crate) entries: Vec<(Text, ValueTree<T>)>,
 }
 
-/// What a table chooses by.
+/// The property of a request that selects an entry of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Selector {
     Tier,
     Class,
     Route,
-    /// The attribute with the name in [`ValueTable::selector_key`].
     Attribute,
-    /// The same, by ranges of numbers.
+    /// The range that contains an attribute's numeric value.
     Range,
 }
 
-/// The key of the entry for everything that has no entry of its own.
+/// The key of the entry that applies if no other entry does.
 pub(crate) const DEFAULT_KEY: &str = "*";
 
 impl<T> ValueTree<T> {
-    /// All values, in the order of the text.
+    /// Returns all values, in source order.
     pub(crate) fn leaves(&self) -> Vec<&T> {
         let mut found = Vec::new();
         let mut unvisited = vec![self];
@@ -53,7 +51,7 @@ impl<T> ValueTree<T> {
         found
     }
 
-    /// All tables, the outer ones first.
+    /// Returns all tables, parents first.
     pub(crate) fn branches(&self) -> Vec<&ValueTable<T>> {
         let mut found = Vec::new();
         let mut unvisited = vec![self];

@@ -1,6 +1,5 @@
-//! Warns of names and values that are valid, but are probably mistakes.
-//!
-//! They are not errors, because a request can have them, and a stored policy must still load.
+//! Warnings about settings that are valid but probably do not do what the author intended. They are
+//! not errors, because a request can still match them, and because stored policies must still load.
 
 use tollkeeper_engine::charge::ChargeOn;
 use tollkeeper_engine::quota::Kind;
@@ -15,7 +14,8 @@ use super::lookalikes::intended_range;
 use super::quota::QuotaText;
 use super::tree::Text;
 
-/// Warns of a misspelled key of a condition, and of a range of statuses such as `4xx`.
+/// Warns about a likely typo in a condition's key, and about a `status` range that is written as a
+/// string.
 pub(super) fn check_condition(key: &Text, values: &[Comparison], errors: &mut Errors) {
     let name = key.value.as_str();
     let known = ["class", "route", "tier", "method", "path", "limit"];
@@ -41,8 +41,7 @@ pub(super) fn check_condition(key: &Text, values: &[Comparison], errors: &mut Er
     }
 }
 
-/// Warns of an HTTP status in the `on` of a limit. A check comes before the response, so it has no
-/// status.
+/// Warns if `on` tests for an error status, which is not known when a request is checked.
 pub(super) fn check_on(on: &[MatchText], errors: &mut Errors) {
     for entry in on {
         let MatchText::All(all) = entry else { continue };
@@ -58,7 +57,6 @@ pub(super) fn check_on(on: &[MatchText], errors: &mut Errors) {
     }
 }
 
-/// Whether a value is for statuses that begin with one of these digits.
 fn matches_status_class(value: &Comparison, digits: &[char]) -> bool {
     match &value.form {
         ComparisonForm::Text => value.text.value.starts_with(digits),
@@ -67,7 +65,7 @@ fn matches_status_class(value: &Comparison, digits: &[char]) -> bool {
     }
 }
 
-/// Warns of a misspelled `requests`.
+/// Warns about a meter name that looks like a typo of `requests`.
 pub(super) fn check_meter(meter: &Text, errors: &mut Errors) {
     if meter.value != "requests"
         && let Some(help) = did_you_mean(&meter.value, ["requests"])
@@ -77,8 +75,8 @@ pub(super) fn check_meter(meter: &Text, errors: &mut Errors) {
     }
 }
 
-/// Warns of a segment such as `$id`. Other segments with a `$` may be intended, such as `$batch` in
-/// OData.
+/// Warns about a segment such as `$id`, which is not a parameter. Other segments that start with
+/// `$`, such as OData's `$batch`, may be intentional.
 pub(super) fn check_route(route: &Text, errors: &mut Errors) {
     for name in route.value.split('/').filter_map(|segment| segment.strip_prefix('$')) {
         if name.to_ascii_lowercase().ends_with("id") {
@@ -89,8 +87,8 @@ pub(super) fn check_route(route: &Text, errors: &mut Errors) {
     }
 }
 
-/// Warns of `{ a.remaining }`, and of a text that is only `${a.remaining}`. Within a sentence, the
-/// `$` may be part of a price.
+/// Warns about `{ a.remaining }`, and about a template that consists only of `${a.remaining}`.
+/// Within a sentence, the `$` may be a currency sign.
 pub(crate) fn check_template(text: &Text, errors: &mut Errors) {
     let is_dollar = text.value.starts_with("${") && text.value.ends_with('}');
     for (inner, _) in text.value.split('{').skip(1).filter_map(|rest| rest.split_once('}')) {
@@ -106,14 +104,14 @@ pub(crate) fn check_template(text: &Text, errors: &mut Errors) {
     }
 }
 
-/// Whether a value is meant as several statuses: `4xx`, `>=400`, `400-499` or `401,403`.
+/// Returns whether `value` is meant as several statuses, such as `4xx`, `>=400`, `400-499` or
+/// `401,403`.
 pub(super) fn is_range(value: &str) -> bool {
     value.starts_with(|c: char| c.is_ascii_digit() || c == '<' || c == '>')
         && !value.chars().all(|c| c.is_ascii_digit() || c == '*')
 }
 
-/// Warns of limits that a `delay` would make behave unexpectedly. Limits for different routes, or
-/// for different classes, count as apart.
+/// Warns if a limit's `delay` interferes with another limit's delay or permits.
 pub(super) fn check_delays(limits: &[LimitText], errors: &mut Errors) {
     for (position, limit) in limits.iter().enumerate() {
         let Some(delay) = limit.delay else { continue };
@@ -122,7 +120,6 @@ pub(super) fn check_delays(limits: &[LimitText], errors: &mut Errors) {
     }
 }
 
-/// Warns of an earlier limit whose queue gets in the way of this limit's.
 fn check_other_delays(limit: &LimitText, earlier: &[LimitText], errors: &mut Errors) {
     let mut delaying =
         earlier.iter().filter(|other| other.delay.is_some() && may_both_apply(limit, other));
@@ -146,7 +143,6 @@ fn check_other_delays(limit: &LimitText, earlier: &[LimitText], errors: &mut Err
     }
 }
 
-/// Warns of a concurrency limit whose lease is no longer than this limit's delay.
 fn check_leases(limit: &LimitText, delay: Nanos, limits: &[LimitText], errors: &mut Errors) {
     let too_short = limits.iter().find(|other| {
         may_both_apply(limit, other)
@@ -160,15 +156,15 @@ fn check_leases(limit: &LimitText, delay: Nanos, limits: &[LimitText], errors: &
     }
 }
 
-/// Whether two limits may be for the same request.
+/// Returns whether both limits might apply to one request, judging only by `on`.
 fn may_both_apply(one: &LimitText, other: &LimitText) -> bool {
     let Some(one) = &one.on else { return true };
     let Some(other) = &other.on else { return true };
     one.iter().any(|one| other.iter().any(|other| may_overlap(one, other)))
 }
 
-/// Warns of a lockout that learns of failures only from reports. Attempts that come together all
-/// pass before the first report, unless another limit makes them take turns.
+/// Warns about lockouts that count only reports. Parallel attempts all pass before the first
+/// failure is reported, unless a concurrency limit serializes them.
 pub(super) fn check_lockouts(limits: &[LimitText], errors: &mut Errors) {
     for limit in limits.iter().filter(|limit| is_reported_lockout(limit)) {
         if !limits.iter().any(|other| admits_one_at_a_time(other, limit)) {
@@ -183,7 +179,8 @@ pub(super) fn check_lockouts(limits: &[LimitText], errors: &mut Errors) {
     }
 }
 
-/// Warns of a limit with `keep` whose totals would not say whose they are.
+/// Warns if a limit retains totals by an attribute whose values are not stored, so that exports
+/// show only a hash.
 pub(super) fn check_totals_are_named(api: &ApiText, errors: &mut Errors) {
     for limit in api.limits.iter().filter(|limit| limit.keep.is_some()) {
         for part in limit.per.iter().filter(|part| !is_always_named(part) && !api.logs(part)) {
@@ -204,12 +201,13 @@ pub(super) fn check_totals_are_named(api: &ApiText, errors: &mut Errors) {
     }
 }
 
-/// Whether totals name the value of this entry of `per` even without `log_attrs`.
+/// Returns whether totals store the value of this entry of `per` even without `log_attrs`.
 fn is_always_named(part: &Text) -> bool {
     matches!(&*part.value, "tier" | "class" | "route" | "method") || part.value.ends_with("/entry")
 }
 
-/// Whether reports charge a limit that has a block, or that counts statuses from 400 to 499.
+/// Returns whether the limit is charged by reports, and either has a `block` or counts 4xx
+/// statuses.
 fn is_reported_lockout(limit: &LimitText) -> bool {
     let has_block = limit.quota_context.block != Nanos::ZERO;
     let counts_failures = limit.reports.iter().flatten().any(matches_client_error);
@@ -223,7 +221,7 @@ fn matches_client_error(entry: &MatchText) -> bool {
     })
 }
 
-/// Whether all requests to one counter of `lockout` need the only permit of `guard`.
+/// Returns whether `guard` allows only one request at a time for each counter of `lockout`.
 fn admits_one_at_a_time(guard: &LimitText, lockout: &LimitText) -> bool {
     let has_one_permit = guard.kind == Kind::Concurrent
         && guard.mode == Mode::Enforce
@@ -250,11 +248,11 @@ fn is_at_most_one(quota: &QuotaText) -> bool {
     }
 }
 
+/// Returns whether `outer` is known to match every request that `inner` matches.
 fn is_within(inner: &[MatchText], outer: &[MatchText]) -> bool {
     inner.iter().all(|entry| outer.iter().any(|wider| covers(wider, entry)))
 }
 
-/// Whether it is plain to see that `wider` matches all that `narrower` does.
 fn covers(wider: &MatchText, narrower: &MatchText) -> bool {
     match (wider, narrower) {
         (MatchText::Route(wider), MatchText::Route(narrower)) => {
@@ -268,7 +266,6 @@ fn covers(wider: &MatchText, narrower: &MatchText) -> bool {
     }
 }
 
-/// Each key of a condition, followed by its values.
 fn condition_words(all: &[(Text, Vec<Comparison>)]) -> Vec<Vec<String>> {
     let texts = all
         .iter()
@@ -276,6 +273,7 @@ fn condition_words(all: &[(Text, Vec<Comparison>)]) -> Vec<Vec<String>> {
     texts.map(|texts| texts.map(|text| text.value.clone()).collect()).collect()
 }
 
+/// Returns false if the entries are disjoint routes or different classes.
 fn may_overlap(one: &MatchText, other: &MatchText) -> bool {
     match (one, other) {
         (MatchText::Route(one), MatchText::Route(other)) => {

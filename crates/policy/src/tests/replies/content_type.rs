@@ -1,4 +1,4 @@
-//! The type that a policy gives its bodies, and what becomes of a customer's text in them.
+//! Tests of a denial's content type, and of how attributes are escaped in its body.
 
 use crate::maxima::TEXT_BYTES_MAX;
 use crate::{Identities, RenderedReply, Request};

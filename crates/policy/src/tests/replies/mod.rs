@@ -1,4 +1,4 @@
-//! Tests of what replies tell a caller, from the text of a policy to headers and body.
+//! Tests of the replies that are rendered for the engine's decisions.
 
 mod content_type;
 mod retry_after;

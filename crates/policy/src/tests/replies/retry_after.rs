@@ -1,4 +1,5 @@
-//! A request that waits as long as its denial says passes, and one that comes earlier does not.
+//! Tests that a denial's retry time is exact: a retry at that time is allowed, and an earlier one
+//! is denied.
 
 use proptest::prelude::*;
 use proptest::sample::select;
