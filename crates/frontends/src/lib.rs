@@ -1,43 +1,50 @@
-//! Sockets. Each folder is one frontend: one protocol by which clients ask. A frontend parses bytes
-//! into requests, lets the [`service`](tollkeeper_service) decide them, and writes the outcomes. It
-//! has no rules of rate limiting. `binary`, `redis` and `envoy` use the same names for the same
-//! steps:
+//! The network frontends: the binary protocol, Redis, Envoy's rate limit service and HTTP.
 //!
-//! | name | what it is |
+//! A frontend parses requests, passes them to the [service](tollkeeper_service) and encodes the
+//! outcomes. It has no rate-limiting rules of its own. Each protocol has its own directory. The
+//! other modules hold what the protocols share: accepting connections, authentication, and
+//! accounting for memory and file descriptors.
+//!
+//! `binary`, `redis` and `envoy` use the same names for the same steps:
+//!
+//! | name | purpose |
 //! | --- | --- |
-//! | `connection` | the loop on one socket, with its deadlines |
-//! | `session` | the protocol without a socket: bytes in, requests and then replies out |
-//! | `parse` | bytes to requests |
-//! | `reply` | outcomes to bytes |
+//! | `connection` | the I/O loop of one socket, with its timeouts |
+//! | `session` | the protocol's state machine, without I/O |
+//! | `parse` | decodes bytes into requests |
+//! | `reply` | encodes outcomes as bytes |
 //!
-//! [`Handle::render`](tollkeeper_policy::Handle::render) makes the status, headers and body of an
-//! answer. Only forward-auth adds to them, because proxies need that.
+//! [`Handle::render`](tollkeeper_policy::Handle::render) produces a response's status, headers and
+//! body. Only forward-auth adds to them, as proxies require.
 //!
-//! To add a frontend, first read two examples: [`redis::open`], and `authorize` in
-//! `crates/frontends/src/http/api/forward_auth.rs`. Paths here begin at the repository's root.
+//! # Adding a frontend
 //!
-//! 0. Add a setting for its address to `settings.rs` in `crates/node/src/config/`.
-//!    `Config::ports`, in `network.rs` of that folder, must list the port too, so that the node
-//!    makes sure that it is not open to strangers.
-//! 1. Add a [`Protocol`](tollkeeper_platform::metrics::cells::Protocol) for its metrics, and list
+//! Start by reading [`redis::open`], and `authorize` in
+//! `crates/frontends/src/http/api/forward_auth.rs`. Paths are relative to the repository root.
+//!
+//! 1. Add an address setting to `crates/node/src/config/settings.rs`. List the port in
+//!    `Config::ports` (`network.rs`), so that the node checks that the port is not exposed to
+//!    unauthenticated clients.
+//! 2. Add a [`Protocol`](tollkeeper_platform::metrics::cells::Protocol) for the metrics, and list
 //!    it in `Protocol::ALL`.
-//! 2. In a new folder of this crate, write a function `open` that calls [`Listener::open`]. Call it
-//!    in `crates/node/src/ports.rs`. Each thread needs one
+//! 3. In a new directory, write an `open` function that calls [`Listener::open`], and call it from
+//!    `crates/node/src/ports.rs`. Each worker needs its own
 //!    [`SharedDecider`](tollkeeper_service::SharedDecider).
-//! 3. For each read of a socket, make a [`Batch::new`](tollkeeper_service::Batch::new), and ask
-//!    `Client::access` what the client may do.
-//! 4. For each request, call [`check`](tollkeeper_service::Requests::check) or one of its siblings on
-//!    the batch. They return the request's index.
-//! 5. Await [`Batch::decide`](tollkeeper_service::Batch::decide).
-//! 6. For each index, turn its [`outcome`](tollkeeper_service::ItemView::outcome) into a reply.
-//!    [`Batch::render`](tollkeeper_service::Batch::render) gives the policy's status, headers and body.
+//! 4. For each socket read, create a [`RequestBatch`](tollkeeper_service::RequestBatch), and get
+//!    the client's permissions from `Client::access`.
+//! 5. Add each request to the batch with [`check`](tollkeeper_service::Requests::check) or a
+//!    similar method, which returns the request's index.
+//! 6. Await [`decide`](tollkeeper_service::RequestBatch::decide).
+//! 7. Encode each index's [`outcome`](tollkeeper_service::ItemView::outcome) as a reply.
+//!    [`render`](tollkeeper_service::RequestBatch::render) gives the status, headers and body that
+//!    the policy defines.
 //!
-//! `binary` uses [`Decider`](tollkeeper_service::Decider),
-//! [`Requests`](tollkeeper_service::Requests) and [`Round`](tollkeeper_service::Round) directly,
-//! without a `Batch`, because that is faster.
+//! For speed, `binary` bypasses `RequestBatch`, and uses [`Decider`](tollkeeper_service::Decider),
+//! [`Requests`](tollkeeper_service::Requests) and
+//! [`RequestPipeline`](tollkeeper_service::RequestPipeline) directly.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
-// Fuzz builds include the helpers of unit tests, but use only some of them.
+// Fuzz builds compile the unit tests' helpers, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 
 pub mod binary;
@@ -96,6 +103,6 @@ pub use listener::{ConnectionRefusal, Frontend, Listener};
 pub use port_access::PortAccess;
 pub use socket_file::{SocketFile, SocketFileError};
 
-// The listener knows no frontend, but its tests move real connections.
+// The listener does not depend on any frontend, but its tests migrate real connections.
 #[cfg(test)]
 use {binary::open as open_binary, redis::open as open_redis};

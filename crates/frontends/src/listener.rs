@@ -1,14 +1,21 @@
-//! Accepts the connections of a frontend, and deals them to its threads, the *workers*. All
-//! frontends use this module, so TLS, the maximum of connections and the shutdown work the same for
-//! all.
+//! Accepts a port's connections and distributes them over worker threads.
 //!
-//! | file | does |
+//! All frontends use this module, so TLS, connection limits and shutdown work the same for each.
+//!
+//! One task accepts sockets and hands each to a *worker*: a thread with its own single-threaded
+//! runtime. The worker admits the connection and passes it to the protocol's handler. Until then,
+//! the connection is *pending*.
+//!
+//! Connections of the binary and Redis protocols run on as few workers as the load allows, and
+//! migrate when the load changes. Other connections are assigned round-robin, and never migrate.
+//!
+//! | module | purpose |
 //! | --- | --- |
-//! | `entrance` | lets a client in, or turns it away |
-//! | `handler` | what a frontend gets for a connection, and how that moves to another worker |
+//! | `acceptor` | admits or refuses a client |
+//! | `handler` | the interface to a frontend, including migration |
 //! | `worker` | the loop of one worker |
-//! | `lanes` | says which worker serves which connections |
-//! | `load_meter`, `balancer` | change that by the load |
+//! | `connection_group` | maps connections to workers |
+//! | `load_meter`, `balancer` | adapt that mapping to the load |
 
 mod acceptor;
 
@@ -53,26 +60,24 @@ pub(crate) use handler::{
     AcceptedConnection, ConnectionFuture, ConnectionHandler, Migration, non_migrating,
 };
 
-/// The most connections that wait for one thread to take them.
+/// The capacity of each worker's queue. Accepting pauses while the next worker's queue is full.
 const QUEUED_CONNECTIONS_MAX: usize = 1024;
 
-/// Pause after an accept that failed because file descriptors or memory ran out. The cause will
-/// last for a while, and retrying in a tight loop would only burn the processor.
+/// The pause after a failed accept, so that the loop does not spin without file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
 
-/// Why a client is turned away.
+/// The reason why a connection is refused before it reaches the handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionRefusal {
-    /// There are too many connections.
+    /// The port has run out of connections, memory or file descriptors.
     Full,
-    /// The client does not speak TLS.
+    /// The port requires TLS, and the client has not started a handshake.
     NeedsTls,
-    /// The client has shown neither a certificate nor a token.
+    /// The client has presented neither a certificate nor a token.
     NeedsCertificate,
 }
 
 impl ConnectionRefusal {
-    /// What to tell the client.
     pub(super) fn message(self) -> &'static str {
         match self {
             Self::Full => "the server has as many connections as it allows",
@@ -84,20 +89,21 @@ impl ConnectionRefusal {
     }
 }
 
-/// What the listener must know about a frontend.
+/// The protocol-specific parts of a [`Listener`].
 pub struct Frontend {
-    /// What it speaks. The names of its threads begin with that.
+    /// Also the prefix of the workers' thread names.
     pub protocol: Protocol,
-    /// Its open connections, and the most that it may have.
+    /// The port's connection count and limits.
     pub connections: Arc<Connections>,
-    /// The protocols that clients may choose in the handshake of TLS, the best one first.
+    /// The protocols to offer in the TLS handshake, in order of preference.
     pub alpn_names: &'static [&'static str],
-    /// Makes the last bytes for a client that is turned away. It returns `None` if the frontend
-    /// does not turn clients away for that reason: the client then waits for capacity, or may still
-    /// show a token.
+    /// Returns the bytes to send to a refused client.
+    ///
+    /// `None` means that the frontend does not refuse for this reason. The connection then waits
+    /// for capacity (`Full`), or goes on to the handler, where the client may still send a token.
     pub encode_refusal: Arc<EncodeRefusal>,
-    /// Runs once on each thread, and returns what serves that thread's connections. Its argument
-    /// becomes true when the frontend shuts down.
+    /// Creates a worker's handler. Runs once on each worker's thread. The channel's value becomes
+    /// true at shutdown.
     pub make_handler: Arc<MakeHandler>,
 }
 
@@ -105,8 +111,8 @@ type MakeHandler = dyn Fn(watch::Receiver<bool>) -> Box<dyn ConnectionHandler> +
 
 type EncodeRefusal = dyn Fn(ConnectionRefusal) -> Option<Vec<u8>> + Send + Sync;
 
-/// [`Frontend::encode_refusal`] for a protocol whose clients show their token after they have connected. It
-/// lets a client without a certificate in if the port takes tokens.
+/// Returns an `EncodeRefusal` that admits a client without a certificate if the port accepts
+/// tokens, because the client may still send one.
 pub(crate) fn token_aware_refusal(
     port_access: &Arc<PortAccess>,
     service: &Arc<Service>,
@@ -121,26 +127,28 @@ pub(crate) fn token_aware_refusal(
     })
 }
 
-/// A frontend with an open port. [`Listener::serve`] starts to accept connections.
+/// A port's listening sockets and worker threads.
 pub struct Listener {
     endpoints: Endpoints,
     acceptor: Arc<ConnectionAcceptor>,
-    /// For each worker, the connections that it has not taken yet.
+    /// One queue for each worker.
     queues: Arc<[mpsc::Sender<IncomingConnection>]>,
     threads: Vec<JoinHandle<()>>,
     balancer: Balancer,
-    /// Whether connections can move between workers. Otherwise each worker keeps one [`ConnectionGroup`].
+    /// Whether this protocol's connections migrate between workers.
     is_balanced: bool,
     measure_load: Box<dyn FnMut() -> LoadSample + Send + Sync>,
     stop: watch::Sender<bool>,
 }
 
 impl Listener {
-    /// Starts the threads that serve `endpoints`. On shutdown the open connections have `grace` to
-    /// end.
+    /// Starts the worker threads. No connection is accepted until [`Self::serve`] runs.
+    ///
+    /// At shutdown, open connections get `grace` to finish.
     ///
     /// # Errors
-    /// The operating system cannot start a thread.
+    ///
+    /// Fails if a thread or its runtime cannot be started.
     pub fn open(
         frontend: Frontend,
         endpoints: Endpoints,
@@ -172,9 +180,8 @@ impl Listener {
             runtimes.push(runtime);
         }
 
-        // The HTTP libraries do not give a connection back.
+        // A connection cannot be taken back from the HTTP libraries, so it cannot migrate.
         let is_balanced = matches!(protocol, Protocol::Binary | Protocol::Resp);
-        // If connections can move, the first worker begins with all lanes.
         let connection_groups = (0..workers.get())
             .map(|index| ConnectionGroup::new(if is_balanced { 0 } else { index }));
         let balancer = Balancer::new(connection_groups.collect());
@@ -185,7 +192,8 @@ impl Listener {
         Ok(Self { endpoints, acceptor, queues, threads, balancer, is_balanced, measure_load, stop })
     }
 
-    /// Accepts connections until `stop` completes. Then waits for the open ones to end.
+    /// Accepts connections until `stop` completes, then closes the listening sockets and waits for
+    /// the workers to exit.
     pub async fn serve(mut self, stop: impl Future<Output = ()>) {
         let mut stop = pin!(stop);
         let mut next_balancing = pin!(sleep(INTERVAL));
@@ -230,7 +238,7 @@ impl Listener {
         let _ = tokio::task::spawn_blocking(join).await;
     }
 
-    /// Puts a new connection into a [`ConnectionGroup`], and sends it to the worker that lets it in.
+    /// Adds a new connection to the group `lane_index`, and sends the connection to a worker.
     async fn dispatch(
         &self,
         lane_index: usize,
@@ -241,10 +249,10 @@ impl Listener {
         let group = Arc::clone(&self.balancer.groups()[lane_index]);
         let connection = NewConnection { socket, peer, file_descriptor, group };
 
-        // Each worker has only its fraction of the slots for handshakes and strangers. So
-        // connections that may need a slot for long are spread over all workers, and move to the
-        // worker of their lane later. There are as many workers as lanes, so going through the
-        // lanes in order also goes through the workers.
+        // Each worker has only its share of the slots for handshakes and unauthenticated clients.
+        // Connections that may hold a slot for long are therefore spread over all workers, and
+        // migrate to their group's worker later. There are as many workers as groups, so the same
+        // index cycles through both.
         let round_robin_worker = lane_index;
         let worker = if self.can_accept_immediately(&connection) {
             connection.group.worker()
@@ -252,11 +260,12 @@ impl Listener {
             round_robin_worker
         };
 
-        // If the queue is full, this waits, and new connections stay in the system's backlog.
+        // Backpressure: while the queue is full, new connections stay in the kernel's backlog.
         let _ = self.queues[worker].send(IncomingConnection::New(connection)).await;
     }
 
-    /// Whether a connection needs neither a handshake nor a token, and is not one of a burst.
+    /// Returns whether `connection` needs no handshake or authentication, and is the only pending
+    /// connection.
     fn can_accept_immediately(&self, connection: &NewConnection) -> bool {
         let access = &self.acceptor.port_access;
         let free_descriptors = connection.file_descriptor.semaphore().available_permits();
@@ -265,7 +274,7 @@ impl Listener {
         entering_connections == 1 && access.tls.is_none() && access.trusts(connection.peer)
     }
 
-    /// Reports that no connection could be accepted, unless its client has merely left.
+    /// Reports a failed accept and pauses, unless the client merely aborted its connection.
     async fn back_off(&self, error: io::Error) {
         if error.kind() != io::ErrorKind::ConnectionAborted {
             let detail = format!("cannot accept a connection: {error}");

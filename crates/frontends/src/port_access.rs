@@ -1,4 +1,4 @@
-//! Who may connect to a port, and which rights it offers.
+//! A port's access control settings: TLS, trust, and the permissions of anonymous clients.
 
 use std::sync::Arc;
 
@@ -10,23 +10,23 @@ use super::access::Access;
 use super::endpoints::Peer;
 use super::file_descriptors::FileDescriptors;
 
-/// Who may connect to a listener, and what for.
+/// The access control settings that all connections of a port share.
 pub struct PortAccess {
-    /// The certificates for TLS. `None`: the listener does not speak it.
     pub(super) tls: Option<Arc<Tls>>,
-    /// Whether clients may connect without TLS, and without a certificate or a token, because only
-    /// trusted ones can reach the address.
+    /// Whether clients may connect without TLS or credentials, because only trusted clients can
+    /// reach the address.
     pub is_trusted: bool,
-    /// The file descriptors that its connections may have.
     pub file_descriptors: FileDescriptors,
-    /// Principals of this listener only, from the files that its settings name.
+    /// Principals of this port only, loaded from the files that its settings name.
     pub(super) local_principals: Principals,
+    /// The access of anonymous clients while no principals are defined.
     pub(super) anonymous: Arc<Access>,
     pub(super) no_access: Arc<Access>,
 }
 
 impl PortAccess {
-    /// `rights` are those of clients without a token, while there are no principals.
+    /// Creates the settings. `permissions` is what a client without a token gets while no
+    /// principals are defined.
     pub fn new(
         tls: Option<Arc<Tls>>,
         is_trusted: bool,
@@ -48,16 +48,16 @@ impl PortAccess {
         }
     }
 
-    /// The files with certificates, and when the first certificate in each expires.
+    /// Returns each certificate file's name, and when its first certificate expires.
     pub fn certificate_expirations(&self) -> Vec<(&'static str, UtcTime)> {
         let files = self.tls.iter().flat_map(|tls| tls.expirations());
         files.map(|(file, at)| (file, UtcTime::from_nanos(at.as_nanos() as u64))).collect()
     }
 
-    /// What a client may do that has shown nothing of a principal, and need not.
+    /// Returns the access of a client that matches no principal and is not required to.
     ///
-    /// `anonymous` gets no more than the port offers to everybody: an admin port with a token, or a
-    /// Redis port with a password, keeps asking for it.
+    /// The `anonymous` principal never gets more than the port offers to everyone. An admin port
+    /// with a token, or a Redis port with a password, therefore still requires it.
     pub(super) fn anonymous_access(&self, principals: &Principals) -> Arc<Access> {
         let offered = self.anonymous.permissions();
         match principals.find_by_name(ANONYMOUS) {
@@ -69,12 +69,12 @@ impl PortAccess {
         }
     }
 
-    /// Whether this client needs neither TLS, nor a certificate or a token.
+    /// Returns whether `peer` needs neither TLS nor credentials.
     pub(super) fn trusts(&self, peer: Peer) -> bool {
         self.is_trusted || peer == Peer::UnixSocket
     }
 
-    /// Whether any token would be right.
+    /// Returns whether any local or replicated principal has a token.
     pub(super) fn accepts_tokens(&self, principals: &Principals) -> bool {
         self.local_principals.have_tokens() || principals.have_tokens()
     }

@@ -1,4 +1,5 @@
-//! Tells operators that the client of a connection gets no decision, and the [`UnservedCause`].
+//! Reports connections and requests that got no decision, so that operators can find misconfigured
+//! clients.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -10,18 +11,20 @@ use tollkeeper_service::{Connections, UnservedCause};
 
 use super::detected_protocol::{DetectedProtocol, HTTP2_PREFACE};
 
-/// Reports for one connection. The default belongs to no port, and reports nothing.
+/// A handle for reporting one connection's problems. The default reports nothing.
 #[derive(Clone, Default)]
 pub(super) struct UnservedReporter(pub(super) Option<Arc<ConnectionAccount>>);
 
-/// What the reporters and loans of one connection share.
+/// The state that a connection's reporters and memory guards share.
+///
+/// Only one thread uses a connection at a time, so relaxed ordering is enough.
 pub(super) struct ConnectionAccount {
     protocol: Protocol,
     pub(super) connections: Arc<Connections>,
     address: IpAddr,
-    /// Once this is set, later errors are not reported, because they all follow from it.
+    /// Suppresses further reports, which would only be consequences of the wrong protocol.
     speaks_other_protocol: AtomicBool,
-    /// The bytes of all its [`BufferMemoryGuard`](crate::buffer_memory::BufferMemoryGuard)s. One thread at a time touches this.
+    /// The sum of the connection's `BufferMemoryGuard`s.
     pub(super) buffer_bytes: AtomicU64,
 }
 
@@ -38,7 +41,6 @@ impl UnservedReporter {
         })))
     }
 
-    /// Whether connections have little memory left to borrow.
     #[inline]
     pub(super) fn is_memory_low(&self) -> bool {
         self.0.as_ref().is_some_and(|account| account.connections.is_memory_low())
@@ -54,15 +56,14 @@ impl UnservedReporter {
         }
     }
 
-    /// Reports a request that was answered with an error, unless an operator has sent it to the
-    /// admin port.
+    /// Reports a request that got an error response, unless an operator sent it to the admin port.
     pub(super) fn report_request(&self, cause: UnservedCause, detail: &dyn Display) {
         if self.0.as_ref().is_some_and(|account| account.protocol != Protocol::Admin) {
             self.report(cause, detail);
         }
     }
 
-    /// Reports the client if its first bytes are those of a protocol that the port does not speak.
+    /// Reports a client whose `first` bytes belong to another protocol than the port's.
     #[cold]
     pub(super) fn check_protocol(&self, first: &[u8]) {
         let Some(account) = self.0.as_ref().filter(|_| !first.is_empty()) else { return };
@@ -74,7 +75,7 @@ impl UnservedReporter {
             (DetectedProtocol::Unknown, Protocol::Envoy) if !HTTP2_PREFACE.starts_with(first) => {
                 "another protocol"
             }
-            // These may be the first few bytes of the right protocol. Its parser will tell.
+            // The bytes may be an incomplete prefix of the right protocol, so its parser decides.
             (DetectedProtocol::Unknown, _) => return,
             (DetectedProtocol::Binary, _) => "the binary protocol",
             (DetectedProtocol::Tls, _) => "TLS, but the port does not",

@@ -1,6 +1,9 @@
-//! A connection for the HTTP libraries, with two things that they lack: a timeout for a client that
-//! stops reading, and a callback that sees all received bytes before the library does. It
-//! also reports what the library keeps to itself: a client of another protocol, and reset streams.
+//! A stream wrapper for connections that an HTTP library serves.
+//!
+//! hyper and h2 do their own I/O and buffering. The wrapper adds a timeout for clients that stop
+//! reading, a callback that sees input before the library does, memory accounting and a lingering
+//! close. It also reports problems that the libraries hide: clients of another protocol, and reset
+//! streams.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -21,68 +24,68 @@ use super::frame_scanner::FrameScanner;
 use super::head_scanner::HeadScanner;
 use super::reporter::UnservedReporter;
 
-/// HTTP/2's error codes for a stream that ends in the ordinary way, or that nobody needs any more.
+/// The HTTP/2 error codes of streams that end normally or are no longer needed.
 const NO_ERROR: u32 = 0;
 const CANCEL: u32 = 8;
 
-/// HTTP/2's error code for a stream above the maximum.
+/// The HTTP/2 error code for a stream beyond the concurrency limit.
 const REFUSED_STREAM: u32 = 7;
 
-/// The most bytes that a socket reads and discards before it closes.
+/// The maximum input that a lingering connection discards.
 const LINGER_BYTES_MAX: usize = 64 << 20;
 
-/// How the library's answer to an oversized head of HTTP/1 begins. The connection ends with it.
+/// The start of hyper's response to an oversized request head, after which it closes the
+/// connection.
 const HEAD_REFUSAL: &[u8] = b"HTTP/1.1 431";
 
-/// The most that the library keeps of the buffer in which it has read a long head of HTTP/1.
+/// The largest read buffer that hyper retains after a long HTTP/1 head.
 const LIBRARY_BUFFER_BYTES_MAX: usize = 256 << 10;
 
-/// A buffer up to this size is never refused once it has a whole head of HTTP/1. Otherwise the
-/// library would drop the connection, and not tell the client that its body finds no memory.
+/// A buffer up to this size is never refused once it holds a complete HTTP/1 head. Otherwise hyper
+/// would drop the connection without telling the client that there is no memory for the body.
 const FIRST_READ_BYTES_MAX: usize = 12 << 10;
 
-/// An answer up to this length is written in one piece. A copy costs less than the kernel's longer
-/// way for several pieces.
+/// A response up to this size is copied into one buffer, which is cheaper than a vectored write.
 const COALESCED_BYTES_MAX: usize = 2048;
 
-/// A socket that passes all received bytes to `S`.
 pub(super) struct Socket<S> {
     stream: Stream,
+    /// Called with all bytes that are read from the stream.
     on_read: S,
-    /// Bytes that have been read, and that the next reads get again.
+    /// Bytes to return before reading from the stream.
     pushback: Vec<u8>,
     stall_timeout: Duration,
-    /// Runs while a write waits for the client.
+    /// Runs while a write is blocked.
     stall_timer: Option<Pin<Box<Sleep>>>,
     reporter: UnservedReporter,
-    /// Whether the client's first bytes have arrived.
     has_first_bytes: bool,
-    /// Scans what the server sends. `None`: the client does not speak HTTP/2.
+    /// Finds stream resets in the output. `None` once the client is known not to speak HTTP/2.
     sent_frames: Option<FrameScanner>,
     linger: Option<Linger>,
-    /// Scans what a client of HTTP/1 has sent since the last answer.
+    /// Scans the HTTP/1 input since the last response.
     head_scanner: HeadScanner,
-    /// What has arrived since the server last sent anything. The library may still have all of it.
+    /// Bytes read since the last write, all of which the library may still hold.
     unanswered_bytes: usize,
-    /// The size of the read buffer that the library still has from earlier requests of HTTP/1.
+    /// An estimate of the read buffer that hyper retains between HTTP/1 requests.
     library_buffer_bytes: usize,
     memory: BufferMemoryGuard,
 }
 
-/// Reads the rest of a refused request. To close with unread bytes would reset the connection, and
-/// the client might never see the answer.
+/// The state of a lingering close, which discards input after the last response.
+///
+/// Closing a socket with unread input resets the connection, and the client may then lose the
+/// response.
 struct Linger {
     timeout: Duration,
     is_enabled: Arc<AtomicBool>,
     bytes_remaining: usize,
-    /// Runs from the first byte that is discarded.
+    /// Starts when discarding begins.
     timer: Option<Pin<Box<Sleep>>>,
-    /// Whether the server's side is shut down.
     is_shut_down: bool,
 }
 
 impl Linger {
-    /// Discards bytes until `is_last` says so of some, the client closes, or a maximum is reached.
+    /// Discards input until it ends, `is_last` returns true, or the time or byte limit is reached.
     fn poll_discard(
         &mut self,
         stream: &mut Stream,
@@ -112,7 +115,7 @@ impl Linger {
             self.is_shut_down = true;
             self.timer = None;
         }
-        // Relaxed: the connection's own task sets the flag.
+        // Relaxed ordering is enough: the connection's own task sets the flag.
         if self.is_enabled.load(Ordering::Relaxed) {
             ready!(self.poll_discard(stream, context, |_| false));
         }
@@ -121,7 +124,6 @@ impl Linger {
 }
 
 impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
-    /// Wraps `stream`. A write fails if the client takes no byte for `stall_max`.
     pub(super) fn new(
         stream: Stream,
         reporter: UnservedReporter,
@@ -146,8 +148,9 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
         }
     }
 
-    /// Makes the refusal of a head wait for its end. While `is_wanted` is set, a shutdown waits
-    /// until the client has closed too. Each waits for at most `time_max`.
+    /// Enables lingering: a 431 response waits for the end of the request head, and while
+    /// `is_enabled` is true, shutdown waits for the client to close. Each wait lasts at most
+    /// `timeout`.
     pub(super) fn with_linger(self, timeout: Duration, is_enabled: Arc<AtomicBool>) -> Self {
         let linger = Linger {
             timeout,
@@ -159,7 +162,7 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
         Self { linger: Some(linger), ..self }
     }
 
-    /// Lets the next reader begin with these bytes, which are the start of a request.
+    /// Makes the next reads return `bytes`, which must be the start of a request.
     pub(super) fn push_back(&mut self, bytes: &[u8]) {
         self.pushback = bytes.to_vec();
         self.head_scanner = HeadScanner::default();
@@ -173,7 +176,6 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
         self.pushback = later.to_vec();
     }
 
-    /// Whether the first bytes have shown that the client does not speak HTTP/2.
     fn is_http1(&self) -> bool {
         self.sent_frames.is_none()
     }
@@ -194,7 +196,8 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
         (self.on_read)(bytes);
     }
 
-    /// Waits for the end of the head if `answer` refuses it. [`HeadScanner`] says why.
+    /// Delays a 431 response until the rest of the request head has been discarded. See
+    /// [`HeadScanner`] for why.
     fn poll_head_end(&mut self, answer: &[u8], context: &mut Context<'_>) -> Poll<()> {
         let Self { stream, linger, head_scanner, .. } = self;
         let Some(linger) = linger else { return Poll::Ready(()) };
@@ -208,6 +211,7 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
         })
     }
 
+    /// Updates the memory estimate, and reports HTTP/2 stream resets in `bytes`.
     fn record_sent(&mut self, bytes: &[u8]) {
         let answered = std::mem::take(&mut self.unanswered_bytes);
         if self.is_http1() {
@@ -230,7 +234,7 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
         });
     }
 
-    /// Turns a write that waits for too long into an error.
+    /// Turns a write that has been pending for `stall_timeout` into an error.
     fn enforce_stall_timeout<T>(
         &mut self,
         polled: Poll<io::Result<T>>,
@@ -262,7 +266,7 @@ impl<S: FnMut(&[u8]) + Unpin> AsyncRead for Socket<S> {
         if let Poll::Ready(Ok(())) = polled {
             self.record_received(&buffer.filled()[before..]);
             self.unanswered_bytes += buffer.filled().len() - before;
-            // A buffer that grows has capacity for up to twice as much.
+            // A growing buffer has up to twice the capacity that it needs, so assume 1.5 times.
             let bytes =
                 self.library_buffer_bytes.max(self.unanswered_bytes + self.unanswered_bytes / 2);
             if bytes <= FIRST_READ_BYTES_MAX && self.head_scanner.is_complete() {

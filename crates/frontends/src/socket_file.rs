@@ -1,6 +1,7 @@
-//! The life of a Unix socket's file. It is created with its permissions before anybody can connect,
-//! and removed when its port closes. The only file of others that is ever removed is a socket that
-//! no process has open.
+//! Creates and removes the file of a listening Unix socket.
+//!
+//! The file has its permissions before any client can connect, and is removed when the port closes.
+//! The only other file that is ever removed is a socket that no process has open.
 
 use std::fs::{self, Metadata, Permissions};
 use std::io::{self, ErrorKind};
@@ -11,16 +12,16 @@ use std::path::{Path, PathBuf};
 use tokio::net::{UnixListener, UnixSocket, UnixStream};
 use tollkeeper_platform::logging;
 
-/// The system's `sun_path`, without its final zero.
+/// The size of `sun_path`, less the terminating NUL.
 const PATH_BYTES_MAX: usize = if cfg!(target_os = "macos") { 103 } else { 107 };
 
-/// The most clients that wait to be accepted, if the system allows as many. One more fails at once,
-/// where TCP would try again.
+/// The listen backlog, subject to the kernel's limit. It is large because a connection beyond it
+/// fails at once, whereas TCP would retry.
 const BACKLOG_MAX: u32 = 65_535;
 
 const GROUPS_FILE: &str = "/etc/group";
 
-/// Operator: why a Unix socket cannot be opened.
+/// The reason why a Unix socket could not be created. The operator must act.
 #[derive(Debug, thiserror::Error)]
 pub enum SocketFileError {
     #[error("the path is too long: it may have at most {PATH_BYTES_MAX} bytes, but has {0}")]
@@ -43,17 +44,19 @@ pub enum SocketFileError {
     System(#[from] io::Error),
 }
 
-/// A Unix socket that listens. Its file is removed when this is dropped.
+/// A listening Unix socket whose file is removed on drop.
 pub struct SocketFile {
-    /// Dropped first: while the socket is open, no other file can get the number of its inode.
+    /// Must be dropped first: while the socket is open, no other file can reuse its inode number.
     _file: FileGuard,
     listener: UnixListener,
 }
 
 impl SocketFile {
-    /// Listens at `path`, within a runtime. `group` is a name or a number.
+    /// Listens at `path`, replacing a stale socket. `group` is a name or a number. Must be called
+    /// within a runtime.
     ///
     /// # Errors
+    ///
     /// See [`SocketFileError`].
     pub fn open(path: &Path, mode: u32, group: Option<&str>) -> Result<Self, SocketFileError> {
         let path_bytes = path.as_os_str().len();
@@ -67,7 +70,7 @@ impl SocketFile {
         socket.bind(path).map_err(explain)?;
         let file = FileGuard { path: path.to_owned(), created: fs::symlink_metadata(path)? };
 
-        // Nobody can connect before `listen`, whatever permissions the umask has left.
+        // No client can connect before `listen`, whatever permissions the umask gave the file.
         if let Some(group) = group.filter(|group| *group != file.created.gid()) {
             lchown(path, None, Some(group))
                 .map_err(|reason| SocketFileError::Group(group, reason))?;
@@ -81,7 +84,7 @@ impl SocketFile {
     }
 }
 
-/// Removes a file, unless another one has taken its path.
+/// A guard that removes the socket file on drop, unless another file has replaced it.
 struct FileGuard {
     path: PathBuf,
     created: Metadata,
@@ -97,16 +100,16 @@ impl Drop for FileGuard {
     }
 }
 
-/// Removes the socket of a process that has crashed. Any other file at `path` is an error.
+/// Removes a socket that a crashed process left at `path`. Any other file there is an error.
 fn remove_stale(path: &Path) -> Result<(), SocketFileError> {
-    // If the path cannot be reached, `bind` says why.
+    // If the path is inaccessible, `bind` reports why.
     let Ok(found) = fs::symlink_metadata(path) else { return Ok(()) };
     if !found.file_type().is_socket() {
         return Err(SocketFileError::NotASocket);
     }
 
-    // A datagram socket is only refused if no process has the file open. A stream would also be
-    // refused by a server that is about to listen, and would wait for one whose backlog is full.
+    // A datagram socket is refused only if no process has the file open. A stream socket would also
+    // be refused by a server that is about to listen, and would block on one with a full backlog.
     match UnixDatagram::unbound()?.connect(path).map_err(|error| error.kind()) {
         Err(ErrorKind::ConnectionRefused) => fs::remove_file(path).map_err(explain),
         Err(ErrorKind::NotFound) => Ok(()),
@@ -115,7 +118,6 @@ fn remove_stale(path: &Path) -> Result<(), SocketFileError> {
     }
 }
 
-/// Says why the socket's directory cannot be changed.
 fn explain(error: io::Error) -> SocketFileError {
     match error.kind() {
         ErrorKind::NotFound | ErrorKind::NotADirectory => SocketFileError::NoDirectory,
@@ -127,8 +129,9 @@ fn explain(error: io::Error) -> SocketFileError {
     }
 }
 
+/// Parses a group id, or looks up a group name in `GROUPS_FILE`.
 fn resolve_gid(group: &str) -> Result<u32, SocketFileError> {
-    // The highest number tells `chown` to change nothing.
+    // `chown` treats `u32::MAX` as "leave unchanged".
     if let Ok(number) = group.parse::<u32>()
         && number != u32::MAX
     {

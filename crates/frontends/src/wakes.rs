@@ -1,6 +1,8 @@
-//! Saves polls and timers of a connection's task. A task does not learn which of its futures has
-//! woken it, so it polls all of them, and a future that wakes its own task is polled once more for
-//! nothing.
+//! Helpers that avoid needless polls and timers on the request path.
+//!
+//! A task cannot tell which of its futures woke it, so it polls them all. A connection would thus
+//! poll its timers and its shutdown signal for every request. A future that wakes its own task is
+//! also polled once more for nothing.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -12,23 +14,21 @@ use std::time::Duration;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
-/// A waker for one of a task's futures, which knows whether that future needs a poll. It must stay
-/// in the task that made it.
+/// A waker that records whether it was woken, so that its futures are polled only then.
 pub(super) struct FlagWaker {
     shared: Arc<Shared>,
     waker: Waker,
 }
 
 struct Shared {
-    /// Whether a poll is due. The task then knows it or has been woken, so further wakes do
-    /// nothing.
+    /// While this is set, the task is already due to poll, so further wakes do nothing.
     needs_poll: AtomicBool,
     task: Waker,
 }
 
 impl Wake for Shared {
     fn wake(self: Arc<Self>) {
-        // Release: pairs with the swap in `take_due`.
+        // `Release` pairs with the `Acquire` in `take_woken`.
         if !self.needs_poll.swap(true, Ordering::Release) {
             self.task.wake_by_ref();
         }
@@ -36,30 +36,32 @@ impl Wake for Shared {
 }
 
 impl FlagWaker {
-    /// A waker for the current task. The first poll is due.
+    /// Creates a waker for the current task, initially marked as woken. It must stay in that task.
     pub(super) async fn new() -> Self {
         let task = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
         let shared = Arc::new(Shared { needs_poll: AtomicBool::new(true), task });
         Self { waker: Arc::clone(&shared).into(), shared }
     }
 
-    /// The context for a poll that is due, or `None` if none is.
+    /// Clears the flag and, if it was set, returns the context to poll with.
     pub(super) fn take_woken(&self) -> Option<Context<'_>> {
-        // Acquire: pairs with the swap in `wake`.
+        // `Acquire` pairs with the `Release` in `wake`.
         self.shared
             .needs_poll
             .swap(false, Ordering::Acquire)
             .then(|| Context::from_waker(&self.waker))
     }
 
-    /// Makes a poll due without waking the task. The caller must poll before it waits.
+    /// Makes the next `take_woken` succeed, without waking the task. The caller must poll before it
+    /// waits.
     pub(super) fn mark_woken(&self) {
-        // Relaxed: the same task takes it.
+        // Relaxed ordering is enough: the same task reads the flag.
         self.shared.needs_poll.swap(true, Ordering::Relaxed);
     }
 }
 
-/// Polls a future only when it has asked for it. For deadlines that share a task with requests.
+/// Polls `future` only after its own waker has fired. This suits timeouts that share a task with
+/// requests.
 pub(super) async fn poll_when_woken<F: Future>(future: F) -> F::Output {
     let waker = FlagWaker::new().await;
     let mut future = pin!(future);
@@ -67,7 +69,7 @@ pub(super) async fn poll_when_woken<F: Future>(future: F) -> F::Output {
         .await
 }
 
-/// Like [`timeout`], but a future that is ready at its first poll costs no timer.
+/// Works like `timeout`, but creates no timer if `future` is ready at once.
 pub(super) async fn lazy_timeout<F: Future>(
     time_max: Duration,
     future: F,

@@ -1,13 +1,12 @@
-//! Lets the clients of a port in, or turns them away.
+//! Admits or refuses a new connection, without letting unidentified clients lock others out.
 //!
-//! A connection counts towards the maximum only once its client has done the handshake of TLS.
-//! Until then it can lose its [slot](crate::ConnectionSlot) to newer ones. So can a
-//! [stranger](Client::is_unauthenticated), and strangers only get a few of the connections. So neither
-//! keeps anybody out, however many they are.
+//! A connection counts towards the port's maximum only after its TLS handshake. Until then it holds
+//! a [slot](crate::ConnectionSlot), from which a newer connection can evict it. An
+//! [unauthenticated](Client::is_unauthenticated) client can be evicted in the same way, and such
+//! clients get only a fraction of the connections.
 //!
-//! Every socket has one of the port's [`FileDescriptors`](crate::FileDescriptors): first one for
-//! those that enter, and then one for connections. So a port that is full can still tell clients
-//! why it turns them away.
+//! Every socket holds one of the port's [`FileDescriptors`](crate::FileDescriptors). Pending
+//! connections have a separate pool, so a full port can still tell a client why it is refused.
 
 use std::io;
 use std::io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
@@ -31,44 +30,45 @@ use crate::reporter::UnservedReporter;
 
 use super::{ConnectionRefusal, EncodeRefusal, Frontend};
 
-/// The most connections of one thread that wait for their client's handshake, or for capacity. One
-/// more takes the slot of an older one.
+/// The maximum number of connections per worker that wait for a handshake or for capacity. A
+/// further connection evicts an older one.
 const PENDING_MAX: usize = 256;
 
-/// However little memory there is, a thread does this many handshakes at a time.
+/// Each worker may run this many handshakes at once, however small the memory budget is.
 const HANDSHAKES_MIN: usize = 32;
 
-/// The most strangers of one thread. One more takes the slot of an older one.
+/// The maximum number of unauthenticated connections per worker. A further connection evicts an
+/// older one.
 const UNAUTHENTICATED_MAX: u64 = 256;
 
-/// At most one in so many of a port's connections is a stranger's.
+/// At most one in this many of a port's connections may be unauthenticated.
 const CONNECTIONS_PER_UNAUTHENTICATED: u64 = 4;
 
-/// How long a client may take for its first byte, and then for the handshake of TLS.
+/// The timeout for a client's first byte, and again for its TLS handshake.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How often a connection that has done its handshake looks for capacity.
+/// How often a connection that waits for capacity checks again.
 const CAPACITY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long a client that is turned away has to read why. One of HTTP/1 has as long to begin its
-/// request, and then to end its head.
+/// How long a refused client has to read the refusal. Before that, an HTTP/1 client has this long
+/// to start its request, and this long again to finish the head.
 const REFUSAL_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// What all workers of a port need to let a client in.
+/// The rules for admitting connections to one port, shared by the port's workers.
 pub(super) struct ConnectionAcceptor {
     protocol: Protocol,
     pub(super) port_access: Arc<PortAccess>,
     pub(super) connections: Arc<Connections>,
-    /// The most strangers of one thread.
+    /// Per worker.
     pub(super) unauthenticated_max: usize,
-    /// The most connections of one thread that wait for their handshake, or for capacity.
+    /// Per worker.
     pub(super) pending_max: usize,
     alpn_names: &'static [&'static str],
     pub(super) encode_refusal: Arc<EncodeRefusal>,
 }
 
 impl ConnectionAcceptor {
-    /// The entrance of a port with `count` workers.
+    /// Divides the port's limits among `count` workers.
     pub(super) fn new(
         frontend: Frontend,
         port_access: Arc<PortAccess>,
@@ -79,7 +79,7 @@ impl ConnectionAcceptor {
             connections.max() / CONNECTIONS_PER_UNAUTHENTICATED / count.get() as u64;
         let unauthenticated_max = unauthenticated_max.clamp(1, UNAUTHENTICATED_MAX) as usize;
 
-        // Half of the file descriptors stay for the newer connections that take these slots.
+        // Half of the descriptors are kept for the newer connections that evict these.
         let pending_max =
             (port_access.file_descriptors.pending_max / 2 / count).clamp(1, PENDING_MAX);
         let handshakes_max = (connections.handshakes_max() / count).max(HANDSHAKES_MIN);
@@ -96,13 +96,14 @@ impl ConnectionAcceptor {
         }
     }
 
-    /// Does the handshake of TLS if the client begins one, and finds out who the client is and
-    /// whether there is capacity. Returns `None` if the client was turned away.
+    /// Runs the TLS handshake if the port has TLS, and reserves the connection's resources.
+    ///
+    /// Returns `None` if the client was refused or the handshake failed.
     pub(super) async fn accept(&self, stream: Stream, peer: Peer) -> Option<AcceptedClient> {
         let reporter =
             UnservedReporter::new(self.protocol, Arc::clone(&self.connections), peer.ip());
         let stream = match (stream, &self.port_access.tls) {
-            // Boxed, because the handshake needs much more memory than what comes after it.
+            // Boxed, because the handshake's future is much larger than the rest of this one.
             (Plain(stream), Some(tls)) => Box::pin(self.handshake(tls, stream, &reporter)).await?,
             (stream, _) => stream,
         };
@@ -147,7 +148,7 @@ impl ConnectionAcceptor {
         }
     }
 
-    /// Reports a client that has lost its slot to a newer one before it was let in.
+    /// Reports that a pending connection was evicted by a newer one. Always returns `None`.
     pub(super) fn report_evicted(&self, peer: Peer) -> Option<AcceptedClient> {
         let (cause, detail) = match self.pending_max {
             PENDING_MAX => (UnservedCause::TooManyConnections, "too many clients connect at once"),
@@ -160,6 +161,8 @@ impl ConnectionAcceptor {
         None
     }
 
+    /// Runs the TLS handshake. A plaintext client is let through if the port is trusted, or if the
+    /// protocol leaves the refusal to its handler.
     async fn handshake(
         &self,
         tls: &Tls,
@@ -175,7 +178,7 @@ impl ConnectionAcceptor {
             return accepted.map_err(|reason| report_failed_handshake(reporter, &reason)).ok();
         }
 
-        // A client that has sent nothing yet may also be one that keeps a spare connection.
+        // A client that has sent nothing yet may just be keeping a spare connection.
         let stream = Plain(stream);
         let report = || reporter.report(UnservedCause::NeedsTls, &"a client does not speak TLS");
         match (self.encode_refusal)(ConnectionRefusal::NeedsTls) {
@@ -185,8 +188,9 @@ impl ConnectionAcceptor {
     }
 }
 
+/// Reports the failure, unless the client merely disconnected.
 fn report_failed_handshake(reporter: &UnservedReporter, reason: &io::Error) {
-    // A client that refuses our certificate says so before it leaves.
+    // A client that rejects the server's certificate sends an alert first, so it is reported.
     let has_merely_left =
         matches!(reason.kind(), UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe);
     if !has_merely_left {
@@ -195,31 +199,32 @@ fn report_failed_handshake(reporter: &UnservedReporter, reason: &io::Error) {
     }
 }
 
-/// A client that was let in.
 pub(super) struct AcceptedClient {
     pub(super) stream: Stream,
     pub(super) client: Client,
     pub(super) guards: ResourceGuards,
 }
 
-/// The file descriptor of a connection, and its slot among the connections of its port.
+/// A connection's claim on the port's limits, released on drop.
 pub(super) struct ResourceGuards {
     _file_descriptor: OwnedSemaphorePermit,
     _connection: ConnectionGuard,
 }
 
-/// Tells a client why it is turned away, and closes the connection. Calls `report` if the client
-/// has sent anything. One that only connects is a probe.
+/// Sends `message` and closes the connection. Always returns `None`.
+///
+/// Calls `report` only if the client sends something, so that TCP health checks are not reported.
 async fn refuse<T>(mut stream: Stream, message: &[u8], report: impl FnOnce()) -> Option<T> {
     let has_sent = message.starts_with(b"HTTP/1") && discard_head(&mut stream).await;
     let send_refusal = async {
-        // A client that has left may still have sent something.
+        // Write errors are ignored: a client that has disconnected may still have sent something.
         let _ = stream.write_all(message).await;
         let _ = stream.shutdown().await;
         if has_sent || stream.read(&mut [0; 1]).await? > 0 {
             report();
         }
-        // If bytes of the client were left unread, it would only see a reset connection.
+        // Closing with unread input would reset the connection, and the client could lose the
+        // message.
         while stream.read(&mut [0; 1024]).await? > 0 {}
         Ok::<_, io::Error>(())
     };
@@ -227,7 +232,8 @@ async fn refuse<T>(mut stream: Stream, message: &[u8], report: impl FnOnce()) ->
     None
 }
 
-/// Waits for a head of HTTP/1, see [`HeadScanner`]. Returns whether the client has sent anything.
+/// Reads and discards an HTTP/1 request head (see [`HeadScanner`] for why). Returns whether the
+/// client sent anything.
 async fn discard_head(stream: &mut Stream) -> bool {
     let mut head_scanner = HeadScanner::default();
     let mut bytes = [0; 1024];

@@ -1,41 +1,48 @@
-//! Gives the [`ConnectionGroup`]s of a port to as few workers as keep up. A worker with little to do sleeps
-//! between its requests, and to wake it costs more than a check. This file reads no clock.
+//! Assigns a port's [`ConnectionGroup`]s to as few workers as can handle the load.
+//!
+//! A lightly loaded worker sleeps between requests, and waking it costs more than a check.
+//! Spreading connections over all workers is therefore wasteful until one worker is saturated. All
+//! groups start on one worker. The balancer moves half of a busy worker's groups to an unused
+//! worker, and merges workers that stay mostly idle.
+//!
+//! This module does no I/O and reads no clock.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::connection_group::ConnectionGroup;
 
-/// How often the load is measured.
+/// The time between two balancing steps.
 pub(super) const INTERVAL: Duration = Duration::from_millis(200);
 
-/// A worker is busy if it works for this part of the time.
+/// The utilization at which a worker counts as busy.
 pub(super) const BUSY_THRESHOLD: f64 = 0.85;
 
-/// A worker gives lanes away after it has been busy for so many steps in a row.
+/// A worker is split after being busy for this many consecutive steps.
 const BUSY_STEPS: u32 = 2;
 
-/// Two workers are calm if together they work for less than this part of the time. It is far below
-/// [`BUSY_THRESHOLD`], so that a steady load moves nothing back and forth.
+/// Two workers can be merged if their combined utilization is below this. It is well below
+/// `BUSY_THRESHOLD`, so that a steady load causes no oscillation.
 const IDLE_THRESHOLD: f64 = 0.55;
 
-/// Lanes gather after two workers have been calm for so many steps in a row.
+/// Workers are merged once a merge has been possible for this many consecutive steps.
 const IDLE_STEPS: u32 = 10;
 
-/// What was measured during one step.
 #[derive(Clone, Debug)]
 pub(super) struct LoadSample {
-    /// For each worker, the part of the time in which it has worked.
+    /// For each worker, the fraction of the last interval that it spent working.
     pub(super) utilization: Vec<f64>,
-    /// More workers than this would only take a processor from each other, or from their clients.
+    /// No worker is split once this many are active, because more would only compete for CPUs with
+    /// each other or with the clients.
     pub(super) workers_max: usize,
 }
 
-/// The lanes of a port, and what it remembers of their load.
 pub(super) struct Balancer {
+    /// As many groups as there are workers.
     groups: Vec<Arc<ConnectionGroup>>,
-    /// For each worker, for how many steps it has been busy.
+    /// For each worker, the number of consecutive steps in which it was busy.
     busy_steps: Vec<u32>,
+    /// The number of consecutive steps in which a merge was possible.
     idle_steps: u32,
 }
 
@@ -48,7 +55,7 @@ impl Balancer {
         &self.groups
     }
 
-    /// The workers that have a lane.
+    /// Returns the workers that have at least one group.
     pub(super) fn active_workers(&self) -> Vec<usize> {
         let mut has_lane = vec![false; self.groups.len()];
         for connection_group in &self.groups {
@@ -57,14 +64,15 @@ impl Balancer {
         (0..has_lane.len()).filter(|worker| has_lane[*worker]).collect()
     }
 
-    /// Whether any load could change anything. If not, nobody need measure it.
+    /// Returns whether any load could cause a split or a merge. If not, the load need not be
+    /// measured.
     pub(super) fn can_rebalance(&self) -> bool {
         let first = self.groups[0].worker();
         self.groups.iter().any(|connection_group| connection_group.worker() != first)
             || self.can_split(first)
     }
 
-    /// Moves lanes by the load of one more step.
+    /// Runs one balancing step.
     pub(super) fn rebalance(&mut self, load: &LoadSample) {
         for (steps, utilization) in self.busy_steps.iter_mut().zip(&load.utilization) {
             *steps = if *utilization >= BUSY_THRESHOLD { steps.saturating_add(1) } else { 0 };
@@ -89,7 +97,7 @@ impl Balancer {
             > 1
     }
 
-    /// Gives every second lane of a worker to one that has none.
+    /// Moves every second group of the worker `busy` to an unused worker, if one is available.
     fn split(&mut self, busy: usize, workers_max: usize) {
         let in_use = self.active_workers();
         let unused = (0..self.groups.len()).find(|worker| !in_use.contains(worker));
@@ -101,11 +109,12 @@ impl Balancer {
         for connection_group in occupied.iter().chain(&empty).skip(1).step_by(2) {
             connection_group.assign_to(unused);
         }
-        // If its half is too much as well, it splits at the next step.
+        // If its half is still too much, the new worker splits at the very next step.
         self.busy_steps[unused] = self.busy_steps[busy];
         self.idle_steps = 0;
     }
 
+    /// Merges idle workers after `IDLE_STEPS` steps. `worked` is each worker's utilization.
     fn consolidate(&mut self, mut worked: Vec<f64>) {
         let is_calm = self.idle_pair(&worked).is_some();
         self.idle_steps = if is_calm { self.idle_steps + 1 } else { 0 };
@@ -122,7 +131,7 @@ impl Balancer {
         }
     }
 
-    /// The worker with the least work and the one with the next least, if they are calm.
+    /// Returns the two least utilized active workers, the idler one first, if they can be merged.
     fn idle_pair(&self, worked: &[f64]) -> Option<(usize, usize)> {
         let in_use = self.active_workers();
         let by_work = |one: &&usize, other: &&usize| worked[**one].total_cmp(&worked[**other]);

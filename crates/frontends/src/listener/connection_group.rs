@@ -1,14 +1,17 @@
-//! Which worker serves which connections.
+//! Connection groups, the unit of load balancing.
+//!
+//! A port has as many groups as workers, and adds new connections to them round-robin. A connection
+//! stays in its group for life. The balancer assigns groups to workers, and each connection
+//! migrates when it sees a new assignment.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Connections of a port that one worker serves together. A port has as many lanes as workers, and
-/// deals its connections to them in turn. One worker may have all lanes, or each may have one.
-///
-/// All operations are relaxed: a connection works on any worker, so it may notice a change late.
+/// A set of connections that are assigned to the same worker.
 #[derive(Default)]
 pub(super) struct ConnectionGroup {
+    /// The worker's index. Relaxed ordering is enough: a connection works on any worker, so it may
+    /// see a change late.
     worker: AtomicUsize,
 }
 
@@ -17,7 +20,6 @@ impl ConnectionGroup {
         Arc::new(Self { worker: worker.into() })
     }
 
-    /// The index of its worker.
     #[inline]
     pub(super) fn worker(&self) -> usize {
         self.worker.load(Ordering::Relaxed)
@@ -27,22 +29,23 @@ impl ConnectionGroup {
         self.worker.store(worker, Ordering::Relaxed);
     }
 
-    /// Each connection refers to its lane, and so does the port.
+    /// Returns whether the group has connections. The balancer holds one reference, and connections
+    /// hold the rest.
     pub(super) fn has_connections(self: &Arc<Self>) -> bool {
         Arc::strong_count(self) > 1
     }
 }
 
-/// Tells a connection when its [`ConnectionGroup`] has another worker. The default never does.
+/// A connection's group and the worker that the connection runs on. The default never migrates.
 #[derive(Clone, Default)]
 pub(crate) struct Placement {
     pub(super) group: Arc<ConnectionGroup>,
-    /// The index of the worker on which the connection runs.
     pub(super) worker: usize,
 }
 
 impl Placement {
-    /// Whether the connection should end with a [`Migration`](super::Migration) once it owes no reply.
+    /// Returns whether the connection should end with a [`Migration`](super::Migration) once it has
+    /// no outstanding replies.
     #[inline]
     pub(crate) fn should_migrate(&self) -> bool {
         self.group.worker() != self.worker

@@ -1,4 +1,4 @@
-//! What a frontend gets for a connection, and how the connection moves to another worker.
+//! The interface between a worker and the protocol that it serves.
 
 use std::any::Any;
 use std::pin::Pin;
@@ -10,35 +10,34 @@ use crate::client::Client;
 
 use super::connection_group::Placement;
 
-/// Runs until a connection has ended, or leaves its worker.
+/// A future that serves one connection. It returns `None` when the connection has closed, or a
+/// `Migration` to continue on another worker.
 pub(crate) type ConnectionFuture = Pin<Box<dyn Future<Output = Option<Migration>>>>;
 
-/// Serves connections. Each worker has one of these, and all of a port have the same type.
+/// A protocol's server on one worker. All handlers of a port have the same type.
 pub trait ConnectionHandler: Any {
-    /// Begins to serve a connection.
     fn serve(&self, accepted: AcceptedConnection) -> ConnectionFuture;
 }
 
-/// An open connection, and the client at its other end.
+/// A connection that has completed its handshake and fits within the port's limits.
 pub struct AcceptedConnection {
     pub(crate) stream: Stream,
     pub(crate) client: Client,
-    /// Becomes true when the frontend shuts down. The connection then sends the replies that it
-    /// owes, and ends.
+    /// Becomes true at shutdown. The connection must then send its outstanding replies and close.
     pub(crate) stopped: watch::Receiver<bool>,
     pub(crate) placement: Placement,
 }
 
 #[cfg(test)]
 impl AcceptedConnection {
-    /// A connection without TLS, whose client may do everything.
     pub(crate) fn trusted(stream: tokio::net::TcpStream, stopped: watch::Receiver<bool>) -> Self {
         let client = Client::trusted(tollkeeper_policy::Permissions::ALL);
         Self { stream: Stream::Plain(stream), client, stopped, placement: Placement::default() }
     }
 }
 
-/// A connection on its way to another worker. It owes no reply, so none can be overtaken.
+/// A connection in transit between two workers. It must have no outstanding replies, so that
+/// replies cannot be reordered.
 pub struct Migration {
     pub(super) stream: Stream,
     resume: Box<ResumeFn>,
@@ -47,7 +46,8 @@ pub struct Migration {
 type ResumeFn = dyn FnOnce(&dyn Any, Stream, Placement) -> ConnectionFuture + Send;
 
 impl Migration {
-    /// `resume` owns all that the connection remembers. It gets the handler of the next worker.
+    /// Creates a migration. `resume` owns the connection's state, and is called with the
+    /// destination worker's handler, which must be of type `H`.
     pub(crate) fn new<H: ConnectionHandler>(
         stream: Stream,
         resume: impl FnOnce(&H, Stream, Placement) -> ConnectionFuture + Send + 'static,
@@ -68,7 +68,7 @@ impl Migration {
     }
 }
 
-/// The handler of a frontend whose connections never move.
+/// Wraps a function as a handler, for protocols whose connections stay on one worker.
 pub(crate) fn non_migrating(
     serve: impl Fn(AcceptedConnection) -> ConnectionFuture + 'static,
 ) -> Box<dyn ConnectionHandler> {

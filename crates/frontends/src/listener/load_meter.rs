@@ -1,5 +1,6 @@
-//! Measures the load of a port's workers. Their runtimes count their time anyway, so a request pays
-//! nothing for this.
+//! Measures the workers' utilization and the machine's spare CPU capacity for the balancer.
+//!
+//! The runtimes track their busy time anyway, so measuring adds no cost to a request.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -10,14 +11,13 @@ use tollkeeper_platform::idle_cores::IdleCores;
 
 use super::balancer::{BUSY_THRESHOLD, LoadSample};
 
-/// Workers take the last processor only if so much of one is idle. Otherwise the gateway or the
-/// rest of the node needs it, and one more worker would make all of them wait.
+/// Workers may use the last core only if at least this fraction of a core is idle. Otherwise the
+/// gateway or the rest of the node needs that core, and another worker would slow them all.
 const IDLE_CORES_MIN: f64 = 0.3;
 
-/// Measures from one call to the next.
 pub(super) struct LoadMeter {
     workers: Vec<MeasuredWorker>,
-    /// The raw time of the last call.
+    /// The time of the last measurement, in nanoseconds on the raw monotonic clock.
     measured_at: u64,
     cores: usize,
     idle_cores: IdleCores,
@@ -25,7 +25,6 @@ pub(super) struct LoadMeter {
 
 struct MeasuredWorker {
     runtime: RuntimeMetrics,
-    /// How long it had worked at the last call.
     last_busy_duration: Duration,
 }
 
@@ -42,6 +41,7 @@ impl LoadMeter {
         }
     }
 
+    /// Returns the load since the previous call.
     pub(super) fn measure(&mut self) -> LoadSample {
         let now = SystemClock::raw();
         let passed = Duration::from_nanos(now.saturating_sub(self.measured_at).max(1));

@@ -1,4 +1,4 @@
-//! Real workers and sockets, with a load or moves that the test dictates.
+//! Tests of connection migration, with real workers and sockets and a simulated load.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;

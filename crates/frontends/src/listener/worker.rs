@@ -1,4 +1,4 @@
-//! One thread of a port, with a runtime of its own. Each of its connections is a task.
+//! A worker thread, which serves its share of a port's connections on a single-threaded runtime.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -23,47 +23,45 @@ use super::acceptor::{AcceptedClient, ConnectionAcceptor, ResourceGuards};
 use super::connection_group::{ConnectionGroup, Placement};
 use super::handler::{AcceptedConnection, ConnectionHandler, Migration};
 
-/// A busy thread looks for input and timers after this many polls of tasks. A request may take
-/// three.
+/// How many task polls a busy runtime makes between checks for I/O and timers. One request may take
+/// three polls.
 const EVENT_INTERVAL: u32 = 128;
 
-/// A connection that comes to a worker.
 pub(super) enum IncomingConnection {
-    /// From the listener.
     New(NewConnection),
-    /// From another worker.
     Migrated(Migration, Arc<ConnectionGroup>, ResourceGuards),
 }
 
-/// A connection that is yet to be let in.
+/// A socket that is not yet registered with a worker's runtime.
 pub(super) struct NewConnection {
     pub(super) socket: OwnedFd,
     pub(super) peer: Peer,
-    /// One of the port's [`FileDescriptors`](crate::FileDescriptors) for entering sockets.
+    /// Counts the socket against the port's limit of pending connections.
     pub(super) file_descriptor: OwnedSemaphorePermit,
     pub(super) group: Arc<ConnectionGroup>,
 }
 
-/// What a worker knows of its port.
 pub(super) struct WorkerSetup {
     pub(super) index: usize,
     pub(super) acceptor: Arc<ConnectionAcceptor>,
-    /// For each worker, the queue through which connections come to it.
+    /// The queues of all the port's workers, for migrations.
     pub(super) queues: Arc<[mpsc::Sender<IncomingConnection>]>,
     pub(super) stopped: watch::Receiver<bool>,
-    /// How long connections have to end on shutdown.
+    /// How long connections may take to finish at shutdown.
     pub(super) grace: Duration,
 }
 
 struct Worker {
     setup: WorkerSetup,
     handler: Box<dyn ConnectionHandler>,
+    /// Connections that have not reached the handler yet.
     pending: ConnectionSlots,
+    /// Connections that have no certificate and have not sent a valid token yet.
     unauthenticated: ConnectionSlots,
 }
 
 impl WorkerSetup {
-    /// Starts the thread, and waits until it has its runtime.
+    /// Spawns the worker's thread, and blocks until its runtime is built.
     pub(super) fn start(
         self,
         protocol: Protocol,
@@ -96,7 +94,7 @@ impl WorkerSetup {
 }
 
 impl Worker {
-    /// Serves connections until the frontend shuts down and they have had their time to end.
+    /// Serves connections until shutdown, then waits for them for at most the grace period.
     async fn run(self: Rc<Self>, mut connections: mpsc::Receiver<IncomingConnection>) {
         tokio::task::spawn_local(run_wake_relay());
         let mut tasks = JoinSet::new();
@@ -108,7 +106,7 @@ impl Worker {
             }
         }
 
-        // Connections that are on their way here end in order too.
+        // Connections that are still queued also get a graceful shutdown.
         connections.close();
         let all = async {
             while let Some(connection) = connections.recv().await {
@@ -143,11 +141,11 @@ impl Worker {
         let acceptor = &self.setup.acceptor;
         let accepted_client = tokio::select! {
             biased;
-            // A handshake is costly, so none goes on that has lost its slot.
+            // Handshakes are expensive, so eviction takes priority over continuing one.
             () = slot.evicted(), if !acceptor.port_access.trusts(peer) => acceptor.report_evicted(peer),
             accepted_client = acceptor.accept(stream, peer) => accepted_client,
             () = slot.evicted() => acceptor.report_evicted(peer),
-            // Handshakes do not delay the shutdown.
+            // Handshakes do not delay shutdown.
             () = self.stopped() => None,
         };
         drop((slot, file_descriptor));
@@ -168,7 +166,7 @@ impl Worker {
         }
     }
 
-    /// Serves a connection that can lose its slot until its client shows a token.
+    /// Serves a connection that can be evicted until its client authenticates.
     async fn serve_unauthenticated(&self, mut accepted: AcceptedConnection) -> Option<Migration> {
         let client = &mut accepted.client;
         let slot = self
@@ -179,7 +177,7 @@ impl Worker {
 
         let mut served = self.handler.serve(accepted);
         tokio::select! {
-            // A client that has shown its token cannot lose the slot any more.
+            // Authentication takes priority, so an authenticated client is never evicted.
             biased;
             _ = is_known => drop(slot),
             () = slot.evicted() => return None,
@@ -207,7 +205,8 @@ impl Worker {
         Placement { group: Arc::clone(connection_group), worker: self.setup.index }
     }
 
-    /// Sends a connection to the worker of its lane. If that has stopped, the connection ends here.
+    /// Sends a connection to its group's worker. If that worker has stopped, the connection
+    /// finishes on this one.
     async fn migrate(
         &self,
         leaving: Migration,

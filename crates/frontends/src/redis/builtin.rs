@@ -1,5 +1,5 @@
-//! Redis's own commands: those that clients send when they connect, and those that people use to
-//! look around. None of them charges a limit.
+//! Commands that the frontend answers itself: those that client libraries send on connecting, and
+//! those for inspecting a server. None of them charges a limit.
 
 use std::sync::Arc;
 
@@ -18,11 +18,11 @@ use super::reply::{self, Version, excerpt};
 use super::session::{NextAction, Session};
 use super::{topology, transaction};
 
-/// The most bytes of a connection's name.
+/// The maximum length of a client name.
 const NAME_BYTES_MAX: usize = 128;
 
-/// The commands of this frontend, except for those in [`transaction::COMMANDS`] and
-/// [`commands::all`].
+/// The frontend's commands other than those in [`transaction::COMMANDS`] and [`commands::all`]. A
+/// transaction cannot queue them.
 pub(super) const COMMANDS: [&str; 24] = [
     "auth",
     "cl.throttle",
@@ -50,16 +50,16 @@ pub(super) const COMMANDS: [&str; 24] = [
     "wait",
 ];
 
-/// The user of clients that only give a password.
+/// The user that is implied if a client sends only a password.
 const DEFAULT_USER: &[u8] = b"default";
 
-/// The channel on which StackExchange.Redis hears of a new master. It may follow a prefix.
+/// The channel on which StackExchange.Redis listens for a new master. It may have a prefix.
 const CONFIG_CHANNEL: &[u8] = b"__Booksleeve_MasterChanged";
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 
 impl Session {
-    /// Runs one of Redis's own commands. `name` is in capitals.
+    /// Runs a built-in command, or replies that the command is unknown. `name` is in upper case.
     pub(super) fn run_builtin(
         &mut self,
         name: &[u8],
@@ -124,7 +124,7 @@ impl Session {
         NextAction::Continue
     }
 
-    /// Reports a command that does not exist here, and returns the error for it.
+    /// Reports an unknown command to the operator, and returns the error for the client.
     pub(super) fn unknown_command(&self, arguments: Arguments<'_>) -> CommandError {
         let name = excerpt(arguments.get(0));
         if !is_for_config_channel(arguments) {
@@ -218,8 +218,8 @@ impl Session {
         }
     }
 
-    /// Takes a token as the password of a user: of the principal, or of Redis' default user. If it
-    /// is wrong, this queues the error.
+    /// Authenticates with `token`. `user` must be `default` or the name of the token's principal.
+    /// On failure, queues an error and returns false.
     fn authenticate(
         &mut self,
         user: &[u8],
@@ -270,13 +270,13 @@ impl Session {
             (b"SETINFO", 4) => {
                 let name = arguments.get(2).to_ascii_lowercase();
                 match &name[..] {
-                    // Accepted and forgotten: nothing here depends on the client's library.
+                    // Accepted and ignored: nothing depends on the client's library.
                     b"lib-name" | b"lib-ver" => push_ok(queue),
                     _ => queue.push_error(&format!("ERR Unrecognized option '{}'", excerpt(&name))),
                 }
             }
             (b"NO-EVICT" | b"NO-TOUCH" | b"CAPA", 3) => push_ok(queue),
-            // This tracks no key before a `CLIENT CACHING`, which is refused.
+            // `OPTIN` tracks no keys until `CLIENT CACHING`, which is refused.
             (b"TRACKING", 4) if arguments.get(3).eq_ignore_ascii_case(b"OPTIN") => push_ok(queue),
             (b"INFO", 2) => {
                 let resp = if version == Version::Resp3 { 3 } else { 2 };
@@ -295,7 +295,7 @@ impl Session {
     }
 
     fn command(&self, arguments: Arguments<'_>, queue: &mut ReplyQueue) {
-        // The first argument of our own commands serves as their key.
+        // `CL.THROTTLE` and `TOLL.*` report their first argument as their key.
         let own_keys =
             |name: &str| if name.contains('.') { commands::ONE_KEY } else { commands::NO_KEY };
         let builtin = COMMANDS.into_iter().map(move |name| (name, -1, own_keys(name)));
@@ -318,8 +318,8 @@ impl Session {
         }
     }
 
-    /// Load generators and libraries read a few settings of Redis. Those that mean nothing here
-    /// are empty.
+    /// Implements `CONFIG GET`, which load generators and libraries call. Settings without an
+    /// equivalent are empty.
     fn config(&self, arguments: Arguments<'_>, queue: &mut ReplyQueue) {
         let version = self.version;
         match (&arguments.get(1).to_ascii_uppercase()[..], arguments.len()) {
@@ -347,7 +347,7 @@ pub(super) fn push_ok(queue: &mut ReplyQueue) {
     queue.push_encoded(|out| reply::simple(out, "OK"));
 }
 
-/// The database that a `SELECT` names.
+/// Parses the argument of `SELECT`.
 pub(super) fn parse_database(arguments: Arguments<'_>) -> Result<u8, &'static str> {
     let number = i32::try_from(commands::integer(arguments.get(1))?);
     let number = number
@@ -358,8 +358,9 @@ pub(super) fn parse_database(arguments: Arguments<'_>) -> Result<u8, &'static st
         .ok_or("ERR DB index is out of range")
 }
 
-/// Whether a command uses only [`CONFIG_CHANNEL`]. The library sends these by itself and works
-/// without them, so an operator has nothing to mend.
+/// Returns whether this is a pub/sub command that names only `CONFIG_CHANNEL`.
+///
+/// The library sends these commands automatically and works without them, so they are not reported.
 fn is_for_config_channel(arguments: Arguments<'_>) -> bool {
     let channels = match (&arguments.get(0).to_ascii_uppercase()[..], arguments.len()) {
         (b"SUBSCRIBE" | b"UNSUBSCRIBE", count @ 2..) => count - 1,

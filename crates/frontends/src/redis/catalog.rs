@@ -1,7 +1,7 @@
-//! `COMMAND`, by which clients learn which commands exist and where their keys are.
+//! `COMMAND`, from which clients learn which commands exist and which arguments are keys.
 //!
-//! Flags follow from a command's [`KeyAccess`]. For the commands on numbers they are those of Redis,
-//! and for others they are coarser.
+//! Flags are derived from a command's [`KeyAccess`]. They match Redis for the increment and
+//! decrement commands, and are coarser for the rest.
 
 use tollkeeper_redis::commands::{self, KeyAccess, KeyPositions};
 
@@ -9,19 +9,20 @@ use super::error::{CommandError, KeysError};
 use super::parse::Arguments;
 use super::reply::Reply;
 
-/// The most names in one `COMMAND INFO`. Each makes about 300 bytes of the reply.
+/// The maximum number of names in one `COMMAND INFO`. Each adds about 300 bytes to the reply.
 const NAMES_MAX: usize = 512;
 
-/// What `COMMAND` tells about one command. The fields are those of [`commands::Command`].
+/// The description of one command. The fields are as in [`commands::Command`].
 #[derive(Clone, Copy)]
 pub(super) struct CatalogEntry {
     pub(super) name: &'static str,
+    /// The number of words, including the name. A negative value `-n` means at least `n`.
     pub(super) arity: i64,
     pub(super) keys: KeyPositions,
     pub(super) access: KeyAccess,
 }
 
-/// The reply to `COMMAND` on a server that has these commands.
+/// Returns the reply to `COMMAND`, given the entries of `all` commands.
 pub(super) fn reply(
     all: impl Iterator<Item = CatalogEntry> + Clone,
     arguments: Arguments<'_>,
@@ -32,7 +33,7 @@ pub(super) fn reply(
         (b"", 1) => Reply::Array(all.map(CatalogEntry::summary).collect()),
         (b"COUNT", 2) => Reply::Integer(all.count() as i64),
         (b"LIST", 2) => Reply::Array(all.map(|entry| text(entry.name)).collect()),
-        // Clients use this to complete what people type. They also work with an empty reply.
+        // Clients use this only for autocompletion, and accept an empty reply.
         (b"DOCS", _) => Reply::Map(Vec::new()),
         (b"INFO", 2) => Reply::Array(all.map(CatalogEntry::info).collect()),
         (b"INFO", count) if count - 2 <= NAMES_MAX => {
@@ -56,8 +57,7 @@ pub(super) fn reply(
 }
 
 impl CatalogEntry {
-    /// The form of Redis 6, without flags. Clients in cluster mode find the keys of a command by
-    /// it.
+    /// Returns the entry in Redis 6 format, without flags. Cluster clients use it to locate keys.
     fn summary(self) -> Reply {
         let mut fields =
             vec![text(self.name), Reply::Integer(self.arity), Reply::Array(Vec::new())];
@@ -66,7 +66,7 @@ impl CatalogEntry {
         Reply::Array(fields)
     }
 
-    /// The form of Redis 7, without tips and subcommands.
+    /// Returns the entry in Redis 7 format, without tips or subcommands.
     fn info(self) -> Reply {
         let is_on_number = self.name.starts_with("incr") || self.name.starts_with("decr");
         let [flags, categories] = match self.access {
@@ -112,7 +112,7 @@ impl CatalogEntry {
         })
     }
 
-    /// The keys among the words of a call, which begin with the command's name.
+    /// Returns the keys among `words`, which start with the command's name.
     fn extract_keys<'a>(self, words: &[&'a [u8]]) -> Result<Vec<&'a [u8]>, KeysError> {
         let KeyPositions { first, last, step } = self.keys;
         let is_script = self.name.starts_with("eval");
@@ -138,7 +138,7 @@ impl CatalogEntry {
     }
 }
 
-/// The keys of a call whose third word says how many follow.
+/// Returns the keys of a command whose third word is the number of keys that follow, as in `EVAL`.
 fn counted_keys<'a, 'w>(words: &'w [&'a [u8]]) -> Option<&'w [&'a [u8]]> {
     let [_, _, count, rest @ ..] = words else { return None };
     rest.get(..usize::try_from(commands::integer(count).ok()?).ok()?)

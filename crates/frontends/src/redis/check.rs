@@ -1,5 +1,7 @@
-//! The commands that use the policy: `TOLL.CHECK`, `TOLL.PEEK`, `TOLL.REPORT`, `TOLL.RELEASE` and
-//! `TOLL.RENEW`. Their arguments become a request of a batch.
+//! Parses `TOLL.CHECK`, `TOLL.PEEK`, `TOLL.REPORT`, `TOLL.RELEASE` and `TOLL.RENEW`.
+//!
+//! The first three take `api method path [name value]...`. A name that starts with `@` is an
+//! option, and any other name is an attribute.
 
 use core::ops::RangeInclusive;
 use std::sync::Arc;
@@ -20,18 +22,17 @@ use super::parse::Arguments;
 use super::queue::QueuedReply;
 use super::reply::{Version, excerpt};
 
-/// The index of the first name in a command that begins with `API METHOD PATH`.
+/// The index of the first name, after the command, API, method and path.
 pub(super) const FIRST_PAIR: usize = 4;
 
-/// The option by which a caller says that it waits for its turn itself.
+/// The option by which a caller accepts a delay instead of a denial. The caller does the waiting.
 const CAN_WAIT: &[u8] = b"@can_wait";
 
-/// The option by which a request is charged once.
+/// The option that carries the idempotency key.
 const REQUEST_ID: &[u8] = b"@request_id";
 
-/// Parses `TOLL.CHECK API METHOD PATH [name value ...]`. The names `@cost` and `@cost.METER` give
-/// costs, all others attributes. Without an intent it is a `TOLL.REPORT`, which has the same
-/// arguments.
+/// Adds a check to `batch`, or a report if `intent` is `None`. The options `@cost` and
+/// `@cost.METER` give the costs.
 pub(super) fn check(
     arguments: Arguments<'_>,
     access: &Access,
@@ -62,10 +63,10 @@ pub(super) fn check(
     })
 }
 
-/// A name and its value.
 pub(super) type Pair<'a> = (&'a [u8], &'a [u8]);
 
-/// The names and values that begin at an argument.
+/// Returns the name-value pairs that start at index `from`. Fails if a value is missing or a name
+/// is repeated.
 pub(super) fn pairs(
     arguments: Arguments<'_>,
     from: usize,
@@ -87,7 +88,8 @@ pub(super) fn pairs(
     Ok(all)
 }
 
-/// Calls `add` with the request that `API METHOD PATH` and these pairs describe.
+/// Builds the request that the command describes, and calls `add`, which must add one item to
+/// `batch`. That item gets the command's idempotency key, if there is one.
 pub(super) fn with_request<'a>(
     arguments: Arguments<'a>,
     pairs: impl Iterator<Item = Pair<'a>> + Clone,
@@ -127,8 +129,10 @@ pub(super) fn with_request<'a>(
     Ok(reply)
 }
 
-/// The costs for all meters, and the request id. A meter without a cost keeps its default: 1 for
-/// requests, 0 for others.
+/// Returns the cost for each meter, and the idempotency key.
+///
+/// A meter without a cost keeps its default: 1 for `requests`, and 0 for others. The costs are
+/// empty if the command gives none.
 fn costs_and_id<'a>(
     handle: &Handle,
     pairs: impl Iterator<Item = Pair<'a>>,
@@ -161,7 +165,7 @@ fn costs_and_id<'a>(
     Ok((costs, id))
 }
 
-/// The meter in a name such as `@cost.tokens`. The option alone is for `requests`.
+/// Returns the meter if `name` is `option.METER`. A bare `option` means the `requests` meter.
 pub(super) fn parse_meter<'a>(name: &'a [u8], option: &str) -> Option<&'a str> {
     match name.strip_prefix(option.as_bytes())? {
         [] => Some(REQUESTS),
@@ -184,7 +188,7 @@ pub(super) fn parse_number(name: &'static str, value: &[u8]) -> Result<u64, Argu
     })
 }
 
-/// Parses `TOLL.RELEASE PERMIT`.
+/// Adds `TOLL.RELEASE permit` to `batch`.
 pub(super) fn release(
     arguments: Arguments<'_>,
     access: &Access,
@@ -194,7 +198,7 @@ pub(super) fn release(
     Ok(QueuedReply::Number(access.release(batch, permit)))
 }
 
-/// Parses `TOLL.RENEW PERMIT [milliseconds]`.
+/// Adds `TOLL.RENEW permit [milliseconds]` to `batch`.
 pub(super) fn renew(
     arguments: Arguments<'_>,
     access: &Access,
@@ -212,7 +216,7 @@ pub(super) fn renew(
     Ok(QueuedReply::Number(access.renew(batch, permit, lease)))
 }
 
-/// The permit in the first argument of a command that has `count` arguments, its name included.
+/// Parses the permit id of a command that must have `count` words.
 fn parse_permit(
     arguments: Arguments<'_>,
     count: RangeInclusive<usize>,

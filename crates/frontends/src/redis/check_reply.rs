@@ -1,4 +1,5 @@
-//! Writes the outcome of `TOLL.CHECK`, `TOLL.PEEK` or `TOLL.RESERVE` as a map.
+//! Encodes the reply to `TOLL.CHECK`, `TOLL.PEEK` and `TOLL.RESERVE`: a map with the decision and
+//! the HTTP response that the gateway should send.
 
 use tollkeeper_engine::decision::{Reading, Retry, Verdict};
 use tollkeeper_engine::kinds::finite;
@@ -11,10 +12,11 @@ use super::error::{OutcomeError, missing_attribute_hint};
 use super::outcomes::write_receipt;
 use super::reply::{self, Version};
 
-/// How many names the reply to every check has.
+/// The number of fields that every reply has.
 const REPLY_NAMES: usize = 9;
 
-/// Writes the reply to a check, or nothing if it returns an error. `rendered` is memory to use.
+/// Appends the reply for item `index` of a decided batch. `rendered` is scratch space. Writes
+/// nothing on error.
 pub(super) fn write<'a>(
     batch: &'a RequestBatch,
     index: usize,
@@ -43,8 +45,7 @@ pub(super) fn write<'a>(
     let optional = OptionalFields::new(batch, index, handle);
     reply::map(out, version, REPLY_NAMES + optional.count());
 
-    // These names are written as bulk strings already, which saves a sixth of a check's
-    // instructions.
+    // The field names are pre-encoded, which saves a sixth of a check's instructions.
     out.extend_from_slice(b"$8\r\ndecision\r\n");
     reply::bulk(out, if verdict == Verdict::Allow { b"allow" } else { b"deny" });
     out.extend_from_slice(b"$6\r\nstatus\r\n");
@@ -80,7 +81,7 @@ pub(super) fn write<'a>(
     Ok(())
 }
 
-/// The fields that the reply to a check has only if they say something.
+/// The fields that appear in a reply only if they apply.
 struct OptionalFields<'a> {
     delay_ms: u64,
     payers: Vec<&'a str>,
@@ -102,7 +103,6 @@ impl<'a> OptionalFields<'a> {
         Self { delay_ms, payers, receipt, is_replayed: batch.item(index).is_replay() }
     }
 
-    /// How many fields [`Self::write`] writes.
     #[inline(always)]
     fn count(&self) -> usize {
         let are_present =
@@ -131,7 +131,7 @@ impl<'a> OptionalFields<'a> {
     }
 }
 
-/// How long until the same request is allowed, if it only takes time.
+/// Returns `None` if the request is allowed or no retry time is known.
 fn retry_after(verdict: Verdict, reading: &Reading) -> Option<Nanos> {
     match reading.retry() {
         _ if verdict == Verdict::Allow => None,

@@ -1,5 +1,7 @@
-//! The loop on one socket. It passes the bytes that it reads to a [`Session`], lets the service
-//! decide, writes the replies, and closes the connection when a deadline passes.
+//! The I/O loop of a Redis connection: read, parse, decide, reply.
+//!
+//! A connection processes one batch at a time, and sends the replies before it parses more. This
+//! keeps replies in order, and applies backpressure to a client that does not read.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -34,24 +36,24 @@ use super::{
     STALL_TIME_MAX, reply,
 };
 
-/// The most bytes of one read.
 const READ_BYTES: usize = 64 * 1024;
 
-/// Room for the start of the longest command, and for a read behind it.
+/// The maximum unparsed input: an incomplete command plus one read.
 const INPUT_BYTES: usize = COMMAND_BYTES_MAX + READ_BYTES;
 
-/// After a read with this many bytes of commands, the other connections of the thread go first.
+/// A connection yields after a batch of this size, so that a pipeline cannot starve other
+/// connections.
 const YIELD_AFTER_BYTES: usize = 4096;
 
-/// A connection with more unread bytes has enough to do by itself, and does not go in [`Lockstep`]
-/// with others.
+/// A connection with more input than this has enough work of its own, and does not join the
+/// [`Lockstep`].
 const LOCKSTEP_BYTES_MAX: usize = 1024;
 
-/// About what commands for the store take while they wait, for each of their bytes. They wait as
-/// they are, so it is less than [`WAITING_BYTES_PER_BYTE`].
+/// The estimated memory per byte of store commands in flight. They stay encoded, so this is less
+/// than [`WAITING_BYTES_PER_BYTE`].
 const STORED_BYTES_PER_BYTE: usize = 3;
 
-/// Buffers that the connections of a thread share. One connection at a time uses them.
+/// Scratch space that a worker's connections share. Never borrowed across an await.
 struct ReadBuffers {
     input: Box<[u8]>,
     command: RedisCommand,
@@ -65,37 +67,35 @@ struct Connection {
     decider: Arc<SharedDecider>,
     buffers: Rc<RefCell<ReadBuffers>>,
     lockstep: Rc<Lockstep>,
-    /// Bytes that were read and not parsed: the start of a command, or whole commands that wait for
-    /// the replies before them.
+    /// Input that has not been parsed: an incomplete command, or commands that wait for earlier
+    /// replies to be sent.
     unread: Vec<u8>,
     read_ahead: ReadAhead,
     queue: ReplyQueue,
+    /// Encoded replies that have not been sent.
     out: Vec<u8>,
-    /// Whether the client's first bytes have arrived.
     has_first_bytes: bool,
-    /// Whether the last read asked for a decision, and the connection has not waited for input
-    /// since.
+    /// Whether a batch was decided since a read last blocked. If the client has disconnected by
+    /// then, it probably missed the replies.
     has_just_decided: bool,
-    /// The memory of its buffers.
     memory: BufferMemoryGuard,
 }
 
-/// What ends the wait of a connection.
 enum Event {
-    /// This many bytes have arrived. With 0, the client has closed the connection.
+    /// This many bytes have arrived. 0 means end of input.
     Read(usize),
-    /// The frontend begins to shut down.
+    /// Shutdown has begun.
     Stop,
-    /// It shuts down, and the client has replies to all commands that it had sent.
+    /// Shutdown has begun, and no more input is ready.
     Drained,
-    /// It is time to look at the deadlines.
+    /// `CHECK_INTERVAL` has passed.
     Tick,
 }
 
-/// The rare events of a connection. They have their own waker, so that a request polls neither.
+/// The shutdown signal and the timer, which are polled only after one of them has woken the task.
 struct ControlEvents<'a, S> {
     waker: FlagWaker,
-    /// `None` once the frontend shuts down.
+    /// `None` once shutdown has begun.
     stop: Option<Pin<&'a mut S>>,
     ticks: Interval,
 }
@@ -110,18 +110,18 @@ impl<S: Future<Output = ()>> ControlEvents<'_, S> {
         }
 
         ready!(self.ticks.poll_tick(&mut context));
+        // The timer must be polled again to register its next tick.
         self.waker.mark_woken();
         Poll::Ready(Event::Tick)
     }
 }
 
-/// Why a worker is done with a connection.
 enum ConnectionExit {
     Closed,
     Migrate,
 }
 
-/// All that a connection knows while it owes no reply. It takes that along to another worker.
+/// The part of a connection that moves with it to another worker.
 struct ConnectionState {
     session: Session,
     unread: Vec<u8>,
@@ -132,7 +132,7 @@ struct ConnectionState {
     stopped: watch::Receiver<bool>,
 }
 
-/// What the connections of a thread share.
+/// The state that a worker's connections share.
 struct Handler {
     service: Arc<Service>,
     decider: Arc<SharedDecider>,
@@ -140,7 +140,7 @@ struct Handler {
     lockstep: Rc<Lockstep>,
 }
 
-/// Returns what serves the connections of a thread.
+/// Creates the handler for one worker.
 pub(super) fn serve(
     decider: Arc<SharedDecider>,
     service: Arc<Service>,
@@ -169,6 +169,7 @@ impl ConnectionHandler for Handler {
 }
 
 impl Handler {
+    /// Serves a new or migrated connection on this worker.
     fn resume(
         &self,
         stream: Stream,
@@ -207,7 +208,7 @@ impl Handler {
             if let Ok(ConnectionExit::Migrate) = ended {
                 return Some(connection.into_migration(stopped));
             }
-            // A socket error ends the connection like a close: no client is left to tell.
+            // A socket error is treated as a close, because the client cannot be told about it.
             connection.report_end(ended.map(drop)).await;
             None
         })
@@ -231,6 +232,8 @@ impl Connection {
         })
     }
 
+    /// Reports a client that overflowed the read-ahead buffer, or disconnected before its replies
+    /// arrived.
     async fn report_end(&mut self, ended: io::Result<()>) {
         let reporter = &self.session.client.reporter;
         if self.read_ahead.is_full(READ_BYTES) {
@@ -248,7 +251,6 @@ impl Connection {
             ControlEvents { waker: FlagWaker::new().await, stop: Some(stop), ticks };
 
         let mut idle = Duration::ZERO;
-        // How long a client has not shown the password that it needs.
         let mut without_password = Duration::ZERO;
         loop {
             let event = poll_fn(|context| match self.poll_read(context) {
@@ -261,7 +263,8 @@ impl Connection {
                     if self.process_unread().await? == NextAction::Close {
                         return Ok(ConnectionExit::Closed);
                     }
-                    // The time for a command starts with its first byte.
+                    // A command's timeout runs from its first byte, so further parts of the same
+                    // command do not reset it.
                     if self.unread.len() <= arrived {
                         idle = Duration::ZERO;
                         if self.placement.should_migrate() && self.session.may_move() {
@@ -283,13 +286,13 @@ impl Connection {
                 }
             }
             if control_events.stop.is_none() {
-                // The runtime looks for new input before the next read.
+                // Let the runtime poll for input before the next read concludes that there is none.
                 tokio::task::yield_now().await;
             }
         }
     }
 
-    /// Answers all whole commands that were read.
+    /// Runs all complete commands in `unread`, in batches, and sends their replies.
     #[inline(always)]
     async fn process_unread(&mut self) -> io::Result<NextAction> {
         let goes_in_step = self.unread.len() <= LOCKSTEP_BYTES_MAX
@@ -306,7 +309,8 @@ impl Connection {
 
             if self.queue.commands > 0 {
                 let errors = self.write_replies(&batch).await?;
-                // The next connection gets the same buffers, while they are in the cache.
+                // Dropping the batch early lets the next connection reuse its buffers while they
+                // are in the CPU cache.
                 drop(batch);
                 self.decider.count_requests(self.queue.commands, errors);
                 if let Some(token) = self.queue.token {
@@ -314,7 +318,7 @@ impl Connection {
                     sleep(self.decider.auth_delay(client, token)).await;
                 }
                 if let Some(wait) = self.queue.wait.take() {
-                    // Boxed, so that other commands do not need this memory.
+                    // Boxed, so that `WAIT` does not enlarge every connection's future.
                     progress.should_close |=
                         Box::pin(self.run_wait(wait)).await == NextAction::Close;
                 }
@@ -338,7 +342,6 @@ impl Connection {
                 return Ok(NextAction::Close);
             }
             if progress.has_more || progress.consumed >= YIELD_AFTER_BYTES {
-                // The other connections of this thread go first.
                 tokio::task::yield_now().await;
             }
             if !progress.has_more {
@@ -358,7 +361,7 @@ impl Connection {
         }
     }
 
-    /// Counts the memory of the requests that are about to wait for a decision, if there are any.
+    /// Accounts for the memory that a batch holds while it waits for its outcomes.
     #[inline(always)]
     fn account_pending(&mut self, batch: &RequestBatch, progress: ParseProgress) {
         if !batch.is_empty() || !self.queue.store.is_complete() {
@@ -371,9 +374,8 @@ impl Connection {
         }
     }
 
-    /// Adds a tick to the time for which the client has been `without_password`, or resets that
-    /// time if the client is known. Returns the error for a client that is too late with its
-    /// password.
+    /// Advances `without_password` by one tick. Returns an error message if the client has been
+    /// unauthenticated for too long.
     fn check_auth_timeout(&mut self, without_password: &mut Duration) -> Option<&'static str> {
         *without_password += CHECK_INTERVAL;
         if self.session.client.access(&self.decider.principals()).is_known() {
@@ -383,8 +385,8 @@ impl Connection {
         is_late.then_some("NOAUTH no password arrived in time")
     }
 
-    /// Writes the replies of the queue, and asks the store for those that must come from there.
-    /// Returns how many are errors.
+    /// Runs the queued store commands, and encodes all replies into `out`. Long output is sent in
+    /// parts. Returns the number of error replies.
     async fn write_replies(&mut self, batch: &RequestBatch) -> io::Result<u64> {
         loop {
             if !self.queue.store.is_complete() {
@@ -403,15 +405,14 @@ impl Connection {
         }
     }
 
-    /// Whether there is memory for the unread bytes and `more`, which wait for the client.
+    /// Accounts for the unparsed input plus `more` bytes. Returns false if that exceeds the memory
+    /// budget.
     fn try_reserve_memory(&mut self, more: usize) -> bool {
         self.memory.try_resize_if_long(self.unread.len() + more)
     }
 
-    /// The error for the client if it was `idle` for too long.
     fn idle_timeout_error(&self, idle: Duration) -> Option<&'static str> {
-        // The first tick comes at once, so `idle` may be one interval more than the time that
-        // passed.
+        // The first tick fires immediately, so `idle` can overstate the time by one interval.
         match self.unread.is_empty() {
             false if idle > COMMAND_TIME_MAX + CHECK_INTERVAL => {
                 Some("ERR the rest of a command did not arrive in time")
@@ -423,7 +424,7 @@ impl Connection {
         }
     }
 
-    /// Reads once, adds the bytes to the unread ones, and returns their number.
+    /// Appends input to `unread`, and returns the number of bytes appended.
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let input = &mut self.buffers.borrow_mut().input;
         let headroom = self.memory.read_max(READ_BYTES.min(INPUT_BYTES - self.unread.len()));
@@ -443,7 +444,6 @@ impl Connection {
         Poll::Ready(Ok(arrived.len()))
     }
 
-    /// Parses unread commands into the batch, until the queue of replies is full.
     fn parse(&mut self, batch: &mut RequestBatch) -> ParseProgress {
         let Self { session, service, unread, queue, .. } = self;
         let command = &mut self.buffers.borrow_mut().command;
@@ -456,7 +456,8 @@ impl Connection {
         progress
     }
 
-    /// Writes the replies behind the `sent` bytes, or flushes if there are none.
+    /// Writes `out` from offset `sent`, or flushes if all is written. Reads ahead while the write
+    /// is blocked.
     fn poll_write(&mut self, sent: usize, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let stream = Pin::new(&mut self.stream);
         let written = match &self.out[sent..] {
@@ -473,7 +474,8 @@ impl Connection {
         written
     }
 
-    /// Sends all replies. Fails if the client reads none of them for too long.
+    /// Sends all of `out`. Fails if the client stalls, or if there is no memory to keep the replies
+    /// meanwhile.
     async fn send(&mut self) -> io::Result<()> {
         let mut sent = match self.stream.try_write(&self.out) {
             Ok(sent) => sent,

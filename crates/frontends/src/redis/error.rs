@@ -1,5 +1,7 @@
-//! Why a command fails. Each error's text is the whole error reply. Its first word is Redis' own
-//! where Redis has one for the case, because clients know how to react to it.
+//! The error replies of the Redis frontend.
+//!
+//! An error's `Display` text is the whole reply. It starts with the error code that Redis uses for
+//! the same case, because clients react to these codes.
 
 use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_engine::decision::Refusal;
@@ -13,10 +15,10 @@ use super::parse::Arguments;
 use super::reply::excerpt;
 use super::{COMMANDS_MAX, KEY_BYTES_MAX, TRANSACTION_BYTES_MAX};
 
-/// Why a command is refused before anything is decided.
+/// An error that is detected before a command runs.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CommandError {
-    /// `family` is the group of Redis' commands that it belongs to, if we leave that group out.
+    /// `family` names the unsupported Redis feature that the command belongs to, if known.
     #[error("{}", describe_unknown(name, arguments, *family))]
     Unknown { name: String, arguments: Vec<String>, family: Option<&'static str> },
     #[error("ERR unknown subcommand '{sub}'. Try {name} HELP.")]
@@ -40,12 +42,10 @@ pub(super) enum CommandError {
 }
 
 impl CommandError {
-    /// The command has too many or too few arguments.
     pub(super) fn argument_count(arguments: Arguments<'_>) -> Self {
         Self::ArgumentCount { name: excerpt(arguments.get(0)).to_ascii_lowercase() }
     }
 
-    /// The subcommand has too many or too few arguments.
     pub(super) fn subcommand_argument_count(arguments: Arguments<'_>) -> Self {
         let word = |index| excerpt(arguments.get(index)).to_ascii_lowercase();
         Self::ArgumentCount { name: format!("{}|{}", word(0), word(1)) }
@@ -57,10 +57,10 @@ impl CommandError {
     }
 }
 
-/// Like Redis, the error for an unknown command quotes arguments until it is longer than this.
+/// As in Redis, the error for an unknown command stops quoting arguments beyond this length.
 const QUOTED_BYTES: usize = 128;
 
-/// No more arguments than this are quoted, because each takes at least three bytes.
+/// Each quoted argument takes at least three bytes.
 pub(super) const QUOTED_ARGUMENTS_MAX: usize = QUOTED_BYTES / 3;
 
 fn describe_unknown(name: &str, arguments: &[String], family: Option<&str>) -> String {
@@ -76,7 +76,7 @@ fn describe_unknown(name: &str, arguments: &[String], family: Option<&str>) -> S
     text + &format!("(Tollkeeper is a rate limiter{missing}. COMMAND LIST names its commands.)")
 }
 
-/// What is wrong with an argument of a `TOLL.*` command.
+/// An invalid argument of a `TOLL.*` command.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ArgumentError {
     #[error("ERR syntax error: the last name has no value")]
@@ -109,7 +109,7 @@ pub(super) enum ArgumentError {
     MinimumWithoutCost,
 }
 
-/// What is wrong with the arguments of `CL.THROTTLE`. A `Cell error` has redis-cell's text.
+/// An invalid argument of `CL.THROTTLE`. The `Cell error` messages are those of redis-cell.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ThrottleError {
     #[error(
@@ -128,7 +128,7 @@ pub(super) enum ThrottleError {
     Quota(QuotaError),
 }
 
-/// Why `COMMAND GETKEYS` names no keys.
+/// An error of `COMMAND GETKEYS`.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum KeysError {
     #[error("ERR Invalid command specified")]
@@ -141,7 +141,6 @@ pub(super) enum KeysError {
     KeyCount,
 }
 
-/// Why a transaction does not take a command, or is not performed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TransactionError {
     #[error("ERR {} without MULTI", name.to_ascii_uppercase())]
@@ -159,7 +158,7 @@ pub(super) enum TransactionError {
     Aborted,
 }
 
-/// Why `EVAL`, `EVALSHA` or `SCRIPT` does not reach the evaluator.
+/// An error that stops `EVAL`, `EVALSHA` or `SCRIPT` before it reaches the store.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ScriptError {
     #[error("ERR SCRIPT FLUSH only support SYNC|ASYNC option")]
@@ -172,7 +171,8 @@ pub(super) enum ScriptError {
     Refused(ScriptRefusal),
 }
 
-/// Why a script in Lua may not run. The operator is told too, so the text has no error code.
+/// The reason why a Lua script may not be loaded or run. The text is also reported to the operator,
+/// so it has no error code.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ScriptRefusal {
     #[error("the script {} is refused: `--resp-scripts` turns scripts off", excerpt(hash))]
@@ -183,28 +183,28 @@ pub(super) enum ScriptRefusal {
     Access { hash: [u8; 40], source: AccessError },
 }
 
-/// Why a command that was accepted has no result.
+/// An error in the outcome of a command that was added to a batch.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OutcomeError<'a> {
-    /// The request does not fit the policy. The text says what to send instead.
+    /// The request does not fit the policy, for example because an attribute is missing.
     #[error("ERR {}", error.describe(handle, missing_attribute_hint))]
     Caller { error: CheckError, handle: &'a Handle },
     #[error("ERR {0}")]
     Lease(QuotaError),
-    /// Like Redis when its memory is full: new keys are refused, and the others go on.
+    /// As in a full Redis, new keys are refused and existing keys keep working.
     #[error("OOM {0}")]
     TableFull(Refusal),
-    /// Like Redis when its cluster has no majority.
+    /// Uses the error code of a Redis cluster without a quorum.
     #[error("CLUSTERDOWN {}", .0.describe())]
     Submit(SubmitError),
     #[error("ERR {0}")]
     Failed(CheckError),
     #[error("NOPERM {}", CheckError::OtherApi)]
     ApiNotAllowed,
-    /// The store has answered with this error reply.
+    /// An error reply of the store, without the leading `-`.
     #[error("{}", String::from_utf8_lossy(.0))]
     Store(&'a [u8]),
-    /// The outcome does not belong to the command. This should not happen.
+    /// The outcome is of the wrong kind for the command, which indicates a bug.
     #[error("ERR the command was not decided")]
     Mismatch,
 }
@@ -220,7 +220,6 @@ impl From<CheckError> for OutcomeError<'_> {
     }
 }
 
-/// Tells a Redis client how to send an attribute that its request lacks.
 pub(super) fn missing_attribute_hint(attribute: &str) -> String {
     format!("add `{attribute} VALUE` to the command")
 }

@@ -1,4 +1,4 @@
-//! How the server describes itself, in the replies to `INFO` and `HELLO`.
+//! The replies to `INFO` and `HELLO`, which describe the node as a Redis server.
 
 use std::fmt::Write;
 
@@ -10,11 +10,10 @@ use tollkeeper_service::Service;
 use super::reply::{self, Version};
 use super::topology;
 
-/// The version of Redis that this frontend claims to be. Clients use it to decide which commands to
-/// send.
+/// The Redis version to report. Clients select features by it.
 const REDIS_VERSION: &str = "7.2.0";
 
-/// The reply to `INFO`. It is the same for every section.
+/// Returns the text of `INFO`, always with all sections.
 pub(super) fn info(service: &Service) -> String {
     let uptime = service.uptime().get() / SECOND;
     let connections = service.connections(Protocol::Resp);
@@ -56,7 +55,6 @@ pub(super) fn info(service: &Service) -> String {
     )
 }
 
-/// Writes the reply to `HELLO` for the connection `id`.
 pub(super) fn write_hello(out: &mut Vec<u8>, version: Version, id: i64) {
     reply::map(out, version, 7);
     for (name, value) in [

@@ -1,12 +1,11 @@
-//! Saves hashing a script that a client sends again and again.
+//! Caches the hash of a connection's last script. Some clients send the same text with every
+//! `EVAL`, and comparing is faster than hashing.
 
 use tollkeeper_redis::lua::sha1_hex;
 
-/// The most bytes of a script that a connection remembers.
+/// Longer scripts are not cached.
 const LAST_BYTES_MAX: usize = 4096;
 
-/// The last script that a connection sent as text. Some clients send it with every call, and
-/// comparing is faster than hashing.
 #[derive(Default)]
 pub(super) struct LastScript(Option<HashedScript>);
 
@@ -20,6 +19,7 @@ impl LastScript {
         self.0.as_ref().map_or(0, |last| last.text.len())
     }
 
+    /// Returns the SHA-1 of `text` in hexadecimal.
     pub(super) fn hash(&mut self, text: &[u8]) -> [u8; 40] {
         match &self.0 {
             Some(last) if *last.text == *text => last.hash,

@@ -1,40 +1,41 @@
-//! Lets the connections that are ready together go in step: all read, then all decide, then all
-//! write. A system call leaves the processor's caches and branch predictions cold, so decisions are
-//! cheaper in a row. And a client with many connections wakes once for their replies.
+//! Runs a worker's ready connections in phases: all read, then all decide, then all write.
 //!
-//! Nobody waits for input that has not arrived. But a connection that steps aside in vain pays for
-//! one more poll, so a thread whose requests come alone tries it only now and then.
+//! A system call leaves the CPU's caches and branch predictors cold, so consecutive decisions are
+//! cheaper. A client with many connections also wakes only once for all its replies.
+//!
+//! A connection joins this *lockstep* by yielding after its read and before its write. It never
+//! waits for input that has not arrived. Yielding costs an extra poll even if no other connection
+//! is ready, so the worker backs off after several such misses.
 
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::task::Poll;
 
-/// After this many tries in a row that found no other connection, the thread stops trying for
-/// [`BACKOFF_READS`] reads.
+/// The backoff starts after this many consecutive joins found no other connection.
 const MISSES_MAX: u32 = 3;
 
-/// How many reads pass without a try then.
+/// The number of reads that skip the lockstep during a backoff.
 const BACKOFF_READS: u32 = 64;
 
-/// What the connections of one thread share to go in step.
+/// The lockstep state that a worker's connections share.
 #[derive(Default)]
 pub(super) struct Lockstep {
-    /// Changes whenever a connection steps aside after its read, and when it goes on.
+    /// Incremented whenever a connection enters or leaves `join`.
     progress: Cell<u32>,
     misses: Cell<u32>,
     backoff_remaining: Cell<u32>,
 }
 
 impl Lockstep {
-    /// Whether the connection that has just read should call [`Lockstep::join`]. Call it once for
-    /// each read, because it also counts down a pause.
+    /// Returns whether a connection that has just read should call [`Self::join`]. Call it once per
+    /// read, because it counts down the backoff.
     #[inline]
     pub(super) fn should_join(&self) -> bool {
         self.backoff_remaining.replace(self.backoff_remaining.get().saturating_sub(1)) == 0
     }
 
-    /// Lets the other ready connections read. Returns whether there were any. The caller should
-    /// then [`yield_to_ready`] before it writes.
+    /// Lets the other ready connections read, and returns whether there were any. If so, the caller
+    /// should call [`yield_to_ready`] before it writes.
     pub(super) async fn join(&self) -> bool {
         let own_move = self.progress.get().wrapping_add(1);
         self.progress.set(own_move);
@@ -50,8 +51,8 @@ impl Lockstep {
     }
 }
 
-/// Lets the tasks that are ready run first. Unlike `yield_now`, it does not make the runtime look
-/// for new input, which would be a system call.
+/// Moves this task to the back of the run queue. Unlike `yield_now`, this does not make the runtime
+/// poll for I/O, which would cost a system call.
 pub(super) async fn yield_to_ready() {
     let mut has_stepped = false;
     poll_fn(|context| {

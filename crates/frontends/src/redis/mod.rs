@@ -1,25 +1,30 @@
-//! The frontend for Redis clients. They bring their own limiter, use redis-cell's `CL.THROTTLE`, or
-//! check the policy with `TOLL.CHECK`. `docs/reference/redis-commands.md` describes all commands
-//! for users.
+//! The Redis frontend, which lets Redis clients use Tollkeeper over RESP2 or RESP3.
 //!
-//! | file | does |
+//! There are four kinds of commands, all documented in `docs/reference/redis-commands.md`:
+//!
+//! - `CL.THROTTLE`, as in redis-cell, charges a bucket in the counter table.
+//! - `TOLL.*` commands decide requests by the policy.
+//! - *Store commands* (commands on keys, transactions and scripts) serve clients that bring their
+//!   own limiter. [`tollkeeper_redis`] evaluates them on the Redis key store.
+//! - *Built-in commands*, such as `HELLO` and `INFO`, are answered by the frontend itself.
+//!
+//! | module | purpose |
 //! | --- | --- |
-//! | `connection` | the loop on one socket |
-//! | `session` | a function of bytes: commands in, requests to the service, replies out |
-//! | `parse` | bytes to commands |
-//! | `error` | why a command fails, with the text of each error reply |
+//! | `connection` | the I/O loop of one socket |
+//! | `session` | dispatches commands into a batch of requests, without I/O |
+//! | `parse` | decodes bytes into commands |
+//! | `error` | the error replies |
 //! | `throttle` | `CL.THROTTLE`, and `DEL` for its keys |
-//! | `check` | `TOLL.CHECK` and the other commands that use the policy |
+//! | `check` | `TOLL.CHECK` and related commands |
 //! | `reservation` | `TOLL.RESERVE`, `TOLL.PROLONG`, `TOLL.SETTLE` and `TOLL.CANCEL` |
-//! | `stored`, `scripts` | commands on keys, `MULTI` and `EVAL`, for [`tollkeeper_redis`] |
-//! | `transaction` | what a connection has queued and watches |
-//! | `answers` | what that evaluation returns |
-//! | `topology` | `CLUSTER` and `SENTINEL`, by which clients find the other nodes |
-//! | `catalog` | `COMMAND`, which describes the commands |
-//! | `builtin` | Redis' own commands, such as `PING` and `HELLO` |
-//! | `info` | how the server describes itself |
-//! | `queue` | the replies to one read, in order; writes them once the service has decided |
-//! | `check_reply`, `outcomes` | the outcome of a check, or of another command, as its reply |
+//! | `store_commands`, `scripts` | commands on keys, `MULTI` and `EVAL` |
+//! | `transaction` | a connection's queued commands and watched keys |
+//! | `store_replies` | processes the store's response |
+//! | `topology` | `CLUSTER` and `SENTINEL`, for node discovery |
+//! | `catalog` | `COMMAND` |
+//! | `builtin`, `info` | `PING`, `HELLO`, `INFO` and the like |
+//! | `queue` | keeps a batch's replies in order |
+//! | `check_reply`, `outcomes` | encode outcomes as replies |
 
 mod parse;
 
@@ -81,52 +86,53 @@ use super::port_access::PortAccess;
 #[cfg(any(test, fuzzing))]
 pub(crate) use session::tests::redis as fuzz;
 
-/// The most bytes of one command.
+/// The maximum encoded size of a command.
 pub const COMMAND_BYTES_MAX: usize = 256 * 1024;
 
-/// The most arguments of one command, including its name.
+/// The maximum number of arguments of a command in array form, including its name.
 pub const ARGUMENTS_MAX: usize = 8192;
 
-/// The most words of an inline command, and of one part of a `DEL`, whose requests must fit one
-/// group of the log. A longer `DEL` is performed in parts, so it may have any length.
+/// The maximum number of words in an inline command, or in one part of a `DEL`.
+///
+/// A `DEL`'s requests must fit into one command batch in the log, so a longer `DEL` runs in parts.
 pub const WORDS_MAX: usize = 1024;
 
-/// The most bytes of a key of `CL.THROTTLE`. The binary protocol has the same maximum.
+/// The maximum length of a `CL.THROTTLE` key, the same as in the binary protocol.
 pub const KEY_BYTES_MAX: usize = 512;
 
-/// The most commands that are answered with one write.
+/// The maximum number of commands in a batch or a transaction.
 pub const COMMANDS_MAX: usize = 1024;
 
-/// The most bytes of the commands of a transaction.
+/// The maximum total size of a transaction's commands.
 pub const TRANSACTION_BYTES_MAX: usize = 256 * 1024;
 
-/// If a client watches more keys, its next `EXEC` aborts.
+/// If a connection watches more keys than this, its next `EXEC` aborts.
 pub const WATCHED_MAX: usize = 1024;
 
-/// The most checks of the policy that are answered with one write. Their replies may be long.
+/// The maximum number of policy checks in a batch. It is low because their replies can be long.
 pub const CHECKS_MAX: usize = 16;
 
-/// Once replies, or commands for the store, have this many bytes, they are sent before more
-/// commands are parsed.
+/// Once replies or store commands reach this size, they are sent before more commands are parsed.
 pub const REPLY_BYTES_MAX: usize = 64 * 1024;
 
-/// How often a connection checks its deadlines. It closes at most twice this time after one has
-/// passed.
+/// How often a connection checks its timeouts. It closes at most two intervals late.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long the rest of a command may take.
+/// How long a client may take to complete a command, or to authenticate.
 pub const COMMAND_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// How long a connection may stay open without a command.
+/// A connection is closed after this long without a command.
 pub const IDLE_TIME_MAX: Duration = Duration::from_secs(3600);
 
-/// How long a client may go without reading any byte of its replies.
+/// A connection is closed if a write makes no progress for this long.
 pub const STALL_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Starts `count` threads for `endpoints`. On shutdown open connections have `grace` to end.
+/// Creates a Redis listener with `count` workers. At shutdown, open connections get `grace` to
+/// finish.
 ///
 /// # Errors
-/// The operating system cannot start a thread.
+///
+/// Fails if a thread or its runtime cannot be started.
 pub fn open(
     endpoints: Endpoints,
     port_access: Arc<PortAccess>,
@@ -152,7 +158,7 @@ pub fn open(
 
 fn encode_refusal(reason: ConnectionRefusal) -> Vec<u8> {
     match reason {
-        // In Redis' words.
+        // The same text as in Redis.
         ConnectionRefusal::Full => b"-ERR max number of clients reached\r\n".to_vec(),
         reason => format!("-NOAUTH {}\r\n", reason.message()).into_bytes(),
     }

@@ -1,4 +1,4 @@
-//! Writes the outcomes of `CL.THROTTLE`, `DEL`, and the commands that follow a check.
+//! Encodes the outcomes of a decided batch as replies. Policy checks are in `check_reply`.
 
 use tollkeeper_engine::decision::{Reading, Refusal, Retry, Verdict};
 use tollkeeper_engine::reservation::{Meter, Receipt};
@@ -27,6 +27,10 @@ pub(super) fn write_throttle<'a>(
     }
 }
 
+/// Writes the reply to `DEL`: the number of keys that existed in the store or as a bucket in use.
+///
+/// From index `first`, `batch` has a check and a reset for each key. `stored` is the store's reply,
+/// an array with one integer per key.
 pub(super) fn write_deleted<'a>(
     batch: &RequestBatch,
     first: usize,
@@ -43,7 +47,7 @@ pub(super) fn write_deleted<'a>(
     for key in 0..keys {
         let check = first + 2 * key;
         let reset = first + 2 * key + 1;
-        // If the table has no capacity for the counter, there was none to reset.
+        // If the table is too full to create the counter, there was no counter to reset.
         if let ItemOutcome::Failed(problem) = batch.item(reset).outcome()
             && !matches!(problem, CheckError::Refused(Refusal::TableFull { .. }))
         {
@@ -62,6 +66,8 @@ pub(super) fn write_deleted<'a>(
     Ok(())
 }
 
+/// Writes the integer reply to `TOLL.REPORT` (counters charged), `TOLL.RELEASE` (units released) or
+/// `TOLL.RENEW` (milliseconds until expiry, or -1 if the permit is gone).
 pub(super) fn write_number<'a>(
     batch: &'a RequestBatch,
     index: usize,
@@ -85,8 +91,8 @@ pub(super) fn write_number<'a>(
     Ok(())
 }
 
-/// Writes the five integers: whether the request is limited, the limit, the remaining units, the
-/// seconds until the same request is allowed, and the seconds until all units are back.
+/// Writes redis-cell's five integers: denied, limit, remaining, seconds until retry (or -1), and
+/// seconds until the bucket is full.
 fn write_throttle_numbers(out: &mut Vec<u8>, verdict: Verdict, reading: &Reading) {
     let whole = |units: u64| i64::try_from(units).unwrap_or(i64::MAX);
     let retry_after = match (verdict, reading.retry()) {
@@ -101,13 +107,13 @@ fn write_throttle_numbers(out: &mut Vec<u8>, verdict: Verdict, reading: &Reading
     reply::integer(out, reading.refilled_after().map_or(0, seconds));
 }
 
-/// Rounds like redis-cell: first down to milliseconds, then up to seconds.
+/// Rounds as redis-cell does: down to milliseconds, then up to seconds.
 fn seconds(span: Nanos) -> i64 {
     let millis = span.get() / 1_000_000;
     i64::try_from(millis.div_ceil(1000)).unwrap_or(i64::MAX)
 }
 
-/// Writes a receipt as a map, with the amounts of these meters.
+/// Writes a reservation's state, with the amount granted for each of `meters`.
 pub(super) fn write_receipt(
     receipt: &Receipt,
     meters: &[Box<str>],

@@ -1,62 +1,58 @@
-//! Bytes to commands. Clients send arrays of bulk strings; people with a terminal, and some load
-//! generators, send inline commands: words on a line.
+//! Parses RESP commands. No I/O.
+//!
+//! Client libraries send arrays of bulk strings. Terminal users and some load generators send
+//! *inline* commands, which are words on one line.
+//!
+//! An incomplete command gives `Ok(None)`, and is parsed again from its start when more input
+//! arrives.
 
 use core::ops::Range;
 
 use super::{ARGUMENTS_MAX, COMMAND_BYTES_MAX, WORDS_MAX};
 
-/// The length of the `\r\n` that ends each line.
 const CRLF_BYTES: usize = 2;
 
-/// What the escapes `\a` and `\b` stand for.
 const BELL: u8 = 7;
 const BACKSPACE: u8 = 8;
 
-/// The most bytes of a line with a length, without its `\r\n`.
+/// The maximum number of characters in a length, including its sign.
 const LENGTH_BYTES_MAX: usize = 20;
 
-/// One part of a long `DEL` takes no more keys once they have so many bytes.
+/// A part of a long `DEL` ends once it reaches this size.
 const PART_BYTES: usize = 64 << 10;
 
-/// The most words of a long `DEL`.
+/// The maximum number of words in a `DEL` that is run in parts.
 const DELETION_WORDS_MAX: i64 = 1 << 24;
 
-/// The most bytes of `UNLINK` as a bulk string.
+/// The encoded length of `UNLINK`, the longer of the two names that delete keys.
 const NAME_BYTES_MAX: usize = 12;
 
-/// The arguments of one command, as ranges of bytes. Its buffers are used again for the next
-/// command.
+/// The most recently parsed command. Its buffers are reused.
 #[derive(Default)]
 pub(super) struct RedisCommand {
+    /// The position of each argument: in `words` if `is_inline`, otherwise in the input.
     ranges: Vec<Range<usize>>,
-    /// Whether the ranges are of `words` and not of the input.
     is_inline: bool,
-    /// The words of an inline command, without quotes and escapes.
+    /// The unescaped arguments of an inline command, or the arguments of a part of a long `DEL`.
     words: Vec<u8>,
 }
 
-/// Why bytes are not a command. The connection must close, because the start of the next command is
-/// not known.
+/// A framing error. The connection must be closed, because the start of the next command is
+/// unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProtocolError {
-    /// The number of arguments is not a number, or too large.
     InvalidCount,
-    /// The length of an argument is not a number, or too large.
     InvalidLength,
-    /// An argument begins with this byte and not with `$`.
     ExpectedBulk(u8),
-    /// A line with a length is too long.
     LineTooLong,
-    /// There is no `\r\n` after an argument.
     MissingCrlf,
-    /// The command has more than [`COMMAND_BYTES_MAX`].
     CommandTooLong,
-    /// An inline command has a quote that does not close, or closes within a word.
+    /// A quote in an inline command is not closed, or closes in the middle of a word.
     UnbalancedQuotes,
 }
 
 impl ProtocolError {
-    /// The error for the client, in Redis' words where Redis has the same error.
+    /// Returns the error text, which matches Redis where Redis has the same error.
     pub(super) fn message(self) -> String {
         match self {
             Self::InvalidCount => "Protocol error: invalid multibulk length".to_owned(),
@@ -76,8 +72,8 @@ impl ProtocolError {
 }
 
 impl RedisCommand {
-    /// Parses the command at the start of `input`. Returns its length in bytes, or `None` if its
-    /// rest has not arrived. A command without arguments is valid; the caller skips it.
+    /// Parses the command at the start of `input`, and returns its length in bytes. An empty
+    /// command is valid, and the caller must skip it.
     pub(super) fn parse(&mut self, input: &[u8]) -> Result<Option<usize>, ProtocolError> {
         self.ranges.clear();
         let parsed = match input.first() {
@@ -108,8 +104,8 @@ impl RedisCommand {
         Ok(Some(at))
     }
 
-    /// Makes a `DEL` of the next keys of a long one, of which `left` are to come. Returns how many
-    /// bytes they have in `input`, or `None` if not one has arrived whole.
+    /// Parses up to `left` keys of a long `DEL` as a `DEL` of their own. Returns the bytes
+    /// consumed, or `None` if no key is complete.
     pub(super) fn parse_keys(
         &mut self,
         input: &[u8],
@@ -133,7 +129,7 @@ impl RedisCommand {
         }
     }
 
-    /// Parses one line of words. Quotes and escapes work as in Redis.
+    /// Parses one line of words, with the same quotes and escapes as Redis.
     fn parse_inline(&mut self, input: &[u8]) -> Result<Option<usize>, ProtocolError> {
         self.is_inline = true;
         self.words.clear();
@@ -153,6 +149,7 @@ impl RedisCommand {
         }
     }
 
+    /// Appends one word to `words`, and returns the rest of the line.
     fn parse_word<'l>(&mut self, mut line: &'l [u8]) -> Result<&'l [u8], ProtocolError> {
         loop {
             match line {
@@ -160,7 +157,6 @@ impl RedisCommand {
                 [blank, ..] if blank.is_ascii_whitespace() => return Ok(line),
                 [quote @ (b'"' | b'\''), rest @ ..] => {
                     line = self.parse_quoted(*quote, rest)?;
-                    // A word ends where its quote closes.
                     return match line.first() {
                         Some(next) if !next.is_ascii_whitespace() => {
                             Err(ProtocolError::UnbalancedQuotes)
@@ -176,6 +172,7 @@ impl RedisCommand {
         }
     }
 
+    /// Unescapes the text up to the closing `quote` into `words`, and returns the rest of the line.
     fn parse_quoted<'l>(
         &mut self,
         quote: u8,
@@ -212,13 +209,13 @@ impl RedisCommand {
         }
     }
 
-    /// The arguments. `input` must be the bytes that were parsed.
+    /// Returns the command's arguments. `input` must be the slice that was parsed.
     pub(super) fn arguments<'a>(&'a self, input: &'a [u8]) -> Arguments<'a> {
         Arguments { ranges: &self.ranges, bytes: if self.is_inline { &self.words } else { input } }
     }
 }
 
-/// Where the bytes of the bulk string at `at` are. `None`: it has not arrived whole.
+/// Parses the bulk string at `at`, and returns the range of its contents.
 #[inline]
 fn bulk_string(input: &[u8], at: usize) -> Result<Option<Range<usize>>, ProtocolError> {
     match input.get(at) {
@@ -238,13 +235,14 @@ fn bulk_string(input: &[u8], at: usize) -> Result<Option<Range<usize>>, Protocol
     }
 }
 
-/// How a command begins that is too long to be performed whole.
+/// The kind of a command that exceeds the size limits.
 pub(super) enum OversizedCommand {
-    /// Its name has not arrived.
+    /// The name has not arrived yet.
     Unknown,
-    /// It deletes so many keys, which begin after so many bytes.
+    /// A `DEL` or `UNLINK`, which can be run in parts.
     Deletion {
         keys: u64,
+        /// The offset of the first key.
         bytes: usize,
     },
     Other,
@@ -270,7 +268,7 @@ impl OversizedCommand {
     }
 }
 
-/// A command's arguments. The first is its name.
+/// The words of a command. Index 0 is the name.
 #[derive(Clone, Copy)]
 pub(super) struct Arguments<'a> {
     ranges: &'a [Range<usize>],
@@ -282,12 +280,11 @@ impl<'a> Arguments<'a> {
         self.ranges.len()
     }
 
-    /// The argument with this index. Empty if there is none.
+    /// Returns an empty slice if `index` is out of range.
     pub(super) fn get(&self, index: usize) -> &'a [u8] {
         self.ranges.get(index).and_then(|range| self.bytes.get(range.clone())).unwrap_or_default()
     }
 
-    /// The arguments from this index on.
     pub(super) fn iter_from(
         &self,
         index: usize,
@@ -298,7 +295,8 @@ impl<'a> Arguments<'a> {
     }
 }
 
-/// Parses a line with a number. Returns the number, and where the next line begins.
+/// Parses an integer and CRLF at `from`. Returns the integer and the offset after the line, or
+/// `error` if the line is malformed.
 fn length_line(
     input: &[u8],
     from: usize,

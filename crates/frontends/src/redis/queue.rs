@@ -1,6 +1,7 @@
-//! The replies to the commands of one read, in their order. Some are known when their command is
-//! parsed; the others are written from the outcomes of the service's [`RequestBatch`], and from the
-//! store's answers.
+//! Keeps the replies to pipelined commands in order.
+//!
+//! Some replies are known during parsing, some once the batch is decided, and some once the store
+//! has responded. The queue has an entry for each, and encodes them in the order of the commands.
 
 use tollkeeper_policy::RenderedReply;
 use tollkeeper_redis::request::ResponsePart;
@@ -13,61 +14,56 @@ use super::reply::{self, Version};
 use super::wait::{Wait, write_confirmed};
 use super::{CHECKS_MAX, COMMANDS_MAX, REPLY_BYTES_MAX, check_reply};
 
-/// The most capacity that each buffer of a connection keeps. One that grew larger is freed.
+/// A larger buffer is freed after use, so that idle connections stay small.
 pub(super) const RETAINED_BYTES_MAX: usize = 4096;
 
-/// The replies that the client has not got yet.
+/// The replies to one batch of commands.
 #[derive(Default)]
 pub(super) struct ReplyQueue {
-    /// Replies that were known at once, as bytes.
+    /// The replies that were known during parsing.
     encoded: Vec<u8>,
     replies: Vec<QueuedReply>,
-    /// How many of `replies` are written.
+    /// The index in `replies` at which `write` resumes.
     replies_written: usize,
-    /// How many bytes of `encoded` are written.
+    /// The offset in `encoded` at which `write` resumes.
     encoded_written: usize,
-    /// The commands for the store.
+    /// The batch's store commands, and the store's response.
     pub(super) store: StoreRequest,
-    /// Whether the next command depends on what came of the last one.
+    /// Whether the batch must end, because later commands depend on the result of the last one.
     pub(super) is_sealed: bool,
-    /// The last command, if it is a `WAIT` that may have to wait.
+    /// A `WAIT` that ends the batch. Its reply follows all others.
     pub(super) wait: Option<Wait>,
-    /// How many commands are answered.
     pub(super) commands: u64,
-    /// How many of the encoded and written replies are errors.
     errors: u64,
     checks: usize,
-    /// The reply to the parts of a long `DEL` so far: their sum, or the first error.
+    /// The encoded reply to the parts of a long `DEL` so far: their sum, or the first error.
+    /// `clear` keeps it.
     del_total: Vec<u8>,
-    /// Memory for the headers and the body of a check.
+    /// Scratch space for a check's headers and body.
     rendered: RenderedReply,
-    /// The token in the last command, if it had one. The replies may then have to wait.
+    /// The result of an authentication attempt, which ends the batch and may delay the replies.
     pub(super) token: Option<TokenValidity>,
 }
 
-/// One reply to come, or several encoded ones. Indexes are those of requests in the batch.
+/// A reply that has not been written yet. Indexes refer to items of the batch.
 pub(super) enum QueuedReply {
-    /// The encoded replies up to this byte.
+    /// One or more replies in `ReplyQueue::encoded`, up to this offset.
     Encoded(usize),
-    /// The reply to `CL.THROTTLE`.
     Throttle(usize),
-    /// The reply to `TOLL.CHECK`, `TOLL.PEEK` or `TOLL.RESERVE`.
     Check(usize, Version),
-    /// The reply to the other commands of reservations, with the meters that they named.
+    /// A reservation's state, with the meters to list.
     Receipt(usize, Box<[Box<str>]>, Version),
-    /// The reply to `DEL`. Each of the `keys` has two requests: a check, and then a reset.
-    /// The store's next reply says for each key whether it was there.
+    /// The reply to `DEL`, which needs two batch items per key and the store's next reply.
     Deleted { first: usize, keys: usize },
-    /// The reply before this is that to one part of a long `DEL`. The client gets one for all.
+    /// Marks the preceding reply as belonging to one part of a long `DEL`.
     EndOfPart { is_last: bool },
-    /// The store's next reply.
+    /// The next reply in the store's response.
     StoreReply,
-    /// A single number: the reply to `TOLL.REPORT`, `TOLL.RELEASE` or `TOLL.RENEW`.
+    /// The reply to `TOLL.REPORT`, `TOLL.RELEASE` or `TOLL.RENEW`.
     Number(usize),
 }
 
 impl ReplyQueue {
-    /// Empties the queue and keeps its buffers.
     pub(super) fn clear(&mut self) {
         self.encoded.clear();
         self.replies.clear();
@@ -84,7 +80,7 @@ impl ReplyQueue {
         }
     }
 
-    /// Whether the replies must be sent before more commands are parsed.
+    /// Returns whether the batch must be processed before another command is parsed.
     pub(super) fn is_full(&self) -> bool {
         self.token.is_some()
             || self.wait.is_some()
@@ -95,13 +91,11 @@ impl ReplyQueue {
             || self.encoded.len() >= REPLY_BYTES_MAX
     }
 
-    /// Adds a reply that needs the outcome of a request.
     pub(super) fn push(&mut self, reply: QueuedReply) {
         self.checks += usize::from(matches!(reply, QueuedReply::Check(..)));
         self.replies.push(reply);
     }
 
-    /// Adds a reply that is known at once.
     pub(super) fn push_encoded(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         write(&mut self.encoded);
         match self.replies.last_mut() {
@@ -110,10 +104,10 @@ impl ReplyQueue {
         }
     }
 
-    /// Adds the reply to a `WAIT`.
+    /// Queues a `WAIT`. Without early replies, all earlier writes are committed by the time of the
+    /// reply, so there is nothing to wait for.
     pub(super) fn push_wait(&mut self, service: &Service, arguments: Arguments<'_>) {
         if !service.replies_early() {
-            // Each reply has waited for a majority already.
             return self.push_encoded(|out| write_confirmed(service, out));
         }
         match Wait::parse(arguments) {
@@ -122,20 +116,20 @@ impl ReplyQueue {
         }
     }
 
-    /// Adds an error that is known at once.
     pub(super) fn push_error(&mut self, message: &str) {
         self.errors += 1;
         self.push_encoded(|out| reply::error(out, message));
     }
 
-    /// Adds the error reply for a command that is refused.
     #[cold]
     pub(super) fn push_command_error(&mut self, error: &CommandError) {
         self.push_error(&error.to_string());
     }
 
-    /// Appends replies, once the batch is decided. Returns how many of all are errors, or `None` if
-    /// the others need the store's next answer.
+    /// Appends the replies to `out`, and returns how many are errors. `batch` must be decided.
+    ///
+    /// Returns `None` if the store's response has run out. The caller must then fetch the next part
+    /// of the response and call again.
     pub(super) fn write(&mut self, batch: &RequestBatch, out: &mut Vec<u8>) -> Option<u64> {
         let mut stored =
             ResponsePart::decode_all(&self.store.response).filter_map(|part| match part {
@@ -190,9 +184,10 @@ impl ReplyQueue {
     }
 }
 
-/// A `DEL` with many keys is performed in parts, but gets one reply. This takes the reply to one
-/// part, which is the last line of `out`, and adds it to `del_total`: `:3` and `:2` give `:5`.
-/// After the last part, it appends the total to `out`.
+/// Merges the replies to the parts of a long `DEL` into one: `:3` and `:2` give `:5`.
+///
+/// Removes the last line from `out` and adds it to `del_total`. The first error replaces the sum.
+/// After the last part, moves the total to `out`.
 fn add_to_del_total(del_total: &mut Vec<u8>, is_last: bool, out: &mut Vec<u8>) {
     let start =
         out.trim_ascii_end().iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
@@ -210,7 +205,6 @@ fn add_to_del_total(del_total: &mut Vec<u8>, is_last: bool, out: &mut Vec<u8>) {
     }
 }
 
-/// The number in a reply, if that is an integer.
 fn parse_integer(reply: &[u8]) -> Option<i64> {
     str::from_utf8(reply.strip_prefix(b":")?).ok()?.trim_end().parse().ok()
 }

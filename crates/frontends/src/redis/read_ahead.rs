@@ -1,7 +1,8 @@
-//! Takes a client's further commands off a Unix socket while its replies cannot be sent.
+//! Buffers input from a Unix socket while a write is blocked.
 //!
-//! Many clients write a whole pipeline before they read. Over TCP the system buffers megabytes of
-//! that. A Unix socket buffers only about 200 KB, and then both ends would wait for each other.
+//! Many clients write a whole pipeline before they read any reply. The kernel buffers megabytes for
+//! TCP, but only about 200 KB for a Unix socket. Beyond that, client and server would deadlock on
+//! their writes unless the server kept reading.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,14 +14,12 @@ use tollkeeper_platform::tls::{Stream, Unix};
 
 use crate::buffer_memory::BufferMemoryGuard;
 
-/// The most bytes that are read ahead.
 const BYTES_MAX: usize = 32 << 20;
 
-/// The detail for a client whose connection has ended while no more could be read ahead.
+/// The report for a connection that ends with a full read-ahead buffer.
 pub(super) const TOO_LONG: &str = "a client has sent a pipeline of over 32 MiB without reading. \
     Only its start has run, and runs again in a retry: send shorter pipelines";
 
-/// Input that was read before its turn.
 pub(super) struct ReadAhead {
     bytes: VecDeque<u8>,
     memory: BufferMemoryGuard,
@@ -31,12 +30,13 @@ impl ReadAhead {
         Self { bytes: VecDeque::new(), memory }
     }
 
-    /// Whether there is no room for one more read of this size.
+    /// Returns whether another read of `read_bytes` could exceed `BYTES_MAX`.
     pub(super) fn is_full(&self, read_bytes: usize) -> bool {
         self.bytes.len() + read_bytes > BYTES_MAX
     }
 
-    /// Takes what has arrived, through `scratch`. Fails if the node has no memory for it.
+    /// Buffers the input that is ready, if `stream` is a Unix socket. Fails if the memory budget is
+    /// exhausted.
     pub(super) fn fill(
         &mut self,
         stream: &mut Stream,
@@ -61,7 +61,7 @@ impl ReadAhead {
         Ok(())
     }
 
-    /// Reads the next input: what was read ahead, or else from the stream.
+    /// Reads buffered input first, and from `stream` only if there is none.
     #[inline]
     pub(super) fn poll_read(
         &mut self,

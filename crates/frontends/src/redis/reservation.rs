@@ -1,4 +1,4 @@
-//! The commands for reservations.
+//! Parses `TOLL.RESERVE`, `TOLL.PROLONG`, `TOLL.SETTLE` and `TOLL.CANCEL`.
 
 use tollkeeper_engine::reservation::{ReservationId, Step};
 use tollkeeper_engine::time::Nanos;
@@ -15,7 +15,8 @@ use super::parse::Arguments;
 use super::queue::QueuedReply;
 use super::reply::{Version, excerpt};
 
-/// Parses `TOLL.RESERVE`: a `TOLL.CHECK` that may have `@at_least.METER` and `@lease`.
+/// Adds a reservation to `batch`. The arguments are those of `TOLL.CHECK`, plus `@at_least` and
+/// `@lease`.
 pub(super) fn reserve(
     arguments: Arguments<'_>,
     access: &Access,
@@ -32,7 +33,8 @@ pub(super) fn reserve(
     })
 }
 
-/// Parses `TOLL.PROLONG`, `TOLL.SETTLE` or `TOLL.CANCEL`. `command` is its name in capitals.
+/// Adds a step that extends, finalizes or cancels a reservation to `batch`. `command` is in upper
+/// case.
 pub(super) fn update_reservation(
     command: &[u8],
     arguments: Arguments<'_>,
@@ -70,6 +72,7 @@ pub(super) fn update_reservation(
     Ok(QueuedReply::Receipt(access.update_reservation(batch, step), meters, version))
 }
 
+/// Removes the pairs named `option` or `option.METER`, and returns their meters and amounts.
 fn take_amounts<'a>(
     pairs: &mut Vec<Pair<'a>>,
     option: &'static str,
@@ -80,6 +83,7 @@ fn take_amounts<'a>(
     amounts
 }
 
+/// Removes and parses the `@lease` option, which is in milliseconds.
 fn take_lease(pairs: &mut Vec<Pair<'_>>) -> Result<Option<Nanos>, ArgumentError> {
     let Some(at) = pairs.iter().position(|(name, _)| *name == b"@lease") else { return Ok(None) };
     Ok(Some(Nanos::from_millis(parse_number("@lease", pairs.remove(at).1)?)))

@@ -1,8 +1,8 @@
-//! `EVAL`, `EVALSHA` and `SCRIPT`: who may send which script. The node that is asked decides that.
+//! Authorizes `EVAL`, `EVALSHA` and `SCRIPT` on the node that receives them, and encodes them for
+//! the store.
 //!
-//! A [`KnownScript`] script is recognized by its hash, and is passed on without its text. Any other
-//! script must be allowed by the node's settings, and a client needs [`Permissions::SCRIPTS`] to send
-//! its text.
+//! A [`KnownScript`] is recognized by its hash, and is passed on without its text. Any other script
+//! must be allowed by the node's settings, and sending its text requires [`Permissions::SCRIPTS`].
 
 use tollkeeper_engine::store::Program;
 use tollkeeper_policy::Permissions;
@@ -16,15 +16,17 @@ use super::parse::Arguments;
 use super::reply::Reply;
 use super::session::Session;
 
-/// What has become of a command about scripts.
 pub(super) enum ScriptCommand {
-    /// It is encoded for the evaluator, and needs these rights.
+    /// The command was appended to the session's transaction, and needs these permissions.
     Encoded(Permissions),
-    /// It needs no evaluator, and has this reply.
+    /// The command does not need the store.
     Replied(Reply),
 }
 
-/// Encodes the command for the evaluator, unless its reply is known at once.
+/// Encodes a script command. `name` is in lower case.
+///
+/// The store receives the hash in place of the script. If the store needs the text, the text
+/// follows as the last word.
 pub(super) fn encode_command(
     session: &mut Session,
     name: &'static str,
@@ -41,7 +43,7 @@ pub(super) fn encode_command(
     let text = (!name.starts_with("evalsha")).then_some(given);
     let mut hash = match text {
         Some(text) => session.transaction.last_script.hash(text),
-        // A hash of the wrong length is replaced by one that no script has.
+        // A hash of the wrong length is replaced with one that matches no script.
         None => given.try_into().unwrap_or([b'-'; 40]),
     };
     hash.make_ascii_lowercase();
@@ -72,6 +74,7 @@ pub(super) fn encode_command(
     Ok(ScriptCommand::Encoded(needed.union(Permissions::INLINE)))
 }
 
+/// Encodes a `SCRIPT` subcommand.
 fn encode_script(
     session: &mut Session,
     service: &Service,
@@ -109,7 +112,7 @@ fn encode_script(
         (b"flush", count) if count == 2 || (count == 3 && is_mode(arguments.get(2))) => {
             match may_send {
                 true => words.push(b"flush"),
-                // Such a client has sent no script, and must not remove those of others.
+                // This client cannot have loaded any scripts, and must not remove those of others.
                 false if may_answer_at_once => return Ok(ScriptCommand::Replied(Reply::OK)),
                 false => return Err(ScriptError::FlushForbidden.into()),
             }
@@ -126,8 +129,8 @@ fn encode_script(
     Ok(ScriptCommand::Encoded(Permissions::NONE))
 }
 
-/// Checks that the script with this hash may run here. If the client has sent its text (`is_sent`),
-/// and not only the hash, it also needs the right to send scripts.
+/// Checks that `--resp-scripts` allows the script. A client that sends the text (`is_sent`) rather
+/// than only the hash also needs the `scripts` permission.
 fn authorize(
     session: &mut Session,
     service: &Service,

@@ -1,6 +1,7 @@
-//! One connection without its socket. [`Session::parse`] turns commands into requests of a batch.
-//! The caller lets the service decide the batch, and [`ReplyQueue::write`] then turns the outcomes
-//! into replies.
+//! The protocol state of a Redis connection, and the dispatch of its commands. No I/O.
+//!
+//! [`Session::parse`] turns commands into a batch of requests. The caller has the batch decided,
+//! and then calls [`ReplyQueue::write`] to encode the replies.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr};
@@ -21,49 +22,47 @@ use super::reservation;
 use super::throttle::{self, LastQuota, Throttle};
 use super::transaction::Transaction;
 
-/// The id of the next session. They count from 1 for the whole process.
+/// Relaxed ordering is enough: no other data is published through this value.
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
-/// Takes the id for a new session.
+/// Returns a client id that is unique within this process.
 pub(super) fn next_id() -> u64 {
     NEXT_ID.fetch_add(1, Ordering::Relaxed)
 }
 
-/// How many sessions there have been.
+/// Returns the number of sessions since the process started.
 pub(super) fn count() -> u64 {
     NEXT_ID.load(Ordering::Relaxed) - 1
 }
 
-/// The state of one connection.
 pub(super) struct Session {
     pub(super) id: u64,
     pub(super) version: Version,
     pub(super) client: Client,
-    /// The address of this node to which the client has connected.
+    /// The address that the client connected to.
     pub(super) local_ip: IpAddr,
-    /// The name that the client has given to the connection.
+    /// Set by `CLIENT SETNAME`.
     pub(super) name: Vec<u8>,
     pub(super) database: u8,
-    /// The database that the last `EXEC` selects, unless it aborts.
+    /// The database that a submitted transaction selects. It takes effect only if the transaction
+    /// runs.
     pub(super) next_database: Option<u8>,
     last_quota: LastQuota,
     pub(super) transaction: Transaction,
-    /// How many keys of a long `DEL` are yet to be parsed.
+    /// The number of keys of a long `DEL` that have not been parsed yet.
     del_keys_remaining: u64,
 }
 
-/// How far a session got with the bytes that it was given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ParseProgress {
-    /// Bytes of the commands that were parsed. The caller drops them.
+    /// The number of input bytes that were parsed. The caller must discard them.
     pub(super) consumed: usize,
-    /// Whether more commands are left, because the replies so far must be sent first.
+    /// Whether parsing stopped because the batch is full, with input left.
     pub(super) has_more: bool,
-    /// Whether to close the connection once the replies are sent.
+    /// Whether to close the connection after sending the replies.
     pub(super) should_close: bool,
 }
 
-/// What happens to the connection after a command.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum NextAction {
     Continue,
@@ -88,13 +87,13 @@ impl Session {
         }
     }
 
-    /// Whether the connection may go to another worker. Its time for a password would begin again
-    /// there.
+    /// Returns whether the connection may migrate. An unauthenticated connection may not, because
+    /// its authentication timeout would restart.
     pub(super) fn may_move(&self) -> bool {
         self.client.can_migrate() && self.client.cached_access().is_known()
     }
 
-    /// Sets everything back to how it was when the client connected.
+    /// Implements `RESET`.
     pub(super) fn reset(&mut self) {
         self.client.clear_token();
         self.version = Version::Resp2;
@@ -104,8 +103,9 @@ impl Session {
         self.transaction = Transaction::default();
     }
 
-    /// Parses the commands of `input` until the queue is full. Requests go to the `batch`, and for
-    /// each command a reply to the `queue`.
+    /// Parses and dispatches commands until no complete command is left or the batch is full.
+    ///
+    /// Requests go into `batch`, and each command's reply into `queue`. `command` is scratch space.
     pub(super) fn parse(
         &mut self,
         service: &Service,
@@ -116,7 +116,7 @@ impl Session {
     ) -> ParseProgress {
         let mut consumed = 0;
         loop {
-            // One `DEL` makes many requests, and all of a batch must fit one group of the log.
+            // One `DEL` adds many requests, and all must fit into one command batch in the log.
             if queue.is_full() || batch.len() >= super::COMMANDS_MAX {
                 let has_more = consumed < input.len();
                 return ParseProgress { consumed, has_more, should_close: false };
@@ -140,7 +140,7 @@ impl Session {
                         )
                 }
             };
-            // A transaction is performed whole or not at all, so nothing in it is taken in parts.
+            // A transaction is atomic, so a `DEL` in it is never split into parts.
             if is_long && !self.transaction.is_open {
                 match OversizedCommand::detect(rest) {
                     OversizedCommand::Unknown => {
@@ -189,7 +189,7 @@ impl Session {
         }
     }
 
-    /// Runs one command: adds its request to the batch, or its reply to the queue.
+    /// Dispatches one command. `CL.THROTTLE` is tested first, because it is the hot path.
     fn run(
         &mut self,
         service: &Service,
@@ -207,8 +207,8 @@ impl Session {
             return NextAction::Continue;
         }
 
-        // An HTTP request. Perhaps a web page made a browser send it here, so nothing in its body
-        // may run as a command.
+        // A web page may have made a browser send this HTTP request, so its body must not run as
+        // commands.
         if name.eq_ignore_ascii_case(b"POST") || name.eq_ignore_ascii_case(b"HOST:") {
             queue.push_error("ERR this is not an HTTP server");
             return NextAction::Close;
@@ -220,12 +220,13 @@ impl Session {
         }
 
         let upper = match name.eq_ignore_ascii_case(b"TOLL.CHECK") {
-            // The usual command allocates nothing.
+            // Avoids an allocation for the most common command.
             true => Cow::Borrowed(&b"TOLL.CHECK"[..]),
             false => Cow::Owned(name.to_ascii_uppercase()),
         };
         if !is_known && !matches!(&upper[..], b"AUTH" | b"HELLO" | b"QUIT" | b"RESET") {
-            // Probes and libraries send these before they show a password.
+            // Health probes and libraries send these before they authenticate, so they are not
+            // reported.
             if !matches!(&upper[..], b"PING" | b"CLIENT" | b"COMMAND" | b"INFO") {
                 let detail = "a client sends commands without a password or a certificate";
                 self.client.reporter.report(UnservedCause::NotAllowed, &detail);
@@ -236,7 +237,7 @@ impl Session {
         self.run_named(&upper, service, arguments, batch, queue)
     }
 
-    /// Runs a `TOLL.*` command, a `DEL`, or one of Redis' own. `name` is in capitals.
+    /// Runs a `TOLL.*` command, a deletion or a built-in command. `name` is in upper case.
     #[inline(always)]
     fn run_named(
         &mut self,
@@ -290,6 +291,7 @@ impl Session {
         NextAction::Continue
     }
 
+    /// Adds a `CL.THROTTLE` to `batch`, and returns its index.
     fn throttle(
         &mut self,
         service: &Service,

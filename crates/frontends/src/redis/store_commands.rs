@@ -1,7 +1,7 @@
-//! Commands that use the store: their rights, and `MULTI`, `EXEC` and `WATCH`.
+//! Authorizes store commands, and implements `MULTI`, `EXEC` and `WATCH`.
 //!
-//! One command, or all between `MULTI` and `EXEC`, become one [`AtomicUnit`]. It is performed atomically,
-//! and all its commands see the same time.
+//! A single command, or all commands between `MULTI` and `EXEC`, become one [`AtomicUnit`]. The
+//! unit is applied atomically, and all its commands see the same time.
 
 use tollkeeper_policy::Permissions;
 use tollkeeper_redis::commands::{self, KeyAccess};
@@ -29,7 +29,8 @@ fn required_permissions(access: KeyAccess) -> Permissions {
 }
 
 impl Session {
-    /// Runs a command if it uses the store, or comes within a transaction. Returns whether it did.
+    /// Handles a store command, or any command in a transaction except `QUIT` and `RESET`. Returns
+    /// false if the caller must handle the command.
     pub(super) fn run_store_command(
         &mut self,
         service: &Service,
@@ -43,7 +44,7 @@ impl Session {
         let is_open = self.transaction.is_open;
 
         let result = if let Some(&(name, arity)) = COMMANDS.iter().find(|(name, _)| is(name)) {
-            // A negative arity is the least number of words, and a positive one the only number.
+            // A positive arity is the exact number of words, and a negative arity is the minimum.
             let fits_arity = if arity > 0 { count == arity } else { count >= -arity };
             if fits_arity {
                 self.run_transaction_or_script_command(name, service, arguments, batch, queue)
@@ -52,8 +53,8 @@ impl Session {
             }
         } else {
             match commands::find(given) {
-                // By themselves, these need no decision, and `DEL` also resets keys of
-                // `CL.THROTTLE`.
+                // Outside a transaction, commands without keys do not need the store, and `DEL`
+                // must also reset `CL.THROTTLE` buckets.
                 Some(command)
                     if !is_open
                         && matches!(command.access, KeyAccess::None | KeyAccess::Delete) =>
@@ -91,8 +92,8 @@ impl Session {
         batch: &RequestBatch,
         queue: &mut ReplyQueue,
     ) -> Result<(), CommandError> {
-        // An older leader takes a command that it does not know for `SCRIPT`, and performs the rest
-        // of its transaction. The totals own the flag that says whether a member may be older.
+        // An older leader would mistake the unknown command for `SCRIPT`, and run the rest of the
+        // transaction. The totals hold the flag that says whether any member may be that old.
         if command.name == commands::INCREX
             && core.state().totals().has_legacy_rules()
             && let Some(blocker) = core.peers().upgrade_blocker(GatedChange::Increx)
@@ -158,7 +159,7 @@ impl Session {
         Ok(())
     }
 
-    /// Goes on with the command that was just encoded, and needs these rights.
+    /// Counts the command that was just encoded, and submits it unless a transaction is open.
     fn queue_or_submit(
         &mut self,
         needed: Permissions,
@@ -180,6 +181,8 @@ impl Session {
         Ok(())
     }
 
+    /// Checks the permissions, and adds the collected commands to the store request as one atomic
+    /// unit.
     fn submit(&mut self, batch: &RequestBatch, queue: &mut ReplyQueue) -> Result<(), CommandError> {
         let Transaction { is_open, commands, required_permissions, selected, watched, .. } =
             &self.transaction;

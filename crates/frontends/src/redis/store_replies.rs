@@ -1,5 +1,4 @@
-//! Gets the store's answers to the commands of one read, and passes on what they tell besides
-//! replies.
+//! Runs a batch's store commands, and applies the response to the session and the metrics.
 
 use std::sync::Arc;
 
@@ -10,8 +9,8 @@ use tollkeeper_service::{Service, SharedDecider, StoreRequest, UnservedCause};
 use super::session::Session;
 
 impl Session {
-    /// Asks the store for the next [`Unit`](tollkeeper_redis::request::Unit)s of a request. Their
-    /// answer replaces the earlier one in `request`.
+    /// Replaces the response in `request` with its next part. Call it until the request is
+    /// complete.
     pub(super) async fn query_store(
         &mut self,
         service: &Arc<Service>,
@@ -54,7 +53,8 @@ impl Session {
     }
 }
 
-/// Whether the reply to an `EXEC` is an array with items. One that aborts has none.
+/// Returns whether `reply` is a non-empty array, as opposed to an error or the null of an aborted
+/// `EXEC`.
 fn is_executed_transaction(reply: &[u8]) -> bool {
     matches!(reply, [b'*', b'1'..=b'9', ..])
 }

@@ -1,7 +1,7 @@
-//! redis-cell's command `CL.THROTTLE`, whose arguments become a charge, and `DEL` for its keys.
+//! Parses redis-cell's `CL.THROTTLE`, and the `DEL` that resets its buckets.
 //!
-//! `CL.THROTTLE ann 15 30 60` takes one unit from the bucket `ann`, which has room for 16 units and
-//! gains 30 in 60 seconds. The command brings its own quota, so no limit of the policy is involved.
+//! `CL.THROTTLE ann 15 30 60` takes one unit from the bucket `ann`, which holds 16 units and
+//! refills 30 every 60 seconds. The command carries its own quota, so the policy is not involved.
 
 use tollkeeper_engine::charge::{Amend, Charge, LimitId};
 use tollkeeper_engine::key::{Key, KeySpace};
@@ -15,34 +15,32 @@ use super::error::{CommandError, ThrottleError};
 use super::parse::Arguments;
 use super::queue::{QueuedReply, ReplyQueue};
 
-/// A number with so many digits cannot overflow an `i64`.
+/// A number with this many digits cannot overflow an `i64`.
 const SAFE_DIGITS_MAX: usize = 18;
 
-/// The most bytes of a wrong number that an error repeats.
+/// How much of an invalid number an error message quotes.
 const EXCERPT_BYTES_MAX: usize = 64;
 
-/// The numbers as the client sent them.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct ThrottleParams {
-    /// The burst less one.
+    /// The burst minus one.
     max_burst: i64,
-    /// The units per period.
+    /// Units per period.
     count: i64,
     /// In seconds.
     period: i64,
 }
 
-/// What a `CL.THROTTLE` does.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Throttle {
-    /// Takes the charge's units. With 0 units it only shows the counter.
+    /// A charge. With a cost of 0 it only reads the counter.
     Consume(Charge),
-    /// Gives this many units back, for a negative quantity.
+    /// A negative quantity, which returns this many units to the bucket.
     Refund(Charge, u64),
 }
 
-/// The last numbers and their quota. Clients send the same numbers again and again, and making a
-/// quota takes a while.
+/// A cache of the connection's last quota. Building a quota is slow, and most clients send the same
+/// parameters every time.
 #[derive(Default)]
 pub(super) struct LastQuota(Option<(ThrottleParams, Quota)>);
 
@@ -93,8 +91,10 @@ pub(super) fn parse(
     Ok(Throttle::Consume(Charge::new(key, quota, cost, LimitId::INLINE)))
 }
 
-/// Parses `DEL key ...`. Each key gets two requests: a free check, which shows whether there
-/// was a counter, and a reset. A transaction deletes the keys from the database.
+/// Deletes each key from the store, and resets the bucket of the same name.
+///
+/// Adds two items per key to `batch`: a zero-cost check that shows whether the bucket was in use,
+/// and the reset.
 pub(super) fn delete(
     arguments: Arguments<'_>,
     service: &Service,
@@ -107,8 +107,8 @@ pub(super) fn delete(
     }
 
     let first = batch.len();
-    // `DEL` does not know the key's quota. This one refills so slowly that any used counter still
-    // shows some use.
+    // `DEL` does not know the key's quota. This quota refills so slowly that any used counter still
+    // shows usage.
     let quota = Quota::bucket(1, WINDOW_MAX, UNITS_MAX).map_err(ThrottleError::Quota)?;
 
     let mut commands = Vec::new();
@@ -116,7 +116,7 @@ pub(super) fn delete(
         put_command(&mut commands, [b"del", name]);
         let charge =
             Charge::new(service.inline().bucket.key_of_one(name), quota, 0, LimitId::INLINE);
-        // Not a peek: in a cluster that would come after the reset.
+        // Not a peek, because in a cluster a peek would run after the reset.
         batch.inline(&[charge], Intent::Charge);
         batch.amend_inline(charge, Amend::Set(0), None);
     }
@@ -126,7 +126,6 @@ pub(super) fn delete(
     Ok(QueuedReply::Deleted { first, keys: arguments.len() - 1 })
 }
 
-/// The counter's key for the name that the client gave.
 fn key(name: &[u8], space: &KeySpace) -> Result<Key, ThrottleError> {
     if name.len() > KEY_BYTES_MAX {
         let found = name.len();
@@ -136,7 +135,7 @@ fn key(name: &[u8], space: &KeySpace) -> Result<Key, ThrottleError> {
 }
 
 fn integer(text: &[u8]) -> Result<i64, ThrottleError> {
-    // Nearly all numbers are a few digits.
+    // The fast path: nearly all numbers are a few digits.
     if (1..=SAFE_DIGITS_MAX).contains(&text.len()) && text.iter().all(u8::is_ascii_digit) {
         return Ok(text.iter().fold(0, |number, digit| number * 10 + i64::from(digit - b'0')));
     }

@@ -1,8 +1,8 @@
-//! How Redis clients find the other nodes: `CLUSTER`, `SENTINEL`, `ROLE` and `INFO replication`.
+//! `CLUSTER`, `SENTINEL`, `ROLE` and `INFO replication`, by which Redis clients discover nodes.
 //!
-//! The nodes look like one shard with all slots. Its master is the leader, because the leader
-//! answers soonest. But every node takes every command. So no node redirects a client, and each
-//! answers `ROLE` as a master.
+//! The cluster appears as one shard that owns all hash slots. The leader is listed as the master,
+//! because it has the lowest latency. Every node accepts every command, though, so no node
+//! redirects a client, and each answers `ROLE` as a master.
 
 use tollkeeper_service::{RedisNode, Service};
 
@@ -16,10 +16,10 @@ use super::session::Session;
 
 const LAST_SLOT: i64 = 16_383;
 
-/// What `SENTINEL MASTERS` lists. The other commands of Sentinel take any name.
+/// The names that `SENTINEL MASTERS` lists. The other subcommands accept any name.
 const MASTER_NAMES: [&str; 2] = ["tollkeeper", "mymaster"];
 
-/// These commands can only name hosts and ports.
+/// The topology commands can name only hosts and ports, not Unix sockets.
 const ONLY_SOCKET: &str = "ERR this node has no TCP address for Redis clients: connect as to a single \
                            server, or add an address to --resp";
 
@@ -58,7 +58,7 @@ impl ReplyValue {
     }
 }
 
-/// Runs `CLUSTER`, `SENTINEL` or `ROLE`. `name` is in capitals.
+/// Runs a topology command. `name` is in upper case.
 pub(super) fn run(
     name: &[u8],
     service: &Service,
@@ -127,7 +127,7 @@ pub(super) fn run(
     queue.push_encoded(|out| reply_value.write(session.version, out));
 }
 
-/// The lines of `INFO` about the other nodes.
+/// Returns the lines of `INFO` that list the other nodes as replicas.
 pub(super) fn replicas(service: &Service) -> String {
     let mut others = service.redis_overview().nodes();
     others.retain(|node| node.number != service.peers().node());
@@ -137,16 +137,15 @@ pub(super) fn replicas(service: &Service) -> String {
     format!("connected_slaves:{}\r\n{}", others.len(), lines.collect::<String>())
 }
 
+/// Formats a Raft node id as a Redis node id of 40 hexadecimal digits.
 fn id(node: u64) -> String {
     format!("{node:040x}")
 }
 
-/// A node as `CLUSTER SLOTS` describes it.
 fn slots_entry(node: &RedisNode) -> ReplyValue {
     List(vec![text(&node.host), Number(node.port.into()), text(id(node.number))])
 }
 
-/// A node as `CLUSTER NODES` describes it.
 fn nodes_line(node: &RedisNode, master: &RedisNode, local_node: u64) -> String {
     let myself = if node.number == local_node { "myself," } else { "" };
     let role = match node.number == master.number {
@@ -156,7 +155,6 @@ fn nodes_line(node: &RedisNode, master: &RedisNode, local_node: u64) -> String {
     format!("{} {}:{}@0 {myself}{role}\n", id(node.number), node.host, node.port)
 }
 
-/// A node as `CLUSTER SHARDS` describes it.
 fn shards_entry(node: &RedisNode, master: &RedisNode) -> ReplyValue {
     Map(vec![
         ("id", text(id(node.number))),
@@ -169,8 +167,10 @@ fn shards_entry(node: &RedisNode, master: &RedisNode) -> ReplyValue {
     ])
 }
 
-/// A node as Sentinel describes it. `all` begins with the master. Nothing here pings or replicates
-/// as Redis does, so those stats are the ones of a healthy node with Redis' default settings.
+/// Describes `node` in Sentinel's format. `all` must start with the master.
+///
+/// Nodes do not ping or replicate as Redis does, so those statistics are the values of a healthy
+/// Redis with default settings.
 fn sentinel_entry(node: &RedisNode, name: &str, role: &str, all: &[RedisNode]) -> ReplyValue {
     let mut fields = vec![
         ("name", text(name)),

@@ -1,4 +1,4 @@
-//! `WAIT`, which confirms that a majority has all that the connection was told.
+//! `WAIT`, by which a client confirms that the writes behind its early replies are committed.
 
 use std::time::Duration;
 
@@ -8,17 +8,18 @@ use tollkeeper_service::{Service, UnconfirmedReplies};
 
 use super::parse::Arguments;
 
-/// The longest wait without a timeout. After it, the writes count as lost.
+/// How long a `WAIT` without a timeout waits before the writes count as in doubt.
 const TIME_MAX: Duration = Duration::from_secs(60);
 
-/// A `WAIT` at a node that gives [early replies](tollkeeper_redis::early).
+/// A `WAIT` on a node that sends [early replies](tollkeeper_redis::early).
 #[derive(Clone, Copy)]
 pub(super) struct Wait {
-    /// `None`: the client has given none.
+    /// `None` if the client set no timeout.
     timeout: Option<Duration>,
 }
 
-/// The connection must be closed, because writes that had their replies may be lost.
+/// The error that writes may have been lost after their replies were sent. The connection must be
+/// closed.
 pub(super) struct WritesInDoubt;
 
 impl Wait {
@@ -33,7 +34,7 @@ impl Wait {
         Ok(Self { timeout: (!timeout.is_zero()).then_some(timeout) })
     }
 
-    /// Waits, and appends the reply.
+    /// Waits until `replies` are committed, and writes the replica count, or 0 on timeout.
     pub(super) async fn run(
         self,
         service: &Service,
@@ -49,8 +50,8 @@ impl Wait {
     }
 }
 
-/// Writes the reply to a successful `WAIT`: the number of nodes that make a majority together with
-/// this one. In a cluster of 5, that is 2.
+/// Writes the reply to a successful `WAIT`: the number of other nodes needed for a quorum, such as
+/// 2 in a cluster of 5.
 pub(super) fn write_confirmed(service: &Service, out: &mut Vec<u8>) {
     reply::integer(out, service.redis_overview().nodes().len() as i64 / 2);
 }

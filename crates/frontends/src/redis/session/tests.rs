@@ -1,5 +1,5 @@
-//! Tests of a session without a socket. `CL.THROTTLE` must reply like redis-cell, and any bytes
-//! must get whole replies, wherever the stream is cut.
+//! Tests of a session without sockets. `CL.THROTTLE` must reply as redis-cell does, and any input
+//! must get complete replies, wherever the stream is split.
 
 #[cfg(test)]
 mod stored;
@@ -227,7 +227,8 @@ fn ten_thousand_calls_get_the_replies_of_redis_cell() {
     let mut keys: Vec<(String, [i64; 3])> = Vec::new();
     let (mut limited, mut refilled) = (0, 0);
     for call in 0..10_000 {
-        // Half the time the clock stands still. Otherwise it advances by a nanosecond up to days.
+        // Half of the time the clock does not advance. Otherwise it advances by anything from a
+        // nanosecond to days.
         match random.below(4) {
             0 | 1 => {}
             2 => client.nanos += random.below(3_000_000_000),

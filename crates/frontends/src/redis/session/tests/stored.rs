@@ -1,5 +1,5 @@
-//! Counters, scripts and transactions: the cases that `tests/redis/replies.py` cannot compare with
-//! a real Redis.
+//! Tests of counters, scripts and transactions that `tests/redis/replies.py` cannot compare with a
+//! real Redis.
 
 use tollkeeper_engine::batch;
 
@@ -92,8 +92,8 @@ fn one_read_may_mix_counters_with_buckets_alone_and_in_a_cluster() {
     }
 }
 
-/// `DEL` makes two requests for each key. A long pipeline made more than one group of the log may
-/// have, so a cluster refused all of them.
+/// `DEL` adds two requests per key. A long pipeline exceeded the maximum size of a command batch,
+/// so a cluster refused all of its commands.
 #[test]
 fn a_long_pipeline_of_del_is_split_into_batches_that_fit_the_log() {
     let mut client = TestClient::new(None);
