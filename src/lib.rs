@@ -1,9 +1,9 @@
-//! Tollkeeper: a rate-limiter daemon that keeps every published limit, exactly.
+//! Tollkeeper: a rate-limiter daemon that enforces every published limit exactly.
 //!
-//! **The modules of this crate are no public API.** They are public so that the program, its tests
-//! and its benches can use them, and any version may change them. To ask a server from Rust, use
-//! the crate `tollkeeper-protocol`.
-//!
+//! **This crate has no public API.** Its modules are public only for the binary, tests and
+//! benchmarks, and may change in any release. To call a server from Rust, use the
+//! `tollkeeper-protocol` crate.
+
 #![doc = include_str!("../docs/internals/architecture.md")]
 
 pub use tollkeeper_access_log as access_log;
@@ -20,7 +20,7 @@ pub use tollkeeper_policy as policy;
 pub use tollkeeper_redis as redis;
 pub use tollkeeper_service as service;
 
-/// One function for each fuzz target in `fuzz/`.
+/// The entry points of the fuzz targets in `fuzz/`.
 #[cfg(fuzzing)]
 pub mod fuzzing {
     pub use crate::access_log::fuzzing::*;

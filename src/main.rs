@@ -1,4 +1,4 @@
-//! The program `tollkeeper`. Its commands are in `cli`; all else is in the library (`lib.rs`).
+//! The `tollkeeper` binary. Its commands are in `cli`.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 

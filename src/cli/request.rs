@@ -1,5 +1,4 @@
-//! The arguments that describe a request: an API, a method and path or a class, attributes and
-//! costs. Also turns them into a check of the binary protocol.
+//! The arguments that describe a request, and their conversion to a check in the binary protocol.
 
 use std::sync::Arc;
 
@@ -47,6 +46,7 @@ fn parse_request_id(text: &str) -> Result<String, ArgumentError> {
 }
 
 impl IdempotencyKeyArg {
+    /// Returns the trailer that carries the idempotency key, which is empty if none was given.
     pub(super) fn trailer(&self) -> Trailer<'_> {
         Trailer {
             request_id: self.request_id.as_deref().unwrap_or_default().as_bytes(),
@@ -88,6 +88,7 @@ impl std::str::FromStr for RouteOrClass {
     }
 }
 
+/// A `NAME=VALUE` argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Attribute {
     pub(super) name: String,
@@ -107,8 +108,7 @@ impl std::str::FromStr for Attribute {
     }
 }
 
-/// The text in a file for `@FILE`, that on standard input for `@-`, and else the value itself.
-/// `@@x` is the value `@x`.
+/// Expands `@FILE`, `@-` and `@@x`. Removes trailing line breaks from text that was read.
 fn read_value(value: &str) -> Result<String, ArgumentError> {
     let read = match value.strip_prefix('@') {
         None => return Ok(value.to_owned()),
@@ -120,6 +120,7 @@ fn read_value(value: &str) -> Result<String, ArgumentError> {
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
+/// An `N` or `METER=N` argument. The default meter is `requests`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Cost {
     pub(super) meter: String,
@@ -135,12 +136,13 @@ impl std::str::FromStr for Cost {
     }
 }
 
-/// A connection, and the check to send over it.
+/// A connection and a validated request that is ready to send.
 pub(super) struct CheckSender {
     pub(super) client: Client,
     pub(super) handle: Handle,
     pub(super) args: CheckArgs,
     pub(super) json: bool,
+    /// Set if the request carries a trailer. Also receives the trailer of the response.
     pub(super) trailers: Option<Arc<Trailers>>,
 }
 
@@ -154,7 +156,7 @@ impl CheckSender {
         Self { args: self.args.trailers(&trailers), trailers: Some(trailers), ..self }
     }
 
-    /// What the trailer of the last answer says.
+    /// Takes the effects from the last response's trailer. Returns the default if there are none.
     pub(super) fn take_effects(&self) -> Effects {
         let json = self.trailers.as_ref().and_then(|trailers| trailers.take_answer());
         json.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default()
@@ -162,6 +164,8 @@ impl CheckSender {
 }
 
 impl RequestArgs {
+    /// Connects to the server, prepares a handle, and validates the attributes and costs against
+    /// it.
     pub(super) async fn prepare(&self, costs: &Costs) -> Result<CheckSender, CommandError> {
         let client = self.server.connect().await?;
         let class = match &self.target {
@@ -180,9 +184,10 @@ impl RequestArgs {
         Ok(CheckSender { client, handle, args, json: self.json, trailers: None })
     }
 
-    /// Puts the attributes in the slots of `description`. An attribute that no limit reads is an
-    /// error here, because a person has probably misspelt it. Frontends ignore it, because a
-    /// gateway sends all the attributes that it has.
+    /// Assigns the attributes to the slots of `description`.
+    ///
+    /// An unused attribute is an error, because it is probably a typo. The frontends ignore such
+    /// attributes, because a gateway sends all that it has.
     fn fill_slots(&self, description: &Description) -> Result<CheckArgs, ArgumentError> {
         let mut args = CheckArgs::new();
         if let RouteOrClass::Route { method, path } = &self.target {
@@ -216,19 +221,17 @@ impl RequestArgs {
 }
 
 impl Costs {
-    /// No costs given.
     pub(super) const fn none() -> Self {
         Self { costs: Vec::new() }
     }
 
-    /// The costs as a JSON object, with meters as names.
     pub(super) fn as_object(&self) -> serde_json::Map<String, serde_json::Value> {
         self.costs.iter().map(|cost| (cost.meter.clone(), cost.units.into())).collect()
     }
 }
 
-/// Checks that each cost names another meter of `description`. The client ignores an unknown meter,
-/// but here a person has probably misspelt it.
+/// Fails if a meter is unknown or occurs twice. The client library ignores unknown meters, but on
+/// the command line they are probably typos.
 pub(super) fn check_meters(costs: &[Cost], description: &Description) -> Result<(), ArgumentError> {
     let meters: Vec<&str> = description.meters.iter().map(String::as_str).collect();
     for (index, Cost { meter, .. }) in costs.iter().enumerate() {

@@ -1,5 +1,4 @@
-//! `tollkeeper reserve`, `prolong`, `settle` and `cancel`: the life of a reservation, over the
-//! binary protocol.
+//! The reservation commands: `reserve`, `prolong` (extend), `settle` (finalize) and `cancel`.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -20,7 +19,8 @@ use super::connection::{CommandError, ServerArgs, block_on};
 use super::request::{Cost, Costs, IdempotencyKeyArg, RequestArgs, check_meters};
 use super::{fail, succeed, text};
 
-/// Exit code if the server did not do what the command asked for.
+/// The exit code when the extra units are denied, or the reservation's state does not allow the
+/// step.
 const EXIT_NOT_APPLIED: u8 = 1;
 
 /// Sets the estimated costs of a request aside, on all its limits or on none.
@@ -133,6 +133,7 @@ impl Reserve {
             let outcome = prepared.client.reserve(&prepared.handle, &args).await;
             let mut receipt = None;
             let report = prepared.report(outcome.map(|(mut answer, guard)| {
+                // The reservation must outlive this process.
                 let _ = guard.map(Reservation::detach);
                 receipt = answer.receipt.take();
                 answer
@@ -185,7 +186,8 @@ impl Cancel {
 }
 
 impl ReservationArgs {
-    /// Sends a step and prints the answer. `done` is the command's word for success.
+    /// Sends `step`, prints the receipt and returns the exit code. `success_text` is a past
+    /// participle, such as `settled`.
     fn send(&self, step: Step<'_>, success_text: &str) -> ExitCode {
         block_on(async {
             let receipt = self.server.connect().await?.follow_up(self.id, step).await?;
@@ -212,13 +214,13 @@ impl ReservationArgs {
     }
 }
 
-/// What an open reservation holds: `requests=1 · tokens=4000 · expires in 10 min`.
+/// Formats an open reservation, as in `requests=1 · tokens=4000 · expires in 10 min`.
 fn as_text(receipt: &Receipt) -> String {
     let granted = receipt.granted.iter().map(|(meter, units)| format!("{meter}={units} · "));
     granted.chain([format!("expires in {}", text::duration(receipt.expires_nanos))]).collect()
 }
 
-/// A receipt with the fields that it has over HTTP.
+/// Converts a receipt to JSON, with the same fields as the HTTP API.
 fn as_json(receipt: &Receipt) -> Value {
     json!({
         "id": receipt.id.to_string(),

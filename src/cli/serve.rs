@@ -1,4 +1,4 @@
-//! `tollkeeper serve`: runs the server. Parses its settings, and starts `node`.
+//! `tollkeeper serve`: sets up logging, resolves the settings and runs a node.
 
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
@@ -15,7 +15,6 @@ use super::fail;
 use super::legacy::{LegacyArgs, warn_invalid_log_levels};
 use super::next_steps::next_steps;
 
-/// Why the flags and the config file give no settings.
 #[derive(Debug, thiserror::Error)]
 enum SettingsError {
     #[error("cannot read config {0}: {1}")]
@@ -68,6 +67,7 @@ impl Serve {
         }
     }
 
+    /// Merges the flags with the `--config` file, and validates the result.
     fn config(&self, legacy_args: LegacyArgs) -> Result<Config, SettingsError> {
         let mut text = String::new();
         let file = match &self.flags.config {
@@ -91,7 +91,8 @@ impl Serve {
     }
 }
 
-/// Says that the node serves. Scripts get exactly one line.
+/// Announces on stdout that the node is ready. Scripts get exactly one line; a terminal also gets
+/// next steps if the built-in policy is in use.
 fn print_ready_line(node: &ReadyNode) {
     let mut stdout = std::io::stdout().lock();
     let mut text = format!("{}\n", node.line);
@@ -104,7 +105,8 @@ fn print_ready_line(node: &ReadyNode) {
     let _ = stdout.flush();
 }
 
-/// Logs to stderr: text on a terminal, JSON lines elsewhere. `TOLLKEEPER_LOG` says how much.
+/// Installs the logger, which writes text to a terminal and JSON lines otherwise. `TOLLKEEPER_LOG`
+/// sets the levels.
 fn log_to_stderr() {
     use tracing_subscriber::filter::{LevelFilter, Targets};
     use tracing_subscriber::prelude::*;

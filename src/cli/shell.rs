@@ -1,13 +1,13 @@
-//! Writes commands that a user can paste into another terminal.
+//! Helpers for printing commands that the user can paste into another terminal.
 
-/// Folders that are on the `PATH` of every terminal if they are on that of one. A folder of `npx`,
-/// `uvx` or a virtual environment is not.
+/// Directories that are on every terminal's `PATH` if they are on one. That does not hold for those
+/// of `npx`, `uvx` or a virtual environment.
 const STANDARD_BIN_DIRECTORIES: [&str; 3] = ["/usr/bin", "/usr/local/bin", ".cargo/bin"];
 
 const BINARY_NAME: &str = "tollkeeper";
 
-/// The word that runs this program in another terminal: its name if it is installed, and otherwise
-/// its path.
+/// Returns the command that runs this binary: the bare name if `PATH` resolves to this binary in a
+/// standard directory, and otherwise the full path.
 pub(super) fn binary_command() -> String {
     let Ok(binary) = std::env::current_exe() else { return BINARY_NAME.to_owned() };
 
@@ -22,7 +22,7 @@ pub(super) fn binary_command() -> String {
     if is_installed { BINARY_NAME.to_owned() } else { quote(&binary.to_string_lossy()) }
 }
 
-/// A text as one word of a shell.
+/// Quotes `text` as one POSIX shell word, if necessary.
 pub(super) fn quote(text: &str) -> String {
     let is_plain =
         text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-./:=@".contains(&byte));

@@ -1,4 +1,4 @@
-//! `tollkeeper snapshot`: inspects a snapshot file, or has a server take a snapshot.
+//! `tollkeeper snapshot`: verifies a snapshot file, or asks a server to take a snapshot.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -15,7 +15,7 @@ use crate::disk::{
 use super::http::AdminClient;
 use super::{fail, succeed};
 
-/// Longest wait for a server that shows no sign of life. The snapshot itself may take longer.
+/// How long to wait for an unresponsive server. The snapshot itself may take longer.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Inspects a snapshot file, or has a server take a snapshot.
@@ -103,7 +103,7 @@ fn damage_as_json(damage: &Damage) -> Value {
     })
 }
 
-/// What is in a snapshot, as JSON.
+/// Describes an intact snapshot as JSON.
 pub(super) fn report(verified: &VerifiedSnapshot, limits: &[LimitName]) -> Value {
     let outline = verified.outline();
     let header = outline.header;
@@ -149,6 +149,7 @@ pub(super) fn report(verified: &VerifiedSnapshot, limits: &[LimitName]) -> Value
     })
 }
 
+/// Counts the records in the balance sections, which include voided ids.
 fn balance_count(verified: &VerifiedSnapshot) -> u64 {
     let sections = verified.outline().sections.iter();
     sections

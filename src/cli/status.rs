@@ -1,4 +1,4 @@
-//! `tollkeeper status`: the state of one server on one screen.
+//! `tollkeeper status`: fetches a node's status from the admin API and formats it as text.
 
 use std::process::ExitCode;
 
@@ -151,7 +151,7 @@ fn missing_attribute_line(missing: &MissingAttribute) -> String {
     format!("             {denials} in {api} for {reason} · the last {last} ago\n")
 }
 
-/// Says when a certificate expires, if that is soon.
+/// Returns a line if the certificate has expired or expires soon, and otherwise an empty string.
 fn expiry_warning(certificate: &CertificateStatus) -> String {
     let CertificateStatus { file, expires_seconds: left } = certificate;
     match *left {
@@ -193,7 +193,7 @@ fn format_rate(rate: &CountAndRate) -> String {
     format!("{} · {per_second:.decimals$} a second", rate.total)
 }
 
-/// A duration in its two largest units.
+/// Formats a duration in its two largest units, as in `3 h 20 min`.
 fn format_duration(seconds: f64) -> String {
     let seconds = seconds.max(0.0) as u64;
     let days = seconds / 86_400;

@@ -1,5 +1,6 @@
-//! Turns answers, durations and tables into text for people. Pure functions: nothing here prints.
-//! [`printable`] makes text from others harmless.
+//! Human-readable output that several commands share: decisions, tallies and tables.
+//!
+//! Nothing here prints. Untrusted text must go through [`printable`].
 
 use std::fmt::Write;
 
@@ -7,7 +8,8 @@ pub(super) use crate::admin::humanize::duration;
 use crate::frontends::http::report::{CheckReport, LimitReport};
 pub(super) use crate::policy::printable;
 
-/// An answer in one line: `deny images_post · 0 of 120 left · retry in 1 s · full in 120 s`.
+/// Summarizes a decision on one line, as in `deny images_post · 0 of 120 left · retry in 1 s · full
+/// in 120 s`.
 pub(super) fn decision_line(report: &CheckReport) -> String {
     let mut line = report.decision.to_owned();
     if let Some(error) = report.error.as_ref().filter(|_| !report.local) {
@@ -55,9 +57,11 @@ pub(super) fn decision_line(report: &CheckReport) -> String {
     line
 }
 
-/// Ends the line of a request whose id was known.
+/// Marks an idempotent replay.
 pub(super) const REPLAYED_SUFFIX: &str = " · a repeat, which has changed nothing";
 
+/// Appends the remaining quota, when to retry if the request was denied, and when the quota is full
+/// again.
 fn push_numbers(limit: &LimitReport, denied: bool, line: &mut String) {
     let _ = match (limit.remaining, limit.limit) {
         (Some(remaining), Some(all)) => write!(line, " · {remaining} of {all} left"),
@@ -69,7 +73,7 @@ fn push_numbers(limit: &LimitReport, denied: bool, line: &mut String) {
         ("on_others", Some(nanos)) => {
             write!(line, " · when others give back, the first at the latest in {}", duration(nanos))
         }
-        // The binary protocol does not tell a prepaid balance from a level.
+        // The binary protocol does not distinguish a prepaid balance from a level.
         ("on_others", None) => {
             write!(line, " · when others give back, or after a grant if it is prepaid")
         }
@@ -78,7 +82,7 @@ fn push_numbers(limit: &LimitReport, denied: bool, line: &mut String) {
         (_, None) => write!(line, " · never passes at this cost"),
     };
 
-    // An unused window has an end too, but it does not matter to the caller.
+    // An unused window also has an end, but that is irrelevant to the caller.
     if let Some(nanos @ 1..) = limit.full_ns
         && limit.remaining < limit.limit
     {
@@ -86,23 +90,19 @@ fn push_numbers(limit: &LimitReport, denied: bool, line: &mut String) {
     }
 }
 
-/// The results of many checks, counted.
+/// Counts of the responses to a series of checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct CheckTally {
-    /// Checks that passed.
     pub(super) allowed: u64,
-    /// How many of them were answered from memory.
+    /// Checks that were allowed from a quota share. Included in `allowed`.
     pub(super) from_share: u64,
-    /// Checks that were denied.
     pub(super) denied: u64,
-    /// Checks without a decision.
     pub(super) undecided: u64,
-    /// Number of the first check that was denied, counted from 1.
+    /// The position of the first denial, counting from 1.
     pub(super) first_denied: Option<u64>,
 }
 
 impl CheckTally {
-    /// Adds one answer.
     pub(super) fn add(&mut self, report: &CheckReport) {
         match (&report.error, report.decision) {
             (Some(_), _) => self.undecided += 1,
@@ -115,12 +115,11 @@ impl CheckTally {
         }
     }
 
-    /// Answers received.
     pub(super) fn responses(&self) -> u64 {
         self.allowed + self.denied + self.undecided
     }
 
-    /// `121 checks · 120 allowed · 1 denied, the first was number 121`.
+    /// Formats the counts, as in `121 checks · 120 allowed · 1 denied, the first was number 121`.
     pub(super) fn summary_line(&self) -> String {
         let Self { allowed, from_share, denied, undecided, first_denied } = self;
         let mut line = format!("{} · {allowed} allowed", pluralize(self.responses(), "check"));
@@ -138,7 +137,8 @@ impl CheckTally {
     }
 }
 
-/// Aligns rows in columns. The columns in `numbers` are aligned to the right.
+/// Formats `rows` in aligned columns, with control characters escaped. The columns listed in
+/// `numbers` are right-aligned.
 pub(super) fn table<const N: usize>(rows: &[[String; N]], numbers: &[usize]) -> String {
     let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(|cell| printable(cell))).collect();
     let chars = |cell: &str| cell.chars().count();
@@ -162,17 +162,14 @@ pub(super) fn table<const N: usize>(rows: &[[String; N]], numbers: &[usize]) -> 
     text
 }
 
-/// A value, or `-` if there is none.
 pub(super) fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or("-".to_owned(), |value| value.to_string())
 }
 
-/// A text, or `-` if it is empty.
 pub(super) fn dash_if_empty(text: &str) -> String {
     or_dash(Some(text).filter(|text| !text.is_empty()))
 }
 
-/// `1 counter`, `2 counters`.
 pub(super) fn pluralize(number: u64, thing: &str) -> String {
     format!("{number} {thing}{}", if number == 1 { "" } else { "s" })
 }

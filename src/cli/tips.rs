@@ -1,5 +1,8 @@
-//! Adds the right form to an error of the argument parser. Clap's own tips go by spelling, and
-//! these go by meaning. They never make a wrong command run.
+//! Adds tips to clap's usage errors.
+//!
+//! clap only suggests similar spellings. These tips cover other common mistakes, such as a command
+//! name from another tool, a missing parent command or a malformed address. A tip only changes the
+//! message, and never makes an invalid command run.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -13,7 +16,7 @@ use crate::config::{ADMIN, LISTEN, PEER_LISTEN};
 use super::Cli;
 use super::wrong_address::{admin_address_hint, server_address_hint, suggest_address};
 
-/// Words that other programs use, and what they are called here.
+/// Commands that users try, and the equivalent Tollkeeper command.
 const SYNONYMS: &[(&[&str], &str)] = &[
     (&["start", "run", "daemon"], "serve"),
     (&["validate", "lint"], "policy check"),
@@ -22,7 +25,7 @@ const SYNONYMS: &[(&[&str], &str)] = &[
     (&["version"], "--version"),
 ];
 
-/// Flags with which people try to give an address.
+/// Flags that users try when they want to give an address.
 const ADDRESS_FLAGS: &[&str] = &[
     "--server",
     "--admin",
@@ -38,12 +41,13 @@ const ADDRESS_FLAGS: &[&str] = &[
 const REQUEST_FORM: &str = "name the API, then the method and path in quotes, then the attributes: \
                             shop \"GET /items\" user=ada";
 
-/// Replaces clap's tips with a better one, if there is one.
+/// Replaces clap's suggestion in `error` with a tip, if one applies. `arguments` includes the
+/// program name.
 pub(super) fn add_tip(mut error: clap::Error, arguments: &[OsString]) -> clap::Error {
     if let Some(tip) = tip(&error, arguments) {
         error.remove(ContextKind::SuggestedSubcommand);
         if error.remove(ContextKind::SuggestedArg).is_some() {
-            // That line repeats clap's guess.
+            // The usage line repeats clap's suggestion.
             error.remove(ContextKind::Usage);
         }
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
@@ -106,6 +110,7 @@ fn has_argument(command: &Command, id: &str) -> bool {
     command.get_arguments().any(|argument| argument.get_id() == id)
 }
 
+/// Suggests a synonym of `word`, or the commands that have `word` as a subcommand.
 fn unknown_command(cli: &Command, word: &str) -> Option<String> {
     if let Some((_, synonym)) = SYNONYMS.iter().find(|(others, _)| others.contains(&word)) {
         return Some(format!("did you mean `tollkeeper {synonym}`?"));
@@ -145,6 +150,7 @@ fn unknown_argument(command: &Command, word: &str) -> Option<String> {
     }
 }
 
+/// Returns a tip for an unknown argument of `serve`.
 fn unknown_setting(word: &str) -> Option<String> {
     Some(match word {
         "--redis" => "write `--resp IP:PORT` to listen for Redis clients".into(),

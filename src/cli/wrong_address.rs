@@ -1,5 +1,5 @@
-//! What to say if an address has the wrong form, or belongs to the port of another protocol. All of
-//! this runs only after a command has failed.
+//! Diagnoses an address that is malformed or belongs to another protocol's port. This only runs
+//! after a command has failed.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
@@ -12,13 +12,13 @@ use tollkeeper_protocol::client::socket_path;
 use crate::config::{ADMIN, LISTEN};
 use crate::tls::issue::is_valid_host;
 
-/// Longest wait for each step of asking a silent port whether it speaks the Redis protocol.
+/// The timeout for each step of `speaks_redis`.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The type of the frame with which a server of HTTP/2 begins (RFC 9113, section 6.5).
+/// The type of the SETTINGS frame, which an HTTP/2 server sends first (RFC 9113, section 6.5).
 const HTTP2_SETTINGS: u8 = 4;
 
-/// What answers at an address that was given for the binary protocol.
+/// The protocol found at an address where the binary protocol was expected.
 #[derive(Clone, Copy)]
 pub(super) enum OtherProtocol {
     Http,
@@ -28,7 +28,8 @@ pub(super) enum OtherProtocol {
 }
 
 impl OtherProtocol {
-    /// Recognizes an answer by its first four bytes, which the client has read as a length.
+    /// Guesses the protocol from the first four bytes of a response, which the client read as a
+    /// frame length.
     pub(super) fn from_length(length: u64) -> Self {
         match length.to_le_bytes() {
             [b'H', b'T', b'T', b'P', ..] => Self::Http,
@@ -38,6 +39,7 @@ impl OtherProtocol {
         }
     }
 
+    /// Prints an error that names the protocol found, and returns the exit code.
     pub(super) fn print(self, server: &str) -> ExitCode {
         let found = match self {
             Self::Http => "speaks HTTP, like the admin port and --http",
@@ -57,7 +59,7 @@ pub(super) fn admin_address_hint() -> String {
     format!("this command needs the admin port (`serve --admin`), by default `--admin {ADMIN}`")
 }
 
-/// Prints why the binary protocol cannot be reached at `server`.
+/// Prints the most specific explanation for a failed connection, and returns the exit code.
 pub(super) fn unreachable_server(server: &str, error: &io::Error) -> ExitCode {
     if let Some(intended) =
         suggest_address(server, LISTEN.port()).filter(|intended| intended != server)
@@ -65,17 +67,18 @@ pub(super) fn unreachable_server(server: &str, error: &io::Error) -> ExitCode {
         return super::fail(&format!("`{server}` is not HOST:PORT; write `--server {intended}`"));
     }
     match error.kind() {
-        // A Redis port waits for the end of a line, so it does not answer the handshake.
+        // A Redis server waits for the end of a line, so the handshake times out.
         ErrorKind::TimedOut | ErrorKind::WouldBlock if speaks_redis(server).unwrap_or(false) => {
             OtherProtocol::Redis.print(server)
         }
-        // An error of TLS is of this kind too, but it has a cause.
+        // TLS errors are also `InvalidData`, but have an inner error.
         ErrorKind::InvalidData if error.get_ref().is_none() => OtherProtocol::Unknown.print(server),
         _ => super::fail_unreachable(server, error),
     }
 }
 
-/// The `HOST:PORT` that a URL, a port alone or a host alone probably means.
+/// Returns the `HOST:PORT` that `text` probably means, given a URL, a bare host or a bare port.
+/// Returns `None` for a Unix socket or an invalid address.
 pub(super) fn suggest_address(text: &str, usual_port: u16) -> Option<String> {
     if text.starts_with("unix:") || text.starts_with(['/', '.']) || text.ends_with(".sock") {
         return None;
@@ -98,6 +101,7 @@ pub(super) fn suggest_address(text: &str, usual_port: u16) -> Option<String> {
     is_valid_host(host).then(|| format!("{host}:{port}"))
 }
 
+/// Probes `server` with a Redis `PING`.
 fn speaks_redis(server: &str) -> io::Result<bool> {
     if let Some(path) = socket_path(server)? {
         let stream = UnixStream::connect(path)?;

@@ -1,28 +1,30 @@
-//! The lines to add to a gateway's config, so that its log has what a replay lacks.
+//! Suggests the gateway configuration that would log the fields that a replay lacked.
 
 use crate::access_log::Gateway;
 
 use super::log::{DURATION, Log};
 
+/// nginx's `combined` format.
 const NGINX_FORMAT: &str = r#"$remote_addr - $remote_user [$time_local] "$request" $status $body_bytes_sent "$http_referer" "$http_user_agent""#;
 
+/// Apache's `combined` format.
 const APACHE_FORMAT: &str = r#"%h %l %u %t \"%r\" %>s %b \"%{Referer}i\" \"%{User-Agent}i\""#;
 
-/// What HAProxy's `option httplog` writes.
+/// The format of HAProxy's `option httplog`.
 const HAPROXY_FORMAT: &str = "%ci:%cp [%tr] %ft %b/%s %TR/%Tw/%Tc/%Tr/%Ta %ST %B %CC %CS %tsc \
                               %ac/%fc/%bc/%sc/%rc %sq/%bq %hr %hs %{+Q}r";
 
-/// The values that gateways have variables for. All others come from headers.
+/// Fields that gateways have variables for. All other fields come from request headers.
 const BUILT_IN: [&str; 4] = ["ip", "path", "status", DURATION];
 
-/// A field to add to the log.
+/// A log field to add, and the request header that supplies its value.
 struct HeaderField<'f> {
     name: &'f str,
-    /// The header of the request that has its value.
     header: String,
 }
 
-/// For each gateway, the lines that log these fields, and times to the millisecond.
+/// Returns configuration lines that add `fields` and precise times, for each gateway detected in
+/// the logs.
 pub(super) fn config_lines(log: &Log, fields: &[String]) -> Vec<String> {
     let mut headers = Vec::new();
     for name in fields.iter().filter(|name| !BUILT_IN.contains(&name.as_str())) {
@@ -104,7 +106,6 @@ fn traefik_line(headers: &[HeaderField<'_>]) -> String {
     line
 }
 
-/// HAProxy first copies each header to a variable, and then logs that.
 fn haproxy_lines(headers: &[HeaderField<'_>]) -> Vec<String> {
     let mut lines = Vec::new();
     let mut log_format = HAPROXY_FORMAT.to_owned();
@@ -118,8 +119,8 @@ fn haproxy_lines(headers: &[HeaderField<'_>]) -> Vec<String> {
     lines
 }
 
-/// The header that the policy names for an attribute, or else the usual one: `X-Api-Key` for
-/// `api_key`, or `Cookie` for `@cookie`.
+/// Returns the header that the policy declares for the attribute `name`, or else the conventional
+/// header: `X-Api-Key` for `api_key`, `Cookie` for `@cookie`.
 fn header_name(log: &Log, name: &str) -> String {
     let words = match log.headers.iter().find(|(attribute, _)| attribute == name) {
         Some((_, header)) => header.clone(),
@@ -132,7 +133,7 @@ fn capitalized(word: &str) -> String {
     word.split_at_checked(1).map_or(String::new(), |(first, rest)| first.to_uppercase() + rest)
 }
 
-/// Lines as the end of a message.
+/// Formats `lines` for appending to a sentence, each indented on a new line.
 pub(super) fn indented(lines: &[String]) -> String {
     lines.iter().map(|line| format!("\n  {line}")).collect()
 }

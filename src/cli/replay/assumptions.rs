@@ -1,4 +1,5 @@
-//! Says what a replay has assumed or left out, so that its result may differ from a server's.
+//! Lists what a replay assumed or left out, because each assumption can make the result differ from
+//! a server's.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,7 @@ use crate::policy::Limit;
 use super::log::Log;
 use super::policy_run::PolicyRun;
 
-/// One note of the report for each assumption. `trials` has the new policy first.
+/// Returns one note per assumption. The new policy must be first in `policy_runs`.
 pub(super) fn notes(policy_runs: &[PolicyRun<'_>], log: &Log) -> Vec<String> {
     let mut notes = Vec::new();
     if policy_runs.iter().any(|policy_run| policy_run.handle.limits().iter().any(Limit::is_prepaid))

@@ -1,8 +1,9 @@
-//! The engine's state during a replay, and the requests that are still running in it.
+//! Drives a private engine state on the clock of the logs.
 //!
-//! The log's times drive the clock. A request that begins at 12:00:00 and takes 3 s is checked at
-//! 12:00:00. If it is allowed, it runs until 12:00:03. Then its permit is released, and its usage
-//! report is charged: the costs that are known only afterwards, such as a language model's tokens.
+//! Some of a request's effects happen when the request ends. A request that starts at 12:00:00 and
+//! takes 3 s is checked at 12:00:00. If it is allowed, then at 12:00:03 its permit is released and
+//! its usage report is charged. The report holds the costs that are only known afterwards, such as
+//! an LLM's tokens. These effects are queued by end time, and applied before the next check.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,39 +21,40 @@ use crate::policy::Handle;
 
 use super::ReplayError;
 
-/// The most requests that run at once. To make room, the one that would end next is ended early.
+/// At this many requests in flight, the request that ends first is completed early. This bounds
+/// memory.
 const IN_FLIGHT_MAX: usize = 1 << 20;
 
-/// After so many checks, some counters that are fresh again are freed.
+/// The number of checks between sweep steps, which reclaim fresh counters.
 const SWEEP_CHECKS: u64 = 4096;
 
-/// A request, as the engine gets it.
+/// A logged request, resolved to charges.
 #[derive(Clone, Copy)]
 pub(super) struct Call<'c> {
     pub(super) charges: &'c [Charge],
-    /// How long it runs if it is allowed, in nanoseconds.
+    /// In nanoseconds.
     pub(super) duration: u64,
-    /// What its usage report charges when it ends.
+    /// The charges to apply when the request ends.
     pub(super) report: &'c [Charge],
 }
 
-/// What is left to do when an allowed request ends.
+/// The work that remains for the end of an allowed request.
 struct InFlightRequest {
     permit: Option<PermitId>,
     report: Vec<Charge>,
 }
 
-/// All counters of one replay.
 pub(super) struct Counters {
     state: State,
-    /// The table of `state`. A replay never replaces it.
+    /// The table of `state`. Safe to cache, because a replay never replaces the table.
     table: Arc<Table>,
     details: CommandDetails,
-    /// When the log begins, and how far it has come, in nanoseconds since 1970.
+    /// The start of the first request, in Unix nanoseconds. Engine timestamps count from here.
     origin: u64,
+    /// The current time in Unix nanoseconds. Never moves backwards.
     time: u64,
     checks: u64,
-    /// By the time at which each request ends, and then by the number of its check.
+    /// Keyed by end time, then by check number to break ties.
     in_flight: BTreeMap<(u64, u64), InFlightRequest>,
     cursor: SweepCursor,
 }
@@ -73,7 +75,7 @@ impl Counters {
         }
     }
 
-    /// Keeps the totals that the split chains and balances of an API need.
+    /// Configures the usage totals that the API's spillover chains and prepaid balances need.
     pub(super) fn with_billing(self, handle: &Handle) -> Self {
         handle.configure_payment_totals(&self.state, self.now().utc);
         self
@@ -83,7 +85,6 @@ impl Counters {
         Now::new(Timestamp::from_nanos(self.time - self.origin + 1), UtcTime::from_nanos(self.time))
     }
 
-    /// Advances the clock to `time`, unless it is later already.
     fn advance_to(&mut self, time: u64) {
         self.time = self.time.max(time);
         self.table.advance_to(self.now());
@@ -104,7 +105,6 @@ impl Counters {
         }
     }
 
-    /// Begins to load the counters of these charges.
     pub(super) fn prefetch(&self, charges: &[Charge]) {
         let pinned = self.table.pin();
         for charge in charges {
@@ -112,7 +112,7 @@ impl Counters {
         }
     }
 
-    /// Ends the requests that have ended by then, and decides a new one.
+    /// Completes the requests that have ended by `time`, then decides `call`.
     pub(super) fn check(&mut self, time: u64, call: &Call<'_>) -> Result<Decision, ReplayError> {
         self.complete_requests(time)?;
         self.advance_to(time);
@@ -141,7 +141,6 @@ impl Counters {
         Ok(decision)
     }
 
-    /// Releases the permits and charges the reports of the requests that have ended by this time.
     fn complete_requests(&mut self, time: u64) -> Result<(), ReplayError> {
         while let Some((end, InFlightRequest { permit, report })) = self.pop_completed(time) {
             self.advance_to(end.min(time));
@@ -157,7 +156,6 @@ impl Counters {
         Ok(())
     }
 
-    /// Takes the request that ends first, with its end, if it has ended or must make room.
     fn pop_completed(&mut self, time: u64) -> Option<(u64, InFlightRequest)> {
         let is_full = self.in_flight.len() >= IN_FLIGHT_MAX;
         let first = self.in_flight.first_entry()?;
@@ -165,12 +163,13 @@ impl Counters {
         (is_full || end <= time).then(|| (end, first.remove()))
     }
 
-    /// The readings of the last check.
+    /// Returns one reading for each charge of the last check.
     pub(super) fn readings(&mut self) -> &mut [Reading] {
         &mut self.details.readings
     }
 
-    /// The units that a counter has in use after this time, if nothing is charged until then.
+    /// Returns how many units of the charge's counter will be in use after `span`, assuming no
+    /// further charges.
     pub(super) fn used_after(&self, charge: &Charge, span: Nanos) -> Result<u64, ReplayError> {
         let later = self.now().after(span);
         self.table.advance_to(later);

@@ -1,4 +1,4 @@
-//! Reads the identities and overrides of customers, from a backup and from files.
+//! Loads the identities and overrides for a replay, from a backup and from import files.
 
 use std::path::Path;
 
@@ -11,19 +11,20 @@ use crate::policy::{Context, Identities, OverrideIndex, OverrideRecords, Policy}
 
 use super::{Replay, ReplayError};
 
-/// The identities and overrides of `--backup`. Without that flag there are none.
+/// The records from `--backup`. Without a backup, there are no records and the seed is random.
 pub(super) struct BackupRecords {
+    /// Records are stored by hashed key, so policies must be compiled with this seed.
     pub(super) seed: Seed,
     identities: Identities,
     overrides: OverrideRecords,
 }
 
-/// The identities and overrides under one policy.
+/// The identities and overrides that apply under one policy.
 #[derive(Clone)]
 pub(super) struct Customers {
     pub(super) identities: Identities,
     pub(super) overrides: OverrideIndex,
-    /// Keys of an export whose hashes were made with another seed.
+    /// How many imported keys were hashed with another cluster's seed, and so can never match.
     pub(super) foreign_keys: u64,
 }
 
@@ -31,7 +32,8 @@ impl BackupRecords {
     pub(super) fn open(arguments: &Replay) -> Result<Self, ReplayError> {
         let (seed, identities, overrides) = match &arguments.backup {
             Some(path) => node::read_backup_records(path)?,
-            // Clients choose the keys, so they must not know where those lie in the table.
+            // Clients chose the logged keys, so the seed must be unpredictable to prevent hash
+            // flooding.
             None => (
                 Seed::new(node::random_bytes()?),
                 Identities::default(),
@@ -46,7 +48,8 @@ impl BackupRecords {
         Ok(policy)
     }
 
-    /// Adds the files of `--identities` and `--overrides`, as this policy understands them.
+    /// Applies `--identities` and `--overrides` on top of the backup's records, and compiles the
+    /// overrides for `policy`.
     pub(super) fn for_policy(
         &self,
         arguments: &Replay,
@@ -73,7 +76,6 @@ impl BackupRecords {
 }
 
 impl Customers {
-    /// The context in which a policy resolves a request at this time.
     pub(super) fn context_at(&self, time: u64) -> Context<'_> {
         let has_overrides = self.overrides.records().count() > 0;
         let overrides = has_overrides.then_some(self.overrides.compiled());

@@ -1,4 +1,4 @@
-//! Gives the requests of the logs to the policies, in the order in which they began.
+//! The main loop of a replay, which feeds the sorted requests to each policy.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -14,18 +14,18 @@ use super::log::{EstimatedStarts, Log, LoggedRequest};
 use super::policy_run::PolicyRun;
 use super::range::StartEstimator;
 
-/// The progress bar moves after so many requests.
+/// How many requests are decided between two updates of the progress bar.
 const PROGRESS_REQUESTS: u64 = 1 << 14;
 
-/// How many requests a new policy decides otherwise than the old one.
+/// The number of requests that the new policy decides differently from the old one.
 #[derive(Clone, Copy, Default)]
 pub(super) struct DecisionDiff {
     pub(super) newly_denied: u64,
     pub(super) newly_allowed: u64,
 }
 
-/// Gives all requests to a policy, and to the old one if there are two. `decisions` names a file
-/// for those of the first.
+/// Decides every request under `policy_runs[0]`, and compares with the old policy `policy_runs[1]`
+/// if present. Writes the first policy's decisions to the file `decision_writer`, if given.
 pub(super) fn replay(
     log: &Log,
     policy_runs: &mut [PolicyRun<'_>],
@@ -74,7 +74,7 @@ pub(super) fn replay(
     Ok(decision_diff)
 }
 
-/// The file of `--decisions`.
+/// The writer of the `--decisions` CSV file.
 struct DecisionWriter<'p> {
     path: &'p Path,
     out: BufWriter<File>,

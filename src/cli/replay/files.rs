@@ -1,4 +1,4 @@
-//! Finds the files of a replay. A directory stands for all files in it and below it.
+//! Expands the `LOG` arguments into a list of files.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -8,11 +8,13 @@ use crate::engine::cold_sort::ColdSort;
 
 use super::ReplayError;
 
-/// The most files and directories of one replay.
+/// Directories count towards this maximum too.
 pub(super) const FILES_MAX: usize = 1_000_000;
 
-/// The files for these arguments, sorted. Requests with one time keep the order of their files,
-/// which must not depend on the command.
+/// Returns the files, or an error if a file occurs twice.
+///
+/// The files are sorted by path. File order breaks ties between requests with the same timestamp,
+/// and must not depend on the order of the arguments.
 pub(super) fn find(arguments: &[PathBuf]) -> Result<Vec<PathBuf>, ReplayError> {
     let mut files = Vec::new();
     for path in arguments {
@@ -33,8 +35,8 @@ pub(super) fn find(arguments: &[PathBuf]) -> Result<Vec<PathBuf>, ReplayError> {
     Ok(files)
 }
 
-/// The files below a directory that are not hidden. One that has several names there counts once,
-/// like the link `current` of a rotation.
+/// Lists the files under `directory` recursively, except hidden ones. A file that is also reached
+/// through a symlink, such as a log rotation's `current`, is listed once.
 fn walk_directory(directory: &Path) -> Result<Vec<PathBuf>, ReplayError> {
     let mut files = Vec::new();
     let mut seen = BTreeSet::new();

@@ -1,9 +1,10 @@
-//! Decides whether `--max-denied` and `--suggest` pass. Neither may rest on a part of the logs.
+//! The pass/fail checks of `--max-denied` and `--suggest`. Neither may pass on the basis of only
+//! part of the logs.
 
 use super::humanize::{percentage, pluralize};
 use super::report::Report;
 
-/// Why a replay fails although it has a result.
+/// The reason that a completed replay does not pass.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum GateFailure {
     #[error("{percentage} of the requests are denied, and --max-denied allows {percent_max} %")]
@@ -19,7 +20,8 @@ pub(super) enum GateFailure {
     Unread { consequence: &'static str, causes: String, percentage: String, percent_max: f64 },
 }
 
-/// Fails if more than this percentage of the requests is denied.
+/// Fails if more than `percent_max` of the requests are denied. With `--against`, only new denials
+/// count.
 pub(super) fn check_denials(report: &Report, percent_max: f64) -> Result<(), GateFailure> {
     let denied =
         report.against.as_ref().map_or(report.denied, |comparison| comparison.newly_denied);
@@ -32,7 +34,8 @@ pub(super) fn check_denials(report: &Report, percent_max: f64) -> Result<(), Gat
     Ok(())
 }
 
-/// Fails if more than this percentage of the lines is unread, or lacks what a limit needs.
+/// Fails if the logs cannot evaluate some limit, or if more than `percent_max` of the lines are
+/// unreadable or incomplete. `consequence` begins the error message.
 pub(super) fn check_coverage(
     report: &Report,
     percent_max: f64,

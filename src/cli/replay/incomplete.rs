@@ -1,5 +1,7 @@
-//! Counts the requests whose line lacks what a limit needs for them. `omissions` has what all lines
-//! lack.
+//! Counts *incomplete* requests: readable log lines that lack a value that a limit needs.
+//!
+//! A replay may decide such a request differently from a server, so these requests count towards
+//! `--max-unread`. See `omissions` for fields that no line has.
 
 use std::collections::BTreeMap;
 
@@ -8,18 +10,20 @@ use crate::policy::{Handle, Limit, REQUESTS, SlotUse};
 
 use super::log::{DURATION, IP, Log, LoggedRequest, METHOD, PATH, STATUS};
 
-/// What the limits of one policy need of a line, and how many lines have lacked it.
 pub(super) struct IncompleteRequests<'p> {
-    /// By the first thing that they lack.
+    /// The number of incomplete requests, by the first field that each lacks.
     pub(super) requests: BTreeMap<&'p str, u64>,
-    /// Whether an empty field is a lack. If not, it says that the request had no such attribute.
+    /// If false, an empty field means that the client sent no value, which a server would also have
+    /// seen.
     pub(super) treats_empty_as_missing: bool,
-    /// The indexes of the attributes that some lines have.
+    /// The field indexes of the policy's attributes that occur in the logs.
     attributes: Vec<usize>,
-    /// Those of method and path, if the policy has routes and some lines have them.
+    /// The names and indexes of `path` and `method`, if the policy has routes and the logs have
+    /// these fields.
     route: Vec<(&'p str, usize)>,
     reads_address: bool,
-    /// For each limit, the indexes of the amounts that it charges. A line needs one of them.
+    /// For each limit, the field indexes of the amounts that it charges. A line needs at least one
+    /// of these fields.
     amounts: Vec<Vec<usize>>,
     handle: &'p Handle,
 }
@@ -54,12 +58,12 @@ impl<'p> IncompleteRequests<'p> {
         *self.requests.entry(missing).or_default() += 1;
     }
 
-    /// Whether a line does not tell one of the attributes that others have.
     pub(super) fn has_unlogged_attribute(&self, logged: &LoggedRequest<'_>) -> bool {
         self.attributes.iter().any(|index| self.is_unlogged(logged, *index))
     }
 
-    /// Whether a line leaves open what its request had for a value. Every request has an address.
+    /// Returns whether the gateway failed to log the field. Every request has an address, so an
+    /// empty `ip` always counts.
     pub(super) fn is_unlogged(&self, logged: &LoggedRequest<'_>, index: usize) -> bool {
         match logged.field(index) {
             None => true,
@@ -67,7 +71,8 @@ impl<'p> IncompleteRequests<'p> {
         }
     }
 
-    /// What a line lacks besides attributes, if these limits are charged for it.
+    /// Returns the first field that the request lacks and that routing or one of `limits` needs.
+    /// The caller checks for missing attributes.
     pub(super) fn missing_field(
         &self,
         logged: &LoggedRequest<'_>,
@@ -90,7 +95,7 @@ impl<'p> IncompleteRequests<'p> {
             !amounts.is_empty() && amounts.iter().all(|part| logged.value(*part).is_none());
         let is_status_missing = logged.entry.has_invalid_status || logged.field(STATUS).is_none();
 
-        // A request that has failed often has no cost.
+        // A failed request often has no cost to log.
         let has_failed = matches!(logged.value(STATUS), Some([b'4' | b'5', _, _]));
         if is_amount_missing && !has_failed {
             Some(&self.handle.meters()[usize::from(limit.pricing.meter)])
@@ -103,7 +108,8 @@ impl<'p> IncompleteRequests<'p> {
     }
 }
 
-/// The indexes of the amounts that a limit charges. It needs none if it counts requests.
+/// Returns the indexes of the fields that make up the cost for `limit`. Empty if the limit counts
+/// requests, because that cost has a default.
 fn amount_indexes(handle: &Handle, limit: &Limit, log: &Log) -> Vec<usize> {
     let mut indexes = Vec::new();
     for (index, meter) in handle.meters().iter().enumerate() {

@@ -1,5 +1,4 @@
-//! Says how the logs were read: their formats, and for `--show-fields` the values of their first
-//! lines.
+//! Shows how the logs were parsed: the format of each file, and the output of `--show-fields`.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +15,10 @@ use super::log::Log;
 use super::secrets::redact;
 use super::{ReplayError, unreadable, warnings};
 
-/// `--show-fields` shows so many requests of each file.
+/// How many requests `--show-fields` prints per file.
 pub(super) const SHOWN_REQUESTS_MAX: u64 = 5;
 
-/// One line for each group of files that were read in the same way.
+/// Describes the detected formats, with one line for each group of files that share a description.
 pub(super) fn formats(log: &Log) -> Vec<String> {
     let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (name, file) in log.files.iter().zip(&log.stats.files) {
@@ -66,22 +65,21 @@ fn describe_format(format: &DetectedFormat) -> String {
     format!("{}{prefix} ({})", format.name, fields.join(", "))
 }
 
-/// The first lines of the logs, as they are understood.
+/// The first requests of each file, with their parsed values.
 pub(super) struct FirstLines<'l> {
     log: &'l Log,
-    /// By the numbers of the file and the line, and then in the order of time.
+    /// Sorted by file and line, then by time.
     requests: Vec<ShownRequest>,
 }
 
 struct ShownRequest {
-    /// The index of its file.
     source: u32,
     line: u64,
     fields: Map<String, Value>,
 }
 
 impl<'l> FirstLines<'l> {
-    /// `handle` says which values are secrets.
+    /// Collects the requests of `log`. `handle` determines which values are secret.
     pub(super) fn new(log: &'l Log, handle: &Handle) -> Result<Self, ReplayError> {
         let mut requests = Vec::new();
         let mut entries = log.sorted.entries()?;
@@ -126,6 +124,7 @@ impl<'l> FirstLines<'l> {
     }
 }
 
+/// Returns the entry's values by name, with secrets redacted.
 fn values(log: &Log, handle: &Handle, entry: &Entry<'_>) -> Map<String, Value> {
     let mut fields = Map::new();
     fields.insert("start".to_owned(), format_time(UtcTime::from_nanos(entry.start)).into());
@@ -137,7 +136,7 @@ fn values(log: &Log, handle: &Handle, entry: &Entry<'_>) -> Map<String, Value> {
             continue;
         }
 
-        // With `--field tokens=input+output`, two values have the name `tokens`. They are shown as
+        // With `--field tokens=input+output`, two values are named `tokens`. Show them as
         // `tokens(input)` and `tokens(output)`.
         let name = match &wanted_value.field {
             Some(part) if wanted_value.is_amount => format!("{}({part})", wanted_value.name),

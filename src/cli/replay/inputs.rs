@@ -1,4 +1,4 @@
-//! Reads the logs of a replay, with the values that its policies need.
+//! Works out which fields the policies need, and reads those fields from the log files.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -16,7 +16,8 @@ use crate::policy::{Handle, Origin, TrustedProxies};
 use super::log::Log;
 use super::{Replay, ReplayError, input_summary, unreadable, warnings};
 
-/// Reads the files, and says on standard error which formats they have.
+/// Reads and sorts all requests, and prints the detected formats to stderr. Fails if there is no
+/// readable request.
 pub(super) fn read(
     arguments: &Replay,
     paths: &[PathBuf],
@@ -68,7 +69,6 @@ pub(super) fn read(
     Ok(log)
 }
 
-/// How to read the logs, so that they have all that the APIs read.
 fn options(arguments: &Replay, apis: &[&Handle]) -> Result<Options, ReplayError> {
     let wanted = wanted_values(arguments, apis);
     check_field_names(arguments, &wanted)?;
@@ -92,12 +92,13 @@ fn options(arguments: &Replay, apis: &[&Handle]) -> Result<Options, ReplayError>
     })
 }
 
-/// What `--field` says that the logs call a value. The last such flag counts.
+/// Returns the field that `--field` maps `name` to. The last mapping wins.
 fn custom_field_name<'a>(arguments: &'a Replay, name: &str) -> Option<&'a str> {
     arguments.field.iter().rfind(|field| field.name == name).map(|field| &*field.value)
 }
 
-/// The values to keep of each request: the attributes of the APIs, and then their meters.
+/// Lists the values to extract: `BASE_VALUES`, then the other attributes, then the meters. A meter
+/// that is a sum has one value per term.
 fn wanted_values(arguments: &Replay, apis: &[&Handle]) -> Vec<WantedValue> {
     let slots = apis.iter().flat_map(|api| api.slots()).map(|slot| &*slot.name);
     let attributes: BTreeSet<&str> = slots.filter(|name| !BASE_VALUES.contains(name)).collect();
@@ -122,7 +123,6 @@ fn wanted_values(arguments: &Replay, apis: &[&Handle]) -> Vec<WantedValue> {
     wanted
 }
 
-/// Refuses a `--field` for a value that nothing reads.
 fn check_field_names(arguments: &Replay, wanted: &[WantedValue]) -> Result<(), ReplayError> {
     let known: BTreeSet<&str> =
         wanted.iter().map(|value| &*value.name).chain(BUILT_IN_FIELDS).collect();
@@ -135,6 +135,7 @@ fn check_field_names(arguments: &Replay, wanted: &[WantedValue]) -> Result<(), R
     }
 }
 
+/// Returns the attributes that the policies read from headers, as `(attribute, header)`.
 fn declared_headers(apis: &[&Handle]) -> Vec<(String, String)> {
     let mut headers = Vec::new();
     for api in apis {
@@ -147,7 +148,8 @@ fn declared_headers(apis: &[&Handle]) -> Vec<(String, String)> {
     headers
 }
 
-/// The end of the message about logs of an unknown format: their first lines, and what to try.
+/// Returns the suffix for an error about an unknown format: the first unreadable lines, and flags
+/// to try.
 fn unknown_format_help(files: &[String], read_stats: &ReadStats) -> String {
     let unreadable = unreadable::lines(files, read_stats);
     let mut lines: Vec<String> = unreadable.iter().map(|line| format!("  {line}")).collect();

@@ -1,63 +1,61 @@
-//! The requests of the logs, as the rest of a replay sees them.
+//! The parsed logs, and access to the fields of one logged request.
 
 use crate::access_log::{Entry, ReadStats, SortedEntries, WantedValue};
 
-/// Stands for the time that a request took, among the names of attributes.
+/// The name that stands for a request's duration in lists of attribute names.
 pub(super) const DURATION: &str = "duration";
 
-/// The indexes of [`BASE_VALUES`](crate::access_log::BASE_VALUES) among the values of a request.
+// The field indexes of `access_log::BASE_VALUES`, which come first in `Log::wanted`.
 pub(super) const METHOD: usize = 0;
 pub(super) const PATH: usize = 1;
 pub(super) const STATUS: usize = 2;
 pub(super) const IP: usize = 3;
 
-/// The requests of all logs.
+/// The requests from all log files, sorted by start time.
 pub(super) struct Log {
+    /// Display names, indexed by `Entry::source`.
     pub(super) files: Vec<String>,
-    /// The values of each request.
+    /// The values extracted from each line. A *field index* is a position in this list.
     pub(super) wanted: Vec<WantedValue>,
-    /// Attributes, each with the header from which a policy takes it.
+    /// The attributes that come from headers, as `(attribute, header)`.
     pub(super) headers: Vec<(String, String)>,
     pub(super) sorted: SortedEntries,
     pub(super) stats: ReadStats,
-    /// Whether the user has named proxies.
     pub(super) has_trusted_proxies: bool,
 }
 
-/// One request of a log.
 pub(super) struct LoggedRequest<'l> {
     pub(super) entry: Entry<'l>,
     fields: Vec<Option<&'l [u8]>>,
     pub(super) estimated_starts: EstimatedStarts,
 }
 
-/// Two guesses for when a request really began, if its log has only whole seconds. Usually the
-/// truth is between them.
+/// Two estimates of when a request with a whole-second timestamp started, in Unix nanoseconds. The
+/// real traffic usually lies between these two extremes.
 #[derive(Clone, Copy)]
 pub(super) struct EstimatedStarts {
-    /// The requests of one second are spread evenly over it.
+    /// Assumes that the requests of one second are evenly spaced.
     pub(super) spread: u64,
-    /// The requests of two seconds come at once, where those seconds meet.
+    /// Assumes that the requests of two adjacent seconds arrive together at the boundary.
     pub(super) clustered: u64,
 }
 
 impl Log {
-    /// Where an attribute is among the values of a request.
     pub(super) fn attribute_indexes(&self, name: &str) -> impl Iterator<Item = usize> {
         self.indexes(name).filter(|index| !self.wanted[*index].is_amount)
     }
 
-    /// Where the amounts are that add up to a meter, as in `tokens=input+output`.
+    /// Returns the indexes of the fields that add up to a meter, as in `tokens=input+output`.
     pub(super) fn meter_indexes(&self, name: &str) -> impl Iterator<Item = usize> {
         self.indexes(name).filter(|index| self.wanted[*index].is_amount)
     }
 
-    /// Whether some request has an attribute.
+    /// Returns whether any request has the attribute.
     pub(super) fn has_attribute(&self, name: &str) -> bool {
         self.has_all(self.attribute_indexes(name))
     }
 
-    /// Whether each amount of a meter is in some request.
+    /// Returns whether each of the meter's fields occurs in some request.
     pub(super) fn has_meter(&self, name: &str) -> bool {
         self.has_all(self.meter_indexes(name))
     }
@@ -79,16 +77,16 @@ impl<'l> LoggedRequest<'l> {
         Self { entry, fields, estimated_starts }
     }
 
-    /// What the line has for a value, which may be empty. `None` if it has no such field.
+    /// Returns the field as logged, which may be empty, or `None` if the line has no such field.
     pub(super) fn field(&self, index: usize) -> Option<&'l [u8]> {
         self.fields[index]
     }
 
+    /// Returns the field unless it is absent or empty.
     pub(super) fn value(&self, index: usize) -> Option<&'l [u8]> {
         self.field(index).filter(|value| !value.is_empty())
     }
 
-    /// A request without a method or a path is taken for `GET /`.
     pub(super) fn value_or_default(&self, index: usize) -> Option<&'l [u8]> {
         match index {
             METHOD => self.value(index).or(Some(b"GET")),
@@ -97,13 +95,13 @@ impl<'l> LoggedRequest<'l> {
         }
     }
 
-    /// The sum of these amounts, or `None` if the line has none of them.
+    /// Adds up the amounts in these fields, saturating. Returns `None` if none has a value.
     pub(super) fn sum(&self, indexes: &[usize]) -> Option<u64> {
         let amounts = indexes.iter().filter_map(|index| str::from_utf8(self.value(*index)?).ok());
         amounts.map(|digits| digits.parse().unwrap_or(u64::MAX)).reduce(u64::saturating_add)
     }
 
-    /// Without a logged duration, a request ends at once.
+    /// Returns the duration in nanoseconds, or 0 if it was not logged.
     pub(super) fn duration(&self) -> u64 {
         self.entry.duration.unwrap_or(0)
     }

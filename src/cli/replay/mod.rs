@@ -1,21 +1,24 @@
-//! `replay`: decides the requests of access logs by a policy, without a server. See
+//! `tollkeeper replay`: shows which logged requests a policy would have denied.
+//!
+//! Operators want to know the effect of a policy before they enforce it. A replay runs the real
+//! policy runtime and engine over access logs, on the logs' own clock, and needs no server. See
 //! `docs/guides/replay.md`.
 //!
-//! | files | what they do |
+//! | modules | role |
 //! | --- | --- |
-//! | `files`, `inputs`, `log` | find the logs, read them, and keep their requests |
-//! | `customers` | reads identities and overrides |
-//! | `reading`, `unreadable` | say how the logs were read |
-//! | `sources` | where a policy's attributes and meters get their values |
-//! | `counters` | the engine, with the requests that are still running |
-//! | `feed`, `trial`, `tally` | decide by a policy, and count who is denied |
-//! | `never_applied` | which limits and rules never apply, and why |
-//! | `range` | how much it matters that times are in whole seconds |
-//! | `peaks`, `first_policy` | find the quotas that customers need |
-//! | `omissions`, `incomplete`, `advice` | what the log cannot say, and how to log it |
-//! | `assumptions`, `warnings` | why the result may be wrong |
-//! | `report`, `rows`, `gate` | the result, and whether it passes |
-//! | `text`, `page`, `words`, `secrets` | how it is shown |
+//! | `files`, `inputs`, `log` | find, read and hold the logs |
+//! | `customers` | load identities and overrides |
+//! | `input_summary`, `unreadable` | show how the logs were parsed |
+//! | `sources` | map a policy's attributes and meters to log fields |
+//! | `counters` | run the engine, and track requests in flight |
+//! | `feed`, `policy_run`, `tally` | decide requests and count denials |
+//! | `never_applied` | find limits and rules that never applied, and why |
+//! | `range` | estimate the error due to whole-second timestamps |
+//! | `peaks`, `starter_policy` | suggest quotas |
+//! | `omissions`, `incomplete`, `advice` | find missing fields, and show how to log them |
+//! | `assumptions`, `warnings` | explain why the result may be wrong |
+//! | `report`, `rows`, `gate` | build the result, and decide whether it passes |
+//! | `text`, `page`, `humanize`, `secrets` | render the result |
 
 mod customers;
 mod files;
@@ -71,7 +74,7 @@ use input_summary::FirstLines;
 use policy_run::PolicyRun;
 use report::Report;
 
-/// The exit code if too many requests are denied, or too many lines are unread.
+/// The exit code when `--max-denied` or `--max-unread` is exceeded.
 const EXIT_GATE_FAILED: u8 = 1;
 
 /// Shows whom a policy would have denied in your access logs. It needs no server.
@@ -161,7 +164,6 @@ pub(super) struct Replay {
     json: bool,
 }
 
-/// Why a replay has no result.
 #[derive(Debug, thiserror::Error)]
 enum ReplayError {
     #[error(transparent)]
@@ -204,13 +206,13 @@ enum ReplayError {
     TooManyCustomers,
 }
 
-/// What is wrong with `--max-denied`.
 #[derive(Debug, thiserror::Error)]
 #[error("write a percentage from 0% to 100%, such as 0.5%")]
 struct PercentError;
 
+/// Parses a percentage such as `0.5%`. Only 0 may omit the `%`, because a bare `0.5` could also
+/// mean a half.
 fn parse_percent(text: &str) -> Result<f64, PercentError> {
-    // Without the sign, 0.5 could be a half.
     let number = text.strip_suffix('%').or((text == "0").then_some(text));
     let number = number.and_then(|number| number.trim().parse().ok());
     number.filter(|number| (0.0..=100.0).contains(number)).ok_or(PercentError)
@@ -224,7 +226,7 @@ fn find_api<'p>(policy: &'p Policy, api: Option<&str>) -> Result<&'p Handle, Rep
     })
 }
 
-/// Compiles a policy that `--per` has made.
+/// Compiles a policy that was generated for `--per`.
 fn compile(text: &str, records: &BackupRecords) -> Result<Policy, PolicyError> {
     Policy::compile(&[Source { name: "--per", text }], &records.seed).map_err(PolicyError::Invalid)
 }
@@ -271,8 +273,8 @@ impl Replay {
         for (policy, customers) in policies.iter().zip(customers) {
             let mut policy_run =
                 PolicyRun::new(policy, find_api(policy, Some(&api))?, customers, &log);
-            // A first policy skips requests without the attribute, but the user has not chosen
-            // that.
+            // A starter policy skips requests that lack the attribute. The user did not choose
+            // that, so those requests are reported as incomplete.
             policy_run.incomplete.treats_empty_as_missing = suggested_policy.is_some();
 
             let is_new_policy = policy_runs.is_empty();
@@ -292,7 +294,8 @@ impl Replay {
         })
     }
 
-    /// The policy, and the old one if there is one.
+    /// Loads the policy under test, followed by the `--against` policy if there is one. Without
+    /// `--policy`, the first is the probe policy.
     fn policies(&self, records: &BackupRecords) -> Result<Vec<Policy>, PolicyError> {
         let mut policies = vec![match &self.policy {
             Some(path) => records.load_policy(path)?,
@@ -306,7 +309,7 @@ impl Replay {
         Ok(policies)
     }
 
-    /// Prints the report, and whether it passes.
+    /// Prints the report, then applies the pass/fail thresholds and returns the exit code.
     fn print_and_check(&self, mut report: Report) -> Result<ExitCode, ReplayError> {
         let coverage = match self.max_denied {
             Some(_) => {
@@ -320,7 +323,8 @@ impl Replay {
         let denials =
             self.max_denied.map_or(Ok(()), |max_denied| gate::check_denials(&report, max_denied));
 
-        // The JSON always has the same fields. A program tells a failure by the exit code.
+        // Text and HTML omit unreliable suggestions. JSON keeps them so that its fields are stable;
+        // programs detect the failure from the exit code.
         if coverage.is_err() && !self.json {
             report.policy = None;
             report.suggestions.clear();
@@ -336,7 +340,6 @@ impl Replay {
         Ok(code)
     }
 
-    /// Prints the report in the form that the flags ask for, and writes its page.
     fn print(&self, report: &Report) -> Result<(), ReplayError> {
         if self.json {
             succeed(&serde_json::json!(report).to_string());
@@ -344,6 +347,7 @@ impl Replay {
             succeed(&text::render(report, self.top));
         } else {
             for caveat in text::caveats(report) {
+                // Caveats go to stderr, so that stdout can be redirected to a policy file.
                 warn(&caveat);
             }
             if let Some(policy) = &report.policy {
@@ -358,7 +362,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Refuses to write over an input.
+    /// Fails if `--html` or `--decisions` would overwrite an input file.
     fn check_outputs(&self, logs: &[PathBuf]) -> Result<(), ReplayError> {
         let others = [&self.policy, &self.against, &self.identities, &self.overrides, &self.backup];
         let inputs = logs.iter().chain(others.into_iter().flatten());

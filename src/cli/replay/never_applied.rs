@@ -1,12 +1,12 @@
-//! Finds the limits and rules that apply to no request of a log, as a server does.
+//! Finds the limits and rules that applied to no logged request, as a running server does.
 //!
-//! Suppose that a limit counts per `user`, but no line of the log has a user. The limit then denies
-//! nobody, and the replay must say why. It collects two kinds of [`PolicyCoverage`]:
+//! If a limit counts per `user` and no line has a user, the limit denies nobody, and the replay
+//! must say why. [`PolicyCoverage`] collects two kinds of data:
 //!
-//! 1. *Whether* a limit or a rule has applied. Every request confirms the rule that has answered it
-//!    and the limits on which it has a cost.
-//! 2. *Why* the others have not. A sampled request is examined against all limits and rules, and
-//!    [`PolicyCoverage::finish_sample`] then adds the result to that of the earlier samples.
+//! 1. *Whether* a limit or rule applied. Every request records the rule that decided it and the
+//!    limits on which it had a cost.
+//! 2. *Why* the others did not apply. Sampled requests are examined against every limit and rule,
+//!    and [`PolicyCoverage::finish_sample`] accumulates the results.
 
 use serde::Serialize;
 
@@ -16,28 +16,30 @@ use crate::policy::{
     SampleKind, Scratch,
 };
 
-/// Each request up to this number is a sample. After that, one in [`SAMPLE_STRIDE`] is.
+/// Every request up to this count is sampled.
 const FULL_SAMPLING_MAX: u64 = 20_000;
 
-/// The later samples are the requests 20,101, 20,202 and so on. The distance is a prime, so that
-/// traffic which repeats every 10 or 100 requests is not always sampled at the same point.
+/// After [`FULL_SAMPLING_MAX`], one request in this many is sampled. The stride is prime to avoid
+/// aliasing with traffic that repeats every 10 or 100 requests.
 const SAMPLE_STRIDE: u64 = 101;
 
-/// A [`NeverApplied`] as the replay's output shows it.
+/// The serializable form of [`NeverApplied`].
 #[derive(Serialize)]
 pub(super) struct NeverAppliedRow {
+    /// `limit` or `rule`.
     pub(super) kind: &'static str,
     pub(super) name: String,
     pub(super) skipped: u64,
     pub(super) cause: String,
 }
 
-/// The evidence of one replay.
+/// The coverage of a policy by the logs. Whether a limit or rule applied is exact; skip counts and
+/// causes are sampled.
 pub(super) struct LogCoverage<'p> {
     api: &'p Handle,
     coverage: PolicyCoverage,
     requests: u64,
-    /// The number of the last request that was a sample, counted from 1. It is 0 before the first.
+    /// The number of the last sampled request, counting from 1, or 0 if there is none.
     last_sampled: u64,
     scratch: Scratch,
 }
@@ -53,8 +55,8 @@ impl<'p> LogCoverage<'p> {
         }
     }
 
-    /// Counts a line of the log, which stands for both a check and the usage report after it.
-    /// `rule` is the index of the rule that has answered the check, if any.
+    /// Records a log line, which represents both a check and its usage report. `rule` is the index
+    /// of the rule that decided the check, if any.
     pub(super) fn record_request(
         &mut self,
         request: &Request<'_>,
@@ -66,7 +68,7 @@ impl<'p> LogCoverage<'p> {
         }
 
         self.requests += 1;
-        // A sample stands for all requests since the last one.
+        // A sample represents all requests since the previous sample.
         let weight = self.requests - self.last_sampled;
         if self.requests > FULL_SAMPLING_MAX && weight < SAMPLE_STRIDE {
             return;
@@ -74,7 +76,7 @@ impl<'p> LogCoverage<'p> {
 
         self.last_sampled = self.requests;
 
-        // A caller can pick the limits of a check. A logged request leaves that to the policy.
+        // Unlike a live caller, a logged request cannot select limits.
         let part = RequestPart { request: *request, limits: None };
         let kind = SampleKind::Check;
         self.coverage.observe(self.api, &part, kind, context, &mut self.scratch);
@@ -82,14 +84,14 @@ impl<'p> LogCoverage<'p> {
             self.coverage.observe(self.api, &part, SampleKind::Report, context, &mut self.scratch);
         }
 
-        // The time and the roles of addresses feed only `PolicyCoverage::findings`, which a replay does
-        // not ask for. It needs no callback for skipped limits either: the evidence counts them.
+        // Only `PolicyCoverage::findings` uses `now` and `role_of`, and a replay never calls it.
+        // The callback is empty because the coverage already counts skipped limits.
         let sample = Sample { kind, weight, now: 0, role_of: &|_| AddressRole::Client };
         self.coverage.finish_sample(&sample, &mut |_| {});
     }
 
-    /// Confirms the limits on which a request has a cost, whether or not it was a sample. `limits`
-    /// has the index of each charge's limit.
+    /// Marks the limits with a non-zero cost as applied, whether or not the request was sampled.
+    /// `limits` holds the limit index of each charge.
     pub(super) fn record_charges(&mut self, charges: &[Charge], limits: &[u16]) {
         for (_, limit) in charges.iter().zip(limits).filter(|(charge, _)| charge.cost > 0) {
             self.coverage.record_limit_applied(self.api, &self.api.limits()[usize::from(*limit)]);

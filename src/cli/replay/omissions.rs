@@ -1,4 +1,7 @@
-//! Finds what a policy needs and no request of the logs has.
+//! Finds *omissions*: fields that the policy reads but that no log line has.
+//!
+//! Without such a field, a limit may deny nothing and look harmless. The report therefore names the
+//! limits that the replay could not evaluate.
 
 use std::collections::BTreeSet;
 
@@ -11,14 +14,13 @@ use super::log::{DURATION, Log};
 use super::policy_run::PolicyRun;
 use super::tally::DenialCause;
 
-/// Something that the policy needs, and that no request of the log has.
 #[derive(Serialize, PartialEq)]
 pub(super) struct Omission {
     /// An attribute, a meter or `duration`.
     pub(super) lacks: String,
-    /// The limits that could not be replayed without it.
+    /// The limits that could not be evaluated. May be empty.
     pub(super) limits: Vec<String>,
-    /// What the replay has done in its place.
+    /// A sentence that says what the replay did instead.
     pub(super) effect: String,
 }
 
@@ -31,20 +33,19 @@ impl Omission {
     }
 }
 
-/// Whether operators record an attribute, so that a gateway need not log it.
+/// Returns whether the attribute comes from identity records rather than from the request.
 fn is_recorded(handle: &Handle, name: &str) -> bool {
     let has_identities = handle.identities().next().is_some();
     let follows_from_key = has_identities && ["account", "tier"].contains(&name);
     follows_from_key || handle.account_attributes().any(|known| known == name)
 }
 
-/// Whether a limit has a counter for each value of an attribute, or for each network, as in
+/// Returns whether the attribute is part of the limit's key, possibly with a prefix length as in
 /// `ip/24`.
 fn is_keyed_by(limit: &Limit, name: &str) -> bool {
     limit.keys.names().iter().any(|part| part.split('/').next() == Some(name))
 }
 
-/// All that one policy needs and the log lacks.
 pub(super) fn find(policy_run: &PolicyRun<'_>, log: &Log) -> Vec<Omission> {
     let handle = policy_run.handle;
     let reached = ReachedLimits::from_trial(policy_run);
@@ -88,7 +89,7 @@ pub(super) fn find(policy_run: &PolicyRun<'_>, log: &Log) -> Vec<Omission> {
     omissions
 }
 
-/// The names of the limits that have counted some request.
+/// The qualified names of the limits that checked at least one request.
 struct ReachedLimits(BTreeSet<String>);
 
 impl ReachedLimits {
@@ -98,7 +99,8 @@ impl ReachedLimits {
         Self(causes.into_iter().map(|cause| policy_run.cause_name(cause)).collect())
     }
 
-    /// Whether a limit has counted nothing. For a fallback, that is normal.
+    /// Returns whether `limit` checked no request. False for a fallback limit, which is only used
+    /// once an earlier limit is exhausted.
     fn is_unreached(&self, limit: &Limit) -> bool {
         !limit.chain.is_fallback && !self.0.contains(&limit.qualified_name())
     }
@@ -118,7 +120,8 @@ fn omitted_attribute(policy_run: &PolicyRun<'_>, reached: &ReachedLimits, name: 
     )
 }
 
-/// Whether the lack of an attribute may be why a limit could not be replayed.
+/// Returns whether the lack of the attribute `name` may have prevented `limit` from being
+/// evaluated.
 fn needs_attribute(
     policy_run: &PolicyRun<'_>,
     reached: &ReachedLimits,
@@ -130,7 +133,8 @@ fn needs_attribute(
     let for_condition =
         policy_run.handle.slots().is_in_condition(limit, name) && (name == "status" || is_missed);
 
-    // If its key does not explain why a limit was left out, any lacking attribute may.
+    // If the limit's key does not explain why it was skipped, any missing attribute may be the
+    // cause.
     let is_key_missing = policy_run.missing_attributes().any(|missing| is_keyed_by(limit, missing));
     let is_unexplained = is_skipped(policy_run, limit) && !is_key_missing;
 
@@ -141,18 +145,20 @@ fn is_skipped(policy_run: &PolicyRun<'_>, limit: &Limit) -> bool {
     policy_run.skipped_limits.contains(&*limit.name)
 }
 
-/// Whether the logs tell what a limit charges. One meter is enough to replay a weighted sum.
+/// Returns whether the logs provide the limit's cost. For a weighted sum, one meter is enough.
 fn has_amounts(handle: &Handle, limit: &Limit, log: &Log) -> bool {
     handle.meters().iter().enumerate().any(|(index, meter)| {
         limit.pricing.reads_meter(index) && (**meter == *REQUESTS || log.has_meter(meter))
     })
 }
 
-/// What a gateway must log for the omissions, under the names by which a replay finds it.
+/// Returns the fields that a gateway would have to log to fix `omissions`.
 pub(super) fn fields_for(policy_run: &PolicyRun<'_>, omissions: &[Omission]) -> Vec<String> {
     omissions.iter().filter_map(|omission| field_for(policy_run.handle, &omission.lacks)).collect()
 }
 
+/// Returns the field that would supply `missing`, or `None` if the value comes from the query
+/// string or from identity records.
 fn field_for(handle: &Handle, missing: &str) -> Option<String> {
     match handle.slot(missing).and_then(|slot| handle.slots().origin(slot)) {
         Some(Origin::Query(_)) => None,

@@ -1,5 +1,4 @@
-//! The result of a replay as one page of HTML. It looks like the console, and has no script and no
-//! link.
+//! Renders a report as one HTML page in the style of the console, without scripts or links.
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
@@ -13,7 +12,7 @@ use super::peaks::{PeakRange, Suggestion};
 use super::report::{Report, TimelineStep};
 use super::text::{self, Table};
 
-/// The most distributions on a page.
+/// The maximum number of histograms on the page.
 const DISTRIBUTIONS_MAX: usize = 24;
 
 pub(super) fn render(report: &Report, top: usize) -> String {
@@ -96,8 +95,8 @@ fn timeline_bar(TimelineStep { from, allowed, denied }: &TimelineStep) -> Bar {
     }
 }
 
-/// How many customers have needed how much. The heights are logarithms, so that the few with most
-/// are seen.
+/// Renders a histogram of the customers' peaks, with the current quota marked. Heights are
+/// logarithmic, so that the few heaviest customers stay visible.
 fn distribution(found: &Suggestion) -> Markup {
     let height =
         |customers: usize| (customers as f64).ln_1p() * 100.0 / (found.customers as f64).ln_1p();
@@ -128,7 +127,8 @@ fn distribution(found: &Suggestion) -> Markup {
     }
 }
 
-/// A number that fits under a bar: `88`, `12k`, `1.5M`.
+/// Formats a number with an SI suffix, as in `1.5k`. Rounds up, because the result labels an upper
+/// bound.
 fn format_compact(number: u64) -> String {
     let units = [(1e15, 'P'), (1e12, 'T'), (1e9, 'G'), (1e6, 'M'), (1e3, 'k')];
     match units.into_iter().find(|(unit, _)| number as f64 >= *unit) {
@@ -140,6 +140,7 @@ fn format_compact(number: u64) -> String {
     }
 }
 
+/// Renders a titled table, or nothing if the table is empty.
 fn card<const N: usize>(title: &str, table: &Table<N>) -> Markup {
     let headings = &table.rows[0];
     let is_text = |column: usize| !table.number_columns.contains(&column);

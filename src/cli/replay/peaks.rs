@@ -1,6 +1,9 @@
-//! Finds the quota that each customer has needed. The engine gets all requests a second time, with
-//! the same rates and windows but the largest quotas there are. The most that a counter then has in
-//! use is its *peak*: the smallest quota that denies it nothing.
+//! Finds the smallest quotas that would have allowed the logged traffic.
+//!
+//! Searching for a quota would take one replay per candidate, and the policy's own counters do not
+//! show demand above the quota. So each request is also charged to a second set of counters, whose
+//! quotas are *widened* to the maximum and never deny. A customer's *peak* is the largest quota
+//! that any of its requests needed there. Suggestions are percentiles of the peaks.
 
 use ahash::HashMap;
 use serde::Serialize;
@@ -13,75 +16,80 @@ use crate::policy::{Handle, Limit};
 use super::ReplayError;
 use super::counters::{Call, Counters};
 
-/// So many quotas are remembered with their widest form.
+/// The capacity of the cache of widened quotas.
 const WIDENED_MAX: usize = 64;
 
-/// The most bars of a distribution, on each side of the quota.
+/// The maximum number of histogram bars on each side of the quota.
 const BARS_MAX: u32 = 7;
 
-/// The customers that have one quota at one limit.
+/// The customers that share a limit, a tier and a quota.
 struct Cohort {
     limit: u16,
     tier: Option<String>,
     quota: Quota,
-    /// The quota as a policy writes it.
+    /// The quota in policy syntax.
     text: String,
-    /// By the index of the customer.
+    /// The peak of each customer, by index in the tally.
     peaks: HashMap<u32, u64>,
 }
 
-/// Whose charge it is.
+/// The limit, tier and customer that a charge belongs to.
 pub(super) struct ChargeOwner<'o> {
     pub(super) limit: u16,
     pub(super) tier: Option<&'o str>,
-    /// `None` if the customer has an override, and so says nothing about the quota of the others.
+    /// `None` if an override applies. Such a charge does not affect the suggestions.
     pub(super) customer: Option<u32>,
 }
 
-/// The peaks of one replay.
 pub(super) struct Peaks {
     counters: Counters,
     cohorts: Vec<Cohort>,
-    /// Recent quotas, each with its widest form.
+    /// A cache of the results of `widest`, newest first.
     widened: Vec<(Quota, Option<Quota>)>,
-    /// The widened charges of the current request, and those of its report.
+    /// The widened charges of the current request.
     charges: Vec<Charge>,
     report: Vec<Charge>,
-    /// For each of `charges`, its index in the request.
+    /// For each of `charges`, its index in the original call.
     positions: Vec<usize>,
 }
 
-/// The quotas that would have been enough for one limit and tier.
+/// The suggested quotas for one cohort.
 #[derive(Serialize)]
 pub(super) struct Suggestion {
     pub(super) limit: String,
     pub(super) tier: Option<String>,
+    /// The current quota, in policy syntax.
     pub(super) quota: String,
     pub(super) customers: usize,
+    /// The smallest quota that denies nobody.
     pub(super) nobody: SuggestedQuota,
+    /// The smallest quota that affects at most 0.1% of the customers.
     pub(super) one_in_1000: SuggestedQuota,
+    /// The smallest quota that affects at most 1% of the customers.
     pub(super) one_in_100: SuggestedQuota,
+    /// The current quota in units.
     #[serde(skip)]
     pub(super) units: u64,
     #[serde(skip)]
     pub(super) distribution: Vec<PeakRange>,
 }
 
-/// One bar of a distribution: the peaks up to `end`, and above the end of the bar before it.
+/// A histogram bar: the customers whose peak is at most `end`, and above the previous bar's `end`.
 pub(super) struct PeakRange {
     pub(super) end: u64,
     pub(super) customers: usize,
 }
 
-/// One quota, and how many customers it would have touched.
 #[derive(Serialize)]
 pub(super) struct SuggestedQuota {
     pub(super) quota: String,
     pub(super) units: u64,
+    /// How many customers have a peak above this quota.
     pub(super) customers: usize,
 }
 
-/// The same quota with another number, which is the burst of a bucket. It has no block.
+/// Returns `quota` resized to `units`, or `None` if that is not possible. A bucket keeps its rate
+/// and changes its burst. A lockout period is dropped.
 fn with_units(quota: &Quota, units: u64) -> Option<Quota> {
     let changed = match quota {
         Quota::Bucket(bucket) => {
@@ -113,7 +121,8 @@ impl Peaks {
         }
     }
 
-    /// The charge with the largest quota. Of a chain, only the first link is needed then.
+    /// Returns `charge` with the maximum quota. Returns `None` if the quota cannot be resized, or
+    /// for a fallback limit, which is not needed once the first limit in its chain is widened.
     fn widen(&mut self, charge: &Charge) -> Option<Charge> {
         let on = match charge.on {
             ChargeOn::Chain(position) if position.rank > 0 => return None,
@@ -123,7 +132,7 @@ impl Peaks {
         };
         let quota = self.widest(charge.quota)?;
 
-        // In shadow mode, even a counter that is full of absurd costs keeps no other from counting.
+        // Shadow mode keeps the other counters counting, even if absurd costs exhaust this one.
         Some(Charge { quota, on, effect: Effect::Shadow, ..*charge })
     }
 
@@ -138,7 +147,8 @@ impl Peaks {
         widest
     }
 
-    /// Counts a request. `owners` has one for each of its charges.
+    /// Charges `call` to the widened counters and updates the peaks. `owners` is parallel to
+    /// `call.charges`.
     pub(super) fn record(
         &mut self,
         handle: &Handle,
@@ -181,13 +191,13 @@ impl Peaks {
         }
     }
 
-    /// The smallest quota with which a charge of the last check would have passed.
+    /// Returns the smallest quota under which the widened charge at `index` would have passed.
     fn required_quota(&mut self, index: usize, call: &Call<'_>) -> Result<u64, ReplayError> {
         let charge = &call.charges[self.positions[index]];
         let read_result = self.counters.readings()[index];
         let used = UNITS_MAX - read_result.remaining();
 
-        // The request that takes the last unit of a lockout begins its block.
+        // Taking the last unit starts a lockout, so such a limit needs one spare unit.
         let is_lockout =
             matches!(charge.quota, Quota::Sliding(sliding) if sliding.block() > Nanos::ZERO);
         let spare = u64::from(is_lockout);
@@ -204,7 +214,6 @@ impl Peaks {
         })
     }
 
-    /// Finds the cohort of a charge, or begins it.
     fn cohort_mut(&mut self, limit: &Limit, owner: &ChargeOwner<'_>, quota: &Quota) -> &mut Cohort {
         let found = self.cohorts.iter().position(|cohort| cohort.matches(owner, quota));
         let position = found.unwrap_or(self.cohorts.len());
@@ -220,7 +229,7 @@ impl Peaks {
         &mut self.cohorts[position]
     }
 
-    /// For each limit and tier, in the order of the policy.
+    /// Returns one suggestion per cohort, in the policy's order of limits and tiers.
     pub(super) fn suggestions(&self, handle: &Handle) -> Vec<Suggestion> {
         let mut cohorts: Vec<&Cohort> = self.cohorts.iter().collect();
         cohorts.sort_by_key(|cohort| {
@@ -241,7 +250,7 @@ impl Cohort {
             return false;
         }
         match self.quota {
-            // Such a quota also has its current window, which changes in the course of a log.
+            // A calendar quota includes its current window, which changes during the log.
             Quota::Calendar(_) => self.quota.limit() == quota.limit(),
             _ => self.quota == *quota,
         }
@@ -267,11 +276,12 @@ impl Cohort {
         }
     }
 
-    /// The smallest quota that at most `touched_max` of the sorted `peaks` exceed.
+    /// Returns the smallest quota that at most `touched_max` customers exceed. `peaks` must be
+    /// sorted and longer than `touched_max`.
     fn smallest_quota(&self, limit: &Limit, peaks: &[u64], touched_max: usize) -> SuggestedQuota {
         let units = peaks[peaks.len() - 1 - touched_max].clamp(1, UNITS_MAX);
         let text = match self.quota {
-            // The rate stays as the policy has it.
+            // Keep the rate as the policy spells it.
             Quota::Bucket(_) => {
                 self.text.split(" burst").next().map(|rate| format!("{rate} burst {units}"))
             }
@@ -283,7 +293,7 @@ impl Cohort {
     }
 }
 
-/// Divides sorted peaks into ranges that double. One of them ends at the quota.
+/// Groups the sorted `peaks` into bars whose bounds halve below the quota and double above it.
 fn distribution(peaks: &[u64], quota_units: u64, highest_peak: u64) -> Vec<PeakRange> {
     let middle = if quota_units > UNITS_MAX { highest_peak } else { quota_units };
     let below = (0..BARS_MAX).rev().map(|halvings| middle >> halvings).filter(|end| *end > 0);

@@ -1,4 +1,8 @@
-//! Decides the requests of a log by one policy, as a single server would.
+//! Decides logged requests under one policy, as a standalone node would, and tallies the results.
+//!
+//! A log line describes a finished request, whereas a server sees a check at the start and possibly
+//! a usage report at the end. Each line is therefore resolved into both, and the check does not see
+//! what only the response reveals.
 
 use std::collections::BTreeSet;
 
@@ -21,18 +25,17 @@ use super::range::DenialRange;
 use super::sources::ValueSources;
 use super::tally::{DenialCause, DenialTally, RequestOutcome};
 
-/// The counters of so many customers stay in the processor's cache, and need no prefetching.
+/// With more customers than this, counters are unlikely to be in the CPU cache, and are prefetched.
 const CACHED_CUSTOMERS_MAX: usize = 2048;
 
-/// One policy that is tried on the log, with its own counters and tally. A replay has one trial,
-/// or two with `--against`.
+/// The counters and tally for one policy. A replay has one run, or two with `--against`.
 pub(super) struct PolicyRun<'p> {
     policy: &'p Policy,
     pub(super) handle: &'p Handle,
     log: &'p Log,
     pub(super) customers: Customers,
     sources: ValueSources,
-    /// The limits that are switched off, because they need an attribute that no request has.
+    /// The limits that were turned off because they need an attribute that the logs never have.
     pub(super) skipped_limits: BTreeSet<&'p str>,
     counters: Counters,
     range: Option<DenialRange>,
@@ -43,20 +46,21 @@ pub(super) struct PolicyRun<'p> {
     buffers: Buffers,
 }
 
-/// What is known about the current request. The memory is used again for the next.
+/// Data about the current request. The allocations are reused between requests.
 #[derive(Default)]
 struct Buffers {
     scratch: Scratch,
     costs: Vec<u64>,
-    /// The charges of the check, and the index of each one's limit.
     charges: Vec<Charge>,
+    /// The limit index of each of `charges`.
     limits: Vec<u16>,
-    /// The same for the report that a gateway sends when the request has ended.
+    /// The charges of the usage report that a gateway sends when the request ends.
     report_charges: Vec<Charge>,
+    /// The limit index of each of `report_charges`.
     report_limits: Vec<u16>,
-    /// For each charge, the index of its customer.
+    /// The customer index of each of `charges`.
     customers: Vec<u32>,
-    /// The name of the customer who is being looked up.
+    /// The encoded name of a customer.
     name: Vec<u8>,
 }
 
@@ -90,7 +94,7 @@ impl<'p> PolicyRun<'p> {
         Counters::new(first_start, self.policy.seed())
     }
 
-    /// Also finds out how much times in whole seconds matter.
+    /// Enables estimating the range of denials, if any request has a whole-second timestamp.
     pub(super) fn with_range(self) -> Self {
         if self.log.stats.with_coarse_time == 0 {
             return self;
@@ -100,12 +104,13 @@ impl<'p> PolicyRun<'p> {
         Self { range: Some(range), ..self }
     }
 
-    /// Also finds the quotas that customers need.
+    /// Enables tracking peaks, which suggestions need.
     pub(super) fn with_peaks(self) -> Self {
         Self { peaks: Some(Peaks::new(self.empty_counters())), ..self }
     }
 
-    /// The attributes that limits or rules read, and that no request has.
+    /// Returns the attributes that limits or rules read, and that neither the logs nor the identity
+    /// records supply.
     pub(super) fn missing_attributes(&self) -> impl Iterator<Item = &'p str> {
         let slots = self.handle.slots().iter().zip(&self.sources.is_missing);
         let slots = slots.filter(|(slot, missing)| **missing && !slot.is_carrier());
@@ -114,7 +119,7 @@ impl<'p> PolicyRun<'p> {
             .map(|(slot, _)| &*slot.name)
     }
 
-    /// The fewest and the most denials that the guesses give, if they differ.
+    /// Returns the lowest and highest estimate of the denials, or `None` if there is no spread.
     pub(super) fn range(&self) -> Option<[u64; 2]> {
         self.range.as_ref()?.bounds(self.tally.denied)
     }
@@ -136,7 +141,8 @@ impl<'p> PolicyRun<'p> {
         }
     }
 
-    /// Returns what denies the request.
+    /// Decides and tallies one request. Returns the cause of the denial, or `None` if the request
+    /// is allowed. Requests must arrive in order of start time.
     pub(super) fn decide(
         &mut self,
         logged: &LoggedRequest<'_>,
@@ -176,7 +182,7 @@ impl<'p> PolicyRun<'p> {
         self.coverage.record_charges(&self.buffers.report_charges, &self.buffers.report_limits);
     }
 
-    /// The first thing that a limit needs for a request, and that its line lacks.
+    /// Returns the field that makes this request incomplete, if any.
     fn missing_field(
         &mut self,
         resolved: &Result<Resolved, ResolveError>,
@@ -187,7 +193,7 @@ impl<'p> PolicyRun<'p> {
             Ok(Resolved { rule: Some(_), .. }) => None,
             Ok(Resolved { unusable_attribute: Some(unusable), .. }) => Some(unusable.slot),
             Err(ResolveError::BadAttribute { slot, .. }) => Some(*slot),
-            // A limit that skips requests without an attribute leaves no trace in the result.
+            // A limit that skips requests without an attribute does not show up in `resolved`.
             _ if self.incomplete.has_unlogged_attribute(logged) => {
                 let context = self.customers.context_at(logged.entry.start);
                 let missing =
@@ -208,7 +214,7 @@ impl<'p> PolicyRun<'p> {
         }
     }
 
-    /// Finds the charges of the check, and those of its report.
+    /// Resolves the request's check, and its report if the API counts reports, into `buffers`.
     fn resolve(
         &mut self,
         answered: &Request<'_>,
@@ -230,8 +236,9 @@ impl<'p> PolicyRun<'p> {
         report_charges.clear();
         report_limits.clear();
         if has_reports {
-            // A server refuses a report that lacks an attribute, and so counts nothing either.
             let context = self.customers.context_at(start + logged.duration());
+            // Errors are ignored: a server rejects a report that lacks an attribute, and also
+            // charges nothing.
             let _ = handle.resolve_report(
                 None,
                 answered,
@@ -244,7 +251,7 @@ impl<'p> PolicyRun<'p> {
         Ok(resolved)
     }
 
-    /// Resolves the check without the status and the amounts that only the answer tells.
+    /// Resolves the check without the status and the costs that only the response reveals.
     fn resolve_before_response(
         &mut self,
         answered: &Request<'_>,
@@ -263,8 +270,8 @@ impl<'p> PolicyRun<'p> {
         self.resolve_check(&Request { values: &values, costs: &costs }, start)
     }
 
-    /// Finds the charges of the check. A limit that needs an attribute which no request has would
-    /// deny them all, so it is switched off, and the check is resolved again.
+    /// Resolves a check. If a limit needs an attribute that the logs never have, turns the limit
+    /// off and retries, because the limit would otherwise deny every request.
     fn resolve_check(
         &mut self,
         request: &Request<'_>,
@@ -294,7 +301,8 @@ impl<'p> PolicyRun<'p> {
         }
     }
 
-    /// Switches a limit off. Returns false if that was done before.
+    /// Turns a limit off with an override. Returns `false` if the limit was already skipped or the
+    /// override is rejected.
     fn skip_limit(&mut self, limit: u16) -> bool {
         let name = &*self.handle.limits()[usize::from(limit)].name;
         let off = OverrideRecord {
@@ -306,7 +314,7 @@ impl<'p> PolicyRun<'p> {
         self.skipped_limits.insert(name) && self.customers.overrides.set(&off, self.policy).is_ok()
     }
 
-    /// Adds a resolved request to the tally, and returns what denies it.
+    /// Tallies a resolved request, and checks it against the counters if limits apply.
     fn count(
         &mut self,
         resolved: Result<Resolved, ResolveError>,
@@ -339,14 +347,13 @@ impl<'p> PolicyRun<'p> {
         Ok(Some(cause))
     }
 
-    /// Lets the engine decide a request that no rule has answered, and tallies it at each limit.
     fn check(
         &mut self,
         resolved: &Resolved,
         request: &Request<'_>,
         logged: &LoggedRequest<'_>,
     ) -> Result<Option<DenialCause>, ReplayError> {
-        // The counters are loaded from memory while the customers are looked up.
+        // Overlap loading the counters with the customer lookup.
         if self.tally.customers.len() > CACHED_CUSTOMERS_MAX {
             self.counters.prefetch(&self.buffers.charges);
             if let Some(range) = &self.range {
@@ -393,7 +400,7 @@ impl<'p> PolicyRun<'p> {
         Ok((decision.verdict == Verdict::Deny).then_some(denial))
     }
 
-    /// Finds the customer of each charge.
+    /// Fills `buffers.customers`. Adjacent limits with the same key attributes share one lookup.
     fn find_customers(
         &mut self,
         request: &Request<'_>,
@@ -438,7 +445,7 @@ impl<'p> PolicyRun<'p> {
         for (index, charge) in charges.iter().enumerate() {
             let limit = &self.handle.limits()[usize::from(limits[index])];
             let has_usual_quota = !self.handle.is_overridden(limit, charge.key, request, &context);
-            // All callers share the counter of a limit that is not for each customer.
+            // A limit that is not per customer has one shared counter, and so one peak.
             let customer = if limit.keys.is_per_customer() { customers[index] } else { 0 };
             owners.push(ChargeOwner {
                 limit: limits[index],
@@ -452,7 +459,6 @@ impl<'p> PolicyRun<'p> {
     }
 }
 
-/// The cost on a meter for which a request names no amount.
 fn default_cost(meter: &str) -> u64 {
     if meter == REQUESTS { 1 } else { 0 }
 }

@@ -1,6 +1,8 @@
-//! Estimates how much it matters that a log has its times in whole seconds.
+//! Estimates how much the number of denials depends on timing that the logs do not record.
 //!
-//! Each request is also decided at two guesses for its real time, on counters of their own.
+//! Many logs have whole-second timestamps, but a short window's decisions depend on when in the
+//! second each request arrived. Such logs are also replayed with the requests evenly spread, and
+//! with the requests clustered. The report shows the lowest and highest count.
 
 use crate::access_log::{Entries, Entry};
 use crate::engine::charge::Charge;
@@ -11,15 +13,14 @@ use super::ReplayError;
 use super::counters::{Call, Counters};
 use super::log::{EstimatedStarts, Log};
 
-/// How many requests limits have denied, at the logged times and at both [`EstimatedStarts`].
 pub(super) struct DenialRange {
-    /// The denials at the logged times.
+    /// Denials by limits at the logged times.
     denied: u64,
     spread: Estimate,
     clustered: Estimate,
 }
 
-/// The counters for one of the [`EstimatedStarts`], and how many requests they have denied.
+/// A replay under one assumption about start times.
 struct Estimate {
     counters: Counters,
     denied: u64,
@@ -48,7 +49,7 @@ impl DenialRange {
         self.clustered.counters.prefetch(charges);
     }
 
-    /// Decides a request at its two guessed times. `verdict` is the one at its logged time.
+    /// Decides `call` at both estimated starts. `verdict` is the result at the logged start.
     pub(super) fn check(
         &mut self,
         starts: EstimatedStarts,
@@ -60,7 +61,8 @@ impl DenialRange {
         self.clustered.check(starts.clustered, call)
     }
 
-    /// The fewest and the most denials, if they differ. `all_denied` includes those of rules.
+    /// Returns the lowest and highest total of denials, or `None` if they are equal. `all_denied`
+    /// includes denials that do not depend on timing, such as those by rules.
     pub(super) fn bounds(&self, all_denied: u64) -> Option<[u64; 2]> {
         let min_denied = self.denied.min(self.spread.denied).min(self.clustered.denied);
         let max_denied = self.denied.max(self.spread.denied).max(self.clustered.denied);
@@ -70,14 +72,15 @@ impl DenialRange {
     }
 }
 
-/// Finds the [`EstimatedStarts`] of each request of a log, in their order.
+/// A source of `EstimatedStarts`. It reads ahead in the log to count the requests that share a
+/// timestamp.
 pub(super) struct StartEstimator<'s> {
-    /// Reads ahead, to count the requests with one time.
     lookahead: Entries<'s>,
-    /// The start of the request that it has read but not counted.
+    /// The start of the entry that `lookahead` has read beyond the current group.
     next_start: Option<u64>,
-    /// How many requests have the current time, and how many of those have their guesses.
+    /// The number of requests in the current group, which share one timestamp.
     count: u64,
+    /// The position of the next request in the group.
     index: u64,
 }
 
@@ -86,7 +89,7 @@ impl<'s> StartEstimator<'s> {
         Ok(Self { lookahead: log.sorted.entries()?, next_start: None, count: 0, index: 0 })
     }
 
-    /// Both guesses for the next request of the log.
+    /// Estimates when `entry` started. Must be called once for every entry, in order.
     pub(super) fn estimate(&mut self, entry: &Entry<'_>) -> Result<EstimatedStarts, ReplayError> {
         if self.index == self.count {
             self.count_requests_at(entry.start)?;
@@ -97,7 +100,7 @@ impl<'s> StartEstimator<'s> {
             u128::from(resolution_secs) * u128::from(self.index) / u128::from(self.count.max(1));
         self.index += 1;
 
-        // The requests of an even second move to its end, next to those of the odd one after it.
+        // Requests in an even second move to its end, next to those of the following second.
         let is_even =
             entry.start.checked_div(resolution_secs).is_some_and(|grains| grains % 2 == 0);
         Ok(EstimatedStarts {

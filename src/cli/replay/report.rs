@@ -1,4 +1,4 @@
-//! The result of a replay, as `--json` prints it. The text and the page show the same.
+//! The result of a replay, from which the text, JSON and HTML outputs are rendered.
 
 use std::collections::BTreeMap;
 
@@ -19,17 +19,21 @@ use super::tally::{DenialTally, StepCounts};
 use super::unreadable::{self, UnreadableLine};
 use super::{advice, assumptions, warnings};
 
+/// The result of a replay. Its serialized form is the output of `--json`.
 #[derive(Serialize)]
 pub(super) struct Report {
     pub(super) requests: u64,
     pub(super) allowed: u64,
     pub(super) denied: u64,
-    /// The fewest and the most denials, if times in whole seconds leave that open.
+    /// The lowest and highest estimate of `denied`, if whole-second timestamps make it uncertain.
     pub(super) denied_range: Option<[u64; 2]>,
+    /// Requests that were allowed after a delay.
     pub(super) delayed: u64,
+    /// Requests that no limit covers.
     pub(super) uncovered: u64,
     pub(super) customers: usize,
     pub(super) customers_denied: usize,
+    /// Lines that were not read as requests, including the `harmless` ones.
     pub(super) unreadable: u64,
     pub(super) api: String,
     pub(super) from: String,
@@ -42,28 +46,30 @@ pub(super) struct Report {
     pub(super) uncovered_endpoints: Vec<EndpointRow>,
     pub(super) step_seconds: u64,
     pub(super) timeline: Vec<TimelineStep>,
-    /// The page needs them even without `--suggest`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) suggestions: Vec<Suggestion>,
+    /// Whether `--suggest` was given. `--html` alone also computes suggestions, for its histograms.
     #[serde(skip)]
     pub(super) shows_suggestions: bool,
+    /// The starter policy generated for `--per`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) policy: Option<String>,
-    /// The JSON field has its released name.
+    /// Serialized under its released name.
     #[serde(rename = "gaps")]
     pub(super) omissions: Vec<Omission>,
-    /// Lines for the gateway's config, so that its log has no omissions, and exact times.
+    /// Gateway configuration that would log what is missing.
     pub(super) advice: Vec<String>,
     pub(super) notes: Vec<String>,
+    /// Examples of unreadable lines.
     pub(super) unreadable_lines: Vec<UnreadableLine>,
-    /// How many of `unreadable` are messages of the server, or requests that it refused as
+    /// How many of `unreadable` are the server's own messages, or requests that it rejected as
     /// malformed.
     pub(super) harmless: u64,
-    /// How many requests lack something that a limit needs, by the first such thing.
+    /// The number of incomplete requests, by the first field that each lacks.
     pub(super) incomplete: BTreeMap<String, u64>,
 }
 
-/// What the old policy does, and how many requests the new one decides otherwise.
+/// The totals of the `--against` policy, and how the new policy's decisions differ.
 #[derive(Serialize)]
 pub(super) struct BaselineComparison {
     pub(super) allowed: u64,
@@ -79,7 +85,8 @@ pub(super) struct TimelineStep {
     pub(super) denied: u64,
 }
 
-/// What never applies under the new policy. With `--against`, only new findings are listed.
+/// Returns the limits and rules that never applied, except those that did not apply under the old
+/// policy either.
 fn never_applied(policy_runs: &[PolicyRun<'_>]) -> Vec<NeverAppliedRow> {
     let before = policy_runs.get(1).map_or(Vec::new(), |old| old.coverage.never_applied());
     let mut rows = policy_runs[0].coverage.never_applied();
@@ -87,7 +94,6 @@ fn never_applied(policy_runs: &[PolicyRun<'_>]) -> Vec<NeverAppliedRow> {
     rows
 }
 
-/// What the logs lack for any of the policies, and the lines for a gateway's config that add it.
 fn omissions_and_advice(log: &Log, policy_runs: &[PolicyRun<'_>]) -> (Vec<Omission>, Vec<String>) {
     let mut omissions = Vec::new();
     let mut fields = Vec::new();
@@ -106,7 +112,7 @@ fn omissions_and_advice(log: &Log, policy_runs: &[PolicyRun<'_>]) -> (Vec<Omissi
     (omissions, advice::config_lines(log, &fields))
 }
 
-/// The incomplete requests under the policy that has more of them.
+/// Returns the incomplete requests of whichever policy has more.
 fn incomplete(policy_runs: &[PolicyRun<'_>]) -> BTreeMap<String, u64> {
     let counts = policy_runs.iter().map(|policy_run| &policy_run.incomplete.requests);
     let largest = counts.max_by_key(|requests| requests.values().sum::<u64>());
@@ -126,7 +132,7 @@ fn timeline(tally: &DenialTally) -> Vec<TimelineStep> {
 }
 
 impl Report {
-    /// `trials` has the new policy, and perhaps the old one.
+    /// Builds the report for `policy_runs[0]`, compared with `policy_runs[1]` if present.
     pub(super) fn new(
         log: &Log,
         policy_runs: &[PolicyRun<'_>],

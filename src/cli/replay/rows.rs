@@ -1,5 +1,4 @@
-//! The rows of a report about limits, customers and endpoints. With `--against` there is also a
-//! [`PolicyRun`] of the old policy, and the rows show only what has changed since.
+//! Builds the report's rows from the tallies. With `--against`, only rows that changed are kept.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,27 +13,30 @@ use super::policy_run::PolicyRun;
 use super::secrets::redact;
 use super::tally::{CauseCounts, Customer, DenialCause};
 
-/// The most endpoints that are listed.
 const ENDPOINTS_MAX: usize = 1000;
 
-/// A limit, a rule, or another cause of denials.
+/// The totals for one limit, rule or other cause of denials.
 #[derive(Default, Serialize)]
 pub(super) struct CauseRow {
     pub(super) name: String,
     pub(super) quota: Option<String>,
     pub(super) requests: u64,
     pub(super) denied: u64,
+    /// Denials under the `--against` policy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) denied_before: Option<u64>,
+    /// Requests that the limit would have denied if it were not in shadow mode.
     pub(super) would_deny: u64,
     pub(super) customers: usize,
+    /// Includes customers that were denied only in shadow mode.
     pub(super) customers_denied: usize,
 }
 
-/// A customer who is denied, also in shadow mode.
+/// A customer that was denied, or would have been by a limit in shadow mode.
 #[derive(Default, Serialize)]
 pub(super) struct CustomerRow {
     pub(super) customer: String,
+    /// The attributes that identify the customer, with secrets redacted.
     key: Map<String, Value>,
     pub(super) requests: u64,
     pub(super) denied: u64,
@@ -42,17 +44,19 @@ pub(super) struct CustomerRow {
     pub(super) denied_before: Option<u64>,
     pub(super) would_deny: u64,
     pub(super) limits: Vec<String>,
+    /// The time of the first denial.
     pub(super) first: String,
     pub(super) last: String,
 }
 
+/// An endpoint that no limit covers.
 #[derive(Serialize)]
 pub(super) struct EndpointRow {
     pub(super) endpoint: String,
     pub(super) requests: u64,
 }
 
-/// All limits, and whatever else has denied, sorted by name.
+/// Returns a row for each limit and each other cause of a denial, sorted by name.
 pub(super) fn causes(
     policy_run: &PolicyRun<'_>,
     old_trial: Option<&PolicyRun<'_>>,
@@ -69,7 +73,7 @@ pub(super) fn causes(
         }
     }
 
-    // The rest are causes only under the old policy.
+    // The remaining causes exist only under the old policy.
     for (name, old) in old_rows.into_iter().filter(|(_, old)| old.denied > 0) {
         let denied_before = Some(old.denied);
         changed.insert(name, CauseRow { name: old.name, denied_before, ..CauseRow::default() });
@@ -77,7 +81,7 @@ pub(super) fn causes(
     changed.into_values().collect()
 }
 
-/// The customers who are hit, the hardest first.
+/// Returns the affected customers, with the most denials or the largest change first.
 pub(super) fn customers(
     policy_run: &PolicyRun<'_>,
     old_trial: Option<&PolicyRun<'_>>,
@@ -93,7 +97,8 @@ pub(super) fn customers(
     rows
 }
 
-/// The endpoints that no limit covers, the busiest first.
+/// Returns the uncovered endpoints, busiest first. Returns none if the old policy left equally many
+/// requests uncovered.
 pub(super) fn endpoints(
     policy_run: &PolicyRun<'_>,
     old_trial: Option<&PolicyRun<'_>>,
@@ -149,7 +154,7 @@ fn changed_customers(policy_run: &PolicyRun<'_>, old_trial: &PolicyRun<'_>) -> V
         }
     }
 
-    // The rest are hit only under the old policy.
+    // The remaining customers were affected only under the old policy.
     for (name, old) in old_rows.into_iter().filter(|(_, old)| old.denied > 0) {
         let denied_before = Some(old.denied);
         changed.insert(name, CustomerRow { denied_before, denied: 0, would_deny: 0, ..old });
@@ -169,7 +174,7 @@ fn affected_customers<'r>(policy_run: &'r PolicyRun<'_>) -> BTreeMap<&'r [u8], C
     rows
 }
 
-/// `None` if nothing has hit the customer.
+/// Returns `None` if the customer was never denied, even in shadow mode.
 fn customer_row(
     policy_run: &PolicyRun<'_>,
     name: &[u8],

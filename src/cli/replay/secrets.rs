@@ -1,19 +1,19 @@
-//! Shortens API keys and other secrets, because people pass reports on.
+//! Redacts API keys and other credentials, because reports get shared.
 
 use crate::policy::{Handle, Origin};
 
-/// A secret with more characters is shown by its ends.
+/// Values of up to this many characters are shown in full.
 const SECRET_CHARS_MAX: usize = 15;
 
-/// Attributes with such a word in their name are taken for secrets.
+/// An attribute is treated as secret if its name contains one of these.
 const SECRET_WORDS: [&str; 7] =
     ["key", "token", "secret", "session", "password", "@authorization", "@cookie"];
 
-/// So many characters are shown of a secret's start, and of its end.
+// How many leading and trailing characters of a secret are shown.
 const START_CHARS: usize = 6;
 const END_CHARS: usize = 4;
 
-/// The value of an attribute as a report may show it.
+/// Shortens a long secret to its first and last characters, which are enough to recognize it.
 pub(super) fn redact(handle: &Handle, attribute: &str, value: String) -> String {
     let letters: Vec<char> = value.chars().collect();
     if letters.len() <= SECRET_CHARS_MAX || !is_secret(handle, attribute) {

@@ -1,21 +1,20 @@
-//! Finds where the attributes and meters of a policy get their values in a replay.
+//! Maps a policy's attributes and meters to the fields of the logs.
 //!
-//! A [`Handle`] expects each attribute at a position, called its slot, and the [`Log`] has an order
-//! of its own. If `user` has slot 2 and is value 4 of each logged request, then `slots[2]` is 4.
+//! A [`Handle`] expects each attribute at a position called its slot, and a [`Log`] has its own
+//! field order. If `user` has slot 2 and field index 4, then `slots[2]` is 4.
 
 use crate::policy::{Handle, Identities, Origin};
 
 use super::log::Log;
 
-/// Maps the slots and meters of one API to the values of a logged request.
 pub(super) struct ValueSources {
-    /// For each slot, the index of its value.
+    /// The field index for each slot.
     pub(super) slots: Vec<usize>,
-    /// For each slot, whether neither the logs nor the identities have it for any request.
+    /// For each slot, whether neither the logs nor the identity records can supply a value.
     pub(super) is_missing: Vec<bool>,
-    /// For each meter, the indexes of the amounts that add up to it.
+    /// For each meter, the indexes of the fields to add up.
     pub(super) meters: Vec<Vec<usize>>,
-    /// The meters of which a gateway knows the amount only when it reports.
+    /// The meters that are only charged by reports, after the response.
     pub(super) reported_meters: Vec<usize>,
 }
 
@@ -48,7 +47,8 @@ impl ValueSources {
     }
 }
 
-/// Whether the logs have an attribute itself, or the header or query that it is taken from.
+/// Returns whether the logs have the attribute itself, or the header or query string that carries
+/// it.
 fn is_in_log(handle: &Handle, log: &Log, name: &str) -> bool {
     let origin = handle.slot(name).and_then(|slot| handle.slots().origin(slot));
     let has_carrier =
@@ -57,14 +57,14 @@ fn is_in_log(handle: &Handle, log: &Log, name: &str) -> bool {
     log.has_attribute(name) || has_carrier || has_query
 }
 
-/// Whether the logs name accounts, or keys whose accounts are known.
+/// Returns whether requests can be attributed to accounts, directly or through identity records.
 fn knows_accounts(handle: &Handle, log: &Log, identities: &Identities) -> bool {
     let mut logged_keys = handle.identities().filter(|name| is_in_log(handle, log, name));
     is_in_log(handle, log, "account")
         || logged_keys.any(|name| identities.has_identity_index(handle.api(), name))
 }
 
-/// Whether a request whose account is known can do without this attribute in its line.
+/// Returns whether a known account makes up for the attribute's absence from the logs.
 fn is_derived_from_account(handle: &Handle, identities: &Identities, name: &str) -> bool {
     match name {
         "account" => true,

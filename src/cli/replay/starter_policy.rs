@@ -1,4 +1,8 @@
-//! Writes a first policy for logs: one bucket for each customer, which would have denied nobody.
+//! Generates a starter policy for `--suggest --per`: one bucket per customer, which would have
+//! denied nobody.
+//!
+//! A *probe policy* with one bucket for each candidate rate is replayed to find the burst that each
+//! rate needs. The result uses the lowest rate whose burst refills quickly enough.
 
 use crate::cli::text::pluralize;
 use crate::engine::time::UtcTime;
@@ -10,17 +14,18 @@ use super::peaks::Suggestion;
 use super::policy_run::PolicyRun;
 use super::{ReplayError, advice, warnings};
 
-/// The rates that are tried, in requests a second.
+/// The candidate rates per second, in ascending order.
 const RATES: [u64; 10] = [1, 2, 5, 10, 20, 50, 100, 500, 2000, 10_000];
 
-/// The lowest rate is chosen whose burst refills in so many seconds.
+/// A rate is acceptable if it refills the required burst within this time.
 const REFILL_SECONDS_MAX: u64 = 120;
 
 fn policy_header(api: &str) -> String {
     format!("schema = 1\n\n[api.{api}.limit]\n")
 }
 
-/// A policy with a bucket for each rate.
+/// Returns the text of the probe policy. Rates are zero-padded in the limit names, so that the
+/// limits sort like `RATES`.
 pub(super) fn probe_policy(api: Option<&str>, per: &[String]) -> String {
     let per = serde_json::json!(per);
     let mut text = policy_header(api.unwrap_or("default"));
@@ -32,7 +37,8 @@ pub(super) fn probe_policy(api: Option<&str>, per: &[String]) -> String {
     text
 }
 
-/// Replays the logs by the policy of [`probe_policy`], and writes the first policy.
+/// Replays the probe policy, and returns the text of a policy that denies nobody. Uses the highest
+/// rate if none is acceptable.
 pub(super) fn generate(
     probe: PolicyRun<'_>,
     per: &[String],
@@ -58,7 +64,6 @@ pub(super) fn generate(
     Ok(policy_text(api, per, *rate, found, log))
 }
 
-/// A policy with one bucket of this rate, and comments on what smaller bursts would have done.
 fn policy_text(api: &str, per: &[String], rate: u64, found: &Suggestion, log: &Log) -> String {
     let stats = &log.stats;
     let (first, last) = stats.time_range.unwrap_or_default();

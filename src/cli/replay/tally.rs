@@ -1,4 +1,4 @@
-//! Counts who is denied, by what and when, and which requests no limit covers.
+//! Counts a replay's decisions by customer, by cause and over time, in bounded memory.
 
 use ahash::HashMap;
 
@@ -6,84 +6,81 @@ use crate::engine::time::SECOND;
 
 use super::ReplayError;
 
-/// The most customers of a replay.
 pub(super) const CUSTOMERS_MAX: usize = 20_000_000;
 
-/// The most endpoints that are counted apart, and the most bytes of one.
+/// How many uncovered endpoints are tracked at once.
 const ENDPOINTS_MAX: usize = 10_000;
 const ENDPOINT_BYTES_MAX: usize = 200;
 
-/// The most steps of the timeline.
+/// The approximate maximum number of steps in the timeline.
 const STEPS_MAX: u64 = 120;
 
-/// The lengths that a step can have. Longer steps are whole days. For example, a log of 90 minutes
-/// gets steps of 60 s, because 30 s would make 180 of them.
+/// The possible step lengths. Longer steps are whole days. A 90-minute log gets 60 s steps, because
+/// 30 s would need 180 steps.
 const STEP_SECONDS: [u64; 13] = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 10_800, 21_600];
 const DAY_SECONDS: u64 = 86_400;
 
-/// What denies a request.
+/// Something that can deny a request. The numbers index the API's limits, rules and slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DenialCause {
-    /// The limit with this index.
     Limit(u16),
-    /// The rule with this index.
     Rule(u16),
-    /// The attribute in this slot is missing or cannot be used.
+    /// A required attribute is missing or invalid.
     Attribute(u16),
-    /// Its cost is too large, or too many limits apply.
+    /// The cost is too large, or too many limits apply.
     Invalid,
 }
 
-/// What became of a request at one cause.
+/// The effect of one cause on one request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RequestOutcome {
-    /// It has passed, or something else has denied it.
+    /// The limit applied, and was not the one that denied the request.
     Counted,
     Denied,
-    /// A limit in shadow mode would have denied it.
+    /// The limit is in shadow mode, and would have denied the request.
     WouldBeDenied,
 }
 
-/// The requests of one customer at one cause.
+/// The counts for one customer and one cause.
 pub(super) struct CauseCounts {
     pub(super) cause: DenialCause,
     pub(super) requests: u64,
     pub(super) denied: u64,
     pub(super) would_deny: u64,
-    /// When the first and the last request began that was denied, or would have been. They have a
-    /// meaning only if [`CauseCounts::is_affected`].
+    /// `first` and `last` are the start times of the first and last denied request, including
+    /// shadow mode, in Unix nanoseconds. Only valid if [`CauseCounts::is_affected`].
     pub(super) first: u64,
     pub(super) last: u64,
 }
 
-/// One customer.
 #[derive(Default)]
 pub(super) struct Customer {
     pub(super) requests: u64,
-    /// The number of its last request, from 1. A request counts once, however many limits it meets.
+    /// The number of the customer's last request, counting from 1. Ensures that a request with
+    /// several limits counts once.
     last_request: u64,
     pub(super) causes: Vec<CauseCounts>,
 }
 
-/// The counts of one replay.
 #[derive(Default)]
 pub(super) struct DenialTally {
     requests: u64,
     pub(super) denied: u64,
     pub(super) delayed: u64,
     pub(super) uncovered: u64,
-    /// The index of each customer. The empty name is that of requests without one.
+    /// Maps a customer's encoded name to its index in `customers`. Requests without a customer have
+    /// the empty name.
     pub(super) names: HashMap<Box<[u8]>, u32>,
     pub(super) customers: Vec<Customer>,
-    /// Requests that no limit covers. If there are very many endpoints, rare ones are forgotten.
+    /// Requests per uncovered endpoint. Counts can be too low after an eviction.
     pub(super) endpoints: HashMap<Box<[u8]>, u64>,
-    /// When the timeline begins, and the length of its steps.
+    /// The start of the timeline, in Unix nanoseconds.
     pub(super) origin: u64,
+    /// The length of a timeline step, in nanoseconds.
     pub(super) step: u64,
     pub(super) timeline: Vec<StepCounts>,
 }
 
-/// The requests in one step of the timeline.
 #[derive(Clone, Copy, Default)]
 pub(super) struct StepCounts {
     pub(super) allowed: u64,
@@ -95,7 +92,6 @@ impl CauseCounts {
         Self { cause, requests: 0, denied: 0, would_deny: 0, first: u64::MAX, last: 0 }
     }
 
-    /// Whether a request was denied, or would have been without shadow mode.
     pub(super) fn is_affected(&self) -> bool {
         self.denied + self.would_deny > 0
     }
@@ -108,7 +104,7 @@ impl Customer {
 }
 
 impl DenialTally {
-    /// For requests that begin between these times.
+    /// Creates a tally for requests that start between `first` and `last`, in Unix nanoseconds.
     pub(super) fn new(first: u64, last: u64) -> Self {
         let seconds_min = (last - first) / SECOND / STEPS_MAX + 1;
         let seconds = STEP_SECONDS.into_iter().find(|seconds| *seconds >= seconds_min);
@@ -119,8 +115,7 @@ impl DenialTally {
         Self { origin, step, timeline: vec![StepCounts::default(); steps], ..Self::default() }
     }
 
-    /// Counts the current request for a customer, who is added if new. Returns the customer's
-    /// index.
+    /// Counts the current request for the customer, at most once, and returns the customer's index.
     pub(super) fn record_customer(&mut self, name: &[u8]) -> Result<u32, ReplayError> {
         let index = match self.names.get(name) {
             Some(index) => *index,
@@ -155,6 +150,7 @@ impl DenialTally {
         let known = causes.iter().position(|counts| counts.cause == cause);
         let index = known.unwrap_or(causes.len());
         if known.is_none() {
+            // There may be millions of customers, so avoid spare capacity.
             causes.reserve_exact(1);
             causes.push(CauseCounts::new(cause));
         }
@@ -169,6 +165,8 @@ impl DenialTally {
         }
     }
 
+    /// Counts a request that no limit covers. When the map is full, evicts the endpoints whose
+    /// count is at most the median.
     pub(super) fn count_uncovered(&mut self, endpoint: &[u8]) {
         self.uncovered += 1;
         let endpoint = &endpoint[..endpoint.len().min(ENDPOINT_BYTES_MAX)];
@@ -185,7 +183,7 @@ impl DenialTally {
         self.endpoints.insert(endpoint.into(), 1);
     }
 
-    /// Ends the current request.
+    /// Adds the current request to the totals and the timeline. Call it once per request, last.
     pub(super) fn finish_request(&mut self, time: u64, denial: Option<DenialCause>) {
         self.requests += 1;
 

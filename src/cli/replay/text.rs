@@ -1,4 +1,4 @@
-//! The result of a replay as text. Its tables are those of the page, too.
+//! Renders a report as text. The HTML page reuses the tables and caveats.
 
 use crate::admin::humanize::thousands;
 use crate::cli::text::{or_dash, printable, table};
@@ -8,15 +8,14 @@ use super::humanize::{percentage, pluralize};
 use super::omissions::Omission;
 use super::report::{BaselineComparison, Report};
 
-/// The most characters of a customer's name in a table.
+/// Longer customer names are truncated.
 const NAME_CHARS_MAX: usize = 80;
 
-/// A table with its headings in the first row.
 pub(super) struct Table<const N: usize> {
+    /// The first row holds the headings.
     pub(super) rows: Vec<[String; N]>,
-    /// The columns with numbers.
     pub(super) number_columns: &'static [usize],
-    /// How many rows are left out.
+    /// How many rows were cut off by `--top`.
     pub(super) omitted_rows: usize,
 }
 
@@ -52,6 +51,7 @@ impl<const N: usize> Table<N> {
     }
 }
 
+/// Formats a count of denials, as in `3 → 10 (2 in shadow)`.
 fn denials(denied: u64, before: Option<u64>, would_deny: u64) -> String {
     let before = before.map_or(String::new(), |before| format!("{} → ", thousands(before)));
     let shadow = if would_deny > 0 {
@@ -142,7 +142,6 @@ pub(super) fn suggestions(report: &Report) -> Table<7> {
     Table::new(headings, &[2], rows, if report.shows_suggestions { usize::MAX } else { 0 })
 }
 
-/// What the change of the policy does, in a sentence.
 pub(super) fn change_summary(report: &Report, comparison: &BaselineComparison) -> String {
     match comparison {
         BaselineComparison { newly_denied: 0, newly_allowed: 0, .. } => {
@@ -159,8 +158,8 @@ pub(super) fn change_summary(report: &Report, comparison: &BaselineComparison) -
     }
 }
 
-/// All that makes the result less than exact. The first line of each is a sentence, and any others
-/// are data.
+/// Returns everything that limits how far the result can be trusted. Each caveat is a sentence,
+/// which may be followed by indented lines.
 pub(super) fn caveats(report: &Report) -> Vec<String> {
     let mut all: Vec<String> = report.omissions.iter().map(describe_omission).collect();
     if let Some([min_denied, max_denied]) = report.denied_range {
@@ -196,7 +195,6 @@ fn describe_omission(Omission { lacks: missing, limits, effect }: &Omission) -> 
     }
 }
 
-/// The lines that are no requests.
 fn skipped_lines(report: &Report) -> Vec<String> {
     let mut caveats = Vec::new();
     let unread = report.unreadable - report.harmless;
@@ -223,7 +221,7 @@ fn skipped_lines(report: &Report) -> Vec<String> {
     caveats
 }
 
-/// The whole report. Each list of customers or endpoints has at most `top` rows.
+/// Renders the whole report, listing at most `top` customers and endpoints.
 pub(super) fn render(report: &Report, top: usize) -> String {
     let Report { requests, allowed, denied, delayed, uncovered, api, from, to, .. } = report;
     let mut text = format!(

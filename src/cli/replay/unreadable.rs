@@ -1,4 +1,4 @@
-//! The first lines of the logs that are no requests, as the user sees them.
+//! Examples of log lines that could not be read, for reports and error messages.
 
 use std::fmt;
 
@@ -6,14 +6,14 @@ use serde::Serialize;
 
 use crate::access_log::ReadStats;
 
-/// A line that is no request.
 #[derive(Serialize)]
 pub(super) struct UnreadableLine {
     file: String,
     line: u64,
     why: String,
     text: String,
-    /// Whether it is a message of the server, or a request that the server refused as malformed.
+    /// True for the server's own messages, and for requests that it rejected as malformed. Such
+    /// lines do not count towards `--max-unread`.
     pub(super) harmless: bool,
 }
 

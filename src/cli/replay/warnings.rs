@@ -1,5 +1,4 @@
-//! Says what speaks against the way in which the logs were read. Each warning is a note of the
-//! report.
+//! Heuristics that warn when logs were parsed without errors but probably misinterpreted.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -14,22 +13,20 @@ use super::humanize::pluralize;
 use super::log::{Log, STATUS};
 use super::policy_run::PolicyRun;
 
-/// A time is doubted if it is so far in the future.
+/// A timestamp more than this far in the future raises a warning.
 const YEAR: u64 = 365 * 86_400 * SECOND;
 
-/// The most proxies that a note names, and the most files that get notes of one kind.
+/// The maximum number of files, hints or proxies listed for one kind of warning.
 const LISTED_MAX: usize = 5;
 
 const ABOUT_HALF_PERCENT: RangeInclusive<u64> = 40..=60;
 
-/// One kind of doubtful value, and what to tell the user about it.
 struct AnomalyWarning<'s> {
     anomaly: &'s Anomaly,
     description: &'static str,
     remedy: String,
 }
 
-/// All warnings about a replay.
 pub(super) fn collect(policy_run: &PolicyRun<'_>, log: &Log) -> Vec<String> {
     let read_stats = &log.stats;
     let limits = policy_run.handle.limits();
@@ -74,7 +71,7 @@ pub(super) fn collect(policy_run: &PolicyRun<'_>, log: &Log) -> Vec<String> {
     warnings
 }
 
-/// The warnings that single lines raise.
+/// Returns the warnings about implausible values, which do not depend on the policy.
 pub(super) fn value_warnings(log: &Log) -> Vec<String> {
     let read_stats = &log.stats;
     let how_to_check =
@@ -110,7 +107,7 @@ pub(super) fn value_warnings(log: &Log) -> Vec<String> {
         },
     ];
 
-    // A few clients give an address as the host, and that is no reason for doubt.
+    // Require a majority, because a few clients always send an IP address as the host.
     if read_stats.second_addresses.requests * 2 > read_stats.requests {
         let description =
             "the line begins with two addresses, and `ip` is the one that varies more";
@@ -141,7 +138,7 @@ pub(super) fn value_warnings(log: &Log) -> Vec<String> {
     warnings
 }
 
-/// For files that were not understood, the flag to try.
+/// Returns the distinct flags that the reader suggests for parsing the files.
 pub(super) fn hints(names: &[String], read_stats: &ReadStats) -> Vec<String> {
     let mut flags = Vec::new();
     let mut hints = Vec::new();
@@ -157,7 +154,7 @@ pub(super) fn hints(names: &[String], read_stats: &ReadStats) -> Vec<String> {
     hints
 }
 
-/// Whether a good part of the requests has come from fewer addresses than their headers name.
+/// Warns if many requests seem to come through proxies that `--trusted` does not list.
 fn proxy_warning(read_stats: &ReadStats) -> Option<String> {
     let proxy_stats = &read_stats.proxied;
     let proxies = proxy_stats.proxies();
@@ -179,7 +176,7 @@ fn proxy_warning(read_stats: &ReadStats) -> Option<String> {
     ))
 }
 
-/// A directory may have a file both packed and unpacked.
+/// Warns about files with the same requests, such as a log and its compressed copy.
 fn duplicate_file_warnings(log: &Log) -> Vec<String> {
     let mut originals = HashMap::new();
     let mut warnings = Vec::new();
@@ -193,7 +190,8 @@ fn duplicate_file_warnings(log: &Log) -> Vec<String> {
     warnings
 }
 
-/// The output of Compose may have the lines of a gateway, and those of the server behind it.
+/// Warns about files with lines from two programs. For example, Docker Compose output may include
+/// both a gateway and its backend.
 fn mixed_file_warnings(log: &Log) -> Vec<String> {
     let mut warnings = Vec::new();
     for (name, file) in log.files.iter().zip(&log.stats.files) {

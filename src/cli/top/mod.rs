@@ -1,5 +1,7 @@
-//! `tollkeeper top`: the console in a terminal. This file asks the server and reads keys.
-//! `screen.rs` draws.
+//! `tollkeeper top`: the web console's live view, in a terminal.
+//!
+//! One thread polls the admin API and another reads keys. Both send events to the main thread,
+//! which draws the screen, so a slow server never blocks input.
 
 mod screen;
 
@@ -22,10 +24,9 @@ use screen::{Screen, Tab};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How soon the screen adapts to a terminal that has changed its size.
 const RESIZE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Switches to the terminal's second screen, hides the cursor, and turns off line wrapping.
+/// Switches to the alternate screen, hides the cursor and disables line wrapping.
 const ENTER_ALT_SCREEN: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
 const LEAVE_ALT_SCREEN: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 
@@ -48,29 +49,29 @@ pub(super) struct Top {
     node: AdminClient,
 }
 
-/// What the server is asked.
+/// The selection that determines what is fetched from the server.
 #[derive(Clone, Default, PartialEq)]
 struct Query {
     span: Lookback,
-    /// Empty: all limits.
+    /// Empty for all limits.
     limit: String,
+    /// The key whose usage is shown instead of the tabs, if any.
     subject: Option<Subject>,
 }
 
-/// The subject whose usage is shown.
 #[derive(Clone, PartialEq)]
 struct Subject {
     api: String,
     hash: String,
 }
 
-/// The report, and the usage of the subject as text.
+/// The report, and the selected subject's usage as text. The text is empty without a subject.
 type FetchResult = Result<(TopReport, String), AdminError>;
 
 enum Event {
     Key(Key),
     Fetched(Box<FetchResult>),
-    /// The user quits, or the keyboard cannot be read.
+    /// The user has quit, or reading the keyboard has failed.
     Quit(io::Result<()>),
 }
 
@@ -110,7 +111,7 @@ impl Query {
         Ok((top, explain::usage_text(&node.post("/v1/usage", &subject)?.0)))
     }
 
-    /// Asks again and again. It has a thread of its own, so keys work while the server is slow.
+    /// Fetches periodically, and at once when the query changes. Returns when `queries` is closed.
     fn poll_loop(mut self, node: &AdminClient, queries: &Receiver<Self>, events: &Sender<Event>) {
         loop {
             match queries.recv_timeout(REFRESH_INTERVAL) {
@@ -136,7 +137,7 @@ fn event_loop(terminal: &Term, mut screen: Screen, node: AdminClient) -> io::Res
     loop {
         let (height, width) = terminal.size();
         let lines = screen.lines(width.into(), height.into());
-        // Each line is erased just before it is written, so the screen does not flicker.
+        // Erase each line just before writing it, to avoid flicker.
         let frame = format!("\x1b[H\x1b[K{}", lines.join("\r\n\x1b[K"));
         if frame != shown_frame || width != shown_width {
             terminal.write_str(&frame)?;
@@ -168,8 +169,10 @@ fn event_loop(terminal: &Term, mut screen: Screen, node: AdminClient) -> io::Res
     }
 }
 
-/// Sends keys until the user quits. The terminal is in raw mode only while a key is awaited, so
-/// this must return before the program ends.
+/// Forwards key presses until the user quits.
+///
+/// The terminal is in raw mode while this waits for a key, so this must return before the process
+/// exits.
 fn read_keys(events: &Sender<Event>) -> io::Result<()> {
     loop {
         match Term::stdout().read_key_raw()? {

@@ -1,4 +1,4 @@
-//! Draws `tollkeeper top`. Its tables are those that it prints without a terminal.
+//! Renders the state of `top` as lines of text. No I/O.
 
 use console::{Alignment, Color, measure_text_width, pad_str, style, truncate_str};
 
@@ -11,20 +11,18 @@ use super::Query;
 
 const KEY_HELP: &str = "←→ view  ↑↓ choose  enter open  esc back  m h d minute, hour, day  q quit";
 
-/// The most lines for what is wrong.
 const PROBLEM_LINES_MAX: usize = 6;
 
-/// A cell of a chart, by the eighths that are filled.
+/// Indexed by height in eighths of a cell.
 const BARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
-/// What may come of a check. Each has a chart.
 struct ChartSeries {
     name: &'static str,
     colour: Color,
     rate: fn(&Rates) -> f32,
 }
 
-/// A chart has a label, two lines of bars, and an axis.
+/// A label, two lines of bars and an axis.
 const CHART_LINES: usize = 4;
 
 const CHART_SERIES: [ChartSeries; 3] = [
@@ -68,15 +66,16 @@ pub(super) struct Screen {
     pub(super) server: String,
     pub(super) query: Query,
     pub(super) report: TopReport,
-    /// The usage of the subject that is open.
+    /// The usage of `query.subject`, as text.
     pub(super) usage: String,
-    /// Why the last question got no answer.
+    /// Why the last refresh failed. While this is set, `report` is stale.
     pub(super) last_error: Option<String>,
     pub(super) tab: Tab,
     pub(super) selected_row: usize,
 }
 
 impl Screen {
+    /// Renders all tabs as plain text, for output that is not a terminal.
     pub(super) fn as_text(&self) -> String {
         let rates = CHART_SERIES.map(|ChartSeries { name, rate: rate_in, .. }| {
             format!("{} {name}/s", rate(rate_in(&self.report.rates)))
@@ -93,14 +92,15 @@ impl Screen {
         format!("{} · {limit} · last {}", self.server, self.query.span.name())
     }
 
-    /// A line about answers from memory, if the policy has them.
+    /// Describes the use of quota shares, or returns `None` if the policy uses none.
     fn shares_line(&self) -> Option<String> {
         let memory = self.report.memory.as_ref()?;
         let holders = share_holders_text(&memory.holders, memory.write_offs);
         Some(format!("from memory {} of allowed · {holders}", memory.percent_text()))
     }
 
-    /// A line about the time to answer, and one about the ways, if there were checks.
+    /// Describes the decision latency and the rate of each decision path. Empty if there were no
+    /// checks.
     fn decision_lines(&self) -> Vec<String> {
         let answers = self.report.answers.as_ref().filter(|answers| !answers.ways.is_empty());
         let Some(answers) = answers else { return Vec::new() };
@@ -115,7 +115,7 @@ impl Screen {
         vec![times.join(" · "), paths.collect::<Vec<_>>().join(" · ")]
     }
 
-    /// The lines that fill a terminal of this size. Also keeps the chosen row within its table.
+    /// Renders one frame of `height` lines, each at most `width` columns wide.
     pub(super) fn lines(&mut self, width: usize, height: usize) -> Vec<String> {
         let title = format!("{}  {}", style("Tollkeeper").bold(), printable(&self.title()));
         let mut lines =
@@ -156,7 +156,6 @@ impl Screen {
         if lines.is_empty() { vec![style("nothing is wrong").green().to_string()] } else { lines }
     }
 
-    /// The rate of each outcome above a chart of its last seconds, side by side.
     fn charts(&self, width: usize) -> Vec<String> {
         const GAP: &str = "  ";
         let width = width.saturating_sub(2 * GAP.len()) / CHART_SERIES.len();
@@ -166,6 +165,7 @@ impl Screen {
             .collect()
     }
 
+    /// Draws one column per second, scaled to the highest visible rate.
     fn chart(&self, chart_series: ChartSeries, width: usize) -> [String; CHART_LINES] {
         let ChartSeries { name, colour, rate: rate_in } = chart_series;
         let now = format!("{}/s", rate(rate_in(&self.report.rates)));
@@ -175,7 +175,7 @@ impl Screen {
         let seconds = history[history.len().saturating_sub(width)..].iter().map(rate_in);
         let max_rate = seconds.clone().fold(1.0, f32::max);
 
-        // A chart is two cells high, which is 16 eighths.
+        // The bars are two cells high, which is 16 eighths.
         let eighths = seconds.map(|rate| (rate / max_rate * 16.0).ceil() as usize);
         let [upper, lower] = [8, 0].map(|below| {
             let cells = eighths.clone().map(|all| BARS[all.saturating_sub(below).min(8)]);
@@ -187,7 +187,8 @@ impl Screen {
         [pad_str(&label, width, Alignment::Left, Some("")).into(), upper, lower, axis]
     }
 
-    /// The head of the table, and at most `count` rows, which include the chosen one.
+    /// Returns the heading and up to `count` rows of the current tab. Clamps the selection, and
+    /// scrolls to keep it visible.
     fn rows(&mut self, width: usize, count: usize) -> Vec<String> {
         let table = self.table(self.tab);
         let mut rows = table.lines();
@@ -206,7 +207,8 @@ impl Screen {
         core::iter::once(head).chain(visible).collect()
     }
 
-    /// Figures come first, so that a narrow terminal cuts only long names.
+    /// Formats a tab's table. Numbers come first, so that a narrow terminal truncates only long
+    /// names.
     fn table(&self, tab: Tab) -> String {
         let TopReport { denied, nearest, limits, nodes, .. } = &self.report;
         let offender = |score, offender: &OffenderRow| {
@@ -255,7 +257,7 @@ impl Screen {
     }
 }
 
-/// Breaks text between words, into lines that are at most this wide if the words allow it.
+/// Wraps `text` at spaces. A word longer than `width` is not split.
 fn wrap(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split(' ') {
