@@ -1,4 +1,4 @@
-//! `tollkeeper credits`: grants, revokes and shows prepaid credits, through the admin address.
+//! `tollkeeper credits`: grants, revokes and shows prepaid credits through the admin API.
 
 use std::process::ExitCode;
 use std::str::FromStr;
@@ -21,7 +21,6 @@ use super::request::Attribute;
 use super::text::{pluralize, printable, table};
 use super::{fail, warn};
 
-/// Longest wait for a server that shows no sign of life.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Fills and shows the balances of limits with `prepaid = true`. Needs the right `credits`.
@@ -134,13 +133,13 @@ struct DeleteBalancesArgs {
     node: AdminClient,
 }
 
+/// The name of a prepaid limit, written `API.LIMIT`.
 #[derive(Clone)]
 struct PrepaidName {
     api: String,
     name: String,
 }
 
-/// What is wrong with the arguments.
 #[derive(Debug, thiserror::Error)]
 enum CreditsArgsError {
     #[error("write API.LIMIT, such as shop.credits")]
@@ -270,7 +269,8 @@ impl Page for CreditList {
     }
 }
 
-/// A customer as JSON. The one balance of a limit without `per` has no attributes.
+/// Converts `NAME=VALUE` arguments to the admin API's `key` field. No arguments, or only `*`,
+/// select the single balance of a limit without `per`.
 fn parse_customer_key(words: &[String]) -> Result<Value, CreditsArgsError> {
     if words.iter().all(|word| word == "*") {
         return Ok(json!("*"));
@@ -280,7 +280,7 @@ fn parse_customer_key(words: &[String]) -> Result<Value, CreditsArgsError> {
     key.map(Value::Object).ok_or(CreditsArgsError::Customer)
 }
 
-/// Prints the warning of a receipt, and returns its message.
+/// Prints the receipt's warning, if any, and returns its message.
 fn report_receipt(receipt: CreditReceipt) -> String {
     if let Some(warning) = &receipt.warning {
         warn(&format!("warning: {warning}"));
@@ -288,11 +288,11 @@ fn report_receipt(receipt: CreditReceipt) -> String {
     receipt.message
 }
 
+/// Returns the customer's attributes, or the key's hash if the server does not have them.
 fn customer_text(statement: &CreditStatement) -> String {
     if statement.named { format_key(&statement.key) } else { format!("{HASH}={}", statement.hash) }
 }
 
-/// A row of a table: a name, the breakdown, and two more cells.
 fn row(name: &str, breakdown: CreditBreakdown, more: [&str; 2]) -> [String; 9] {
     [
         name.to_owned(),
@@ -312,7 +312,7 @@ fn heading(name: &str, more: [&str; 2]) -> [String; 9] {
         .map(str::to_owned)
 }
 
-/// The columns of a [`row`] that have numbers.
+/// The indexes of the numeric cells in a `row`.
 const NUMBER_COLUMNS: [usize; 6] = [1, 2, 3, 4, 5, 6];
 
 fn statement_text(statement: &CreditStatement) -> String {

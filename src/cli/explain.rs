@@ -1,5 +1,5 @@
-//! `tollkeeper explain` and `usage`: show why a request is allowed or denied, and what a subject
-//! has used. Neither charges anything.
+//! `tollkeeper explain` and `tollkeeper usage`: show why a request is allowed or denied, and what a
+//! subject has used. Neither command charges anything.
 
 use std::process::ExitCode;
 
@@ -67,12 +67,11 @@ pub(super) struct UsageArgs {
     node: AdminClient,
 }
 
-/// Exit code of a request that would be denied.
 const EXIT_DENIED: u8 = 1;
 
-/// Exit code if the server could not decide.
 const EXIT_UNDECIDED: u8 = 2;
 
+/// Converts attributes to a JSON object. Fails if a name occurs twice.
 pub(super) fn attributes_to_json(
     attributes: &[Attribute],
 ) -> Result<Map<String, Value>, ArgumentError> {
@@ -137,7 +136,7 @@ impl UsageArgs {
     }
 }
 
-/// The first line, with account and tier if they are known: `media · account a7 · tier pro`.
+/// Appends the account and the tier, where known, to `first`.
 fn header_line(first: String, tier: Option<&str>, account: Option<&str>) -> String {
     let mut line = first;
     for (label, value) in [("account", account), ("tier", tier)] {
@@ -148,10 +147,9 @@ fn header_line(first: String, tier: Option<&str>, account: Option<&str>) -> Stri
     line
 }
 
-/// How much of a long value a table shows.
 const SHOWN_BYTES: usize = 64;
 
-/// A value for a table. Of one that is too long for a terminal, its start and its length.
+/// Shortens a value of more than `VALUE_BYTES_MAX` bytes to `SHOWN_BYTES`, and appends its length.
 fn truncate(value: &str) -> String {
     match value.len() {
         ..=VALUE_BYTES_MAX => value.to_owned(),
@@ -192,7 +190,7 @@ fn explain_text(report: &ExplainReport) -> String {
     text
 }
 
-/// When a request may pass a limit that denies it now.
+/// Describes when a request that `limit` denies could pass.
 fn retry_text(limit: &LimitState) -> String {
     match (limit.retry.as_deref(), limit.retry_after_ns) {
         (Some("after"), Some(nanos)) => format!("retry in {}", duration(nanos)),
@@ -242,7 +240,7 @@ pub(super) fn usage_text(report: &UsageReport) -> String {
     text
 }
 
-/// Appends shadow mode, the limit's role in a chain, debt and overrides to `why`.
+/// Appends notes on shadow mode, the limit's role in a fallback chain, debt and overrides.
 fn append_notes(limit: &LimitState, reason: &mut String) {
     let mut notes: Vec<String> = Vec::new();
     if limit.mode == "shadow" {
@@ -272,7 +270,7 @@ fn append_notes(limit: &LimitState, reason: &mut String) {
     }
 }
 
-/// The columns for a limit that both commands show.
+/// Returns the cells that both tables have: limit, quota, key, used, of, left and full in.
 fn row(limit: &LimitState) -> [String; 7] {
     let short = |(name, value): (&String, &Value)| {
         (name.clone(), value.as_str().map_or(Value::Null, |value| truncate(value).into()))

@@ -1,5 +1,5 @@
-//! The two screens of help that a new user sees first: the commands by task, and `serve -h`. Man
-//! pages and completions do not use them.
+//! Customizes clap's help: groups the commands by task, and shortens `serve -h`. Man pages and
+//! completions are not affected.
 
 use std::ffi::OsString;
 
@@ -7,7 +7,7 @@ use clap::{Arg, Command, CommandFactory};
 
 use super::Cli;
 
-/// The commands by task. The word "commands:" follows each heading.
+/// The commands by task. Each heading is printed with the suffix "commands:".
 const GROUPS: &[(&str, &[&str])] = &[
     ("Basic", &["demo", "init", "serve", "check", "status"]),
     ("Policy", &["policy", "explain", "replay"]),
@@ -19,7 +19,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Help", &["help", "completions", "man"]),
 ];
 
-/// The flags that `serve -h` shows, each with one line.
+/// The flags that `serve -h` shows, each with a one-line description.
 const COMMON_SETTINGS: &[(&str, &str)] = &[
     ("config", "TOML file with settings, in place of flags"),
     ("policy", "The limits to enforce [default: a built-in example]"),
@@ -38,12 +38,13 @@ const AFTER_COMMON_SETTINGS: &str = "Example:
 
 `tollkeeper serve --help` has all settings, including those for clusters, access and memory.";
 
-/// The parser for these arguments. They affect only its help.
+/// Returns the command-line parser. `arguments` affect only its help text.
 pub(super) fn parser(arguments: &[OsString]) -> Command {
     let cli = Cli::command();
     let template = overview(&cli);
     let cli = cli.help_template(template);
-    // Clap cannot hide a flag's environment variable from the short help alone.
+    // Clap cannot hide a flag's environment variable from the short help alone, so check which help
+    // was requested.
     let help_flag = arguments.iter().find(|word| *word == "-h" || *word == "--help");
     if help_flag.is_none_or(|flag| flag == "--help") {
         return cli;
@@ -60,7 +61,7 @@ fn shorten_help(flag: Arg) -> Arg {
     }
 }
 
-/// The template of the program's help. Clap itself has only one heading for all commands.
+/// Returns the template for the top-level help. Clap itself supports only one heading for commands.
 fn overview(cli: &Command) -> String {
     let header = cli.get_styles().get_header();
     let literal = cli.get_styles().get_literal();
@@ -68,7 +69,7 @@ fn overview(cli: &Command) -> String {
     for (task, names) in GROUPS {
         text += &format!("\n{header}{task} commands:{header:#}\n");
         for name in *names {
-            // Clap adds the command `help` only when it parses.
+            // Clap adds the `help` command only when it parses, so that one is not found here.
             let about = cli.find_subcommand(name).and_then(Command::get_about);
             let about = about.map_or("Print the help of a command".into(), ToString::to_string);
             text += &format!("  {literal}{name:11}{literal:#}  {about}\n");

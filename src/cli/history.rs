@@ -1,5 +1,6 @@
-//! `tollkeeper history`: what customers have used, and when they were denied. Lists are printed
-//! page by page, so an export of any length needs little memory.
+//! `tollkeeper history`: lists usage totals and denials, and erases a customer's history.
+//!
+//! Totals and denials are printed page by page, so an export of any length needs little memory.
 
 mod printer;
 mod totals;
@@ -24,10 +25,9 @@ use super::{EXIT_FAILED, fail, print_lines};
 use printer::{HistoryRow, Printer, print_note};
 use totals::TotalsArgs;
 
-/// How long one page may take.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Exit code of a list that is printed, but lacks the denials of some node or is not final.
+/// The list was printed, but it lacks a node's denials or is not final.
 const EXIT_INCOMPLETE: u8 = 1;
 
 /// Shows what customers have used and when they were denied, or erases that.
@@ -90,7 +90,6 @@ struct ListArgs {
     csv: bool,
 }
 
-/// Why a list has ended early.
 enum ListError {
     Server(AdminError),
     Output(io::Error),
@@ -108,7 +107,7 @@ impl From<io::Error> for ListError {
     }
 }
 
-/// What limits in shadow mode would have denied one customer.
+/// The requests of one customer that one limit in shadow mode would have denied.
 struct ShadowSum {
     key: Map<String, Value>,
     requests: u64,
@@ -117,7 +116,8 @@ struct ShadowSum {
 }
 
 impl ListArgs {
-    /// Passes each page of denial spans to `take`, and then says what they lack.
+    /// Passes each page of denials to `on_page`, along with the names of the key attributes. Then
+    /// prints what is missing, and returns the exit code.
     fn for_each_page(
         &self,
         mut query: HistoryQuery,
@@ -167,6 +167,8 @@ impl ListArgs {
         Ok(code)
     }
 
+    /// Prints the shadow denials summed by limit and customer, with the most denied customers
+    /// first.
     fn list_shadow_denials(&self, query: HistoryQuery) -> Result<u8, ListError> {
         let mut limits = BTreeMap::<String, BTreeMap<String, ShadowSum>>::new();
         let mut columns = Vec::new();
@@ -212,6 +214,7 @@ impl ListArgs {
         Ok(code)
     }
 
+    /// Builds the query, passes it to `list` and reports any error.
     fn run(&self, list: impl FnOnce(&Self, HistoryQuery) -> Result<u8, ListError>) -> ExitCode {
         let query = match self.customer.query() {
             Ok(query) => HistoryQuery { from: self.from.clone(), to: self.to.clone(), ..query },
@@ -261,7 +264,7 @@ fn shadow_row(limit: &str, hash: String, sum: ShadowSum) -> HistoryRow<4> {
     HistoryRow { key, hash, values: [limit.into(), requests.into(), first.into(), last.into()] }
 }
 
-/// What was erased, and the exit code.
+/// Returns a description of what was erased and what remains, and the exit code.
 fn describe_erasure(erase_response: EraseResponse) -> (String, u8) {
     let totals = pluralize(erase_response.totals as u64, "total");
     let mut text =

@@ -1,5 +1,4 @@
-//! Arguments, requests and errors for all commands that use a server's admin address (HTTP with
-//! JSON).
+//! The commands' blocking client for the admin API.
 
 pub(super) mod retrying;
 
@@ -27,20 +26,19 @@ use super::text::duration;
 use super::wrong_address::admin_address_hint;
 use super::{fail, liveness, succeed};
 
-/// Longest wait for a server that shows no sign of life. See [`liveness`].
+/// How long a server may go without responding to either the request or a `liveness` probe.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A download is synced after this many bytes. One long sync would stall a node's log on the same
-/// disk.
+/// A download is synced in increments of this size, because one long sync would stall a Raft log on
+/// the same disk.
 const SYNC_BYTES: u64 = 4 << 20;
 
-/// Longest answer, in bytes. Thousands of limits fit.
+/// Enough for thousands of limits.
 const RESPONSE_BYTES_MAX: u64 = 8 << 20;
 
-/// Exit code if what a command names does not exist.
 pub(super) const EXIT_NOT_FOUND: u8 = 1;
 
-/// An answer, and the JSON that it was read from.
+/// A parsed response, and its raw JSON for `--json`.
 pub(super) type AdminResult<T> = Result<(T, String), AdminError>;
 
 /// The server to ask, and the form of the output.
@@ -72,12 +70,9 @@ fn parse_address(text: &str) -> Result<String, InvalidAddress> {
     Ok(format!("{host}:{port}"))
 }
 
-/// Why a request to the admin address failed.
 pub(super) enum AdminError {
-    /// Nothing answers at the address.
     Unreachable(io::Error),
-    /// The server refused or did not answer in time, it is not a Tollkeeper server, or the token's
-    /// file cannot be read.
+    /// Any other failure, such as an error response, a timeout or unreadable credentials.
     Refused(String),
 }
 
@@ -92,7 +87,8 @@ impl AdminError {
 }
 
 impl AdminClient {
-    /// Prints an answer as text. With `--json` prints it as it came, so with unknown fields too.
+    /// Prints the response as formatted by `text`, or the error. With `--json`, prints the raw
+    /// response, including any unknown fields.
     pub(super) fn show<T>(
         &self,
         answer: AdminResult<T>,
@@ -101,7 +97,8 @@ impl AdminClient {
         self.show_with_exit_code(answer, |answer| (text(answer), 0))
     }
 
-    /// Like [`show`](Self::show), where the answer also decides the exit code.
+    /// Prints the response as `show` does, and returns the exit code from `text`. Calls `text` even
+    /// with `--json`.
     pub(super) fn show_with_exit_code<T>(
         &self,
         answer: AdminResult<T>,
@@ -116,19 +113,17 @@ impl AdminClient {
         }
     }
 
-    /// Sends a GET request.
     pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> AdminResult<T> {
         parse(self.get_text(path)?)
     }
 
-    /// Like [`get`](Self::get), for an answer that is not JSON.
     pub(super) fn get_text(&self, path: &str) -> Result<String, AdminError> {
         let request = self.agent(IDLE_TIMEOUT)?.get(self.url(path));
         read_body(self.authorize(request)?.call(), IDLE_TIMEOUT)
     }
 
-    /// Sends a GET request and writes the body of the answer to `out`, however long it is. Calls
-    /// `sync` after each part.
+    /// Streams the response body to `out`, and calls `sync` after every `SYNC_BYTES` and at the
+    /// end.
     pub(super) fn download<W: io::Write>(
         &self,
         path: &str,
@@ -147,7 +142,6 @@ impl AdminClient {
             .map_err(|error| AdminError::Refused(format!("the download stopped: {error}")))
     }
 
-    /// Sends a POST request.
     pub(super) fn post<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -156,7 +150,8 @@ impl AdminClient {
         self.post_with_timeout(path, body, IDLE_TIMEOUT)
     }
 
-    /// Like [`post`](Self::post), for requests that a short stall of the server should not end.
+    /// Posts `body` as JSON. `time_max` is an idle timeout, which each successful liveness probe
+    /// resets.
     pub(super) fn post_with_timeout<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -168,7 +163,6 @@ impl AdminClient {
         parse(read_body(self.authorize(request)?.send(json!(body).to_string()), time_max)?)
     }
 
-    /// Adds the token to a request, if there is one.
     fn authorize<B>(
         &self,
         request: ureq::RequestBuilder<B>,
@@ -184,8 +178,8 @@ impl AdminClient {
         format!("{scheme}://{}{path}", self.admin)
     }
 
-    /// An HTTP client. It ignores the proxy settings of the environment, because requests must
-    /// reach the server itself.
+    /// Builds an HTTP agent. It ignores proxy variables, because requests must reach the server
+    /// directly.
     fn agent(&self, time_max: Duration) -> Result<ureq::Agent, AdminError> {
         let config = ureq::Agent::config_builder()
             .timeout_connect(Some(time_max))
@@ -245,9 +239,8 @@ fn read_body(answer: Response, time_max: Duration) -> Result<String, AdminError>
         return Ok(text);
     }
 
-    // A Tollkeeper server says what is wrong.
     Err(AdminError::Refused(match serde_json::from_str(&text) {
-        // For an unknown path, a port lists those that it has.
+        // A 404 response lists the port's paths, which identifies the port.
         Ok(ErrorResponse { error })
             if status == 404 && error.message.contains("/v1/authorize/{api}") =>
         {
@@ -269,7 +262,7 @@ fn request_error(error: ureq::Error, time_max: Duration) -> AdminError {
             "no answer within {}; if you asked for a change, it may still be made",
             duration(time_max.as_nanos() as u64)
         )),
-        // ureq does not export the type of this error.
+        // Match on the message, because ureq does not export this error's type.
         ureq::Error::Protocol(cause) if cause.to_string().starts_with("http parse fail") => {
             AdminError::Refused(format!(
                 "the answer is not HTTP, so this may be the binary port, --resp or --rls; {}",

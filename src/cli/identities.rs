@@ -1,9 +1,8 @@
-//! `tollkeeper identity`: records which account an API key or session belongs to, through the admin
-//! address.
+//! `tollkeeper identity`: records which account an API key or session belongs to.
 //!
-//! After `identity put api_key=k1 account=a7 tier=pro`, the next check with the key `k1` counts for
-//! the account `a7`, under the quotas of the tier `pro`. An account can also have attributes, such
-//! as `billing_day=15`. The help calls the day on which a calendar window begins its *anchor*.
+//! After `identity put api_key=k1 account=a7 tier=pro`, checks with the key `k1` are charged to the
+//! account `a7`, under the quotas of the tier `pro`. An account can also have attributes, such as
+//! `billing_day=15`. In the help, an *anchor* is the day on which a calendar window starts.
 
 use std::process::ExitCode;
 
@@ -24,10 +23,9 @@ use super::pages::{Paging, more_hint};
 use super::request::Attribute;
 use super::text::{or_dash, printable, table};
 
-/// An import can name who makes its changes, but the record of an identity does not store that.
+/// Identities, unlike overrides, have no author.
 const NO_AUTHOR: &str = "";
 
-/// Why the words of a command name no single identity or account.
 #[derive(Debug, thiserror::Error)]
 enum IdentityArgsError {
     #[error("name the account too, as in `api_key=KEY account=acme`")]
@@ -120,7 +118,7 @@ impl IdentityCommand {
             IdentityAction::Put(identity) => identity.put(),
             IdentityAction::Get(identity) => identity.get(),
             IdentityAction::List(List { api, accounts, attributes, paging, node }) => {
-                // Two special values of the filter `attribute` select the records of accounts.
+                // Two reserved values of the `attribute` filter select account records.
                 let filter = if accounts {
                     Some(ACCOUNT)
                 } else if attributes {
@@ -139,19 +137,20 @@ impl IdentityCommand {
     }
 }
 
-/// What the words of a command are for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ParseMode {
-    /// They may also have a tier, and more pairs.
+    /// The arguments may also include a tier and further pairs.
     Put,
-    /// They name one identity or account, to show or remove it.
+    /// The arguments name one identity or account, to show or remove.
     Find,
 }
 
 impl IdentityArgs {
-    /// Reads the words. The first pair other than the account and its tier goes into the request,
-    /// and any later pairs are returned beside it. A pair may be an identity (`api_key=k1`) or an
-    /// attribute of the account (`billing_day=15`): the server tells them apart by its policy.
+    /// Parses the arguments into a request, which takes the account, the tier and the first other
+    /// `NAME=VALUE` pair. Any further pairs are returned separately.
+    ///
+    /// A pair may be an identity (`api_key=k1`) or an account attribute (`billing_day=15`). The
+    /// server distinguishes them by its policy.
     fn parse_body(
         &self,
         parse_mode: ParseMode,
@@ -201,7 +200,7 @@ impl IdentityArgs {
             return Err(IdentityArgsError::NoAccount);
         }
 
-        // In a row of a batch, an empty value such as `billing_day=` removes the attribute.
+        // In a batch row, an empty value such as `billing_day=` removes the attribute.
         let removes_attribute = body.value.as_deref() == Some("");
         if !extra_pairs.is_empty() || removes_attribute {
             return Ok(self.put_all(body, extra_pairs));
@@ -219,7 +218,7 @@ impl IdentityArgs {
         }))
     }
 
-    /// Records several things about one account, all or none.
+    /// Records an account's identities, attributes and tier in one atomic batch.
     fn put_all(&self, body: IdentityRequest, extra_pairs: Vec<Attribute>) -> ExitCode {
         let IdentityRequest { api, attribute, value, account, tier } = body;
         let common = IdentityRow { api, account, ..IdentityRow::default() };

@@ -1,4 +1,4 @@
-//! `tollkeeper policy import envoy`: reads files of rules, and prints their policy and its notes.
+//! `tollkeeper policy import envoy`: reads the YAML files, and prints the converter's diagnostics.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -15,11 +15,11 @@ use crate::policy::Source;
 use super::text::pluralize;
 use super::{fail, print_lines};
 
-/// The most bytes of all files together. A rendered chart has much more than its rules.
+/// The maximum size of all input files together. A rendered Helm chart is much larger than its
+/// rules.
 const INPUT_BYTES_MAX: u64 = 8 << 20;
 
-/// Rules do not say when their costs come, so only the user can know. The flag and the policy call
-/// past use "debt".
+/// The rules do not say whether costs arrive after the response, so the user has to decide.
 const RETROACTIVE_NOTE: &str = "note: if the gateway sends tokens after the response, as \
     agentgateway and Envoy AI Gateway do, these limits do not hold: import with `--debt`, \
     or give each limit on tokens `charge = \"debt\"`";
@@ -42,7 +42,7 @@ pub(super) struct ImportEnvoy {
 }
 
 impl ImportEnvoy {
-    /// Prints the notes, and returns the policy.
+    /// Returns the text of the policy. Diagnostics and errors are printed to standard error.
     pub(super) fn run(&self) -> Result<String, ExitCode> {
         let texts = self.read()?;
         let sources: Vec<_> = texts.iter().map(|(name, text)| Source { name, text }).collect();
@@ -56,7 +56,7 @@ impl ImportEnvoy {
             print_diagnostic(RETROACTIVE_NOTE);
         }
 
-        // The warnings come last, where they stay on the screen.
+        // Warnings are printed last, so that they stay on the screen.
         let (warnings, infos): (Vec<_>, Vec<_>) =
             imported.diagnostics.iter().partition(|diagnostic| diagnostic.changes_rule);
         for (sort, diagnostics) in [("note", &infos), ("warning", &warnings)] {
@@ -76,7 +76,7 @@ impl ImportEnvoy {
         Ok(imported.policy)
     }
 
-    /// The name and the text of each file.
+    /// Returns the name and text of each input file.
     fn read(&self) -> Result<Vec<(String, String)>, ExitCode> {
         let unreadable = |path: &Path, error: io::Error| {
             fail(&format!("cannot read {}: {error}", path.display()))
@@ -98,7 +98,7 @@ fn print_diagnostic(line: &str) {
     let _ = print_lines(&mut io::stderr().lock(), line);
 }
 
-/// The YAML files of a directory, or the path itself.
+/// Returns the sorted YAML files in `path`, or `path` itself if it is not a directory.
 fn yaml_files(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
@@ -115,8 +115,8 @@ fn yaml_files(path: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// Reads a file and takes its bytes from those that are `left`. It may be UTF-16 with a BOM, as
-/// PowerShell saves the output of `kubectl`.
+/// Reads a file, and subtracts its size from the budget `left`. Besides UTF-8, accepts UTF-16 with
+/// a byte order mark, which is how PowerShell saves the output of `kubectl`.
 fn read_text(path: &Path, left: &mut u64) -> io::Result<String> {
     let input: Box<dyn Read> =
         if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };

@@ -1,6 +1,8 @@
-//! The commands, flags, variables and JSON fields of the release of format 2 that have other names
-//! today, or none. They are taken out of the arguments before clap reads them, so they are in no
-//! help, man page, completion or hint.
+//! Supports the commands, flags, variables and JSON fields of the format 2 release that have since
+//! been renamed or removed.
+//!
+//! Deprecated spellings are rewritten before clap parses the arguments, so they never appear in
+//! help, man pages, completions or suggestions.
 
 use std::ffi::{OsStr, OsString};
 
@@ -9,28 +11,26 @@ use serde_json::{Value, json};
 use crate::config::{IGNORED_KEYS, RawSettings};
 use crate::policy::{Change, Policy, WindowChange};
 
-/// The old names that a command line had.
+/// The deprecated spellings that a command line used.
 #[derive(Debug, Default)]
 pub(super) struct LegacyArgs {
-    /// Whether the command was `override clear`.
+    /// Whether `override remove` was invoked as `override clear`.
     is_override_clear: bool,
-    /// Settings of `serve` that have no effect, as they were given.
+    /// Flags and environment variables that were given, but no longer have an effect.
     ignored: Vec<String>,
 }
 
-/// Caller: an old flag is used wrongly.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum LegacyFlagError {
-    /// This flag has no value.
     #[error("{0} needs a value")]
     NoValue(String),
-    /// `--by` and `--who` name different people.
     #[error("--by is another name of --who, but their values differ: give only one --who")]
     ConflictingAuthors,
 }
 
 impl LegacyArgs {
-    /// Replaces the old names in the program's arguments.
+    /// Replaces or removes the deprecated spellings in `arguments`, which start with the binary's
+    /// name.
     pub(super) fn rewrite(arguments: &mut Vec<OsString>) -> Result<Self, LegacyFlagError> {
         let mut old = Self::default();
         let word = |index: usize| arguments.get(index).and_then(|word| word.to_str());
@@ -50,8 +50,7 @@ impl LegacyArgs {
         Ok(old)
     }
 
-    /// Logs one warning for all settings that have no effect. `config` is the text of the config
-    /// file.
+    /// Logs the ignored settings, including any in `config`, the text of the configuration file.
     pub(super) fn warn(self, config: &str) {
         let keys = IGNORED_KEYS.into_iter().filter(|key| RawSettings::has_key(config, key));
         let settings: Vec<String> = self.ignored.into_iter().chain(keys.map(Into::into)).collect();
@@ -63,13 +62,13 @@ impl LegacyArgs {
         }
     }
 
-    /// The word by which the output says that an override is gone, as text and as a JSON field.
+    /// Returns the word that reports a removed override, which is also the JSON field's name.
     pub(super) fn removal_word(&self) -> &'static str {
         if self.is_override_clear { "cleared" } else { "removed" }
     }
 }
 
-/// Logs that `TOLLKEEPER_LOG` is invalid. That does not stop the start.
+/// Logs that `TOLLKEEPER_LOG` is invalid, which does not prevent startup.
 pub(super) fn warn_invalid_log_levels(levels: &str) {
     tracing::warn!(
         "TOLLKEEPER_LOG is ignored: it must be like `debug` or `info,openraft=debug`, but is \
@@ -77,7 +76,7 @@ pub(super) fn warn_invalid_log_levels(levels: &str) {
     );
 }
 
-/// Removes the flags of `serve` that have no effect. Returns them, and such variables that are set.
+/// Removes obsolete flags. Returns their names, and those of any obsolete environment variables.
 fn take_ignored_settings(arguments: &mut Vec<OsString>) -> Result<Vec<String>, LegacyFlagError> {
     let mut ignored = Vec::new();
     for key in IGNORED_KEYS {
@@ -94,19 +93,19 @@ fn take_ignored_settings(arguments: &mut Vec<OsString>) -> Result<Vec<String>, L
     Ok(ignored)
 }
 
-/// The new flag follows the three words `tollkeeper override ACTION`.
 fn replace_by_with_who(arguments: &mut Vec<OsString>) -> Result<(), LegacyFlagError> {
     let by = take_flag(arguments, "--by")?;
     if let Some(author) = by.first() {
         if by.iter().chain(&take_flag(arguments, "--who")?).any(|other| other != author) {
             return Err(LegacyFlagError::ConflictingAuthors);
         }
+        // Index 3 follows `tollkeeper override ACTION`.
         arguments.insert(3, format!("--who={author}").into());
     }
     Ok(())
 }
 
-/// Removes each `FLAG VALUE` and `FLAG=VALUE` before `--`, and returns the values.
+/// Removes each `flag VALUE` and `flag=VALUE` that precedes `--`, and returns the values.
 fn take_flag(arguments: &mut Vec<OsString>, flag: &str) -> Result<Vec<String>, LegacyFlagError> {
     let text = |word: &OsStr| word.to_string_lossy().into_owned();
     let mut values = Vec::new();
@@ -129,7 +128,7 @@ fn take_flag(arguments: &mut Vec<OsString>, flag: &str) -> Result<Vec<String>, L
     Ok(values)
 }
 
-/// Adds the old fields to a line of `policy diff --json`. They are empty unless a limit changes.
+/// Adds the legacy fields to a line of `policy diff --json`. They are empty unless a limit changes.
 pub(super) fn with_diff_fields(
     mut line: Value,
     change: &Change,

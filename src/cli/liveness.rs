@@ -1,7 +1,8 @@
-//! Waits for the answer of a server for as long as that server shows that it is alive.
+//! Distinguishes a slow admin request from an unresponsive server.
 //!
-//! A snapshot or a change may take minutes, and its connection is silent meanwhile. So the client
-//! asks for `/livez` on another connection, and gives up only if that stays unanswered too.
+//! No fixed timeout suits both: a snapshot or a change can take minutes, but a hung server should
+//! be reported in seconds. While a response is pending, this transport probes `/livez` on a second
+//! connection, and each successful probe resets the timeout.
 
 use std::time::{Duration, Instant};
 
@@ -12,15 +13,15 @@ use ureq::unversioned::transport::{
 };
 use ureq::{Agent, Error};
 
-/// The longest wait for a server that is alive. Its machine may have started again, and then knows
-/// nothing of the request.
+/// The maximum wait even if every probe succeeds. The server's machine may have rebooted and lost
+/// the request.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// How many pauses between two probes fit into the longest silence. If a server may be silent for
-/// 20 s, the client probes it after each 2 s without an answer.
+/// With an idle timeout of 20 s, for example, the server is probed after every 2 s without input.
 const PROBES_PER_TIMEOUT: u32 = 10;
 
-/// A client whose reads fail once neither they nor `probe_url` got an answer for `silence_max`.
+/// Returns an agent whose reads fail once the server has responded to neither the request nor
+/// `probe_url` for `idle_timeout`.
 pub(super) fn agent(config: Config, probe_url: String, idle_timeout: Duration) -> Agent {
     let liveness = LivenessProbe { prober: config.new_agent(), probe_url, idle_timeout };
     Agent::with_parts(config, DefaultConnector::new().chain(liveness), DefaultResolver::default())

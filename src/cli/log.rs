@@ -1,4 +1,4 @@
-//! `tollkeeper log`: replays the log of a stopped cluster node and prints what it contains.
+//! `tollkeeper log inspect`: formats the result of replaying a stopped node's Raft log.
 
 use std::fmt::Display;
 use std::io::{self, BufWriter};
@@ -99,7 +99,6 @@ fn as_line(replayed_command: &ReplayedCommand) -> Value {
     })
 }
 
-/// How many entries there are of each kind.
 fn entry_counts(inspect_report: &InspectReport) -> Vec<(&'static str, u64)> {
     let kinds = inspect_report.replayed.kinds;
     vec![
@@ -112,7 +111,6 @@ fn entry_counts(inspect_report: &InspectReport) -> Vec<(&'static str, u64)> {
     ]
 }
 
-/// How many commands there are with each outcome.
 fn command_counts(inspect_report: &InspectReport) -> Vec<(&'static str, u64)> {
     let command_counts = inspect_report.commands;
     let share_holder_counts = [
@@ -138,7 +136,7 @@ fn command_counts(inspect_report: &InspectReport) -> Vec<(&'static str, u64)> {
     counts
 }
 
-/// The counts above zero, as in `5 allowed · 2 denied`.
+/// Formats the nonzero counts, as in `5 allowed · 2 denied`.
 fn counts_text(counts: &[(&str, u64)]) -> String {
     let above_zero = counts.iter().filter(|(_, count)| *count != 0);
     above_zero.map(|(name, count)| format!("{count} {name}")).collect::<Vec<_>>().join(" · ")
@@ -206,7 +204,6 @@ fn as_json(inspect_report: &InspectReport) -> Value {
     object
 }
 
-/// The files of the log, and where its entries begin and end.
 fn log_json(inspect_report: &InspectReport) -> Value {
     let position = |position: &Option<Position>| {
         position
@@ -230,7 +227,6 @@ fn log_json(inspect_report: &InspectReport) -> Value {
     })
 }
 
-/// A table of what the replayed entries have charged to each limit.
 fn limits_text(inspect_report: &InspectReport) -> Vec<String> {
     let mut lines = Vec::new();
     let row = |[limit, kind, requested, allowed, units, reported]: [&dyn Display; 6]| {

@@ -1,4 +1,5 @@
-//! Writes the server's log so that the text of clients cannot command a terminal or forge a line.
+//! Escapes control characters in the server's log, so that text from clients cannot forge log lines
+//! or control a terminal.
 
 use std::fmt::{self, Debug};
 use std::io::{self, Write};
@@ -9,7 +10,7 @@ use tracing_subscriber::fmt::format::{FormatFields, Writer};
 
 use crate::policy::{printable, printable_lines, printable_quoted};
 
-/// Writes events that are JSON. Each call of `write` brings one whole event.
+/// A writer that escapes unprintable characters in JSON events. Each write must be a whole event.
 pub(super) struct JsonLines<W>(pub(super) W);
 
 impl<W: Write> Write for JsonLines<W> {
@@ -23,7 +24,7 @@ impl<W: Write> Write for JsonLines<W> {
     }
 }
 
-/// Writes the message and the fields of an event as text.
+/// A formatter for the text log that escapes the message and the field values.
 pub(super) struct TextFields;
 
 impl<'w> FormatFields<'w> for TextFields {
@@ -47,7 +48,8 @@ impl Visit for FieldCollector {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         let text = format!("{value:?}");
         self.0.push(match field.name() {
-            // The errors of a policy take several lines. Indented, none looks like an event.
+            // Policy errors span several lines. Indent them, so that none looks like a separate
+            // event.
             "message" => printable_lines(&text).replace('\n', "\n    "),
             name => format!("{name}={}", printable(&text)),
         });

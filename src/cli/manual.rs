@@ -1,5 +1,5 @@
-//! `tollkeeper completions` and `man`. Both are made from the commands' own help, so they stay
-//! true.
+//! `tollkeeper completions` and `tollkeeper man`: generate shell completions and man pages from the
+//! clap definitions.
 
 use std::io::Write;
 use std::path::PathBuf;

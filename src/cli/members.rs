@@ -1,4 +1,4 @@
-//! `tollkeeper cluster add`, `remove` and `replace`: change the members of a cluster.
+//! `tollkeeper cluster add`, `remove` and `replace`: Raft membership changes.
 
 use std::io::IsTerminal;
 use std::process::ExitCode;
@@ -13,13 +13,11 @@ use crate::admin::bodies::{self, ClusterStatus, NodeRequest, Promotion, RemoveRe
 use super::http::AdminClient;
 use super::{fail, succeed};
 
-/// Longest wait for a node that shows no sign of life. A change itself may take longer.
+/// The timeout for an unresponsive node. The membership change itself may take longer.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often a command asks whether what it waits for is done.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// An argument that lacks a node's number, host or port.
 #[derive(Debug, thiserror::Error)]
 #[error("`{0}` is not a node; write N=HOST:PORT, such as 1=10.0.0.1:7441")]
 pub(super) struct MemberError(String);
@@ -66,7 +64,7 @@ struct ReplacementNode {
     peer: Option<String>,
 }
 
-/// Parses a node's number and address.
+/// Parses `N=HOST:PORT` into a node id and a peer address.
 pub(super) fn parse_member(text: &str) -> Result<(u64, String), MemberError> {
     let wrong = || MemberError(text.to_owned());
     let (node, peer) = text.split_once('=').ok_or_else(wrong)?;
@@ -126,8 +124,8 @@ impl ReplaceNodeArgs {
         }
     }
 
-    /// Does the steps that are not done yet. The new node comes first, so that a mistake about it
-    /// leaves the voters as they were.
+    /// Adds the new node before removing the old one, so that a mistake about the new node leaves
+    /// the voters unchanged. Skips completed steps, so it is safe to repeat.
     fn replace(&self) -> Result<(), ExitCode> {
         let Self { old, new: ReplacementNode { node: new, peer }, timeout, ask: client } = self;
         if old == new {
@@ -159,8 +157,8 @@ impl ReplaceNodeArgs {
     }
 }
 
-/// Adds a node, and waits until it votes. Returns its number and the last answer as JSON, or prints
-/// why not.
+/// Adds a learner, and waits up to `timeout` seconds for its promotion to voter. Returns its Raft
+/// node id and the last response's JSON, or prints the error.
 fn add(
     client: &AdminClient,
     node: u64,
@@ -215,7 +213,6 @@ fn add(
     })
 }
 
-/// Starts a spinner that shows how far a node is behind.
 fn spinner(node: u64) -> ProgressBar {
     let bar = ProgressBar::new_spinner();
     if let Ok(style) = ProgressStyle::with_template("{spinner} {prefix}: {msg} · {elapsed}") {

@@ -1,4 +1,5 @@
-//! Tells a newcomer what to try with a server that runs the built-in policy.
+//! The hint that `serve` prints when it runs the example policy: a command to try, and the
+//! console's address.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -7,14 +8,14 @@ use crate::node::{BoundPort, ReadyNode};
 
 use super::shell::{binary_command, quote};
 
-/// Asks for more than the burst of 120, so that the answer shows a denial.
+/// Exceeds the burst of 120, so that the output shows a denial.
 const EXAMPLE_CHECK: &str = "check media 'POST /v1/images' team=t1 --count 150";
 
-/// Only the operator knows where a client's certificate is, and which names the server's has.
+/// The server cannot know where the client's certificate is, or which host name the client should
+/// use.
 const TLS_HINT: &str = "Replace CLIENT_DIR by a directory from `tollkeeper cert client`, and use a host \
                          that the server's certificate names.\n";
 
-/// A line to paste, and the address of the console.
 pub(super) fn next_steps(node: &ReadyNode) -> String {
     let mut text = format!(
         "\nThe example policy lets each team post 120 images at once. Try more in another terminal:\n\n  \
@@ -33,7 +34,7 @@ pub(super) fn next_steps(node: &ReadyNode) -> String {
     text
 }
 
-/// The flags that lead a command to this port, each after a space.
+/// Returns the flags that a client needs to reach `port`, each with a leading space.
 fn connection_flags(port: &BoundPort) -> String {
     // A Unix socket never needs a certificate.
     if let Some(path) = &port.address.socket {
@@ -56,7 +57,7 @@ fn server_flag(address: &str) -> String {
     format!(" --server {}", quote(address))
 }
 
-/// Where this machine reaches a port. Both `0.0.0.0` and `[::]` include 127.0.0.1.
+/// Replaces a wildcard address with 127.0.0.1, which both `0.0.0.0` and `[::]` include.
 fn local_address(mut address: SocketAddr) -> SocketAddr {
     if address.ip().is_unspecified() {
         address.set_ip(Ipv4Addr::LOCALHOST.into());

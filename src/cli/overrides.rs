@@ -1,5 +1,4 @@
-//! `tollkeeper override`: changes to limits that an operator makes beside the policy, through
-//! the admin address.
+//! `tollkeeper override`: sets, lists and removes overrides through the admin API.
 
 use std::process::ExitCode;
 
@@ -20,7 +19,6 @@ use super::request::Attribute;
 use super::text::{dash_if_empty, printable, table};
 use super::{fail, warn};
 
-/// Why the words of a command name no override.
 #[derive(Debug, thiserror::Error)]
 enum OverrideArgsError {
     #[error("`{0}` is not a limit; write API.LIMIT, such as media.read")]
@@ -150,7 +148,7 @@ struct AuthorArg {
     who: String,
 }
 
-/// Words that set a limit's mode and not its quota.
+/// The arguments that set a limit's mode rather than its quota.
 const MODES: [&str; 3] = ["off", "shadow", "enforce"];
 
 impl OverrideCommand {
@@ -170,13 +168,13 @@ impl OverrideCommand {
     }
 }
 
-/// Splits `API.LIMIT`.
+/// Splits `API.LIMIT` at the first dot.
 fn split_limit_name(limit: &str) -> Result<(&str, &str), OverrideArgsError> {
     let parts = limit.split_once('.').filter(|(api, limit)| !api.is_empty() && !limit.is_empty());
     parts.ok_or_else(|| OverrideArgsError::Limit(limit.to_owned()))
 }
 
-/// A key as JSON: `"*"`, or an object.
+/// Converts `NAME=VALUE` arguments, or a single `*`, to the admin API's `key` field.
 fn parse_key(words: &[String]) -> Result<Value, OverrideArgsError> {
     if words.len() == 1 && words[0] == "*" {
         return Ok(json!("*"));
@@ -225,7 +223,7 @@ impl SetOverrideArgs {
     }
 }
 
-/// Says which override was replaced, with the command that sets it again.
+/// Returns a warning with the command that restores a replaced override.
 fn undo_hint(replaced: &OverrideReport) -> String {
     let OverrideReport { api, limit, key, quota, mode, until, reason, layer, .. } = replaced;
     let pair =
@@ -254,7 +252,6 @@ fn undo_hint(replaced: &OverrideReport) -> String {
     )
 }
 
-/// A word that a shell passes on as it is.
 fn shell_quote(word: &str) -> String {
     if word.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_./:=@,".contains(letter)) {
         word.to_owned()
@@ -264,6 +261,7 @@ fn shell_quote(word: &str) -> String {
 }
 
 impl RemoveOverrideArgs {
+    /// Removes the override. `word` is both the success message and the JSON field's name.
     fn run(self, word: &str) -> Result<ExitCode, OverrideArgsError> {
         let (api, limit) = split_limit_name(&self.limit)?;
         let [api, limit, author] = [api, limit, &self.by.who].map(|text| Some(text.to_owned()));
@@ -320,7 +318,7 @@ fn override_row(report: &OverrideReport) -> [String; 7] {
     ]
 }
 
-/// Writes a key as `name=value name=value`.
+/// Formats a key as `name=value` pairs, with `?` for an unknown value.
 pub(super) fn format_key(key: &Map<String, Value>) -> String {
     let pair =
         |(name, value): (&String, &Value)| format!("{name}={}", value.as_str().unwrap_or("?"));

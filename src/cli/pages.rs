@@ -1,4 +1,4 @@
-//! Reads a list from the admin address, a page at a time.
+//! Cursor pagination for the admin API's lists.
 
 use clap::Args;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -9,7 +9,7 @@ use crate::admin::bodies::{IdentityList, OverrideList};
 
 use super::http::{AdminClient, AdminResult};
 
-/// The most records that a server puts on a page.
+/// The server's maximum page size, in records.
 const PAGE_MAX: u64 = 10_000;
 
 /// Which part of a list to show.
@@ -23,18 +23,18 @@ pub(super) struct Paging {
     after: Option<String>,
 }
 
-/// A page of a list.
+/// One page of a list, or several pages concatenated.
 pub(super) trait Page: Serialize + DeserializeOwned {
     const PATH: &str;
 
     fn count(&self) -> usize;
 
+    /// Returns the cursor of the next page, or `None` at the end of the list.
     fn next(&self) -> Option<&str>;
 
-    /// Adds the next page.
     fn append(&mut self, page: Self);
 
-    /// Puts the records of all pages in order.
+    /// Sorts the records, if necessary, after the last page.
     fn finish(&mut self) {}
 }
 
@@ -79,7 +79,8 @@ impl Page for OverrideList {
 }
 
 impl Paging {
-    /// Joins the pages of a list to one answer. `select` has the filters for the query.
+    /// Fetches and concatenates pages, up to `--limit` items. `select` holds the query parameters
+    /// that filter the list.
     pub(super) fn read<T: Page>(
         &self,
         node: &AdminClient,
@@ -90,7 +91,7 @@ impl Paging {
         {
             let (page, _) = self.read_page(node, select, list.count(), list.next())?;
             list.append(page);
-            // The server's JSON has only the first page, so it is written anew below.
+            // The raw JSON covers only the first page, so the whole list is serialized below.
             json.clear();
         }
 
@@ -101,7 +102,7 @@ impl Paging {
         Ok((list, json))
     }
 
-    /// The next page, when `count` records have been read.
+    /// Fetches the page at the cursor `after`, given that `count` items have been read.
     fn read_page<T: Page>(
         &self,
         node: &AdminClient,
@@ -120,7 +121,7 @@ impl Paging {
     }
 }
 
-/// The line below a list that is not complete.
+/// Returns the footer of a partial list, or an empty string if the list is complete.
 pub(super) fn more_hint(shown_count: usize, all: usize, next: Option<&str>) -> String {
     match next {
         Some(next) => format!("… {all} in all; go on with --after {next}"),
@@ -129,8 +130,8 @@ pub(super) fn more_hint(shown_count: usize, all: usize, next: Option<&str>) -> S
     }
 }
 
-/// Percent-encodes a value of a URL's query.
 fn percent_encode(text: &str) -> String {
+    // Everything except the unreserved characters of RFC 3986.
     const ENCODE_SET: &AsciiSet =
         &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
     utf8_percent_encode(text, ENCODE_SET).to_string()

@@ -1,5 +1,4 @@
-//! `tollkeeper release` and `renew`: an operator gives back or extends a permit of a concurrency
-//! limit.
+//! `tollkeeper release` and `tollkeeper renew`: end or extend a permit over the binary protocol.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -15,7 +14,7 @@ use super::argument_error::ArgumentError;
 use super::connection::{CommandError, ServerArgs, block_on};
 use super::{succeed, text};
 
-/// Exit code of `renew` if the permit was released or has expired.
+/// The exit code of `renew` if the permit was released or has expired.
 const EXIT_NOT_HELD: u8 = 1;
 
 /// Gives back a permit of a concurrency limit.

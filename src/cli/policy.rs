@@ -1,5 +1,5 @@
-//! `tollkeeper policy`: checks, tests, shows, compares and imports policies without a server, and
-//! applies one to a server, or shows the one that it has.
+//! `tollkeeper policy`: checks, tests, shows, compares, imports and applies policies. Only `apply`
+//! and `show --running` need a server.
 
 mod diff;
 mod loading;
@@ -26,10 +26,9 @@ use super::{EXIT_FAILED, fail, warn};
 pub(super) use loading::{DUMMY_SEED, PolicyError, load_with_files};
 use loading::{compile, load};
 
-/// Longest wait for a node that shows no sign of life. To compile the policy may take longer.
+/// The timeout for an unresponsive node. Compiling the policy may take longer.
 const APPLY_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Exit code if a test failed.
 const EXIT_TESTS_FAILED: u8 = 1;
 
 /// Checks, tests, compares, imports and applies policies.
@@ -178,7 +177,8 @@ impl PolicyCommand {
 }
 
 impl Sources {
-    /// Loads each policy and returns it with its name.
+    /// Compiles each path as a separate policy, or the built-in example if there are no paths.
+    /// Returns each result with its name.
     fn load(&self) -> Vec<(String, Result<Policy, PolicyError>)> {
         if self.paths.is_empty() {
             let policy = compile(&[policy::BUILT_IN]);
@@ -291,9 +291,9 @@ impl Show {
         ExitCode::SUCCESS
     }
 
-    /// Loads the policy, or prints why it cannot.
     fn load_policy(&self) -> Result<Policy, ExitCode> {
-        // Not its variable: whoever has set that may still mean the built-in example.
+        // `--admin` implies `--running`. `TOLLKEEPER_ADMIN` does not, because a user who has set it
+        // may still want the built-in example.
         let names_server =
             std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--admin"));
 
@@ -317,14 +317,14 @@ fn import_envoy(files: &ImportEnvoy) -> ExitCode {
         Err(code) => return code,
     };
     let _ = write!(io::stdout().lock(), "{}", printable_toml(&text));
-    // Finds what the import does not check, such as names that are too long.
+    // Catches what the converter does not check, such as names that are too long.
     match compile(&[Source { name: "the imported policy", text: &text }]) {
         Ok(_) => ExitCode::SUCCESS,
         Err(error) => error.print(),
     }
 }
 
-/// Why an operator may not have meant to apply a policy.
+/// Returns a warning if the policy has no limits or fails its tests.
 fn apply_warning(policy: &Policy) -> Option<String> {
     let failed = policy.run_tests().tests.iter().filter(|test| !test.failures.is_empty()).count();
     if policy.limits().is_empty() {
@@ -388,7 +388,7 @@ fn outcome_as_json(outcome: &TestOutcome) -> Value {
     json!({ "name": name, "file": source, "line": line, "passed": passed, "failures": failures })
 }
 
+/// Writes to standard output with control characters escaped. A closed pipe is not an error.
 fn print(text: &str) {
-    // A closed pipe is not an error: its reader has seen enough.
     let _ = write!(io::stdout().lock(), "{}", printable_lines(text));
 }

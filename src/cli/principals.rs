@@ -1,5 +1,5 @@
-//! `tollkeeper principal`: says which clients may do what, through the admin address. It makes
-//! their tokens, and sends the server only hashes of them.
+//! `tollkeeper principal`: manages clients and their permissions. Tokens are hashed locally, and
+//! only the hash is sent to the server.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,6 @@ use super::fail;
 use super::http::{AdminClient, AdminResult, EXIT_NOT_FOUND};
 use super::text::table;
 
-/// Why a new principal has no token.
 #[derive(Debug, thiserror::Error)]
 enum SecretError {
     #[error("cannot read token {0}: {1}")]
@@ -123,7 +122,7 @@ impl AddPrincipalArgs {
         let mut answer: AdminResult<PutResponse<PrincipalReport>> =
             self.node.post("/v1/principals", &body);
 
-        // Only a new token is printed. The user has one from a file already.
+        // Print the token only if this command generated it.
         let token = token.filter(|_| self.secret.is_none());
         if let Ok((_, json)) = &mut answer
             && let Some(token) = &token

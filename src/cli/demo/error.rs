@@ -1,4 +1,4 @@
-//! Why a demo ends early.
+//! Errors of the demo.
 
 use std::io;
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ pub(super) enum DemoError {
     Input(io::Error),
 }
 
-/// Why a call of a node has no result.
+/// A failed HTTP request to a node.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CallError {
     #[error(transparent)]

@@ -1,10 +1,10 @@
-//! Follows a kill of the leader, up to its successor.
+//! Measures the time from killing the leader until another node leads.
 
 use std::time::{Duration, Instant};
 
 use super::nodes::DemoCluster;
 
-/// The latest failover that the demo has caused.
+/// The state of the most recent failover that the demo caused.
 #[derive(Clone, Copy)]
 pub(super) enum Failover {
     None,
@@ -13,13 +13,13 @@ pub(super) enum Failover {
 }
 
 impl Failover {
-    /// Kills the leader, if the cluster can bear that now.
+    /// Kills the leader. Returns `None`, without killing it, unless all nodes are ready.
     pub(super) fn start(cluster: &mut DemoCluster) -> Option<Self> {
         let killed_at = Instant::now();
         cluster.kill_leader().map(|killed| Self::Electing { killed, killed_at })
     }
 
-    /// Stops the clock once a node leads and can decide.
+    /// Records the elapsed time once a new leader is ready.
     pub(super) fn update(&mut self, cluster: &DemoCluster) {
         if let Self::Electing { killed, killed_at } = *self
             && let Some(successor) = cluster.leader()
@@ -27,7 +27,8 @@ impl Failover {
             *self = Self::Done { killed, successor, elapsed: killed_at.elapsed() };
         }
 
-        // If the user has killed the successor, the demo does not know when, and has no time to show.
+        // If the user has killed the successor, the time of that kill is unknown, so there is no
+        // failover time to show.
         if let Self::Done { successor, .. } = *self
             && cluster.nodes.iter().any(|node| node.id == successor && node.pid().is_none())
         {

@@ -1,5 +1,5 @@
-//! Calls the demo's nodes over HTTP. Unlike the client of the other commands, this one keeps its
-//! connections, and takes no token or certificate from the environment.
+//! A blocking HTTP client for the demo's nodes. Unlike `AdminClient`, it reuses connections, and
+//! takes no token or certificate from the environment.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,7 +12,6 @@ use super::error::CallError;
 pub(super) struct HttpClient(ureq::Agent);
 
 impl HttpClient {
-    /// A client that gives up a call after `time_max`.
     pub(super) fn new(time_max: Duration) -> Self {
         let config = ureq::Agent::config_builder()
             .timeout_connect(Some(time_max))
@@ -23,7 +22,7 @@ impl HttpClient {
         Self(config.build().into())
     }
 
-    /// Asks a health check such as `/readyz`.
+    /// Queries a health endpoint such as `/readyz`, and succeeds if the status is 2xx.
     pub(super) fn probe(&self, address: SocketAddr, path: &str) -> Result<(), CallError> {
         read_body(self.0.get(format!("http://{address}{path}")).call()?).map(drop)
     }

@@ -1,4 +1,4 @@
-//! Turns keys and signals into what the user wants. Keys may also come from a pipe.
+//! Turns signals, and keys from a terminal or a pipe, into events for the demo's main loop.
 
 use std::io::{self, IsTerminal, Read};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -9,22 +9,23 @@ use tokio::signal::unix::{SignalKind, signal};
 
 const QUEUED_EVENTS_MAX: usize = 16;
 
-/// The script of the package for npm names its process here, because it cannot pass SIGKILL on.
+/// The variable in which the npm package's launcher passes its pid. The launcher cannot forward
+/// SIGKILL, so the demo has to detect its death.
 const LAUNCHER_VARIABLE: &str = "TOLLKEEPER_LAUNCHER_PID";
 
 #[derive(Clone, Copy)]
 pub(super) enum InputEvent {
     KillLeader,
     Quit,
-    /// The user has brought the demo back to the foreground, so the screen may show anything.
+    /// The demo is back in the foreground, so the screen's contents are unknown.
     Redraw,
 }
 
-/// While it lives, a terminal passes each key on at once, and does not show it.
+/// The source of input events. Keeps the terminal in cbreak mode until dropped.
 pub(super) struct Keyboard {
     events: Receiver<InputEvent>,
+    /// The demo quits once this process is no longer its parent.
     launcher_pid: Option<u32>,
-    /// The settings that the terminal gets back.
     saved_settings: Option<Termios>,
 }
 
@@ -45,25 +46,27 @@ impl Keyboard {
         Ok(keyboard)
     }
 
-    /// Waits at most `time_max` for the next wish.
+    /// Waits up to `time_max` for a signal or a piped key, then polls the terminal.
     pub(super) fn next_event(&mut self, time_max: Duration) -> Option<InputEvent> {
         if self.launcher_pid.is_some_and(|pid| pid != std::os::unix::process::parent_id()) {
             return Some(InputEvent::Quit);
         }
 
-        // A terminal that fails has been closed, and has no more keys.
+        // An error means that the terminal was closed, and has no more keys.
         self.events.recv_timeout(time_max).ok().or_else(|| self.poll_terminal().ok()?)
     }
 
-    /// This never waits for a key: the system stops a job that reads its terminal in the
-    /// background, and the demo can be sent there at any time.
+    /// Reads pending keys from the terminal.
+    ///
+    /// Must not block: the demo can be moved to the background at any time, and the kernel stops a
+    /// background job that reads its terminal.
     fn poll_terminal(&mut self) -> io::Result<Option<InputEvent>> {
         let stdin = io::stdin();
         if !is_in_foreground(&stdin) {
             return Ok(None);
         }
 
-        // A shell that had the terminal meanwhile has set it to whole lines again.
+        // The shell restores canonical mode while the demo is suspended or in the background.
         if termios::tcgetattr(&stdin)?.local_modes.contains(LocalModes::ICANON) {
             self.enable_cbreak_mode()?;
             return Ok(Some(InputEvent::Redraw));
@@ -79,6 +82,7 @@ impl Keyboard {
         Ok(None)
     }
 
+    /// Turns off line buffering and echo, and saves the previous settings.
     fn enable_cbreak_mode(&mut self) -> io::Result<()> {
         let mut settings = termios::tcgetattr(io::stdin())?;
         self.saved_settings = Some(settings.clone());
@@ -99,7 +103,7 @@ impl Drop for Keyboard {
     }
 }
 
-/// Whether a stream is a terminal that no other job has at the moment.
+/// Returns whether `stream` is a terminal that no other job has in the foreground.
 pub(super) fn is_in_foreground(stream: &(impl IsTerminal + std::os::fd::AsFd)) -> bool {
     let is_other_job =
         termios::tcgetpgrp(stream).is_ok_and(|job| job != rustix::process::getpgrp());
@@ -114,14 +118,15 @@ fn event_for_key(key: u8) -> Option<InputEvent> {
     }
 }
 
-/// The end of the input does not end the demo, which may never have had any.
+/// Forwards keys from standard input. EOF does not end the demo, because the input may be empty.
 fn forward_piped_keys(actions: &SyncSender<InputEvent>) {
     for action in io::stdin().lock().bytes().map_while(Result::ok).filter_map(event_for_key) {
         let _ = actions.send(action);
     }
 }
 
-/// Other signals end the demo at once, and [`orphans`](super::orphans) cleans up.
+/// Spawns a thread that sends `Quit` on SIGINT or SIGTERM. Other fatal signals end the demo at
+/// once, and leave the cleanup to `orphans`.
 fn forward_signals(actions: SyncSender<InputEvent>) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let context = runtime.enter();

@@ -1,5 +1,9 @@
-//! `tollkeeper demo`: runs a real cluster on this machine, sends it requests, and kills its leader
-//! on demand. It uses the nodes only as any client could.
+//! `tollkeeper demo`: runs a three-node cluster on this machine and sends it example traffic.
+//!
+//! The nodes are child processes that run `tollkeeper serve`, and the demo uses only their public
+//! interfaces. Simulated customers send checks over HTTP and count the responses. The screen
+//! compares those counts with the cluster's, so the user can kill the leader and see that the
+//! limits hold.
 
 mod error;
 mod http_client;
@@ -10,13 +14,13 @@ mod nodes;
 pub(super) mod orphans;
 mod ports;
 
-// Its customers.
+// The simulated customers.
 mod requests;
 mod shop;
 mod tally;
 mod traffic;
 
-// The user.
+// The user interface.
 mod input;
 mod screen;
 mod tables;
@@ -40,9 +44,8 @@ use nodes::DemoCluster;
 use screen::{DemoScreen, StatsText};
 use traffic::Traffic;
 
-/// How often the demo looks at the nodes. During an election it looks more often, because that
-/// decides how exact the failover's time is.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The poll interval during an election, which sets the resolution of the reported failover time.
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const NO_TRAFFIC: &str = "The demo sends no requests, because it finds none that this policy allows and limits.\n\
@@ -111,7 +114,8 @@ impl Demo {
         self.event_loop(&mut cluster, &traffic, keyboard, screen)
     }
 
-    /// The text above the figures. `sent` is the customers' request.
+    /// Returns the console's address and the commands to try. `sent` is the request that the
+    /// simulated customers send.
     fn welcome_text(
         &self,
         policy: &Policy,
@@ -129,7 +133,7 @@ impl Demo {
         format!("{console}\n\n{invitation}\n{commands}")
     }
 
-    /// Shows the figures and obeys the keys, until the demo ends.
+    /// Supervises the nodes, handles input and updates the screen until the demo ends.
     fn event_loop(
         &self,
         cluster: &mut DemoCluster,
@@ -157,7 +161,7 @@ impl Demo {
                 stats_text.counts += "The next kill waits until all nodes are back.\n";
             }
 
-            // A closed pipe ends the demo: its reader has seen enough.
+            // A closed pipe ends the demo, and is not an error.
             if screen.show(&stats_text).is_err() {
                 break;
             }

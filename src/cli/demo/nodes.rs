@@ -1,4 +1,4 @@
-//! The demo's cluster: three processes of `tollkeeper serve`, and their files.
+//! Starts, probes, kills and restarts the demo's node processes.
 
 use std::fs::{self, File};
 use std::io;
@@ -20,21 +20,21 @@ use super::ports::{Addresses, PortBlock};
 
 const NODES: u16 = 3;
 
-/// How long a dead node stays down, so that one can see the others work without it.
+/// How long a killed node stays down, so that the user can watch the cluster run without it.
 const DOWN_TIME: Duration = Duration::from_secs(3);
 
-/// The longest wait for one step of the start, and the pause between its tries.
+/// The timeout for each step of startup.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const START_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How many lines of a failed node's log are shown.
+/// How many lines of a failed node's log the error shows.
 const LOG_LINES_MAX: usize = 5;
 
 const POLICY_DIRECTORY: &str = "policy";
 
-/// The settings that all nodes share.
+/// The `serve` flags that all nodes share.
 const SETTINGS: [&str; 6] = [
     "--cluster=demo",
     "--workers=1",
@@ -44,8 +44,9 @@ const SETTINGS: [&str; 6] = [
     "--http-headers=X-Toll-*",
 ];
 
-/// Dropping it kills the nodes, and then removes their files.
+/// The demo's nodes, files and ports. Dropping it kills the nodes and removes the files.
 pub(super) struct DemoCluster {
+    /// Declared before `directory`, so that the nodes are killed before their files are removed.
     pub(super) nodes: Vec<DemoNode>,
     directory: TempDir,
     executable: PathBuf,
@@ -60,12 +61,12 @@ pub(super) struct DemoNode {
     process: Child,
 }
 
-/// What the last look at a node has found.
+/// The result of a node's most recent probe.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum NodeState {
     Leader,
     Follower,
-    /// It is starting, or knows of no leader.
+    /// The node is starting, or knows of no leader.
     NotReady,
     Down {
         since: Instant,
@@ -73,7 +74,7 @@ pub(super) enum NodeState {
 }
 
 impl DemoCluster {
-    /// Starts the nodes, and waits until all of them can decide.
+    /// Starts the nodes, initializes the cluster and waits until every node is ready.
     pub(super) fn start(policy: &Policy) -> Result<Self, DemoError> {
         let mut cluster = Self {
             nodes: Vec::new(),
@@ -98,7 +99,7 @@ impl DemoCluster {
         Ok(cluster)
     }
 
-    /// Looks at each node, and starts those again that have been down for long enough.
+    /// Updates each node's state, and restarts nodes that have been down for `DOWN_TIME`.
     pub(super) fn supervise(&mut self) -> Result<(), DemoError> {
         let directory = self.directory.path();
         for node in &mut self.nodes {
@@ -118,8 +119,8 @@ impl DemoCluster {
         self.nodes.iter().find(|node| node.state == NodeState::Leader).map(|node| node.id)
     }
 
-    /// Kills the leader with SIGKILL, and returns its number. Does nothing unless all nodes are
-    /// ready, because a cluster of three survives only one loss.
+    /// Sends SIGKILL to the leader and returns its id. Does nothing unless all nodes are ready,
+    /// because three nodes tolerate only one failure.
     pub(super) fn kill_leader(&mut self) -> Option<u64> {
         let followers = self.nodes.iter().filter(|node| node.state == NodeState::Follower).count();
         if followers + 1 < self.nodes.len() {
@@ -131,6 +132,7 @@ impl DemoCluster {
         Some(leader.id)
     }
 
+    /// Repeats `step` until it succeeds, a node fails or `START_TIMEOUT` passes.
     fn retry(&mut self, step: fn(&Self) -> Result<(), CallError>) -> Result<(), DemoError> {
         let began_at = Instant::now();
         while let Err(error) = step(self) {
@@ -156,7 +158,7 @@ impl DemoCluster {
 }
 
 impl DemoNode {
-    /// The id of its process, unless it is down.
+    /// Returns `None` while the node is down.
     pub(super) fn pid(&self) -> Option<u32> {
         match self.state {
             NodeState::Down { .. } => None,
@@ -164,6 +166,7 @@ impl DemoNode {
         }
     }
 
+    /// Returns the node's current state, or an error if it exited with a nonzero code.
     fn probe_state(
         &mut self,
         prober: &HttpClient,
@@ -175,7 +178,7 @@ impl DemoNode {
                 let log = last_lines(&log_path(directory, self.id));
                 Err(DemoError::NodeFailed { node: self.id, status, log })
             }
-            // The user may stop or kill a node too.
+            // The user may also stop or kill a node.
             Some(_) => Ok(NodeState::Down { since: Instant::now() }),
             None if prober.probe(admin, "/readyz").is_err() => Ok(NodeState::NotReady),
             None if prober.probe(admin, "/leaderz").is_ok() => Ok(NodeState::Leader),
@@ -184,7 +187,7 @@ impl DemoNode {
     }
 
     fn kill(&mut self) {
-        // These fail only if the process is gone already.
+        // These calls fail only if the process has already exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
         self.state = NodeState::Down { since: Instant::now() };
@@ -197,8 +200,8 @@ impl Drop for DemoNode {
     }
 }
 
-/// Makes the demo's directory. It gets a copy of the policy, since the user may edit the original
-/// before a node comes back.
+/// Creates the temporary directory with a copy of the policy, because the user may edit the
+/// original before a node restarts.
 fn create_directory(policy: &Policy) -> io::Result<TempDir> {
     let directory = TempDir::with_prefix(DIRECTORY_PREFIX)?;
     let policy_directory = directory.path().join(POLICY_DIRECTORY);
@@ -233,15 +236,15 @@ fn spawn(
     ]);
     command.arg("--demo-directory").arg(directory);
 
-    // The user's variables are meant for other servers.
+    // Settings meant for the user's own server must not apply to the demo's nodes.
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("TOLLKEEPER_") {
             command.env_remove(name);
         }
     }
 
-    // A signal to the demo's process group must not reach the nodes, which may have to clean up.
-    // `orphans` explains that, and the pipe.
+    // Signals to the demo's process group must not reach the node, which may have to clean up. The
+    // pipe lets the node detect that the demo has died (see `orphans`).
     command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
     command.spawn().map_err(DemoError::Process)
 }

@@ -1,8 +1,9 @@
-//! Cleans up after a demo that could not do so itself, such as one that got SIGKILL.
+//! Cleans up after a demo that was killed.
 //!
-//! Each node's standard input is a pipe from the demo, which the system closes when the demo dies.
-//! The node then replaces itself with a command that removes the demo's directory. That ends all
-//! its threads, so nothing writes there any more when the last node removes it.
+//! After SIGKILL the demo cannot stop its nodes or remove its files. Each node's standard input is
+//! therefore a pipe from the demo. When the pipe closes, the node execs `tollkeeper demo --remove`.
+//! The exec ends all of the node's threads, so nothing writes to the directory when the last node
+//! removes it.
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -11,10 +12,9 @@ use std::process::{Command, ExitCode};
 
 use crate::cli::{EXIT_FAILED, fail};
 
-/// How the name of a demo's directory begins. No other directory is ever removed.
 pub(super) const DIRECTORY_PREFIX: &str = "tollkeeper-demo-";
 
-/// Makes this process, which is a node, end when its demo does.
+/// Spawns a thread that, once standard input closes, ends this node and removes `directory`.
 pub(in crate::cli) fn exit_with_demo(directory: PathBuf) {
     std::thread::spawn(move || {
         let _ = io::copy(&mut io::stdin(), &mut io::sink());
@@ -23,13 +23,14 @@ pub(in crate::cli) fn exit_with_demo(directory: PathBuf) {
             let _ = Command::new(binary).args(["demo", "--remove"]).arg(&directory).exec();
         }
 
-        // The program's file is gone, so this is the best that is left.
+        // The exec failed, as it does if the binary was deleted. Clean up on a best-effort basis.
         remove(&directory);
         std::process::exit(EXIT_FAILED.into());
     });
 }
 
-/// Removes a demo's directory, unless another node has done so.
+/// Removes `directory`, provided that its name starts with `DIRECTORY_PREFIX`. Succeeds if another
+/// node has already removed it.
 pub(super) fn remove(directory: &Path) -> ExitCode {
     let name = directory.file_name().unwrap_or_default().to_string_lossy();
     if !name.starts_with(DIRECTORY_PREFIX) {

@@ -1,19 +1,19 @@
-//! Finds free ports for the nodes. A node that comes back needs its old ports, so port 0 will not
-//! do.
+//! Finds free loopback ports for the demo's nodes. Binding port 0 would not work, because a
+//! restarted node needs its previous ports.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
 
 use super::error::DemoError;
 
-/// These lie below the ports that a system gives to outgoing connections. One of those could take a
-/// node's port while the node is down.
+/// Below the ephemeral range, where an outgoing connection could take the port of a node that is
+/// down.
 const PORTS: Range<u16> = 17_400..20_000;
 
 const PORTS_PER_NODE: u16 = 10;
 const PORTS_PER_DEMO: u16 = 50;
 
-/// Where a node listens.
+/// One node's listen addresses.
 #[derive(Clone, Copy)]
 pub(super) struct Addresses {
     pub(super) binary: SocketAddr,
@@ -23,10 +23,11 @@ pub(super) struct Addresses {
     pub(super) redis: SocketAddr,
 }
 
-/// Consecutive ports that no other demo takes while this value lives.
+/// A range of `PORTS_PER_DEMO` ports that is reserved for one demo.
 pub(super) struct PortBlock {
     first: u16,
-    /// Only one process can bind the first port for UDP, and the system frees it after a crash too.
+    /// A UDP socket on the first port, which keeps other demos out of the block. The kernel
+    /// releases it even after a crash.
     _lock: UdpSocket,
 }
 
@@ -43,7 +44,7 @@ impl PortBlock {
         is_free.then_some(Self { first, _lock: lock })
     }
 
-    /// The addresses of a node. In the first block, node 2 has the ports from 17420 on.
+    /// Returns a node's addresses. In the first block, node 2's ports start at 17420.
     pub(super) fn addresses(&self, node: u16) -> Addresses {
         assert!(node * PORTS_PER_NODE < PORTS_PER_DEMO);
         let first = self.first + node * PORTS_PER_NODE;

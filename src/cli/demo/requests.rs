@@ -1,4 +1,4 @@
-//! The example customers, and the requests that they send.
+//! The demo's simulated customers, and the requests that they send.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,10 +11,9 @@ use super::error::DemoError;
 use super::http_client::HttpClient;
 use super::tally::CheckResponse;
 
-/// A customer whose requests the demo sends.
 pub(super) struct SimulatedCustomer {
     pub(super) customer: ExampleCustomer<'static>,
-    /// The time between an answer and the next request.
+    /// The pause between a response and the next request.
     pub(super) think_time: Duration,
 }
 
@@ -33,12 +32,12 @@ pub(super) const CUSTOMERS: [SimulatedCustomer; 3] = [
     },
 ];
 
-/// The customer in the lines to paste.
+/// The customer in the commands that the user pastes.
 pub(super) const USER: ExampleCustomer<'static> = ExampleCustomer { name: "you", ip: "192.0.2.4" };
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The body of a check or a peek.
+/// Returns the JSON body for `/v1/check` or `/v1/peek`.
 pub(super) fn check_body(request: &ExampleRequest, customer: ExampleCustomer<'_>) -> Value {
     let mut body = json!({
         "api": request.api,
@@ -52,7 +51,8 @@ pub(super) fn check_body(request: &ExampleRequest, customer: ExampleCustomer<'_>
     body
 }
 
-/// Gives each customer an account of the first tier, in each API that has accounts.
+/// Records an identity for each customer in every API that uses identities, with the API's first
+/// tier.
 pub(super) fn record_identities(policy: &Policy, admin: SocketAddr) -> Result<(), DemoError> {
     let client = HttpClient::new(CALL_TIMEOUT);
     for api in policy.apis().filter_map(|api| policy.find_handle(api, None)) {
@@ -72,7 +72,7 @@ pub(super) fn record_identities(policy: &Policy, admin: SocketAddr) -> Result<()
     Ok(())
 }
 
-/// The first of the policy's examples that the cluster would allow, and count on a limit.
+/// Returns the policy's first example request that is allowed and subject to a limit.
 pub(super) fn first_limited_example(policy: &Policy, admin: SocketAddr) -> Option<ExampleRequest> {
     let client = HttpClient::new(CALL_TIMEOUT);
     policy.example_requests().into_iter().find(|request| {

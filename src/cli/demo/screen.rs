@@ -1,5 +1,7 @@
-//! Shows the figures below the lines to paste. A terminal gets them again in the same place, so the
-//! lines above can be selected. Any other output gets them when a node changes, and now and then.
+//! Shows the demo's statistics below the welcome text.
+//!
+//! A terminal is redrawn in place, so that the user can select the commands above the statistics.
+//! Any other output is appended to.
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
@@ -10,7 +12,6 @@ use crate::cli::succeed;
 
 use super::input::is_in_foreground;
 
-/// How often an output that is no terminal gets the figures while no node changes.
 const PRINT_INTERVAL: Duration = Duration::from_secs(5);
 
 const KEY_HELP: &str = "Press k to kill the leader, which comes back by itself, or q to quit.";
@@ -20,7 +21,7 @@ const ERASE_BELOW: &str = "\x1b[J";
 const ERASE_SCREEN: &str = "\x1b[H\x1b[J";
 const ONE_LINE_UP: &str = "\x1b[A";
 
-/// The text that changes. Each of its lines ends with a newline.
+/// The part of the screen that changes. Every line ends with a newline.
 #[derive(Default)]
 pub(super) struct StatsText {
     pub(super) nodes: String,
@@ -29,28 +30,30 @@ pub(super) struct StatsText {
 
 #[derive(Default)]
 pub(super) struct DemoScreen {
-    /// The text above the figures.
     welcome: String,
-    /// The height and width for which the screen was drawn. With others, or `None`, the cursor's
-    /// place is unknown, so all is drawn again.
+    /// The terminal's height and width at the last full redraw. If the size has changed or this is
+    /// `None`, the cursor position is unknown, and the whole screen is redrawn.
     drawn_size: Option<(u16, u16)>,
-    /// How many lines above the cursor the next figures overwrite.
+    /// How many lines the next frame overwrites.
     drawn_lines: usize,
     printed_nodes: String,
     printed_at: Option<Instant>,
 }
 
 impl DemoScreen {
+    /// Prints the welcome text.
     pub(super) fn open(welcome: String) -> Self {
         succeed(&welcome);
         Self { welcome, drawn_size: Some(Term::stdout().size()), ..Self::default() }
     }
 
-    /// Notes that another program has written to the terminal.
+    /// Forces a full redraw, for when another program has written to the terminal.
     pub(super) fn invalidate(&mut self) {
         self.drawn_size = None;
     }
 
+    /// Redraws the statistics on a terminal. Otherwise prints them every `PRINT_INTERVAL`, and
+    /// whenever the node table changes.
     pub(super) fn show(&mut self, stats_text: &StatsText) -> io::Result<()> {
         let can_draw =
             is_in_foreground(&io::stdout()) && std::env::var("TERM").as_deref() != Ok("dumb");
@@ -66,7 +69,7 @@ impl DemoScreen {
         Ok(())
     }
 
-    /// Prints the figures for good, and uncut.
+    /// Erases the current frame, if any, and prints the statistics permanently and untruncated.
     pub(super) fn print(&mut self, stats_text: &StatsText) -> io::Result<()> {
         let erase = format!("{ONE_LINE_UP}{ERASE_LINE}").repeat(self.drawn_lines);
         self.drawn_lines = 0;
@@ -87,7 +90,8 @@ impl DemoScreen {
             self.drawn_lines = 0;
         }
 
-        // The cursor could not go back over lines that have wrapped, or have left the screen.
+        // Clip the frame to the terminal, because the cursor cannot move back over lines that have
+        // wrapped or scrolled away.
         let hidden_lines = (text.lines().count() + 1).saturating_sub(height.into());
 
         let mut frame = ONE_LINE_UP.repeat(self.drawn_lines);

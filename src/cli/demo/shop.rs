@@ -1,4 +1,4 @@
-//! The demo's own policy. The demo knows what its limits promise, so it can say whether they hold.
+//! The demo's default policy, and the check that the cluster enforces it exactly.
 
 use crate::cli::text::pluralize;
 use crate::policy::{ExampleRequest, Policy, Source};
@@ -8,13 +8,13 @@ use super::tally::{LimitNumbers, SPAN, Tally};
 pub(super) const POLICY: Source<'static> =
     Source { name: "shop.toml", text: include_str!("shop.toml") };
 
-/// What the example customers ask for.
+/// The path that the simulated customers request.
 pub(super) const SEARCH: &str = "/search";
 
-/// What the lines to paste ask for.
+/// The path in the commands that the user pastes.
 pub(super) const ORDERS: &str = "/orders";
 
-/// The quota of the limit `rate`.
+/// The quota of the limit `rate`. Must match `shop.toml`.
 const SEARCHES_PER_SPAN: u64 = 50;
 
 pub(super) const PASTE_HINT: &str =
@@ -24,7 +24,8 @@ pub(super) fn request(policy: &Policy, path: &str) -> Option<ExampleRequest> {
     policy.example_requests().into_iter().find(|request| request.path == path)
 }
 
-/// Compares what the customers were told with the limit `rate`, and with the count of `plan`.
+/// Reports whether the limit `rate` held, and whether the customers' counts equal the cluster's
+/// counts for `plan`.
 pub(super) fn verdict(tallies: &[Tally]) -> String {
     let peak_allowed = tallies.iter().map(|tally| tally.peak_allowed).max().unwrap_or(0);
     let state = if peak_allowed <= SEARCHES_PER_SPAN { "holds" } else { "WAS EXCEEDED" };
@@ -43,6 +44,7 @@ pub(super) fn verdict(tallies: &[Tally]) -> String {
     }
 }
 
+/// Returns the customer's usage according to the cluster.
 fn counted_units(tally: &Tally) -> u64 {
     tally.limit("plan").and_then(LimitNumbers::used).unwrap_or(0)
 }

@@ -1,18 +1,17 @@
-//! The demo's figures as text.
+//! Formats the demo's tables of nodes and customers.
 
 use crate::cli::text::{or_dash, pluralize, table};
 
 use super::nodes::{DemoNode, NodeState};
 use super::tally::{SPAN, Tally};
 
-/// How many of a customer's limits are shown.
 const LIMITS_SHOWN_MAX: usize = 2;
 
 pub(super) fn nodes(nodes: &[DemoNode]) -> String {
     let mut rows =
         vec![["NODE", "STATE", "PID", "CONSOLE", "HTTP", "REDIS", "BINARY"].map(String::from)];
     for node in nodes {
-        // All have one width, so that the columns stand still.
+        // Padded to one width, so that the columns do not shift.
         let state = match node.state {
             NodeState::Leader => "leader  ",
             NodeState::Follower => "follower",
@@ -69,7 +68,7 @@ pub(super) fn customers(tallies: &[Tally]) -> String {
     text
 }
 
-/// The limits that are nearest to their quotas: `rate 50 of 50 · plan 312 of 100000`.
+/// Formats the limits that are closest to exhaustion: `rate 50 of 50 · plan 312 of 100000`.
 fn limits(tally: &Tally) -> String {
     let mut limits: Vec<_> = tally.limits.iter().collect();
     limits.sort_by(|one, other| other.used_fraction().total_cmp(&one.used_fraction()));

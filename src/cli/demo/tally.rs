@@ -1,5 +1,5 @@
-//! What one customer was told. The demo judges the cluster by this, and not by the cluster's
-//! records.
+//! Counts the decisions that each simulated customer receives. The demo verifies the cluster
+//! against these counts, which are independent of the cluster's own records.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -7,16 +7,17 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-/// The span in which [`Tally::peak_allowed`] counts. It is the window of `rate` in `shop.toml`.
+/// The window over which `Tally::peak_allowed` is measured. Must match `rate` in `shop.toml`.
 pub(super) const SPAN: Duration = Duration::from_secs(10);
 
-/// The fields that the demo reads in the answer to a check.
+/// The fields of a `/v1/check` response that the demo uses.
 #[derive(Default, Deserialize)]
 pub(super) struct CheckResponse {
     decision: String,
     pub(super) limits: Vec<LimitNumbers>,
     pub(super) permit: Option<String>,
     error: Option<IgnoredAny>,
+    /// Whether the node decided by local fallback.
     #[serde(default)]
     local: bool,
 }
@@ -25,26 +26,27 @@ pub(super) struct CheckResponse {
 pub(super) struct LimitNumbers {
     pub(super) name: String,
     pub(super) window: Option<String>,
-    /// Absent if the limit never denies, like `remaining`.
+    /// `None`, like `remaining`, if the limit never denies.
     #[serde(rename = "limit")]
     pub(super) quota: Option<u64>,
     remaining: Option<u64>,
 }
 
+/// One customer's counts.
 #[derive(Clone, Default)]
 pub(super) struct Tally {
     pub(super) customer: &'static str,
     pub(super) allowed: u64,
     pub(super) denied: u64,
-    /// Those of the allowed requests that a node let pass without the cluster.
+    /// Allowed requests that the cluster did not decide: local fallback or fail open.
     pub(super) inexact: u64,
-    /// Requests that the customer has given up. The cluster may have charged them.
+    /// Requests that timed out without a decision. The cluster may have charged them.
     pub(super) unanswered: u64,
-    /// The most requests that were allowed within one [`SPAN`].
+    /// The maximum number of requests allowed within one `SPAN`.
     pub(super) peak_allowed: u64,
-    /// The limits as they stood after the last exact allow.
+    /// The usage in the last exact allow.
     pub(super) limits: Vec<LimitNumbers>,
-    /// When the allowed requests of the last span were first sent.
+    /// When each allowed request of the last `SPAN` was first sent.
     recent: VecDeque<Instant>,
 }
 
@@ -53,7 +55,7 @@ impl CheckResponse {
         self.decision == "allow"
     }
 
-    /// Whether it denies only for lack of a decision, so that the caller should ask again.
+    /// Returns whether the response is an error without a decision, which should be retried.
     pub(super) fn is_undecided(&self) -> bool {
         self.error.is_some() && !self.allows() && !self.local
     }
@@ -64,7 +66,7 @@ impl LimitNumbers {
         Some(self.quota?.saturating_sub(self.remaining?))
     }
 
-    /// From 0 to 1. It is 0 for a limit that never denies.
+    /// Returns a value from 0 to 1, which is 0 for a limit that never denies.
     pub(super) fn used_fraction(&self) -> f64 {
         self.used().unwrap_or(0) as f64 / self.quota.unwrap_or(1).max(1) as f64
     }
@@ -79,7 +81,7 @@ impl Tally {
         self.limits.iter().find(|limit| limit.name == name)
     }
 
-    /// Counts an answer that came `waited` after the request was first sent.
+    /// Counts a response that arrived `waited` after the first attempt at `sent_at`.
     pub(super) fn add(&mut self, answer: CheckResponse, sent_at: Instant, waited: Duration) {
         if !answer.allows() {
             self.denied += 1;
@@ -93,8 +95,8 @@ impl Tally {
             self.limits = answer.limits;
         }
 
-        // A request is charged at some time between its sending and its answer. So it counts for a
-        // span only if both lie within it.
+        // A request is decided at some point between its call and its response, so it counts only
+        // for windows that contain both.
         let answered_at = sent_at + waited;
         self.recent.push_back(sent_at);
         self.recent.retain(|sent_at| answered_at - *sent_at < SPAN);

@@ -1,6 +1,4 @@
-//! Sends the customers' requests, on a thread for each. They ask the nodes in turn, as a balancer
-//! would. If a try fails, they ask the next node with the same request id, so nothing is charged
-//! twice.
+//! Sends each simulated customer's requests from its own thread.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,21 +12,21 @@ use super::http_client::HttpClient;
 use super::requests::{CUSTOMERS, SimulatedCustomer, check_body};
 use super::tally::{CheckResponse, Tally};
 
-/// A node that runs answers within 3 s, with a decision or without.
+/// A running node responds within 3 s, with or without a decision.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// After this time, a customer gives a request up.
+/// The time limit for all attempts of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The running senders. They end with the process.
 #[derive(Default)]
 pub(super) struct Traffic {
     tallies: Vec<Arc<Mutex<Tally>>>,
 }
 
 impl Traffic {
-    /// Lets each customer send this request to the HTTP ports `nodes`, again and again.
+    /// Starts the threads, which run until the process exits. `nodes` are the nodes' HTTP
+    /// addresses.
     pub(super) fn start(request: &ExampleRequest, nodes: &[SocketAddr]) -> Self {
         let mut tallies = Vec::new();
         for customer in CUSTOMERS {
@@ -55,6 +53,7 @@ fn run_customer(
     tally: &Mutex<Tally>,
 ) {
     for number in 1_u64.. {
+        // With an idempotency key, a retried request is charged only once.
         body["request_id"] = format!("{}-{number}", customer.customer.name).into();
         let sent_at = Instant::now();
         let Some(mut answer) = balancer.check(&body) else {
@@ -76,9 +75,10 @@ fn lock(tally: &Mutex<Tally>) -> MutexGuard<'_, Tally> {
     tally.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// A round-robin load balancer that retries at the next node.
 struct Balancer {
     client: HttpClient,
-    /// The first is the one that was asked last.
+    /// The most recently used node comes first.
     nodes: Vec<SocketAddr>,
 }
 
@@ -90,12 +90,13 @@ impl Balancer {
         })
     }
 
-    /// If no node takes the permit back, it ends with its lease.
+    /// Releases a permit. If every attempt fails, the permit expires with its lease.
     fn release(&mut self, permit: &str) {
         let body = json!({ "permit": permit });
         self.try_nodes(|client, node| client.post::<Value>(node, "/v1/release", &body).ok());
     }
 
+    /// Calls each node in turn until `call` returns `Some` or `REQUEST_TIMEOUT` passes.
     fn try_nodes<T>(&mut self, call: impl Fn(&HttpClient, SocketAddr) -> Option<T>) -> Option<T> {
         let began_at = Instant::now();
         while began_at.elapsed() < REQUEST_TIMEOUT {

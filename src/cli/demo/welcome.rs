@@ -1,4 +1,4 @@
-//! What the demo prints once: the console's address, and lines to paste.
+//! The text that the demo prints at startup: the console's address, and commands to paste.
 
 use std::net::SocketAddr;
 
@@ -8,15 +8,17 @@ use crate::policy::{ExampleRequest, Policy};
 use super::nodes::{DemoNode, NodeState};
 use super::requests::{USER, check_body};
 
-/// Names the console of a follower, which stays up when the leader is killed.
 pub(super) fn console_hint(nodes: &[DemoNode]) -> String {
+    // Prefer a follower, whose console stays up when the leader is killed.
     let node = nodes.iter().rfind(|node| node.state == NodeState::Follower).unwrap_or(&nodes[0]);
     format!("Three nodes are running. The console is at http://{}", node.addresses.admin)
 }
 
-/// One request in three protocols, each for another node.
+/// Returns three shell commands that send `request`, each with a different protocol and to a
+/// different node.
 pub(super) fn commands(policy: &Policy, request: &ExampleRequest, nodes: &[DemoNode]) -> String {
-    // Forward-auth would look for declared attributes in cookies, tokens and the like.
+    // Forward-auth would look for declared attributes in cookies, tokens and the like, so an API
+    // that declares any gets a JSON request.
     let api = policy.find_handle(&request.api, None);
     let needs_json = api.is_some_and(|api| api.slots().declares_attributes());
     let curl = if needs_json { curl_json } else { curl_forward_auth };
@@ -74,7 +76,7 @@ fn check_command(request: &ExampleRequest, binary: SocketAddr) -> String {
     let mut line =
         format!("{} check {api} {}", binary_command(), quote(&format!("{method} {path}")));
     for (name, value) in request.attributes(USER) {
-        // A single `@` would make the command read a file.
+        // `tollkeeper check` would read `@NAME` as a file.
         let escape = if value.starts_with('@') { "@" } else { "" };
         line += &format!(" {}", quote(&format!("{name}={escape}{value}")));
     }

@@ -1,4 +1,4 @@
-//! Prints the rows of a list as a table, as CSV or as lines of JSON.
+//! Prints history rows page by page, as a table, CSV or JSON lines.
 
 use std::io::{self, Write};
 
@@ -9,26 +9,26 @@ use crate::cli::{print_lines, text};
 
 use super::ListArgs;
 
-/// In CSV these columns come last, so that the others are where programs for 0.3.0 expect them.
+/// Columns that come last in CSV, so that the others keep their positions from release 0.3.0. A
+/// table shows them below their row.
 const LAST_COLUMNS: [&str; 4] = ["carried", "gaps", "estimated", "direction"];
 
-/// One row of a list: a customer, and the values of the other columns.
 pub(super) struct HistoryRow<const N: usize> {
+    /// The customer's attributes. Empty if only the hash is known.
     pub(super) key: Map<String, Value>,
     pub(super) hash: String,
     pub(super) values: [Value; N],
 }
 
-/// Prints rows as a table, as CSV or as lines of JSON.
 pub(super) struct Printer<'a, const N: usize> {
     args: &'a ListArgs,
     columns: [&'static str; N],
-    /// The attributes that have columns in CSV. `None` before the first page.
+    /// The attributes that have their own CSV column. `None` before the first page.
     attributes: Option<Vec<String>>,
     rows: u64,
 }
 
-/// A value as the text of a cell. An array is a list of gaps, each written as `CAUSE FROM/TO`.
+/// Formats a value for a cell. An array must be a list of gaps, each printed as `CAUSE FROM/TO`.
 fn cell_text(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -63,7 +63,7 @@ fn customer_name<const N: usize>(row: &HistoryRow<N>) -> String {
     }
 }
 
-/// Says something beside the list.
+/// Prints to standard error, so that standard output has only rows.
 pub(super) fn print_note(text: &str) {
     let _ = print_lines(&mut io::stderr().lock(), text);
 }
@@ -73,6 +73,7 @@ impl<'a, const N: usize> Printer<'a, N> {
         Self { args, columns, attributes: None, rows: 0 }
     }
 
+    /// Prints one page, preceded by the CSV header if it is the first.
     pub(super) fn print(
         &mut self,
         attributes: &[String],
@@ -102,7 +103,8 @@ impl<'a, const N: usize> Printer<'a, N> {
         out.flush()
     }
 
-    /// How many columns come before the [`LAST_COLUMNS`]. In CSV, the customer stands between them.
+    /// Returns the number of columns before `LAST_COLUMNS`. In CSV, the customer's columns go
+    /// between the two groups.
     fn leading_column_count(&self) -> usize {
         self.columns.iter().take_while(|column| !LAST_COLUMNS.contains(column)).count()
     }
@@ -121,7 +123,7 @@ impl<'a, const N: usize> Printer<'a, N> {
         let (first, last) = values.split_at(self.leading_column_count());
         for (column, value) in self.columns.iter().zip(first) {
             match value.as_str() {
-                // A spreadsheet may read times as times.
+                // Timestamps are not escaped, so that a spreadsheet can parse them.
                 Some(text) if !matches!(*column, "from" | "to" | "first" | "last") => {
                     write_cell(text, &mut line)
                 }
@@ -151,8 +153,8 @@ impl<'a, const N: usize> Printer<'a, N> {
         line
     }
 
-    /// The customer comes last, because names differ most in length. Ids are left out, and
-    /// what few rows have gets a line of its own.
+    /// Formats a nonempty page as a table without ids. The customer comes last, because names vary
+    /// most in length.
     fn table(&self, rows: &[HistoryRow<N>]) -> String {
         let mut cells = vec![self.columns.map(str::to_uppercase)];
         let mut customers = vec!["CUSTOMER".to_owned()];
@@ -180,6 +182,7 @@ impl<'a, const N: usize> Printer<'a, N> {
             .collect()
     }
 
+    /// Returns an indented line for each of `LAST_COLUMNS` that is neither empty nor zero.
     fn extra_lines(&self, row: &HistoryRow<N>) -> String {
         let last = self
             .columns
@@ -190,7 +193,7 @@ impl<'a, const N: usize> Printer<'a, N> {
         notable.map(|(column, text)| format!("\n  {column}: {text}")).collect()
     }
 
-    /// Says so if a table has had no rows.
+    /// Prints the message `nothing` if the output is a table without rows.
     pub(super) fn finish(&self, nothing: &str) {
         if self.rows == 0 && !self.args.csv && !self.args.customer.node.json {
             print_note(nothing);

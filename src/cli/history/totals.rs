@@ -1,9 +1,9 @@
 //! `tollkeeper history totals`: lists the units that each customer has used, for billing.
 //!
-//! A row is one of the [totals](crate::engine::billing::totals), such as 5,000 tokens of one account in
-//! November. It can be billed once it is *final*. A *gap* is a time in which counting may have been
-//! inexact, and its *direction* says whether the total may be too low, too high, or either. Rows go
-//! to standard output, and remarks about them to standard error.
+//! Each row is one [total](crate::engine::billing::totals), such as 5,000 tokens for one account in
+//! November, and can be billed once it is *final*. A *gap* is an interval in which counting may
+//! have been inexact. Its *direction* says whether the total may be too low, too high or either.
+//! Rows go to standard output, and notes to standard error.
 
 use std::process::ExitCode;
 
@@ -55,6 +55,7 @@ impl TotalsArgs {
     }
 }
 
+/// Prints all pages and then the notes, and returns the exit code.
 fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
     let mut printer = Printer::new(list, COLUMNS);
     let mut gaps = Vec::new();
@@ -82,12 +83,12 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
     };
 
     printer.finish("no totals");
-    // Not subject to `is_polled`: the server warns a polling query only if usage may go unbilled.
+    // Printed even when polling: the server warns a polling query only if usage may go unbilled.
     for warning in warnings {
         print_note(&format!("warning: {warning}"));
     }
 
-    // Scripts that poll with `--ended-after --json` take each new remark for an alarm.
+    // Scripts that poll with `--ended-after --json` treat any unexpected note as an alarm.
     let is_polled = query.ended_after.is_some() && list.customer.node.json;
     if estimated_rows > 0 && !is_polled {
         let rows = pluralize(estimated_rows as u64, "row");
@@ -121,7 +122,7 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
     Ok(EXIT_INCOMPLETE)
 }
 
-/// How many rows have gaps of each direction.
+/// Counts of the rows with gaps, by the direction in which their totals may be wrong.
 #[derive(Default)]
 struct GapSummary {
     rows: u64,
@@ -155,7 +156,8 @@ impl GapSummary {
     }
 }
 
-/// Older servers name no direction, so their gaps count for both.
+/// Returns the direction in which the total may be wrong, or `None` if it is complete. Older
+/// servers send no direction, which counts as `both`.
 fn direction(total: &TotalRow) -> Option<&str> {
     (!total.is_complete).then(|| total.direction.as_deref().unwrap_or("both"))
 }

@@ -1,4 +1,5 @@
-//! Many requests to the admin address on one connection, each of which is safe to send again.
+//! An admin API client for bulk commands, which reuses its connection and retries transient
+//! failures.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -8,20 +9,18 @@ use ureq::http::StatusCode;
 
 use super::{AdminClient, AdminError, Response, parse, read_body};
 
-/// Longest wait for a server that shows no sign of life.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The pauses before a request is sent again, in milliseconds. Together they outlast an election.
+/// The delay before each retry. The sum is longer than an election.
 const BACKOFF_MILLIS: [u64; 7] = [0, 100, 200, 400, 800, 1500, 2000];
 
-/// A client that keeps its connection open, and sends a request again after a temporary error.
 pub(in crate::cli) struct RetryingClient<'n> {
     node: &'n AdminClient,
     agent: ureq::Agent,
-    /// Read once, because its file may be a pipe.
+    /// Read only once, because the token file may be a pipe.
     token: Option<String>,
-    /// Whether the server has ever answered. Until it has, a failed connection means a wrong
-    /// address, and is not tried again.
+    /// Connection errors are retried only after a first response, so that a wrong address fails at
+    /// once.
     has_responded: bool,
 }
 
@@ -31,8 +30,8 @@ impl<'n> RetryingClient<'n> {
         Ok(Self { node, agent: node.agent(IDLE_TIMEOUT)?, token, has_responded: false })
     }
 
-    /// Sends a POST request with this JSON, or a GET request without any. Tries again if the
-    /// connection ends or the cluster has no leader.
+    /// Posts `json`, or sends a GET request if it is `None`. Retries if the connection fails or the
+    /// cluster has no leader, so the request must be idempotent.
     pub(in crate::cli) fn request<T: DeserializeOwned>(
         &mut self,
         path: &str,

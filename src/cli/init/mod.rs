@@ -1,4 +1,4 @@
-//! `tollkeeper init`: writes a first policy, with comments and tests.
+//! `tollkeeper init`: writes a starter policy from a template.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write};
@@ -12,7 +12,7 @@ use crate::policy::{Policy, Source};
 use super::policy::DUMMY_SEED;
 use super::{fail, succeed};
 
-/// The name of the API in the files beside this one.
+/// The API name in the templates, which `--api` replaces.
 const API: &str = "shop";
 
 /// Writes a first policy, with comments and tests. It never overwrites a file. Exits 0, or 2 on an error.
@@ -58,7 +58,7 @@ impl Init {
         let text = self.case.policy(&self.api);
         let name = self.output.display().to_string();
 
-        // The templates are valid policies, so only the API's name can keep one from compiling.
+        // The templates are valid, so a compile error can only come from the API name.
         let is_name =
             self.api.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
         if !is_name || Policy::compile(&[Source { name: &name, text: &text }], &DUMMY_SEED).is_err()

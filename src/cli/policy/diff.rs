@@ -1,4 +1,4 @@
-//! `tollkeeper policy diff`: prints what changes for callers between two policies.
+//! `tollkeeper policy diff`: prints the differences between two policies.
 
 use std::path::Path;
 use std::process::ExitCode;

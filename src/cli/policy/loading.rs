@@ -1,4 +1,4 @@
-//! Reads and compiles the policy that a command names, and tells what is wrong with it.
+//! Reads and compiles policy files for the commands, and reports their errors.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
@@ -11,10 +11,10 @@ use crate::engine::key::Seed;
 use crate::node;
 use crate::policy::{LoadError, LoadErrors, Policy, Source};
 
-/// A seed only places keys in the table; it changes neither a policy nor its tests.
+/// The hash seed for policies that a command compiles. A seed only determines where keys go in the
+/// table, so it affects neither the policy nor its tests.
 pub(in crate::cli) const DUMMY_SEED: Seed = Seed::new([0; 16]);
 
-/// Why a policy could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::cli) enum PolicyError {
     #[error("{0}")]
@@ -24,7 +24,7 @@ pub(in crate::cli) enum PolicyError {
 }
 
 impl PolicyError {
-    /// Prints the error to stderr, and returns the exit code.
+    /// Prints the error to standard error, and returns the exit code.
     pub(in crate::cli) fn print(&self) -> ExitCode {
         match self {
             Self::Unreadable(message) => fail(message),
@@ -67,7 +67,7 @@ pub(super) fn load(path: &Path) -> Result<Policy, PolicyError> {
     load_with_files(path, &DUMMY_SEED).map(|(policy, _)| policy)
 }
 
-/// A policy, and the names and texts of its files.
+/// Compiles the file or directory at `path`. Also returns the name and text of each file.
 pub(in crate::cli) fn load_with_files(
     path: &Path,
     seed: &Seed,

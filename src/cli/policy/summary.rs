@@ -1,4 +1,4 @@
-//! What `tollkeeper policy check` says about a policy, as text and as JSON.
+//! The summary that `tollkeeper policy check` prints, as text or JSON.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,8 @@ use crate::policy::{
 
 use super::loading::{PolicyError, finding_as_json};
 
-/// A line for each API after `prefix`, its details, and the memory for so many customers.
+/// Returns the summary, with `prefix` before each API's first line and a memory estimate for this
+/// many `customers`.
 pub(super) fn as_text(prefix: &str, policy: &Policy, customers: u32) -> String {
     let mut text = String::new();
     for (line, api) in policy.summary().lines().zip(apis(policy)) {
@@ -39,7 +40,7 @@ pub(super) fn as_json(name: &str, policy: &Policy, customers: u32) -> Value {
     summary
 }
 
-/// The same fields for a policy that does not load.
+/// Returns the same fields as `as_json`, for a policy that fails to load.
 pub(super) fn error_as_json(name: &str, error: &PolicyError) -> Value {
     let errors = error.as_json();
     json!({ "policy": name, "version": null, "apis": [], "errors": errors, "warnings": [] })
@@ -59,7 +60,7 @@ fn api_as_json(policy: &Policy, handle: &Handle) -> Value {
 }
 
 fn attribute_as_json(handle: &Handle, slot: &AttributeSlot) -> Value {
-    // An identity may stand for an attribute that was recorded for it.
+    // A request may send an identity instead of an attribute that is recorded for that identity.
     let recorded = slot.requirement == Requirement::Recorded;
     json!({
         "name": slot.name,
@@ -86,17 +87,17 @@ fn limit_as_json(limit: &Limit) -> Value {
     })
 }
 
-/// The handles of all APIs.
+/// Returns one handle for each API.
 fn apis(policy: &Policy) -> impl Iterator<Item = &Handle> {
     policy.handles().iter().filter(|handle| handle.class().is_none())
 }
 
-/// The attributes that requests of an API bring besides method and path.
+/// Returns the attributes that a caller supplies, other than the route.
 fn request_attributes(api: &Handle) -> impl Iterator<Item = &AttributeSlot> {
     api.slots().iter().filter(|slot| slot.slot_use != SlotUse::Route && !slot.is_carrier())
 }
 
-/// The header from which forward-auth takes an attribute.
+/// Returns the header from which forward-auth reads the attribute.
 fn header_for(api: &Handle, slot: &AttributeSlot) -> String {
     let origin = api.slot(&slot.name).and_then(|index| api.slots().origin(index));
     match origin {
@@ -105,7 +106,6 @@ fn header_for(api: &Handle, slot: &AttributeSlot) -> String {
     }
 }
 
-/// The lines below the summary of an API.
 fn details(api: &Handle) -> String {
     [
         attributes_table(api),
@@ -117,7 +117,6 @@ fn details(api: &Handle) -> String {
     .concat()
 }
 
-/// The attributes of an API as a table, or nothing if it reads none.
 fn attributes_table(api: &Handle) -> String {
     let identities: Vec<&str> = api.identities().collect();
     let mut rows = vec![["", "attribute", "needed", "forward-auth header"].map(str::to_owned)];
@@ -132,7 +131,7 @@ fn attributes_table(api: &Handle) -> String {
     if rows.len() > 1 { table(&rows, &[]) } else { String::new() }
 }
 
-/// Who is shown a counter as their own, if the policy leaves that to a guess. Otherwise nothing.
+/// Returns a note if the attributes that identify a customer were inferred rather than declared.
 fn inferred_customer_text(api: &Handle) -> String {
     let limits = api.limits().iter().filter(|limit| limit.keys.is_customer_guessed);
     let names: BTreeSet<&str> = limits.flat_map(|limit| limit.keys.customer_names()).collect();
@@ -151,7 +150,7 @@ fn inferred_customer_text(api: &Handle) -> String {
     )
 }
 
-/// The limits that stay on the log although their API has `answer = "memory"`, or nothing.
+/// Lists the limits that cannot use quota shares despite `answer = "memory"`, with the reasons.
 fn log_only_limits_text(api: &Handle) -> String {
     let mut rows = Vec::new();
     for limit in api.limits() {
@@ -168,7 +167,7 @@ fn log_only_limits_text(api: &Handle) -> String {
     format!("  {title}:\n{}", table(&rows, &[]))
 }
 
-/// The line with the memory that a policy needs, if it keeps totals.
+/// Returns the memory estimate, or `None` if the policy keeps no totals.
 fn memory_text(policy: &Policy, customers: u32) -> Option<String> {
     let megabytes = node::memory_for_customers(policy, customers)? / 1_000_000;
     Some(format!(
@@ -176,7 +175,7 @@ fn memory_text(policy: &Policy, customers: u32) -> Option<String> {
     ))
 }
 
-/// What the totals of an API's limits cost, or nothing.
+/// Describes the memory that each limit's retained totals use.
 fn totals_text(api: &Handle) -> String {
     let mut text = String::new();
     for limit in api.limits() {
@@ -192,7 +191,7 @@ fn totals_text(api: &Handle) -> String {
     text
 }
 
-/// What the balances and split chains of an API cost, and which chains should split.
+/// Describes the memory that balances and split chains use, and lists chains that should split.
 fn billing_text(api: &Handle) -> String {
     let mut lines = Vec::new();
     for limit in api.limits() {

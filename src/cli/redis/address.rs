@@ -1,7 +1,7 @@
-//! Reads the address of Redis as its clients write it.
+//! Parses the source's address, in the URL dialects of common Redis clients.
 //!
-//! Each part of an address is understood, known to be harmless, or refused. An error never repeats
-//! the address, because any part of a mistyped one may be a password.
+//! Each part of an address is either interpreted, known to be harmless, or rejected. Errors never
+//! echo the address, because any part of a mistyped one may be a password.
 
 mod options;
 #[cfg(test)]
@@ -18,7 +18,7 @@ use options::OptionKind;
 pub(super) const REDIS_PORT: u16 = 6379;
 const SENTINEL_PORT: u16 = 26379;
 
-/// The longest address. It bounds the number of hosts and of options.
+/// Also bounds the number of hosts and options.
 const ADDRESS_BYTES_MAX: usize = 32 << 10;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -56,7 +56,6 @@ pub(super) enum AddressError {
     NotBoolean(String),
 }
 
-/// Where a server listens.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Endpoint {
     Tcp { host: String, port: u16 },
@@ -64,7 +63,8 @@ pub(super) enum Endpoint {
 }
 
 impl Endpoint {
-    /// Reads `HOST[:PORT]`. No host means this machine.
+    /// Parses `HOST[:PORT]`. An empty host means `localhost`, and an IPv6 address may omit its
+    /// brackets.
     pub(super) fn parse(text: &str, default_port: u16) -> Result<Self, AddressError> {
         let is_ipv6 = |host: &str| {
             let without_zone = host.split('%').next().unwrap_or(host);
@@ -110,7 +110,6 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// A user and a password. Either may be missing.
 #[derive(Clone, Default, PartialEq, Eq)]
 #[cfg_attr(test, derive(Debug))]
 pub(super) struct Login {
@@ -118,27 +117,28 @@ pub(super) struct Login {
     pub(super) password: Option<Vec<u8>>,
 }
 
-/// What an address says.
 #[derive(Clone, Default, PartialEq, Eq)]
 #[cfg_attr(test, derive(Debug))]
 pub(super) struct Address {
-    /// One server, or several Sentinels or nodes of a cluster.
+    /// One server, or several Sentinels or cluster nodes to try in order.
     pub(super) endpoints: Vec<Endpoint>,
     pub(super) has_tls: bool,
-    /// The first option that names a file for TLS.
+    /// The name of the first option that specifies a certificate or key. Such options are not read.
     pub(super) tls_file_option: Option<String>,
+    /// `None` selects all databases.
     pub(super) database: Option<u32>,
-    /// What stands before the `@`. A single word is kept as the user, but may be a password.
+    /// The credentials before the `@`. A single word is stored as the user, but may be a password.
     pub(super) login: Login,
-    /// The options `username` and `password`.
+    /// The credentials in the query string.
     pub(super) option_login: Login,
     pub(super) sentinel_login: Login,
     pub(super) has_sentinel_scheme: bool,
-    /// The name by which a Sentinel knows the master.
+    /// The master's name at the Sentinels.
     pub(super) master: Option<String>,
 }
 
 impl Address {
+    /// Parses a URL, several URLs separated by `;`, `HOST[:PORT]`, a port or a socket path.
     pub(super) fn parse(text: &str) -> Result<Self, AddressError> {
         if text.is_empty() || text.len() > ADDRESS_BYTES_MAX {
             return Err(AddressError::TooLong);
@@ -147,7 +147,7 @@ impl Address {
             return Self::parse_without_scheme(text);
         };
 
-        // Celery lists whole URLs, with semicolons between them.
+        // Celery separates whole URLs with semicolons.
         let separator = format!(";{scheme}://");
         let mut urls = rest.trim_end_matches(';').split(&separator);
         let mut address = Self::parse_url(scheme, urls.next().unwrap_or_default())?;
@@ -157,7 +157,7 @@ impl Address {
         Ok(address)
     }
 
-    /// Whether the address must lead to a Sentinel.
+    /// Returns whether the address has settings that only make sense for a Sentinel.
     pub(super) fn needs_sentinel(&self) -> bool {
         self.has_sentinel_scheme || self.master.is_some() || self.sentinel_login != Login::default()
     }
@@ -174,7 +174,8 @@ impl Address {
         if path.starts_with('/') {
             return Self::parse_url("unix", path);
         }
-        // In a connection string of .NET, the end of a password with an @ would pass for a host.
+        // In a .NET connection string, the end of a password that contains `@` would be parsed as a
+        // host.
         if text.to_ascii_lowercase().contains(",password=") {
             return Err(AddressError::ConnectionString);
         }
@@ -184,7 +185,7 @@ impl Address {
         Self::parse_url("redis", text)
     }
 
-    /// Reads what follows `SCHEME://`.
+    /// Parses `text`, the part of a URL after `SCHEME://`.
     fn parse_url(scheme: &str, text: &str) -> Result<Self, AddressError> {
         let mut address = Self::default();
         let mut is_socket = false;
@@ -223,7 +224,7 @@ impl Address {
         Ok(address)
     }
 
-    /// Reads `HOST[,HOST…][/PATH]`. After a Sentinel, the path may also name the master.
+    /// Parses `HOST[,HOST…][/PATH]`. With a Sentinel scheme, the path may also name the master.
     fn read_location(&mut self, location: &str) -> Result<(), AddressError> {
         let (hosts, path) = location.split_once('/').unwrap_or((location, ""));
         for host in hosts.trim_end_matches(',').split(',') {
@@ -289,13 +290,15 @@ impl Address {
         Ok(())
     }
 
-    /// Clients disagree on whether the path or an option wins, so the two must not differ.
+    /// Sets the database. Clients disagree on whether the path or an option takes precedence, so
+    /// different values are an error.
     fn set_database(&mut self, text: &str) -> Result<(), AddressError> {
         let number = text.parse().map_err(|_| AddressError::Database)?;
         set_once(&mut self.database, number, "the database")
     }
 
-    /// Adds the hosts of another URL. It may leave out the database and the login, or repeat them.
+    /// Adds the endpoints of another URL in the list. That URL may omit the database and the login,
+    /// but its settings must otherwise match.
     fn merge(&mut self, mut other: Self) -> Result<(), AddressError> {
         self.endpoints.append(&mut other.endpoints);
         if let Some(number) = other.database {
@@ -318,8 +321,8 @@ fn split_scheme(text: &str) -> Option<(&str, &str)> {
     is_hostname_like(&scheme.replace('+', "-")).then_some((scheme, rest))
 }
 
-/// Splits at the `@` that ends the login. People often leave passwords unescaped, so these may have
-/// any character. The value of an option may have an `@` too.
+/// Splits `text` at the `@` that ends the credentials, if any. Passwords are often left unescaped,
+/// so they may contain any character. An option's value may also contain `@`.
 fn split_login(text: &str, is_socket: bool) -> (&str, &str) {
     let end = if !is_socket {
         text[..options_offset(text)].rfind('@')
@@ -331,7 +334,8 @@ fn split_login(text: &str, is_socket: bool) -> (&str, &str) {
     end.map_or(("", text), |end| (&text[..end], &text[end + 1..]))
 }
 
-/// Finds the first known option. Without one, it returns the end of the text.
+/// Returns the offset of the first known option, or the length of `text`. A `?` alone is not
+/// enough, because it may be part of a password.
 fn options_offset(text: &str) -> usize {
     let Some(first) = text.find('?') else { return text.len() };
     let mut starts = text[first..].match_indices(['?', '&']).map(|(start, _)| first + start);
@@ -342,7 +346,6 @@ fn options_offset(text: &str) -> usize {
     known.unwrap_or(text.len())
 }
 
-/// Whether a text has only the characters of a host name.
 fn is_hostname_like(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
 }
@@ -355,6 +358,7 @@ fn decode_text(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
+/// Sets `place`, or fails if it already holds a different value.
 fn set_once<T: PartialEq>(
     place: &mut Option<T>,
     value: T,

@@ -1,5 +1,4 @@
-//! A blocking client for Redis' protocol, version 2. It sends several commands at once, and reads
-//! their replies.
+//! A minimal blocking RESP2 client with pipelining, and bounds on the size and depth of replies.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
@@ -14,32 +13,31 @@ use crate::tls::{blocking, explain};
 use super::address::Endpoint;
 use super::error::Error;
 
-/// The longest wait for a connection, and for the next bytes of a reply.
+/// The timeout for connecting, and for each socket read or write.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The longest line of a reply, and how deep its arrays may be nested.
 const LINE_BYTES_MAX: u64 = 4096;
+/// The maximum nesting of arrays in a reply.
 const DEPTH_MAX: usize = 4;
 
-/// The most memory that the replies to one call take.
+/// The memory budget for the replies to one pipeline.
 pub(super) const REPLIES_BYTES_MAX: usize = 1 << 30;
 
-/// The words of a command.
 pub(super) type Command<'a> = Vec<&'a [u8]>;
 
-/// A reply. Numbers and simple strings are text too.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Reply {
+    /// A simple string, an integer or a bulk string.
     Text(Vec<u8>),
     Error(String),
     Array(Vec<Reply>),
     Null,
-    /// It was skipped, because it did not fit into [`REPLIES_BYTES_MAX`].
+    /// A reply that exceeded the memory budget, and was discarded.
     TooLarge,
 }
 
 impl Reply {
-    /// The first error in it.
+    /// Returns the first error in the reply, at any depth.
     pub(super) fn error(&self) -> Option<&str> {
         match self {
             Self::Error(text) => Some(text),
@@ -48,7 +46,7 @@ impl Reply {
         }
     }
 
-    /// All texts in it, in their order.
+    /// Flattens the reply into its strings, skipping nulls and errors.
     pub(super) fn into_texts(self) -> Vec<Vec<u8>> {
         match self {
             Self::Text(text) => vec![text],
@@ -57,24 +55,24 @@ impl Reply {
         }
     }
 
-    /// The same, for texts that are not keys or values.
+    /// Flattens the reply with lossy UTF-8 conversion. Do not use it for keys or values.
     pub(super) fn into_strings(self) -> Vec<String> {
         let texts = self.into_texts();
         texts.iter().map(|text| String::from_utf8_lossy(text).into_owned()).collect()
     }
 }
 
-/// How to reach a server.
+/// The parameters for connecting to a server.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Route {
     pub(super) endpoint: Endpoint,
-    /// The name that its certificate must have, if it speaks TLS.
+    /// The name that the server's certificate must have.
     pub(super) tls_name: String,
     pub(super) timeout: Duration,
 }
 
 impl Route {
-    /// To a server that the user has named.
+    /// Returns the route to a server that the user named.
     pub(super) fn new(endpoint: &Endpoint) -> Self {
         Self { endpoint: endpoint.clone(), tls_name: endpoint.host().to_owned(), timeout: TIMEOUT }
     }
@@ -87,6 +85,7 @@ impl<T: Read + Write> Transport for T {}
 pub(super) struct Client {
     pub(super) route: Route,
     stream: BufReader<Box<dyn Transport>>,
+    /// The currently selected database.
     database: u32,
 }
 
@@ -100,8 +99,10 @@ impl Client {
         }
     }
 
-    /// Sends commands, and returns a reply for each. These must be short, or the commands few: it
-    /// reads nothing before all are sent.
+    /// Sends all commands and returns one reply for each. An error reply does not fail the call.
+    ///
+    /// Nothing is read until all commands are written, so the replies must be short or the commands
+    /// few.
     pub(super) fn pipeline(&mut self, commands: &[Command<'_>]) -> Result<Vec<Reply>, Error> {
         self.exchange(commands).map_err(|cause| {
             let cause = match cause.kind() {
@@ -115,14 +116,14 @@ impl Client {
         })
     }
 
-    /// Sends a command that must succeed.
+    /// Sends one command, and converts an error reply to `Error::Refused`.
     pub(super) fn call(&mut self, words: &[&[u8]]) -> Result<Reply, Error> {
         let mut reply = match self.pipeline(&[words.to_vec()])?.pop().unwrap_or(Reply::Null) {
             Reply::Error(text) => text,
             Reply::TooLarge => format!("its reply has more than {REPLIES_BYTES_MAX} bytes"),
             reply => return Ok(reply),
         };
-        // A server that does not know a command quotes its arguments.
+        // A server that does not know `AUTH` quotes its arguments, which include the password.
         if words[0] == b"AUTH" {
             reply.truncate(reply.find(['\'', '`', '"']).unwrap_or(reply.len()));
         }
@@ -130,7 +131,7 @@ impl Client {
         Err(Error::Refused { server: self.route.endpoint.clone(), command, reply })
     }
 
-    /// Sends `SELECT` only if it must, because a Redis Cluster refuses the command.
+    /// Sends `SELECT` only if the database changes, because Redis Cluster rejects the command.
     pub(super) fn select(&mut self, database: u32) -> Result<(), Error> {
         if database != self.database {
             self.call(&[b"SELECT", database.to_string().as_bytes()])?;
@@ -139,7 +140,6 @@ impl Client {
         Ok(())
     }
 
-    /// The error that this server is not what the import needs.
     pub(super) fn unsuitable_error(&self, reason: &str) -> Error {
         Error::Unsuitable { server: self.route.endpoint.clone(), why: reason.to_owned() }
     }
@@ -185,7 +185,7 @@ fn open(route: &Route, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Tra
     }
 }
 
-/// Reads replies, and keeps those that fit into `bytes_max` together.
+/// Reads `count` replies. Any that does not fit in the remainder of `bytes_max` becomes `TooLarge`.
 fn read_replies(
     input: &mut impl BufRead,
     count: usize,
@@ -202,7 +202,8 @@ fn read_replies(
     Ok(replies)
 }
 
-/// Once the budget is spent it is `None`, and the rest of the reply is skipped.
+/// Reads one reply and subtracts its size from `budget`. Once the budget is exceeded, it becomes
+/// `None` and the rest of the reply is discarded.
 fn read_reply(
     input: &mut impl BufRead,
     depth: usize,

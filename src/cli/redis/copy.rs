@@ -1,4 +1,4 @@
-//! Scans one server, and copies the keys that it finds.
+//! Scans one source server, and copies its keys to the target in batches.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -17,21 +17,21 @@ use super::tally::{Key, KeyTally, Outcome};
 use super::target::{self, NAME_BYTES_MAX, Refusal, Target};
 use super::topology::Topology;
 
-/// How many keys one `SCAN` looks at, and the most that are read together.
+/// The `COUNT` argument of `SCAN`, and the maximum number of keys in a batch.
 const SCAN_COUNT: usize = 200;
 
-/// How often a key is read again after a redirection or a temporary error.
 const RETRIES_MAX: u32 = 8;
 
-/// Two redirections are usual for a slot that migrates. After more, the nodes need time to agree.
+/// The number of retries without a delay. Two redirections are normal for a migrating slot. More
+/// suggest that the nodes need time to converge.
 const IMMEDIATE_RETRIES: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// The most keys of a slot among which [`is_orphaned`] searches.
+/// The maximum number of a slot's keys that `is_orphaned` searches.
 const SLOT_KEYS_MAX: &[u8] = b"100000";
 
-/// What the user wants copied, and how.
 pub(super) struct CopyOptions {
+    /// `None` selects all databases.
     pub(super) database: Option<u32>,
     pub(super) pattern: String,
     pub(super) mode: CopyMode,
@@ -41,7 +41,6 @@ pub(super) struct CopyOptions {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum CopyMode {
     Write,
-    /// Keys are read and counted, but not written.
     DryRun,
 }
 
@@ -53,25 +52,25 @@ pub(super) struct Copier {
     pub(super) bar: ProgressBar,
 }
 
-/// A key that is to be copied.
+/// A key that has been selected for copying.
 #[derive(Clone, Copy)]
 struct PendingKey<'a> {
     key: Key<'a>,
-    /// Whether the target has it.
+    /// Whether the target already has the key.
     exists: bool,
 }
 
-/// Where the keys of one page of a scan are read.
+/// The servers from which a batch of keys may be read.
 struct Sources<'a> {
     scanned: &'a mut Server,
-    /// Without it, redirections are not followed.
+    /// `None` if redirections are not followed.
     topology: Option<&'a Topology>,
-    /// The nodes that redirections have named, by host and port.
     redirect_targets: HashMap<(String, u16), Server>,
 }
 
 impl Copier {
-    /// Copies the keys of a server that are not finished yet.
+    /// Copies the unfinished keys in the selected databases of `server`. Follows cluster
+    /// redirections if given a `topology`.
     pub(super) fn copy_server(
         &mut self,
         server: &mut Server,
@@ -93,7 +92,7 @@ impl Copier {
             left_out = std::mem::replace(&mut databases, BTreeMap::from([(only, keys)]));
             left_out.retain(|_, keys| *keys > 0);
         }
-        // A server that is still loading lists no keys, and only the scan says why.
+        // A server that is still loading lists no keys. Scan anyway, to get its error.
         if databases.is_empty() {
             databases.insert(0, 0);
         }
@@ -126,7 +125,7 @@ impl Copier {
                 .ok_or_else(|| server.client.unsuitable_error("its reply to SCAN is empty"))?;
 
             let mut names: Vec<Vec<u8>> = page.collect();
-            // With a pattern, Redis does not say how many keys it has looked at.
+            // With a pattern, Redis does not report how many keys it examined.
             self.bar.inc(if pattern == b"*" { names.len() } else { SCAN_COUNT } as u64);
             names.cold_sort();
             names.dedup();
@@ -156,7 +155,8 @@ impl Copier {
         }
     }
 
-    /// Records an outcome for each key, unless a connection fails.
+    /// Copies a batch of keys from one database. Records an outcome for each key, unless it returns
+    /// an error.
     fn copy_keys(&mut self, sources: &mut Sources<'_>, keys: &[Key<'_>]) -> Result<(), Error> {
         let selected = self.select_keys(keys)?;
         let names: Vec<&[u8]> = selected.iter().map(|selected| selected.key.name).collect();
@@ -192,7 +192,8 @@ impl Copier {
         Ok(())
     }
 
-    /// Asks the target about keys of one database, and records those that need not be read.
+    /// Returns the keys to copy, and records the outcome of the rest. Also selects the keys'
+    /// database at the target.
     fn select_keys<'a>(&mut self, keys: &[Key<'a>]) -> Result<Vec<PendingKey<'a>>, Error> {
         let (keys, too_long): (Vec<Key<'a>>, Vec<Key<'a>>) =
             keys.iter().partition(|key| key.name.len() <= NAME_BYTES_MAX);
@@ -217,7 +218,7 @@ impl Copier {
         Ok(selected)
     }
 
-    /// Follows the redirections of one key, and reads it again after temporary errors.
+    /// Retries a failed read and follows redirections, up to `RETRIES_MAX` times.
     fn retry_read(
         &mut self,
         sources: &mut Sources<'_>,
@@ -323,8 +324,8 @@ impl Copier {
     }
 }
 
-/// Whether a node still has a key that the slot's master lacks. An abandoned migration leaves such
-/// keys. They have not expired, but no command can read them.
+/// Returns whether `server` still stores `key`, although it no longer serves `slot`. An abandoned
+/// migration leaves such keys, which have not expired but cannot be read.
 fn is_orphaned(server: &mut Server, slot: u16, key: Key<'_>) -> Result<bool, Error> {
     let slot = slot.to_string();
     let reply =

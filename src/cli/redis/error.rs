@@ -1,4 +1,4 @@
-//! Why an import stops, or cannot read a server.
+//! Errors of `redis import`.
 
 use std::io;
 
@@ -8,7 +8,7 @@ use super::address::{AddressError, Endpoint};
 pub(super) enum Error {
     #[error(transparent)]
     Address(#[from] AddressError),
-    /// A flag, or the file that it names, cannot be used.
+    /// A flag, or the file that it names, is invalid.
     #[error("{0}")]
     Flag(String),
     #[error(transparent)]
@@ -17,15 +17,16 @@ pub(super) enum Error {
     Connect { server: Endpoint, cause: io::Error },
     #[error("{server}: {cause}")]
     Connection { server: Endpoint, cause: io::Error },
+    /// The server replied with an error.
     #[error("{server}: {command} failed: {reply}")]
     Refused { server: Endpoint, command: String, reply: String },
-    /// The server answers, but is not what the import needs.
+    /// The server is of the wrong kind, or its reply cannot be used.
     #[error("{server}: {why}")]
     Unsuitable { server: Endpoint, why: String },
-    /// An error of each server that was tried.
+    /// The errors from each of several alternative addresses.
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     Multiple(Vec<Error>),
-    /// An error of the server to which the keys go.
+    /// A failure of the target during the copy.
     #[error(transparent)]
     Target(Box<Error>),
     #[error("the import has stopped at {maximum} {what}; choose fewer with --pattern")]
@@ -33,7 +34,7 @@ pub(super) enum Error {
 }
 
 impl Error {
-    /// Whether it is useless to go on with another shard.
+    /// Returns whether the error ends the whole import, rather than one shard's scan.
     pub(super) fn is_fatal(&self) -> bool {
         matches!(self, Self::Target(_) | Self::TooMany { .. })
     }

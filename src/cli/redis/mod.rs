@@ -1,8 +1,11 @@
-//! `tollkeeper redis import`: moves the keys of limiters from Redis to a server.
+//! `tollkeeper redis import`: copies live keys from Redis or Valkey to Tollkeeper's Redis port.
 //!
-//! It copies everything or fails. Each key that a scan finds gets one outcome in the tally, and
-//! the tally also lists what could not be scanned. The command exits with 0 only if everything was
-//! scanned and no key has failed.
+//! The *source* may be a single server, a master behind Sentinels or a sharded cluster, and stays
+//! in use during the copy. The *target* is the Tollkeeper server.
+//!
+//! A partial copy must never look complete. Every scanned key gets one outcome in the tally, which
+//! also lists what could not be scanned. The exit code is 0 only if everything was scanned and no
+//! key failed.
 
 mod address;
 mod client;
@@ -41,7 +44,6 @@ use server::{Dialer, Server};
 use tally::KeyTally;
 use target::Target;
 
-/// Exit code if some keys were not copied.
 const EXIT_INCOMPLETE: u8 = 1;
 
 /// Works with the keys of limiters that were written for Redis.
@@ -131,6 +133,7 @@ impl RedisCommand {
 }
 
 impl Import {
+    /// Connects to the source and the target. Returns the copier and the first source server.
     fn connect(&self) -> Result<(Copier, Server), Error> {
         let address = self.read_address()?;
         let to = Endpoint::parse(&self.to, REDIS_PORT)
@@ -158,7 +161,7 @@ impl Import {
         if self.dry_run { CopyMode::DryRun } else { CopyMode::Write }
     }
 
-    /// The address, with what flags add to it.
+    /// Parses the address, and adds the settings from the Sentinel flags.
     fn read_address(&self) -> Result<Address, Error> {
         let mut address = Address::parse(&self.address)?;
         if let Some(name) = &self.master {
@@ -172,6 +175,7 @@ impl Import {
         Ok(address)
     }
 
+    /// Returns the TLS configuration for the source, or `None` for plaintext.
     fn source_tls(&self, address: &Address) -> Result<Option<Arc<ClientConfig>>, Error> {
         if let Some(directory) = &self.from_tls {
             let config = Credentials::read(directory)
@@ -205,7 +209,7 @@ impl Import {
         if tally.is_complete() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_INCOMPLETE) }
     }
 
-    /// Reports an import that an error has ended.
+    /// Reports an import that `error` ended early, along with its progress so far.
     fn report_abort(&self, mut tally: KeyTally, error: &Error) -> ExitCode {
         warn(&tally);
         if tally.found() > 0 {

@@ -1,5 +1,5 @@
-//! Reads keys from Redis, with their expiry. Each is read in one transaction, so it is whole
-//! although limiters go on changing it.
+//! Reads the values and TTLs of keys from a source server. Each key is read in one transaction, so
+//! its copy is consistent despite concurrent writes.
 
 use std::time::{Duration, Instant};
 
@@ -7,14 +7,13 @@ use super::client::{Command, REPLIES_BYTES_MAX, Reply};
 use super::error::Error;
 use super::server::Server;
 
-/// How a type of Redis is read and written.
+/// A Redis data type, with the commands that read and write a whole value.
 pub(super) struct KeyType {
     name: &'static str,
-    /// The command that reads it, and the words after the key.
+    /// Sent as `read_command KEY read_arguments`.
     read_command: &'static [u8],
     read_arguments: &'static [&'static [u8]],
     pub(super) write_command: &'static [u8],
-    /// How many words an element has.
     pub(super) words_per_element: usize,
 }
 
@@ -56,41 +55,39 @@ static TYPES: [KeyType; 5] = [
     },
 ];
 
-/// The most fields whose expiry one command asks for.
+/// The maximum number of fields per `HPTTL` command.
 const FIELDS_MAX: usize = 1000;
 
-/// A key is read with `MULTI`, `PTTL`, the command for its type, and `EXEC`.
+/// `MULTI`, `PTTL`, the read command and `EXEC`.
 const TRANSACTION_COMMANDS: usize = 4;
 
-/// What `PTTL` answers in place of a time.
 const PTTL_NO_KEY: i64 = -2;
 const PTTL_NO_EXPIRY: i64 = -1;
 
-/// The content of a key when it was read.
 pub(super) struct Value {
     pub(super) key_type: &'static KeyType,
-    /// The arguments of the command that writes it.
+    /// The elements, in the order that the write command expects.
     pub(super) words: Vec<Vec<u8>>,
     time_to_live: Option<Duration>,
     read_at: Instant,
 }
 
 impl Value {
+    /// Returns the TTL minus the time since the read, or `None` if the key does not expire.
     pub(super) fn remaining_ttl(&self) -> Option<Duration> {
         Some(self.time_to_live?.saturating_sub(self.read_at.elapsed()))
     }
 }
 
-/// What a server is to the slot of a key.
+/// A cluster node's relation to a hash slot.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SlotRole {
-    /// It serves the key, as far as we know. A reply `MOVED` names such a server.
     Owner,
-    /// It is taking the slot over, and serves the key only after `ASKING`. A reply `ASK` names it.
+    /// The slot is migrating to the node, so each command must follow `ASKING`.
     Importer,
 }
 
-/// A reply `MOVED` or `ASK`.
+/// A `MOVED` or `ASK` reply.
 pub(super) struct Redirection {
     pub(super) role: SlotRole,
     pub(super) slot: u16,
@@ -112,12 +109,11 @@ impl Redirection {
     }
 }
 
-/// Why a key was not read.
 pub(super) enum ReadFailure {
-    /// It has expired, or was deleted.
+    /// The key has expired or was deleted.
     NotFound,
     Redirected(Redirection),
-    /// Another attempt for this key alone may succeed.
+    /// A retry of this key alone may succeed.
     Temporary(String),
     Failed(String),
 }
@@ -126,7 +122,7 @@ impl ReadFailure {
     fn from_error(error: &str) -> Self {
         match Redirection::parse(error) {
             Some(redirection) => Self::Redirected(redirection),
-            // The key has got another type since it was asked for that.
+            // The key's type changed after `TYPE`.
             None if error.starts_with("WRONGTYPE") => Self::Temporary(error.to_owned()),
             None if error.starts_with("TRYAGAIN") => Self::Temporary(error.to_owned()),
             None => Self::Failed(error.to_owned()),
@@ -136,7 +132,7 @@ impl ReadFailure {
 
 pub(super) type ReadResult = Result<Value, ReadFailure>;
 
-/// Reads keys of the selected database, and returns a reading for each.
+/// Reads keys from the selected database, and returns one result for each name.
 pub(super) fn read_keys(
     server: &mut Server,
     names: &[&[u8]],
@@ -185,7 +181,7 @@ pub(super) fn read_keys(
     Ok(readings)
 }
 
-/// Takes the replies for one key, and returns the last, unless one of them is an error.
+/// Consumes `replies`, and returns the first error or else the last reply.
 fn last_reply(replies: impl Iterator<Item = Reply>) -> Result<Reply, ReadFailure> {
     let mut replies: Vec<Reply> = replies.collect();
     match replies.iter().find_map(Reply::error) {
@@ -203,13 +199,13 @@ fn parse_key_type(reply: Reply) -> Result<&'static KeyType, ReadFailure> {
     }
 }
 
-/// Keys that were read together have shared the memory, so each may still fit alone.
+/// Returns the failure for a value that exceeds the reply budget. The keys of a batch share that
+/// budget, so the key may fit when read alone.
 fn too_large(keys_read: usize) -> ReadFailure {
     let reason = format!("it takes more than {REPLIES_BYTES_MAX} bytes");
     if keys_read == 1 { ReadFailure::Failed(reason) } else { ReadFailure::Temporary(reason) }
 }
 
-/// The content of a key, by the reply to its transaction.
 fn parse_value(key_type: &'static KeyType, reply: Reply, read_at: Instant) -> ReadResult {
     let unclear =
         || ReadFailure::Failed("the reply to its transaction cannot be understood".to_owned());
@@ -227,7 +223,7 @@ fn parse_value(key_type: &'static KeyType, reply: Reply, read_at: Instant) -> Re
         return Err(unclear());
     }
 
-    // `ZRANGE` gives the member first, and `ZADD` takes the score first.
+    // `ZRANGE` returns the member first, but `ZADD` takes the score first.
     if key_type.name == "zset" {
         for pair in words.chunks_mut(2) {
             pair.reverse();
@@ -236,7 +232,8 @@ fn parse_value(key_type: &'static KeyType, reply: Reply, read_at: Instant) -> Re
     Ok(Value { key_type, words, time_to_live, read_at })
 }
 
-/// Refuses a hash whose fields expire one by one. In a copy they would count for ever.
+/// Returns a failure for a hash with per-field TTLs. Tollkeeper does not support them, so the
+/// copied fields would never expire.
 fn check_field_expiry(
     server: &mut Server,
     name: &[u8],

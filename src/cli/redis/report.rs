@@ -1,7 +1,7 @@
-//! Tells the user what an import has copied, and what it has left out.
+//! Formats the result of an import as text or JSON.
 //!
-//! The output has its released names: "kept" for [`KeyTally::skipped_existing`], and "gaps" for
-//! [`KeyTally::unscanned`].
+//! The output keeps its released names: "kept" for `KeyTally::skipped_existing`, and "gaps" for
+//! `KeyTally::unscanned`.
 
 use serde_json::json;
 
@@ -10,7 +10,7 @@ use crate::cli::text::pluralize;
 use super::copy::CopyMode;
 use super::tally::KeyTally;
 
-/// The counts, as in `copied 7 keys · 2 kept`, and a line for each key that was not copied.
+/// Returns the counts, as in `copied 7 keys · 2 kept`, and a line for each failed key.
 pub(super) fn text(tally: &KeyTally, mode: CopyMode) -> String {
     let failures = tally.failures();
     let verb = match mode {
@@ -58,7 +58,7 @@ pub(super) fn json(tally: &KeyTally, mode: CopyMode) -> String {
     object.to_string()
 }
 
-/// The lines for the standard error: what was not scanned.
+/// Returns a line for each part of the source that was not scanned.
 pub(super) fn warnings(tally: &KeyTally) -> Vec<String> {
     let mut lines = Vec::new();
     for (number, keys) in tally.other_databases() {

@@ -1,7 +1,5 @@
-//! Asks a Sentinel for its master.
-//!
-//! A Sentinel is a Redis process that watches servers, and knows which of them is the master now.
-//! It has no keys itself, so an import that is given its address reads from that master.
+//! Finds the current master through Redis Sentinel. A Sentinel only monitors servers and has no
+//! keys, so the import reads from the master.
 
 use crate::engine::cold_sort::ColdSort;
 
@@ -9,7 +7,7 @@ use super::client::{Client, Reply};
 use super::error::Error;
 use super::server::{Dialer, Server};
 
-/// Connects to the master with this name, or else to the only one.
+/// Connects to the master called `name`, or to the Sentinel's only master if `name` is `None`.
 pub(super) fn open_master(
     sentinel: &mut Client,
     name: Option<&str>,
@@ -30,7 +28,7 @@ pub(super) fn open_master(
 
     let reply = sentinel.call(&[b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", name.as_bytes()])?;
     let [host, port] = &reply.into_strings()[..] else {
-        // The name is not repeated: it may be the end of a password with a # in it.
+        // Do not echo the name: it may be the end of a password that contains `#`.
         let names = master_names(sentinel)?.join(", ");
         let reason = format!("this Sentinel has no master of that name; it watches: {names}");
         return Err(sentinel.unsuitable_error(&reason));

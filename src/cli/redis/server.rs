@@ -1,4 +1,4 @@
-//! Connects to the servers of Redis, logs in, and asks what they are.
+//! Connects and authenticates to source servers, and identifies them with `INFO`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -10,14 +10,14 @@ use super::address::{Address, Endpoint, Login};
 use super::client::{Client, Route};
 use super::error::Error;
 
-/// The timeout for a server that another one has named. By default, a cluster gives up on a node
-/// after the same time.
+/// The timeout for a server that a Sentinel or a cluster node announces. Equals Redis Cluster's
+/// default node timeout.
 const ANNOUNCED_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The reply to `INFO`.
+/// A server's reply to `INFO`.
 pub(super) struct Info {
     text: String,
-    /// Whether fields of some hashes have an expiry of their own.
+    /// Whether any hash has per-field TTLs.
     pub(super) has_expiring_fields: bool,
 }
 
@@ -41,7 +41,8 @@ impl Info {
         self.mode() == Some("sentinel")
     }
 
-    /// Whether other nodes may have other keys. In a cluster of Tollkeeper, each node has all.
+    /// Returns whether other nodes may hold other keys. In a Tollkeeper cluster, every node has all
+    /// keys.
     pub(super) fn is_sharded(&self) -> bool {
         let is_cluster =
             self.mode() == Some("cluster") || self.field("cluster_enabled") == Some("1");
@@ -56,7 +57,8 @@ impl Info {
         self.is_replica() && self.field("master_link_status") == Some("down")
     }
 
-    /// How many keys each database has. `None`: the server does not say, as some proxies do not.
+    /// Returns the number of keys in each database, or `None` if the server does not report it, as
+    /// with some proxies.
     pub(super) fn databases(&self) -> Option<BTreeMap<u32, u64>> {
         let databases = self.text.lines().filter_map(|line| {
             let (number, rest) = line.strip_prefix("db")?.split_once(":keys=")?;
@@ -66,7 +68,7 @@ impl Info {
         (!databases.is_empty() || self.text.contains("# Keyspace")).then_some(databases)
     }
 
-    /// Valkey has a name of its own for the field.
+    /// Returns `redis_mode`, which Valkey calls `server_mode`.
     fn mode(&self) -> Option<&str> {
         self.field("redis_mode").or_else(|| self.field("server_mode"))
     }
@@ -76,27 +78,26 @@ impl Info {
     }
 }
 
-/// A connection that is logged in.
+/// An authenticated connection to a source server.
 pub(super) struct Server {
     pub(super) client: Client,
     pub(super) info: Info,
 }
 
-/// The arguments of one `AUTH`.
+/// The arguments of one `AUTH` command.
 type Credentials = Vec<Vec<u8>>;
 
-/// Has what all servers of one import share: TLS and the logins.
+/// A factory for connections to source servers, which all share TLS settings and credentials.
 pub(super) struct Dialer {
     tls: Option<Arc<ClientConfig>>,
-    /// They are tried in this order.
     credentials: Vec<Credentials>,
     sentinel_credentials: Vec<Credentials>,
-    /// Whether a Sentinel has named the master. A password may then be meant for only one of the
-    /// two.
+    /// Whether a Sentinel named the master. A password may then apply to only one of the two, so a
+    /// rejected `AUTH` is tolerated.
     pub(super) is_behind_sentinel: bool,
-    /// The host that the user has named, and that has answered.
+    /// The host that responded, out of those in the user's address.
     seed_host: String,
-    /// The servers that have let a timeout pass. The import waits for none of them twice.
+    /// Endpoints that have timed out, and are not tried again.
     unresponsive: HashSet<Endpoint>,
 }
 
@@ -116,7 +117,7 @@ impl Dialer {
         }
     }
 
-    /// Connects to a server that the user has named.
+    /// Connects to an endpoint from the user's address, which may be a Sentinel.
     pub(super) fn open_seed(&mut self, endpoint: &Endpoint) -> Result<Server, Error> {
         endpoint.host().clone_into(&mut self.seed_host);
         let credentials = [&self.sentinel_credentials[..], &self.credentials].concat();
@@ -133,7 +134,7 @@ impl Dialer {
         })
     }
 
-    /// Takes the first route that leads to a server.
+    /// Connects by the first route that works.
     pub(super) fn open(&mut self, routes: &[Route]) -> Result<Server, Error> {
         let mut errors: Vec<Error> = Vec::new();
         for route in routes {
@@ -158,9 +159,10 @@ impl Dialer {
         Err(Error::Multiple(errors))
     }
 
-    /// The routes to a server that another one has announced by these hosts. Its certificate may be
-    /// for any of them, or for the host that the user has named: managed services announce
-    /// addresses, but have one certificate for all nodes.
+    /// Returns the routes to try for a server that is announced under `hosts`.
+    ///
+    /// Its certificate may name any of `hosts`, or the seed host: managed services announce IP
+    /// addresses, but use one certificate for all nodes.
     pub(super) fn routes(&self, hosts: &[&str], port: u16) -> Vec<Route> {
         let mut hosts: Vec<&str> = hosts.iter().copied().filter(|host| !host.is_empty()).collect();
         if hosts.is_empty() {
@@ -188,6 +190,7 @@ impl Dialer {
         routes
     }
 
+    /// Connects, and tries each of `credentials` until the server accepts one.
     fn log_in(&self, route: &Route, credentials: &[Credentials]) -> Result<Server, Error> {
         let mut client = Client::connect(route, self.tls.clone())?;
 
@@ -215,7 +218,8 @@ impl Dialer {
     }
 }
 
-/// The ways in which clients would log in with this address.
+/// Returns the credentials to try, in order. Clients interpret URLs differently, so there may be
+/// several.
 fn credentials(address: &Address, password_variable: Option<Vec<u8>>) -> Vec<Credentials> {
     let Address { login, option_login, .. } = address;
     let user = option_login.user.clone().or_else(|| login.user.clone());
@@ -223,16 +227,17 @@ fn credentials(address: &Address, password_variable: Option<Vec<u8>>) -> Vec<Cre
 
     let mut logins = Vec::new();
     logins.extend(option_login.password.clone().map(with));
-    // For go-redis, the login before the @ is the Sentinel's, and the options have the master's.
+    // In go-redis, the login before the `@` is the Sentinel's, and the options hold the master's.
     logins.push(option_login.clone());
     logins.extend(login.password.clone().map(with));
     logins.push(login.clone());
-    // For Lettuce and redis-cli, a single word before the @ is a password. For others it is a user.
+    // Lettuce and redis-cli treat a single word before the `@` as a password. Other clients treat
+    // it as a user.
     if login.password.is_none() {
         logins.push(Login { user: None, password: login.user.clone() });
     }
     logins.extend(password_variable.map(with));
-    // A user may need no password.
+    // The user may not need a password.
     if user.is_some() && login.password.is_none() && option_login.password.is_none() {
         logins.push(with(Vec::new()));
     }

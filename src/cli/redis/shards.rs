@@ -1,11 +1,12 @@
-//! Copies all shards of a cluster.
+//! Copies a Redis Cluster whose slots may move during the copy.
 //!
-//! A scan of each master misses a key that moves from a master that comes later to one that is
-//! done. So the layout is read before and after each pass over the masters, and a slot is done only
-//! if the two agree on it. Later passes scan the masters of the other slots again.
+//! Scanning each master once is not enough: a key can migrate from a master that has not been
+//! scanned to one that has. The topology is therefore read before and after each pass, and a slot
+//! is complete only if its claims did not change. Later passes rescan the masters of the other
+//! slots.
 //!
-//! A slot whose migration stays open needs two such passes. Its keys move in one direction, so a
-//! key that has escaped the first pass lies still during the second.
+//! A slot whose migration stays open needs two stable passes. Its keys move in only one direction,
+//! so a key that the first pass missed does not move during the second.
 
 use std::collections::{HashMap, HashSet};
 use std::slice;
@@ -18,16 +19,17 @@ use super::topology::{SLOTS, Topology};
 
 const PASSES_MAX: usize = 20;
 
-/// Gives a migration or a failover time to end.
+/// Gives a migration or a failover time to finish.
 const PASS_DELAY: Duration = Duration::from_millis(250);
 
-/// A slot that is not done.
 struct PendingSlot {
     slot: usize,
-    /// In how many passes in a row its masters were scanned, and their claims stayed the same.
+    /// Consecutive passes in which the slot's claims did not change and no scan of a claimant
+    /// failed.
     stable_passes: u8,
 }
 
+/// Copies the keys of all masters, and records any slots that may be incomplete in the tally.
 pub(super) fn copy_cluster(copier: &mut Copier, mut topology: Topology) -> Result<(), Error> {
     let mut pending: Vec<PendingSlot> =
         (0..SLOTS).map(|slot| PendingSlot { slot, stable_passes: 0 }).collect();
@@ -80,8 +82,8 @@ pub(super) fn copy_cluster(copier: &mut Copier, mut topology: Topology) -> Resul
     Ok(())
 }
 
-/// Scans the masters whose id is wanted. Returns the ids of those that should be scanned again,
-/// with their errors.
+/// Copies the keys of the selected masters. Returns the errors that warrant another pass, by node
+/// id.
 fn scan(
     copier: &mut Copier,
     topology: &Topology,
@@ -104,7 +106,7 @@ fn scan(
     Ok(failed_masters)
 }
 
-/// Writes ascending numbers as in `0-5, 9`.
+/// Formats sorted slots as in `0-5, 9`.
 fn format_ranges(slots: &[usize]) -> String {
     let texts = slots.chunk_by(|slot, next| slot + 1 == *next).map(|adjacent| match adjacent {
         [first, .., last] => format!("{first}-{last}"),

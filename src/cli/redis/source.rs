@@ -1,4 +1,5 @@
-//! Finds out what stands behind an address, and copies all of it.
+//! Detects whether the source is a single server, a Sentinel or a cluster, and copies it
+//! accordingly.
 
 use super::address::{Address, Endpoint};
 use super::copy::Copier;
@@ -7,8 +8,7 @@ use super::server::{Dialer, Server};
 use super::topology::Topology;
 use super::{sentinel, shards};
 
-/// Connects to the first server of the address that answers. If that is a Sentinel, it goes on to
-/// the master.
+/// Connects to the first usable endpoint. For a Sentinel, returns its master.
 pub(super) fn open(address: &Address, dialer: &mut Dialer) -> Result<Server, Error> {
     let mut errors = Vec::new();
     for endpoint in &address.endpoints {
@@ -42,7 +42,7 @@ fn open_endpoint(
     Ok(server)
 }
 
-/// Copies the keys of a server, and those of the other shards if it has any.
+/// Copies the keys of `server`, or of all shards if it belongs to a cluster.
 pub(super) fn copy_all(copier: &mut Copier, mut server: Server) -> Result<(), Error> {
     let endpoint = server.client.route.endpoint.clone();
     if !server.info.is_sharded() {
@@ -67,7 +67,7 @@ pub(super) fn copy_all(copier: &mut Copier, mut server: Server) -> Result<(), Er
     }
 }
 
-/// Copies the keys that this server has itself.
+/// Copies only the keys that `server` itself stores.
 pub(super) fn copy_local_keys(copier: &mut Copier, mut server: Server) -> Result<(), Error> {
     if server.info.is_sharded() && server.info.is_replica() {
         server.client.call(&[b"READONLY"])?;

@@ -1,4 +1,4 @@
-//! What has become of each key that a scan has found. A key counts once, however often it is found.
+//! Records the outcome of each key, so that a key counts once even if it is scanned repeatedly.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -7,13 +7,12 @@ use crate::engine::cold_sort::ColdSort;
 
 use super::error::Error;
 
-/// The most keys of one import. Each takes 20 to 40 bytes of memory.
+/// Each key takes 20 to 40 bytes of memory.
 const KEYS_MAX: usize = 500_000_000;
 
-/// The import stops once so many keys have failed, because it keeps all their names.
+/// Lower than `KEYS_MAX`, because the name of every failed key is kept.
 const FAILURES_MAX: usize = 1_000_000;
 
-/// Of a longer name, only the beginning is shown.
 const NAME_BYTES_SHOWN: usize = 1024;
 
 #[derive(Clone, Copy)]
@@ -25,29 +24,29 @@ pub(super) struct Key<'a> {
 pub(super) enum Outcome {
     Copied { has_replaced: bool },
     SkippedExisting,
+    /// The key expired or was deleted after the scan.
     NotFound,
     Failed(String),
 }
 
 #[derive(Default)]
 pub(super) struct KeyTally {
-    /// Keys that were copied, or would be.
+    /// In a dry run, the keys that would be copied.
     pub(super) copied: u64,
-    /// Those of them that the target had already.
+    /// How many of the copied keys already existed at the target.
     pub(super) replaced: u64,
-    /// Keys that the target had already, and that `--keep-existing` leaves alone.
+    /// Keys that the target already had, and that `--keep-existing` left unchanged.
     pub(super) skipped_existing: u64,
-    /// Keys that expired or were deleted meanwhile.
     pub(super) not_found: u64,
-    /// What could not be scanned, in words. Nobody knows how many keys are missing for that.
+    /// Messages about parts of the source that could not be scanned. The number of keys missed is
+    /// unknown.
     pub(super) unscanned: BTreeSet<String>,
-    /// The servers that were scanned, with the number of keys in each database that the address
-    /// leaves out.
+    /// For each scanned server, the number of keys in each database that the address excludes.
     pub(super) servers: BTreeMap<String, BTreeMap<u32, u64>>,
     /// The fingerprints of the keys that the counts above include.
     finished: HashSet<u128>,
-    /// The other keys, each with its name and the reason. They are tried again if a scan finds them
-    /// again.
+    /// The name and error of each failed key, by fingerprint. A failed key is retried if a later
+    /// scan finds it.
     failures: HashMap<u128, String>,
     hashers: [RandomState; 2],
 }
@@ -57,6 +56,8 @@ impl KeyTally {
         self.finished.contains(&self.fingerprint(key))
     }
 
+    /// Records the outcome of a key, replacing any earlier failure. Panics if the key is already
+    /// finished.
     pub(super) fn record(&mut self, key: Key<'_>, outcome: Outcome) {
         let fingerprint = self.fingerprint(key);
         assert!(!self.finished.contains(&fingerprint), "a key is finished only once");
@@ -76,7 +77,7 @@ impl KeyTally {
         self.finished.insert(fingerprint);
     }
 
-    /// Fails if the tally must not grow any more.
+    /// Fails once the tally has reached its maximum size.
     pub(super) fn check_capacity(&self) -> Result<(), Error> {
         if self.finished.len() >= KEYS_MAX {
             return Err(Error::TooMany { maximum: KEYS_MAX, what: "keys" });
@@ -98,14 +99,13 @@ impl KeyTally {
         self.failures.is_empty() && self.unscanned.is_empty()
     }
 
-    /// A line for each key that was not copied, sorted.
     pub(super) fn failures(&self) -> Vec<&str> {
         let mut failures: Vec<&str> = self.failures.values().map(String::as_str).collect();
         failures.cold_sort();
         failures
     }
 
-    /// How many keys each database has that the address leaves out.
+    /// Returns the number of keys in each excluded database, summed over all servers.
     pub(super) fn other_databases(&self) -> BTreeMap<u32, u64> {
         let mut sums = BTreeMap::new();
         for (database, keys) in self.servers.values().flatten() {
@@ -115,7 +115,7 @@ impl KeyTally {
         sums
     }
 
-    /// 128 bits with random seeds, so that no two keys have the same.
+    /// Returns a randomly seeded 128-bit hash, so the chance of a collision is negligible.
     fn fingerprint(&self, key: Key<'_>) -> u128 {
         let [high, low] =
             self.hashers.each_ref().map(|hasher| hasher.hash_one((key.database, key.name)));

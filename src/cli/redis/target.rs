@@ -1,4 +1,4 @@
-//! Writes keys to Tollkeeper.
+//! Writes keys to Tollkeeper's Redis port, in transactions that fit the server's size limits.
 
 use std::sync::Arc;
 
@@ -10,27 +10,27 @@ use super::error::Error;
 use super::read::Value;
 use super::server::Info;
 
-/// One command writes at most so many words, and so many bytes unless one element has more.
 const CHUNK_WORDS_MAX: usize = 1000;
+/// A chunk exceeds this size only if it is a single element.
 const CHUNK_BYTES_MAX: usize = 32 << 10;
 
-/// The longest name of a key.
 pub(super) const NAME_BYTES_MAX: usize = 65_535;
 
-/// The longest string, member, field or value of a field.
+/// The maximum size of a string, a member, a field name or a field value.
 const ELEMENT_BYTES_MAX: usize = 128 << 10;
 
-/// The most bytes of a key's name and one element together. The server closes the connection if a
-/// command has more than 256 KiB.
+/// The maximum size of a key's name plus one element. The server closes the connection if a command
+/// exceeds 256 KiB.
 const COMMAND_BYTES_MAX: usize = (256 << 10) - 128;
 
-/// Why the server has refused something.
+/// The reason why the target rejects one key. The import continues.
 #[derive(Clone)]
 pub(super) struct Refusal(pub(super) String);
 
 pub(super) struct Target(Client);
 
 impl Target {
+    /// Connects and authenticates, and verifies that the server is Tollkeeper.
     pub(super) fn connect(
         endpoint: &Endpoint,
         tls: Option<Arc<ClientConfig>>,
@@ -40,7 +40,7 @@ impl Target {
         if let Some(token) = token {
             client.call(&[b"AUTH", token.as_bytes()])?;
         }
-        // Above all it must not be the Redis itself, which often has the default address.
+        // Guards against overwriting the source, which often listens on the default `--to` address.
         if !Info::read(&mut client)?.is_tollkeeper() {
             let reason = "this is no Tollkeeper; give its port for Redis clients with --to";
             return Err(client.unsuitable_error(reason));
@@ -48,7 +48,7 @@ impl Target {
         Ok(Self(client))
     }
 
-    /// Selects a database, and says of each key whether it exists there.
+    /// Selects `database`, also for later writes, and returns whether each key exists.
     pub(super) fn exists(
         &mut self,
         database: u32,
@@ -71,7 +71,8 @@ impl Target {
         Ok(answers.collect())
     }
 
-    /// Writes keys that are small, each in one transaction. Returns a refusal or none for each.
+    /// Replaces each key in one transaction, and returns `None` for each success. All values must
+    /// satisfy `is_small`.
     pub(super) fn write_small(
         &mut self,
         keys: &[(&[u8], &Value)],
@@ -95,9 +96,11 @@ impl Target {
         Ok(refusals.collect())
     }
 
-    /// Writes a key in parts. Each sets the expiry, so that none stays for ever if the import is
-    /// stopped. If a later part is refused, the key is deleted: its beginning would pass for all of
-    /// it.
+    /// Writes a key in several transactions.
+    ///
+    /// Each transaction sets the TTL, so that a partial key still expires if the import is
+    /// interrupted. If a later transaction is rejected, the key is deleted, because it would look
+    /// complete.
     pub(super) fn write_large(
         &mut self,
         name: &[u8],
@@ -122,7 +125,8 @@ impl Target {
         Ok(None)
     }
 
-    /// Returns the replies once no failover can undo them. If one may have, the server hangs up.
+    /// Sends the commands, and returns their replies once no failover can undo them. The server
+    /// closes the connection if a failover may have done so.
     fn pipeline_and_wait(&mut self, commands: &[Command<'_>]) -> Result<Vec<Reply>, Error> {
         let of_target = |error: Error| Error::Target(error.into());
         let replies = self.0.pipeline(commands).map_err(of_target)?;
@@ -131,7 +135,7 @@ impl Target {
     }
 }
 
-/// Says so if no command can write this key.
+/// Returns a refusal if an element is too large for one command.
 pub(super) fn too_large(name: &[u8], value: &Value) -> Option<Refusal> {
     if value.words.iter().any(|word| word.len() > ELEMENT_BYTES_MAX) {
         return Some(Refusal(format!("it has an element of more than {ELEMENT_BYTES_MAX} bytes")));
@@ -142,12 +146,12 @@ pub(super) fn too_large(name: &[u8], value: &Value) -> Option<Refusal> {
     })
 }
 
-/// Whether one command can write it.
+/// Returns whether the value fits in one transaction.
 pub(super) fn is_small(value: &Value) -> bool {
     chunks(value).len() == 1
 }
 
-/// Its words, in parts that each fit a command. A part keeps pairs together.
+/// Splits the value's words at element boundaries, into one chunk per transaction.
 fn chunks(value: &Value) -> Vec<&[Vec<u8>]> {
     let mut parts = Vec::new();
     let mut start = 0;
@@ -172,18 +176,18 @@ fn total_bytes(words: &[Vec<u8>]) -> usize {
     words.iter().map(Vec::len).sum()
 }
 
+/// Returns the argument for `PEXPIRE`, which is at least 1, or `None` if the key does not expire.
 fn ttl_millis(value: &Value) -> Option<String> {
     Some(value.remaining_ttl()?.as_millis().max(1).to_string())
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WriteMode {
-    /// The first part of a key replaces it, so a second import doubles nothing.
+    /// For a key's first chunk. Deleting the key first makes the import idempotent.
     Replace,
     Append,
 }
 
-/// The commands that write one part of a key.
 fn transaction<'a>(
     name: &'a [u8],
     value: &Value,
@@ -207,7 +211,7 @@ fn transaction<'a>(
     commands
 }
 
-/// Why a transaction has failed, by its replies.
+/// Returns why a transaction failed, given the replies from `MULTI` to `EXEC`.
 fn find_refusal(replies: &[Reply]) -> Option<Refusal> {
     match (replies.iter().find_map(Reply::error), replies.last()) {
         (Some(error), _) => Some(Refusal(error.to_owned())),

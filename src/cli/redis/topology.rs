@@ -1,8 +1,7 @@
-//! Finds the masters of a Redis cluster, and their slots. Redis hashes each key to one of
-//! [`SLOTS`] slots, and one master owns each slot.
+//! Discovers the masters of a Redis Cluster, and the hash slots that each one claims.
 //!
-//! Each master is asked about itself. What it says about others may be old, and only tells where
-//! they are.
+//! A node's view of the others may be stale, so that view is used only to find them. Each master is
+//! queried for its own slots.
 
 use std::collections::{HashSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -15,10 +14,10 @@ use super::server::Dialer;
 
 pub(super) const SLOTS: usize = 16384;
 
-/// The most nodes that are asked. No more can have a slot.
+/// The maximum number of nodes to query. No more than this many can own a slot.
 const NODES_MAX: usize = SLOTS;
 
-/// A line of `CLUSTER NODES`.
+/// One line of `CLUSTER NODES`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Node {
     pub(super) id: String,
@@ -33,11 +32,11 @@ pub(super) struct Node {
     migrations: Vec<Migration>,
 }
 
-/// A slot that a node gives away or takes over. Meanwhile, both nodes may have keys of it.
+/// A slot that is migrating to or from the node with the id `partner`. Both nodes may hold its
+/// keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Migration {
     slot: usize,
-    /// The id of the other node.
     partner: String,
 }
 
@@ -47,7 +46,7 @@ impl Node {
         let [id, address, flags, _, _, _, epoch, _, slots @ ..] = &words[..] else { return None };
         let has_flag = |expected: &str| flags.split(',').any(|flag| flag == expected);
 
-        // IP:PORT@BUS_PORT[,HOSTNAME[,NAME=VALUE…]]
+        // The format is `IP:PORT@BUS_PORT[,HOSTNAME[,NAME=VALUE…]]`.
         let mut names = address.split(',');
         let (ip, port) = names.next()?.split('@').next()?.rsplit_once(':')?;
         let mut node = Self {
@@ -62,7 +61,8 @@ impl Node {
             ..Self::default()
         };
 
-        // `0-5` and `9` are its slots. `[9->-ID]` is leaving, and `[9-<-ID]` is arriving.
+        // `0-5` and `9` are owned slots. `[9->-ID]` is migrating out, and `[9-<-ID]` is migrating
+        // in.
         let slot = |text: &str| text.parse().ok().filter(|slot| *slot < SLOTS);
         for word in slots {
             if let Some(migration) = word.strip_prefix('[') {
@@ -77,50 +77,46 @@ impl Node {
         Some(node)
     }
 
-    /// Whether it has failed, and a replica has taken over its slots.
+    /// Returns whether the node has failed and owns no slots, as after a failover.
     fn is_replaced(&self) -> bool {
         self.has_failed && self.slots.is_empty()
     }
 }
 
-/// A master that has answered.
+/// A master that responded, and the route that reached it.
 pub(super) struct Master {
     pub(super) node: Node,
     pub(super) route: Route,
 }
 
-/// A master's statement that it may have keys of a slot.
+/// A master's report that it may hold keys of a slot.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SlotClaim {
     pub(super) node: String,
-    /// A master raises its epoch when it takes a slot over. So a slot that has left and come back
-    /// has another claim.
+    /// A master raises its epoch when it takes over a slot, so the claim differs if a slot moves
+    /// away and back.
     epoch: u64,
     basis: ClaimBasis,
 }
 
-/// Why a master may have keys of a slot.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum ClaimBasis {
     Owner,
-    /// The slot moves between this master and the node with the id `partner`.
     Migration {
         partner: String,
     },
 }
 
-/// The cluster at one time.
 pub(super) struct Topology {
     pub(super) masters: Vec<Master>,
-    /// The claims on each slot, sorted.
+    /// The claims on each slot, sorted so that two topologies can be compared.
     pub(super) claims: Vec<Vec<SlotClaim>>,
-    /// Why other masters could not be asked.
+    /// The errors of nodes that could not be queried.
     pub(super) errors: Vec<Error>,
-    /// The node that the user has named. It keeps its route, which may be a tunnel.
+    /// The node that the user named. It keeps the user's route, which may be a tunnel.
     seed: NodeContact,
 }
 
-/// A node that is to be asked.
 #[derive(Clone)]
 struct NodeContact {
     id: String,
@@ -128,7 +124,6 @@ struct NodeContact {
 }
 
 impl Topology {
-    /// Begins at the node that the user has named.
     pub(super) fn discover(client: &mut Client, dialer: &mut Dialer) -> Result<Self, Error> {
         let (myself, others) = read_nodes(client)?;
         let first = NodeContact { id: myself.id, routes: vec![client.route.clone()] };
@@ -136,7 +131,7 @@ impl Topology {
         Ok(Self::discover_from(first, others, dialer))
     }
 
-    /// Reads the layout again, beginning at the masters of this one.
+    /// Reads the topology again, starting from the seed and the known masters.
     pub(super) fn refresh(&self, dialer: &mut Dialer) -> Self {
         let known = self.masters.iter().map(|Master { node, route }| NodeContact {
             id: node.id.clone(),
@@ -145,9 +140,8 @@ impl Topology {
         Self::discover_from(self.seed.clone(), known.collect(), dialer)
     }
 
-    /// Whether each node that may have keys of the slot has answered: its owner, and both ends of
-    /// any migration. If A says that the slot moves to B, and B is silent, keys may be out of
-    /// reach.
+    /// Returns whether every node that may hold keys of the slot responded: its owner, and both
+    /// ends of any migration.
     pub(super) fn covers_slot(&self, slot: usize) -> bool {
         let mut has_owner = false;
         for claim in &self.claims[slot] {
@@ -164,7 +158,7 @@ impl Topology {
         self.masters.iter().any(|master| master.node.id == id)
     }
 
-    /// The routes to the node that a redirection names.
+    /// Returns the routes to a redirection's address, preferring one that is known to work.
     pub(super) fn routes_to(&self, host: &str, port: u16, dialer: &Dialer) -> Vec<Route> {
         let known = self.masters.iter().find(|Master { node, .. }| {
             node.port == port && !host.is_empty() && (node.ip == host || node.hostname == host)
@@ -172,7 +166,7 @@ impl Topology {
         known.map_or_else(|| dialer.routes(&[host], port), |master| vec![master.route.clone()])
     }
 
-    /// Asks these nodes, and then each further master that an answer names.
+    /// Queries `seed`, `others` and every master that they report, breadth first.
     fn discover_from(seed: NodeContact, others: Vec<NodeContact>, dialer: &mut Dialer) -> Self {
         let mut known = HashSet::new();
         let mut is_new =
@@ -214,7 +208,6 @@ impl Topology {
     }
 }
 
-/// The masters among some nodes, without those that a replica has replaced.
 fn master_contacts(mut nodes: Vec<Node>, dialer: &Dialer) -> Vec<NodeContact> {
     nodes.retain(|node| node.is_master && !node.is_replaced());
     let with_routes = nodes.into_iter().map(|node| {
@@ -224,7 +217,7 @@ fn master_contacts(mut nodes: Vec<Node>, dialer: &Dialer) -> Vec<NodeContact> {
     with_routes.collect()
 }
 
-/// Asks the node with this id about itself and the others.
+/// Returns a node's description of itself and of the other nodes. Fails if its id is not `id`.
 fn query_node(
     id: &str,
     routes: &[Route],
@@ -240,7 +233,7 @@ fn query_node(
     Ok((Master { node, route: client.route }, others))
 }
 
-/// Returns the node itself, and the others.
+/// Returns the server's own entry in `CLUSTER NODES`, and the other entries.
 fn read_nodes(client: &mut Client) -> Result<(Node, Vec<Node>), Error> {
     let text = client.call(&[b"CLUSTER", b"NODES"])?.into_strings().concat();
     let unclear = || client.unsuitable_error("its reply to CLUSTER NODES cannot be understood");

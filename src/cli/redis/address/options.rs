@@ -1,9 +1,9 @@
-//! The options that clients of Redis take in the query of a URL.
+//! The query options that Redis clients accept in URLs, and their meaning for an import.
 
 #[derive(Clone, Copy)]
 pub(super) enum OptionKind {
     Database,
-    /// One more Sentinel, or node of a cluster.
+    /// An additional Sentinel or cluster node.
     Host,
     Master,
     User,
@@ -11,13 +11,13 @@ pub(super) enum OptionKind {
     SentinelUser,
     SentinelPassword,
     Tls,
-    /// A certificate or a key, for which the import has `--from-tls`.
+    /// A certificate or key, which the import takes from `--from-tls` instead.
     TlsFile,
-    /// It cannot change which keys are read.
+    /// An option that does not affect which keys are copied.
     Ignored,
 }
 
-/// Names are compared without case and underscores, so `client_name` is also `clientName`.
+/// The names of the options of each kind, separated by spaces.
 const OPTIONS: &[(OptionKind, &str)] = &[
     (OptionKind::Database, "db database virtual_host"),
     (OptionKind::Host, "addr"),
@@ -28,7 +28,7 @@ const OPTIONS: &[(OptionKind, &str)] = &[
     (OptionKind::SentinelPassword, "sentinel_password"),
     (OptionKind::Tls, "ssl tls"),
     (OptionKind::TlsFile, "ssl_ca_certs ssl_ca_path ssl_ca_data ssl_certfile ssl_keyfile"),
-    // How a client names itself, and how it reads replies.
+    // Client identification and reply decoding.
     (
         OptionKind::Ignored,
         "protocol unstable_resp3 legacy_responses client_name connection_name identity_suffix \
@@ -55,19 +55,20 @@ const OPTIONS: &[(OptionKind, &str)] = &[
          enable_ready_check enable_offline_queue enable_auto_pipelining auto_resubscribe \
          auto_resend_unfulfilled_commands persistent",
     ),
-    // Whether a client reads from replicas. The import reads the masters, which have the same keys.
+    // Reading from replicas. The import reads from the masters, which have the same keys.
     (
         OptionKind::Ignored,
         "read_only replica_only route_by_latency route_randomly use_disconnected_replicas \
          read_from_replicas",
     ),
-    // How strict TLS is. The import always checks the server's certificate.
+    // TLS strictness. The import always verifies the server's certificate.
     (
         OptionKind::Ignored,
         "ssl_cert_reqs ssl_check_hostname ssl_min_version skip_verify verify_peer",
     ),
 ];
 
+/// Looks up an option, ignoring case and underscores, so `clientName` matches `client_name`.
 pub(super) fn option_kind(name: &str) -> Option<OptionKind> {
     let normalized = name.replace('_', "");
     let is_match = |known: &str| known.replace('_', "").eq_ignore_ascii_case(&normalized);

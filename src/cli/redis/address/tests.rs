@@ -1,4 +1,5 @@
-//! Writes generated settings as clients would, and reads them back.
+//! Tests that the URL dialects parse as intended, that ambiguous addresses are rejected, and that
+//! errors never reveal a password.
 
 use proptest::prelude::*;
 use proptest::sample::{select, subsequence};
