@@ -1,17 +1,17 @@
-//! Tells the address of a Unix socket from `host:port`.
+//! Distinguishes Unix socket addresses from TCP addresses.
 
 use std::io::{Error, ErrorKind};
 use std::path::Path;
 
-/// The path in a server's address of the form `unix:/path` or `unix:///path`. `None`: the address
-/// is one for TCP.
+/// Returns the path in a `unix:/PATH` or `unix:///PATH` address, or `None` for a TCP address.
 ///
 /// # Errors
-/// The path is not absolute, or lacks `unix:`.
+///
+/// Fails if the path is relative or lacks the `unix:` prefix.
 pub fn socket_path(addr: &str) -> Result<Option<&Path>, Error> {
     match addr.strip_prefix("unix://").or_else(|| addr.strip_prefix("unix:")) {
         Some(path) if path.starts_with('/') => Ok(Some(Path::new(path))),
-        // A host may have the name `unix`.
+        // A host that is named `unix`.
         Some(port) if port.parse::<u16>().is_ok() => Ok(None),
         None if !addr.starts_with(['/', '.']) => Ok(None),
         _ => {

@@ -1,4 +1,4 @@
-//! Answers that own their data, made from the borrowed ones of `response`.
+//! Owned versions of the server's responses to checks and reservations.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -13,74 +13,74 @@ use crate::reservation::ReservationId;
 use crate::response::{self, LimitNumbers, Provenance};
 use crate::status::{Decision, ReservationState, Retry};
 
-/// The answer to a check, a peek, or a request for a reservation.
+/// The response to a check, a peek or a reservation request.
 #[derive(Clone, Debug)]
 pub struct Answer {
-    /// Allow or deny.
+    /// Whether the request is allowed.
     pub decision: Decision,
-    /// The limit that denied the request, or else the one with the smallest fraction left: an index
-    /// into the handle's limits, or into the inline limits.
+    /// The binding limit: the one that denied the request, or else the one with the smallest
+    /// fraction remaining. This is an index into the handle's limits, or into the inline limits.
     pub binding: Option<u16>,
-    /// When the same request can pass. In an allow, this is the [delay](Self::delay).
+    /// When the same request can pass. For an allowed request, this is the [delay](Self::delay).
     pub retry: Retry,
     /// Whether the request was allowed because no limit applies.
     pub unmatched: bool,
-    /// Whether the request was allowed without an exact decision, by the server or by this client.
+    /// Whether the server or this client allowed the request without an exact decision.
     pub failed_open: bool,
-    /// Where and when the server decided.
+    /// Decision metadata: the policy version, log position and cluster time.
     pub provenance: Provenance,
-    /// The numbers of each limit, if asked for.
+    /// The state of each limit, if requested.
     pub numbers: Option<Numbers>,
-    /// Status, headers and body, if asked for.
+    /// The HTTP response, if requested.
     pub rendered: Option<Rendered>,
-    /// The permit of concurrency limits, if the check got one. Give it back with
-    /// [`Client::release`](super::Client::release).
+    /// The permit that the check acquired on concurrency limits, if any. Release it with
+    /// [`Client::release`](crate::client::Client::release).
     pub permit: Option<Permit>,
-    /// What [`Client::reserve`](super::Client::reserve) has reserved, if anything.
+    /// The reservation that [`Client::reserve`](crate::client::Client::reserve) opened, if any.
     pub receipt: Option<Receipt>,
-    /// Why this client made the answer itself, by [`Description::without_decision`]. `None` if the
-    /// server made it.
+    /// The error that made this client decide the request itself, using
+    /// [`Description::without_decision`]. `None` if the server decided.
     pub unavailable: Option<Arc<ClientError>>,
 }
 
-/// What the server says about a reservation.
+/// The state of a reservation, as reported by the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
-    /// Its id.
+    /// The reservation's id.
     pub id: ReservationId,
-    /// What the request has made of it.
+    /// The reservation's state after the request.
     pub state: ReservationState,
-    /// Nanoseconds until its lease ends; 0 if it is not open.
+    /// Nanoseconds until the lease expires, or 0 if the reservation is not open.
     pub expires_nanos: u64,
-    /// The reserved units by meter. After a prolong, only of the meters that it named.
-    /// The name is released, and has nothing to do with the grants of prepaid credits.
+    /// The reserved units by meter. After an extension (`prolong`), has only the meters that the
+    /// extension named. Unrelated to grants of prepaid credits.
     pub granted: BTreeMap<String, u64>,
 }
 
-/// The numbers of all limits that applied.
+/// The state of the limits at the time of a decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Numbers {
-    /// The node's wall time: nanoseconds since 1970-01-01T00:00:00Z.
+    /// The server's wall time, in nanoseconds since the Unix epoch.
     pub wall_nanos: u64,
-    /// One entry for each limit.
+    /// One entry for each limit that applied.
     pub limits: Vec<LimitNumbers>,
 }
 
-/// The HTTP response for the caller, as the policy defines it.
+/// An HTTP response rendered from the policy's templates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rendered {
-    /// The HTTP status of a denial; 200 if the request is allowed.
+    /// The HTTP status of a denial, or 200 if the request is allowed.
     pub status: u16,
-    /// Names and values, in the handle's order.
+    /// The header names and values, in the handle's order.
     pub headers: Vec<(String, Vec<u8>)>,
-    /// The body's content type; empty if there is no body.
+    /// The body's content type. Empty if there is no body.
     pub content_type: String,
     /// The body of a denial.
     pub body: Option<Vec<u8>>,
 }
 
 impl Rendered {
-    /// `names` are those of the handle's headers.
+    /// Copies `rendered`, resolving its header indexes in the handle's header `names`.
     fn from_wire(rendered: response::Rendered<'_>, names: &[String]) -> Self {
         let headers = rendered
             .headers
@@ -96,26 +96,28 @@ impl Rendered {
 }
 
 impl Answer {
-    /// Whether the request may pass.
+    /// Returns whether the request may proceed.
     pub fn is_allowed(&self) -> bool {
         self.decision == Decision::Allow
     }
 
-    /// The time after which an allowed request may start. It is zero unless the check said that it
-    /// [can wait](super::CheckArgs::can_wait).
+    /// Returns how long the caller must wait before starting an allowed request. Always zero unless
+    /// the check set [`can_wait`](crate::client::CheckArgs::can_wait).
     pub fn delay(&self) -> Duration {
         Duration::from_nanos(self.retry.delay_nanos(self.decision))
     }
 
-    /// Whether a node of a cluster allowed the check from its memory, before the log had it. The
-    /// numbers then miss what other nodes have admitted in the last moments.
+    /// Returns whether a cluster node allowed the check from its quota share, before replicating
+    /// the charge. The numbers then omit what other nodes have admitted very recently.
     pub fn is_from_memory(&self) -> bool {
         self.provenance.is_from_memory()
     }
 
-    /// Whether a node allowed or denied the request by itself, because no exact decision was
-    /// possible. Such an allow also has [`failed_open`](Self::failed_open), and no permit or
-    /// receipt.
+    /// Returns whether a node allowed or denied the request by local fallback, because no exact
+    /// decision was possible.
+    ///
+    /// A request allowed this way also has [`failed_open`](Self::failed_open) set, and has no
+    /// permit or receipt.
     pub fn is_local(&self) -> bool {
         self.provenance.is_local()
     }
@@ -151,7 +153,7 @@ impl Answer {
         }
     }
 
-    /// Makes the answer after an error, by [`Description::without_decision`].
+    /// Builds the answer with which the client fails open or closed.
     pub(super) fn without_decision(description: &Description, error: ClientError) -> Self {
         let (decision, status) = description.without_decision(error.code());
         let allow = decision == Decision::Allow;

@@ -1,4 +1,7 @@
-//! The arguments of a check, and how they become the values and costs of a request.
+//! The arguments of a check, and their conversion to a handle's layout.
+//!
+//! Slots and meters are matched by name when a request is encoded, so arguments stay valid when a
+//! policy change reorders them.
 
 use alloc::borrow::Cow;
 use alloc::string::{String, ToString};
@@ -15,17 +18,17 @@ use crate::header::Flags;
 use crate::limits::COST_MAX;
 use crate::request::{Check, Form, Intent, RequestId};
 
-/// How the caller has named a slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum SlotRef {
     Name(Cow<'static, str>),
     Index(usize),
 }
 
-/// Units by the name of their meter. If a meter is named twice, the last one counts.
+/// Units by meter name. If a meter occurs twice, the last entry wins.
 type Amounts = Vec<(Cow<'static, str>, u64)>;
 
-/// Has values that are looked up only if the handle has a slot for them.
+/// A source of values for slots that the caller has not set. Only slots that the handle has are
+/// looked up.
 #[cfg(feature = "tower")]
 pub(super) trait SlotFallback:
     core::fmt::Debug + Send + Sync + core::panic::RefUnwindSafe
@@ -33,12 +36,12 @@ pub(super) trait SlotFallback:
     fn get(&self, slot: &str) -> Option<&[u8]>;
 }
 
-/// The arguments of one check: values, costs, the form of the answer, and options.
+/// The attribute values, costs and options of one request.
 #[derive(Clone, Debug, Default)]
 pub struct CheckArgs {
     values: Vec<(SlotRef, Vec<u8>)>,
     costs: Amounts,
-    /// Costs in the order of the meters. They count only if no cost is named.
+    /// Costs in the handle's meter order. Used only if `costs` is empty.
     unnamed_costs: Vec<u64>,
     form: Form,
     tied: bool,
@@ -51,19 +54,20 @@ pub struct CheckArgs {
     pub(super) charged_at: Option<u64>,
     pub(super) only: bool,
     pub(super) trailers: Option<Arc<Trailers>>,
-    /// Whether a value for a slot that the handle does not have is left out, and is no error.
+    /// Whether a value for an unknown slot is dropped instead of causing an error.
     pub(super) ignores_unknown_slots: bool,
+    /// Receives a copy of each response that carries a permit or a reservation.
     pub(super) copies: Option<AnswerCopySender>,
-    /// Fills the slots that have no value.
     #[cfg(feature = "tower")]
     pub(super) fallback: Option<Arc<dyn SlotFallback>>,
-    /// Gets the frame of each answer, for the subject in it.
+    /// Receives the frame of each response, from which the middleware reads the account and tier.
     #[cfg(feature = "tower")]
     pub(super) last_answer: Option<Arc<std::sync::Mutex<bytes::Bytes>>>,
 }
 
 impl CheckArgs {
-    /// A check without values, which costs 1 of the first meter and gets a terse answer.
+    /// Creates arguments for a check that has no values, costs 1 on the first meter, and gets only
+    /// a decision summary.
     pub fn new() -> Self {
         Self::default()
     }
@@ -74,23 +78,23 @@ impl CheckArgs {
         self
     }
 
-    /// Sets the value of the slot at this index in the handle's description.
+    /// Sets the value of the slot at this index in [`Description::slots`].
     pub fn value_at(mut self, slot: usize, value: impl Into<Vec<u8>>) -> Self {
         self.values.push((SlotRef::Index(slot), value.into()));
         self
     }
 
-    /// Sets the cost of the meter with this name, at most 2^53. Once a check has any cost, a meter
-    /// without one costs 0, except that `requests` costs 1.
+    /// Sets the cost on `meter`, up to 2^53.
     ///
-    /// A meter that the handle does not have is ignored. So you can send its cost before a limit
+    /// Once any cost is set, the other meters cost 0, except for `requests`, which costs 1. A meter
+    /// that the handle does not have is ignored, so you can start sending a cost before any limit
     /// counts it.
     pub fn cost(mut self, meter: impl Into<Cow<'static, str>>, units: u64) -> Self {
         self.costs.push((meter.into(), units));
         self
     }
 
-    /// Sets the form of the answer.
+    /// Selects which details the answer includes.
     pub fn form(mut self, form: Form) -> Self {
         self.form = form;
         self
@@ -98,96 +102,108 @@ impl CheckArgs {
 
     old_names!(CheckArgs);
 
-    /// Ties a permit to the connection: the server gives it back when the connection closes. That
-    /// also happens if the connection is lost and the client connects again.
+    /// Ties the permit to the connection, so that the server releases the permit when the
+    /// connection closes. This also happens if the connection is lost and the client reconnects.
     pub fn tied(mut self) -> Self {
         self.tied = true;
         self
     }
 
-    /// Does not let the server forward the check: a cluster node that is not the leader answers
-    /// NOT_LEADER.
+    /// Makes a follower refuse the check with `NOT_LEADER`, instead of forwarding it to the leader.
     pub fn no_forward(mut self) -> Self {
         self.no_forward = true;
         self
     }
 
-    /// Says that the caller can wait. A bucket with `delay` may then allow a check that it would
-    /// deny, and the caller must wait for [`Answer::delay`](super::Answer::delay) before it starts
-    /// the request. Reservations are never delayed.
+    /// Lets a bucket limit with `delay` delay the request instead of denying it.
+    ///
+    /// The caller must then wait for [`Answer::delay`](crate::client::Answer::delay) before
+    /// starting the request. Reservations are never delayed.
     pub fn can_wait(mut self) -> Self {
         self.hints = Flags::CAN_WAIT;
         self
     }
 
-    /// Sets a request id from [`Client::session`](super::Client::session). The check is charged
-    /// once, however often it is sent. If a permit arrives after the caller has given up, the
-    /// client does not release it, because another try gets the same permit. A cluster never
-    /// answers such a check from memory.
+    /// Sets an idempotency key from [`Client::session`](crate::client::Client::session), so that
+    /// the check is charged at most once, however often it is sent.
+    ///
+    /// If a permit arrives after the caller has given up, the client does not release it, because a
+    /// retry gets the same permit. A cluster never decides such a check from a quota share.
     pub fn once(mut self, id: RequestId) -> Self {
         self.id = Some(id);
         self
     }
 
-    /// Sets a deadline for this check. The server gets it too, and does not decide later than that.
-    /// If the cluster's log is late, a node gives a [local answer](super::Answer::is_local) in
-    /// time.
+    /// Overrides the client's timeout for this check.
+    ///
+    /// The deadline is also sent to the server, which does not decide the check any later. If
+    /// replication is too slow, a node responds in time by [local
+    /// fallback](crate::client::Answer::is_local).
     pub fn deadline(mut self, after: Duration) -> Self {
         self.deadline = Some(after);
         self
     }
 
-    /// For `reserve`: accepts less than the cost of this meter, down to `units`. A meter
-    /// without a minimum needs its whole cost. A meter that the handle does not have is ignored.
+    /// Lets `reserve` accept less than the full cost on `meter`, down to `units`.
+    ///
+    /// A meter without a minimum needs its full cost. A meter that the handle does not have is
+    /// ignored.
     pub fn at_least(mut self, meter: impl Into<Cow<'static, str>>, units: u64) -> Self {
         self.at_least.push((meter.into(), units));
         self
     }
 
-    /// For `reserve`: sets the lease, from 1 ms to 12 hours. The default is 10 minutes.
+    /// Sets the lease for `reserve`, from 1 ms to 12 hours. Defaults to 10 minutes.
     pub fn lease(mut self, lease: Duration) -> Self {
         self.lease = Some(lease);
         self
     }
 
-    /// For `adjust`: says when the units were charged, so that the server refunds only those that
-    /// still count. Take `cluster_nanos` from the `provenance` of the answer that charged them.
-    /// Without it, units that have already refilled are refunded a second time.
+    /// Tells `adjust` when the units were charged, so that the server refunds only units that still
+    /// count against the limit.
+    ///
+    /// Take `cluster_nanos` from the `provenance` of the answer that charged the units. Without
+    /// this time, units that have already refilled are returned a second time.
     pub fn charged_at(mut self, cluster_nanos: u64) -> Self {
         self.charged_at = Some(cluster_nanos);
         self
     }
 
-    /// For `adjust` with a limit: changes that link alone, and not its split chain from there on.
-    /// To refund one call, adjust each link by what it has paid. Without a limit, the server
-    /// answers `BAD_LIMIT`.
+    /// Makes `adjust` change only the given limit, and not the limits that follow it in its split
+    /// chain.
+    ///
+    /// To refund one call, adjust each limit in the chain by the amount that it paid. The server
+    /// refuses with `BAD_LIMIT` if no limit is given.
     pub fn only(mut self) -> Self {
         self.only = true;
         self
     }
 
-    /// Gives a check, a reservation, a report or an adjustment a trailer. A batch sends none.
+    /// Attaches a trailer to a check, reservation, report or adjustment. Batches do not send
+    /// trailers.
     #[must_use]
     pub fn trailers(mut self, trailers: &Arc<Trailers>) -> Self {
         self.trailers = Some(Arc::clone(trailers));
         self
     }
 
-    /// The arguments of a last try, which has this id.
     pub(super) fn for_last_attempt(self, id: Option<RequestId>) -> Self {
         Self { hints: self.hints.union(Flags::LAST_TRY), id, ..self }
     }
 
-    /// The hints on a connection whose HELLO had these flags. If neither the client nor the caller
-    /// can send a check again, its only try is its last.
+    /// Returns the hint flags for a connection whose `HELLO` had the flags `hello`.
+    ///
+    /// If a check has a deadline and neither the client nor the caller can retry it, its only
+    /// attempt is marked as the last.
     pub(super) fn hints_for(&self, hello: Flags) -> Flags {
         let is_only = !hello.contains(Flags::RETRIES) && self.id.is_none();
         self.hints.union(Flags::LAST_TRY.only_if(is_only && self.deadline.is_some()))
     }
 
-    /// The values in the order of the slots of `description`. Slot indexes in the arguments refer
-    /// to `written_for`, the description that the caller knew. Values for slots that no longer
-    /// exist are left out.
+    /// Returns the values in the slot order of `description`.
+    ///
+    /// The caller's slot names and indexes refer to `written_for`, which may be older. Values for
+    /// slots that no longer exist are dropped.
     pub(super) fn values_for(
         &self,
         written_for: &Description,
@@ -211,7 +227,6 @@ impl CheckArgs {
         Ok(values)
     }
 
-    /// The name of a slot in the description that the caller knew.
     fn slot_name<'a>(
         &self,
         at: &'a SlotRef,
@@ -235,12 +250,11 @@ impl CheckArgs {
         Err(ClientError::UnknownSlot { slot, slots })
     }
 
-    /// The meters that have a cost or a minimum.
+    /// Returns the meters that the caller has named.
     pub(super) fn meters(&self) -> impl Iterator<Item = &str> {
         self.costs.iter().chain(&self.at_least).map(|(meter, _)| meter.as_ref())
     }
 
-    /// The costs in the order of the meters of `description`.
     pub(super) fn costs_for(&self, description: &Description) -> Vec<u64> {
         if self.costs.is_empty() {
             return self.unnamed_costs.clone();
@@ -248,7 +262,6 @@ impl CheckArgs {
         order_by_meter(&self.costs, description, |meter| u64::from(meter == "requests"))
     }
 
-    /// The minimums in the order of the meters of `description`.
     pub(super) fn minimums_for(&self, description: &Description) -> Vec<u64> {
         order_by_meter(&self.at_least, description, |_| COST_MAX)
     }
@@ -277,8 +290,8 @@ impl CheckArgs {
     }
 }
 
-/// One number for each meter of `description`, or none if there are no amounts. `unnamed` gives the
-/// number of a meter without an amount.
+/// Returns `amounts` in the handle's meter order, with `unnamed` supplying the missing ones. Empty
+/// input gives empty output.
 fn order_by_meter(
     amounts: &Amounts,
     description: &Description,

@@ -12,25 +12,25 @@ use crate::header::Flags;
 use crate::request::{BatchRequest, CheckInline, Form, InlineLimit, Intent, Request};
 use crate::response::Response;
 
-/// An item of a batch.
+/// One check or peek in a [`Client::batch`].
 #[derive(Clone, Debug)]
 pub enum BatchItem<'a> {
-    /// A check or a peek by handle.
+    /// A request against limits from the policy.
     Handle {
-        /// The handle.
+        /// The prepared API or class.
         handle: &'a Handle,
-        /// Charge or peek.
+        /// Whether to charge or only peek.
         intent: Intent,
-        /// The arguments of the check.
+        /// The request's values and costs.
         args: &'a CheckArgs,
     },
-    /// A check or a peek of inline limits.
+    /// A request against limits that the caller defines.
     Inline {
-        /// Charge or peek.
+        /// Whether to charge or only peek.
         intent: Intent,
-        /// The form of the answer; `rendered` is ignored.
+        /// Which details the answer includes. `rendered` is ignored.
         form: Form,
-        /// The limits.
+        /// The limits to check.
         limits: &'a [InlineLimit<'a>],
     },
 }
@@ -77,13 +77,16 @@ impl BatchItem<'_> {
 }
 
 impl Client {
-    /// Sends several checks and peeks in one frame. Each is decided, and can fail, by itself. If
-    /// the handle of an item is stale, the client prepares it again and sends that item once more,
-    /// as a single check. If the server does not decide an item, this is like
-    /// [`check`](Self::check).
+    /// Sends `items` in one frame, and returns their results in the same order.
+    ///
+    /// Each item is decided independently, and can fail independently. If an item's handle is
+    /// stale, the client refreshes the handle and retries the item once as a single check. An item
+    /// that the server does not decide is handled as in [`check`](Self::check).
     ///
     /// # Errors
-    /// If the batch exceeds a maximum, or the server refuses it as a whole.
+    ///
+    /// Fails if an item cannot be encoded, the batch exceeds a protocol limit, or the server
+    /// refuses the whole batch.
     pub async fn batch(
         &self,
         items: &[BatchItem<'_>],
@@ -111,6 +114,7 @@ impl Client {
         Ok(answers)
     }
 
+    /// Retries an item whose handle was stale, and applies the handle's fallback rule.
     async fn batch_outcome(
         &self,
         item: &BatchItem<'_>,

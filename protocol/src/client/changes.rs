@@ -1,4 +1,4 @@
-//! Changes counters without a decision: SET, ADJUST and REPORT.
+//! Operations that change counters without making a decision: set, adjust and report.
 
 use alloc::vec::Vec;
 
@@ -10,7 +10,6 @@ use crate::request::{
 };
 use crate::response::{Response, SetAnswer};
 
-/// How a request changes the used units.
 #[derive(Clone, Copy)]
 enum Change {
     Set(u64),
@@ -19,14 +18,20 @@ enum Change {
 }
 
 impl Client {
-    /// Sets how many units are used: of the limit at index `limit`, or of all limits that apply. 0
-    /// resets them; for concurrency limits this gives back all permits. With an `id` from
-    /// [`session`](Self::session) the request is performed once, however often it is sent. If the
-    /// handle is stale, the client prepares it again and repeats the request, but only if `limit`
-    /// is `None`, since the index may have changed.
+    /// Sets the used units of the limit at index `limit`, or of every applicable limit if `limit`
+    /// is `None`.
+    ///
+    /// Setting 0 resets the limit, which for a concurrency limit releases all permits. With an
+    /// idempotency key `id` from a [`session`](Self::session), the change is applied at most once,
+    /// however often it is sent.
+    ///
+    /// If the handle is stale, the client refreshes it and retries only if `limit` is `None`,
+    /// because an index may now refer to a different limit.
     ///
     /// # Errors
-    /// [`ClientError`]; `FORBIDDEN` without the capability adjust.
+    ///
+    /// Returns a [`ClientError`] if the call fails. The server refuses with `FORBIDDEN` if the
+    /// client lacks the `adjust` capability.
     pub async fn set(
         &self,
         handle: &Handle,
@@ -38,13 +43,15 @@ impl Client {
         self.change(handle, args, limit, Change::Set(used), id).await
     }
 
-    /// Charges more units, or gives some back if `units` is negative: of the limit at index
-    /// `limit`, or of all limits that apply. `units` is at most 2^53 in both directions. Otherwise
-    /// this is like [`set`](Self::set). When you give units back, set [`CheckArgs::charged_at`]
-    /// too.
+    /// Charges `units` after the fact, or refunds them if negative. The magnitude may be up to
+    /// 2^53.
+    ///
+    /// For a refund, also set [`CheckArgs::charged_at`]. `limit`, `id` and stale handles work as in
+    /// [`set`](Self::set).
     ///
     /// # Errors
-    /// Those of [`set`](Self::set).
+    ///
+    /// As for [`set`](Self::set).
     pub async fn adjust(
         &self,
         handle: &Handle,
@@ -56,12 +63,15 @@ impl Client {
         self.change(handle, args, limit, Change::Adjust(units), id).await
     }
 
-    /// Reports a request that was answered, so that the policy can count it now. `args` are those
-    /// of the check, plus what you have learned since: the costs, or the status as the value of
-    /// `status`. Otherwise this is like [`set`](Self::set).
+    /// Reports a completed request, so that the policy can count it after the fact.
+    ///
+    /// Pass the check's `args`, plus whatever has become known since: the costs, or the response
+    /// status as the value of `status`. `id` and stale handles work as in [`set`](Self::set).
     ///
     /// # Errors
-    /// [`ClientError`]; `FORBIDDEN` without the capability check.
+    ///
+    /// Returns a [`ClientError`] if the call fails. The server refuses with `FORBIDDEN` if the
+    /// client lacks the `check` capability.
     pub async fn report(
         &self,
         handle: &Handle,
@@ -82,6 +92,7 @@ impl Client {
         let known = handle.description();
         let outcome = self.try_change(&known, &known, args, limit, change, id).await;
         let Err(ClientError::Refused(error)) = &outcome else { return outcome };
+        // After a policy change, the index may refer to a different limit.
         if limit.is_some() || !error.is_stale_handle() {
             return outcome;
         }
@@ -130,10 +141,11 @@ impl Client {
         self.call_set(&request, args).await
     }
 
-    /// Sets how many units of an inline limit are used, to the limit's `cost`.
+    /// Sets the used units of an inline limit to the limit's `cost`.
     ///
     /// # Errors
-    /// Those of [`set`](Self::set).
+    ///
+    /// As for [`set`](Self::set).
     pub async fn set_inline(
         &self,
         limit: InlineLimit<'_>,
@@ -143,11 +155,13 @@ impl Client {
         self.call_set(&Request::SetInline(SetInline { id, reply, limit }), &CheckArgs::new()).await
     }
 
-    /// Charges more units to an inline limit, or gives some back. The limit's `cost` must be 0.
-    /// [`CheckArgs::charged_at`] says what `charged_at` is for.
+    /// Charges `units` to an inline limit after the fact, or refunds them if negative.
+    ///
+    /// The limit's `cost` must be 0. See [`CheckArgs::charged_at`] for `charged_at`.
     ///
     /// # Errors
-    /// Those of [`set`](Self::set).
+    ///
+    /// As for [`set`](Self::set).
     pub async fn adjust_inline(
         &self,
         limit: InlineLimit<'_>,

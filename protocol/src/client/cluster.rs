@@ -1,13 +1,16 @@
-//! A client of a whole cluster.
+//! Failover between the nodes of a cluster.
 //!
-//! Any node can answer any request. If an answer does not come, the client sends the request to the
-//! next node. Each charge has a request id, so the cluster performs it only once. If a node is
-//! killed, paused or restarted, requests are delayed, but none fails.
+//! Any node can serve any request, so a request that gets no response is retried on the next node.
+//! A node that is killed, paused or restarted then delays requests, but does not fail them. The
+//! first attempt may already have been charged, however. Each charge therefore carries an
+//! idempotency key that is the same for all its attempts, and the cluster applies the charge only
+//! once.
 //!
-//! The exception is a limit with `answer = "memory"`. A node that answers from memory ignores the
-//! id. If that answer is lost, the next try is counted too.
+//! Limits with `answer = "memory"` are the exception. A node that decides from its quota share
+//! ignores the key, so if that response is lost, the retry is counted too.
 //!
-//! If no node can decide exactly, one of them decides by itself: see the module `outage`.
+//! If no node can make an exact decision, the client asks one node for local fallback. See the
+//! `outage` module.
 
 mod attempts;
 mod drain;
@@ -39,8 +42,10 @@ use id_allocator::{IdAllocator, IdGuard, NextId};
 use leader::LeaderPreference;
 use outage::OutageState;
 
-/// Makes a call at one node after the other, until one answers. This is a macro because the
-/// compiler cannot prove that futures of borrowing closures are `Send`.
+/// Evaluates `$call` on one node after another, until the outcome is final or time runs out.
+///
+/// This is a macro because the compiler cannot prove that the future of a borrowing closure is
+/// `Send`.
 macro_rules! at_any_node {
     ($tries:ident, |$node:ident, $within:ident| $call:expr) => {
         loop {
@@ -53,8 +58,8 @@ macro_rules! at_any_node {
     };
 }
 
-/// Makes a call with a new request id, at one node after the other. If the server has forgotten the
-/// id's session, starts again with an id of another session.
+/// Like `at_any_node!`, with one idempotency key for all attempts. Starts again with a new key if
+/// the session has expired and nothing can have been charged.
 macro_rules! once {
     ($cluster:ident, $until:expr, |$node:ident, $within:ident, $taken:ident| $call:expr) => {{
         let until = $until;
@@ -73,9 +78,11 @@ mod outage;
 #[cfg(feature = "tower")]
 mod steady_retry;
 
-/// Connections to all nodes of a cluster. Clones share them. Requests go to one node as long as it
-/// answers, and then to the next one. While their answers come from the log they move to the
-/// leader, unless the node in use is much nearer or has a Unix socket. See
+/// A client for a cluster, with a connection to every node. Clones share the connections.
+///
+/// Requests go to one *preferred* node for as long as it responds, and then fail over to the next.
+/// While decisions go through the Raft log, the client moves to the leader, unless the preferred
+/// node is much closer or is reached over a Unix socket. See
 /// [`ignore_leader`](Self::ignore_leader).
 #[derive(Clone, Debug)]
 pub struct Cluster(Arc<Inner>);
@@ -83,7 +90,7 @@ pub struct Cluster(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     nodes: Vec<Client>,
-    /// Index of the node in use.
+    /// The index of the node that calls try first.
     preferred: AtomicUsize,
     leader_preference: LeaderPreference,
     drain: Drain,
@@ -91,26 +98,29 @@ struct Inner {
     deadline: Duration,
     backoff: Duration,
     outage: std::sync::Mutex<OutageState>,
-    /// Only the tower layer's cluster has this.
+    /// `Some` only for the tower middleware.
     steady_retry: Option<SteadyRetry>,
 }
 
-/// Makes all tries equally long, and lets them go on until the deadline.
+/// The retry settings of the tower middleware, which uses a fixed timeout per attempt and retries
+/// until the deadline.
 #[derive(Debug)]
 struct SteadyRetry {
     attempt_timeout: Duration,
     backoff_max: Duration,
-    /// Locked while a session is opened, so that a burst of requests opens only one.
+    /// Prevents concurrent calls from each opening a session.
     session_open_lock: Mutex<()>,
 }
 
 impl Cluster {
-    /// Connects to the nodes at these addresses (`host:port` or `unix:/path`), and keeps trying
-    /// those that do not answer now. The deadline in `options` covers all tries of a request
-    /// together. Call this within a tokio runtime.
+    /// Connects to every node in `addrs`, each `host:port` or `unix:/path`.
+    ///
+    /// Nodes that are unreachable now are retried in the background. The deadline in `options`
+    /// covers all attempts of a request together. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// The error of the last node, if no node accepts this client.
+    ///
+    /// Returns the last node's error if no node accepts this client.
     pub async fn connect(
         addrs: impl IntoIterator<Item = impl Into<String>>,
         options: Options,
@@ -118,11 +128,13 @@ impl Cluster {
         Self::connect_with(addrs, options, SecretFiles::default()).await
     }
 
-    /// Like [`connect`](Self::connect), with a token or certificates that are read for each
-    /// connection.
+    /// Connects like [`connect`](Self::connect), but reads the token or certificates from `files`
+    /// for every new connection.
     ///
     /// # Errors
-    /// Also [`ClientError::Unreachable`], if a file cannot be used now.
+    ///
+    /// As for [`connect`](Self::connect). An unusable file is reported as
+    /// [`ClientError::Unreachable`].
     pub async fn connect_with(
         addrs: impl IntoIterator<Item = impl Into<String>>,
         options: Options,
@@ -150,7 +162,7 @@ impl Cluster {
         Ok(Self::new(nodes, preferred, None))
     }
 
-    /// Sends all tries of a request to the same node.
+    /// Wraps a single client, which then gets every attempt.
     pub(super) fn from_node(node: Client) -> Self {
         Self::new(alloc::vec![node], 0, None)
     }
@@ -174,12 +186,12 @@ impl Cluster {
         }))
     }
 
-    /// What the node in use sent in the handshake.
+    /// Returns what the preferred node reported in its most recent handshake.
     pub fn server(&self) -> Arc<ServerInfo> {
         self.preferred().server()
     }
 
-    /// The sum of the counters of all nodes' clients.
+    /// Returns the sum of the counters of all nodes.
     pub fn counters(&self) -> Counters {
         let mut sum = Counters::default();
         for node in self.0.nodes.iter().map(Client::counters) {
@@ -194,7 +206,7 @@ impl Cluster {
         &self.0.nodes[self.0.preferred.load(Ordering::Relaxed)]
     }
 
-    /// The state that exists once for the whole client. The first node has it.
+    /// Returns the first node's state, which also holds whatever is shared by the whole cluster.
     pub(super) fn state(&self) -> &NodeState {
         &self.0.nodes[0].state
     }
@@ -203,36 +215,43 @@ impl Cluster {
         self.0.preferred.store(node, Ordering::Relaxed);
     }
 
-    /// Like [`Client::prepare`]. The handle is valid at all nodes.
+    /// Like [`Client::prepare`], with failover. The handle is valid on every node.
     ///
     /// # Errors
-    /// Those of [`Client::prepare`].
+    ///
+    /// As for [`Client::prepare`].
     pub async fn prepare(&self, api: &str, class: Option<&str>) -> Result<Handle, ClientError> {
         let mut attempts = self.attempts(self.deadline_at(None));
         at_any_node!(attempts, |node, _within| node.prepare(api, class))
     }
 
-    /// Like [`Client::check`]. The check is charged once, however often it is sent, unless its
-    /// limits have `answer = "memory"`. If an [answer from memory](Answer::is_from_memory) is lost,
-    /// the check may be counted twice. It is never allowed from memory without being counted.
+    /// Like [`Client::check`], with failover.
     ///
-    /// If no node decides exactly in three quarters of the deadline, the client asks one for a
-    /// [local answer](Answer::is_local). Later checks get one at once, until the outage ends.
+    /// Retries do not charge the check twice, unless its limits have `answer = "memory"`. If a
+    /// response [from a quota share](Answer::is_from_memory) is lost, the check may be counted
+    /// twice. A check is never allowed from a share without being counted.
+    ///
+    /// If no node makes an exact decision within three quarters of the deadline, the client asks
+    /// one node for [local fallback](Answer::is_local). Later checks use local fallback
+    /// immediately, until the outage ends.
     ///
     /// # Errors
-    /// Those of [`Client::check`].
+    ///
+    /// As for [`Client::check`].
     pub async fn check(&self, handle: &Handle, args: &CheckArgs) -> Result<Answer, ClientError> {
         let charge = DecisionRequest::Check(Intent::Charge);
-        // A caller that sets an id wants the check to be charged once.
+        // A caller that sets an idempotency key expects a single charge, which rules out deciding
+        // from a quota share.
         let first = if args.id.is_some() { charge } else { DecisionRequest::FirstTry };
         let outcome = self.request_decision(handle, args, first).await;
         self.preferred().or_fallback(handle, outcome)
     }
 
-    /// Like [`Client::follow_up`].
+    /// Like [`Client::follow_up`], with failover.
     ///
     /// # Errors
-    /// Those of [`Client::follow_up`].
+    ///
+    /// As for [`Client::follow_up`].
     pub async fn follow_up(
         &self,
         id: ReservationId,
@@ -242,7 +261,7 @@ impl Cluster {
         at_any_node!(attempts, |node, _within| node.follow_up(id, step))
     }
 
-    /// Makes a check, a peek or a reservation. It never makes an answer itself.
+    /// Sends a check, peek or reservation. Returns an error instead of failing open or closed.
     pub(super) async fn request_decision(
         &self,
         handle: &Handle,
@@ -254,8 +273,10 @@ impl Cluster {
         self.exact_or_fallback(args, decision_request, call).await
     }
 
-    /// Makes one try. An older node without a quorum may fail open. For a steady cluster that is an
-    /// error, so that the next node counts the request.
+    /// Makes one attempt on `node`.
+    ///
+    /// A node that runs an older release may fail open when it has no quorum. With `SteadyRetry`
+    /// that response becomes an error, so that the next node counts the request.
     async fn attempt_at(
         &self,
         node: &Client,
@@ -295,29 +316,32 @@ impl Cluster {
         Ok(answer)
     }
 
-    /// Like [`Client::peek`].
+    /// Like [`Client::peek`], with failover.
     ///
     /// # Errors
-    /// Those of [`Client::peek`].
+    ///
+    /// As for [`Client::peek`].
     pub async fn peek(&self, handle: &Handle, args: &CheckArgs) -> Result<Answer, ClientError> {
         let outcome =
             self.request_decision(handle, args, DecisionRequest::Check(Intent::Peek)).await;
         self.preferred().or_fallback(handle, outcome)
     }
 
-    /// Like [`Client::usage`].
+    /// Like [`Client::usage`], with failover.
     ///
     /// # Errors
-    /// Those of [`Client::usage`].
+    ///
+    /// As for [`Client::usage`].
     pub async fn usage(&self, handle: &Handle, args: &CheckArgs) -> Result<String, ClientError> {
         let mut attempts = self.attempts(self.deadline_at(args.deadline));
         at_any_node!(attempts, |node, _within| node.usage(handle, args))
     }
 
-    /// Like [`Client::check_inline`]. The check is charged once, however often it is sent.
+    /// Like [`Client::check_inline`], with failover. Retries do not charge the check twice.
     ///
     /// # Errors
-    /// Those of [`Client::check_inline`].
+    ///
+    /// As for [`Client::check_inline`].
     pub async fn check_inline(
         &self,
         limits: &[InlineLimit<'_>],
@@ -347,10 +371,11 @@ impl Cluster {
             .inspect(|answer| self.0.leader_preference.record_answer(answer))
     }
 
-    /// Like [`Client::set`]. It is performed once, however often it is sent.
+    /// Like [`Client::set`], with failover. Retries do not apply the change twice.
     ///
     /// # Errors
-    /// Those of [`Client::set`].
+    ///
+    /// As for [`Client::set`].
     pub async fn set(
         &self,
         handle: &Handle,
@@ -363,10 +388,11 @@ impl Cluster {
         })
     }
 
-    /// Like [`Client::adjust`]. It is performed once, however often it is sent.
+    /// Like [`Client::adjust`], with failover. Retries do not apply the change twice.
     ///
     /// # Errors
-    /// Those of [`Client::adjust`].
+    ///
+    /// As for [`Client::adjust`].
     pub async fn adjust(
         &self,
         handle: &Handle,
@@ -379,20 +405,22 @@ impl Cluster {
         })
     }
 
-    /// Like [`Client::release`].
+    /// Like [`Client::release`], with failover.
     ///
     /// # Errors
-    /// Those of [`Client::release`].
+    ///
+    /// As for [`Client::release`].
     pub async fn release(&self, permit: PermitId) -> Result<ReleaseAnswer, ClientError> {
         let _tracked = self.0.drain.track();
         let mut attempts = self.attempts(self.deadline_at(None));
         at_any_node!(attempts, |node, _within| node.release(permit))
     }
 
-    /// Like [`Client::renew`].
+    /// Like [`Client::renew`], with failover.
     ///
     /// # Errors
-    /// Those of [`Client::renew`].
+    ///
+    /// As for [`Client::renew`].
     pub async fn renew(
         &self,
         permit: PermitId,
@@ -406,7 +434,10 @@ impl Cluster {
         Instant::now() + deadline.unwrap_or(self.0.deadline)
     }
 
-    /// Fails early if it is time for the request's last try, which needs no id.
+    /// Returns an unused idempotency key, opening a session if necessary.
+    ///
+    /// Fails instead of opening a session if the request's last attempt is due, because that
+    /// attempt needs no key.
     async fn acquire_id(
         &self,
         until: Instant,
@@ -443,7 +474,7 @@ impl Cluster {
     }
 }
 
-/// Whether another node, or the same one later, may give a better answer.
+/// Returns whether a retry could succeed, on another node or later on the same node.
 pub(super) fn is_retryable(error: &ClientError) -> bool {
     match error {
         ClientError::Refused(error) => matches!(

@@ -1,10 +1,13 @@
-//! The driver task, which alone uses the socket.
+//! The driver: a background task that owns the socket.
 //!
-//! It takes requests from the queue while fewer than the maximum are in flight, and writes them
-//! together. It passes each answer to the caller that waits for it. If the connection is lost, it
-//! connects again. Requests wait during an attempt to connect, and fail at once between attempts.
-//! If an answer brings a permit or a reservation and its caller has given up, the driver releases
-//! or cancels it, unless the request has a request id.
+//! While the connection is below its in-flight limit, the driver takes requests from the queue and
+//! coalesces them into writes. It passes each response to the waiting caller. If the connection is
+//! lost, the driver reconnects. Requests wait during a connection attempt, and fail immediately
+//! between attempts.
+//!
+//! If a response carries a permit or a reservation and its caller has given up, the driver releases
+//! or cancels it. Requests with an idempotency key are exempt, because a retry gets the same permit
+//! or reservation.
 
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
@@ -31,51 +34,47 @@ use crate::request::{Ping, Release, Reply, Request};
 use crate::reservation::{FollowUp, Receipt, Step};
 use crate::response::{Answer, Response};
 
-/// The driver takes no more requests from the queue while this many bytes wait for the socket.
+/// No more commands are dequeued while this much output is unwritten.
 const WRITE_BYTES_MAX: usize = 128 * 1024;
-/// The call id of a PING that only keeps the connection open. Its answer is ignored.
+/// The call id of keep-alive pings, whose responses are ignored.
 const KEEP_ALIVE_CALL: u64 = u64::MAX;
-/// The call id of requests with NO_REPLY. The server answers them only with an error that closes
-/// the connection. Errors about the connection itself have this id too, so the driver treats both
-/// alike.
+/// The call id of `NO_REPLY` requests. The server responds to these only with an error that closes
+/// the connection. Connection-level errors have the same id, so the driver handles both alike.
 const NO_REPLY_CALL: u64 = 0;
 
 impl Envelope {
-    /// The envelope of a frame in a [`Command`]. The driver sets the call id when it sends it.
+    /// A placeholder for the call id, which the driver assigns when it sends the frame.
     pub(super) const UNNUMBERED: Self = Self::Call(0);
 }
 
-/// A request for the driver: a frame whose call id is not set yet, and where to send the answer.
-/// `reply` is `None` if the request wants no answer.
+/// An encoded request that is queued for the driver.
 #[derive(Debug)]
 pub(super) struct Command {
     pub(super) frame: Bytes,
+    /// `None` if the request gets no response.
     pub(super) reply: Option<oneshot::Sender<Result<Bytes, ClientError>>>,
     pub(super) copies: Option<AnswerCopySender>,
 }
 
 impl Command {
-    /// The command for a request that the server does not answer.
     pub(super) fn without_reply(frame: impl Into<Bytes>) -> Self {
         Self { frame: frame.into(), reply: None, copies: None }
     }
 }
 
-/// Gets a copy of each answer that has a permit or a reservation, even if its try was given up.
-/// Only the caller that sends all tries of a request knows whether to give those back.
+/// A channel for copies of responses that carry a permit or a reservation, even from abandoned
+/// attempts. Only the code that makes all attempts of a request knows whether to release them.
 pub(super) type AnswerCopySender = mpsc::Sender<Bytes>;
 
-/// Why a connection ended.
 enum CloseReason {
-    /// All clients were dropped.
+    /// Every clone of the client was dropped.
     Dropped,
-    /// The connection was lost, for this reason.
     Lost(String),
-    /// The server sent GOAWAY and has answered everything.
+    /// The server sent `GOAWAY`, and all pending calls have finished.
     WentAway,
 }
 
-/// Serves the queue until all clients are dropped. Connects first if `connection` is `None`.
+/// Serves `queue`, reconnecting as needed, until every clone of the client is dropped.
 pub(super) async fn drive(
     state: Arc<NodeState>,
     connection: Option<Connection>,
@@ -114,8 +113,8 @@ pub(super) async fn drive(
     }
 }
 
-/// Tries to connect until it succeeds. The pauses grow, and requests fail at once during them.
-/// `None` if all clients were dropped.
+/// Connects with exponential backoff, failing the commands that arrive between attempts. Returns
+/// `None` if the client is dropped.
 async fn reconnect(state: &NodeState, queue: &mut mpsc::Receiver<Command>) -> Option<Connection> {
     let mut pause = state.options.backoff_min;
     loop {
@@ -139,8 +138,8 @@ async fn reconnect(state: &NodeState, queue: &mut mpsc::Receiver<Command>) -> Op
     }
 }
 
-/// A random time between half of `pause` and all of it, so that the clients of a lost server do not
-/// all connect at the same moment.
+/// Returns a random duration between half of `pause` and `pause`, so that clients do not all
+/// reconnect at the same moment.
 fn jittered(pause: Duration) -> Duration {
     let random = std::collections::hash_map::RandomState::new().build_hasher().finish();
     let bits = f64::MANTISSA_DIGITS;
@@ -148,16 +147,15 @@ fn jittered(pause: Duration) -> Duration {
     pause / 2 + (pause / 2).mul_f64(fraction)
 }
 
-/// A caller that waits for an answer.
 struct PendingCall {
     reply: oneshot::Sender<Result<Bytes, ClientError>>,
-    /// Whether the request has a request id. The caller may then send it again, and gets the same
+    /// Whether the request has an idempotency key. If so, the caller may retry and get the same
     /// permit.
     has_id: bool,
     copies: Option<AnswerCopySender>,
 }
 
-/// Writes some of the output and flushes it. A later call continues if this one is dropped.
+/// Writes part of `output` and flushes. Cancel safe: `is_unflushed` records an interrupted flush.
 async fn write(
     writer: &mut WriteHalf,
     output: &mut BytesMut,
@@ -172,17 +170,17 @@ async fn write(
     Ok(())
 }
 
-/// Whether an encoded request has a request id.
 fn has_request_id(frame: &[u8]) -> bool {
     let flags = frame.get(FLAGS_FIELD).and_then(|flags| flags.first_chunk().copied());
     flags.is_some_and(|flags| Flags(u16::from_le_bytes(flags)).contains(Flags::REQUEST_ID))
 }
 
+/// The state of one established connection.
 struct Driver<'s> {
     state: &'s NodeState,
     reader: ReadHalf,
     writer: WriteHalf,
-    /// Whether the writer may buffer bytes until it is flushed, as TLS does.
+    /// Whether the writer may still be buffering bytes, as TLS does until it is flushed.
     is_unflushed: bool,
     input: BytesMut,
     output: BytesMut,
@@ -215,7 +213,7 @@ impl<'s> Driver<'s> {
     }
 
     async fn run(&mut self, queue: &mut mpsc::Receiver<Command>) -> CloseReason {
-        // Frames may have arrived together with the answer to HELLO.
+        // Frames may have arrived together with the `HELLO` response.
         if let Some(close_reason) = self.dispatch_answers() {
             return close_reason;
         }
@@ -268,13 +266,13 @@ impl<'s> Driver<'s> {
         }
     }
 
-    /// Whether another request may be taken from the queue.
     fn has_capacity(&self) -> bool {
         self.pending.len() < self.in_flight_max && self.output.len() < WRITE_BYTES_MAX
     }
 
+    /// Closes the connection after writing the remaining output, which may include `NO_REPLY`
+    /// requests such as a final release.
     async fn shut_down(&mut self) {
-        // Requests without an answer, such as a last RELEASE, must still be sent.
         let rest = async {
             self.writer.write_all_buf(&mut self.output).await?;
             self.writer.shutdown().await
@@ -282,16 +280,14 @@ impl<'s> Driver<'s> {
         let _ = timeout(self.state.options.stalled_after, rest).await;
     }
 
-    /// Gives a request its call id and appends it to the output.
     fn send(&mut self, command: Command) {
+        // The caller gave up while the request was queued, so it must not be charged.
         if command.reply.as_ref().is_some_and(oneshot::Sender::is_closed) {
-            // The caller has given up, because its deadline passed in the queue. So the request
-            // must not be charged.
             return;
         }
 
+        // The stall timeout starts with the first pending call.
         if self.pending.is_empty() && command.reply.is_some() {
-            // An answer is due from now on, so the time without one starts now.
             self.last_read_at = Instant::now();
         }
 
@@ -312,7 +308,7 @@ impl<'s> Driver<'s> {
         self.output.extend_from_slice(after.get(CALL_FIELD.len()..).unwrap_or_default());
     }
 
-    /// Passes on all complete frames that have arrived.
+    /// Delivers every complete frame in `input`. Returns a reason if the connection must close.
     fn dispatch_answers(&mut self) -> Option<CloseReason> {
         loop {
             let (header, consumed) = match next_frame(&self.input, ANSWER_BYTES_MAX) {
@@ -335,24 +331,22 @@ impl<'s> Driver<'s> {
         }
     }
 
-    /// Passes an answer with these flags to its caller.
     fn deliver(&mut self, pending_call: PendingCall, flags: Flags, frame: Bytes) {
         let PendingCall { reply, has_id, copies } = pending_call;
         let has_acquired = flags.contains(Flags::PERMIT) || flags.contains(Flags::RESERVATION);
         if has_acquired && let Some(copies) = copies {
-            // All tries get the same permit or reservation, so a full channel has it already.
+            // All attempts get the same permit or reservation, so a full channel already has it.
             let _ = copies.try_send(frame.clone());
         }
 
         if let Err(Ok(frame)) = reply.send(Ok(frame))
             && !has_id
         {
-            // The caller has given up, so nobody would release the permit in this answer.
             self.release_abandoned(&frame);
         }
     }
 
-    /// Ends the permits and the reservation in an answer whose caller has given up.
+    /// Releases the permits and reservations in a response that no caller is waiting for.
     fn release_abandoned(&mut self, frame: &[u8]) {
         match super::decode_response(frame) {
             Ok(Response::Check(answer)) => self.release(&answer),
@@ -383,7 +377,6 @@ impl<'s> Driver<'s> {
         }
     }
 
-    /// Takes a frame that answers no call.
     fn handle_unsolicited(&mut self, op: Op, frame: &[u8]) -> Option<CloseReason> {
         match super::decode_response(frame) {
             Ok(Response::GoAway(goaway)) => {
@@ -394,13 +387,13 @@ impl<'s> Driver<'s> {
             Ok(Response::Error(error)) => {
                 Some(CloseReason::Lost(ServerError::from_wire(&error).to_string()))
             }
-            // A later version may send other frames on its own; ignore them.
+            // Ignore other unsolicited frames, which a later server version may send.
             Ok(_) | Err(ClientError::BadAnswer(_)) if op.is_answer() => None,
             _ => Some(CloseReason::Lost("the server sent a request".into())),
         }
     }
 
-    /// When an idle connection needs a PING, or a busy one counts as lost.
+    /// Returns when to ping an idle connection, or to give up on a stalled one.
     fn keep_alive_at(&self) -> Instant {
         let options = &self.state.options;
         if self.pending.is_empty() {

@@ -1,4 +1,4 @@
-//! The errors of the client.
+//! The client's error types.
 
 use alloc::boxed::Box;
 use alloc::string::{String, ToString};
@@ -10,7 +10,7 @@ use crate::error::{DecodeError, EncodeError};
 use crate::response::{Detail, ErrorAnswer};
 use crate::status::Code;
 
-/// The cause of an I/O error if one side does not trust the certificate of the other.
+/// A TLS failure in which one side rejected the other's certificate.
 #[derive(Clone, Debug)]
 pub(super) struct UntrustedCertificate(pub(super) String);
 
@@ -28,69 +28,68 @@ impl fmt::Display for UntrustedCertificate {
 
 impl core::error::Error for UntrustedCertificate {}
 
-/// Why a request failed. Each variant says who must act.
+/// The reason that a call failed. A denial is not an error.
 #[derive(Debug)]
 pub enum ClientError {
-    /// The caller: an argument is too long or too large.
+    /// The caller passed an argument that is too long or too large. Nothing was sent.
     BadArgument(EncodeError),
-    /// The caller: the handle has no slot of this name or index.
+    /// The caller set a slot that the handle does not have. Nothing was sent.
     UnknownSlot {
-        /// What was given.
+        /// The name or index that was given.
         slot: String,
-        /// The slots of the handle.
+        /// The names of the handle's slots.
         slots: Vec<String>,
     },
-    /// The server answered with an error. Its code says who must act.
+    /// The server responded with an error. The error's code determines who must act.
     Refused(Box<ServerError>),
-    /// The operator: too many requests are waiting. This one was not sent.
+    /// Too many requests are already waiting, so this one was not sent. The operator must act.
     Busy,
-    /// The operator: nothing answers at this address. The request was not sent.
+    /// No connection could be established, so the request was not sent. The operator must act.
     Unreachable {
-        /// The address.
+        /// The node's address.
         addr: String,
-        /// Why.
+        /// Why the connection attempt failed.
         source: std::io::Error,
     },
-    /// The operator: the connection was lost before the answer. The request may have been charged.
+    /// The connection was lost before the response arrived, so the request may have been charged.
+    /// The operator must act.
     Lost {
-        /// The address.
+        /// The node's address.
         addr: String,
     },
-    /// The operator: no answer came in time. The request may have been charged.
+    /// No response arrived in time, so the request may have been charged. The operator must act.
     TimedOut {
-        /// How long the client waited.
+        /// The timeout that elapsed.
         after: Duration,
     },
-    /// The authors of the server: the answer cannot be decoded.
+    /// The response could not be decoded. This indicates a bug in the server.
     BadAnswer(DecodeError),
-    /// The authors of the server: the answer belongs to a different kind of request.
+    /// The response belongs to a different kind of request. This indicates a bug in the server.
     WrongAnswer,
-    /// The client's runtime has stopped.
+    /// The runtime that the client runs on has shut down.
     Closed,
 }
 
-/// An error that the server answered with.
+/// An error response from the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerError {
-    /// What is wrong.
+    /// The error code.
     pub code: Code,
-    /// For people.
+    /// A human-readable explanation.
     pub message: String,
-    /// When to try again, if the server knows.
+    /// How long to wait before retrying, if the server said so.
     pub retry_after: Option<Duration>,
-    /// `BAD_ATTRIBUTE`: the limit (may be empty), the attribute, and the value that was sent, if
-    /// any.
+    /// For `BAD_ATTRIBUTE`: the limit's name (which may be empty), the attribute's name, and the
+    /// value that was sent, if any.
     pub attribute: Option<(String, String, Option<Vec<u8>>)>,
-    /// `NOT_LEADER`: the number of the node that leads, see [`ServerInfo::node`].
-    ///
-    /// [`ServerInfo::node`]: super::ServerInfo::node
+    /// For `NOT_LEADER`: the leader's node id, as in
+    /// [`ServerInfo::node`](crate::client::ServerInfo::node).
     pub leader: Option<u64>,
-    /// `STALE_HANDLE`: the body of the new answer to PREPARE.
+    /// For `STALE_HANDLE`: the body of the current `PREPARE` response.
     pub(super) layout: Option<Vec<u8>>,
 }
 
 impl ServerError {
-    /// Whether the handle must be prepared again.
     pub(super) fn is_stale_handle(&self) -> bool {
         matches!(self.code, Code::StaleHandle | Code::UnknownHandle)
     }
@@ -137,7 +136,6 @@ impl ClientError {
         Self::Refused(Box::new(ServerError::from_wire(error)))
     }
 
-    /// The code of the server's error, if the server answered with one.
     pub(super) fn code(&self) -> Option<Code> {
         match self {
             Self::Refused(error) => Some(error.code),
@@ -145,8 +143,8 @@ impl ClientError {
         }
     }
 
-    /// Whether there is no decision, so that
-    /// [`Description::without_decision`](super::Description::without_decision) applies.
+    /// Returns whether no decision was available, in which case
+    /// [`Description::without_decision`](crate::client::Description::without_decision) applies.
     pub fn is_unavailable(&self) -> bool {
         match self {
             Self::Refused(error) => error.code.is_unavailable(),
@@ -155,12 +153,12 @@ impl ClientError {
         }
     }
 
-    /// Whether TLS failed because one side does not trust the certificate of the other.
+    /// Returns whether TLS failed because one side does not trust the other's certificate.
     pub fn is_untrusted(&self) -> bool {
         matches!(self, Self::Unreachable { source, .. } if UntrustedCertificate::from_io_error(source).is_some())
     }
 
-    /// Whether the request certainly charged nothing.
+    /// Returns whether the request was certainly not charged.
     pub fn charged_nothing(&self) -> bool {
         match self {
             Self::Refused(error) => error.code.charged_nothing(),
@@ -172,7 +170,7 @@ impl ClientError {
         }
     }
 
-    /// Copies the error, so that several callers can get it.
+    /// Copies the error. `Clone` cannot be derived, because `io::Error` does not implement it.
     pub(super) fn duplicate(&self) -> Self {
         match self {
             Self::BadArgument(error) => Self::BadArgument(*error),
@@ -234,7 +232,8 @@ impl From<EncodeError> for ClientError {
     }
 }
 
-/// Copies an I/O error, so that several callers can get it. Only the kind and the text are kept.
+/// Copies an I/O error. Of its source, only an OS error code or an `UntrustedCertificate` is
+/// preserved; any other source is reduced to its message.
 pub(super) fn duplicate_io_error(error: &std::io::Error) -> std::io::Error {
     match (error.raw_os_error(), UntrustedCertificate::from_io_error(error)) {
         (Some(number), _) => std::io::Error::from_raw_os_error(number),

@@ -1,4 +1,4 @@
-//! Handles: what a server says about an API or a class.
+//! Handles for prepared APIs and classes, and their descriptions.
 
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
@@ -13,8 +13,10 @@ use crate::status::{Code, Decision, Kind, Mode, SlotUse, WhenUnavailable};
 const HTTP_OK: u16 = 200;
 const HTTP_BAD_REQUEST: u16 = 400;
 
-/// A prepared API or class. If the server says that it is stale, the client prepares it again, and
-/// all clones get the new description.
+/// A prepared API or class.
+///
+/// When the server reports that the handle is stale, the client refreshes it, and all clones get
+/// the new description.
 #[derive(Clone, Debug)]
 pub struct Handle(Arc<RwLock<Arc<Description>>>);
 
@@ -23,7 +25,7 @@ impl Handle {
         Self(Arc::new(RwLock::new(Arc::new(description))))
     }
 
-    /// The latest description from the server.
+    /// Returns the current description.
     pub fn description(&self) -> Arc<Description> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -35,67 +37,69 @@ impl Handle {
     }
 }
 
-/// What a server says about a handle.
+/// The slots, meters, limits and headers of a handle under one policy version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Description {
-    /// Its number.
+    /// The handle's number, which is the same on every node.
     pub handle: u32,
-    /// An opaque number that identifies all names below and their order.
+    /// An opaque hash of the names in this description and their order, with which the server
+    /// detects a stale handle.
     pub layout: u64,
-    /// The version of the policy.
+    /// The policy version that this description came from.
     pub policy_version: u64,
     /// The API's name.
     pub api: String,
-    /// The class's name; empty if the server finds the class itself.
+    /// The class's name. Empty if the server routes each request to a class.
     pub class: String,
-    /// What to do if the server does not decide.
+    /// Whether to fail open or closed when no decision is available.
     pub when_unavailable: WhenUnavailable,
-    /// Whether some limit counts reports, so that the client should send them.
+    /// Whether any limit counts reports, in which case the client should send them.
     pub counts_reports: bool,
     /// The HTTP status of a denial.
     pub denied_status: u16,
-    /// The values that a check can have.
+    /// The attributes that a check can have, in wire order.
     pub slots: Vec<SlotDescription>,
-    /// Meters, in the order of costs.
+    /// The meter names, in the order in which costs are sent.
     pub meters: Vec<String>,
-    /// Limits, in the order of the indexes in answers.
+    /// The limits, in the order by which answers index them.
     pub limits: Vec<LimitDescription>,
-    /// Names of the response headers.
+    /// The names of the headers that a rendered answer can have.
     pub headers: Vec<String>,
-    /// Headers of a denial that the client makes without an answer.
+    /// The names and values of the headers to send when failing closed.
     pub static_headers: Vec<(String, Vec<u8>)>,
 }
 
-/// A value that a check can have.
+/// An attribute that a handle accepts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotDescription {
     /// The attribute's name.
     pub name: String,
-    /// What the value is used for.
+    /// What the policy uses the attribute for.
     pub usage: SlotUse,
-    /// Without this value, the server may refuse the request.
+    /// Whether the server may refuse a request that lacks this attribute.
     pub required: bool,
 }
 
 impl SlotDescription {
-    /// The most bytes of its value. The parts of an HTTP request, such as `@cookie`, may be long.
+    /// Returns the maximum length of a value, in bytes. Parts of an HTTP request, such as
+    /// `@cookie`, have a higher maximum.
     pub fn bytes_max(&self) -> usize {
         if self.name.starts_with('@') { LONG_VALUE_BYTES_MAX } else { VALUE_BYTES_MAX }
     }
 }
 
-/// A limit of a handle.
+/// A limit that can apply to a handle's requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LimitDescription {
-    /// Its name.
+    /// The limit's name.
     pub name: String,
-    /// Its window's name; may be empty.
+    /// The name of the limit's window. May be empty.
     pub window: String,
-    /// Its kind.
+    /// The limit's algorithm.
     pub kind: Kind,
-    /// Whether it can deny a request.
+    /// Whether the limit can deny a request.
     pub mode: Mode,
-    /// The number to show to callers; 0 if it depends on the request.
+    /// The quota to show to callers, or 0 if it depends on the request.
     pub limit: u64,
 }
 
@@ -140,24 +144,24 @@ impl Description {
         }
     }
 
-    /// What to do with a request that the server did not decide: the decision, and the HTTP status.
-    /// `code` is the server's error, or `None` if no answer came.
+    /// Returns the decision and HTTP status for a request that the server did not decide. `code` is
+    /// the server's error code, or `None` if there was no response.
     pub fn without_decision(&self, code: Option<Code>) -> (Decision, u16) {
         match (code, self.when_unavailable) {
-            // Whoever leaves out an attribute must not evade the limit that needs it.
+            // Omitting an attribute must not be a way to evade the limit that needs it.
             (Some(Code::BadAttribute), _) => (Decision::Deny, HTTP_BAD_REQUEST),
             (_, WhenUnavailable::Allow) => (Decision::Allow, HTTP_OK),
             (_, WhenUnavailable::Deny) => (Decision::Deny, self.denied_status),
         }
     }
 
-    /// The index of the slot with this name.
+    /// Returns the index of the slot with this name.
     pub fn slot(&self, name: &str) -> Option<usize> {
         self.slots.iter().position(|slot| slot.name == name)
     }
 
-    /// Values in the order of the slots, such that encoding refuses one that is too long for its
-    /// slot.
+    /// Wraps `values`, which are in slot order, so that encoding fails if a value is too long for
+    /// its slot.
     pub(super) fn sparse<'a>(&self, values: &'a [Option<&'a [u8]>]) -> Sparse<'a> {
         let mut each = self.slots.iter().zip(values);
         let all_fit =
@@ -165,7 +169,7 @@ impl Description {
         if all_fit { Sparse::long(values) } else { Sparse::from(values) }
     }
 
-    /// The index of the meter with this name.
+    /// Returns the index of the meter with this name.
     pub fn meter(&self, name: &str) -> Option<usize> {
         self.meters.iter().position(|meter| meter == name)
     }

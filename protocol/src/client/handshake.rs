@@ -1,4 +1,4 @@
-//! Opens a connection to a node: the socket, TLS, and HELLO.
+//! Opens a TCP, TLS or Unix socket connection, and exchanges `HELLO` frames.
 
 use alloc::boxed::Box;
 use alloc::string::ToString;
@@ -21,22 +21,20 @@ use crate::limits::{ANSWER_BYTES_MAX, IN_FLIGHT_MAX, VERSION_MAX, VERSION_MIN};
 use crate::request::Hello;
 use crate::response::Response;
 
-/// Room for each read, in bytes.
 pub(super) const READ_BYTES: usize = 16 * 1024;
 
-/// The two directions of a connection, with or without TLS.
 pub(super) type ReadHalf = Box<dyn AsyncRead + Send + Unpin>;
 pub(super) type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
 
-/// A connection after its handshake, and the bytes that arrived after the answer to HELLO.
+/// A connection that has completed its handshake.
 pub(super) struct Connection {
     pub(super) reader: ReadHalf,
     pub(super) writer: WriteHalf,
+    /// Bytes that were read after the `HELLO` response.
     pub(super) input: BytesMut,
     pub(super) in_flight_max: usize,
 }
 
-/// Connects and does the handshake, within the time that the options allow.
 pub(super) async fn open(state: &NodeState) -> Result<Connection, ClientError> {
     match timeout(state.options.connect_within, handshake(state)).await {
         Ok(outcome) => outcome,
@@ -93,7 +91,6 @@ fn hello_frame(state: &NodeState, token: Option<&str>) -> Result<Vec<u8>, Client
     Ok(output)
 }
 
-/// Reads until `input` has a whole frame, and takes that out.
 async fn read_frame(
     state: &NodeState,
     reader: &mut ReadHalf,
@@ -116,8 +113,6 @@ async fn read_frame(
     }
 }
 
-/// Opens the socket, and does the handshake of TLS if the options ask for it and the socket is one
-/// of TCP.
 #[cfg_attr(not(feature = "tls"), expect(unused_variables))]
 async fn connect(addr: &str, options: &Options) -> Result<(ReadHalf, WriteHalf), Error> {
     if let Some(path) = socket_path(addr)? {

@@ -1,14 +1,20 @@
-//! An async client. [`Client`] has one connection to one node, which all tasks of a process can
-//! share. [`Cluster`] has one to each node of a cluster, and sends a request again if it gets no
-//! answer.
+//! An async client for Tollkeeper, built on tokio.
 //!
-//! A [`Client`] is cheap to clone. The calling task encodes its request. One driver task (module
-//! `connection`) writes all requests to the socket and matches the answers by call id. Every queue
-//! has a maximum. If the server does not decide a check, the handle's `when_unavailable` does. The
-//! client then counts the check and reports it to [`Options::on_event`].
+//! A [`Client`] has one connection to one node, which all tasks in a process can share. A
+//! [`Cluster`] has a connection to every node, and retries on another node when a request gets no
+//! response.
 //!
-//! With the crate's feature `tls`, [`Options`] also takes certificates for TLS. With the feature
-//! `tower`, the module `tower` has a layer that limits the requests of an HTTP service.
+//! The calling task encodes its own request. A background driver task writes the requests to the
+//! socket, and matches responses to callers by call id. Every queue is bounded.
+//!
+//! If the server does not decide a check, the client fails open or closed according to the handle's
+//! `when_unavailable`. Each such check is counted in [`Counters`] and reported to
+//! [`Options::on_event`].
+//!
+//! # Features
+//!
+//! - `tls` adds TLS settings to [`Options`].
+//! - `tower` adds the `tower` module, with middleware that rate limits an HTTP service.
 
 mod address;
 mod answer;
@@ -74,11 +80,13 @@ use handshake::Connection;
 use node_state::NodeState;
 use trailers::with_trailers;
 
-/// Requests that can wait in the queue while the maximum is in flight. If the queue is full too,
-/// the caller waits until its deadline.
+/// The maximum number of requests that can queue for a connection that is at its in-flight limit.
+/// If the queue is also full, callers wait until their deadlines.
 pub const QUEUE_MAX: usize = 1_024;
 
-/// A connection to one node. Clones share it, and it closes when the last clone is dropped.
+/// A client for one node.
+///
+/// Clones are cheap and share one connection, which closes when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Client {
     commands: mpsc::Sender<Command>,
@@ -86,22 +94,26 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to `addr` (`host:port`, or `unix:/path` for a Unix socket, where TLS is not used).
-    /// If the connection is lost later, the client connects again by itself. Call this within a
-    /// tokio runtime.
+    /// Connects to the node at `addr`, which is `host:port`, or `unix:/path` for a Unix socket.
+    ///
+    /// The client reconnects automatically if the connection is lost later. Unix sockets never use
+    /// TLS. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// [`ClientError::Unreachable`] if nothing answers, [`ClientError::Refused`] if the server
-    /// refuses this client.
+    ///
+    /// Returns [`ClientError::Unreachable`] if no connection can be established, and
+    /// [`ClientError::Refused`] if the server rejects this client.
     pub async fn connect(addr: impl Into<String>, options: Options) -> Result<Self, ClientError> {
         Self::connect_with(addr, options, SecretFiles::default()).await
     }
 
-    /// Like [`connect`](Self::connect), with a token or certificates that are read for each
-    /// connection.
+    /// Connects like [`connect`](Self::connect), but reads the token or certificates from `files`
+    /// for every new connection.
     ///
     /// # Errors
-    /// Also [`ClientError::Unreachable`], if a file cannot be used now.
+    ///
+    /// As for [`connect`](Self::connect). An unusable file is reported as
+    /// [`ClientError::Unreachable`].
     pub async fn connect_with(
         addr: impl Into<String>,
         options: Options,
@@ -113,7 +125,8 @@ impl Client {
         outcome.map(|()| client)
     }
 
-    /// Returns the client even if the first attempt to connect fails. It then keeps trying.
+    /// Returns a client and the result of its first connection attempt. After a failure, the client
+    /// keeps trying in the background.
     async fn start_connecting(state: NodeState) -> (Self, Result<(), ClientError>) {
         let state = Arc::new(state);
         match handshake::open(&state).await {
@@ -122,33 +135,34 @@ impl Client {
         }
     }
 
-    /// Starts the driver task. Without a connection, that connects first.
+    /// Spawns the driver task, which connects first if `connection` is `None`.
     fn with_driver(state: Arc<NodeState>, connection: Option<Connection>) -> Self {
         let (commands, queue) = mpsc::channel(QUEUE_MAX);
         tokio::spawn(connection::drive(state.clone(), connection, queue));
         Self { commands, state }
     }
 
-    /// The address that was given to [`connect`](Self::connect).
+    /// Returns the address that was passed to [`connect`](Self::connect).
     pub fn addr(&self) -> &str {
         &self.state.addr
     }
 
-    /// What the server sent in the latest handshake.
+    /// Returns what the server reported in the most recent handshake.
     pub fn server(&self) -> Arc<ServerInfo> {
         self.state.server()
     }
 
-    /// The counters of this client.
+    /// Returns how often this client has failed open, failed closed and reconnected.
     pub fn counters(&self) -> Counters {
         self.state.counters()
     }
 
-    /// Asks for the handle of an API, or of one of its classes.
+    /// Returns a handle for an API, or for one of the API's classes.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] with `UNKNOWN_API` or `UNKNOWN_CLASS`, or any other
-    /// [`ClientError`].
+    ///
+    /// Returns [`ClientError::Refused`] with `UNKNOWN_API` or `UNKNOWN_CLASS` if the policy has no
+    /// such name, or another [`ClientError`] if the call fails.
     pub async fn prepare(&self, api: &str, class: Option<&str>) -> Result<Handle, ClientError> {
         Ok(Handle::new(self.describe(api, class).await?))
     }
@@ -162,33 +176,39 @@ impl Client {
         }
     }
 
-    /// Checks a request and charges it if it is allowed.
+    /// Decides a request, and charges the request if it is allowed.
     ///
-    /// If the server does not decide, the client makes the answer by the handle's
-    /// `when_unavailable` and sets [`Answer::unavailable`]. If the request lacks an attribute that
-    /// a limit needs, the answer is a denial. With [`OnUnavailable::Report`], the client returns
-    /// the error in both cases. If the handle is stale, the client prepares it again and sends the
-    /// check once more; the first try charged nothing.
+    /// If the server does not decide, the client fails open or closed according to the handle's
+    /// `when_unavailable`, and sets [`Answer::unavailable`]. A request that lacks an attribute
+    /// needed by a limit is always denied. With [`OnUnavailable::Report`], both cases return an
+    /// error instead.
+    ///
+    /// If the handle is stale, nothing is charged, so the client refreshes the handle and retries
+    /// once.
     ///
     /// # Errors
-    /// [`ClientError`]. Without [`OnUnavailable::Report`], only those that are the caller's
-    /// mistake.
+    ///
+    /// By default, fails only for mistakes by the caller, such as an unknown slot. With
+    /// [`OnUnavailable::Report`], can return any [`ClientError`].
     pub async fn check(&self, handle: &Handle, args: &CheckArgs) -> Result<Answer, ClientError> {
         self.decide(handle, args, DecisionRequest::Check(Intent::Charge)).await
     }
 
-    /// Like [`check`](Self::check), but charges nothing.
+    /// Returns the decision that [`check`](Self::check) would make, without charging anything.
     ///
     /// # Errors
-    /// Those of [`check`](Self::check).
+    ///
+    /// As for [`check`](Self::check).
     pub async fn peek(&self, handle: &Handle, args: &CheckArgs) -> Result<Answer, ClientError> {
         self.decide(handle, args, DecisionRequest::Check(Intent::Peek)).await
     }
 
-    /// Prolongs, settles or cancels a reservation by its id. It is safe to do so twice.
+    /// Extends, settles or cancels the reservation `id`. The call is idempotent.
     ///
     /// # Errors
-    /// [`ClientError`]; `BAD_COST` if the step names a meter that the reservation does not have.
+    ///
+    /// Returns a [`ClientError`] if the call fails. The server refuses with `BAD_COST` if `step`
+    /// names a meter that the reservation does not have.
     pub async fn follow_up(
         &self,
         id: ReservationId,
@@ -214,8 +234,8 @@ impl Client {
         self.or_fallback(handle, outcome)
     }
 
-    /// If the server did not decide, makes the answer by the handle's `when_unavailable`, unless
-    /// the caller wants the error.
+    /// Fails open or closed by the handle's rule if the server is unavailable and the options allow
+    /// it.
     fn or_fallback(
         &self,
         handle: &Handle,
@@ -239,8 +259,7 @@ impl Client {
         }
     }
 
-    /// Asks the server, and asks once more if the handle was stale. It never makes an answer
-    /// itself.
+    /// Requests a decision without any fallback. Retries once if the handle is stale.
     async fn decide_or_fail(
         &self,
         handle: &Handle,
@@ -258,7 +277,7 @@ impl Client {
         self.try_decide(&known, &fresh, args, decision_request).await
     }
 
-    /// Gets the new description of a handle, after `error` said that `known` is stale.
+    /// Updates a stale handle from the description inside `error`, or else by preparing it again.
     async fn refresh(
         &self,
         handle: &Handle,
@@ -276,7 +295,8 @@ impl Client {
         Ok(handle.replace(fresh))
     }
 
-    /// Sends one request by `description`. `written_for` is the description that the caller knew.
+    /// Makes one attempt with `description`. The slots in `args` refer to `written_for`, which may
+    /// be an older description.
     async fn try_decide(
         &self,
         written_for: &Description,
@@ -314,11 +334,13 @@ impl Client {
         decode_answer(&frame, Some(description))
     }
 
-    /// Checks inline limits and charges all of them, or none. If the server does not decide, this
-    /// is always an error, because without a handle there is no `when_unavailable`.
+    /// Checks inline limits, which the caller defines instead of the policy, and charges all of
+    /// them or none.
     ///
     /// # Errors
-    /// [`ClientError`].
+    ///
+    /// Returns a [`ClientError`] whenever the server does not decide. Without a handle there is no
+    /// `when_unavailable` to fall back on.
     pub async fn check_inline(
         &self,
         limits: &[InlineLimit<'_>],
@@ -327,11 +349,12 @@ impl Client {
         self.decide_inline(limits, form, Intent::Charge, None, Flags::default()).await
     }
 
-    /// Like [`check_inline`](Self::check_inline), with a request id from
-    /// [`session`](Self::session). The check is charged once, however often it is sent.
+    /// Like [`check_inline`](Self::check_inline), with an idempotency key from a
+    /// [`session`](Self::session). The check is charged at most once, however often it is sent.
     ///
     /// # Errors
-    /// [`ClientError`].
+    ///
+    /// As for [`check_inline`](Self::check_inline).
     pub async fn check_inline_once(
         &self,
         limits: &[InlineLimit<'_>],
@@ -341,10 +364,12 @@ impl Client {
         self.decide_inline(limits, form, Intent::Charge, Some(id), Flags::default()).await
     }
 
-    /// Like [`check_inline`](Self::check_inline), but charges nothing.
+    /// Returns the decision that [`check_inline`](Self::check_inline) would make, without charging
+    /// anything.
     ///
     /// # Errors
-    /// Those of [`check_inline`](Self::check_inline).
+    ///
+    /// As for [`check_inline`](Self::check_inline).
     pub async fn peek_inline(
         &self,
         limits: &[InlineLimit<'_>],
@@ -370,11 +395,15 @@ impl Client {
         decode_answer(&frame, None)
     }
 
-    /// Opens a session. With an id from it, a check, [`set`](Self::set) or [`adjust`](Self::adjust)
-    /// can be sent again without being performed twice.
+    /// Opens a session, which issues idempotency keys (request ids).
+    ///
+    /// With such a key, a check, [`set`](Self::set) or [`adjust`](Self::adjust) can be retried
+    /// without being applied twice.
     ///
     /// # Errors
-    /// [`ClientError`]; `FORBIDDEN` without the capability check.
+    ///
+    /// Returns a [`ClientError`] if the call fails. The server refuses with `FORBIDDEN` if the
+    /// client lacks the `check` capability.
     pub async fn session(&self) -> Result<Session, ClientError> {
         let frame = self.call(&Request::Session, None).await?;
         match decode_response(&frame)? {
@@ -383,10 +412,11 @@ impl Client {
         }
     }
 
-    /// Sends a PING and returns how long the answer took.
+    /// Pings the server and returns the round-trip time.
     ///
     /// # Errors
-    /// [`ClientError`].
+    ///
+    /// Returns a [`ClientError`] if the call fails.
     pub async fn ping(&self) -> Result<Duration, ClientError> {
         let sent_at = Instant::now();
         let frame = self.call(&Request::Ping(Ping { payload: &[] }), None).await?;
@@ -406,8 +436,9 @@ impl Client {
         self.exchange(frame, deadline, None).await
     }
 
-    /// Sends a frame and waits for its answer. If the answer is `SHUTTING_DOWN`, nothing was
-    /// charged, so the frame is sent once more.
+    /// Sends `frame` and returns the response frame. An error response becomes an `Err`.
+    ///
+    /// Retries once after `SHUTTING_DOWN`, which guarantees that nothing was charged.
     async fn exchange(
         &self,
         frame: Vec<u8>,
@@ -444,28 +475,28 @@ impl Client {
     }
 }
 
-/// A request by handle whose answer is a decision.
+/// The operation with which to request a decision.
 #[derive(Clone, Copy)]
 enum DecisionRequest {
     Check(Intent),
-    /// The first try of a charge. The server may answer it from memory, and then forgets its id.
+    /// The first attempt of a charging check. The server may decide it from a quota share, and then
+    /// does not record its idempotency key.
     FirstTry,
     Reserve,
 }
 
 impl DecisionRequest {
-    /// What a later try asks.
+    /// Returns the operation to use for every attempt after the first.
     fn for_retry(self) -> Self {
         if matches!(self, Self::FirstTry) { Self::Check(Intent::Charge) } else { self }
     }
 }
 
-/// A lease in nanoseconds. It is never 0, because that would ask for the default.
+/// Converts a lease to nanoseconds. Never returns 0, which would request the default lease.
 fn lease_nanos(lease: Duration) -> u64 {
     u64::try_from(lease.as_nanos()).unwrap_or(u64::MAX).max(1)
 }
 
-/// Decodes the answer in a complete frame.
 fn decode_response(frame: &[u8]) -> Result<Response<'_>, ClientError> {
     match next_frame(frame, ANSWER_BYTES_MAX) {
         Ok(Some((frame, _))) => Response::decode(&frame.message()).map_err(ClientError::BadAnswer),

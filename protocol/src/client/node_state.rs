@@ -1,4 +1,4 @@
-//! What a client knows about one node beyond a single connection, and where it reports events.
+//! The per-node state that outlives a connection, shared by a client's clones and its driver task.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -16,25 +16,24 @@ use crate::header::Flags;
 use crate::response::HelloAnswer;
 use crate::status::Decision;
 
-/// Most settlements that wait for another try.
+/// The maximum number of settlements that are retried in the background.
 pub(super) const PENDING_SETTLEMENTS_MAX: usize = 10_000;
-/// Most reports of meters that a reservation does not have.
+/// The maximum number of `Event::UnknownMeter` events per client.
 const UNKNOWN_METERS_MAX: usize = 64;
 
-/// What the driver of one node's connection and its clients both use.
 #[derive(Debug)]
 pub(super) struct NodeState {
     pub(super) addr: String,
     pub(super) options: Options,
-    /// The flags of HELLO.
     pub(super) hello_flags: Flags,
-    /// A place for each settlement that waits for another try.
+    /// One permit for each settlement that is being retried.
     pub(super) settlement_slots: tokio::sync::Semaphore,
-    /// Locked by the one of them that is being sent.
+    /// Serializes settlement retries.
     pub(super) settlement_lock: tokio::sync::Mutex<()>,
-    /// The messages about unknown meters that were reported.
+    /// The warnings that have already been reported.
     unknown_meters: std::sync::Mutex<Vec<String>>,
     pub(super) secrets: Secrets,
+    /// `None` until the first handshake.
     server: RwLock<Option<Arc<ServerInfo>>>,
     failed_open: AtomicU64,
     failed_closed: AtomicU64,
@@ -72,13 +71,13 @@ impl NodeState {
         *self.server.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(server));
     }
 
-    /// The number that the node gave in the last handshake, if there was one.
     pub(super) fn node_id(&self) -> Option<u64> {
         let server = self.server.read().unwrap_or_else(PoisonError::into_inner);
         server.as_ref().map(|server| server.node)
     }
 
-    /// The options for one more connection to this node, which reports no events.
+    /// Returns options for an auxiliary connection that emits no events, or `None` if the secrets
+    /// are unreadable.
     pub(super) fn quiet_options(&self) -> Option<Options> {
         Some(Options { on_event: None, ..self.secrets.reload().ok()? })
     }
@@ -93,7 +92,7 @@ impl NodeState {
         server.as_ref().is_some_and(|server| server.features & HelloAnswer::LOCAL_ANSWERS != 0)
     }
 
-    // `Relaxed`, because each counter is read by itself.
+    /// Reads each counter independently, so `Relaxed` is enough.
     pub(super) fn counters(&self) -> Counters {
         Counters {
             failed_open: self.failed_open.load(Ordering::Relaxed),
@@ -102,15 +101,17 @@ impl NodeState {
         }
     }
 
+    /// Passes `event` to the callback. Without a callback, events that affect billing go to stderr.
     pub(super) fn emit(&self, event: &Event) {
         if let Some(on_event) = &self.options.on_event {
             on_event(event);
         } else if let Some(line) = event.billing_line() {
-            // Unlike `eprintln!`, this does not panic if standard error is closed.
+            // Unlike `eprintln!`, this does not panic if stderr is closed.
             _ = std::io::Write::write_all(&mut std::io::stderr(), (line + "\n").as_bytes());
         }
     }
 
+    /// Warns that a reservation does not cover `meter`, once for each distinct message.
     pub(super) fn report_unknown_meter(&self, meter: &str, granted: &BTreeMap<String, u64>) {
         let known = granted.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
         let mut message = format!(

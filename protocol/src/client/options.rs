@@ -1,4 +1,4 @@
-//! The client's options, events and counters, and what it knows about the server.
+//! The client's configuration, and the events and statistics that it reports.
 
 use alloc::format;
 use alloc::string::String;
@@ -10,51 +10,52 @@ use crate::reservation::ReservationId;
 use crate::response::Maxima;
 use crate::status::Capabilities;
 
-/// What a check returns if the server does not decide.
+/// What a check returns if the server does not decide it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnUnavailable {
-    /// An answer that follows the handle's `when_unavailable`. A request that lacks an attribute is
-    /// always denied.
+    /// Fail open or closed according to the handle's `when_unavailable`. A request that lacks a
+    /// needed attribute is always denied.
     #[default]
     ByHandle,
-    /// The error.
+    /// Return the error.
     Report,
 }
 
-/// A function that receives events.
+/// A callback for [`Event`]s.
 pub type OnEvent = dyn Fn(&Event) + Send + Sync;
 
-/// The options of a client.
+/// The client's configuration.
 #[derive(Clone)]
 pub struct Options {
-    /// Name and version of the client, shown to the operator; at most 64 bytes.
+    /// The client's name and version, shown to operators. At most 64 bytes.
     pub client: String,
-    /// Longest wait for a connection and its handshake.
+    /// The timeout for connecting, including the handshake. Defaults to 3 seconds.
     pub connect_within: Duration,
-    /// Longest wait for an answer, unless a check has its own deadline.
+    /// The timeout for a call, unless a check sets its own. Defaults to 1 second.
     pub deadline: Duration,
-    /// If answers are due and no byte arrives for this long, the client treats the connection as
-    /// lost.
+    /// The client reconnects if the server sends nothing for this long while calls are pending.
+    /// Defaults to 10 seconds.
     pub stalled_after: Duration,
-    /// If nothing was sent for this long, the client sends a PING. This must be shorter than the
-    /// server's idle deadline.
+    /// The client pings a connection that has been idle for this long. Must be shorter than the
+    /// server's idle timeout. Defaults to 2 minutes.
     pub keep_alive: Duration,
-    /// First pause before the client tries to connect again. It doubles up to
-    /// [`backoff_max`](Self::backoff_max).
+    /// The initial backoff between connection attempts, which doubles up to
+    /// [`backoff_max`](Self::backoff_max). Defaults to 20 ms.
     pub backoff_min: Duration,
-    /// Longest such pause.
+    /// The maximum backoff between connection attempts. Defaults to 2 seconds.
     pub backoff_max: Duration,
-    /// What a check returns if the server does not decide.
+    /// What a check returns if the server does not decide it.
     pub on_unavailable: OnUnavailable,
-    /// Speaks TLS with these settings, for instance those of
-    /// [`Credentials`](super::tls::Credentials). The server's certificate must be for the host in
-    /// its address. `None`: no TLS.
+    /// The TLS configuration, for example from [`Credentials`](crate::client::tls::Credentials), or
+    /// `None` for plaintext. The server's certificate must be valid for the host in its address.
     #[cfg(feature = "tls")]
     pub tls: Option<Arc<super::tls::ClientConfig>>,
-    /// The token of the principal that the client is, if the server asks for one.
+    /// The token that identifies the client's principal, if the server requires one.
     pub token: Option<String>,
-    /// Called for each event, on the task where it happens. So it must return quickly. Without
-    /// it, [`Event::NotSettled`] and [`Event::UnknownMeter`] go to standard error.
+    /// The callback for events. It runs on the task where the event occurs, so it must return
+    /// quickly.
+    ///
+    /// Without a callback, [`Event::NotSettled`] and [`Event::UnknownMeter`] are written to stderr.
     pub on_event: Option<Arc<OnEvent>>,
 }
 
@@ -88,73 +89,75 @@ impl fmt::Debug for Options {
     }
 }
 
-/// Something that happened outside of a request, or that an operator should know.
+/// A notification for logging and monitoring, passed to [`Options::on_event`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// The client has connected again.
+    /// The client has reconnected.
     Reconnected {
-        /// Whether the server now has other counters than before.
+        /// Whether [`ServerInfo::instance`] has changed, which means that the server has a
+        /// different set of counters.
         instance_changed: bool,
     },
-    /// The connection was lost.
+    /// The connection was closed.
     Disconnected {
-        /// Why.
+        /// A human-readable cause.
         reason: String,
     },
-    /// The server is closing the connection and takes no new requests on it.
+    /// The server is closing the connection, and accepts no new requests on it.
     GoAway {
-        /// The server's message.
+        /// The server's explanation.
         message: String,
     },
-    /// The client prepared a handle again, because its layout had changed.
+    /// A handle was refreshed because its layout had changed.
     HandleChanged {
         /// The handle's API.
         api: String,
     },
-    /// The client has given up settling or cancelling a reservation. Unless a try has counted, it
-    /// ends with its lease.
+    /// The client gave up on settling or cancelling a reservation. Unless one of the attempts was
+    /// applied, the reservation ends when its lease expires.
     NotSettled {
-        /// Its id.
+        /// The reservation's id.
         reservation: ReservationId,
-        /// Why.
+        /// What was being sent, and why the client gave up.
         reason: String,
     },
-    /// One of the [`SecretFiles`](super::SecretFiles) cannot be used, so its last contents stay in
-    /// use.
+    /// One of the [`SecretFiles`](crate::client::SecretFiles) could not be reloaded, so its
+    /// previous contents remain in use.
     SecretsNotRead {
-        /// Why.
+        /// A human-readable cause.
         reason: String,
     },
     /// A request was allowed without an exact decision.
     FailedOpen {
-        /// Why.
+        /// A human-readable cause.
         reason: String,
     },
-    /// A request was refused without a decision.
+    /// A request was denied because no decision was available.
     FailedClosed {
-        /// Why.
+        /// A human-readable cause.
         reason: String,
     },
-    /// A settlement or a cancellation got no answer, so the client keeps trying.
+    /// A settlement or cancellation got no response, and is being retried in the background.
     SettlementDelayed {
-        /// The id of its reservation.
+        /// The reservation's id.
         reservation: ReservationId,
-        /// Why.
+        /// Why the first attempt failed.
         reason: String,
     },
-    /// A meter is not charged, because a reservation does not have it. This comes once for each
-    /// meter and set of known meters, and at most 64 times.
+    /// The caller named a meter that the reservation does not have, so those units are not charged.
+    ///
+    /// Emitted once for each combination of meter and known meters, and at most 64 times.
     UnknownMeter {
-        /// Its name.
+        /// The name that the caller gave.
         meter: String,
-        /// For people. It names the known meters.
+        /// A human-readable warning, which lists the known meters.
         message: String,
     },
 }
 
 impl Event {
-    /// The line for an event that may make a bill wrong. Such a line is never left out.
+    /// Returns a log line if the event may make a bill wrong. Such lines are never throttled.
     pub(super) fn billing_line(&self) -> Option<String> {
         match self {
             Self::NotSettled { reason: text, .. } | Self::UnknownMeter { message: text, .. } => {
@@ -165,35 +168,36 @@ impl Event {
     }
 }
 
-/// The counters of a client.
+/// Event counts since the client was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Checks that were allowed without an exact decision, by this client or by the server.
+    /// Requests that were allowed without an exact decision, by the client or the server.
     pub failed_open: u64,
-    /// Checks that this client refused without a decision.
+    /// Requests that the client denied because no decision was available.
     pub failed_closed: u64,
-    /// Connections after the first.
+    /// Successful reconnections.
     pub reconnects: u64,
 }
 
-/// What a server sent in the handshake.
+/// What the server reported in the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerInfo {
-    /// The protocol version in use.
+    /// The negotiated protocol version.
     pub version: u16,
-    /// What this client may do.
+    /// The operations that this connection may use.
     pub capabilities: Capabilities,
-    /// Bits for optional features of the server. Ignore unknown bits.
+    /// The server's optional features, as a bit set. Ignore unknown bits.
     pub features: u64,
-    /// Identifies the server's counters. If it changes, the server has other counters than before.
+    /// An id for the server's set of counters. If the id changes, the counters are not the same as
+    /// before.
     pub instance: [u8; 16],
-    /// The number of the server's node in its cluster; 0 outside a cluster.
+    /// The node's id, or 0 for a standalone node.
     pub node: u64,
-    /// The client, as the server identifies it.
+    /// The principal that the client authenticated as.
     pub principal: String,
     /// The server's name and version.
     pub server: String,
-    /// The server's maxima.
+    /// The server's protocol limits.
     pub maxima: Maxima,
 }
 

@@ -1,8 +1,8 @@
-//! Releases and renews the [`Permit`](crate::Permit)s of concurrency limits.
+//! Releases and renews the permits of concurrency limits.
 //!
-//! A check acquires a permit for a limited time, its *lease*. The caller releases the permit when
-//! its work is done, or renews it if the work takes longer. Otherwise the server ends the permit
-//! when the lease runs out.
+//! A check acquires a [`Permit`](crate::Permit) for a limited time, called its *lease*. The caller
+//! releases the permit when its work is done, and renews the permit if the work takes longer.
+//! Otherwise the permit ends when the lease expires.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -17,12 +17,15 @@ use crate::request::{Release, Renew, Reply, Request};
 use crate::response::{ReleaseAnswer, RenewAnswer, Response};
 
 impl Client {
-    /// Gives a [`Permit`](crate::Permit) back, so that other requests can use its units. It is safe
-    /// to do so twice: if the permit has already ended, [`ReleaseAnswer::units`] is 0.
+    /// Releases a [`Permit`](crate::Permit), so that other requests can use its units.
+    ///
+    /// The call is idempotent. If the permit has already ended, [`ReleaseAnswer::units`] is 0.
     ///
     /// # Errors
-    /// Any [`ClientError`]. The server refuses with [`Forbidden`](crate::Code::Forbidden) if the
-    /// client lacks [`Capabilities::PERMITS`](crate::Capabilities::PERMITS).
+    ///
+    /// Returns a [`ClientError`] if the call fails. The server refuses with
+    /// [`Forbidden`](crate::Code::Forbidden) if the client lacks
+    /// [`Capabilities::PERMITS`](crate::Capabilities::PERMITS).
     pub async fn release(&self, permit: PermitId) -> Result<ReleaseAnswer, ClientError> {
         let request = Request::Release(Release { permit, reply: Reply::Wanted });
         let frame = self.call(&request, None).await?;
@@ -32,13 +35,15 @@ impl Client {
         }
     }
 
-    /// Gives a permit back without waiting for the answer. So it can be called where waiting is
-    /// impossible, such as in a `Drop`. If the request is lost with the connection, the permit ends
-    /// when its lease runs out.
+    /// Queues a permit's release without waiting for a response, so it can be called from `Drop`.
+    ///
+    /// If the connection is lost before the release arrives, the permit ends when its lease
+    /// expires.
     ///
     /// # Errors
-    /// [`ClientError::Busy`] if too many requests are waiting, or [`ClientError::Closed`]. Nothing
-    /// was sent then.
+    ///
+    /// Returns [`ClientError::Busy`] if the queue is full, or [`ClientError::Closed`]. Nothing is
+    /// sent in either case.
     pub fn release_and_forget(&self, permit: PermitId) -> Result<(), ClientError> {
         let mut frame = Vec::new();
         Release { permit, reply: Reply::None }.encode(Envelope::UNNUMBERED, &mut frame)?;
@@ -50,15 +55,17 @@ impl Client {
         })
     }
 
-    /// Extends a permit, so that it ends after `lease` from now (1 ms to 366 days). If `lease` is
-    /// `None`, the original lease starts again: a permit that was acquired for 30 seconds then ends
-    /// 30 seconds from now.
+    /// Renews a permit, so that it expires `lease` from now (1 ms to 366 days).
     ///
-    /// A permit that has already ended stays ended. [`RenewAnswer::expires_nanos`] is `None` then.
+    /// If `lease` is `None`, the original lease restarts: a permit that was acquired for 30 seconds
+    /// expires 30 seconds from now. A permit that has already ended cannot be renewed, and
+    /// [`RenewAnswer::expires_nanos`] is then `None`.
     ///
     /// # Errors
-    /// Any [`ClientError`]. The server refuses with [`Forbidden`](crate::Code::Forbidden) if the
-    /// client lacks [`Capabilities::PERMITS`](crate::Capabilities::PERMITS), and with
+    ///
+    /// Returns a [`ClientError`] if the call fails. The server refuses with
+    /// [`Forbidden`](crate::Code::Forbidden) if the client lacks
+    /// [`Capabilities::PERMITS`](crate::Capabilities::PERMITS), and with
     /// [`BadLimit`](crate::Code::BadLimit) if `lease` is out of range.
     pub async fn renew(
         &self,

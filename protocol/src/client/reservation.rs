@@ -1,5 +1,6 @@
-//! Reserves units. A guard ends the reservation when it is dropped, so that no code path can leave
-//! it open.
+//! Reservations, for requests whose cost is known only afterwards.
+//!
+//! A guard ends the reservation on drop, so that no code path can leave it open by accident.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -14,10 +15,12 @@ use super::{
 use crate::reservation::{ReservationId, Step, Total};
 use crate::status::ReservationState;
 
-/// An open reservation. If it is dropped, a task settles it with the usage that was
-/// [noted](Self::note), or cancels it if none was. The task keeps trying during an outage. If it
-/// gives up, the client reports [`NotSettled`](super::Event::NotSettled). The task needs the
-/// runtime, so [`settle`](Self::settle) before the program ends.
+/// A guard for an open reservation.
+///
+/// Dropping the guard spawns a task that settles the usage recorded with [`note`](Self::note), or
+/// cancels the reservation if none was recorded. The task retries during an outage, and reports
+/// [`NotSettled`](crate::client::Event::NotSettled) if it gives up. The task cannot outlive the
+/// runtime, so call [`settle`](Self::settle) before the program exits.
 ///
 /// ```no_run
 /// # use tollkeeper_protocol::client::{CheckArgs, ClientError, Cluster, Handle};
@@ -26,7 +29,7 @@ use crate::status::ReservationState;
 /// let args = CheckArgs::new().value("org", "o1").cost("tokens", 4_000);
 /// let (answer, mut reservation) = cluster.reserve(&handle, &args).await?;
 /// if answer.is_allowed() {
-///     // However this loop ends, the tokens so far are charged and the others return.
+///     // However this loop ends, the tokens used so far are charged and the rest are refunded.
 ///     while let Some(tokens) = next_chunk().await? {
 ///         if let Some(reservation) = &mut reservation {
 ///             reservation.note("tokens", tokens);
@@ -39,17 +42,17 @@ use crate::status::ReservationState;
 #[must_use = "a reservation that is dropped at once is cancelled"]
 pub struct Reservation {
     cluster: Cluster,
-    /// The guard may be dropped on a thread outside of the runtime.
+    /// Kept because the guard may be dropped on a thread outside the runtime.
     runtime: runtime::Handle,
     receipt: Receipt,
-    /// The units to settle, by meter. `None` means to cancel.
+    /// The units to settle, by meter. `None` cancels the reservation.
     used: Option<BTreeMap<String, u64>>,
     ends_on_drop: bool,
 }
 
 impl Reservation {
-    /// Pairs an answer with the guard of its reservation, if it has one. `named` are the meters
-    /// of the request.
+    /// Creates a guard if `answer` opened a reservation, and warns about meters in `named` that the
+    /// reservation lacks.
     pub(super) fn guard<'m>(
         answer: Answer,
         cluster: Cluster,
@@ -64,16 +67,16 @@ impl Reservation {
         (answer, Some(Self { cluster, runtime, receipt, used: None, ends_on_drop: true }))
     }
 
-    /// The units of a meter that are reserved now; 0 if the handle has no such meter.
+    /// Returns the units reserved on `meter`, or 0 for an unknown meter.
     pub fn granted(&self, meter: &str) -> u64 {
         self.receipt.granted.get(meter).copied().unwrap_or(0)
     }
 
-    /// Adds to the units of a meter that the request has used. This sends nothing. Once any usage
-    /// is noted, a meter without a note costs what was reserved.
+    /// Adds `units` to the recorded usage on `meter`. Nothing is sent yet.
     ///
-    /// A meter that the handle does not have is not charged, because no limit counts it. The
-    /// client reports it as [`UnknownMeter`](super::Event::UnknownMeter).
+    /// On settlement, a meter with no recorded usage is charged what was reserved. A meter that the
+    /// handle does not have is not charged, because no limit counts it. The client reports such a
+    /// meter as [`UnknownMeter`](crate::client::Event::UnknownMeter).
     pub fn note(&mut self, meter: &str, units: u64) {
         let used = self.used.get_or_insert_default();
         if let Some(total) = used.get_mut(meter) {
@@ -85,11 +88,14 @@ impl Reservation {
         }
     }
 
-    /// Starts the lease again, and asks for these totals. `lease` sets a new length for it.
-    /// [`granted`](Self::granted) then has the result.
+    /// Extends the reservation: restarts its lease, and requests `totals` as its new amounts.
+    ///
+    /// `lease`, if given, sets a new lease duration. Afterwards, [`granted`](Self::granted) returns
+    /// the units that are reserved.
     ///
     /// # Errors
-    /// Those of [`Client::follow_up`](super::Client::follow_up).
+    ///
+    /// As for [`Client::follow_up`].
     pub async fn prolong(
         &mut self,
         totals: &[Total<'_>],
@@ -101,27 +107,33 @@ impl Reservation {
         Ok(receipt.state)
     }
 
-    /// Charges the noted usage, and waits for the answer. A meter without a note costs what was
-    /// reserved. The state is `Unknown` if the answer to an earlier try was lost.
+    /// Settles (finalizes) the reservation with the recorded usage, and waits for the response.
+    ///
+    /// A meter with no recorded usage is charged what was reserved. The returned state is `Unknown`
+    /// if the response to an earlier attempt was lost.
     ///
     /// # Errors
-    /// Those of [`Client::follow_up`](super::Client::follow_up). A task then keeps trying, as
-    /// after a drop.
+    ///
+    /// As for [`Client::follow_up`]. A background task then keeps retrying, as if the guard had
+    /// been dropped.
     pub async fn settle(mut self) -> Result<ReservationState, ClientError> {
         self.used.get_or_insert_default();
         self.finish().await
     }
 
-    /// Gives all units back, also the noted ones, and waits for the answer.
+    /// Cancels the reservation and waits for the response. All units are refunded, including
+    /// recorded usage.
     ///
     /// # Errors
-    /// Those of [`settle`](Self::settle).
+    ///
+    /// As for [`settle`](Self::settle).
     pub async fn cancel(mut self) -> Result<ReservationState, ClientError> {
         self.used = None;
         self.finish().await
     }
 
-    /// Leaves the reservation open, so that another process can end it by its id.
+    /// Returns the reservation's id and leaves it open, so that another process can end it, for
+    /// example with [`Client::follow_up`].
     pub fn detach(mut self) -> ReservationId {
         self.ends_on_drop = false;
         self.receipt.id
@@ -145,12 +157,16 @@ impl Drop for Reservation {
 }
 
 impl Client {
-    /// Like [`check`](Self::check), but the costs are estimates, which the [`Reservation`]
-    /// corrects. Only the answer says whether the request may pass. An allowed request has no
-    /// reservation if no limit applies, or if it failed open.
+    /// Like [`check`](Self::check), but the costs are estimates, which the [`Reservation`] corrects
+    /// later.
+    ///
+    /// Use the [`Answer`] to tell whether the request is allowed. An allowed request has no
+    /// reservation if no limit applies or if the request failed open.
     ///
     /// # Errors
-    /// Those of [`check`](Self::check); with a request id also `RESERVATION_ENDED`.
+    ///
+    /// As for [`check`](Self::check). With an idempotency key, the server can also refuse with
+    /// `RESERVATION_ENDED`.
     pub async fn reserve(
         &self,
         handle: &Handle,
@@ -162,12 +178,14 @@ impl Client {
 }
 
 impl Cluster {
-    /// Like [`Client::reserve`]. The units are reserved once, however often the request is sent. If
-    /// the caller drops this future, the client still awaits the answer and cancels the
+    /// Like [`Client::reserve`], with failover. Retries do not reserve the units twice.
+    ///
+    /// If the caller drops the future, the client still waits for the response and then cancels the
     /// reservation.
     ///
     /// # Errors
-    /// Those of [`Client::reserve`].
+    ///
+    /// As for [`Client::reserve`].
     pub async fn reserve(
         &self,
         handle: &Handle,
@@ -176,6 +194,8 @@ impl Cluster {
         let cluster = self.clone();
         let handle = handle.clone();
         let args = args.clone();
+        // The task outlives a cancelled caller, so the guard is still created and cancels the
+        // reservation.
         let task = tokio::spawn(async move {
             let outcome = cluster.request_decision(&handle, &args, DecisionRequest::Reserve).await;
             let answer = cluster.preferred().or_fallback(&handle, outcome)?;

@@ -1,5 +1,4 @@
-//! Certificates and tokens in files. They are read for each connection, so that renewed ones are
-//! used.
+//! Loads tokens and certificates from files, so that they can be rotated without a restart.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -10,7 +9,8 @@ use std::sync::{Mutex, PoisonError};
 use super::{Event, Options, text_file};
 use crate::limits::CREDENTIAL_BYTES_MAX;
 
-/// Files that take the place of the token and the certificates in [`Options`].
+/// Files that replace the token and certificates in [`Options`]. They are read again for every new
+/// connection.
 #[derive(Clone, Debug, Default)]
 pub struct SecretFiles {
     token: Option<PathBuf>,
@@ -19,14 +19,14 @@ pub struct SecretFiles {
 }
 
 impl SecretFiles {
-    /// Takes the token of a principal from this file.
+    /// Reads the token from `file`, ignoring surrounding whitespace.
     #[must_use]
     pub fn token(mut self, file: impl Into<PathBuf>) -> Self {
         self.token = Some(absolute(file.into()));
         self
     }
 
-    /// Speaks TLS with the certificates in a directory that `tollkeeper cert client` made.
+    /// Enables TLS with the certificates in `directory`, as created by `tollkeeper cert client`.
     #[cfg(feature = "tls")]
     #[must_use]
     pub fn certs(mut self, directory: impl Into<PathBuf>) -> Self {
@@ -34,9 +34,9 @@ impl SecretFiles {
         self
     }
 
-    /// Puts what the files have now into `options`. What cannot be read stays as it is there.
+    /// Updates the token and certificates in `options`. If one cannot be read, it keeps its old
+    /// value, and the other is still updated.
     pub(super) fn read_into(&self, options: &mut Options) -> Result<()> {
-        // The certificates are read even if the token cannot be.
         let token = match &self.token {
             Some(file) => read_token(file).map(|token| options.token = Some(token)),
             None => Ok(()),
@@ -59,12 +59,11 @@ fn read_token(file: &Path) -> Result<String> {
     Ok(String::from(text.trim()))
 }
 
-/// A path that stays valid if the program changes its directory.
+/// Makes `path` absolute, so that it stays valid if the working directory changes.
 fn absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }
 
-/// The options of a connection, with the last secrets that could be read.
 #[derive(Debug)]
 pub(super) struct Secrets {
     files: SecretFiles,
@@ -74,7 +73,7 @@ pub(super) struct Secrets {
 #[derive(Debug)]
 struct CachedSecrets {
     options: Options,
-    /// Whether the files have ever been read into the options.
+    /// Whether the files have ever been read successfully.
     is_loaded: bool,
 }
 
@@ -84,8 +83,8 @@ impl Secrets {
         Self { files, cached: Mutex::new(CachedSecrets { options, is_loaded }) }
     }
 
-    /// Reads the files again. That can fail in the middle of a renewal, and is an error only if
-    /// there are no older secrets.
+    /// Reads the files again. A read can fail in the middle of a rotation, so this keeps the
+    /// previous secrets, and fails only if there are none.
     pub(super) fn reload(&self) -> Result<Options> {
         let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
         let CachedSecrets { options, is_loaded } = &mut *cached;

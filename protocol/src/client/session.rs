@@ -1,4 +1,4 @@
-//! Sessions, which give out request ids.
+//! Sessions, which issue the idempotency keys that make retries safe.
 
 use core::sync::atomic::{AtomicU64, Ordering};
 use core::time::Duration;
@@ -6,8 +6,10 @@ use core::time::Duration;
 use crate::request::RequestId;
 use crate::response::SessionAnswer;
 
-/// A session numbers requests, so that the server performs each of them only once, even if the
-/// client sends it again on another connection. Tasks can share a session.
+/// A source of idempotency keys (request ids), which tasks can share.
+///
+/// The server applies a request with a given key only once, even if the request is resent on
+/// another connection.
 #[derive(Debug)]
 pub struct Session {
     number: u64,
@@ -26,30 +28,30 @@ impl Session {
         }
     }
 
-    /// The id for a new request. Use the same id when you send that request again.
+    /// Returns a new idempotency key. Use the same key for every attempt of one request.
     pub fn next_id(&self) -> RequestId {
-        // Ids only have to differ, so `Relaxed` is enough.
+        // `Relaxed` is enough, because keys only have to be unique.
         let sequence = self.last_sequence.fetch_add(1, Ordering::Relaxed) + 1;
         RequestId { session: self.number, sequence }
     }
 
-    /// The number that the server gave the session.
+    /// Returns the number that the server assigned to the session.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// The sequence of the latest id; 0 before the first.
+    /// Returns 0 before the first key is issued.
     pub(super) fn last_sequence(&self) -> u64 {
         self.last_sequence.load(Ordering::Relaxed)
     }
 
-    /// How many of the latest sequences the server remembers. After this many later requests, do
-    /// not send a request again.
+    /// Returns how many of the most recent keys the server remembers. Do not retry a request once
+    /// this many newer keys have been issued.
     pub fn window(&self) -> u32 {
         self.window
     }
 
-    /// The server may forget the session if it is not used for this long.
+    /// Returns how long the session can be unused before the server may forget it.
     pub fn idle(&self) -> Duration {
         self.idle
     }

@@ -1,6 +1,6 @@
-//! Sends a settlement or a cancellation until a server answers, and reports it if none does.
+//! Settles or cancels dropped reservations in the background, retrying through outages.
 //!
-//! A repeat never charges twice, because the server ends a reservation only once.
+//! A retry never charges twice, because the server ends a reservation only once.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -16,23 +16,26 @@ use crate::limits::RESERVATION_NANOS_MAX;
 use crate::reservation::{ReservationId, Step, Usage};
 use crate::status::ReservationState;
 
-/// For how long after its end a reservation can still be settled.
+/// How long after a reservation expires the server still accepts its settlement.
 const LATE_SETTLEMENT_PERIOD: Duration = Duration::from_secs(600);
-/// The longest life of a reservation, and the time for a late settlement. Only the server knows
-/// when a lease ends.
+/// The longest time for which a settlement could be accepted. The client assumes the maximum,
+/// because only the server knows when a lease expires.
 const RETRY_TIMEOUT: Duration =
     Duration::from_nanos(RESERVATION_NANOS_MAX).saturating_add(LATE_SETTLEMENT_PERIOD);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const RESERVATION_GONE: &str =
     "either an earlier try has counted, or the server has forgotten the reservation";
 
-/// A settlement that no caller waits for. It reports its failure when it is dropped, because a
-/// runtime that stops drops its tasks.
+/// A settlement or cancellation that no caller is waiting for.
+///
+/// Failure is reported from `Drop`, which also covers a runtime that shuts down and drops its
+/// tasks.
 pub(super) struct Settlement {
     cluster: Cluster,
     id: ReservationId,
-    /// The units by meter. `None` means to cancel.
+    /// `None` cancels the reservation.
     used: Option<BTreeMap<String, u64>>,
+    /// The reason to report on drop. `None` once delivered.
     failure: Option<String>,
 }
 
@@ -50,13 +53,14 @@ impl Settlement {
             Err(error) if is_unanswered(&error) => timeout(RETRY_TIMEOUT, self.retry(&error))
                 .await
                 .unwrap_or_else(|_| Some("no server answered in time".into())),
-            // Several late answers can name one reservation, and each is cancelled.
+            // An unknown reservation is not a failure here: several late responses can name the
+            // same reservation, and each one is cancelled.
             Ok(_) if self.used.is_none() => None,
             outcome => failure_reason(outcome),
         };
     }
 
-    /// Returns why it gave up, if it did.
+    /// Retries until a server responds. Returns the reason for failure, or `None` on success.
     async fn retry(&self, cause: &ClientError) -> Option<String> {
         let state = self.cluster.state();
         let Ok(_place) = state.settlement_slots.try_acquire() else {
@@ -65,7 +69,7 @@ impl Settlement {
         state.emit(&Event::SettlementDelayed { reservation: self.id, reason: cause.to_string() });
 
         loop {
-            // The lock is fair, so one that always fails does not delay the others.
+            // The lock is fair, so a settlement that always fails cannot starve the others.
             let _guard = state.settlement_lock.lock().await;
             match self.send().await {
                 Err(error) if is_unanswered(&error) => sleep(RETRY_INTERVAL).await,

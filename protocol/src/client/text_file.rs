@@ -1,5 +1,6 @@
-//! Reads small text files as people's editors and shells save them: secrets, certificates and
-//! settings. Windows begins UTF-8 with a byte order mark, and PowerShell's `>` writes UTF-16.
+//! Reads small text files, such as tokens, certificates and settings, however they were saved.
+//!
+//! Windows editors start UTF-8 with a byte order mark, and PowerShell's `>` writes UTF-16.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -8,30 +9,30 @@ use std::fs::File;
 use std::io::{Error, ErrorKind, Read, Result};
 use std::path::Path;
 
-/// The most bytes of one file.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// The byte order mark in UTF-8.
 const BOM: &[u8] = "\u{feff}".as_bytes();
 
-/// The text of a file in UTF-8 or UTF-16, without byte order marks. Line ends stay as they are.
+/// Reads a UTF-8 or UTF-16 file, and removes byte order marks. Line endings are preserved.
 ///
 /// # Errors
-/// The file cannot be read, has more than 1 MiB, or has another encoding.
+///
+/// Fails if the file cannot be read, is larger than 1 MiB, or has another encoding.
 pub fn read(path: impl AsRef<Path>) -> Result<String> {
     read_from(File::open(path)?)
 }
 
-/// Like [`read`], for a source such as standard input.
+/// Like [`read`], for another source such as standard input.
 ///
 /// # Errors
+///
 /// As for [`read`].
 pub fn read_from(source: impl Read) -> Result<String> {
     String::from_utf8(read_bytes(source)?).map_err(|_| not_text_error())
 }
 
-/// Like [`read_from`], but lets bytes pass that are not UTF-8. The comments in a PEM file may have
-/// any encoding.
+/// Like [`read_from`], but does not validate UTF-8, because comments in a PEM file may have any
+/// encoding.
 pub(super) fn read_bytes(source: impl Read) -> Result<Vec<u8>> {
     let mut bytes = vec![];
     if source.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > BYTES_MAX {
@@ -41,7 +42,8 @@ pub(super) fn read_bytes(source: impl Read) -> Result<Vec<u8>> {
     let bytes = match bytes[..] {
         // UTF-32.
         [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => return Err(not_text_error()),
-        // Without a mark, the zeros in two characters of ASCII give UTF-16 away.
+        // Without a byte order mark, UTF-16 is recognized by the zero bytes in two ASCII
+        // characters.
         [0xFF, 0xFE, ..] | [1..=0x7F, 0, 1..=0x7F, 0, ..] => {
             decode_utf16(&bytes, u16::from_le_bytes)?
         }
@@ -51,7 +53,7 @@ pub(super) fn read_bytes(source: impl Read) -> Result<Vec<u8>> {
         _ => bytes,
     };
 
-    // Where files were joined, such as the certificates of two CAs, a mark begins a later line.
+    // Concatenated files, such as a CA bundle, can have a byte order mark at the start of any line.
     let lines = bytes.split_inclusive(|byte| *byte == b'\n');
     Ok(lines.flat_map(strip_boms).copied().collect())
 }
@@ -63,7 +65,6 @@ fn strip_boms(mut line: &[u8]) -> &[u8] {
     line
 }
 
-/// Converts UTF-16 to UTF-8.
 fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Vec<u8>> {
     let (pairs, []) = bytes.as_chunks() else { return Err(not_text_error()) };
     let units: Vec<u16> = pairs.iter().copied().map(unit).collect();

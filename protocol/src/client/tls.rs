@@ -1,4 +1,4 @@
-//! TLS 1.3: the files with certificates, and the client's end of a connection.
+//! TLS 1.3: certificate directories, and the client side of the handshake.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -21,29 +21,31 @@ use super::text_file;
 
 pub use tokio_rustls::rustls::ClientConfig;
 
-/// Name of the file with the CA that the directory's owner trusts.
+/// The name of the file with the trusted CA certificates.
 pub const CA: &str = "ca.crt";
-/// Name of the file with the owner's certificate, followed by any intermediate certificates.
+/// The name of the file with this side's certificate, followed by any intermediate certificates.
 pub const CERTIFICATE: &str = "tls.crt";
-/// Name of the file with the owner's private key.
+/// The name of the file with this side's private key.
 pub const KEY: &str = "tls.key";
 
-/// The certificates in a directory: PEM files with the names [`CA`], [`CERTIFICATE`] and [`KEY`].
-/// `tollkeeper cert` makes such directories, and a Kubernetes secret for TLS has the same names.
+/// The contents of a directory with the PEM files [`CA`], [`CERTIFICATE`] and [`KEY`].
+///
+/// `tollkeeper cert` creates such directories. A Kubernetes TLS secret uses the same file names.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Credentials {
-    /// The CA certificates that the owner trusts. Empty if there is no such file.
+    /// The trusted CA certificates. Empty if the file is missing.
     pub ca: Vec<CertificateDer<'static>>,
-    /// The owner's certificate and key, if the files are there.
+    /// This side's certificate chain and private key, if any.
     pub own: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
 }
 
 impl Credentials {
-    /// Reads the files of a directory.
+    /// Reads [`CA`], [`CERTIFICATE`] and [`KEY`] from `directory`.
     ///
     /// # Errors
-    /// A file cannot be read or is not valid, a certificate or a key lacks its partner, or the
-    /// directory has none of the files.
+    ///
+    /// Fails if a file is unreadable or malformed, if there is no certificate at all, or if only
+    /// one of the certificate and the key is present.
     pub fn read(directory: &Path) -> Result<Self> {
         let ca = read_certificates(&directory.join(CA))?;
         let chain = read_certificates(&directory.join(CERTIFICATE))?;
@@ -66,11 +68,12 @@ impl Credentials {
         Ok(Self { ca, own: identity })
     }
 
-    /// The settings of a client that trusts servers with a certificate of the CA, and shows them
-    /// its own certificate if it has one.
+    /// Builds a client configuration that trusts only [`ca`](Self::ca), and presents
+    /// [`own`](Self::own) if there is one.
     ///
     /// # Errors
-    /// There is no CA, or a certificate or the key cannot be used.
+    ///
+    /// Fails if there is no CA certificate, or if a certificate or the key is unusable.
     pub fn client_config(&self) -> Result<ClientConfig> {
         if self.ca.is_empty() {
             return Err(Error::other(format!("{CA} is missing, so no server can be trusted")));
@@ -86,10 +89,11 @@ impl Credentials {
         .map_err(|error| Error::other(format!("{CERTIFICATE} or {KEY} cannot be used: {error}")))
     }
 
-    /// The CA's certificates, for checking others.
+    /// Returns the CA certificates as a root store, for verifying peers.
     ///
     /// # Errors
-    /// One of them cannot be used.
+    ///
+    /// Fails if a certificate is unusable.
     pub fn roots(&self) -> Result<RootCertStore> {
         let mut roots = RootCertStore::empty();
         for ca in &self.ca {
@@ -100,19 +104,22 @@ impl Credentials {
     }
 }
 
-/// The crypto provider for rustls: ring. It compiles in seconds, with the C compiler that links
-/// Rust programs, and runs on every processor. The price is that it has no key exchange that
-/// withstands quantum computers, which is why rustls advises against it.
+/// Returns the rustls crypto provider, which is ring.
+///
+/// ring compiles in seconds with the C compiler that Rust already needs for linking, and runs on
+/// any CPU. The drawback is that it has no post-quantum key exchange, which is why rustls advises
+/// against it.
 #[expect(deprecated, reason = "the others take minutes to compile, or need recent processors")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// Does the handshake with the server `name`, which must have a certificate for this DNS name or
-/// IP address.
+/// Performs a TLS handshake on `stream`. The server's certificate must be valid for `name`, a DNS
+/// name or an IP address.
 ///
 /// # Errors
-/// Why it failed, in plain words.
+///
+/// Fails if `name` is invalid or the handshake fails. TLS errors are rewritten by [`explain`].
 pub async fn connect(
     config: Arc<ClientConfig>,
     name: &str,
@@ -123,9 +130,11 @@ pub async fn connect(
     TlsConnector::from(config).connect(name, stream).await.map_err(explain)
 }
 
-/// Rewrites a TLS error in plain words, in which "it" is the other process. Leaves other errors as
-/// they are. If a server refuses the client's certificate, the client's first read fails, and not
-/// the handshake.
+/// Rewrites common TLS errors as human-readable messages, in which "it" refers to the peer. Other
+/// errors are returned unchanged.
+///
+/// If the server rejects the client's certificate, the error comes from the client's first read,
+/// not from the handshake.
 pub fn explain(error: Error) -> Error {
     let tls = error.get_ref().and_then(|cause| cause.downcast_ref::<TlsError>());
     let text = match tls {
@@ -149,14 +158,13 @@ pub fn explain(error: Error) -> Error {
     }
 }
 
-/// The certificates in a file. Empty if there is no file.
+/// Returns an empty list if the file does not exist.
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
     let pem = read_optional(path)?.unwrap_or_default();
     let certificates: core::result::Result<_, _> = CertificateDer::pem_slice_iter(&pem).collect();
     certificates.map_err(|error| invalid_file_error(path, &error.to_string()))
 }
 
-/// The private key in a file, if there is such a file.
 fn read_private_key(path: &Path) -> Result<Option<PrivateKeyDer<'static>>> {
     let Some(pem) = read_optional(path)? else { return Ok(None) };
     PrivateKeyDer::from_pem_slice(&pem)
@@ -164,7 +172,6 @@ fn read_private_key(path: &Path) -> Result<Option<PrivateKeyDer<'static>>> {
         .map_err(|error| invalid_file_error(path, &error.to_string()))
 }
 
-/// The contents of a file, if it exists.
 fn read_optional(path: &Path) -> Result<Option<Vec<u8>>> {
     match File::open(path).and_then(text_file::read_bytes) {
         Ok(contents) => Ok(Some(contents)),

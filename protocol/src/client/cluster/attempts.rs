@@ -1,4 +1,4 @@
-//! The tries of one request: which node gets the next one, how long it may take, and when to stop.
+//! The retry policy: which node to try next, for how long, and when to give up.
 
 use core::sync::atomic::Ordering;
 use core::time::Duration;
@@ -11,33 +11,32 @@ use crate::client::{Client, ClientError};
 use crate::request::RequestId;
 use crate::status::Code;
 
-/// The shortest wait for the answer to one try, if that much time is left.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 
-/// An ordinary try ends early when the [last try](super::outage) is due. But it gets at least the
-/// last try's time divided by this.
+/// An ordinary attempt is cut short when the last attempt is due. To leave time for a response, it
+/// still gets the last attempt's budget divided by this.
 const SHORT_ATTEMPT_DIVISOR: u32 = 4;
 
-/// The tries of one request.
+/// The retry state of one call. Each attempt is enclosed by `begin` and `end`.
 pub(super) struct Attempts<'c> {
     cluster: &'c Cluster,
     deadline_at: Instant,
-    /// The time that is set aside for a [last try](super::outage); `None` if the request cannot
-    /// have one.
+    /// The time to reserve for a last attempt, which accepts local fallback. `None` if the call
+    /// makes no such attempt.
     last_attempt_budget: Option<Duration>,
-    /// The index of the node that gets the first try.
     first_node: usize,
     failed_attempts: usize,
     backoff: Duration,
-    /// Whether a failed try may have been charged.
+    /// Whether a failed attempt may have been charged.
     pub(super) may_have_charged: bool,
-    /// The error of a node with a wrong certificate. It counts only if all other nodes fail too.
+    /// A certificate error from this round of attempts. Returned only if all other nodes fail too.
     untrusted: Option<ClientError>,
 }
 
 impl Cluster {
     pub(super) fn attempts(&self, deadline_at: Instant) -> Attempts<'_> {
-        // This pairs with `Release` in `follow`, so a check that sees the move also sees the drain.
+        // Pairs with the `Release` in `switch_to_leader`, so a check that sees the new node also
+        // sees that `Drain` is closed.
         let first_node = self.0.preferred.load(Ordering::Acquire);
         Attempts {
             cluster: self,
@@ -53,7 +52,6 @@ impl Cluster {
 }
 
 impl<'c> Attempts<'c> {
-    /// Keeps this much time for a last try.
     pub(super) fn with_last_attempt(self, last_attempt_budget: Option<Duration>) -> Self {
         Self { last_attempt_budget, ..self }
     }
@@ -66,8 +64,8 @@ impl<'c> Attempts<'c> {
         self.deadline_at.saturating_duration_since(Instant::now())
     }
 
-    /// The node for the next try, and how long to wait for it: half of the remaining time, so that
-    /// some is left for further tries.
+    /// Returns the node and the timeout for the next attempt. Without `SteadyRetry`, an attempt
+    /// gets half of the remaining time, which leaves time for retries.
     pub(super) fn begin(&self) -> (&'c Client, Duration) {
         let left = self.remaining();
         let within = self
@@ -77,15 +75,15 @@ impl<'c> Attempts<'c> {
             .as_ref()
             .map_or(left / 2, |steady_retry| steady_retry.attempt_timeout);
 
-        // A try that is cut short still gets the time that an answer needs.
         let until_last_attempt = self.time_to_last_attempt().zip(self.last_attempt_budget);
         let max_timeout = until_last_attempt
             .map_or(left, |(before, last)| before.max(last / SHORT_ATTEMPT_DIVISOR).min(left));
         (&self.cluster.0.nodes[self.node_index()], within.max(ATTEMPT_TIMEOUT_MIN).min(max_timeout))
     }
 
-    /// Ends a try. Returns `None` to try again, or else the outcome. When the last try is due, this
-    /// returns the error, and the caller makes that try.
+    /// Records an attempt's outcome. Returns the final outcome, or `None` to retry.
+    ///
+    /// Also returns the error when the last attempt is due. The caller must then make that attempt.
     pub(super) async fn end<T>(
         &mut self,
         outcome: Result<Result<T, ClientError>, Elapsed>,
@@ -94,7 +92,7 @@ impl<'c> Attempts<'c> {
         let error = match outcome.unwrap_or(Err(ClientError::TimedOut { after })) {
             Err(error) if is_retryable(&error) => error,
             outcome => {
-                // An answer to a first try must not undo a move to the leader.
+                // A response to a first attempt must not undo a concurrent switch to the leader.
                 if self.failed_attempts > 0 {
                     self.cluster.set_preferred(self.node_index());
                 }
@@ -111,8 +109,8 @@ impl<'c> Attempts<'c> {
         }
     }
 
-    /// Goes on to the next node, unless the time is too short. Returns the error that ends the
-    /// tries.
+    /// Advances to the next node, backing off after each full round. Returns the error if the
+    /// attempts should stop.
     async fn on_failure(&mut self, error: ClientError) -> Option<ClientError> {
         let until_last_attempt = self.time_to_last_attempt();
         let is_too_late_to_pause = until_last_attempt.is_none() && self.remaining() <= self.backoff;
@@ -128,7 +126,7 @@ impl<'c> Attempts<'c> {
         self.last_attempt_node().map(|_| error)
     }
 
-    /// Goes on to the next node until the deadline. Returns the error that ends the tries.
+    /// Like `on_failure`, but caps the backoff and keeps retrying until the deadline.
     async fn on_steady_failure(
         &mut self,
         error: ClientError,
@@ -150,13 +148,13 @@ impl<'c> Attempts<'c> {
         (self.remaining().is_zero() || self.last_attempt_node().is_some()).then_some(error)
     }
 
-    /// Whether each node has failed once more. Then a pause comes before the next round.
+    /// Returns whether a full round of attempts, one for each node, has just ended.
     fn have_all_failed(&self) -> bool {
         self.failed_attempts.is_multiple_of(self.cluster.0.nodes.len())
     }
 
-    /// Whether to repeat the request with an id of another session: if the server has forgotten
-    /// this session, and no try can have been charged. Removes a forgotten session.
+    /// Discards the session of `id` if the server has forgotten it. Returns whether the call can
+    /// safely start again with a new key.
     pub(super) fn needs_new_session<T>(
         &self,
         outcome: &Result<T, ClientError>,
@@ -171,7 +169,7 @@ impl<'c> Attempts<'c> {
         }
     }
 
-    /// The time until the last try, if the request has one and a node can take it.
+    /// Returns `None` if the call makes no last attempt, or no node is known to accept one.
     fn time_to_last_attempt(&self) -> Option<Duration> {
         let last_attempt_time = self.last_attempt_budget?;
         self.cluster
@@ -179,7 +177,8 @@ impl<'c> Attempts<'c> {
             .map(|_| self.remaining().saturating_sub(last_attempt_time))
     }
 
-    /// The node for the last try, if it is time for that.
+    /// Returns the node for the last attempt if that attempt is due, and begins an outage if
+    /// necessary.
     pub(super) fn last_attempt_node(&self) -> Option<usize> {
         if self.time_to_last_attempt()?.is_zero() {
             self.cluster.begin_outage(self.cluster.fallback_candidate()?);

@@ -1,8 +1,8 @@
-//! Keeps the order of requests when a client [moves to the leader](super::leader).
+//! Preserves the order of requests when the client switches to the leader.
 //!
-//! For example, a release may still be on its way through the old node. A check that went straight
-//! to the leader could overtake it, and find the permit in use. So checks wait for the reports and
-//! releases that began before the move.
+//! A release may still be in transit through the old node. A check sent straight to the leader
+//! could overtake the release, and find the permit still in use. Checks therefore wait for the
+//! releases and reports that began before the switch.
 
 use core::mem;
 use core::sync::atomic::AtomicBool;
@@ -15,31 +15,33 @@ use tokio::time::timeout;
 
 #[derive(Debug, Default)]
 pub(super) struct Drain {
-    /// Has a receiver for each running report or release that began after the last move.
+    /// Has one receiver for each running release or report that began after the last switch.
     in_flight: Mutex<watch::Sender<()>>,
-    /// Locked for writing while checks must wait.
+    /// Write-locked during a switch.
     gate: RwLock<()>,
-    /// Whether `gate` is locked, so that checks need not touch it otherwise. It is set before the
-    /// node in use changes, so a check that sees the new node sees this too.
+    /// Whether `gate` is locked, which lets `wait` skip the lock otherwise.
+    ///
+    /// `Relaxed` is enough: the flag is set before the `Release` that changes the preferred node,
+    /// so a check that sees the new node also sees the flag.
     is_closed: AtomicBool,
 }
 
 impl Drain {
-    /// A report or a release calls this before it chooses its node, and keeps the result until it
-    /// has ended.
+    /// Tracks a release or report until the returned value is dropped. Call this before choosing a
+    /// node.
     pub(super) fn track(&self) -> watch::Receiver<()> {
         self.lock_in_flight().subscribe()
     }
 
-    /// A check calls this after it has chosen its node.
+    /// Waits for any switch in progress. A check must call this after choosing its node.
     pub(super) async fn wait(&self) {
         if self.is_closed.load(Relaxed) {
             drop(self.gate.read().await);
         }
     }
 
-    /// Calls `switch`, which says whether it has changed the node in use. If so, checks wait until
-    /// the earlier reports and releases have ended.
+    /// Calls `switch`, which returns whether it changed the preferred node. If so, holds back
+    /// checks until the calls tracked so far finish or `wait_max` elapses.
     pub(super) async fn switch_and_drain(&self, wait_max: Duration, switch: impl FnOnce() -> bool) {
         let _shut = self.gate.write().await;
         self.is_closed.store(true, Relaxed);

@@ -1,4 +1,7 @@
-//! The request ids of a [`Cluster`](super::Cluster), from sessions that it opens as it needs them.
+//! Allocates idempotency keys from a pool of sessions, which are opened on demand.
+//!
+//! The server remembers only a sliding window of each session's keys. A key that may still be
+//! retried must stay inside that window, so a session issues no key that would push it out.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -11,39 +14,34 @@ use tokio::time::Instant;
 use crate::client::Session;
 use crate::request::RequestId;
 
-/// Most sessions of one client. From each, as many requests can be in progress as the server
-/// remembers.
+/// The maximum number of sessions per client. Each supports one window's worth of concurrent
+/// requests.
 const SESSIONS_MAX: usize = 16;
 
-/// Gives out request ids. It never lets a request become so old that the server forgets its id.
 #[derive(Debug, Default)]
 pub(super) struct IdAllocator {
     sessions: Mutex<Vec<TrackedSession>>,
-    /// Notified when a request no longer needs its id.
     freed: Notify,
 }
 
 #[derive(Debug)]
 struct TrackedSession {
     session: Session,
-    /// Sequences of requests in progress, which may be sent again.
+    /// The sequence numbers of unfinished calls, which may still be retried.
     in_flight: BTreeSet<u64>,
     used_at: Instant,
-    /// When the session was opened, or last gave out an id that the server must not forget.
+    /// When the session was opened, or last issued a key that the server must record.
     kept_alive_at: Instant,
 }
 
 struct IssuedId {
     id: RequestId,
-    /// Whether the server may answer its check from memory, which does not record the id.
+    /// Whether the check may be decided from a quota share, which does not record the key.
     may_go_unrecorded: bool,
 }
 
 impl TrackedSession {
-    /// The next id. `None` if the server could then forget the oldest request in progress.
-    ///
-    /// An answer from memory does not count as a use of the session. So now and then an id must go
-    /// through the log. Otherwise the session could be gone when a request has to be sent again.
+    /// Returns `None` if the session's window is full.
     fn next_id(&mut self) -> Option<IssuedId> {
         let window = u64::from(self.session.window());
         let lowest = self.in_flight.first().copied();
@@ -55,6 +53,8 @@ impl TrackedSession {
         self.in_flight.insert(id.sequence);
         self.used_at = Instant::now();
 
+        // A decision from a quota share does not keep the session alive. Send a key through the log
+        // periodically, so that the session still exists when a retry needs it.
         let may_go_unrecorded = self.used_at - self.kept_alive_at < self.session.idle() / 4;
         if !may_go_unrecorded {
             self.kept_alive_at = self.used_at;
@@ -62,22 +62,21 @@ impl TrackedSession {
         Some(IssuedId { id, may_go_unrecorded })
     }
 
-    /// Whether the server may soon forget the session.
+    /// Returns whether the session has been idle for so long that the server may soon expire it.
     fn is_stale(&self) -> bool {
         self.in_flight.is_empty() && self.used_at.elapsed() > self.session.idle() / 2
     }
 }
 
-/// The result of asking for an id.
 pub(super) enum NextId<'i> {
     Id(IdGuard<'i>),
-    /// No session has an id left; another session can be opened.
+    /// No session has a free key, but another session may be opened.
     NeedsSession,
-    /// No session has an id left, and the client has as many sessions as it may.
+    /// Every session's window is full, and no more sessions may be opened.
     Full,
 }
 
-/// An id that belongs to a request until this guard is dropped.
+/// An idempotency key that counts as in flight until the guard is dropped.
 pub(super) struct IdGuard<'i> {
     ids: &'i IdAllocator,
     id: RequestId,
@@ -89,7 +88,6 @@ impl IdGuard<'_> {
         self.id
     }
 
-    /// Whether a check with this id may be answered from memory.
     pub(super) fn may_go_unrecorded(&self) -> bool {
         self.may_go_unrecorded
     }
@@ -112,7 +110,6 @@ impl IdAllocator {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes an id from a session that has one left.
     pub(super) fn try_acquire(&self) -> NextId<'_> {
         let mut sessions = self.lock();
         sessions.retain(|session| !session.is_stale());
@@ -125,20 +122,18 @@ impl IdAllocator {
         }
     }
 
-    /// Adds a session that the server has opened.
     pub(super) fn add_session(&self, session: Session) {
         let in_flight = BTreeSet::new();
         let now = Instant::now();
         self.lock().push(TrackedSession { session, in_flight, used_at: now, kept_alive_at: now });
     }
 
-    /// Waits until a request no longer needs its id. It also counts if that happens between this
-    /// call and the first poll.
+    /// Returns a future that completes when a key is freed, even if that happens before the first
+    /// poll.
     pub(super) fn freed(&self) -> Notified<'_> {
         self.freed.notified()
     }
 
-    /// Removes a session that the server has forgotten.
     pub(super) fn remove_session(&self, session: u64) {
         self.lock().retain(|tracked| tracked.session.number() != session);
     }

@@ -1,5 +1,9 @@
-//! Moves the requests of a [`Cluster`] to the leader while their answers come from the log. No
-//! request waits for the search, and no connection closes. The rule is in `clients/BEHAVIOUR.md`.
+//! Moves traffic to the Raft leader, which saves a network hop on each replicated decision.
+//!
+//! While decisions go through the log, an occasional check is sent with `NO_FORWARD` as a probe. A
+//! follower refuses the probe with `NOT_LEADER` and names the leader. The client then finds the
+//! leader in the background, so no request waits for the search, and no connection is closed.
+//! `clients/BEHAVIOUR.md` specifies the rule.
 
 use core::sync::atomic::Ordering::{Relaxed, Release};
 use core::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
@@ -11,26 +15,28 @@ use super::Cluster;
 use crate::client::address::socket_path;
 use crate::client::{Answer, Client, ClientError};
 
-/// How many answers must come from the log, with none from memory between them.
+/// Probing starts after this many decisions through the log, with no decision from a quota share
+/// among them.
 const LOG_DECISIONS_MIN: u32 = 16;
-/// The pause between two checks with NO_FORWARD doubles with each NOT_LEADER.
+/// The initial interval between probes, which doubles with each `NOT_LEADER`.
 const PROBE_BACKOFF_MILLIS_MIN: u64 = 1_000;
 const PROBE_BACKOFF_MILLIS_MAX: u64 = 32_000;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
-/// After a move, checks wait for at most the deadline divided by this.
+/// A switch delays checks by at most the deadline divided by this.
 const DRAIN_MAX_DIVISOR: u32 = 8;
 const PINGS: usize = 5;
-/// The leader is near if its round trip is at most twice that of the node in use, plus this.
+/// The leader is close enough if its round-trip time is at most twice the preferred node's, plus
+/// this margin.
 const RTT_MARGIN: Duration = Duration::from_millis(2);
 
-/// Says when to ask the node in use whether it leads. All accesses are `Relaxed`, because a stale
-/// value only shifts one question.
+/// The schedule for leader probes. All accesses are `Relaxed`, because a stale value only shifts
+/// one probe.
 #[derive(Debug)]
 pub(super) struct LeaderPreference {
     is_enabled: AtomicBool,
     log_decisions: AtomicU32,
     started_at: Instant,
-    /// This counts from `started_at`.
+    /// When the next probe is due, relative to `started_at`.
     probe_at_millis: AtomicU64,
     backoff_millis: AtomicU64,
 }
@@ -55,8 +61,8 @@ impl LeaderPreference {
         }
     }
 
-    /// Whether this request gets NO_FORWARD, which finds out whether its node leads. After each
-    /// pause, only the first caller gets true.
+    /// Returns whether the caller should send its check as a probe. Only the first caller in each
+    /// interval gets `true`.
     pub(super) fn claim_leader_probe(&self, node: &Client) -> bool {
         if !self.is_enabled.load(Relaxed) || self.log_decisions.load(Relaxed) < LOG_DECISIONS_MIN {
             return false;
@@ -82,16 +88,16 @@ impl LeaderPreference {
 }
 
 impl Cluster {
-    /// Turns the preference for the leader off, also for all clones. Requests then stay with one
-    /// node as long as it answers.
+    /// Stops this client and all its clones from moving to the leader. Requests then stay on one
+    /// node for as long as it responds.
     #[must_use]
     pub fn ignore_leader(self) -> Self {
         self.0.leader_preference.is_enabled.store(false, Relaxed);
         self
     }
 
-    /// Takes the outcome of a request with NO_FORWARD. After NOT_LEADER it starts the search for
-    /// the leader and returns `None`. The caller then sends the request again without the flag.
+    /// Returns the probe's outcome, unless it is `NOT_LEADER`. In that case, starts the search for
+    /// the leader and returns `None`, and the caller must resend the check without `NO_FORWARD`.
     pub(super) fn handle_probe_outcome(
         &self,
         outcome: Result<Answer, ClientError>,
@@ -111,30 +117,31 @@ impl Cluster {
         None
     }
 
-    /// Moves to the leader if it is in the list and near, unless requests fail over meanwhile.
+    /// Makes `leader` the preferred node if it is known and close, unless a failover happens first.
     async fn switch_to_leader(self, leader: u64) {
         let from = self.0.preferred.load(Relaxed);
         let Ok(Some(to)) = timeout(SEARCH_TIMEOUT, self.find_leader(from, leader)).await else {
             return;
         };
-        // This pairs with `Acquire` in `tries`.
+        // Pairs with the `Acquire` in `Cluster::attempts`.
         let switch = || self.0.preferred.compare_exchange(from, to, Release, Relaxed).is_ok();
         self.0.drain.switch_and_drain(self.0.deadline / DRAIN_MAX_DIVISOR, switch).await;
     }
 
-    /// The leader's index, if it is in the list and near.
+    /// Returns the leader's index, unless the leader is not in the node list, is unreachable, or is
+    /// much further away than the node `from`.
     async fn find_leader(&self, from: usize, leader: u64) -> Option<usize> {
         let nodes = &self.0.nodes;
         let to = nodes.iter().position(|node| node.state.node_id() == Some(leader))?;
-        // The connection for requests must work too.
+        // `measure_rtt` opens its own connection, so also test the one that requests will use.
         nodes[to].ping().await.ok()?;
         let (current_rtt, other) = tokio::join!(measure_rtt(&nodes[from]), measure_rtt(&nodes[to]));
         (other? <= 2 * current_rtt? + RTT_MARGIN).then_some(to)
     }
 }
 
-/// The shortest round trip to a node. This opens a connection of its own, because on a busy one a
-/// PING waits for the log.
+/// Returns the shortest of several round-trip times. Uses a new connection, because on a busy one a
+/// ping waits behind replicated requests.
 async fn measure_rtt(node: &Client) -> Option<Duration> {
     let client = Client::connect(node.addr(), node.state.quiet_options()?).await.ok()?;
     let mut shortest = SEARCH_TIMEOUT;

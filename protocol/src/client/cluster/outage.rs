@@ -1,10 +1,12 @@
-//! What a [`Cluster`] does while no node can decide exactly: it takes the local answers of one
-//! node.
+//! Requests local fallback while no node can make exact decisions.
 //!
-//! A request tries for an exact answer for three quarters of its time. If a node has said meanwhile
-//! that it cannot decide, the rest is for a *last try* there, which lets the node answer from its
-//! private counters. Later requests go straight to that node, until it answers exactly, or some
-//! node opens a session.
+//! A call spends three quarters of its deadline trying for an exact decision. If a node has
+//! reported meanwhile that it cannot decide, the remaining time goes to a *last attempt* on that
+//! node, which allows the node to use its local fallback counters.
+//!
+//! The last attempt begins an *outage*, during which calls go straight to the same node. The outage
+//! ends when that node makes an exact decision, or when a background probe can open a session on
+//! any node.
 
 use alloc::sync::{Arc, Weak};
 use alloc::vec::Vec;
@@ -18,19 +20,19 @@ use crate::client::{CheckArgs, Client, ClientError, DecisionRequest};
 use crate::request::Intent;
 use crate::status::Code;
 
-/// The pause between two looks for a node that can decide exactly.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The last try gets the deadline divided by this.
+/// The last attempt gets the deadline divided by this.
 const LAST_ATTEMPT_DIVISOR: u32 = 4;
 
 #[derive(Debug)]
 pub(super) struct OutageState {
-    /// For each node with local answers, when it last said that it cannot decide.
+    /// When each node that supports local fallback last reported that it could not decide.
     refused_at: Vec<Option<Instant>>,
-    /// The node to which requests go at once, as last tries.
+    /// The node that gets every request, as a last attempt, during an outage. `None` if there is no
+    /// outage.
     fallback_node: Option<usize>,
-    /// Whether a task looks for the end of the outage.
+    /// Whether `probe_until_recovered` is running.
     is_probing: bool,
 }
 
@@ -41,7 +43,8 @@ impl OutageState {
 }
 
 impl Cluster {
-    /// Makes a request that may end with a last try. `call` makes one try.
+    /// Retries `call` for an exact decision, and then makes a last attempt that accepts local
+    /// fallback.
     pub(super) async fn exact_or_fallback<'c, T, F: Future<Output = Result<T, ClientError>>>(
         &'c self,
         args: &CheckArgs,
@@ -72,7 +75,7 @@ impl Cluster {
                 }
 
                 self.clear_node(node);
-                // Only a last try that the node has not taken may be followed by another.
+                // Another attempt is safe only if this one was certainly not charged.
                 if !error.charged_nothing() || attempts.remaining().is_zero() {
                     return outcome;
                 }
@@ -115,20 +118,21 @@ impl Cluster {
         self.0.outage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The node to which requests go at once, during an outage.
     pub(super) fn fallback_node(&self) -> Option<usize> {
         self.lock_outage().fallback_node
     }
 
-    /// The node for last tries. Of those that have lately said that they cannot decide, it is the
-    /// first, so that all requests and all clients with the same list meet in its private counters.
+    /// Returns the node for last attempts.
+    ///
+    /// Picks the first of the nodes that recently could not decide, so that all requests, and all
+    /// clients with the same node list, share the same local fallback counters.
     pub(in crate::client) fn fallback_candidate(&self) -> Option<usize> {
         let outage = self.lock_outage();
         let is_recent = |at: &Option<Instant>| at.is_some_and(|at| at.elapsed() < self.0.deadline);
         outage.fallback_node.or_else(|| outage.refused_at.iter().position(is_recent))
     }
 
-    /// Notes what a failed try says about its node. Returns whether that can take a last try.
+    /// Records a failed attempt, and returns whether `node` would accept a last attempt.
     pub(super) fn record_failure(&self, node: usize, error: &ClientError) -> bool {
         let accepts_last_attempt =
             cannot_decide(error) && self.0.nodes[node].state.supports_local_fallback();
@@ -146,7 +150,7 @@ impl Cluster {
         outage.fallback_node.take_if(|fallback_node| *fallback_node == node);
     }
 
-    /// Sends requests to a node as last tries from now on, unless another node has that role.
+    /// Sends further requests to `node` as last attempts, unless there already is a fallback node.
     pub(super) fn begin_outage(&self, node: usize) {
         let mut outage = self.lock_outage();
         self.set_preferred(*outage.fallback_node.get_or_insert(node));
@@ -159,10 +163,12 @@ impl Cluster {
         self.lock_outage().fallback_node = None;
     }
 
-    /// Opens a session at one node. If that succeeds, it can decide exactly, and gets the requests.
+    /// Tests for a quorum by opening a session on `node`. On success, ends the outage and prefers
+    /// that node.
     pub(super) async fn probe_exact(&self, node: usize) -> Result<(), ClientError> {
         let outcome = self.0.nodes[node].session().await;
-        // A principal that may only peek gets no session.
+        // A final refusal also counts, because a principal that may only peek cannot open a
+        // session.
         if !outcome.as_ref().is_err_and(is_retryable) {
             self.set_preferred(node);
             self.end_outage();
@@ -171,7 +177,7 @@ impl Cluster {
     }
 }
 
-/// Looks at all nodes until the outage ends, or the cluster is dropped.
+/// Probes all nodes until the outage ends or the client is dropped.
 async fn probe_until_recovered(cluster: Weak<Inner>) {
     loop {
         sleep(PROBE_INTERVAL).await;
@@ -189,7 +195,7 @@ async fn probe_until_recovered(cluster: Weak<Inner>) {
     }
 }
 
-/// Whether a node has answered that the log does not decide for it.
+/// Returns whether the node responded, but could not make an exact decision.
 fn cannot_decide(error: &ClientError) -> bool {
     matches!(error.code(), Some(Code::NoQuorum | Code::Overloaded | Code::UnknownOutcome))
 }

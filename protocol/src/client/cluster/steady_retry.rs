@@ -1,5 +1,5 @@
-//! What the tower layer needs of a [`Cluster`] beyond its public calls: a start without a server,
-//! and several calls within one deadline.
+//! The parts of [`Cluster`] that only the tower middleware uses, such as starting before any server
+//! is reachable.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -19,12 +19,13 @@ use crate::permit::PermitId;
 use crate::request::{Intent, Release, Reply};
 use crate::response::{Response, SetAnswer};
 
-/// The deadline is divided between at most this many tries that get no answer.
+/// The deadline is divided among at most this many attempts that time out.
 const UNANSWERED_ATTEMPTS_MAX: usize = 3;
 
 impl Cluster {
-    /// Connects in the background. `addrs` must not be empty. Never call [`Cluster::server`] on the
-    /// result, because there may have been no handshake.
+    /// Creates a client that connects in the background. `addrs` must not be empty.
+    ///
+    /// Never call [`Cluster::server`] on the result: it panics if there has been no handshake.
     pub(in crate::client) fn start(
         addrs: &[String],
         options: &Options,
@@ -45,7 +46,8 @@ impl Cluster {
         Self::new(nodes, 0, Some(steady))
     }
 
-    /// Looks whether a node gives exact or local answers. If so, requests go there from now on.
+    /// Tests whether `node` can decide requests, exactly or by local fallback. If so, further
+    /// requests go to that node.
     pub(in crate::client) async fn probe(&self, node: usize) -> Result<(), ClientError> {
         match self.probe_exact(node).await {
             Err(error) if self.record_failure(node, &error) => self.begin_outage(node),
@@ -54,7 +56,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Like [`Client::report`]. It is performed once, however often it is sent.
+    /// Like [`Client::report`], with failover. Retries do not apply the report twice.
     pub(in crate::client) async fn report<'c>(
         &'c self,
         handle: &Handle,
@@ -67,8 +69,8 @@ impl Cluster {
         self.exact_or_fallback(args, DecisionRequest::Check(Intent::Charge), call).await
     }
 
-    /// Queues a RELEASE before it returns, so that later checks find the permit free. The future
-    /// says whether the node has confirmed it within the time of one try.
+    /// Queues a release before returning, so that later checks find the permit free. The future
+    /// returns whether the node confirmed the release within one attempt's timeout.
     pub(in crate::client) fn release_now(
         &self,
         permit: PermitId,
@@ -79,7 +81,7 @@ impl Cluster {
         let release = Release { permit, reply: Reply::Wanted };
         if release.encode(Envelope::UNNUMBERED, &mut frame).is_ok() {
             let command = Command { frame: frame.into(), reply: Some(reply), copies: None };
-            // A command that finds no room is dropped, which ends the wait below.
+            // If the queue is full, the command is dropped, which ends the wait below.
             let _ = self.preferred().commands.try_send(command);
         }
 

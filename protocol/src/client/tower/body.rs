@@ -1,4 +1,4 @@
-//! The body of a response, which keeps the permit until its end.
+//! The middleware's response body, which holds a permit while the response streams.
 
 use core::pin::Pin;
 use core::task::{Context, Poll, ready};
@@ -10,8 +10,8 @@ use pin_project_lite::pin_project;
 use super::HeldPermit;
 
 pin_project! {
-    /// The body of the service's response, or of one that the layer made. It releases the request's
-    /// permit when it ends, fails or is dropped.
+    /// The body of a response from the inner service or from the layer itself. Releases the
+    /// request's permit when the body ends, fails or is dropped.
     #[derive(Debug)]
     pub struct ResponseBody<B> {
         #[pin]
@@ -35,7 +35,7 @@ impl<B> ResponseBody<B> {
     }
 }
 
-/// An empty body. Other layers need it to make responses of their own.
+/// Creates an empty body, which other layers need to build their own responses.
 impl<B> Default for ResponseBody<B> {
     fn default() -> Self {
         Self::from_bytes(Bytes::new())
@@ -55,7 +55,8 @@ impl<B: Body<Data: From<Bytes>>> Body for ResponseBody<B> {
             return Poll::Ready(this.own.take().map(|bytes| Ok(Frame::data(bytes.into()))));
         };
         let frame = ready!(inner.as_mut().poll_frame(context));
-        // The release leaves before the last bytes, and so before the caller's next request.
+        // Release the permit before returning the last frame, so that the release precedes the
+        // caller's next request.
         if !matches!(frame, Some(Ok(_))) || inner.is_end_stream() {
             *this.permit = None;
         }

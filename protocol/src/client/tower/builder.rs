@@ -1,4 +1,4 @@
-//! The settings of a [`Limiter`](super::Limiter), which are checked when it is built.
+//! Configuration of the middleware, and its validation.
 
 use alloc::borrow::Cow;
 use alloc::boxed::Box;
@@ -27,13 +27,13 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub(super) type BoxError = Box<dyn Error + Send + Sync>;
-/// Attributes or costs by name. If a name comes twice, the last one counts.
+/// Attributes or costs by name. If a name occurs twice, the last entry wins.
 pub(super) type NamedValues<T> = Vec<(Cow<'static, str>, T)>;
 type Extract<T> = Box<dyn Fn(&Parts) -> Result<NamedValues<T>, BoxError> + Send + Sync>;
 type OnDenied = Box<dyn Fn(&Parts, &Decided) -> Option<Response<Bytes>> + Send + Sync>;
 
-/// The settings of a [`Limiter`](super::Limiter). [`Limiter::builder`](super::Limiter::builder)
-/// makes them.
+/// A builder for a [`Limiter`](crate::client::tower::Limiter), created by
+/// [`Limiter::builder`](crate::client::tower::Limiter::builder).
 #[must_use]
 pub struct Builder {
     pub(super) api: String,
@@ -50,7 +50,6 @@ pub struct Builder {
     certs: Option<PathBuf>,
 }
 
-/// What is wrong with the settings of a [`Builder`].
 #[derive(Debug)]
 pub(super) enum SettingsError {
     Api(String),
@@ -106,7 +105,7 @@ impl Builder {
             when_unavailable: WhenUnavailable::Allow,
             attributes: Box::new(|_| Ok(Vec::new())),
             costs: Box::new(|_| Ok(Vec::new())),
-            // Unlike `eprintln!`, this does not panic if standard error is closed.
+            // Unlike `eprintln!`, this does not panic if stderr is closed.
             log: Arc::new(|line| _ = io::stderr().write_all(format!("{line}\n").as_bytes())),
             on_denied: Box::new(|_, _| None),
             token_file: None,
@@ -115,22 +114,24 @@ impl Builder {
         }
     }
 
-    /// Sets the binary port (`host:port` or `unix:/path`) of one server, or of each node of a
-    /// cluster. The default is `127.0.0.1:7440`.
+    /// Sets the binary protocol address of a single server, or of every node in a cluster. Each is
+    /// `host:port` or `unix:/path`. Defaults to `127.0.0.1:7440`.
     pub fn servers(mut self, servers: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.servers = servers.into_iter().map(Into::into).collect();
         self
     }
 
-    /// Stays with one node as long as it answers. By default, requests move to the leader while
-    /// their answers come from the log.
+    /// Keeps requests on one node for as long as it responds. By default, requests move to the
+    /// leader while decisions go through the Raft log.
     pub fn ignore_leader(mut self) -> Self {
         self.prefers_leader = false;
         self
     }
 
-    /// Sets the function from a request to its attributes. One without a value is left out. The
-    /// others win over `method`, `path` and `ip`, which the layer sends by itself.
+    /// Sets the function that extracts a request's attributes.
+    ///
+    /// Attributes whose value is `None` are omitted. The others override `method`, `path` and `ip`,
+    /// which the layer sends automatically.
     pub fn attributes<I, K, V>(self, extract: impl Fn(&Parts) -> I + Send + Sync + 'static) -> Self
     where
         I: IntoIterator<Item = (K, Option<V>)>,
@@ -140,8 +141,8 @@ impl Builder {
         self.try_attributes(move |request| Ok::<_, Infallible>(extract(request)))
     }
 
-    /// Like [`attributes`](Self::attributes). If the function fails, the caller gets a 500 and the
-    /// log has the error.
+    /// Like [`attributes`](Self::attributes), but `extract` can fail. The request then gets status
+    /// 500, and the error is logged.
     pub fn try_attributes<I, K, V, E>(
         mut self,
         extract: impl Fn(&Parts) -> Result<I, E> + Send + Sync + 'static,
@@ -160,8 +161,8 @@ impl Builder {
         self
     }
 
-    /// Sets the function from a request to its cost on each meter. A meter without a cost costs 0,
-    /// except that `requests` costs 1.
+    /// Sets the function that returns a request's cost on each meter. Omitted meters cost 0, except
+    /// for `requests`, which costs 1.
     pub fn costs<I, K>(self, extract: impl Fn(&Parts) -> I + Send + Sync + 'static) -> Self
     where
         I: IntoIterator<Item = (K, u64)>,
@@ -170,8 +171,8 @@ impl Builder {
         self.try_costs(move |request| Ok::<_, Infallible>(extract(request)))
     }
 
-    /// Like [`costs`](Self::costs). If the function fails, the caller gets a 500 and the log has
-    /// the error.
+    /// Like [`costs`](Self::costs), but `extract` can fail. The request then gets status 500, and
+    /// the error is logged.
     pub fn try_costs<I, K, E>(
         mut self,
         extract: impl Fn(&Parts) -> Result<I, E> + Send + Sync + 'static,
@@ -188,8 +189,10 @@ impl Builder {
         self
     }
 
-    /// Calls this function for each request that a limit or a rule has denied. If it returns a
-    /// response, the caller gets that, with the policy's headers.
+    /// Sets a function to call for each request that a limit or rule denies.
+    ///
+    /// If the function returns a response, that response is sent with the policy's headers added.
+    /// `None` keeps the policy's response.
     pub fn on_denied(
         mut self,
         answer: impl Fn(&Parts, &Decided) -> Option<Response<Bytes>> + Send + Sync + 'static,
@@ -198,34 +201,34 @@ impl Builder {
         self
     }
 
-    /// Sets the longest wait for a decision, with all tries. The default is 2 seconds.
+    /// Sets the timeout for a decision, including retries. Defaults to 2 seconds.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.deadline = timeout;
         self
     }
 
-    /// Sets the token of a principal.
+    /// Sets the token to authenticate with.
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.options.token = Some(token.into());
         self.token_file = None;
         self
     }
 
-    /// Takes the token from a file, which is read for each connection.
+    /// Reads the token from `file` for every new connection.
     pub fn token_file(mut self, file: impl Into<PathBuf>) -> Self {
         self.token_file = Some(file.into());
         self
     }
 
-    /// Speaks TLS with the certificates in a directory that `tollkeeper cert client` made. It is
-    /// read for each connection.
+    /// Enables TLS with the certificates in `directory`, as created by `tollkeeper cert client`.
+    /// They are read again for every new connection.
     #[cfg(feature = "tls")]
     pub fn certs(mut self, directory: impl Into<PathBuf>) -> Self {
         self.certs = Some(directory.into());
         self
     }
 
-    /// Speaks TLS with these settings.
+    /// Enables TLS with a custom configuration.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, config: Arc<crate::client::tls::ClientConfig>) -> Self {
         self.options.tls = Some(config);
@@ -233,23 +236,24 @@ impl Builder {
         self
     }
 
-    /// Says what happens to requests as long as no server has answered, so that the policy is not
-    /// known. By default they pass.
+    /// Sets whether to fail open (the default) or closed until a server has responded for the first
+    /// time. After that, the policy's `when_unavailable` applies.
     pub fn when_unavailable(mut self, when_unavailable: WhenUnavailable) -> Self {
         self.when_unavailable = when_unavailable;
         self
     }
 
-    /// Sends warnings to this function in place of standard error. It must return quickly.
+    /// Sends warnings to `log` instead of stderr. The function must return quickly.
     pub fn log(mut self, log: impl Fn(&str) + Send + Sync + 'static) -> Self {
         self.log = Arc::new(log);
         self
     }
 
-    /// Takes the test server from the environment, or else reads the token and the certificates.
-    /// Returns the files that each connection reads again.
+    /// Reads the token and certificates, and returns the files to read again for each connection.
+    ///
+    /// If `TOLLKEEPER_TEST_SERVER` is set, that server replaces all others and no credentials are
+    /// used.
     pub(super) fn load_secrets(&mut self) -> io::Result<SecretFiles> {
-        // The server of a test takes the place of all others, and needs no credentials.
         let for_tests = std::env::var("TOLLKEEPER_TEST_SERVER").unwrap_or_default();
         if !for_tests.is_empty() {
             self.servers = alloc::vec![for_tests];
@@ -306,7 +310,7 @@ impl fmt::Debug for Builder {
     }
 }
 
-/// Whether `TOLLKEEPER_OFF` lets every request pass.
+/// Returns whether `TOLLKEEPER_OFF` is set to let every request through unchecked.
 pub(super) fn is_disabled() -> Result<bool, SettingsError> {
     match std::env::var_os("TOLLKEEPER_OFF").unwrap_or_default().to_str() {
         Some("1" | "true") => Ok(true),

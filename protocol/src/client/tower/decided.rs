@@ -1,4 +1,4 @@
-//! The decision about a request, as its handler sees it.
+//! Exposes the middleware's decision to the application.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -8,23 +8,24 @@ use crate::framing::next_frame;
 use crate::limits::ANSWER_BYTES_MAX;
 use crate::response::Subject;
 
-/// An extension of each request that a server has decided. With several layers, it is that of the
-/// last.
+/// A request extension with the server's decision. If a request passes through several limiters,
+/// the extension is from the innermost one.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Decided {
-    /// The server's answer, with the numbers of each limit. The layer has taken its `rendered`.
+    /// The server's answer, including the numbers for each limit. Its `rendered` is `None`, because
+    /// the layer has consumed it.
     pub answer: Answer,
-    /// The API. The answer names limits by their places in it.
+    /// The API's description. The answer refers to limits by their indexes in it.
     pub description: Arc<Description>,
     /// The account of the request's identity, if the policy has one.
     pub account: Option<String>,
-    /// The tier by which quotas were chosen.
+    /// The tier that selected the quotas, if any.
     pub tier: Option<String>,
 }
 
 impl Decided {
-    /// `frame` is that of the answer.
+    /// Reads the account and tier from `frame`, the encoded form of `answer`.
     pub(super) fn new(answer: Answer, description: Arc<Description>, frame: &[u8]) -> Self {
         let frame = next_frame(frame, ANSWER_BYTES_MAX).ok().flatten();
         let subject = frame.and_then(|(frame, _)| Subject::decode(&frame.message()).ok());
@@ -33,13 +34,13 @@ impl Decided {
         Self { answer, description, account: text(account), tier: text(tier) }
     }
 
-    /// The name of the limit that denied the request, or else of the one with the smallest fraction
-    /// left.
+    /// Returns the name of the binding limit: the one that denied the request, or else the one with
+    /// the smallest fraction remaining.
     pub fn binding(&self) -> Option<&str> {
         Some(&self.description.limits.get(usize::from(self.answer.binding?))?.name)
     }
 
-    /// The units that are left of that limit.
+    /// Returns the units that remain in the binding limit.
     pub fn remaining(&self) -> Option<u64> {
         let mut limits = self.answer.numbers.as_ref()?.limits.iter();
         Some(limits.find(|limit| Some(limit.index) == self.answer.binding)?.remaining)

@@ -1,5 +1,6 @@
-//! Knows whether Tollkeeper is down, and makes calls fail at once while it is. It is not down while
-//! a node gives local answers.
+//! A circuit breaker that fails calls immediately while Tollkeeper is down.
+//!
+//! Tollkeeper does not count as down while a node offers local fallback.
 
 use core::sync::atomic::{AtomicU64, Ordering};
 use core::time::Duration;
@@ -11,24 +12,22 @@ use crate::client::cluster::is_retryable;
 use crate::client::{ClientError, Cluster};
 use crate::status::Code;
 
-/// Most calls that wait for an answer.
 pub(super) const IN_FLIGHT_MAX: usize = 10_000;
-/// The pause between two tries at a node while Tollkeeper is down.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a call waits for its answer.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum CallTimeout {
-    /// As long as the settings say.
+    /// The call has the full timeout, so its failure can open the breaker.
     WholeTimeout,
-    /// Possibly less, so its failure says nothing about Tollkeeper.
+    /// The call may have a shorter timeout, so timing out does not indicate an outage.
     Hasty,
 }
 
 pub(super) struct Health {
-    /// Why calls fail at once; `None` while Tollkeeper is up.
+    /// The error that opened the breaker. `None` while the breaker is closed.
     down: watch::Sender<Option<ClientError>>,
-    /// Calls that got an answer. It orders no other memory, so `Relaxed` is enough.
+    /// How many calls have received a response. `Relaxed` is enough, because no other data is
+    /// published through this value.
     answered_calls: AtomicU64,
     in_flight: Semaphore,
 }
@@ -44,7 +43,7 @@ impl Health {
         self.down.borrow().is_some()
     }
 
-    /// Makes a call, unless Tollkeeper is down or too many calls wait.
+    /// Runs `call`, unless the breaker is open or too many calls are in flight.
     pub(super) async fn call<T>(
         &self,
         cluster: &Cluster,
@@ -60,10 +59,10 @@ impl Health {
         let outcome = call.await;
 
         match &outcome {
-            // A server delays its answers to wrong tokens. If calls waited for those, they would
-            // time out, and requests would pass.
+            // The server delays its responses to wrong tokens. Calls that waited for those
+            // responses would time out and fail open.
             Err(error) if is_auth_error(error) => self.mark_down(error),
-            // A cluster returns such an error only when the time is up.
+            // `Cluster` returns a retryable error only once the deadline has passed.
             Err(error) if is_retryable(error) => {
                 let is_silent = self.answered_calls.load(Ordering::Relaxed) == answered_calls;
                 if wait_mode == CallTimeout::WholeTimeout
@@ -79,7 +78,8 @@ impl Health {
         outcome
     }
 
-    /// Waits until Tollkeeper is down, and tries a node until this or another one answers.
+    /// Waits for the breaker to open, and then probes `node` until that node or another one
+    /// responds.
     pub(super) async fn probe_until_up(&self, cluster: &Cluster, node: usize) {
         let mut down = self.down.subscribe();
         let _ = down.wait_for(Option::is_some).await;

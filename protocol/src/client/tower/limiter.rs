@@ -1,4 +1,4 @@
-//! The client behind the layer: one API at one cluster. It knows nothing of HTTP.
+//! The client behind the layer, for one API on one cluster. This module is independent of HTTP.
 
 use alloc::format;
 use alloc::string::String;
@@ -21,18 +21,19 @@ use crate::client::{
 };
 use crate::request::Intent;
 
-/// A layer that limits requests by one API of the policy. Clones share their connections.
+/// A tower layer that rate limits requests by one API of the policy. Clones share their
+/// connections.
 ///
-/// A handler can also ask it by itself. Values for slots that the API does not have are ignored
-/// then, and a call without a decision is an error.
+/// A handler can also call the limiter directly. Such calls ignore values for slots that the API
+/// does not have, and return an error instead of failing open or closed.
 #[derive(Clone)]
 pub struct Limiter {
     pub(super) state: Arc<LimiterState>,
-    /// The tasks in the background. They end with the last clone.
+    /// The background tasks, which are aborted when the last clone is dropped.
     tasks: Arc<OnceLock<JoinSet<()>>>,
 }
 
-/// An answer, and the guards that give back what it has acquired.
+/// An answer with guards for whatever it acquired.
 struct GuardedAnswer {
     answer: Answer,
     permit: Option<HeldPermit>,
@@ -40,11 +41,13 @@ struct GuardedAnswer {
 }
 
 impl Builder {
-    /// Makes the limiter. It connects in the background: at once within a tokio runtime, and
-    /// otherwise with the first request.
+    /// Builds the limiter, which connects in the background: immediately within a tokio runtime,
+    /// and otherwise on the first request.
     ///
     /// # Errors
-    /// A setting is wrong, or the certificates cannot be used. A server that is down is no error.
+    ///
+    /// Fails if a setting is invalid, or the token file or certificates are unusable. An
+    /// unreachable server is not an error.
     pub fn build(mut self) -> io::Result<Limiter> {
         self.validate().map_err(SettingsError::into_io)?;
         let is_off = is_disabled().map_err(SettingsError::into_io)?;
@@ -64,12 +67,12 @@ impl Builder {
 }
 
 impl Limiter {
-    /// Begins the settings for an API of the policy, or for `API/CLASS`.
+    /// Returns a builder for `api`, which is `API` or `API/CLASS`.
     pub fn builder(api: impl Into<String>) -> Builder {
         Builder::new(api.into())
     }
 
-    /// What a server has last said about the API; `None` if none has answered yet.
+    /// Returns the API's description, or `None` until a server has provided it.
     pub fn description(&self) -> Option<Arc<Description>> {
         self.state.description()
     }
@@ -78,7 +81,8 @@ impl Limiter {
     /// is dropped.
     ///
     /// # Errors
-    /// [`ClientError`].
+    ///
+    /// Returns a [`ClientError`] whenever the server does not decide.
     pub async fn check(
         &self,
         args: CheckArgs,
@@ -90,18 +94,20 @@ impl Limiter {
         Ok((answer, permit))
     }
 
-    /// Like [`Cluster::peek`](crate::client::Cluster::peek).
+    /// Returns the decision that [`check`](Self::check) would make, without charging anything.
     ///
     /// # Errors
-    /// [`ClientError`].
+    ///
+    /// As for [`check`](Self::check).
     pub async fn peek(&self, args: CheckArgs) -> Result<Answer, ClientError> {
         Ok(self.request_decision(args, DecisionRequest::Check(Intent::Peek)).await?.answer)
     }
 
-    /// Like [`Cluster::usage`](crate::client::Cluster::usage).
+    /// Like [`Cluster::usage`](crate::client::Cluster::usage), for this limiter's API.
     ///
     /// # Errors
-    /// [`ClientError`].
+    ///
+    /// Returns a [`ClientError`] if the call fails.
     pub async fn usage(&self, mut args: CheckArgs) -> Result<String, ClientError> {
         self.start_tasks();
         args.ignores_unknown_slots = true;
@@ -110,10 +116,11 @@ impl Limiter {
         state.health.call(state.cluster(), CallTimeout::Hasty, request).await
     }
 
-    /// Like [`Cluster::reserve`](crate::client::Cluster::reserve).
+    /// Like [`Cluster::reserve`](crate::client::Cluster::reserve), for this limiter's API.
     ///
     /// # Errors
-    /// [`ClientError`].
+    ///
+    /// As for [`check`](Self::check).
     pub async fn reserve(
         &self,
         args: CheckArgs,
@@ -123,14 +130,14 @@ impl Limiter {
         Ok((answer, reservation))
     }
 
-    /// Asks in a task. So even if the caller leaves, a silent node is noticed, and the guards give
-    /// back what the answer has acquired.
     async fn request_decision(
         &self,
         args: CheckArgs,
         decision_request: DecisionRequest,
     ) -> Result<GuardedAnswer, ClientError> {
         self.start_tasks();
+        // The task outlives a cancelled caller, so an unresponsive node is still detected, and the
+        // guards still release whatever was acquired.
         let task = tokio::spawn(decide_guarded(self.state.clone(), args, decision_request));
         task.await.map_err(|_| ClientError::Closed)?
     }
@@ -182,7 +189,6 @@ async fn decide_guarded(
     outcome.map(|answer| guard_answer(state, answer, &named))
 }
 
-/// `named` are the meters of the request.
 fn guard_answer(state: Arc<LimiterState>, answer: Answer, named: &[String]) -> GuardedAnswer {
     let named = named.iter().map(String::as_str);
     let (answer, reservation) = Reservation::guard(answer, state.cluster().clone(), named);
@@ -190,7 +196,7 @@ fn guard_answer(state: Arc<LimiterState>, answer: Answer, named: &[String]) -> G
     GuardedAnswer { answer, permit, reservation }
 }
 
-/// Gives back what tries acquire after their call has ended without it.
+/// Releases the permits and reservations in responses that arrive after their call has ended.
 async fn release_abandoned(state: Arc<LimiterState>, mut copies: mpsc::Receiver<Bytes>) {
     while let Some(frame) = copies.recv().await {
         if let Ok(answer) = decode_answer(&frame, None) {

@@ -1,5 +1,7 @@
-//! Decides which warnings become lines: the first of its kind, and then one in 10 seconds with a
-//! count. It writes nothing itself.
+//! Throttles warnings, so that an outage does not log a line for every request.
+//!
+//! The first warning of each kind is logged immediately. Further ones are summarized in one line
+//! every 10 seconds, with a count. This module does no I/O.
 
 use alloc::format;
 use alloc::string::String;
@@ -8,7 +10,7 @@ use core::time::Duration;
 
 use tokio::time::Instant;
 
-/// The time between two lines of one kind.
+/// The minimum time between two lines for the same kind of warning.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy)]
@@ -22,10 +24,11 @@ pub(super) enum Warning {
     Secrets,
     Permit,
     Settlement,
+    /// Must remain the last variant, because it determines the size of `WarningThrottle::kinds`.
     Report,
 }
 
-/// The kinds that end when a request gets a decision.
+/// The warnings that are resolved once a request gets a decision.
 const OUTAGE_WARNINGS: [Warning; 3] =
     [Warning::NoDecision, Warning::FailedOpen, Warning::RefusedSetup];
 
@@ -37,10 +40,11 @@ pub(super) struct WarningThrottle {
 #[derive(Default)]
 struct WarningState {
     written_at: Option<Instant>,
-    /// Warnings since the last line, and the text of the latest.
+    /// Occurrences since the last line.
     count: u64,
+    /// The text of the most recent occurrence.
     text: String,
-    /// Whether a line was written since decisions were last said to be back.
+    /// Whether a line has been logged since the last recovery.
     is_active: bool,
 }
 
@@ -50,7 +54,7 @@ impl WarningState {
             return None;
         }
 
-        // The text may quote a caller, who must not be able to begin a line.
+        // The text may quote a caller's input, so prevent log injection.
         let text = self.text.replace(char::is_control, "\u{fffd}");
         let line = match core::mem::take(&mut self.count) {
             1 => format!("tollkeeper: {text}"),
@@ -63,6 +67,7 @@ impl WarningState {
 }
 
 impl WarningThrottle {
+    /// Records a warning, and returns a line to log if one is due.
     pub(super) fn warn(&mut self, kind: Warning, text: String, now: Instant) -> Option<String> {
         let warning_state = &mut self.kinds[kind as usize];
         warning_state.count += 1;
@@ -70,11 +75,11 @@ impl WarningThrottle {
         warning_state.take_line(now)
     }
 
-    /// The lines for warnings that were only counted, if it is time for them.
+    /// Returns the lines for suppressed warnings that are now due.
     pub(super) fn drain_due(&mut self, now: Instant) -> Vec<String> {
         let mut lines = Vec::new();
         for warning_state in &mut self.kinds {
-            // A late count does not say that the outage goes on.
+            // A delayed summary does not mean that the outage is still going on.
             let was_open = warning_state.is_active;
             lines.extend(warning_state.take_line(now));
             warning_state.is_active = was_open;
@@ -82,13 +87,13 @@ impl WarningThrottle {
         lines
     }
 
-    /// Lets the first request of a new outage have its line, however short ago the last one was.
+    /// Lets the first warning of a new outage bypass the throttle.
     pub(super) fn begin_outage(&mut self) {
         let warning_state = &mut self.kinds[Warning::NoDecision as usize];
         warning_state.written_at.take_if(|_| !warning_state.is_active);
     }
 
-    /// The line that says that decisions are back, if one has said that they were not.
+    /// Returns a recovery message if an outage was logged.
     pub(super) fn end_outage(&mut self) -> Option<String> {
         if !OUTAGE_WARNINGS.iter().any(|&kind| self.kinds[kind as usize].is_active) {
             return None;

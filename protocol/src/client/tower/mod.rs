@@ -1,14 +1,14 @@
-//! A tower layer that limits the requests of an HTTP service, for axum, hyper and others.
+//! A tower layer that rate limits an HTTP service, for axum, hyper and other frameworks.
 //!
-//! It asks Tollkeeper about each request, and sends the policy's status, headers and body. It keeps
-//! and renews permits until the response has ended, and reports statuses. `clients/BEHAVIOUR.md` in
-//! Tollkeeper's repository describes all cases.
+//! The layer checks each request with Tollkeeper, and responds with the status, headers and body
+//! from the policy. It holds and renews permits until the response has ended, and reports response
+//! statuses. `clients/BEHAVIOUR.md` in the Tollkeeper repository specifies every case.
 //!
 //! ```
 //! use tollkeeper_protocol::client::tower::Limiter;
 //! # use tower_layer::Layer;
 //!
-//! // No server has to run yet.
+//! // The server does not need to be running yet.
 //! let limiter = Limiter::builder("shop")
 //!     .servers(["127.0.0.1:7440"])
 //!     .attributes(|request| [("key", request.headers.get("x-api-key").cloned())])
@@ -19,13 +19,13 @@
 //! # Ok::<(), std::io::Error>(())
 //! ```
 //!
-//! A handler finds the decision about its request in the extension [`Decided`], and
-//! [`Builder::on_denied`] lets the application answer a denial. To limit one route after the login,
-//! put the layer on that route, inside the login's layer.
+//! A handler can read the decision from the [`Decided`] request extension, and
+//! [`Builder::on_denied`] lets the application build its own response to a denial. To limit one
+//! route after authentication, put the layer on that route, inside the authentication layer.
 //!
 //! # Attributes from the body
 //!
-//! The functions for attributes and costs get only the head. With axum, add
+//! The attribute and cost functions see only the request's head. With axum, add
 //! `map_request(keep_body)` as a layer outside this one, and read
 //! `request.extensions.get::<Bytes>()`:
 //!
@@ -40,32 +40,34 @@
 //!
 //! # The path and the caller's address
 //!
-//! | attribute | with the feature `axum` | otherwise, or if that is missing |
+//! | attribute | source with the `axum` feature | fallback source |
 //! | --- | --- | --- |
-//! | `path` | `OriginalUri`, which has the prefix of a nested router | the request's URI |
-//! | `ip` | `ConnectInfo<SocketAddr>` | an extension of the type `SocketAddr` |
+//! | `path` | `OriginalUri`, which includes a nested router's prefix | the request's URI |
+//! | `ip` | `ConnectInfo<SocketAddr>` | an extension of type `SocketAddr` |
 //!
-//! axum knows the address only if you serve `into_make_service_with_connect_info::<SocketAddr>()`.
+//! axum provides the address only if you serve
+//! `into_make_service_with_connect_info::<SocketAddr>()`.
+//!
 //! Behind a proxy, return `ip` from [`Builder::attributes`].
 //!
-//! If the policy takes attributes from them, the layer also sends the query, the cookies, the
-//! header `Host` and the headers `Authorization`, as `@query`, `@cookie`, `@host` and
+//! The layer also sends the query string, the cookies, and the `Host` and `Authorization` headers
+//! if the policy takes attributes from them. Their slots are `@query`, `@cookie`, `@host` and
 //! `@authorization`.
 //!
-//! Tollkeeper reads the segments `.` and `..` as steps. A router may take them for parameters, and
-//! the request would then leave its limit. So it gets a 400 if the policy has a limit or a rule for
-//! the path as that router reads it.
+//! Tollkeeper resolves `.` and `..` path segments, but a router may treat them as parameters, which
+//! would let a request evade its limit. Such a request therefore gets status 400 if the policy has
+//! a limit or rule for the path as the router sees it.
 //!
-//! # If the caller leaves, or the service fails
+//! # Cancellation and failures
 //!
-//! The permit lives in the response's future and then in its body, so a drop releases it. If a
-//! limit waits for reports, a dropped future goes on in a task for up to a minute, so that a caller
-//! cannot hide a status by leaving. An error or a panic of the service is reported as 500, and
-//! passed on.
+//! The permit is owned by the response future and then by the response body, so dropping either one
+//! releases the permit. If a limit counts reports, a dropped future continues in a background task
+//! for up to a minute, so that a caller cannot hide a status by disconnecting. An error or panic in
+//! the service is reported as status 500, and then propagated.
 //!
-//! If the policy delays a request, the future waits before it calls the service. If it is dropped
-//! meanwhile, the service is not called. Put a timeout layer inside this one, so that the delay
-//! does not count against it.
+//! If the policy delays a request, the future waits before calling the service. If the future is
+//! dropped during the delay, the service is not called. Put any timeout layer inside this one, so
+//! that the delay does not count against the timeout.
 
 mod body;
 mod builder;

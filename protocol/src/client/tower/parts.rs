@@ -1,4 +1,5 @@
-//! The parts of an HTTP request from which a policy takes attributes (`SPEC.md`, section 5.3).
+//! Supplies the parts of an HTTP request from which a policy takes attributes, such as `@cookie`.
+//! See `SPEC.md`, section 5.3.
 
 use alloc::vec::Vec;
 
@@ -9,10 +10,12 @@ use http::{HeaderValue, Uri};
 use crate::client::args::SlotFallback;
 use crate::limits::LONG_VALUE_BYTES_MAX;
 
-/// Stands for a part that is too long. The server refuses the request only if a limit needs it.
+/// Replaces a part that is too long. The server then refuses the request only if a limit needs that
+/// part.
 const TOO_LONG_PLACEHOLDER: &str = "(unreadable value)";
 
-/// Shares the bytes of a request's head, because the slots may change during a check.
+/// The parts of a request's head, sharing its bytes. All parts are kept, because the handle's slots
+/// may change during a check.
 #[derive(Debug)]
 pub(super) struct RequestParts {
     uri: Uri,

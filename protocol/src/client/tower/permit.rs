@@ -1,4 +1,4 @@
-//! A guard that renews its permit while it lives, and releases it when it is dropped.
+//! Renews a permit while its request runs, and releases it afterwards.
 
 use alloc::boxed::Box;
 use alloc::format;
@@ -17,12 +17,13 @@ use crate::permit::{Permit, PermitId};
 const RENEWALS_PER_LEASE: u64 = 3;
 const RENEWAL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 
-/// Says whether a node has confirmed a RELEASE.
+/// A future that returns whether the server confirmed a release.
 type ReleaseAck = Pin<Box<dyn Future<Output = bool> + Send>>;
 
-/// A permit that is renewed after each third of its lease, and released when this is dropped.
+/// A guard for a permit on a concurrency limit.
 ///
-/// The name is released. It has nothing to do with the holds of reservations.
+/// The permit is renewed after each third of its lease, and released when the guard is dropped.
+/// Despite the name, this type is unrelated to the holds of reservations.
 #[must_use = "a permit that is dropped at once is released"]
 pub struct HeldPermit {
     state: Arc<LimiterState>,
@@ -41,7 +42,7 @@ impl HeldPermit {
 impl Drop for HeldPermit {
     fn drop(&mut self) {
         if let Some(released) = self.released.take() {
-            // This fails only if the runtime has stopped. The permit then ends with its lease.
+            // If the runtime has shut down, this fails and the permit ends when its lease expires.
             let _ = released.send(Box::pin(self.state.cluster().release_now(self.id)));
         }
     }
@@ -72,7 +73,7 @@ async fn renew_until_released(
     }
 }
 
-/// Renews a permit for as long as the server knows it.
+/// Renews `permit` periodically. Returns only if the permit has ended.
 async fn renew(state: &LimiterState, permit: Permit) {
     let mut lease_nanos = permit.expires_nanos;
     let mut sent_at = Instant::now();

@@ -1,4 +1,5 @@
-//! Reports the status of a response, even if the service fails or the caller leaves.
+//! Reports response statuses to the limits that count them, even if the service fails or the caller
+//! disconnects.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -16,12 +17,13 @@ use super::log::Warning;
 use super::state::LimiterState;
 use crate::client::CheckArgs;
 
-/// The longest time for which such a request goes on.
+/// How long a request keeps running after its caller has disconnected.
 const ABANDONED_TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest time for which a response waits until the server has its report.
+/// How long a response waits for the server to acknowledge its report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Awaits the service's response, and reports its status before the caller gets it.
+/// Awaits `response`, and reports its status before returning it. An error or a panic is reported
+/// as 500.
 pub(super) async fn with_status_report<B, E>(
     state: Arc<LimiterState>,
     args: CheckArgs,
@@ -46,7 +48,7 @@ pub(super) async fn with_status_report<B, E>(
     outcome.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-/// The work on a request. If it is dropped and a limit waits for reports, a task finishes it.
+/// A future that continues in the background when dropped, if the API counts reports.
 pub(super) struct DetachOnDrop<F: Future + Send + 'static> {
     state: Arc<LimiterState>,
     runtime: runtime::Handle,
@@ -63,7 +65,7 @@ impl<F: Future + Send + 'static> Future for DetachOnDrop<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        // It is taken out, so that work which panics is not polled again.
+        // Take the future out, so that it is not polled again if it panics.
         let mut work = self.future.take().expect("a future is not polled after its end");
         let poll = work.as_mut().poll(context);
         self.future = poll.is_pending().then_some(work);

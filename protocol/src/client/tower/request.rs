@@ -1,4 +1,4 @@
-//! Turns the head of a request into the arguments of its check.
+//! Extracts a check's attributes and costs from an HTTP request.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -15,12 +15,11 @@ use crate::client::{CheckArgs, Description};
 use crate::limits::COST_MAX;
 use crate::request::Form;
 
-/// The attributes and costs of a request.
 pub(super) struct CheckInputs {
     attributes: NamedValues<Vec<u8>>,
     costs: NamedValues<u64>,
     parts: Arc<RequestParts>,
-    /// The address of the connection, unless the application has named another `ip`.
+    /// The peer's address, if it is used as the `ip` attribute.
     pub(super) counted_peer: Option<IpAddr>,
 }
 
@@ -50,7 +49,7 @@ impl CheckInputs {
         })
     }
 
-    /// Whether both have the same attributes and costs, in any order.
+    /// Returns whether the attributes and costs are the same, in any order.
     pub(super) fn is_equivalent(&self, other: &Self) -> bool {
         fn same_elements<T: PartialEq>(one: &[T], other: &[T]) -> bool {
             one.len() == other.len() && one.iter().all(|entry| other.contains(entry))
@@ -59,8 +58,10 @@ impl CheckInputs {
             && same_elements(&self.costs, &other.costs)
     }
 
-    /// Why these facts cannot be used. The server must not see values that are too long, because
-    /// after some of them it closes the connection, which all requests share.
+    /// Returns the reason to reject the request with status 400, if any.
+    ///
+    /// Oversized values must not reach the server, because some of them make it close the
+    /// connection that all requests share.
     pub(super) fn validation_error(
         &self,
         description: &Description,
@@ -101,8 +102,10 @@ impl CheckInputs {
         args
     }
 
-    /// The server resolves the segments `.` and `..`, while a router may take them for parameters.
-    /// If the path has such segments, this returns one that the server reads as that router does:
+    /// Returns a path that the server reads the way a router might, or `None` if the path has no
+    /// `.` or `..` segment.
+    ///
+    /// The server resolves such segments, but a router may treat them as parameters. For example,
     /// `/users/../posts` becomes `/users/.../posts`.
     pub(super) fn escape_dot_segments(&self) -> Option<String> {
         let (_, path) = self.attributes.iter().rfind(|(name, _)| name == "path")?;
@@ -129,7 +132,8 @@ fn peer_address(request: &Parts) -> Option<SocketAddr> {
     request.extensions.get().copied()
 }
 
-/// How many dots a text has, plain or escaped, if it has nothing else.
+/// Returns the number of literal or percent-encoded dots, or `None` if `text` contains anything
+/// else.
 fn count_dots(mut text: &str) -> Option<usize> {
     let mut count = 0;
     while !text.is_empty() {
@@ -139,7 +143,8 @@ fn count_dots(mut text: &str) -> Option<usize> {
     Some(count)
 }
 
-/// Escapes what is text to a router, but would make the server split or remove a segment.
+/// Escapes characters that a router treats as literal text, but that would make the server split or
+/// remove a segment.
 fn escape_segments(path: &str) -> String {
     if !path.contains(['\\', ';']) {
         return path.into();

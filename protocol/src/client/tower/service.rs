@@ -1,4 +1,4 @@
-//! The service: calls the inner service if the [`Verdict`] on a request lets it pass.
+//! The tower service that checks each request before passing it on.
 
 use alloc::boxed::Box;
 use alloc::format;
@@ -19,7 +19,7 @@ use super::request::CheckInputs;
 use super::verdict::{Verdict, plain_refusal};
 use super::{HeldPermit, Limiter, ResponseBody};
 
-/// A service whose requests a [`Limiter`] decides.
+/// A service wrapped by a [`Limiter`].
 #[derive(Clone, Debug)]
 pub struct Limited<S> {
     inner: S,
@@ -51,11 +51,12 @@ where
     }
 
     fn call(&mut self, request: Request<In>) -> Self::Future {
-        // The request takes the service that is ready. Its clone may not be.
+        // Only this instance has been polled ready, so use it and leave the clone behind.
         let fresh = self.clone();
         let ready = core::mem::replace(self, fresh);
 
-        // The permit stays with the caller, even if the work goes on without them.
+        // The caller's future owns the permit, even if the work continues after that future is
+        // dropped.
         let (hand_over, mut permit) = oneshot::channel();
         let state = ready.limiter.state.clone();
         let work = ready.serve(request, hand_over);
@@ -67,7 +68,7 @@ where
 }
 
 impl<S> Limited<S> {
-    /// Checks a request, and answers it. If it passes, its permit goes to `hand_over`.
+    /// Checks and serves a request. If the request is allowed, its permit is sent to `hand_over`.
     async fn serve<In, Out>(
         self,
         request: Request<In>,
@@ -109,7 +110,7 @@ impl<S> Limited<S> {
             Verdict::Refuse(response) => return Ok(response.map(ResponseBody::from_bytes)),
         };
 
-        // The channel closes when the caller leaves. Nobody reads this response then.
+        // The channel closes if the caller disconnects, so this response is never read.
         if !delay.is_zero() && timeout(delay, hand_over.closed()).await.is_ok() {
             return Ok(Response::new(ResponseBody::from_bytes(Bytes::new())));
         }
@@ -124,7 +125,7 @@ impl<S> Limited<S> {
             _ => response.await?,
         };
 
-        // A header that the service has set replaces the policy's.
+        // Headers set by the service override the policy's.
         headers.extend(core::mem::take(response.headers_mut()));
         *response.headers_mut() = headers;
         Ok(response.map(ResponseBody::from_service))

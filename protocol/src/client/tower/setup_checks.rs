@@ -1,5 +1,5 @@
-//! Finds mistakes in how the layer is set up: a request that meets it twice, and a proxy that
-//! counts as the caller.
+//! Detects two configuration mistakes: a layer that is applied twice, and a proxy whose address is
+//! counted instead of the caller's.
 
 use alloc::format;
 use alloc::sync::Arc;
@@ -14,7 +14,7 @@ use super::state::LimiterState;
 
 const FORWARDED_HEADERS: [&str; 3] = ["x-forwarded-for", "forwarded", "x-real-ip"];
 
-/// An extension with the checks that a request has passed.
+/// A request extension that lists the limiters that the request has passed through.
 #[derive(Clone, Default)]
 struct PassedChecks(Vec<PassedCheck>);
 
@@ -25,7 +25,8 @@ struct PassedCheck {
 }
 
 impl LimiterState {
-    /// Notes a check of a request. Returns whether the request has passed the same check before.
+    /// Records this check in `request`, and returns whether an outer layer has already made the
+    /// same check.
     pub(super) fn detect_duplicate_check(
         self: &Arc<Self>,
         request: &mut Parts,
@@ -60,7 +61,8 @@ impl LimiterState {
         is_same
     }
 
-    /// Warns if a proxy names callers, and the address that counts is still its own.
+    /// Warns if the request came through a proxy, but the `ip` attribute is still the proxy's own
+    /// address.
     pub(super) fn warn_if_proxied(&self, request: &Parts, check_inputs: &CheckInputs) {
         let Some(peer) = check_inputs.counted_peer else { return };
         if self.has_warned_proxy.load(Ordering::Relaxed) || !is_forwarded_for_another(request, peer)
@@ -80,7 +82,7 @@ impl LimiterState {
     }
 }
 
-/// Whether a request has headers of a proxy, and none of them names `peer`.
+/// Returns whether the request has forwarding headers that do not mention `peer`.
 fn is_forwarded_for_another(request: &Parts, peer: IpAddr) -> bool {
     let lines = FORWARDED_HEADERS.iter().flat_map(|name| request.headers.get_all(*name));
     let mut words = lines

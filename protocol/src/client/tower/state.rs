@@ -1,4 +1,4 @@
-//! The state of a [`Limiter`](super::Limiter), and the tasks that keep it up to date.
+//! The state that a limiter's clones share, and its background tasks.
 
 use alloc::format;
 use alloc::string::String;
@@ -18,31 +18,28 @@ use crate::client::{
     SecretFiles,
 };
 
-/// How often the log is asked for counts that are due.
+/// How often throttled warnings are flushed.
 const LOG_TICK: Duration = Duration::from_secs(1);
-/// Most requests that wait for their turn, or that have told the server that they can.
+/// The maximum number of requests that are being delayed, or have told the server that they can
+/// wait.
 const DELAYED_MAX: usize = 10_000;
-/// Most requests that go on without their callers.
+/// The maximum number of requests that keep running after their callers have disconnected.
 const ABANDONED_MAX: usize = 10_000;
 
-/// What a limiter shares with its tasks.
 pub(super) struct LimiterState {
     pub(super) settings: Builder,
     files: SecretFiles,
-    /// Whether the layer lets every request pass.
+    /// Whether `TOLLKEEPER_OFF` lets every request through unchecked.
     pub(super) is_disabled: bool,
     pub(super) health: Health,
-    /// Whether the log has each of these mistakes of the setup, which would recur with each
-    /// request.
+    /// Setup mistakes recur on every request, so each is logged only once.
     pub(super) has_warned_proxy: AtomicBool,
     pub(super) has_warned_duplicate: AtomicBool,
-    /// A place for each request that goes on without its caller.
     pub(super) abandoned_slots: Semaphore,
-    /// A place for each request that may be delayed.
     pub(super) delayed_slots: Semaphore,
     cluster: OnceLock<Cluster>,
     handle: OnceLock<Handle>,
-    /// Notified if the handle's description may be out of date.
+    /// Notified when the handle should be prepared again.
     outdated: Notify,
     log: Mutex<WarningThrottle>,
 }
@@ -68,6 +65,7 @@ impl LimiterState {
         })
     }
 
+    /// Returns the client, which is started on first use. Requires a tokio runtime.
     pub(super) fn cluster(&self) -> &Cluster {
         self.cluster.get_or_init(|| {
             let cluster =
@@ -84,7 +82,6 @@ impl LimiterState {
         self.description().is_some_and(|known| known.counts_reports)
     }
 
-    /// Makes a call that has the whole timeout, unless Tollkeeper is down.
     pub(super) async fn call<T>(
         &self,
         call: impl Future<Output = Result<T, ClientError>>,
@@ -111,7 +108,7 @@ impl LimiterState {
         }
     }
 
-    /// Notes that a request has got a decision.
+    /// Logs the end of an outage, if there was one.
     pub(super) fn record_decision(&self) {
         let line = self.lock_log().end_outage();
         self.write_lines(line);
@@ -137,7 +134,8 @@ impl LimiterState {
         let args = args.deadline(until.saturating_duration_since(Instant::now()));
         let answer = self.cluster().request_decision(handle, &args, decision_request).await?;
 
-        // A new policy may keep the layout, and still change `when_unavailable` or the reports.
+        // A new policy can change `when_unavailable` or `counts_reports` without changing the
+        // layout.
         if answer.provenance.policy_version != handle.description().policy_version {
             self.outdated.notify_one();
         }
@@ -159,10 +157,11 @@ impl LimiterState {
         Ok(handle)
     }
 
-    /// Prepares the API at the start, and whenever its description may be out of date.
+    /// Prepares the API at startup, and again whenever its description may be out of date.
     pub(super) async fn refresh_handle_loop(self: Arc<Self>) {
         loop {
-            // Only calls decide whether Tollkeeper is down, and they meet any error again.
+            // This bypasses the circuit breaker. Calls will hit the same error, and only calls
+            // determine whether Tollkeeper is down.
             if self.prepare().await.is_err_and(|error| error.is_unavailable()) {
                 sleep(PROBE_INTERVAL).await;
             } else {
@@ -171,7 +170,6 @@ impl LimiterState {
         }
     }
 
-    /// Writes the warnings that were only counted, when they are due.
     pub(super) async fn flush_warnings_loop(self: Arc<Self>) {
         loop {
             sleep(LOG_TICK).await;
@@ -180,7 +178,7 @@ impl LimiterState {
         }
     }
 
-    /// Tries one node whenever Tollkeeper is down.
+    /// Probes `node` whenever the circuit breaker is open.
     pub(super) async fn probe_loop(self: Arc<Self>, node: usize) {
         loop {
             self.health.probe_until_up(self.cluster(), node).await;
@@ -190,7 +188,7 @@ impl LimiterState {
 }
 
 fn log_events(state: Weak<LimiterState>, settings: &Builder) -> Arc<OnEvent> {
-    // A settlement can outlive the limiter.
+    // Billing lines do not go through `state`, because a settlement can outlive the limiter.
     let log = settings.log.clone();
     Arc::new(move |event| {
         if let Some(line) = event.billing_line() {

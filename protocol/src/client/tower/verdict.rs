@@ -1,4 +1,4 @@
-//! Checks a request, and turns the outcome into headers for its response, or into a refusal.
+//! Checks an HTTP request, and converts the outcome into response headers or a refusal.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -19,12 +19,12 @@ use crate::client::{Answer, CheckArgs, ClientError};
 use crate::request::Form;
 use crate::status::{Code, WhenUnavailable};
 
-/// What becomes of a request.
 pub(super) enum Verdict {
-    /// It may start after the delay. Its response gets the headers.
     Pass {
+        /// Headers to add to the inner service's response.
         headers: HeaderMap,
         permit: Option<HeldPermit>,
+        /// How long to wait before calling the inner service.
         delay: Duration,
     },
     Refuse(Response<Bytes>),
@@ -39,7 +39,8 @@ impl Limiter {
     ) -> Verdict {
         let hides_limit = match check_inputs.escape_dot_segments() {
             Some(path) => {
-                // Dots are harmless only if the path, as the router reads it, matches no limit.
+                // Dot segments are harmless only if the path, as a router sees it, matches no
+                // limit.
                 let peeked = self.peek(check_inputs.to_args().value("path", path)).await;
                 let is_harmless = peeked.is_ok_and(|answer| answer.unmatched);
                 !is_harmless
@@ -59,7 +60,7 @@ impl Limiter {
         let outcome = self.check(args).await;
         self.state.warn_if_proxied(head, check_inputs);
 
-        // The policy may have become known, or another one, during the check.
+        // The description may have arrived or changed during the check.
         if let Some(fault) = fault() {
             return self.bad_request(&fault);
         }
@@ -74,7 +75,6 @@ impl Limiter {
         self.expose_decision(head, decided, verdict)
     }
 
-    /// The verdict after a check that has ended with an error.
     fn error_verdict(&self, error: &ClientError) -> Verdict {
         match (error, error.code()) {
             (ClientError::BadArgument(_), _)
@@ -93,7 +93,8 @@ impl Limiter {
         }
     }
 
-    /// Shows a decision to the application, which may answer a denial itself.
+    /// Passes the decision to `on_denied` for a denial, or to the inner service as a request
+    /// extension.
     fn expose_decision(
         &self,
         head: &mut Parts,
@@ -120,7 +121,7 @@ impl Limiter {
         }
     }
 
-    /// The verdict by a server's answer. It takes the answer's `rendered`.
+    /// Converts the server's answer into a verdict, consuming `answer.rendered`.
     fn answer_verdict(&self, answer: &mut Answer, permit: Option<HeldPermit>) -> Verdict {
         if answer.failed_open {
             let text = if answer.is_local() {
@@ -154,7 +155,8 @@ impl Limiter {
         refusal(denial_status(rendered.status), self.header_map(&rendered.headers), body)
     }
 
-    /// The verdict by `when_unavailable`.
+    /// Fails open or closed by the policy's rule, or by the builder's if the policy is not known
+    /// yet.
     fn unavailable_verdict(&self, reason: &str) -> Verdict {
         let (when_unavailable, status) = match self.description() {
             Some(known) => (known.when_unavailable, denial_status(known.denied_status)),
@@ -201,6 +203,7 @@ impl Limiter {
     }
 }
 
+/// Returns whether the error is caused by misconfiguration, which must not fail open.
 fn is_setup_error(error: &ClientError) -> bool {
     use Code::{Forbidden, Unauthenticated, UnknownApi, UnknownClass, UnsupportedVersion};
     error.is_untrusted()
@@ -210,13 +213,13 @@ fn is_setup_error(error: &ClientError) -> bool {
         )
 }
 
-/// The status of a denial. One that cannot end a response becomes 429.
+/// Converts a status from the policy, using 429 if it is invalid or informational.
 fn denial_status(number: u16) -> StatusCode {
     let status = StatusCode::from_u16(number).ok().filter(|status| !status.is_informational());
     status.unwrap_or(StatusCode::TOO_MANY_REQUESTS)
 }
 
-/// A refusal whose text says no more than its status.
+/// Builds a refusal whose body is only the status's reason phrase.
 pub(super) fn plain_refusal(status: StatusCode, mut headers: HeaderMap) -> Verdict {
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     refusal(status, headers, status.canonical_reason().unwrap_or("Refused").into())
