@@ -1,8 +1,8 @@
-//! Reads and writes single fields. No other file takes bytes apart.
+//! The primitives from which messages are decoded and encoded.
 //!
-//! A [`Reader`] reads fields from a slice, and a [`Writer`] appends one message to a vector that
-//! the caller reuses. A [`List`] or [`Sparse`] has either values that are to be written, or
-//! received bytes that were checked once. So reading a message allocates nothing.
+//! [`Reader`] and [`Writer`] handle little-endian integers and length-prefixed strings. [`List`]
+//! and [`Sparse`] borrow either the caller's slice or validated wire bytes, so one message type
+//! serves both directions and decoding never allocates.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -12,12 +12,16 @@ use crate::header::{CALL_FIELD, Envelope, FLAGS_FIELD, Flags, OP_FIELD, Op};
 use crate::limits::{HEADER_BYTES, NAME_BYTES_MAX};
 use crate::status::Code;
 
-/// Reads the fields of one body. The methods that make errors take it by value, so that the fast
-/// path can keep it in registers.
+/// A bounds-checked cursor over the bytes of a message.
+///
+/// Each read takes the name of the field, which is reported in the [`DecodeError`] if the read
+/// fails. To report an error at the start of a field, copy the reader before reading the field. The
+/// methods that build errors take `self` by value, so that the fast path can keep the reader in
+/// registers.
 #[derive(Clone, Copy, Debug)]
 pub struct Reader<'a> {
     rest: &'a [u8],
-    /// Offset in the frame of the first byte after `rest`.
+    /// The frame offset just past `rest`. Storing the end means that a read updates only `rest`.
     end: u32,
 }
 
@@ -26,7 +30,8 @@ macro_rules! read_number {
         $($(#[$meta])*
         ///
         /// # Errors
-        /// `BAD_FRAME` if the bytes end before the field does.
+        ///
+        /// Fails with `BAD_FRAME` if the field is truncated.
         #[inline]
         pub fn $name(&mut self, field: &'static str) -> Result<$repr, DecodeError> {
             match self.rest.split_first_chunk() {
@@ -41,19 +46,19 @@ macro_rules! read_number {
 }
 
 impl<'a> Reader<'a> {
-    /// A reader of `bytes`, which begin at byte `offset` of their frame.
+    /// Creates a reader over `bytes`, which start `offset` bytes into their frame.
     #[inline]
     pub fn new(bytes: &'a [u8], offset: u32) -> Self {
         Self { rest: bytes, end: offset.wrapping_add(bytes.len() as u32) }
     }
 
-    /// Offset of the next field in the frame.
+    /// Returns the offset of the next byte from the start of the frame.
     #[inline]
     pub fn offset(&self) -> u32 {
         self.end.wrapping_sub(self.rest.len() as u32)
     }
 
-    /// The bytes that have not been read yet.
+    /// Returns the unread bytes without consuming them.
     #[inline]
     pub fn rest(&self) -> &'a [u8] {
         self.rest
@@ -62,18 +67,19 @@ impl<'a> Reader<'a> {
     read_number! {
         /// Reads one byte.
         u8 u8,
-        /// Reads a number of two bytes.
+        /// Reads a little-endian `u16`.
         u16 u16,
-        /// Reads a number of four bytes.
+        /// Reads a little-endian `u32`.
         u32 u32,
-        /// Reads a number of eight bytes.
+        /// Reads a little-endian `u64`.
         u64 u64,
     }
 
     /// Reads `count` bytes.
     ///
     /// # Errors
-    /// `BAD_FRAME` if there are fewer.
+    ///
+    /// Fails with `BAD_FRAME` if fewer bytes remain.
     #[inline]
     pub fn take(&mut self, count: usize, field: &'static str) -> Result<&'a [u8], DecodeError> {
         match self.rest.split_at_checked(count) {
@@ -85,10 +91,11 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads `N` bytes as an array.
+    /// Reads `N` bytes into an array.
     ///
     /// # Errors
-    /// `BAD_FRAME` if there are fewer.
+    ///
+    /// Fails with `BAD_FRAME` if fewer bytes remain.
     #[inline]
     pub fn bytes<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], DecodeError> {
         match self.rest.split_first_chunk() {
@@ -100,17 +107,18 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads a two-byte length of at most `max`, and that many bytes.
+    /// Reads a byte string of at most `max` bytes, prefixed with a `u16` length.
     ///
     /// # Errors
-    /// `TOO_LARGE` above `max`, `BAD_FRAME` if the bytes end before the field does.
+    ///
+    /// Fails with `TOO_LARGE` if the length exceeds `max`, or `BAD_FRAME` if the field is
+    /// truncated.
     #[inline]
     pub fn bytes16(&mut self, field: &'static str, max: usize) -> Result<&'a [u8], DecodeError> {
         self.try_bytes16(max).ok_or_else(|| self.bytes16_error(field, max))
     }
 
-    /// Like [`bytes16`](Self::bytes16), for the fast path: if it fails, it makes no error and reads
-    /// nothing.
+    /// Reads like `bytes16`, but builds no error. Consumes nothing on failure.
     #[inline(always)]
     fn try_bytes16(&mut self, max: usize) -> Option<&'a [u8]> {
         let (length, rest) = self.rest.split_first_chunk()?;
@@ -123,6 +131,7 @@ impl<'a> Reader<'a> {
         Some(bytes)
     }
 
+    /// Builds the error for a failed `try_bytes16` at this position.
     #[cold]
     #[inline(never)]
     fn bytes16_error(self, field: &'static str, max: usize) -> DecodeError {
@@ -136,20 +145,23 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads a two-byte length of at most `max`, and that many bytes of UTF-8.
+    /// Reads a UTF-8 string of at most `max` bytes, prefixed with a `u16` length.
     ///
     /// # Errors
-    /// Those of [`bytes16`](Self::bytes16), and `BAD_FRAME` if the bytes are not UTF-8.
+    ///
+    /// Fails like [`Reader::bytes16`], and with `BAD_FRAME` if the string is not UTF-8.
     pub fn text16(&mut self, field: &'static str, max: usize) -> Result<&'a str, DecodeError> {
         let at = *self;
         let bytes = self.bytes16(field, max)?;
         core::str::from_utf8(bytes).map_err(|error| at.utf8_error(field, error.valid_up_to()))
     }
 
-    /// Reads a name: a one-byte length of at most [`NAME_BYTES_MAX`], and that many bytes of UTF-8.
+    /// Reads a UTF-8 string of at most [`NAME_BYTES_MAX`] bytes, prefixed with a `u8` length.
     ///
     /// # Errors
-    /// `TOO_LARGE` above the maximum, `BAD_FRAME` if it is cut off or not UTF-8.
+    ///
+    /// Fails with `TOO_LARGE` if the name is too long, or `BAD_FRAME` if it is truncated or not
+    /// UTF-8.
     pub fn name(&mut self, field: &'static str) -> Result<&'a str, DecodeError> {
         let at = *self;
         let length = usize::from(self.u8(field)?);
@@ -161,11 +173,11 @@ impl<'a> Reader<'a> {
         core::str::from_utf8(bytes).map_err(|error| at.utf8_error(field, error.valid_up_to()))
     }
 
-    /// Reads a list of `count` elements. It checks each one now, so that iterating later cannot
-    /// fail.
+    /// Reads and validates `count` elements, so that iterating over the list cannot fail.
     ///
     /// # Errors
-    /// That of the first malformed element.
+    ///
+    /// Returns the error of the first invalid element.
     pub fn list<T: Element<'a>>(&mut self, count: usize) -> Result<List<'a, T>, DecodeError> {
         let begin = *self;
         for _ in 0..count {
@@ -174,10 +186,12 @@ impl<'a> Reader<'a> {
         Ok(List(Repr::Wire { count, reader: begin }))
     }
 
-    /// Reads one value with a two-byte length for each bit of `presence`, and checks each one now.
+    /// Reads and validates one `u16`-prefixed byte string for each bit set in `presence`.
     ///
     /// # Errors
-    /// `TOO_LARGE` for a value above `max`, `BAD_FRAME` if the bytes end too early.
+    ///
+    /// Fails with `TOO_LARGE` if a value is longer than `max`, or `BAD_FRAME` if a value is
+    /// truncated.
     #[inline]
     pub fn sparse(
         &mut self,
@@ -196,10 +210,11 @@ impl<'a> Reader<'a> {
         Ok(Sparse(SparseRepr::Wire { presence, reader: begin }))
     }
 
-    /// Ends a request: no bytes may be left.
+    /// Checks that the whole body has been read, as the protocol requires for requests.
     ///
     /// # Errors
-    /// `BAD_FRAME` with the number of bytes left.
+    ///
+    /// Fails with `BAD_FRAME`, reporting the number of unread bytes.
     #[inline]
     pub fn finish(&self) -> Result<(), DecodeError> {
         if self.rest.is_empty() {
@@ -209,7 +224,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The error for a field of `needed` bytes that is cut off.
+    /// Returns the error for a field that needs `needed` bytes when fewer remain.
     #[cold]
     #[inline(never)]
     pub fn truncated(self, field: &'static str, needed: usize) -> DecodeError {
@@ -217,7 +232,7 @@ impl<'a> Reader<'a> {
         self.out_of_range(Code::BadFrame, field, self.rest.len() as u64, needed, needed)
     }
 
-    /// The error for a number here that is not between `min` and `max`.
+    /// Returns the error for a value at this position that is outside `min..=max`.
     #[cold]
     #[inline(never)]
     pub fn out_of_range(
@@ -231,7 +246,7 @@ impl<'a> Reader<'a> {
         DecodeError { code, field, offset: self.offset(), found, min, max }
     }
 
-    /// The error for a number here that has no meaning.
+    /// Returns the error for an unknown enum value at this position.
     #[cold]
     #[inline(never)]
     pub fn unknown(self, field: &'static str, found: u64) -> DecodeError {
@@ -245,15 +260,12 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// An element of a [`List`].
+/// A value that can be stored in a [`List`].
 pub trait Element<'a>: Copy {
-    /// Reads one element.
-    ///
-    /// # Errors
-    /// If the bytes are not a valid element.
+    /// Reads and validates one element.
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError>;
 
-    /// Appends this element.
+    /// Writes one element. Errors are recorded in `writer`.
     fn write(&self, writer: &mut Writer<'_>);
 }
 
@@ -269,7 +281,7 @@ impl<'a> Element<'a> for u64 {
     }
 }
 
-/// The name of a meter or a header.
+/// A name, such as that of a meter or header.
 impl<'a> Element<'a> for &'a str {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
         reader.name("name")
@@ -280,21 +292,25 @@ impl<'a> Element<'a> for &'a str {
     }
 }
 
-/// A list of elements: either values to write, or received bytes that were already checked.
+/// A borrowed sequence, backed by either a slice or validated wire bytes.
+///
+/// Build a list from a slice or array reference with `into()`. A decoded list parses its elements
+/// again on each iteration.
 #[derive(Clone, Copy)]
 pub struct List<'a, T>(Repr<'a, T>);
 
 #[derive(Clone, Copy)]
 enum Repr<'a, T> {
     Values(&'a [T]),
+    /// `reader` is positioned at the first of `count` validated elements.
     Wire { count: usize, reader: Reader<'a> },
 }
 
 impl<'a, T: Element<'a>> List<'a, T> {
-    /// No elements.
+    /// The empty list.
     pub const EMPTY: Self = Self(Repr::Values(&[]));
 
-    /// The number of elements.
+    /// Returns the number of elements.
     #[inline]
     pub fn len(&self) -> usize {
         match self.0 {
@@ -303,19 +319,19 @@ impl<'a, T: Element<'a>> List<'a, T> {
         }
     }
 
-    /// Whether the list has no elements.
+    /// Returns `true` if the list has no elements.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The elements in order.
+    /// Returns an iterator over the elements, by value.
     #[inline]
     pub fn iter(&self) -> ListIter<'a, T> {
         ListIter(self.0)
     }
 
-    /// Appends every element.
+    /// Writes the elements, without a count.
     pub fn write(&self, writer: &mut Writer<'_>) {
         for element in self.iter() {
             element.write(writer);
@@ -357,7 +373,7 @@ impl<'a, T: Element<'a>> IntoIterator for List<'a, T> {
     }
 }
 
-/// The elements of a [`List`] in order.
+/// An iterator over a [`List`].
 #[derive(Clone)]
 pub struct ListIter<'a, T>(Repr<'a, T>);
 
@@ -380,7 +396,10 @@ impl<'a, T: Element<'a>> Iterator for ListIter<'a, T> {
     }
 }
 
-/// Values for some indexes of a known list of names: the slots or the headers of a handle.
+/// A borrowed sequence of up to 64 optional byte strings, such as slot values or header values.
+///
+/// On the wire, a presence bitmap says which indexes have a value. Only those values are sent, in
+/// index order, each with a `u16` length. An empty value is distinct from an absent one.
 #[derive(Clone, Copy)]
 pub struct Sparse<'a>(SparseRepr<'a>);
 
@@ -391,22 +410,26 @@ enum SparseRepr<'a> {
 }
 
 impl<'a> Sparse<'a> {
-    /// No values.
+    /// A sequence with no values.
     pub const EMPTY: Self = Self(SparseRepr::Values { values: &[], may_be_long: false });
 
-    /// Like [`Sparse::from`], but a request takes longer values, and then has
-    /// [`Flags::LONG_VALUES`].
+    /// Wraps slot values that may be as long as
+    /// [`LONG_VALUE_BYTES_MAX`](crate::limits::LONG_VALUE_BYTES_MAX).
+    ///
+    /// Encoding sets [`Flags::LONG_VALUES`] only if a value needs the flag.
     pub fn long(values: &'a [Option<&'a [u8]>]) -> Self {
         Self(SparseRepr::Values { values, may_be_long: true })
     }
 
-    /// Whether values may be long. Decoded ones may, so that they can be encoded again.
+    /// Returns `true` if encoding may set `LONG_VALUES`. Decoded values qualify, so that any
+    /// decoded request can be encoded again.
     pub(crate) fn may_be_long(&self) -> bool {
         !matches!(self.0, SparseRepr::Values { may_be_long: false, .. })
     }
 
-    /// The values in `bytes`, if `bytes` has exactly one for each bit of `presence` and none is
-    /// longer than `max`. This is for the fast path: its only state is the position in `bytes`.
+    /// Validates like `Reader::sparse`, but builds no error. The values must fill `bytes` exactly.
+    ///
+    /// This is on the fast path, so it walks a plain slice instead of a `Reader`.
     #[inline(always)]
     pub(crate) fn try_from_exact(presence: u64, bytes: &'a [u8], max: usize) -> Option<Self> {
         let mut left = presence;
@@ -426,7 +449,8 @@ impl<'a> Sparse<'a> {
         Some(Self(SparseRepr::Wire { presence, reader: Reader::new(bytes, 0) }))
     }
 
-    /// One bit for each index that has a value. Values at indexes above 63 are ignored.
+    /// Returns the presence bitmap, in which bit `i` is set if index `i` has a value. Indexes above
+    /// 63 are ignored.
     #[inline]
     pub fn presence(&self) -> u64 {
         match self.0 {
@@ -439,13 +463,14 @@ impl<'a> Sparse<'a> {
         }
     }
 
-    /// The index and value of each value that is present, in order.
+    /// Returns an iterator over the present values and their indexes, in index order.
     #[inline]
     pub fn iter(&self) -> SparseIter<'a> {
         SparseIter { left: self.presence(), repr: self.0 }
     }
 
-    /// The value at `index`, if present. This searches the list, except for the first value.
+    /// Returns the value at `index`, or `None` if it is absent. Finding any value but the first
+    /// takes a linear search.
     #[inline(always)]
     pub fn value(&self, index: usize) -> Option<&'a [u8]> {
         if let SparseRepr::Wire { presence, mut reader } = self.0
@@ -456,7 +481,7 @@ impl<'a> Sparse<'a> {
         self.iter().find(|(at, _)| *at == index).map(|(_, value)| value)
     }
 
-    /// Appends each present value with a two-byte length.
+    /// Writes the present values, each of at most `max` bytes, without the bitmap.
     pub fn write(&self, writer: &mut Writer<'_>, field: &'static str, max: usize) {
         for (_, value) in self.iter() {
             writer.bytes16(field, value, max);
@@ -482,9 +507,10 @@ impl fmt::Debug for Sparse<'_> {
     }
 }
 
-/// The index and value of each present value of a [`Sparse`], in order.
+/// An iterator over the `(index, value)` pairs of a [`Sparse`].
 #[derive(Clone)]
 pub struct SparseIter<'a> {
+    /// The presence bits of the values not yet yielded.
     left: u64,
     repr: SparseRepr<'a>,
 }
@@ -507,17 +533,20 @@ impl<'a> Iterator for SparseIter<'a> {
     }
 }
 
-/// Appends one message to a vector. If a field does not fit, [`finish`](Self::finish) fails and
-/// removes what was appended.
+/// An encoder that appends one message to a buffer.
+///
+/// Writes do not return errors. The writer records the first field that exceeds its maximum, and
+/// [`Writer::finish`] then removes the partial message and returns that error.
 #[derive(Debug)]
 pub struct Writer<'b> {
     out: &'b mut Vec<u8>,
+    /// Where the message starts in `out`.
     start: usize,
     error: Option<EncodeError>,
 }
 
 impl<'b> Writer<'b> {
-    /// Begins a message with its header. [`finish`](Self::finish) fills in the length.
+    /// Starts a message by writing its header. [`Writer::finish`] fills in the length.
     #[inline]
     pub fn begin(out: &'b mut Vec<u8>, envelope: Envelope, op: Op, flags: Flags) -> Self {
         let start = out.len();
@@ -531,48 +560,48 @@ impl<'b> Writer<'b> {
         Self { out, start, error: None }
     }
 
-    /// Begins fields without a header.
+    /// Starts writing without a header. End with [`Writer::finish_bare`].
     pub fn bare(out: &'b mut Vec<u8>) -> Self {
         let start = out.len();
         Self { out, start, error: None }
     }
 
-    /// Adds flags to the header with which the message began.
+    /// Sets `flags` in the header. The writer must have been created with `begin`.
     pub(crate) fn add_flags(&mut self, flags: Flags) {
         flags.set_in(self.out.get_mut(self.start..).unwrap_or_default());
     }
 
-    /// Appends a byte.
+    /// Writes one byte.
     #[inline]
     pub fn u8(&mut self, value: u8) {
         self.out.push(value);
     }
 
-    /// Appends a number of two bytes.
+    /// Writes a little-endian `u16`.
     #[inline]
     pub fn u16(&mut self, value: u16) {
         self.out.extend_from_slice(&value.to_le_bytes());
     }
 
-    /// Appends a number of four bytes.
+    /// Writes a little-endian `u32`.
     #[inline]
     pub fn u32(&mut self, value: u32) {
         self.out.extend_from_slice(&value.to_le_bytes());
     }
 
-    /// Appends a number of eight bytes.
+    /// Writes a little-endian `u64`.
     #[inline]
     pub fn u64(&mut self, value: u64) {
         self.out.extend_from_slice(&value.to_le_bytes());
     }
 
-    /// Appends bytes as they are.
+    /// Writes `bytes` without a length prefix.
     #[inline]
     pub fn raw(&mut self, bytes: &[u8]) {
         self.out.extend_from_slice(bytes);
     }
 
-    /// Appends a two-byte length and the bytes.
+    /// Writes a byte string of at most `max` bytes, prefixed with a `u16` length.
     #[inline]
     pub fn bytes16(&mut self, field: &'static str, bytes: &[u8], max: usize) {
         if self.check(field, bytes.len() as u64, max.min(usize::from(u16::MAX)) as u64) {
@@ -581,7 +610,7 @@ impl<'b> Writer<'b> {
         }
     }
 
-    /// Appends a one-byte length and the name.
+    /// Writes a string of at most [`NAME_BYTES_MAX`] bytes, prefixed with a `u8` length.
     pub fn name(&mut self, field: &'static str, name: &str) {
         if self.check(field, name.len() as u64, NAME_BYTES_MAX as u64) {
             self.u8(name.len() as u8);
@@ -589,8 +618,7 @@ impl<'b> Writer<'b> {
         }
     }
 
-    /// Checks that `found` is at most `max`. If not, it records the error, which makes the message
-    /// fail, and returns false.
+    /// Returns whether `found` is at most `max`, and records an error for `field` if it is not.
     #[inline]
     pub fn check(&mut self, field: &'static str, found: u64, max: u64) -> bool {
         let fits = found <= max;
@@ -600,10 +628,12 @@ impl<'b> Writer<'b> {
         fits
     }
 
-    /// Ends a message that began with a header, of at most `max` bytes.
+    /// Completes the message by filling in its length.
     ///
     /// # Errors
-    /// The first field that did not fit, or the length. Then nothing is appended.
+    ///
+    /// Fails if a field exceeded its maximum, or the message is longer than `max` bytes including
+    /// its header. The buffer is then restored to its original length.
     #[inline]
     pub fn finish(mut self, max: usize) -> Result<(), EncodeError> {
         let length = self.out.len() - self.start;
@@ -617,10 +647,8 @@ impl<'b> Writer<'b> {
         }
     }
 
-    /// Ends fields that began without a header.
-    ///
-    /// # Errors
-    /// The first field that did not fit. Then nothing is appended.
+    /// Completes a write started with [`Writer::bare`]. On error, the buffer is restored to its
+    /// original length.
     pub fn finish_bare(self) -> Result<(), EncodeError> {
         match self.error {
             None => Ok(()),
@@ -635,7 +663,7 @@ impl<'b> Writer<'b> {
     }
 }
 
-/// Overwrites the four bytes at `at` with a number.
+/// Overwrites the little-endian `u32` at `at`. Does nothing if `out` is too short.
 #[inline]
 pub(crate) fn patch_u32(out: &mut [u8], at: usize, value: u32) {
     if let Some(bytes) = out.get_mut(at..at + 4) {

@@ -1,36 +1,34 @@
-//! The errors of decoding and encoding.
+//! Errors from framing, decoding and encoding.
 //!
-//! Each has the field, the number found and the numbers allowed. The text is made only when it is
-//! printed.
+//! Each error holds the field, the value found and the values allowed. The message is formatted
+//! only when it is displayed. These are local errors: an error that a server sends is an
+//! [`ErrorAnswer`](crate::response::ErrorAnswer).
 
 use core::cmp::Ordering;
 use core::fmt;
 
 use crate::status::Code;
 
-/// Bytes that are not a message of this protocol.
+/// An invalid field in a received message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DecodeError {
-    /// The error code to answer with.
+    /// The code with which a server reports this error.
     pub code: Code,
-    /// The field's name in `SPEC.md`.
+    /// The name of the field in `SPEC.md`.
     pub field: &'static str,
-    /// Where the field begins, in bytes from the start of the frame.
+    /// The offset of the field from the start of the frame, in bytes.
     pub offset: u32,
-    /// The number found: a value, or a number of bytes.
+    /// The value or length found. For a truncated field, the number of bytes that remained.
     pub found: u64,
-    /// Lowest number allowed.
+    /// The minimum allowed value. Greater than `max` if the allowed values are not a range, as for
+    /// an unknown op.
     pub min: u64,
-    /// Highest number allowed. There are two exceptions.
-    ///
-    /// With [`Code::UnsupportedFlag`], this is a mask: it has the bits of the [must-understand
+    /// The maximum allowed value. For [`Code::UnsupportedFlag`], the mask of the [must-understand
     /// flags](crate::Flags::MUST_UNDERSTAND) that the op allows.
-    ///
-    /// If the allowed numbers are not a range, as for an unknown op, this is below `min`.
     pub max: u64,
 }
 
-/// What the `min` and `max` of a [`DecodeError`] say.
+/// The interpretation of a [`DecodeError`]'s `min` and `max`.
 enum AllowedValues {
     Flags {
         mask: u64,
@@ -40,12 +38,11 @@ enum AllowedValues {
         min: u64,
         max: u64,
     },
-    /// The error does not say which numbers are allowed.
     Unstated,
 }
 
 impl DecodeError {
-    /// The error for a field whose allowed numbers are not a range.
+    /// Creates an error for a field whose allowed values are not a range.
     #[cold]
     pub(crate) fn without_range(code: Code, field: &'static str, offset: u32, found: u64) -> Self {
         Self { code, field, offset, found, min: 1, max: 0 }
@@ -91,25 +88,25 @@ impl fmt::Display for DecodeError {
 
 impl core::error::Error for DecodeError {}
 
-/// Why the next bytes of a stream are not a frame. The rest of the stream cannot be read.
+/// An invalid frame length. The next frame cannot be located, so the connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameError {
-    /// The length is shorter than a header.
+    /// The length is less than the size of a header.
     TooShort {
-        /// The length found.
+        /// The declared length, in bytes.
         length: u32,
     },
-    /// The length is above the maximum.
+    /// The length exceeds the maximum frame size.
     TooLong {
-        /// The length found.
+        /// The declared length, in bytes.
         length: u32,
-        /// The maximum.
+        /// The maximum frame size, in bytes.
         max: u32,
     },
 }
 
 impl FrameError {
-    /// The error to answer with before closing the connection.
+    /// Returns the error that a server sends before closing the connection.
     pub fn to_decode_error(self) -> DecodeError {
         let min = crate::limits::HEADER_BYTES as u64;
         let (code, length, max) = match self {
@@ -130,14 +127,14 @@ impl fmt::Display for FrameError {
 
 impl core::error::Error for FrameError {}
 
-/// A value that does not fit its field.
+/// A value that exceeds a protocol limit. Nothing was appended to the output buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EncodeError {
-    /// The field's name in `SPEC.md`.
+    /// The name of the field in `SPEC.md`.
     pub field: &'static str,
-    /// The number found: a value, a number of items or a number of bytes.
+    /// The value, length or count that was given.
     pub found: u64,
-    /// Highest number allowed.
+    /// The maximum allowed.
     pub max: u64,
 }
 

@@ -1,4 +1,7 @@
-//! Finds frames in a stream of bytes, however the stream was split into reads.
+//! Splits a byte stream into length-prefixed frames.
+//!
+//! Use [`next_frame`] with your own buffer, or [`Assembler`] to have partial frames buffered for
+//! you.
 
 use alloc::vec::Vec;
 
@@ -8,18 +11,18 @@ use crate::header::{FLAGS_FIELD, Flags, Header, OP_FIELD, Op};
 use crate::limits::{HEADER_BYTES, ITEM_HEADER_BYTES};
 use crate::status::Code;
 
-/// A whole frame: its header and its body.
+/// A complete frame whose body has not been decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
-    /// The first 16 bytes.
+    /// The decoded header.
     pub header: Header,
-    /// All bytes after the header.
+    /// The bytes after the header.
     pub body: &'a [u8],
 }
 
 impl<'a> Frame<'a> {
-    /// The message without length and call id, which [`Request`](crate::Request) and
-    /// [`Response`](crate::Response) decode.
+    /// Returns the frame's message, which [`Request`](crate::Request) or
+    /// [`Response`](crate::Response) can decode.
     #[inline]
     pub fn message(&self) -> Message<'a> {
         Message {
@@ -31,24 +34,20 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// Op, flags and body: the part that a frame and a batch item have in common.
+/// An undecoded request or response, from either a frame or a batch item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Message<'a> {
-    /// What the message is.
+    /// The operation.
     pub op: Op,
-    /// Its flags.
+    /// The flags from the frame or item header.
     pub flags: Flags,
-    /// The bytes after its header.
+    /// The bytes after the header.
     pub body: &'a [u8],
-    /// Where the body begins, in bytes from the start of the frame.
+    /// The offset of `body` from the start of the frame, for error reports.
     pub offset: u32,
 }
 
 impl<'a> Message<'a> {
-    /// Reads one batch item.
-    ///
-    /// # Errors
-    /// `BAD_FRAME` if the item is shorter than its header or longer than the remaining bytes.
     #[inline]
     pub(crate) fn read_item(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
         let at = *reader;
@@ -68,16 +67,16 @@ impl<'a> Message<'a> {
         Ok(Self { op, flags, body, offset })
     }
 
-    /// Whether a frame with this message gets an answer. With NO_REPLY it gets neither a result nor
-    /// an error, except an error that closes the connection. If the op does not allow NO_REPLY, the
-    /// frame gets an answer.
+    /// Returns `false` if the request has [`Flags::NO_REPLY`] and its op allows that flag.
+    ///
+    /// The server then sends neither a result nor an error, unless the error closes the connection.
     #[inline]
     pub fn wants_reply(&self) -> bool {
         let quiet = Flags::NO_REPLY;
         !(self.flags.contains(quiet) && self.op.flags_allowed().contains(quiet))
     }
 
-    /// The error for flags other than `allowed`.
+    /// Returns the error for a must-understand flag that is not in `allowed`.
     #[cold]
     pub fn unsupported_flag(&self, allowed: Flags) -> DecodeError {
         let offset = self.offset_in_frame(FLAGS_FIELD.start);
@@ -87,7 +86,7 @@ impl<'a> Message<'a> {
         DecodeError { code, field: "flags", offset, found, min: 0, max }
     }
 
-    /// The error for an op that cannot be decoded here.
+    /// Returns the error for an op that is unknown, or not valid in this context.
     #[cold]
     pub fn unsupported_op(&self) -> DecodeError {
         let offset = self.offset_in_frame(OP_FIELD.start);
@@ -95,7 +94,7 @@ impl<'a> Message<'a> {
         DecodeError::without_range(Code::UnsupportedOp, "op", offset, found)
     }
 
-    /// Where a byte of this message's header is, counted from the start of the frame.
+    /// Converts an offset within this message's header to an offset within the frame.
     fn offset_in_frame(&self, offset_in_header: usize) -> u32 {
         let is_item = self.offset as usize != HEADER_BYTES;
         let header_bytes = if is_item { ITEM_HEADER_BYTES } else { HEADER_BYTES };
@@ -103,13 +102,13 @@ impl<'a> Message<'a> {
     }
 }
 
-/// The first frame in `bytes` and its length, or `None` if it has not arrived completely.
-///
-/// The length is checked as soon as its four bytes are there. So a frame above `max` is an error
-/// before the caller reserves memory for it.
+/// Returns the first frame in `bytes` and its length, or `None` if the frame is incomplete.
 ///
 /// # Errors
-/// If the length is below 16 or above `max`. The rest of the stream cannot be read.
+///
+/// Fails if the declared length is less than [`HEADER_BYTES`] or greater than `max`. The rest of
+/// the stream is then unreadable. The length is checked as soon as its four bytes have arrived, so
+/// the caller never allocates for an oversized frame.
 #[inline]
 pub fn next_frame(bytes: &[u8], max: usize) -> Result<Option<(Frame<'_>, usize)>, FrameError> {
     let Some((header, rest)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
@@ -132,7 +131,7 @@ pub fn next_frame(bytes: &[u8], max: usize) -> Result<Option<(Frame<'_>, usize)>
     Ok(Some((Frame { header, body }, length as usize)))
 }
 
-/// Checks a frame's length and returns that of its body.
+/// Validates a frame length, and returns the length of the body.
 #[inline]
 fn check_length(length: u32, max: usize) -> Result<usize, FrameError> {
     let frame_bytes = length as usize;
@@ -142,30 +141,30 @@ fn check_length(length: u32, max: usize) -> Result<usize, FrameError> {
     frame_bytes.checked_sub(HEADER_BYTES).ok_or(FrameError::TooShort { length })
 }
 
-/// Collects the bytes that arrive and returns the frames in them, for callers that have no buffer
-/// of their own.
+/// A buffer that reassembles frames from arbitrary chunks of a stream.
 ///
-/// If the caller takes all frames after each [`extend`](Self::extend), it never buffers more than
-/// one incomplete frame and the bytes that were appended last.
+/// If the caller drains all frames after each [`Assembler::extend`], the buffer holds at most one
+/// incomplete frame plus the latest chunk.
 #[derive(Clone, Debug)]
 pub struct Assembler {
     bytes: Vec<u8>,
+    /// The length of the prefix of `bytes` that has already been returned as frames.
     taken: usize,
     frame_bytes_max: usize,
 }
 
 impl Assembler {
-    /// An empty buffer, for frames of at most `frame_bytes_max` bytes.
+    /// Creates an empty assembler that accepts frames of up to `frame_bytes_max` bytes.
     pub fn new(frame_bytes_max: usize) -> Self {
         Self { bytes: Vec::new(), taken: 0, frame_bytes_max }
     }
 
-    /// Changes the maximum length of a frame. It is larger after the handshake.
+    /// Changes the maximum frame size, which increases after the handshake.
     pub fn allow_frame_bytes(&mut self, max: usize) {
         self.frame_bytes_max = max;
     }
 
-    /// Appends bytes that arrived.
+    /// Appends bytes received from the stream.
     pub fn extend(&mut self, bytes: &[u8]) {
         if self.taken > 0 {
             self.bytes.drain(..self.taken);
@@ -174,10 +173,12 @@ impl Assembler {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// The next whole frame, if there is one.
+    /// Returns the next complete frame, or `None` if more bytes are needed.
     ///
     /// # Errors
-    /// Those of [`next_frame`]. All later calls then fail too.
+    ///
+    /// Fails like [`next_frame`]. Later calls fail too, because the invalid length stays in the
+    /// buffer.
     pub fn next_frame(&mut self) -> Result<Option<Frame<'_>>, FrameError> {
         let rest = self.bytes.get(self.taken..).unwrap_or_default();
         match next_frame(rest, self.frame_bytes_max)? {
@@ -189,7 +190,7 @@ impl Assembler {
         }
     }
 
-    /// Number of bytes that have arrived and were not yet returned as a frame.
+    /// Returns the number of buffered bytes that have not been returned as frames.
     pub fn waiting(&self) -> usize {
         self.bytes.len() - self.taken
     }

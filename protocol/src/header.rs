@@ -1,101 +1,109 @@
-//! The header of a frame (length, op, flags, call id) and of a batch item (without the call id).
+//! The frame header, with its opcodes and flags.
+//!
+//! ```text
+//! offset  0         4     6        8         16
+//!         | length  | op  | flags  | call    | body ...
+//! ```
+//!
+//! All fields are little-endian. A batch item has the same header without `call`.
 
 use core::fmt;
 use core::ops::Range;
 
 use crate::limits::HEADER_BYTES;
 
-// The bytes of each field in a header. That of a batch item ends before the call id.
 pub(crate) const LENGTH_FIELD: Range<usize> = 0..4;
 pub(crate) const OP_FIELD: Range<usize> = 4..6;
 pub(crate) const FLAGS_FIELD: Range<usize> = 6..8;
 pub(crate) const CALL_FIELD: Range<usize> = 8..16;
 
-/// The bit that is set in the op of an answer.
 const ANSWER_BIT: u16 = 0x8000;
 
-/// What kind of message a frame is. An answer has the op of its request with the top bit set.
+/// An opcode. A response has the opcode of its request with the top bit set, or [`Op::ERROR`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Op(pub u16);
 
 impl Op {
-    /// Opens a connection: the first frame in each direction.
+    /// Negotiates the version and authenticates. Must be the first frame on a connection.
     pub const HELLO: Self = Self(0x0001);
-    /// Asks for an immediate answer.
+    /// Tests the connection, and returns the server's clocks.
     pub const PING: Self = Self(0x0002);
-    /// From the server: send no new requests on this connection. It has no answer.
+    /// Tells the client to send no new requests on this connection. Only servers send it, and it
+    /// has no response.
     pub const GOAWAY: Self = Self(0x0003);
-    /// Asks for the handle of an API or a class.
+    /// Returns a handle for an API or one of its classes.
     pub const PREPARE: Self = Self(0x0004);
-    /// Checks by handle and charges.
+    /// Decides a request against a handle's limits, and charges the limits if it is allowed.
     pub const CHECK: Self = Self(0x0010);
-    /// Checks inline limits and charges.
+    /// Like `CHECK`, for limits that are defined in the request.
     pub const CHECK_INLINE: Self = Self(0x0011);
-    /// Checks by handle and charges nothing.
+    /// Like `CHECK`, but charges nothing.
     pub const PEEK: Self = Self(0x0012);
-    /// Checks inline limits and charges nothing.
+    /// Like `CHECK_INLINE`, but charges nothing.
     pub const PEEK_INLINE: Self = Self(0x0013);
-    /// Sets how many units of a handle's limits are used.
+    /// Sets the used units of a handle's counters. Setting 0 resets the counters.
     pub const SET: Self = Self(0x0014);
-    /// Sets how many units of an inline limit are used.
+    /// Like `SET`, for an inline limit.
     pub const SET_INLINE: Self = Self(0x0015);
-    /// Adds to the used units of a handle's limits, or subtracts from them.
+    /// Charges or refunds units after the fact.
     pub const ADJUST: Self = Self(0x0016);
-    /// The same for an inline limit.
+    /// Like `ADJUST`, for an inline limit.
     pub const ADJUST_INLINE: Self = Self(0x0017);
-    /// Several requests in one frame. Each is decided by itself.
+    /// Carries several independent requests in one frame.
     pub const BATCH: Self = Self(0x0018);
-    /// Reserved: which limits apply, and why.
+    /// Reserved for explaining which limits apply, and why.
     pub const EXPLAIN: Self = Self(0x0019);
-    /// Charges the limits that count a request only once it was answered.
+    /// Charges the limits that count a request only after it has been served.
     pub const REPORT: Self = Self(0x001A);
-    /// Asks for the limits of a caller, and charges nothing.
+    /// Returns a customer's limits and usage without charging. See [`crate::usage`].
     pub const USAGE: Self = Self(0x001B);
-    /// Gives a permit back.
+    /// Releases a permit.
     pub const RELEASE: Self = Self(0x0020);
-    /// Extends a permit.
+    /// Extends the lease of a permit.
     pub const RENEW: Self = Self(0x0021);
-    /// Ends a reservation, and charges the real cost.
+    /// Finalizes a reservation at its actual cost.
     pub const SETTLE: Self = Self(0x0022);
-    /// Reserved: leases units to spend locally.
+    /// Reserved for leasing units that a client spends locally.
     pub const ALLOT: Self = Self(0x0023);
-    /// Reserved: gives back the rest of leased units.
+    /// Reserved for returning unused leased units.
     pub const RETURN: Self = Self(0x0024);
-    /// Checks by handle, and sets estimated costs aside.
+    /// Like `CHECK`, but reserves an estimated cost that is settled later.
     pub const RESERVE: Self = Self(0x0025);
-    /// Extends a reservation, and asks for more units.
+    /// Extends the lease of a reservation, and optionally increases its amounts.
     pub const PROLONG: Self = Self(0x0026);
-    /// Ends a reservation, and gives its units back.
+    /// Ends a reservation and returns its units.
     pub const CANCEL: Self = Self(0x0027);
-    /// Opens a session for request ids.
+    /// Opens a session for idempotency keys. See [`crate::RequestId`].
     pub const SESSION: Self = Self(0x0028);
-    /// First op for private use. This protocol will never assign them.
+    /// The first opcode of the range for private use, which the protocol will never assign.
     pub const PRIVATE_FIRST: Self = Self(0x7000);
-    /// Last op for private use.
+    /// The last opcode of the range for private use.
     pub const PRIVATE_LAST: Self = Self(0x7FFF);
-    /// From the server: a request failed.
+    /// The response to any request that failed.
     pub const ERROR: Self = Self(0xFFFF);
 
-    /// The op of the answer to this request.
+    /// Returns the opcode of a successful response to this request.
     #[inline]
     pub const fn answer(self) -> Self {
         Self(self.0 | ANSWER_BIT)
     }
 
-    /// The op of the request that this one answers.
     #[inline]
     pub(crate) const fn request(self) -> Self {
         Self(self.0 & !ANSWER_BIT)
     }
 
-    /// Whether the top bit is set. Only frames from the server have it.
+    /// Returns `true` for the opcode of a response, including [`Op::ERROR`].
     #[inline]
     pub const fn is_answer(self) -> bool {
         self.0 & ANSWER_BIT != 0
     }
 
-    /// The must-understand flags that a frame of this op may have. A batch item may have the same,
-    /// except NO_REPLY.
+    /// Returns the must-understand flags that a request with this opcode may have. A batch item may
+    /// have the same flags, except [`Flags::NO_REPLY`].
+    ///
+    /// [`Flags::TRAILER`] is not included, because the trailer is removed before the request is
+    /// decoded.
     #[inline]
     pub const fn flags_allowed(self) -> Flags {
         const CHECK_FLAGS: Flags = Flags::NUMBERS.union(Flags::DEADLINE);
@@ -118,7 +126,8 @@ impl Op {
         }
     }
 
-    /// The name in `SPEC.md`; for an answer, that of its request. Empty if there is none.
+    /// Returns the name in `SPEC.md`, or `""` for an unknown opcode. A response has the name of its
+    /// request.
     pub const fn name(self) -> &'static str {
         if self.0 == Self::ERROR.0 {
             return "ERROR";
@@ -160,98 +169,105 @@ impl fmt::Debug for Op {
     }
 }
 
-/// The flags of a frame or a batch item. Some bits mean different things in requests and answers.
+/// The flag bits of a frame or batch item.
+///
+/// A server rejects a request that has an unsupported flag among the low 12 bits
+/// ([`Flags::MUST_UNDERSTAND`]). The high 4 bits are hints, which a server may ignore. Some bits
+/// have different meanings in `HELLO`, in other requests and in responses.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Flags(pub u16);
 
 impl Flags {
-    /// Request: the numbers block is wanted. Answer: it is there.
+    /// Requests per-limit numbers. In a response, indicates that they are present.
     pub const NUMBERS: Self = Self(1);
-    /// Request: the rendered block is wanted. Answer: it is there.
+    /// Requests a rendered HTTP response. In a response, indicates that it is present.
     pub const RENDERED: Self = Self(1 << 1);
-    /// Request: the body has a deadline.
+    /// Request: the body includes a deadline.
     pub const DEADLINE: Self = Self(1 << 2);
-    /// Request: the body has a request id (session and sequence).
+    /// Request: the body includes an idempotency key ([`crate::RequestId`]).
     pub const REQUEST_ID: Self = Self(1 << 3);
-    /// Request: no answer is wanted. Only for frames, not for batch items.
+    /// Request: send no response. Not allowed on batch items.
     pub const NO_REPLY: Self = Self(1 << 4);
-    /// Request, reserved: the answer may come from leased units.
+    /// Request: reserved for allowing a decision from leased units.
     pub const LEASED: Self = Self(1 << 5);
-    /// Request: the server gives back the permit of this check when the connection closes.
+    /// Request: release the permit when this connection closes.
     pub const TIED: Self = Self(1 << 6);
-    /// Request: a cluster node that is not the leader says so, instead of forwarding the check.
+    /// Request: a follower fails with `NOT_LEADER` instead of forwarding the request to the leader.
     pub const NO_FORWARD: Self = Self(1 << 7);
-    /// Request: the body of an ADJUST has the time of the charge that it gives back.
+    /// Request: the body of an adjustment includes the cluster time of the original charge.
     pub const CHARGED_AT: Self = Self(1 << 8);
-    /// Request: a [`Trailer`](crate::trailer::Trailer) follows the body. Only for frames.
+    /// Request: a [`Trailer`](crate::trailer::Trailer) follows the body. Not allowed on batch
+    /// items.
     pub const TRAILER: Self = Self(1 << 9);
-    /// Request: an ADJUST concerns only the link that it names, and not the rest of its split
-    /// chain. Add it to the encoded request with [`set_in`](Self::set_in).
+    /// Request: `ADJUST` applies only to the named limit, and not to the rest of its split fallback
+    /// chain. Add this flag to the encoded request with [`Flags::set_in`].
     pub const ONLY: Self = Self(1 << 10);
-    /// Request: the server may answer a CHECK from memory, and then ignores its request id. Servers
-    /// that do not know this flag ignore it.
+    /// Request hint: the server may decide this `CHECK` from a quota share, and then ignores its
+    /// idempotency key. Set this only on a first attempt.
     pub const MAY_FORGET_ID: Self = Self(1 << 12);
-    /// Request: the client can wait, so an allowed CHECK or PEEK may have a
-    /// [delay](crate::response::Terse::delay_nanos). Servers that do not know this flag ignore it.
+    /// Request hint: the client can wait, so the server may allow a `CHECK` or `PEEK` with a
+    /// [delay](crate::response::Terse::delay_nanos) instead of denying it.
     pub const CAN_WAIT: Self = Self(1 << 13);
-    /// Request: a value may have [`LONG_VALUE_BYTES_MAX`](crate::limits::LONG_VALUE_BYTES_MAX)
-    /// bytes. Servers that do not know this flag refuse such a value.
+    /// Request hint: slot values may be as long as
+    /// [`LONG_VALUE_BYTES_MAX`](crate::limits::LONG_VALUE_BYTES_MAX). A server that does not know
+    /// this flag rejects such values.
     pub const LONG_VALUES: Self = Self(1 << 14);
-    /// Request: the client will not send this CHECK, PEEK, RESERVE or REPORT again. The node
-    /// answers before the deadline, by itself if the cluster's log is late. Servers that do not
-    /// know this flag ignore it.
+    /// Request hint: the client will not retry this `CHECK`, `PEEK`, `RESERVE` or `REPORT`. The
+    /// node responds before the deadline, and applies `when_unavailable` (by default, local
+    /// fallback) if replication is too slow.
     pub const LAST_TRY: Self = Self(1 << 15);
-    /// HELLO: the client tries other nodes after an error, and marks its [last
-    /// try](Self::LAST_TRY). If the cluster's log does not decide another try, the node sends an
-    /// error before the deadline. Servers that do not know this flag ignore it.
+    /// `HELLO` hint: the client retries at other nodes after an error, and marks its final attempt
+    /// with [`Flags::LAST_TRY`]. If an earlier attempt cannot be replicated in time, the node
+    /// returns an error before the deadline.
     pub const RETRIES: Self = Self(1 << 15);
-    /// HELLO: the client wants a [`Subject`](crate::response::Subject) in each answer that has
-    /// numbers. Servers that do not know this flag ignore it.
+    /// `HELLO` hint: the client wants a [`Subject`](crate::response::Subject) in each response that
+    /// has per-limit numbers.
     pub const SUBJECTS: Self = Self(1 << 14);
-    /// Answer: no limit applied to the request.
+    /// Response: the request was allowed because no limit applies to it.
     pub const UNMATCHED: Self = Self(1 << 8);
-    /// Answer: the server had no exact decision, and `when_unavailable` allowed the request.
+    /// Response: the server had no exact decision, and `when_unavailable` allowed the request.
     pub const FAILED_OPEN: Self = Self(1 << 9);
-    /// Answer: the rendered body is left out because it is too long.
+    /// Response: the rendered body was too large, and was omitted.
     pub const BODY_OMITTED: Self = Self(1 << 10);
-    /// Answer: the permit block is there.
+    /// Response: the body includes a permit.
     pub const PERMIT: Self = Self(1 << 11);
-    /// Answer: the reservation block is there.
+    /// Response: the body includes a reservation receipt.
     pub const RESERVATION: Self = Self(1 << 12);
-    /// Answer: the subject block is there.
+    /// Response: the body includes a [`Subject`](crate::response::Subject).
     pub const SUBJECT: Self = Self(1 << 14);
-    /// Answer: an [`AnswerTrailer`](crate::trailer::AnswerTrailer) follows all blocks.
+    /// Response: an [`AnswerTrailer`](crate::trailer::AnswerTrailer) follows all blocks.
     pub const ANSWER_TRAILER: Self = Self(1 << 15);
 
-    /// A server refuses a request with one of these bits if it does not know the bit.
+    /// The mask of request flags that a server must either support or reject.
     pub const MUST_UNDERSTAND: Self = Self(0x0FFF);
 
-    /// Whether all bits of `flags` are set.
+    /// Returns `true` if all bits of `flags` are set.
     #[inline]
     pub const fn contains(self, flags: Self) -> bool {
         self.0 & flags.0 == flags.0
     }
 
-    /// The bits of `self` that are not in `flags`.
+    /// Returns these flags with the bits of `flags` cleared.
     #[inline]
     pub const fn without(self, flags: Self) -> Self {
         Self(self.0 & !flags.0)
     }
 
-    /// The bits of `self` and `other`.
+    /// Returns the bits that are set in either operand.
     #[inline]
     pub const fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
-    /// `self` if `yes`, else no bits.
+    /// Returns these flags if `yes` is true, and no flags otherwise.
     #[inline]
     pub const fn only_if(self, yes: bool) -> Self {
         Self(self.0 * yes as u16)
     }
 
-    /// Sets these bits in the encoded frame or batch item with which `message` begins. This is for
-    /// flags such as [`CAN_WAIT`](Self::CAN_WAIT), which do not change the body.
+    /// Sets these flags in an encoded frame or batch item. `message` must start at the header.
+    ///
+    /// Use this for flags that do not change the body, such as [`Flags::CAN_WAIT`].
     pub fn set_in(self, message: &mut [u8]) {
         for (byte, bits) in message.iter_mut().skip(FLAGS_FIELD.start).zip(self.0.to_le_bytes()) {
             *byte |= bits;
@@ -265,30 +281,30 @@ impl fmt::Debug for Flags {
     }
 }
 
-/// The first 16 bytes of every frame.
+/// A decoded frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// Bytes of the whole frame, including the header.
+    /// The length of the frame in bytes, including the header.
     pub length: u32,
-    /// What the frame is.
+    /// The operation.
     pub op: Op,
-    /// Its flags.
+    /// The flag bits.
     pub flags: Flags,
-    /// Chosen by the client and repeated in the answer; 0 in frames that answer no request.
+    /// The call id, which the client chooses and the response echoes. 0 in an unsolicited frame.
     pub call: u64,
 }
 
-/// Whether a message is a frame of its own or an item of a batch.
+/// The kind of header with which a message is encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Envelope {
-    /// A frame with this call id.
+    /// A frame of its own, with this call id.
     Call(u64),
-    /// An item of a batch.
+    /// An item in a batch.
     Item,
 }
 
 impl Envelope {
-    /// Length of the header in bytes.
+    /// Returns the size of the header in bytes.
     #[inline]
     pub const fn header_bytes(self) -> usize {
         match self {

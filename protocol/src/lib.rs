@@ -11,7 +11,7 @@ extern crate std;
 #[macro_use]
 mod old_names;
 
-// In the order in which to read them. The blank lines stop rustfmt from sorting them.
+// The modules are in reading order. The blank lines keep rustfmt from sorting them.
 pub mod limits;
 
 pub mod status;

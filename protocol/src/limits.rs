@@ -1,123 +1,130 @@
-//! All maxima of the protocol.
+//! Protocol limits: maximum sizes, counts and timeouts.
 //!
-//! `SPEC.md` has the same names and numbers; a test compares them. A server may have smaller maxima
-//! and sends them in its answer to HELLO ([`Maxima`](crate::response::Maxima)). The codec never
-//! accepts more than the numbers here.
+//! The codec never accepts more than these values. A server may have lower limits, which it
+//! announces during the handshake as [`Maxima`](crate::response::Maxima). A test checks that
+//! `SPEC.md` lists the same names and values.
 
-/// Lowest protocol version that this crate speaks.
+/// The oldest protocol version that this crate supports.
 pub const VERSION_MIN: u16 = 1;
-/// Highest protocol version that this crate speaks.
+/// The newest protocol version that this crate supports.
 pub const VERSION_MAX: u16 = 1;
 
-/// Bytes of a frame's header: length, op, flags, call id.
+/// The size of a frame header.
 pub const HEADER_BYTES: usize = 16;
-/// Bytes of a batch item's header: a frame's header without the call id.
+/// The size of a batch item's header.
 pub const ITEM_HEADER_BYTES: usize = 8;
-/// Bytes of the terse part, with which every answer to a check begins.
+/// The size of the decision summary ([`Terse`](crate::response::Terse)) that starts every response
+/// to a check.
 pub const TERSE_BYTES: usize = 40;
-/// Bytes of the permit block, with which the answer to a check ends if it got a permit.
+/// The size of a permit in a response: its id and its expiry.
 pub const PERMIT_BYTES: usize = 24;
 
-/// Longest frame before the handshake is done, header included: 4 KiB.
+/// The maximum size of a frame, including its header, until the handshake is complete.
 pub const HANDSHAKE_FRAME_BYTES_MAX: usize = 4 * 1024;
-/// Longest frame from client to server after the handshake, header included: 64 KiB.
+/// The maximum size of a request frame, including its header.
 pub const FRAME_BYTES_MAX: usize = 64 * 1024;
-/// Longest frame from server to client, header included: 256 KiB.
+/// The maximum size of a response frame, including its header.
 pub const ANSWER_BYTES_MAX: usize = 256 * 1024;
-/// Items in one BATCH.
+/// The maximum number of items in a batch.
 pub const BATCH_ITEMS_MAX: usize = 1_024;
-/// Requests (frames; a BATCH is one) of one connection that wait for their answers.
+/// The maximum number of unanswered requests on a connection. A batch counts as one. At this number
+/// the server stops reading.
 pub const IN_FLIGHT_MAX: usize = 256;
-/// Bytes of answers that wait for a slow reader before the server stops reading: 256 KiB.
+/// The number of unsent response bytes at which the server stops reading from a connection.
 pub const WRITE_BUFFER_BYTES_MAX: usize = 256 * 1024;
-/// Connections to one server.
+/// The maximum number of connections to a server.
 pub const CONNECTIONS_MAX: usize = 10_000;
 
-/// Milliseconds from accept to a complete HELLO.
+/// The time allowed from accepting a connection to receiving a complete `HELLO`.
 pub const HANDSHAKE_MILLIS_MAX: u64 = 5_000;
-/// Milliseconds from the first byte of a frame to its last.
+/// The time allowed between the first and last byte of a frame.
 pub const FRAME_MILLIS_MAX: u64 = 10_000;
-/// Milliseconds in which the client reads none of the answers that wait for it.
+/// How long a client may go without reading any of its pending responses.
 pub const STALL_MILLIS_MAX: u64 = 10_000;
-/// Milliseconds without a frame while nothing is in flight.
+/// How long a connection may go without a frame while no request is in flight.
 pub const IDLE_MILLIS_MAX: u64 = 600_000;
-/// Protocol errors on one connection before the server closes it.
+/// The number of [protocol errors](crate::Code::is_protocol_error) at which the server closes a
+/// connection.
 pub const PROTOCOL_ERRORS_MAX: usize = 16;
 
-/// Slots of a handle. Each has a bit in the presence bitmap.
+/// The maximum number of slots in a handle.
 pub const SLOTS_MAX: usize = 32;
-/// Bytes of one slot's value.
+/// The maximum length of a slot value.
 pub const VALUE_BYTES_MAX: usize = 1_024;
-/// Bytes of one slot's value in a request with [`LONG_VALUES`](crate::Flags::LONG_VALUES).
+/// The maximum length of a slot value in a request with
+/// [`Flags::LONG_VALUES`](crate::Flags::LONG_VALUES).
 pub const LONG_VALUE_BYTES_MAX: usize = 8_192;
-/// Limits in one check with inline limits.
+/// The maximum number of inline limits in a check.
 pub const INLINE_LIMITS_MAX: usize = 16;
-/// Bytes of an inline limit's key.
+/// The maximum length of an inline limit's key.
 pub const INLINE_KEY_BYTES_MAX: usize = 512;
-/// Bytes of a name: an API, class, slot, meter, limit, window, header, client, server, principal.
+/// The maximum length of the name of an API, class, slot, meter, limit, window, header, client,
+/// server or principal.
 pub const NAME_BYTES_MAX: usize = 64;
-/// Bytes of a client's credential.
+/// The maximum length of the credential in `HELLO`.
 pub const CREDENTIAL_BYTES_MAX: usize = 2_048;
-/// Meters of a handle.
+/// The maximum number of meters in a handle, and therefore of costs in a request.
 pub const METERS_MAX: usize = 16;
-/// Limits of a handle, over all its routes.
+/// The maximum number of limits in a handle, across all of its routes.
 pub const HANDLE_LIMITS_MAX: usize = 512;
-/// Limits that apply to one check, and so the entries of a numbers block.
+/// The maximum number of limits that apply to one check.
 pub const CHECK_LIMITS_MAX: usize = 64;
-/// Response headers of a handle.
+/// The maximum number of header names in a handle.
 pub const HEADERS_MAX: usize = 64;
-/// Headers of a denial whose values never change.
+/// The maximum number of [static headers](crate::response::StaticHeader) in a handle.
 pub const STATIC_HEADERS_MAX: usize = 16;
-/// Bytes of one response header's value, and of a content type.
+/// The maximum length of a header value or content type.
 pub const HEADER_VALUE_BYTES_MAX: usize = 1_024;
-/// Bytes of a rendered body: 64 KiB.
+/// The maximum length of a rendered body. A longer body is omitted.
 pub const BODY_BYTES_MAX: usize = 64 * 1024;
-/// Bytes of an error's or a GOAWAY's message.
+/// The maximum length of the message in an error or `GOAWAY`.
 pub const MESSAGE_BYTES_MAX: usize = 256;
-/// Bytes of a wrong value that an error repeats. Longer values are cut.
+/// The maximum length of an attribute value quoted in an error. A longer value is truncated.
 pub const FOUND_BYTES_MAX: usize = 64;
-/// Bytes that a PING carries and its answer returns.
+/// The maximum length of a `PING` payload.
 pub const PING_BYTES_MAX: usize = 64;
 
-/// Permits tied to one connection, which the server gives back when the connection closes.
+/// The maximum number of permits [tied](crate::Flags::TIED) to one connection.
 pub const TIED_PERMITS_MAX: usize = 1_024;
-/// Sequences of a session that the server remembers, including the highest that it has seen.
+/// The number of sequence numbers that a server remembers for a session, up to and including the
+/// highest seen.
 pub const SESSION_WINDOW_MAX: usize = 1_024;
-/// Sessions that one server remembers.
+/// The maximum number of sessions that a server remembers.
 pub const SESSIONS_MAX: usize = 10_000;
 
-/// Highest cost of a check, highest number of SET, and largest change of ADJUST: 2^53.
+/// The maximum cost of a check, value of a `SET`, or magnitude of an `ADJUST`.
 pub const COST_MAX: u64 = 1 << 53;
-/// Lowest units per window, and lowest burst.
+/// The minimum quota per window, and the minimum burst.
 pub const UNITS_MIN: u64 = 1;
-/// Highest units per window, and highest burst: 2^53.
+/// The maximum quota per window, and the maximum burst.
 pub const UNITS_MAX: u64 = 1 << 53;
-/// Shortest window, and shortest lease: 1 ms.
+/// The shortest window or lease: 1 ms.
 pub const WINDOW_NANOS_MIN: u64 = 1_000_000;
-/// Longest window, and longest lease of a permit: 366 days.
+/// The longest window or permit lease: 366 days.
 pub const WINDOW_NANOS_MAX: u64 = 366 * 86_400 * 1_000_000_000;
-/// Longest lease of a reservation, and its longest life: 12 hours.
+/// The longest lease of a reservation, and also its longest total lifetime: 12 hours.
 pub const RESERVATION_NANOS_MAX: u64 = 12 * 3_600 * 1_000_000_000;
 
-// How the maxima relate. Other files rely on each of these lines.
+// Other modules rely on each of these relations.
 const _: () = {
     assert!(HANDSHAKE_FRAME_BYTES_MAX <= FRAME_BYTES_MAX);
     assert!(FRAME_BYTES_MAX <= ANSWER_BYTES_MAX, "a stale handle's answer holds a PREPARE answer");
-    // One answer fits an empty write buffer, so a connection buffers at most twice that.
+    // Any response fits in an empty write buffer, so a connection buffers at most twice the
+    // buffer's maximum.
     assert!(ANSWER_BYTES_MAX <= WRITE_BUFFER_BYTES_MAX);
-    // A HELLO with the longest names and credential fits before the handshake.
+    // The largest HELLO fits in a handshake frame.
     assert!(
         HEADER_BYTES + 8 + (1 + NAME_BYTES_MAX) + 1 + (2 + CREDENTIAL_BYTES_MAX)
             <= HANDSHAKE_FRAME_BYTES_MAX
     );
-    // In the answer to a full batch there is room for a terse answer with a permit for every item.
-    // A permit whose id is left out could not be given back.
+    // A batch response has space for a decision summary and a permit for every item. A permit whose
+    // id was omitted could not be released.
     assert!(
         HEADER_BYTES + 4 + BATCH_ITEMS_MAX * (ITEM_HEADER_BYTES + TERSE_BYTES + PERMIT_BYTES)
             <= ANSWER_BYTES_MAX
     );
-    // The largest single check, by handle or inline, fits in a frame, also as the only item of a
-    // batch, and with long values for the four parts of an HTTP request.
+    // The largest check fits in a frame, even as a batch item, and with long values for the four
+    // parts of an HTTP request.
     assert!(
         HEADER_BYTES
             + 4
@@ -128,11 +135,13 @@ const _: () = {
             + 4 * (LONG_VALUE_BYTES_MAX - VALUE_BYTES_MAX)
             <= FRAME_BYTES_MAX
     );
+    // The largest inline check fits in a batch.
     assert!(
         HEADER_BYTES + 4 + ITEM_HEADER_BYTES + 16 + INLINE_LIMITS_MAX * (36 + INLINE_KEY_BYTES_MAX)
             <= FRAME_BYTES_MAX
     );
-    // The largest single answer fits: numbers, header values, content type, body, permit, receipt.
+    // The largest response to a check fits: numbers, headers, content type, body, permit and
+    // receipt.
     assert!(
         HEADER_BYTES
             + TERSE_BYTES
@@ -146,7 +155,7 @@ const _: () = {
             + (25 + METERS_MAX * 8)
             <= ANSWER_BYTES_MAX
     );
-    // So does an error whose detail is the largest PREPARE answer.
+    // The largest PREPARE response fits inside a STALE_HANDLE error.
     assert!(
         HEADER_BYTES
             + 24

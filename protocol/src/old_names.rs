@@ -1,8 +1,10 @@
-//! The names of the first release, for programs that were written against it.
+//! Aliases that keep code written against the first release compiling.
 //!
-//! A name must be at its old path, so each module calls the macro for its own names. They are hidden
-//! from the docs. They are not `#[deprecated]`, because that breaks a build with `-D warnings`.
+//! Each alias must be at its original path, so each module invokes the macro for its own aliases.
+//! The aliases are hidden from the documentation. They are not `#[deprecated]`, because that would
+//! break builds that use `-D warnings`.
 
+/// Expands to the aliases that belong in the given module or `impl` block.
 macro_rules! old_names {
     (permit) => {
         #[doc(hidden)]
@@ -27,8 +29,8 @@ macro_rules! old_names {
         pub use crate::response::SetAnswer as SetDone;
     };
     (CheckArgs) => {
-        /// Sets the costs in the order of the handle's meters. Unlike those of [`Self::cost`], they
-        /// do not follow their meters when the policy changes.
+        /// Sets the costs by position, in the order of the handle's meters. Unlike costs set with
+        /// [`Self::cost`], these are not remapped when a policy change reorders the meters.
         #[doc(hidden)]
         pub fn costs(mut self, costs: impl Into<Vec<u64>>) -> Self {
             self.unnamed_costs = costs.into();

@@ -1,26 +1,27 @@
-//! Permits of concurrency limits, and their ids.
+//! Permits, which represent the units that a request holds on `concurrent` limits.
 
 use core::fmt;
 use core::str::FromStr;
 
 old_names!(permit);
 
-/// The hex digits of an id as text.
 const ID_DIGITS: usize = 32;
 
-/// The units of concurrency limits that a check has acquired.
+/// A permit granted by an allowed check. Its units are held until it is released or its lease
+/// expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Permit {
-    /// Needed to give the permit back or to extend it. One id covers all concurrency limits of the
-    /// check.
+    /// The id with which to release or renew the permit. One id covers all of the check's
+    /// `concurrent` limits.
     pub id: PermitId,
-    /// Nanoseconds from the decision until the permit ends. If it has units of several limits,
-    /// until the first lease ends.
+    /// The time from the decision until the permit expires. If the permit covers several limits,
+    /// this is the shortest of their leases.
     pub expires_nanos: u64,
 }
 
-/// The id of a permit. It is opaque, cannot be guessed, and is valid on any connection to any node.
-/// Its text form is 32 hex digits, in the order of its bytes.
+/// An opaque, unguessable permit id, valid on any connection to any node.
+///
+/// The text form is 32 hex digits, in byte order. Parsing accepts upper and lower case.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PermitId(pub [u8; 16]);
 
@@ -39,9 +40,8 @@ impl fmt::Debug for PermitId {
 impl FromStr for PermitId {
     type Err = ParseIdError;
 
-    /// Parses exactly 32 hex digits, in upper or lower case.
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
-        // `from_str_radix` would also accept a sign.
+        // Check the digits first, because `from_str_radix` also accepts a sign.
         let digits = text.bytes().filter(u8::is_ascii_hexdigit).count();
         if digits != ID_DIGITS || text.len() != ID_DIGITS {
             return Err(ParseIdError { bytes: text.len(), digits });
@@ -52,12 +52,12 @@ impl FromStr for PermitId {
     }
 }
 
-/// A text that is not the id of a permit or a reservation.
+/// The error returned when the text of a permit or reservation id is not exactly 32 hex digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ParseIdError {
-    /// Bytes of the text.
+    /// The length of the text.
     pub bytes: usize,
-    /// How many of them are hex digits.
+    /// The number of hex digits in the text.
     pub digits: usize,
 }
 

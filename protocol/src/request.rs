@@ -1,7 +1,8 @@
-//! Requests: decoding and encoding. Those of reservations are in [`crate::reservation`].
+//! Messages from a client to a server. Reservation requests are in [`crate::reservation`].
 //!
-//! A decoded request borrows from its frame and allocates nothing. Its lengths and ranges are
-//! checked; its names are not looked up yet.
+//! A decoded request borrows from its frame and does not allocate. Decoding validates lengths and
+//! ranges, but does not resolve names or handles. Each `encode` method appends one frame or batch
+//! item to a buffer.
 
 mod batch;
 mod change;
@@ -30,49 +31,50 @@ pub(crate) use fields::index_or_none;
 pub use fields::{Form, Intent, NO_LIMIT, Reply, RequestId};
 pub use inline::{CheckInline, InlineLimit, InlineQuota};
 
-/// Any request.
+/// Any request other than `USAGE`, which is in [`crate::usage`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Request<'a> {
-    /// The handshake.
+    /// A `HELLO` request.
     Hello(Hello<'a>),
-    /// Asks for an immediate answer.
+    /// A `PING` request.
     Ping(Ping<'a>),
-    /// Asks for a handle.
+    /// A `PREPARE` request.
     Prepare(Prepare<'a>),
-    /// CHECK or PEEK by handle.
+    /// A `CHECK` or `PEEK` request.
     Check(Check<'a>),
-    /// CHECK or PEEK of inline limits.
+    /// A `CHECK_INLINE` or `PEEK_INLINE` request.
     CheckInline(CheckInline<'a>),
-    /// SET by handle.
+    /// A `SET` request.
     Set(Set<'a>),
-    /// SET of an inline limit.
+    /// A `SET_INLINE` request.
     SetInline(SetInline<'a>),
-    /// ADJUST by handle.
+    /// An `ADJUST` request.
     Adjust(Adjust<'a>),
-    /// ADJUST of an inline limit.
+    /// An `ADJUST_INLINE` request.
     AdjustInline(AdjustInline<'a>),
-    /// Reports a request that was answered.
+    /// A `REPORT` request.
     Report(Report<'a>),
-    /// Gives a permit back.
+    /// A `RELEASE` request.
     Release(Release),
-    /// Extends a permit.
+    /// A `RENEW` request.
     Renew(Renew),
-    /// Opens a reservation.
+    /// A `RESERVE` request.
     Reserve(Reserve<'a>),
-    /// PROLONG, SETTLE or CANCEL.
+    /// A `PROLONG`, `SETTLE` or `CANCEL` request.
     FollowUp(FollowUp<'a>),
-    /// Opens a session for request ids. It has no fields.
+    /// A `SESSION` request, which opens a session for [`RequestId`]s. It has no body.
     Session,
-    /// Several requests.
+    /// A `BATCH` request.
     Batch(Batch<'a>),
 }
 
 impl<'a> Request<'a> {
-    /// Decodes the message of a frame or of a batch item.
+    /// Decodes and validates the request in a frame. For a batch item, use [`decode_item`].
     ///
     /// # Errors
-    /// The error to answer with. Later frames can still be read, except after a HELLO with the
-    /// wrong magic.
+    ///
+    /// Returns the error to send to the client. Later frames can still be read, except after a
+    /// `HELLO` with the wrong magic.
     #[inline]
     pub fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
         Ok(match message.op {
@@ -101,10 +103,11 @@ impl<'a> Request<'a> {
         })
     }
 
-    /// Appends the request.
+    /// Appends the request to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         match self {
             Self::Hello(request) => request.encode(envelope, out),

@@ -1,7 +1,7 @@
-//! Reservations: their ids, their requests and their answers.
+//! Reservations, for costs that are known only after a request has been served.
 //!
-//! [`Reserve`] opens a reservation, and its answer has a [`Receipt`]. A [`FollowUp`] prolongs,
-//! settles or cancels it.
+//! [`Reserve`] sets an estimate aside and returns a [`Receipt`]. A [`FollowUp`] then extends the
+//! reservation, settles it at the actual cost, or cancels it.
 
 pub use crate::request::reservation::{FollowUp, ReservationId, Reserve, Step, Total, Usage};
 pub use crate::response::reservation::{FollowUpAnswer, Receipt};

@@ -1,7 +1,7 @@
-//! Answers: decoding and encoding. Those of reservations are in [`crate::reservation`].
+//! Messages from a server to a client. Reservation responses are in [`crate::reservation`].
 //!
-//! Decoders ignore bytes after the last field that they know, so that later versions can add
-//! fields.
+//! A decoded response borrows from its frame. Decoders ignore trailing bytes, so that later
+//! versions can add fields. Each `encode` method appends one frame or batch item to a buffer.
 
 mod batch;
 mod change;
@@ -33,41 +33,42 @@ pub use subject::Subject;
 
 old_names!(response);
 
-/// Any answer.
+/// Any response other than that to `USAGE`, which is in [`crate::usage`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Response<'a> {
-    /// To HELLO.
+    /// The response to `HELLO`.
     Hello(HelloAnswer<'a>),
-    /// To PING.
+    /// The response to `PING`.
     Ping(PingAnswer<'a>),
-    /// To PREPARE.
+    /// The response to `PREPARE`.
     Prepare(PrepareAnswer<'a>),
-    /// To a check or a peek, by handle or inline, and to RESERVE.
+    /// The response to `CHECK`, `PEEK`, their inline forms, or `RESERVE`.
     Check(Answer<'a>),
-    /// To SET and ADJUST, by handle or inline, and to REPORT.
+    /// The response to `SET`, `ADJUST`, their inline forms, or `REPORT`.
     Set(SetAnswer),
-    /// To RELEASE.
+    /// The response to `RELEASE`.
     Release(ReleaseAnswer),
-    /// To RENEW.
+    /// The response to `RENEW`.
     Renew(RenewAnswer),
-    /// To PROLONG, SETTLE and CANCEL.
+    /// The response to `PROLONG`, `SETTLE` or `CANCEL`.
     FollowUp(FollowUpAnswer<'a>),
-    /// To SESSION.
+    /// The response to `SESSION`.
     Session(SessionAnswer),
-    /// To BATCH.
+    /// The response to `BATCH`.
     Batch(BatchAnswer<'a>),
-    /// Answers no request: the server is about to close the connection.
+    /// An unsolicited notice that the server will close the connection.
     GoAway(GoAway<'a>),
-    /// To any request that failed. With call id 0 it answers no request, and the server closes the
-    /// connection.
+    /// The response to any request that failed. With call id 0 the error is unsolicited, and the
+    /// server closes the connection.
     Error(ErrorAnswer<'a>),
 }
 
 impl<'a> Response<'a> {
-    /// Decodes the message of a frame or of a batch's item.
+    /// Decodes the response in a frame or batch item.
     ///
     /// # Errors
-    /// If it is not an answer of this protocol. The connection can then no longer be trusted.
+    ///
+    /// Fails if the message is not a valid response. The connection should not be used after that.
     #[inline]
     pub fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(message.body, message.offset);
@@ -100,10 +101,12 @@ impl<'a> Response<'a> {
         }
     }
 
-    /// Appends the answer to a request of this op.
+    /// Appends the response to `out`. `request` selects the opcode for the variants that answer
+    /// more than one op.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(
         &self,
         request: Op,

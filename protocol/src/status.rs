@@ -1,13 +1,11 @@
-//! The numbers of the protocol that have names: decisions, kinds of limits, modes, error codes,
-//! capabilities.
-//!
-//! Each is a table with a sentence for each row. `SPEC.md` has the same rows.
+//! Enumerations that appear on the wire: decisions, limit kinds, error codes, retry advice and
+//! permissions. `SPEC.md` lists the same values.
 
 use core::fmt;
 
 old_names!(status);
 
-/// Declares an enum whose variants have numbers in the protocol.
+/// Defines an enum with conversions to and from its wire values.
 macro_rules! wire_numbers {
     (
         $(#[$meta:meta])*
@@ -19,16 +17,16 @@ macro_rules! wire_numbers {
         pub enum $name { $($(#[$row])* $variant = $number,)+ }
 
         impl $name {
-            /// All variants, in order.
+            /// All variants, in wire order.
             pub const ALL: &[Self] = &[$(Self::$variant,)+];
 
-            /// The variant with this number, if there is one.
+            /// Returns the variant with this wire value, or `None` if the value is unknown.
             #[inline]
             pub const fn from_wire(number: $repr) -> Option<Self> {
                 match number { $($number => Some(Self::$variant),)+ _ => None }
             }
 
-            /// The variant's number.
+            /// Returns the wire value.
             #[inline]
             pub const fn to_wire(self) -> $repr {
                 self as $repr
@@ -38,180 +36,186 @@ macro_rules! wire_numbers {
 }
 
 wire_numbers! {
-    /// The decision on a check.
+    /// The result of a check.
     Decision: u8 {
-        /// The request may pass. A CHECK has charged all limits that apply; a PEEK has charged
-        /// none.
+        /// The request may proceed. A `CHECK` has charged all applicable limits, and a `PEEK` none.
         Allow = 1,
-        /// The request may not pass. Nothing was charged, except by limits that charge denials too.
+        /// The request must be rejected. Nothing was charged, except on limits that also charge
+        /// denials.
         Deny = 2,
     }
 }
 
 wire_numbers! {
-    /// The kind of a limit.
+    /// The algorithm of a limit.
     Kind: u8 {
-        /// Token bucket: units per window, and a burst.
+        /// A token bucket (GCRA).
         Bucket = 1,
-        /// At most this many units in any window, wherever it begins.
+        /// A sliding window. The quota holds for every interval of the window's length.
         Sliding = 2,
-        /// At most this many units in each window. One window follows the other.
+        /// Consecutive fixed windows, each with its own quota.
         Fixed = 3,
-        /// At most this many units in a day, week or month of a time zone.
+        /// A quota per day, week or month in a time zone.
         Calendar = 4,
-        /// At most this many units in use at once, as permits.
+        /// A concurrency limit, whose units are held by permits.
         Concurrent = 5,
-        /// At most this many units in use. Checks add to the level, ADJUST lowers it; time does
-        /// not.
+        /// A gauge-style quota, such as storage. Checks raise the level and `ADJUST` lowers it. It
+        /// does not refill over time.
         Level = 6,
-        /// At most this many units in a single check.
+        /// A maximum on the cost of a single request.
         Cap = 7,
     }
 }
 
 wire_numbers! {
-    /// Whether a limit can deny a request.
+    /// Whether a limit is enforced.
     Mode: u8 {
-        /// It can.
+        /// The limit counts and denies requests.
         Enforce = 1,
-        /// It cannot. Its usage is counted and shown.
+        /// The limit counts requests and reports its verdict, but never denies.
         Shadow = 2,
-        /// It cannot, and nothing is counted. `tollkeeper explain` still lists it.
+        /// The limit neither counts nor denies. `tollkeeper explain` still lists it.
         Off = 3,
     }
 }
 
 wire_numbers! {
-    /// Where the windows of a fixed limit begin.
+    /// When a fixed window starts.
     Align: u8 {
-        /// At multiples of the window since 1970-01-01T00:00:00Z.
+        /// At multiples of the window length since the Unix epoch.
         Clock = 0,
-        /// At the first charge of each counter.
+        /// At each counter's first charge.
         First = 1,
     }
 }
 
 wire_numbers! {
-    /// What the value of a slot is used for.
+    /// What a policy uses the value of a slot for.
     SlotUse: u8 {
-        /// The method or the path, which find the class.
+        /// The method or path, which selects the class.
         Route = 1,
         /// Part of a counter's key.
         Key = 2,
-        /// Selects a limit, or a number from a table.
+        /// Selects a limit, or a quota from a table.
         Select = 3,
-        /// Only repeated in a body or a header.
+        /// Only appears in a rendered body or header.
         Text = 4,
     }
 }
 
 wire_numbers! {
-    /// What to do with a request if the server does not decide.
+    /// What a client should do when it gets no decision.
     WhenUnavailable: u8 {
-        /// Let it pass, and alert an operator.
+        /// Fail open, and alert an operator.
         Allow = 1,
-        /// Refuse it with the handle's denial status and static headers.
+        /// Fail closed, using the handle's denial status and static headers.
         Deny = 2,
     }
 }
 
 wire_numbers! {
-    /// What a request has made of a reservation.
+    /// The state of a reservation after a `PROLONG`, `SETTLE` or `CANCEL`.
     ReservationState: u8 {
-        /// The units are reserved, wholly or in part.
+        /// The requested units are reserved, in whole or in part.
         Open = 1,
-        /// More units do not fit. The reservation keeps its totals, and its lease starts again.
+        /// The additional units were denied. The reservation keeps its previous totals, and its
+        /// lease restarts.
         Denied = 2,
-        /// It is now settled or cancelled.
+        /// This request settled or cancelled the reservation.
         Closed = 3,
-        /// Its lease had ended. A PROLONG came too late; a SETTLE or CANCEL was still performed.
+        /// The lease had expired. A `PROLONG` has no effect, but a `SETTLE` or `CANCEL` was still
+        /// applied.
         Expired = 4,
-        /// Nothing changed: it was closed before, is forgotten, or never existed.
+        /// Nothing changed. The reservation was already closed, has been forgotten, or never
+        /// existed.
         Unknown = 5,
     }
 }
 
 wire_numbers! {
-    /// Why a request failed. The high byte says who must act: 1 the client, 2 the operator, 3 the
-    /// authors of the server.
+    /// An error code. The high byte says who must act: 1 for the client, 2 for the operator, and 3
+    /// for the server's maintainers. See [`Code::actor`].
     Code: u16 {
-        /// The bytes are not a valid frame; the detail names the field.
+        /// The frame is malformed. The error's detail names the field.
         BadFrame = 0x0101,
-        /// The server speaks none of the client's versions; the detail has the server's.
+        /// The client and server have no protocol version in common. The error's detail has the
+        /// server's versions.
         UnsupportedVersion = 0x0102,
-        /// The op is unknown or reserved.
+        /// The op is unknown, reserved, or not valid in this context.
         UnsupportedOp = 0x0103,
         /// A must-understand flag is unknown, reserved, or not allowed with this op.
         UnsupportedFlag = 0x0104,
-        /// A frame, value, key or name is longer than its maximum.
+        /// A frame or field exceeds its maximum length.
         TooLarge = 0x0105,
-        /// A batch, or a list, has more items than its maximum.
+        /// A batch or list has too many items.
         TooManyItems = 0x0106,
-        /// The handshake or a frame took too long, or the connection was idle too long.
+        /// The handshake or a frame took too long, or the connection was idle for too long.
         TimedOut = 0x0107,
-        /// The policy has no API with this name.
+        /// The policy has no such API.
         UnknownApi = 0x0108,
-        /// The API has no class with this name.
+        /// The API has no such class.
         UnknownClass = 0x0109,
-        /// There is no handle with this number.
+        /// The handle does not exist.
         UnknownHandle = 0x010A,
-        /// The handle's layout is no longer valid; the detail is the new answer to PREPARE.
+        /// The handle's layout has changed. The error's detail has the new description.
         StaleHandle = 0x010B,
-        /// A value that a limit needs is missing or cannot be used.
+        /// An attribute that a limit needs is missing or invalid.
         BadAttribute = 0x010C,
-        /// The numbers of an inline limit or a lease are out of range, or the limit's kind is not
-        /// offered.
+        /// A limit index, inline parameter or lease is out of range, or the limit's kind is not
+        /// supported.
         BadLimit = 0x010D,
-        /// A cost or an amount is out of range, or there are more costs than meters.
+        /// A cost or amount is out of range, or there are more costs than meters.
         BadCost = 0x010E,
-        /// The request's own deadline passed before the server decided.
+        /// The request's deadline passed before the server decided it.
         DeadlineExceeded = 0x010F,
-        /// Cluster only: the leader did not answer in time. The request may or may not have been
-        /// charged.
+        /// The leader did not respond in time, so the request may or may not have been charged.
+        /// Cluster only.
         UnknownOutcome = 0x0110,
-        /// The server does not know the session, or has forgotten it. This try did nothing; an
-        /// earlier try may have been performed.
+        /// The session is unknown or has expired. This attempt had no effect, but an earlier
+        /// attempt may have been applied.
         UnknownSession = 0x0111,
-        /// The sequence is older than those that the server remembers. This try did nothing; an
-        /// earlier try may have been performed.
+        /// The sequence number is older than the session's window. This attempt had no effect, but
+        /// an earlier attempt may have been applied.
         StaleSequence = 0x0112,
-        /// A RESERVE with this request id was performed, and its reservation has ended since.
+        /// A `RESERVE` with this idempotency key was already applied, and its reservation has since
+        /// ended.
         ReservationEnded = 0x0113,
-        /// The first frame was not HELLO, or the server refused the credential.
+        /// The first frame was not `HELLO`, or the server rejected the credential.
         Unauthenticated = 0x0201,
-        /// The principal lacks a capability; the detail says which.
+        /// The principal lacks a permission, which the error's detail names.
         Forbidden = 0x0202,
-        /// The key is new, and there is no room for its counter.
+        /// The server has no capacity for a new counter.
         TableFull = 0x0203,
         /// The server has too much work, or too many connections or tied permits.
         Overloaded = 0x0204,
-        /// The server is stopping and takes no new requests.
+        /// The server is shutting down, and accepts no new requests.
         ShuttingDown = 0x0205,
-        /// Cluster only: no leader is in contact with a majority of nodes.
+        /// The node is not connected to a leader with a quorum. Cluster only.
         NoQuorum = 0x0206,
-        /// Cluster only: another node is the leader, and the request must not be forwarded; the
-        /// detail has its number.
+        /// The request has `NO_FORWARD`, and another node is the leader. The error's detail has the
+        /// leader's node id. Cluster only.
         NotLeader = 0x0207,
         /// The server could not write a change to disk.
         DiskFull = 0x0208,
-        /// The server has a bug, and has logged it.
+        /// The server hit a bug, and logged it. A response with an unknown code also decodes as
+        /// this variant.
         Internal = 0x0301,
     }
 }
 
-/// Who must act on an error.
+/// The party that must act to resolve an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Actor {
-    /// The client: its code or its input is wrong.
+    /// The client, whose code or input is wrong.
     Caller,
     /// The operator of the server.
     Operator,
-    /// The authors of the server.
+    /// Tollkeeper's maintainers: the error is a bug.
     Authors,
 }
 
 impl Code {
-    /// Who must act on this error.
+    /// Returns who must act to resolve the error.
     pub const fn actor(self) -> Actor {
         match self.to_wire() >> 8 {
             1 => Actor::Caller,
@@ -220,8 +224,8 @@ impl Code {
         }
     }
 
-    /// Whether the error shows that the client does not speak the protocol. Such errors count
-    /// towards [`PROTOCOL_ERRORS_MAX`](crate::limits::PROTOCOL_ERRORS_MAX).
+    /// Returns `true` if the client violated the protocol. Such errors count towards
+    /// [`PROTOCOL_ERRORS_MAX`](crate::limits::PROTOCOL_ERRORS_MAX).
     pub const fn is_protocol_error(self) -> bool {
         matches!(
             self,
@@ -233,13 +237,18 @@ impl Code {
         )
     }
 
-    /// Whether this request certainly charged nothing. An earlier try with the same request id may
-    /// have charged something, after `UNKNOWN_SESSION`, `STALE_SEQUENCE` and `RESERVATION_ENDED`.
+    /// Returns `true` if this attempt is guaranteed not to have been charged.
+    ///
+    /// After `UNKNOWN_SESSION`, `STALE_SEQUENCE` or `RESERVATION_ENDED`, an earlier attempt with
+    /// the same idempotency key may have been charged.
     pub const fn charged_nothing(self) -> bool {
         !matches!(self, Self::UnknownOutcome | Self::Internal)
     }
 
-    /// Whether there is no decision. Section 9 of `SPEC.md` says what to do with the request.
+    /// Returns `true` if the error means that no decision is available.
+    ///
+    /// The client should then apply the handle's [`WhenUnavailable`], except that it must always
+    /// reject the request after `BAD_ATTRIBUTE`. See section 9 of `SPEC.md`.
     pub const fn is_unavailable(self) -> bool {
         matches!(
             self,
@@ -256,7 +265,7 @@ impl Code {
         )
     }
 
-    /// The name in `SPEC.md`.
+    /// Returns the name in `SPEC.md`, such as `BAD_FRAME`.
     pub const fn name(self) -> &'static str {
         match self {
             Self::BadFrame => "BAD_FRAME",
@@ -298,7 +307,7 @@ impl fmt::Display for Code {
 }
 
 impl Kind {
-    /// The name in policies.
+    /// Returns the name used in policy files.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Bucket => "bucket",
@@ -313,7 +322,7 @@ impl Kind {
 }
 
 impl Mode {
-    /// The name in policies.
+    /// Returns the name used in policy files.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Enforce => "enforce",
@@ -324,12 +333,12 @@ impl Mode {
 }
 
 impl ReservationState {
-    /// Whether the reservation still holds its units.
+    /// Returns `true` if the reservation still holds its units.
     pub const fn is_open(self) -> bool {
         matches!(self, Self::Open | Self::Denied)
     }
 
-    /// The name in `SPEC.md`.
+    /// Returns the name in `SPEC.md`.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Open => "open",
@@ -341,23 +350,23 @@ impl ReservationState {
     }
 }
 
-/// When the same request can pass.
+/// The earliest time at which the same request could be allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Retry {
-    /// Now: there is nothing to wait for.
+    /// There is no need to wait.
     None,
-    /// After exactly this many nanoseconds, unless others charge in the meantime. At least 1.
+    /// After exactly this many nanoseconds (at least 1), unless other requests are charged in the
+    /// meantime. For an allowed request, this is the delay to apply before serving it.
     After(u64),
-    /// Waiting does not help: the cost can never fit, or a rule of the policy denies the request. A
-    /// denial by a cap is always of this kind.
+    /// Never, because the cost can never fit or a policy rule denies the request. A cap always
+    /// denies with this variant.
     Never,
-    /// When others give back what they use. For permits, the nanoseconds until the first one ends,
-    /// if known. For a level always `None`, because time gives nothing back.
+    /// When other callers release permits or lower a level. For permits, contains the nanoseconds
+    /// until the first one expires, if known. Always `None` for a level.
     OnOthers(Option<u64>),
 }
 
 impl Retry {
-    /// The delay of an answer with this decision.
     pub(crate) const fn delay_nanos(self, decision: Decision) -> u64 {
         match (decision, self) {
             (Decision::Allow, Self::After(nanos)) => nanos,
@@ -365,7 +374,7 @@ impl Retry {
         }
     }
 
-    /// The fields `retry kind` and `retry`.
+    /// Returns the wire fields `retry kind` and `retry`.
     #[inline]
     pub const fn to_wire(self) -> (u8, u64) {
         match self {
@@ -377,7 +386,7 @@ impl Retry {
         }
     }
 
-    /// From the fields `retry kind` and `retry`, if the kind is known.
+    /// Decodes the wire fields `retry kind` and `retry`. Returns `None` if the kind is unknown.
     #[inline]
     pub const fn from_wire(kind: u8, nanos: u64) -> Option<Self> {
         match (kind, nanos) {
@@ -391,33 +400,33 @@ impl Retry {
     }
 }
 
-/// What a principal may do, as a set of bits.
+/// A principal's permissions, as a bit set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Capabilities(pub u32);
 
 impl Capabilities {
-    /// CHECK by handle, REPORT, USAGE, SESSION, and the requests of reservations.
+    /// Allows `CHECK`, `REPORT`, `USAGE`, `SESSION` and reservation requests.
     pub const CHECK: Self = Self(1);
-    /// PEEK by handle.
+    /// Allows `PEEK`.
     pub const PEEK: Self = Self(1 << 1);
-    /// Inline limits, together with the capability for the op.
+    /// Allows inline limits. The permission for the op itself is also required.
     pub const INLINE: Self = Self(1 << 2);
-    /// RELEASE and RENEW.
+    /// Allows `RELEASE` and `RENEW`.
     pub const PERMITS: Self = Self(1 << 3);
-    /// SET and ADJUST.
+    /// Allows `SET` and `ADJUST`.
     pub const ADJUST: Self = Self(1 << 4);
-    /// Reserved: changes to the server itself.
+    /// Reserved for changes to the server itself.
     pub const ADMIN: Self = Self(1 << 5);
-    /// All capabilities of version 1.
+    /// All permissions in protocol version 1.
     pub const ALL: Self = Self(0x3F);
 
-    /// Whether all bits of `needed` are set.
+    /// Returns `true` if every permission in `needed` is present.
     #[inline]
     pub const fn contains(self, needed: Self) -> bool {
         self.0 & needed.0 == needed.0
     }
 
-    /// The bits of both.
+    /// Returns the permissions that are in either set.
     pub const fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }

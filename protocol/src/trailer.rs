@@ -1,4 +1,6 @@
-//! Trailers: what a request or its answer has after its body (`SPEC.md` 5.18).
+//! Trailers: optional data after the body of a request or response (section 5.18 of `SPEC.md`).
+//!
+//! A trailer is followed by its length as a `u32`, so it can be removed without decoding the body.
 
 use alloc::vec::Vec;
 
@@ -7,29 +9,31 @@ use crate::error::{DecodeError, EncodeError};
 use crate::framing::Message;
 use crate::header::{Flags, Op};
 
-/// The most bytes of a request id that a caller chooses.
+/// The maximum length of the idempotency key in a [`Trailer`].
 pub const REQUEST_ID_BYTES_MAX: usize = 255;
 
-/// What a CHECK, RESERVE, REPORT or ADJUST may have after its body.
+/// The trailer of a `CHECK`, `RESERVE`, `REPORT` or `ADJUST` request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Trailer<'a> {
-    /// An id by which the request is charged once. Empty: it has none.
+    /// An idempotency key of the caller's choice, which needs no session. Empty for none.
     pub request_id: &'a [u8],
-    /// For a refund, the wall time of its charge in nanoseconds since 1970.
+    /// For a refund, the wall time of the original charge, in nanoseconds since the Unix epoch.
     pub charged_wall_nanos: Option<u64>,
 }
 
 impl<'a> Trailer<'a> {
-    /// Whether a request has one.
+    /// Returns `true` if the request has [`Flags::TRAILER`] and its op supports a trailer.
     pub fn is_in(message: &Message<'_>) -> bool {
         message.flags.contains(Flags::TRAILER)
             && [Op::CHECK, Op::RESERVE, Op::REPORT, Op::ADJUST].contains(&message.op)
     }
 
-    /// Takes it off a request that has one.
+    /// Removes the trailer and its flag from `message`, which can then be decoded as usual. Call
+    /// this only if [`Trailer::is_in`] is true.
     ///
     /// # Errors
-    /// The error to answer with.
+    ///
+    /// Returns the error to send to the client.
     pub fn take(message: &mut Message<'a>) -> Result<Self, DecodeError> {
         let absent = message.unsupported_flag(message.op.flags_allowed());
         let mut reader = split_off(message, Flags::TRAILER).ok_or(absent)?;
@@ -39,10 +43,12 @@ impl<'a> Trailer<'a> {
         Ok(Self { request_id, charged_wall_nanos })
     }
 
-    /// Appends it to an encoded request.
+    /// Appends the trailer to `frame` and updates the header. `frame` must contain exactly one
+    /// encoded request.
     ///
     /// # Errors
-    /// The id is too long. Then nothing is appended.
+    ///
+    /// Fails if the idempotency key is too long. `frame` is then unchanged.
     pub fn append(&self, frame: &mut Vec<u8>) -> Result<(), EncodeError> {
         let mut bytes = Vec::new();
         let mut writer = Writer::bare(&mut bytes);
@@ -54,15 +60,16 @@ impl<'a> Trailer<'a> {
     }
 }
 
-/// What the answer to a request with a [`Trailer`] has after its body.
+/// The trailer of the response to a request that had a [`Trailer`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AnswerTrailer<'a> {
-    /// An object with the fields `repeated` and `changes`, as the HTTP port has them.
+    /// A JSON object with the fields `repeated` (an idempotent replay) and `changes`, as in the
+    /// HTTP API.
     pub json: &'a [u8],
 }
 
 impl<'a> AnswerTrailer<'a> {
-    /// That of an answer, if it has one.
+    /// Returns the trailer of a response, or `None` if the trailer is absent or malformed.
     pub fn of(mut message: Message<'a>) -> Option<Self> {
         if !message.flags.contains(Flags::ANSWER_TRAILER) {
             return None;
@@ -70,7 +77,8 @@ impl<'a> AnswerTrailer<'a> {
         Some(Self { json: split_off(&mut message, Flags::ANSWER_TRAILER)?.rest() })
     }
 
-    /// Appends it to the answer that begins at the byte `start`.
+    /// Appends the trailer to the response that starts at `out[start]`, and updates the header.
+    /// That response must be the last in `out`.
     pub fn append(&self, start: usize, out: &mut Vec<u8>) {
         append(self.json, Flags::ANSWER_TRAILER, start, out);
     }
@@ -84,7 +92,8 @@ fn append(trailer: &[u8], flag: Flags, start: usize, out: &mut Vec<u8>) {
     flag.set_in(out.get_mut(start..).unwrap_or_default());
 }
 
-/// Takes the trailer and its flag off a message, whose last four bytes are the trailer's length.
+/// Removes the trailer and `flag` from `message`, and returns a reader over the trailer. Returns
+/// `None` if the body is too short for the trailer.
 fn split_off<'a>(message: &mut Message<'a>, flag: Flags) -> Option<Reader<'a>> {
     let (rest, length) = message.body.split_last_chunk()?;
     let start = rest.len().checked_sub(u32::from_le_bytes(*length) as usize)?;

@@ -1,5 +1,8 @@
-//! USAGE: a caller's own limits. [`Request`](crate::Request) and [`Response`](crate::Response) do not
-//! have it, because programs match all their variants.
+//! The `USAGE` request and its response, which report a customer's limits and usage.
+//!
+//! These messages are decoded separately from [`Request`](crate::Request) and
+//! [`Response`](crate::Response), because a new variant would break programs that match those enums
+//! exhaustively.
 
 use alloc::vec::Vec;
 
@@ -10,34 +13,37 @@ use crate::header::{Envelope, Flags, Op};
 use crate::limits::ANSWER_BYTES_MAX;
 use crate::request::{Check, Form, Intent};
 
-/// Asks for the limits of the caller with these values, on all routes. It charges nothing.
+/// A `USAGE` request, which returns a customer's limits across all routes without charging them.
 ///
-/// This is the request USAGE. It is unrelated to [`reservation::Usage`](crate::reservation::Usage),
-/// the amount with which a reservation is settled. Both names are released, so they stay.
+/// Unrelated to [`reservation::Usage`](crate::reservation::Usage), the amount with which a
+/// reservation is settled.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Usage<'a> {
-    /// The handle's number.
+    /// The handle from `PREPARE`.
     pub handle: u32,
-    /// The layout that came with the handle.
+    /// The layout hash from `PREPARE`.
     pub layout: u64,
-    /// Values by slot. Method and path are ignored.
+    /// The attribute values that identify the customer, indexed by slot. The method and path are
+    /// ignored.
     pub values: Sparse<'a>,
 }
 
 impl<'a> Usage<'a> {
-    /// Decodes the request.
+    /// Decodes a message whose op is [`Op::USAGE`].
     ///
     /// # Errors
-    /// The error to answer with.
+    ///
+    /// Returns the error to send to the client.
     pub fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
         let Check { handle, layout, values, .. } = Check::decode_any(message, Intent::Peek)?;
         Ok(Self { handle, layout, values })
     }
 
-    /// Appends the request.
+    /// Appends the request to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let check = Check {
             intent: Intent::Peek,
@@ -55,28 +61,30 @@ impl<'a> Usage<'a> {
     }
 }
 
-/// The answer to [`Usage`].
+/// The response to `USAGE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UsageAnswer<'a> {
-    /// A document for the caller, as `GET /v1/rate-limit/API` gives it.
+    /// A JSON document for the customer, the same as that of `GET /v1/rate-limit/API`.
     pub json: &'a [u8],
 }
 
 impl<'a> UsageAnswer<'a> {
-    /// Decodes the answer.
+    /// Decodes a response to `USAGE`. The caller must check the op first.
     ///
     /// # Errors
-    /// It is damaged.
+    ///
+    /// Fails if the response is truncated.
     pub fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(message.body, message.offset);
         let length = reader.u32("length")?;
         Ok(Self { json: reader.take(length as usize, "json")? })
     }
 
-    /// Appends the answer.
+    /// Appends the response to `out`.
     ///
     /// # Errors
-    /// It is too long for a frame. Then nothing is appended.
+    ///
+    /// Fails if the document is too long for a frame. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let mut writer = Writer::begin(out, envelope, Op::USAGE.answer(), Flags::default());
         writer.u32(self.json.len() as u32);

@@ -1,4 +1,5 @@
-//! Tests the async client against a scripted server on a loopback address.
+//! Tests of the async client against scripted mock servers on a loopback address.
+
 #![cfg(feature = "client")]
 
 use std::sync::{Arc, Mutex};

@@ -1,5 +1,5 @@
-//! Uses the names of the first release as a program does. If one is gone, or warns, this does not
-//! compile.
+//! Checks that code which uses the names of the first release still compiles without warnings.
+
 #![deny(warnings)]
 
 use tollkeeper_protocol::permit::PermitIdError;

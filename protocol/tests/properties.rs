@@ -1,4 +1,5 @@
-//! Properties of the codec, tested with generated input.
+//! Property tests of the codec: messages round-trip, arbitrary input never causes a panic, and
+//! framing does not depend on how the stream is split.
 
 use proptest::collection::{btree_map, vec};
 use proptest::option;

@@ -1,5 +1,6 @@
-//! Tests the tower layer against a mock server on a loopback address. The scenarios in
-//! `clients/tests` test it against real ones.
+//! Tests of the tower layer against a mock server on a loopback address. The scenarios in
+//! `clients/tests` test it against real servers.
+
 #![cfg(feature = "tower")]
 
 use std::convert::Infallible;

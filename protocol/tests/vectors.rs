@@ -1,4 +1,5 @@
-//! Decodes and encodes every test vector, and compares `SPEC.md` with the vectors and the code.
+//! Checks the codec against the golden vectors in `vectors/`, and checks that `SPEC.md` agrees with
+//! both.
 
 use std::fs;
 use std::path::Path;

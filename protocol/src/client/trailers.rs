@@ -1,4 +1,4 @@
-//! Sends a request with a [`Trailer`], and saves the answer's [`AnswerTrailer`] for the caller.
+//! Attaches a trailer to a request, and captures the trailer of the response.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -12,7 +12,7 @@ use crate::framing::next_frame;
 use crate::limits::ANSWER_BYTES_MAX;
 use crate::trailer::{AnswerTrailer, Trailer};
 
-/// The trailer of a request, and a place for that of its answer.
+/// A request [`Trailer`], together with storage for the [`AnswerTrailer`] of the response.
 #[derive(Debug)]
 pub struct Trailers {
     request_id: Vec<u8>,
@@ -21,7 +21,8 @@ pub struct Trailers {
 }
 
 impl Trailers {
-    /// For a request that has not been sent yet.
+    /// Copies the fields of a request trailer. Pass the result to
+    /// [`CheckArgs::trailers`](crate::client::CheckArgs::trailers).
     pub fn new(Trailer { request_id, charged_wall_nanos }: Trailer<'_>) -> Arc<Self> {
         Arc::new(Self {
             request_id: request_id.into(),
@@ -30,13 +31,15 @@ impl Trailers {
         })
     }
 
-    /// Takes [the JSON](AnswerTrailer::json) of the last answer.
+    /// Removes and returns the [JSON trailer](AnswerTrailer::json) of the latest response, if that
+    /// response had one.
     pub fn take_answer(&self) -> Option<String> {
         self.answer.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 }
 
-/// Runs `exchange` for a frame, with these trailers if there are any.
+/// Calls `exchange` with `frame`. If `trailers` is given, appends the request trailer first, and
+/// stores the response's trailer afterwards.
 pub(super) async fn with_trailers<F>(
     trailers: Option<&Trailers>,
     mut frame: Vec<u8>,

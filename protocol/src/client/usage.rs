@@ -1,4 +1,4 @@
-//! Asks for a caller's own limits.
+//! The client's `USAGE` call.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -10,11 +10,16 @@ use crate::limits::ANSWER_BYTES_MAX;
 use crate::usage::{Usage, UsageAnswer};
 
 impl Client {
-    /// The limits of the caller with these values, on all routes, as a JSON document that the
-    /// caller may see. It charges nothing.
+    /// Returns the limits and usage, across all routes, of the customer identified by the values in
+    /// `args`. The result is a JSON document that is safe to show to that customer. Nothing is
+    /// charged.
+    ///
+    /// If the handle is stale, refreshes the handle and retries once.
     ///
     /// # Errors
-    /// [`ClientError`]; `FORBIDDEN` without the capability check.
+    ///
+    /// Returns a [`ClientError`]. The server responds with `FORBIDDEN` if the principal lacks the
+    /// `check` permission.
     pub async fn usage(&self, handle: &Handle, args: &CheckArgs) -> Result<String, ClientError> {
         let known = handle.description();
         let outcome = self.try_usage(&known, &known, args).await;
@@ -27,6 +32,7 @@ impl Client {
         self.try_usage(&known, &fresh, args).await
     }
 
+    /// Makes one attempt using `description`. Slot indexes in `args` refer to `written_for`.
     async fn try_usage(
         &self,
         written_for: &Description,
@@ -46,7 +52,7 @@ impl Client {
     }
 }
 
-/// The message of a frame, if it answers USAGE.
+/// Returns the message in `frame` if it is the response to a `USAGE` request.
 pub(super) fn usage_message(frame: &[u8]) -> Option<Message<'_>> {
     let (frame, _) = next_frame(frame, ANSWER_BYTES_MAX).ok()??;
     Some(frame.message()).filter(|message| message.op == Op::USAGE.answer())

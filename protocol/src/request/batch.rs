@@ -1,4 +1,4 @@
-//! BATCH: several requests in one frame.
+//! `BATCH` requests, which carry several independent requests in one frame.
 
 use alloc::vec::Vec;
 
@@ -12,15 +12,15 @@ use crate::status::Code;
 use super::Request;
 use super::fields::{Reply, body_reader};
 
-/// BATCH: several requests in one frame. They are decided in order and answered in one frame.
+/// A `BATCH` request. Its items are decided in order, and answered in one frame.
 ///
-/// The lengths of the items are checked. [`decode_item`] decodes each item, and can fail for each
-/// by itself.
+/// Decoding validates only the item boundaries, so an invalid item does not fail the other items.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Batch<'a> {
-    /// Whether to answer. This applies to all items.
+    /// Whether the server responds. This applies to all items.
     pub reply: Reply,
-    /// The items in order, 1 to [`BATCH_ITEMS_MAX`].
+    /// The undecoded items, from 1 to [`BATCH_ITEMS_MAX`] of them. Decode each with
+    /// [`decode_item`].
     pub items: List<'a, Message<'a>>,
 }
 
@@ -55,10 +55,11 @@ impl<'a> Batch<'a> {
         Ok(Self { reply: Reply::from_flags(message.flags), items })
     }
 
-    /// Appends the request.
+    /// Appends the request to `out`. To build a batch from typed requests, use [`BatchRequest`].
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let mut writer = Writer::begin(out, envelope, Op::BATCH, self.reply.to_flags(envelope));
         writer.check("count of items", self.items.len() as u64, BATCH_ITEMS_MAX as u64);
@@ -68,11 +69,13 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// Decodes an item of a batch: a check, a peek, or a change of counters or permits. NO_REPLY is not
-/// allowed, because the answer to a batch has one item for each.
+/// Decodes one item of a [`Batch`]: a check, a peek, `SET`, `ADJUST`, their inline forms, `REPORT`,
+/// `RELEASE` or `RENEW`.
 ///
 /// # Errors
-/// The error to answer this one item with.
+///
+/// Returns the error to send for this item alone. Other ops are rejected. So is
+/// [`Flags::NO_REPLY`], because a batch response has one item for each request.
 #[inline]
 pub fn decode_item<'a>(item: &Message<'a>) -> Result<Request<'a>, DecodeError> {
     match item.op {
@@ -94,7 +97,8 @@ pub fn decode_item<'a>(item: &Message<'a>) -> Result<Request<'a>, DecodeError> {
     }
 }
 
-/// Writes a BATCH request item by item.
+/// A builder that encodes a `BATCH` frame item by item. The frame is invalid until
+/// [`BatchRequest::finish`] is called.
 #[derive(Debug)]
 pub struct BatchRequest<'b> {
     out: &'b mut Vec<u8>,
@@ -103,7 +107,7 @@ pub struct BatchRequest<'b> {
 }
 
 impl<'b> BatchRequest<'b> {
-    /// Begins a batch with this call id.
+    /// Starts a batch with the call id `call` at the end of `out`.
     pub fn begin(call: u64, out: &'b mut Vec<u8>) -> Self {
         let start = out.len();
         let mut writer = Writer::begin(out, Envelope::Call(call), Op::BATCH, Flags::default());
@@ -114,15 +118,17 @@ impl<'b> BatchRequest<'b> {
     /// Appends an item.
     ///
     /// # Errors
-    /// If the item does not fit. The batch is then unchanged and can be finished.
+    ///
+    /// Fails if the item does not fit. The batch is then unchanged, and can still be finished.
     pub fn push(&mut self, item: &Request<'_>) -> Result<(), EncodeError> {
         self.push_with_hints(item, Flags::default())
     }
 
-    /// Appends an item with hints such as [`Flags::CAN_WAIT`].
+    /// Appends an item with hint flags, such as [`Flags::CAN_WAIT`].
     ///
     /// # Errors
-    /// Those of [`push`](Self::push).
+    ///
+    /// Fails like [`BatchRequest::push`].
     pub fn push_with_hints(&mut self, item: &Request<'_>, hints: Flags) -> Result<(), EncodeError> {
         if self.items == BATCH_ITEMS_MAX {
             let max = BATCH_ITEMS_MAX as u64;
@@ -144,7 +150,7 @@ impl<'b> BatchRequest<'b> {
         Ok(())
     }
 
-    /// Ends the batch and returns how many items it has.
+    /// Completes the frame, and returns the number of items. A server rejects an empty batch.
     pub fn finish(self) -> usize {
         let length = (self.out.len() - self.start) as u32;
         patch_u32(self.out, self.start, length);

@@ -1,4 +1,4 @@
-//! The requests that change counters or permits without a decision.
+//! Requests that change counters or permits without asking for a decision.
 
 use alloc::vec::Vec;
 
@@ -17,22 +17,22 @@ use super::fields::{
 };
 use super::inline::{InlineLimit, InlineQuota};
 
-/// SET by handle: sets how many units are used. SET 0 resets.
+/// A `SET` request, which overwrites the used units of a handle's counters.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Set<'a> {
-    /// The handle's number.
+    /// The handle from `PREPARE`.
     pub handle: u32,
-    /// The layout that came with the handle.
+    /// The layout hash from `PREPARE`.
     pub layout: u64,
-    /// The units that count as used from now on, at most [`COST_MAX`].
+    /// The new number of used units, at most [`COST_MAX`]. 0 resets the counters.
     pub used: u64,
-    /// The limit's index in the handle, or `None` for every limit that applies.
+    /// The index of one of the handle's limits, or `None` for all that apply.
     pub limit: Option<u16>,
-    /// With a request id, the request is performed at most once.
+    /// The idempotency key, if any.
     pub id: Option<RequestId>,
-    /// Whether to answer.
+    /// Whether the server responds.
     pub reply: Reply,
-    /// Values by slot.
+    /// The attribute values, indexed by slot.
     pub values: Sparse<'a>,
 }
 
@@ -52,10 +52,11 @@ impl<'a> Set<'a> {
         Ok(Self { handle, layout, used, limit, id, reply, values })
     }
 
-    /// Appends the request.
+    /// Appends the request to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let flags = change_flags(self.id, self.reply, envelope);
         let mut writer = Writer::begin(out, envelope, Op::SET, flags);
@@ -71,14 +72,15 @@ impl<'a> Set<'a> {
     }
 }
 
-/// SET of an inline limit's counter. The limit's `cost` is the number of used units.
+/// A `SET_INLINE` request, which overwrites the used units of an inline limit's counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SetInline<'a> {
-    /// With a request id, the request is performed at most once.
+    /// The idempotency key, if any.
     pub id: Option<RequestId>,
-    /// Whether to answer.
+    /// Whether the server responds.
     pub reply: Reply,
-    /// The limit, its key, and in `cost` the used units. For a concurrency limit they must be 0.
+    /// The limit and key. Its `cost` is the new number of used units, and must be 0 for a
+    /// `concurrent` limit.
     pub limit: InlineLimit<'a>,
 }
 
@@ -96,15 +98,17 @@ impl<'a> SetInline<'a> {
         Ok(Self { id, reply: Reply::from_flags(message.flags), limit })
     }
 
-    /// SET can give back all permits of a counter, but it cannot acquire any.
+    /// Returns the maximum for the used units. A `concurrent` limit can only be reset, because its
+    /// units belong to permits.
     fn used_max(quota: &InlineQuota) -> u64 {
         if matches!(quota, InlineQuota::Concurrent { .. }) { 0 } else { COST_MAX }
     }
 
-    /// Appends the request.
+    /// Appends the request to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let flags = change_flags(self.id, self.reply, envelope);
         let mut writer = Writer::begin(out, envelope, Op::SET_INLINE, flags);
@@ -115,26 +119,27 @@ impl<'a> SetInline<'a> {
     }
 }
 
-/// ADJUST by handle: adds to the used units, or subtracts from them. It is never refused. The
-/// result is at least 0 and at most twice the limit.
+/// An `ADJUST` request, which charges or refunds units after the fact.
+///
+/// An adjustment is never denied. The resulting usage is clamped between 0 and twice the quota.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Adjust<'a> {
-    /// The handle's number.
+    /// The handle from `PREPARE`.
     pub handle: u32,
-    /// The layout that came with the handle.
+    /// The layout hash from `PREPARE`.
     pub layout: u64,
-    /// Units to charge, or to give back if negative; at most [`COST_MAX`] in both directions.
+    /// The units to charge, or to refund if negative. The magnitude is at most [`COST_MAX`].
     pub units: i64,
-    /// The cluster time of the answer that charged the units. With it, the server gives back only
-    /// what still counts.
+    /// For a refund, the cluster time from the response that charged the units. With this time, the
+    /// server refunds only the units that still count against the limit.
     pub charged_at: Option<u64>,
-    /// The limit's index in the handle, or `None` for every limit that applies.
+    /// The index of one of the handle's limits, or `None` for all that apply.
     pub limit: Option<u16>,
-    /// With a request id, the request is performed at most once.
+    /// The idempotency key, if any.
     pub id: Option<RequestId>,
-    /// Whether to answer.
+    /// Whether the server responds.
     pub reply: Reply,
-    /// Values by slot.
+    /// The attribute values, indexed by slot.
     pub values: Sparse<'a>,
 }
 
@@ -155,10 +160,11 @@ impl<'a> Adjust<'a> {
         Ok(Self { handle, layout, units, charged_at, limit, id, reply, values })
     }
 
-    /// Appends the request.
+    /// Appends the request to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let flags = change_flags(self.id, self.reply, envelope)
             .union(Flags::CHARGED_AT.only_if(self.charged_at.is_some()));
@@ -178,19 +184,18 @@ impl<'a> Adjust<'a> {
     }
 }
 
-/// ADJUST of an inline limit's counter.
+/// An `ADJUST_INLINE` request: an [`Adjust`] for an inline limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AdjustInline<'a> {
-    /// Units to charge, or to give back if negative; at most [`COST_MAX`] in both directions.
+    /// The units to charge, or to refund if negative. The magnitude is at most [`COST_MAX`].
     pub units: i64,
-    /// The cluster time of the answer that charged the units. With it, the server gives back only
-    /// what still counts.
+    /// For a refund, the cluster time of the original charge. See [`Adjust::charged_at`].
     pub charged_at: Option<u64>,
-    /// With a request id, the request is performed at most once.
+    /// The idempotency key, if any.
     pub id: Option<RequestId>,
-    /// Whether to answer.
+    /// Whether the server responds.
     pub reply: Reply,
-    /// The limit and its key; its `cost` is 0.
+    /// The limit and key. Its `cost` must be 0.
     pub limit: InlineLimit<'a>,
 }
 
@@ -210,10 +215,11 @@ impl<'a> AdjustInline<'a> {
         Ok(Self { units, charged_at, id, reply: Reply::from_flags(message.flags), limit })
     }
 
-    /// Appends the request.
+    /// Appends the request to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let flags = change_flags(self.id, self.reply, envelope)
             .union(Flags::CHARGED_AT.only_if(self.charged_at.is_some()));
@@ -230,35 +236,37 @@ impl<'a> AdjustInline<'a> {
     }
 }
 
-/// REPORT: a request was answered. Charges the limits that count it only then.
+/// A `REPORT` request, which charges the limits that count a request only after it has been served.
+/// Its body has the format of a [`Check`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Report<'a> {
-    /// The handle's number.
+    /// The handle from `PREPARE`.
     pub handle: u32,
-    /// The layout that came with the handle.
+    /// The layout hash from `PREPARE`.
     pub layout: u64,
-    /// With a request id, the request is performed at most once.
+    /// The idempotency key, if any.
     pub id: Option<RequestId>,
-    /// Whether to answer.
+    /// Whether the server responds.
     pub reply: Reply,
-    /// The cost of each meter, as in [`Check::costs`].
+    /// The cost for each meter, as in [`Check::costs`].
     pub costs: List<'a, u64>,
-    /// Values by slot. Here they may also say how the request was answered.
+    /// The attribute values, indexed by slot. They may include the outcome of the request, such as
+    /// its status.
     pub values: Sparse<'a>,
 }
 
 impl<'a> Report<'a> {
     pub(super) fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
-        // A report has the fields of a check.
         let Check { handle, layout, id, costs, values, .. } =
             Check::decode_any(message, Intent::Charge)?;
         Ok(Self { handle, layout, id, reply: Reply::from_flags(message.flags), costs, values })
     }
 
-    /// Appends the request.
+    /// Appends the request to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let Self { handle, layout, id, reply, costs, values } = *self;
         let check = Check {
@@ -281,7 +289,7 @@ fn read_charged_at(reader: &mut Reader<'_>, flags: Flags) -> Result<Option<u64>,
     flags.contains(Flags::CHARGED_AT).then(|| reader.u64("charged at")).transpose()
 }
 
-/// Reads a signed number. An error has it without its sign, because errors have unsigned numbers.
+/// Reads a signed amount. An error reports the magnitude, because its fields are unsigned.
 fn read_amount(reader: &mut Reader<'_>) -> Result<i64, DecodeError> {
     let at = *reader;
     let amount = reader.u64("units")?.cast_signed();
@@ -297,12 +305,12 @@ fn write_amount(writer: &mut Writer<'_>, amount: i64) {
     writer.u64(amount.cast_unsigned());
 }
 
-/// RELEASE: gives a permit back.
+/// A `RELEASE` request, which frees the units of a permit. It is idempotent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Release {
-    /// The permit.
+    /// The permit to release.
     pub permit: PermitId,
-    /// Whether to answer.
+    /// Whether the server responds.
     pub reply: Reply,
 }
 
@@ -314,10 +322,11 @@ impl Release {
         Ok(Self { permit, reply: Reply::from_flags(message.flags) })
     }
 
-    /// Appends the request.
+    /// Appends the request to `out`.
     ///
     /// # Errors
-    /// None: the permit always fits.
+    ///
+    /// Never fails, because the request has a fixed size.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let mut writer = Writer::begin(out, envelope, Op::RELEASE, self.reply.to_flags(envelope));
         writer.raw(&self.permit.0);
@@ -325,16 +334,16 @@ impl Release {
     }
 }
 
-/// RENEW: starts the lease of a permit again.
+/// A `RENEW` request, which restarts the lease of a permit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Renew {
-    /// The permit.
+    /// The permit to renew.
     pub permit: PermitId,
-    /// The new lease in nanoseconds, [`WINDOW_NANOS_MIN`](crate::limits::WINDOW_NANOS_MIN) to
-    /// [`WINDOW_NANOS_MAX`]. `None` means the lease with which it was acquired, for each limit its
-    /// own.
+    /// The new lease, from [`WINDOW_NANOS_MIN`](crate::limits::WINDOW_NANOS_MIN) to
+    /// [`WINDOW_NANOS_MAX`]. With `None`, each limit uses the lease with which the permit was
+    /// acquired.
     pub lease_nanos: Option<u64>,
-    /// Whether to answer.
+    /// Whether the server responds.
     pub reply: Reply,
 }
 
@@ -347,10 +356,11 @@ impl Renew {
         Ok(Self { permit, lease_nanos, reply: Reply::from_flags(message.flags) })
     }
 
-    /// Appends the request.
+    /// Appends the request to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let mut writer = Writer::begin(out, envelope, Op::RENEW, self.reply.to_flags(envelope));
         writer.raw(&self.permit.0);

@@ -1,4 +1,7 @@
-//! CHECK and PEEK by handle.
+//! `CHECK` and `PEEK` requests on a prepared handle.
+//!
+//! Checks are the hot path, so the most common shape has a decoder of its own, `Check::plain`. All
+//! other checks, including invalid ones, go through `Check::decode_any`.
 
 use alloc::vec::Vec;
 
@@ -13,57 +16,58 @@ use super::fields::{
     read_values, write_presence, write_values,
 };
 
-/// The bytes with which every check begins: handle, presence, layout, and the count of costs.
+/// The size of the handle, presence bitmap, layout and cost count that start the body.
 const FIXED_BYTES: usize = 4 + 4 + 8 + 1;
 
-/// CHECK or PEEK by handle.
+/// A `CHECK` or `PEEK` request, which asks for a decision on a handle's limits.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Check<'a> {
-    /// Whether to charge or only to decide.
+    /// Whether to charge the limits if the request is allowed.
     pub intent: Intent,
-    /// The blocks that the answer should have.
+    /// The optional blocks to include in the response.
     pub form: Form,
-    /// The server gives back the permit when the connection closes. Ignored in a peek, which gets
-    /// no permit.
+    /// Whether a granted permit is released when the connection closes. Ignored for a peek.
     pub tied: bool,
-    /// A cluster node that is not the leader answers NOT_LEADER instead of forwarding the check.
-    /// Ignored in a peek, which is never forwarded.
-    pub no_forward: bool,
-    /// The handle's number.
-    pub handle: u32,
-    /// The layout that came with the handle.
-    pub layout: u64,
-    /// With a request id, the check charges at most once, however often it is sent. Ignored in a
+    /// Whether a follower fails with `NOT_LEADER` instead of forwarding the request. Ignored for a
     /// peek.
+    pub no_forward: bool,
+    /// The handle from `PREPARE`.
+    pub handle: u32,
+    /// The layout hash from `PREPARE`. If it is outdated, the request fails with `STALE_HANDLE`.
+    pub layout: u64,
+    /// The idempotency key, if any. Ignored for a peek.
     pub id: Option<RequestId>,
-    /// The deadline, in nanoseconds after the check's arrival. The server does not decide later
-    /// than that.
+    /// The deadline, relative to the request's arrival at the server. The server does not decide
+    /// the request after the deadline.
     pub deadline_nanos: Option<u64>,
-    /// The cost of each meter in order, each at most [`COST_MAX`]. If this is empty, the first
-    /// meter costs 1. Meters without a cost cost 0.
+    /// The cost for each meter in the handle's order, each at most [`COST_MAX`]. Omitted meters
+    /// cost 0, except that an empty list charges 1 on the first meter.
     pub costs: List<'a, u64>,
-    /// Values by slot.
+    /// The attribute values, indexed by slot.
     pub values: Sparse<'a>,
 }
 
 impl<'a> Check<'a> {
-    /// Decodes a CHECK (to charge) or a PEEK. [`Request::decode`](super::Request::decode) does the
-    /// same; this is faster for a server that already knows the op.
+    /// Decodes and validates a check. `intent` must correspond to the message's op.
+    ///
+    /// This is faster than [`Request::decode`](crate::Request::decode) for a server that already
+    /// knows the op.
     ///
     /// # Errors
-    /// The error to answer with.
+    ///
+    /// Returns the error to send to the client.
     #[inline]
     pub fn decode(message: &Message<'a>, intent: Intent) -> Result<Self, DecodeError> {
-        // Most checks have neither costs nor options, and are valid. `plain` decodes them fast.
-        // `decode_any` decodes all others and finds what is wrong.
         match Self::plain(message, intent) {
             Some(check) => Ok(check),
             None => Self::decode_any(message, intent),
         }
     }
 
-    /// Decodes a valid check without costs, deadline, request id, TIED and NO_FORWARD. Returns
-    /// `None` for all others, also for valid ones.
+    /// Decodes a check that has no costs, and no flags other than those of a [`Form`]. This is the
+    /// fast path.
+    ///
+    /// Returns `None` for any other check, valid or not. Use [`Check::decode`] in that case.
     #[inline(always)]
     pub fn plain(message: &Message<'a>, intent: Intent) -> Option<Self> {
         let form = Form::from_flags(message.flags);
@@ -95,6 +99,7 @@ impl<'a> Check<'a> {
         })
     }
 
+    /// Decodes any message whose body has the format of a check.
     #[inline(never)]
     pub(crate) fn decode_any(message: &Message<'a>, intent: Intent) -> Result<Self, DecodeError> {
         let mut reader = body_reader(message)?;
@@ -130,10 +135,11 @@ impl<'a> Check<'a> {
         })
     }
 
-    /// Appends the request.
+    /// Appends the request to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let (op, check) = match self.intent {
             Intent::Charge => (Op::CHECK, *self),
@@ -142,11 +148,12 @@ impl<'a> Check<'a> {
         check.write(Writer::begin(out, envelope, op, check.flags()))
     }
 
-    /// Appends the request like [`encode`](Self::encode). A CHECK with a request id also gets the
-    /// flag [`Flags::MAY_FORGET_ID`]. Use this only for the first try with that id.
+    /// Appends the request like [`Check::encode`], and sets [`Flags::MAY_FORGET_ID`] if it is a
+    /// `CHECK` with an idempotency key. Use this only for the first attempt with that key.
     ///
     /// # Errors
-    /// Those of [`encode`](Self::encode).
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode_first_try(
         &self,
         envelope: Envelope,
@@ -166,7 +173,7 @@ impl<'a> Check<'a> {
             .union(Flags::NO_FORWARD.only_if(self.no_forward))
     }
 
-    /// Ends a message with the body of this check.
+    /// Writes the body and finishes the message. The header's flags must match the optional fields.
     pub(crate) fn write(&self, mut writer: Writer<'_>) -> Result<(), EncodeError> {
         writer.u32(self.handle);
         write_presence(&mut writer, &self.values);

@@ -1,4 +1,4 @@
-//! The requests that set a connection up and keep it alive: HELLO, PING and PREPARE.
+//! Requests that set up and test a connection: `HELLO`, `PING` and `PREPARE`.
 
 use alloc::vec::Vec;
 
@@ -13,26 +13,26 @@ use crate::status::Code;
 
 use super::fields::body_reader;
 
-/// The first four bytes of the body of HELLO.
+/// The bytes that start the body of a `HELLO` request.
 pub const MAGIC: [u8; 4] = *b"TOLL";
 
-/// HELLO: the client, and the versions that it speaks.
+/// A `HELLO` request, which must be the first frame on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello<'a> {
-    /// Lowest version that the client speaks.
+    /// The oldest protocol version that the client supports.
     pub version_min: u16,
-    /// Highest version that the client speaks.
+    /// The newest protocol version that the client supports.
     pub version_max: u16,
-    /// The client's name and version, for people.
+    /// The name and version of the client software.
     pub client: &'a str,
-    /// The kind of credential: 0 if there is none, [`Hello::TOKEN`] for a token.
+    /// The kind of credential: 0 for none, or [`Hello::TOKEN`].
     pub credential_scheme: u8,
-    /// The credential, which proves who the client is; may be empty.
+    /// The credential, or empty if there is none.
     pub credential: &'a [u8],
 }
 
 impl<'a> Hello<'a> {
-    /// The credential is the token of a principal.
+    /// The credential scheme for a principal's token.
     pub const TOKEN: u8 = 1;
 
     pub(super) fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
@@ -57,15 +57,16 @@ impl<'a> Hello<'a> {
         let client = reader.name("client")?;
         let credential_scheme = reader.u8("credential scheme")?;
         let credential = reader.bytes16("credential", CREDENTIAL_BYTES_MAX)?;
-        // More bytes are allowed here: a later version may add fields, and its HELLO must still be
-        // readable, so that the server can refuse the version.
+        // Trailing bytes are ignored. A later version may add fields, and the server must still be
+        // able to read its HELLO in order to reject the version.
         Ok(Self { version_min, version_max, client, credential_scheme, credential })
     }
 
-    /// Appends the request.
+    /// Appends the request to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let mut writer = Writer::begin(out, envelope, Op::HELLO, Flags::default());
         writer.raw(&MAGIC);
@@ -78,10 +79,10 @@ impl<'a> Hello<'a> {
     }
 }
 
-/// PING: asks for an immediate answer.
+/// A `PING` request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ping<'a> {
-    /// Repeated in the answer.
+    /// Up to [`PING_BYTES_MAX`] bytes, which the server echoes.
     pub payload: &'a [u8],
 }
 
@@ -93,10 +94,11 @@ impl<'a> Ping<'a> {
         Ok(Self { payload })
     }
 
-    /// Appends the request.
+    /// Appends the request to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let mut writer = Writer::begin(out, envelope, Op::PING, Flags::default());
         writer.bytes16("payload", self.payload, PING_BYTES_MAX);
@@ -104,12 +106,12 @@ impl<'a> Ping<'a> {
     }
 }
 
-/// PREPARE: the API, and the class if the caller knows it.
+/// A `PREPARE` request, which asks for a handle and its description.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Prepare<'a> {
-    /// The API's name.
+    /// The name of the API in the policy.
     pub api: &'a str,
-    /// The class's name; `None` lets the server find the class by method and path.
+    /// The class, or `None` to have the server route each check by method and path.
     pub class: Option<&'a str>,
 }
 
@@ -122,10 +124,11 @@ impl<'a> Prepare<'a> {
         Ok(Self { api, class: Some(class).filter(|class| !class.is_empty()) })
     }
 
-    /// Appends the request.
+    /// Appends the request to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let mut writer = Writer::begin(out, envelope, Op::PREPARE, Flags::default());
         writer.name("api", self.api);

@@ -1,4 +1,4 @@
-//! Fields and flags that several requests share.
+//! Fields that several requests share.
 
 use crate::codec::{List, Reader, Sparse, Writer};
 use crate::error::DecodeError;
@@ -9,10 +9,12 @@ use crate::limits::{
 };
 use crate::status::Code;
 
-/// The limit index that means all limits that apply (in SET and ADJUST) or no limit (in an answer).
+/// The wire encoding of an absent limit index. It means all applicable limits in `SET` and
+/// `ADJUST`, and no limit in a response.
 pub const NO_LIMIT: u16 = 0xFFFF;
 
-/// Checks that the op allows the message's must-understand flags, and returns a reader of its body.
+/// Returns a reader over the body, after checking that the op allows all of the message's
+/// must-understand flags.
 #[inline]
 pub(super) fn body_reader<'a>(message: &Message<'a>) -> Result<Reader<'a>, DecodeError> {
     let allowed = message.op.flags_allowed();
@@ -24,15 +26,15 @@ pub(super) fn body_reader<'a>(message: &Message<'a>) -> Result<Reader<'a>, Decod
     }
 }
 
-/// Whether a request wants an answer. Requests that always get one, such as checks, have no such
+/// Whether the server responds to a request. Checks always get a response, so they have no such
 /// field.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Reply {
-    /// An answer is wanted.
+    /// The server responds.
     #[default]
     Wanted,
-    /// Neither a result nor an error is sent, except an error that closes the connection. This is
-    /// for frames only; a batch item is encoded without it.
+    /// The server sends neither a result nor an error, unless the error closes the connection.
+    /// Ignored when encoding a batch item.
     None,
 }
 
@@ -48,12 +50,12 @@ impl Reply {
     }
 }
 
-/// Identifies a request, so that the server performs it only once even if it is sent again.
+/// An idempotency key. A request that is retried with the same key is applied at most once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct RequestId {
-    /// The session, from the answer to SESSION.
+    /// The session id from a `SESSION` response.
     pub session: u64,
-    /// The number that the client gave the request in this session, from 1.
+    /// The number of the request within the session, starting at 1.
     pub sequence: u64,
 }
 
@@ -80,37 +82,37 @@ impl RequestId {
     }
 }
 
-/// The flags of a request that changes counters.
 pub(super) fn change_flags(id: Option<RequestId>, reply: Reply, envelope: Envelope) -> Flags {
     Flags::REQUEST_ID.only_if(id.is_some()).union(reply.to_flags(envelope))
 }
 
-/// Whether a check charges.
+/// Whether a check charges its limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Intent {
-    /// Charge, if the request is allowed.
+    /// Charge the limits if the request is allowed.
     Charge,
-    /// Only decide.
+    /// Return the decision without charging.
     Peek,
 }
 
-/// Which blocks an answer has beside the terse part.
+/// The optional blocks that the response to a check should include.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Form {
-    /// The numbers of each limit.
+    /// Whether to include per-limit [`Numbers`](crate::response::Numbers).
     pub numbers: bool,
-    /// Status, header values and body for the caller. Only for checks by handle.
+    /// Whether to include a [`Rendered`](crate::response::Rendered) HTTP response. Not available
+    /// for inline limits.
     pub rendered: bool,
 }
 
 impl Form {
-    /// Only the terse part: decision, binding limit and retry.
+    /// Only the decision summary.
     pub const TERSE: Self = Self { numbers: false, rendered: false };
-    /// Also the numbers of each limit.
+    /// The summary and the per-limit numbers.
     pub const NUMBERS: Self = Self { numbers: true, rendered: false };
-    /// Also status, header values and body.
+    /// The summary and the rendered HTTP response.
     pub const RENDERED: Self = Self { numbers: false, rendered: true };
-    /// Everything.
+    /// The summary and both optional blocks.
     pub const FULL: Self = Self { numbers: true, rendered: true };
 
     #[inline]
@@ -118,14 +120,13 @@ impl Form {
         Self { numbers: flags.contains(Flags::NUMBERS), rendered: flags.contains(Flags::RENDERED) }
     }
 
-    /// The flags for these blocks, in a request or an answer.
+    /// Returns the flags for these blocks, which are the same in requests and responses.
     #[inline]
     pub const fn to_flags(self) -> Flags {
         Flags::NUMBERS.only_if(self.numbers).union(Flags::RENDERED.only_if(self.rendered))
     }
 }
 
-/// The flags of the optional fields in a check's body.
 #[inline]
 pub(super) fn optional_field_flags(deadline_nanos: Option<u64>, id: Option<RequestId>) -> Flags {
     let deadline = Flags::DEADLINE.only_if(deadline_nanos.is_some());
@@ -175,6 +176,8 @@ pub(super) fn read_values<'a>(
     reader.sparse(u64::from(presence), "value", value_bytes_max(flags))
 }
 
+/// Writes slot values, and sets `LONG_VALUES` in the header if a value needs the flag and may use
+/// it.
 pub(super) fn write_values(writer: &mut Writer<'_>, values: &Sparse<'_>) {
     let is_long =
         values.may_be_long() && values.iter().any(|(_, value)| value.len() > VALUE_BYTES_MAX);
@@ -195,6 +198,7 @@ pub(super) fn write_presence(writer: &mut Writer<'_>, values: &Sparse<'_>) {
     writer.u32(presence as u32);
 }
 
+/// Fails with `BAD_LIMIT` at the position of `at` unless `found` is in `min..=max`.
 #[inline]
 pub(super) fn require_in_range(
     at: &Reader<'_>,
@@ -222,6 +226,7 @@ pub(super) fn read_ranged(
     Ok(found)
 }
 
+/// Reads a lease in nanoseconds. 0 decodes as `None`, which selects the default lease.
 pub(super) fn read_lease(reader: &mut Reader<'_>, max: u64) -> Result<Option<u64>, DecodeError> {
     let at = *reader;
     match reader.u64("lease")? {

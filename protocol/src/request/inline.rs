@@ -1,4 +1,6 @@
-//! [`InlineLimit`]s, and their CHECK and PEEK.
+//! Inline limits, which a request defines itself instead of referring to the server's policy.
+//!
+//! Inline counters have their own namespace, so they never collide with a policy's counters.
 
 use alloc::vec::Vec;
 
@@ -17,74 +19,78 @@ use super::fields::{
     read_ranged, require_in_range,
 };
 
-/// The kind and the numbers of an inline limit. Their ranges are checked when they are decoded and
-/// encoded.
+/// The kind and parameters of an inline limit.
+///
+/// Units and bursts range from [`UNITS_MIN`] to [`UNITS_MAX`], and durations from
+/// [`WINDOW_NANOS_MIN`] to [`WINDOW_NANOS_MAX`]. Decoding checks both bounds, and encoding checks
+/// the maximum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum InlineQuota {
-    /// Token bucket.
+    /// A token bucket (GCRA).
     Bucket {
-        /// Units that return in each window, [`UNITS_MIN`] to [`UNITS_MAX`].
+        /// The units that refill in each window.
         units: u64,
-        /// Nanoseconds, [`WINDOW_NANOS_MIN`] to [`WINDOW_NANOS_MAX`].
+        /// The length of the window.
         window_nanos: u64,
-        /// Most units at one instant, [`UNITS_MIN`] to [`UNITS_MAX`].
+        /// The capacity of the bucket.
         burst: u64,
     },
-    /// At most this many units in each window.
+    /// A fixed window.
     Fixed {
-        /// Units, [`UNITS_MIN`] to [`UNITS_MAX`].
+        /// The quota for each window.
         units: u64,
-        /// Nanoseconds, [`WINDOW_NANOS_MIN`] to [`WINDOW_NANOS_MAX`].
+        /// The length of the window.
         window_nanos: u64,
-        /// Where windows begin.
+        /// When a window starts.
         align: Align,
     },
-    /// At most this many units in any window, wherever it begins.
+    /// A sliding window.
     Sliding {
-        /// Units, [`UNITS_MIN`] to [`UNITS_MAX`].
+        /// The maximum units in any interval of the window's length.
         units: u64,
-        /// Nanoseconds, [`WINDOW_NANOS_MIN`] to [`WINDOW_NANOS_MAX`].
+        /// The length of the window.
         window_nanos: u64,
     },
-    /// At most this many units in use at once, as permits.
+    /// A concurrency limit. An allowed check returns a permit.
     Concurrent {
-        /// Units, [`UNITS_MIN`] to [`UNITS_MAX`].
+        /// The maximum units held at once.
         units: u64,
-        /// Nanoseconds until a permit ends if it is not renewed, [`WINDOW_NANOS_MIN`] to
-        /// [`WINDOW_NANOS_MAX`].
+        /// How long a permit lasts unless it is renewed.
         lease_nanos: u64,
     },
-    /// At most this many units in use. Checks raise the level, ADJUST lowers it.
+    /// A gauge-style quota, such as storage. Checks raise the level, and `ADJUST` lowers it.
     Level {
-        /// Units, [`UNITS_MIN`] to [`UNITS_MAX`].
+        /// The maximum level.
         units: u64,
     },
-    /// At most this many units in one check. A cap has no counter.
+    /// A maximum on the cost of a single request. A cap has no counter.
     Cap {
-        /// Units, [`UNITS_MIN`] to [`UNITS_MAX`].
+        /// The maximum cost.
         units: u64,
     },
 }
 
-/// A limit that the request states itself, so that no policy needs to have it: for example, 100
-/// units a minute for the key `user:7`.
+/// A limit that is defined in the request instead of in a policy, such as 100 units per minute for
+/// the key `user:7`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct InlineLimit<'a> {
-    /// In a [`CheckInline`], the cost. In a [`SetInline`](super::SetInline), the units that count
-    /// as used. Both are at most [`COST_MAX`]. In an [`AdjustInline`](super::AdjustInline), it is
-    /// 0.
+    /// The cost in a [`CheckInline`], or the used units in a
+    /// [`SetInline`](crate::request::SetInline). At most [`COST_MAX`]. Must be 0 in an
+    /// [`AdjustInline`](crate::request::AdjustInline).
     pub cost: u64,
-    /// Kind and numbers.
+    /// The kind and parameters of the limit.
     pub quota: InlineQuota,
-    /// Names the counter. Two inline limits use the same counter if they have the same key and kind
-    /// and, where the kind has them, the same window and alignment.
+    /// The counter's key: up to [`INLINE_KEY_BYTES_MAX`] arbitrary bytes.
+    ///
+    /// Two inline limits share a counter if they have the same key and kind and, where applicable,
+    /// the same window and alignment.
     pub key: &'a [u8],
 }
 
-/// A number whose range depends on the kind of the limit. The kind may come later in the frame, so
-/// the number is read first and checked afterwards.
+/// A field whose valid range depends on the limit's kind. The kind may come later in the frame, so
+/// the field is read first and validated afterwards.
 struct UncheckedField<'a> {
-    /// A reader that stands before the field, for the offset in an error.
+    /// A reader positioned at the field, which supplies the offset for an error.
     at: Reader<'a>,
     name: &'static str,
     value: u64,
@@ -97,14 +103,13 @@ impl UncheckedField<'_> {
         Ok(self.value)
     }
 
-    /// Every kind has all fields on the wire. Those that it does not use must be 0.
     #[inline(always)]
     fn require_zero(&self) -> Result<(), DecodeError> {
         require_in_range(&self.at, self.name, self.value, 0, 0)
     }
 }
 
-/// An [`InlineQuota`] as the fields that every kind has on the wire.
+/// An [`InlineQuota`] as laid out on the wire. Fields that the kind does not use are 0.
 struct WireQuota {
     kind: Kind,
     units: u64,
@@ -190,7 +195,7 @@ impl<'a> Element<'a> for InlineLimit<'a> {
                 align.require_zero()?;
                 InlineQuota::Cap { units }
             }
-            // A calendar limit needs a time zone, which only a policy can name.
+            // A calendar limit needs a time zone, which only a policy can specify.
             Some(Kind::Calendar) | None => {
                 let offset = kind_at.offset();
                 return Err(DecodeError::without_range(
@@ -225,26 +230,24 @@ impl<'a> Element<'a> for InlineLimit<'a> {
     }
 }
 
-/// CHECK or PEEK of inline limits. All of them are charged, or none.
+/// A `CHECK_INLINE` or `PEEK_INLINE` request. All of its limits are charged, or none.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CheckInline<'a> {
-    /// Whether to charge or only to decide.
+    /// Whether to charge the limits if the request is allowed.
     pub intent: Intent,
-    /// What the answer should have besides the decision. [`Form::rendered`] is ignored.
+    /// The optional blocks to include in the response. `rendered` is ignored, because rendering
+    /// needs a policy.
     pub form: Form,
-    /// Whether the server gives back the [`Permit`](crate::Permit) when the connection closes.
-    /// Ignored in a peek, which gets no permit.
+    /// Whether a granted permit is released when the connection closes. Ignored for a peek.
     pub tied: bool,
-    /// A cluster node that is not the leader answers NOT_LEADER instead of forwarding the check.
-    /// Ignored in a peek, which is never forwarded.
-    pub no_forward: bool,
-    /// With a request id, the check charges at most once, however often it is sent. Ignored in a
+    /// Whether a follower fails with `NOT_LEADER` instead of forwarding the request. Ignored for a
     /// peek.
+    pub no_forward: bool,
+    /// The idempotency key, if any. Ignored for a peek.
     pub id: Option<RequestId>,
-    /// The deadline, in nanoseconds after the check's arrival. The server does not decide later
-    /// than that.
+    /// The deadline. See [`Check::deadline_nanos`](crate::request::Check::deadline_nanos).
     pub deadline_nanos: Option<u64>,
-    /// The limits, 1 to [`INLINE_LIMITS_MAX`].
+    /// The limits, from 1 to [`INLINE_LIMITS_MAX`] of them.
     pub limits: List<'a, InlineLimit<'a>>,
 }
 
@@ -271,17 +274,17 @@ impl<'a> CheckInline<'a> {
         Ok(Self { intent, form, tied, no_forward, id, deadline_nanos, limits })
     }
 
-    /// Appends the request.
+    /// Appends the request to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let op = match self.intent {
             Intent::Charge => Op::CHECK_INLINE,
             Intent::Peek => Op::PEEK_INLINE,
         };
 
-        // A peek has no id, and neither of the flags for charges.
         let is_charge = self.intent == Intent::Charge;
         let id = self.id.filter(|_| is_charge);
         let tied = Flags::TIED.only_if(is_charge && self.tied);

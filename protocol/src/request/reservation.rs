@@ -1,4 +1,4 @@
-//! RESERVE, PROLONG, SETTLE and CANCEL. The public path of these types is [`crate::reservation`].
+//! The `RESERVE`, `PROLONG`, `SETTLE` and `CANCEL` requests. [`crate::reservation`] exports them.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -15,8 +15,8 @@ use crate::status::Code;
 use super::check::Check;
 use super::fields::{Intent, Reply, body_reader, read_cost, read_costs, read_lease, write_lease};
 
-/// The id of a reservation. It is opaque, cannot be guessed, and is valid on any connection to any
-/// node. Its text form is that of a [`PermitId`].
+/// An opaque, unguessable reservation id, valid on any connection to any node. It has the same text
+/// form as a [`PermitId`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReservationId(pub [u8; 16]);
 
@@ -34,15 +34,16 @@ impl FromStr for ReservationId {
     }
 }
 
-/// RESERVE: a check whose costs are estimates.
+/// A `RESERVE` request, which reserves an estimated cost on all applicable limits or on none.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Reserve<'a> {
-    /// The lease in nanoseconds, at most [`RESERVATION_NANOS_MAX`]. `None` means 10 minutes.
+    /// How long the reservation stays open, at most [`RESERVATION_NANOS_MAX`]. `None` means 10
+    /// minutes.
     pub lease_nanos: Option<u64>,
-    /// The fewest units that the client accepts, for each meter in order. A meter that has no
-    /// minimum here must get its whole cost, or the request is denied.
+    /// The fewest units that the client accepts for each meter, in the handle's order. A meter with
+    /// no entry must get its whole cost, or the request is denied.
     pub at_least: List<'a, u64>,
-    /// The check. Its `intent` and `tied` are ignored.
+    /// The check, whose costs are the estimates. Its `intent` and `tied` are ignored.
     pub check: Check<'a>,
 }
 
@@ -56,10 +57,11 @@ impl<'a> Reserve<'a> {
         Ok(Self { lease_nanos, at_least, check: Check::decode(&rest, Intent::Charge)? })
     }
 
-    /// Appends the request.
+    /// Appends the request to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let flags = self.check.flags().without(Flags::TIED);
         let mut writer = Writer::begin(out, envelope, Op::RESERVE, flags);
@@ -70,30 +72,31 @@ impl<'a> Reserve<'a> {
     }
 }
 
-/// PROLONG, SETTLE or CANCEL. It is always safe to send one again.
+/// A `PROLONG`, `SETTLE` or `CANCEL` request. All three are idempotent.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct FollowUp<'a> {
-    /// The reservation.
+    /// The id from the reservation's [`Receipt`](crate::reservation::Receipt).
     pub reservation: ReservationId,
-    /// What to do with it.
+    /// The operation to apply.
     pub step: Step<'a>,
-    /// Whether to answer.
+    /// Whether the server responds.
     pub reply: Reply,
 }
 
-/// What a [`FollowUp`] does with its reservation.
+/// An operation on an existing reservation.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Step<'a> {
-    /// Starts the lease again, and asks for more units.
+    /// Restarts the lease, and optionally reserves more units.
     Prolong {
-        /// The new lease in nanoseconds. `None` means the lease of the RESERVE.
+        /// The new lease, or `None` to reuse the lease of the `RESERVE`.
         lease_nanos: Option<u64>,
-        /// The meters that need more units.
+        /// The new totals of the meters that need more units. Each meter may appear at most once.
         totals: List<'a, Total<'a>>,
     },
-    /// Ends it with the real costs. A meter that is not named costs what was reserved.
+    /// Finalizes the reservation at its actual cost. Each meter may appear at most once, and an
+    /// omitted meter costs what was reserved.
     Settle(List<'a, Usage<'a>>),
-    /// Ends it as if all costs were 0.
+    /// Ends the reservation as if every cost were 0.
     Cancel,
 }
 
@@ -113,10 +116,11 @@ impl<'a> FollowUp<'a> {
         Ok(Self { reservation, step, reply: Reply::from_flags(message.flags) })
     }
 
-    /// Appends the request.
+    /// Appends the request to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let op = match self.step {
             Step::Prolong { .. } => Op::PROLONG,
@@ -138,15 +142,15 @@ impl<'a> FollowUp<'a> {
     }
 }
 
-/// How many units of one meter a reservation should hold from now on.
+/// The total to reserve on one meter. It is a total and not an increment, so a retry changes
+/// nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Total<'a> {
-    /// The meter's name.
+    /// The name of the meter.
     pub meter: &'a str,
-    /// The new total, at most [`COST_MAX`].
+    /// The requested total, including the units already reserved. At most [`COST_MAX`].
     pub amount: u64,
-    /// The lowest total that the client accepts. If this equals `amount`, the client gets all or
-    /// nothing.
+    /// The smallest acceptable total. Set this to `amount` to get all or nothing.
     pub at_least: u64,
 }
 
@@ -166,15 +170,13 @@ impl<'a> Element<'a> for Total<'a> {
     }
 }
 
-/// How many units of one meter a request has really used.
-///
-/// A reservation is settled with these amounts. The request that asks for a caller's limits is
-/// another type, [`usage::Usage`](crate::usage::Usage).
+/// The actual cost of a reservation on one meter. Unrelated to the
+/// [`usage::Usage`](crate::usage::Usage) request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usage<'a> {
-    /// The meter's name.
+    /// The name of the meter.
     pub meter: &'a str,
-    /// The units, at most [`COST_MAX`].
+    /// The units used, at most [`COST_MAX`]. This may exceed the units reserved.
     pub amount: u64,
 }
 
@@ -201,6 +203,7 @@ fn read_count(reader: &mut Reader<'_>, field: &'static str) -> Result<usize, Dec
     Ok(count)
 }
 
+/// Reads a `u8` count of at most `METERS_MAX`, followed by that many elements.
 pub(crate) fn read_amounts<'a, T: Element<'a>>(
     reader: &mut Reader<'a>,
 ) -> Result<List<'a, T>, DecodeError> {
@@ -208,7 +211,7 @@ pub(crate) fn read_amounts<'a, T: Element<'a>>(
     reader.list(count)
 }
 
-/// Reads amounts that name their meters. No meter may be named twice.
+/// Reads like `read_amounts`, and rejects a meter that appears twice.
 fn read_by_meter<'a, T: Element<'a>>(
     reader: &mut Reader<'a>,
     meter_of: fn(T) -> &'a str,
@@ -224,6 +227,7 @@ fn read_by_meter<'a, T: Element<'a>>(
     Ok(amounts)
 }
 
+/// Writes a `u8` count and the elements. `count` names the count field in errors.
 pub(crate) fn write_list<'a, T: Element<'a>>(
     writer: &mut Writer<'_>,
     count: &'static str,

@@ -1,4 +1,4 @@
-//! The answer to BATCH.
+//! Responses to `BATCH` requests.
 
 use alloc::vec::Vec;
 
@@ -15,10 +15,11 @@ use super::change::{ReleaseAnswer, RenewAnswer, SetAnswer};
 use super::check::Answer;
 use super::error::{Detail, ErrorAnswer};
 
-/// The answer to BATCH: one message for each item, in the same order. Each is decoded by itself.
+/// The response to a `BATCH` request.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct BatchAnswer<'a> {
-    /// An answer, or an error, for each item.
+    /// One response or error for each item, in request order. Decode each with
+    /// [`Response::decode`](crate::Response::decode).
     pub items: List<'a, Message<'a>>,
 }
 
@@ -34,10 +35,11 @@ impl<'a> BatchAnswer<'a> {
         Ok(Self { items: reader.list(count as usize)? })
     }
 
-    /// Appends the answer.
+    /// Appends the response to `out`. To build one from typed responses, use [`BatchResponse`].
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let mut writer = Writer::begin(out, envelope, Op::BATCH.answer(), Flags::default());
         writer.check("count of items", self.items.len() as u64, BATCH_ITEMS_MAX as u64);
@@ -47,8 +49,11 @@ impl<'a> BatchAnswer<'a> {
     }
 }
 
-/// Writes the answer to a BATCH item by item. It never fails. If there is not enough room, an item
-/// keeps its decision and permit, or its error code, and loses the rest.
+/// A builder that encodes the response to a `BATCH` item by item.
+///
+/// The items may already have been charged, so encoding never fails. The builder keeps enough space
+/// for a decision summary and a permit for each remaining item. An item that would use that space
+/// is reduced to its summary and permit, or to its error code.
 #[derive(Debug)]
 pub struct BatchResponse<'b> {
     out: &'b mut Vec<u8>,
@@ -58,7 +63,8 @@ pub struct BatchResponse<'b> {
 }
 
 impl<'b> BatchResponse<'b> {
-    /// Begins the answer to a batch of `expected` items, at most [`BATCH_ITEMS_MAX`].
+    /// Starts a response at the end of `out`. `expected` is the number of items in the request, at
+    /// most [`BATCH_ITEMS_MAX`].
     pub fn begin(call: u64, expected: usize, out: &'b mut Vec<u8>) -> Self {
         let start = out.len();
         let op = Op::BATCH.answer();
@@ -67,7 +73,8 @@ impl<'b> BatchResponse<'b> {
         Self { out, start, items: 0, expected }
     }
 
-    /// Appends the answer to the next item, a check or peek with this op.
+    /// Appends the response to a check, or its [shortest form](Answer::shortest) if the whole
+    /// response does not fit.
     #[inline]
     pub fn answer(&mut self, request: Op, answer: &Answer<'_>) {
         let before = self.out.len();
@@ -75,45 +82,44 @@ impl<'b> BatchResponse<'b> {
             || !self.has_capacity_for_rest()
         {
             self.out.truncate(before);
-            // The terse part and the permit always fit.
+            // Space for the summary and the permit was reserved, so this cannot fail.
             let _ = answer.shortest().encode(request, Envelope::Item, self.out);
         }
         self.items += 1;
     }
 
-    /// Appends the answer to the next item, a SET or ADJUST with this op.
+    /// Appends the response to `SET`, `ADJUST`, their inline forms, or `REPORT`.
     pub fn set(&mut self, request: Op, answer: &SetAnswer) {
         answer.encode(request, Envelope::Item, self.out);
         self.items += 1;
     }
 
-    /// Appends the answer to the next item, a RELEASE.
+    /// Appends the response to `RELEASE`.
     pub fn release(&mut self, answer: &ReleaseAnswer) {
         answer.encode(Envelope::Item, self.out);
         self.items += 1;
     }
 
-    /// Appends the answer to the next item, a RENEW.
+    /// Appends the response to `RENEW`.
     pub fn renew(&mut self, answer: &RenewAnswer) {
         answer.encode(Envelope::Item, self.out);
         self.items += 1;
     }
 
-    /// Appends an error as the answer to the next item.
+    /// Appends an error, without its message and detail if they do not fit.
     pub fn error(&mut self, error: &ErrorAnswer<'_>) {
         let before = self.out.len();
         if error.encode(Envelope::Item, self.out).is_err() || !self.has_capacity_for_rest() {
             self.out.truncate(before);
             let bare = ErrorAnswer { message: "", detail: Detail::None, ..*error };
-            // Without message and detail, an error is shorter than a terse answer, so it fits.
+            // A bare error is shorter than a decision summary, so this cannot fail.
             let _ = bare.encode(Envelope::Item, self.out);
         }
         self.items += 1;
     }
 
-    /// Whether there is still room for all remaining items, each as a terse answer with a permit.
-    /// That is the longest answer, apart from optional blocks and the message and detail of an
-    /// error.
+    /// Returns whether each remaining item still has space for a decision summary and a permit. No
+    /// item needs more once its optional parts are dropped.
     #[inline]
     fn has_capacity_for_rest(&self) -> bool {
         let left = self.expected.saturating_sub(self.items + 1);
@@ -121,7 +127,7 @@ impl<'b> BatchResponse<'b> {
         used + left * (ITEM_HEADER_BYTES + TERSE_BYTES + PERMIT_BYTES) <= ANSWER_BYTES_MAX
     }
 
-    /// Ends the answer.
+    /// Completes the frame by filling in its length and item count.
     pub fn finish(self) {
         let length = (self.out.len() - self.start) as u32;
         patch_u32(self.out, self.start, length);

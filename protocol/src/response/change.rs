@@ -1,4 +1,6 @@
-//! The answers to requests that change counters or permits without a decision.
+//! Responses to the requests that change counters or permits without a decision.
+//!
+//! These responses have a fixed size, so encoding cannot fail.
 
 use alloc::vec::Vec;
 
@@ -9,12 +11,12 @@ use crate::limits::ANSWER_BYTES_MAX;
 
 use super::provenance::Provenance;
 
-/// The answer to SET and ADJUST, by handle or inline.
+/// The response to `SET`, `ADJUST`, their inline forms, or `REPORT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SetAnswer {
-    /// Number of counters that changed.
+    /// The number of counters that the request applied to.
     pub counters: u32,
-    /// Where and when it was performed.
+    /// When the change was applied, and under which policy.
     pub provenance: Provenance,
 }
 
@@ -24,22 +26,22 @@ impl SetAnswer {
         Ok(Self { counters, provenance: Provenance::read(reader)? })
     }
 
-    /// Appends the answer to a request of this op.
+    /// Appends the response to `out`. `request` is the op being answered.
     pub fn encode(&self, request: Op, envelope: Envelope, out: &mut Vec<u8>) {
         let mut writer = Writer::begin(out, envelope, request.answer(), Flags::default());
         writer.u32(self.counters);
         self.provenance.write(&mut writer);
-        // Thirty-two bytes always fit.
         let _ = writer.finish(ANSWER_BYTES_MAX);
     }
 }
 
-/// The answer to RELEASE.
+/// The response to `RELEASE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReleaseAnswer {
-    /// Units given back, summed over all limits; 0 if the permit had already ended.
+    /// The units freed, summed over all limits. 0 if the permit had already expired or been
+    /// released.
     pub units: u64,
-    /// Where and when it was performed.
+    /// When the release was applied.
     pub provenance: Provenance,
 }
 
@@ -50,24 +52,24 @@ impl ReleaseAnswer {
         Ok(Self { units, provenance: Provenance::read(reader)? })
     }
 
-    /// Appends the answer.
+    /// Appends the response to `out`.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) {
         let mut writer = Writer::begin(out, envelope, Op::RELEASE.answer(), Flags::default());
         writer.u64(self.units);
         writer.u32(0);
         self.provenance.write(&mut writer);
-        // Forty bytes always fit.
         let _ = writer.finish(ANSWER_BYTES_MAX);
     }
 }
 
-/// The answer to RENEW.
+/// The response to `RENEW`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RenewAnswer {
-    /// Nanoseconds from now until the permit ends, at least 1. If it covers several limits, until
-    /// the first of them ends. `None` if the permit had already ended.
+    /// The time from now until the permit expires, at least 1. If the permit covers several limits,
+    /// this is the shortest of their leases. `None` if the permit had already expired or been
+    /// released.
     pub expires_nanos: Option<u64>,
-    /// Where and when it was performed.
+    /// When the renewal was applied.
     pub provenance: Provenance,
 }
 
@@ -78,13 +80,12 @@ impl RenewAnswer {
         Ok(Self { expires_nanos, provenance: Provenance::read(reader)? })
     }
 
-    /// Appends the answer.
+    /// Appends the response to `out`.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) {
         let mut writer = Writer::begin(out, envelope, Op::RENEW.answer(), Flags::default());
         writer.u64(self.expires_nanos.unwrap_or(0));
         writer.u32(0);
         self.provenance.write(&mut writer);
-        // Forty bytes always fit.
         let _ = writer.finish(ANSWER_BYTES_MAX);
     }
 }

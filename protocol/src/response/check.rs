@@ -1,4 +1,5 @@
-//! The answer to a check: its terse part, and the optional blocks.
+//! Responses to checks: a fixed-size decision summary, followed by the optional blocks that the
+//! flags announce.
 
 use alloc::vec::Vec;
 
@@ -16,34 +17,35 @@ use crate::status::{Code, Decision, Retry};
 use super::provenance::Provenance;
 use super::reservation::Receipt;
 
-/// Stands for a duration that does not exist or is not known.
+/// The value of a duration that is unknown or does not apply.
 pub const NO_TIME: u64 = u64::MAX;
-/// Stands for the number of an unlimited limit.
+/// The value of a quota that is unlimited.
 pub const UNLIMITED: u64 = u64::MAX;
-/// The length of a missing body.
+/// The body length that encodes `None`, as distinct from an empty body.
 const NO_BODY: u32 = u32::MAX;
 
-/// The part that every answer to a check has.
+/// The decision summary that starts every response to a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Terse {
-    /// Allow or deny.
+    /// Whether the request is allowed.
     pub decision: Decision,
-    /// Whether the request was allowed because no limit applies.
+    /// Whether the request was allowed because no limit applies to it.
     pub unmatched: bool,
-    /// Whether the server could not decide, and `when_unavailable` allowed the request.
+    /// Whether the server had no exact decision, and `when_unavailable` allowed the request.
     pub failed_open: bool,
-    /// The limit that denied the request, or else the one with the smallest fraction left: an index
-    /// into the handle's limits, or into the inline limits of the check. `None` if there is none.
+    /// The limit that denied the request, or else the limit with the smallest fraction remaining.
+    /// This is an index into the handle's limits or the request's inline limits. `None` if there is
+    /// no such limit.
     pub binding: Option<u16>,
-    /// When the same request can pass. In an allow, this is the [delay](Self::delay_nanos).
+    /// For a denial, when to retry. For an allowed request, see [`Terse::delay_nanos`].
     pub retry: Retry,
-    /// Where and when it was decided.
+    /// When the decision was made, and under which policy.
     pub provenance: Provenance,
 }
 
 impl Terse {
-    /// Nanoseconds after which an allowed request may start. This is 0 unless the request had the
-    /// flag [`Flags::CAN_WAIT`].
+    /// Returns how long the caller must delay an allowed request. This is 0 for a denial, and for a
+    /// check without [`Flags::CAN_WAIT`].
     pub const fn delay_nanos(&self) -> u64 {
         self.retry.delay_nanos(self.decision)
     }
@@ -52,7 +54,6 @@ impl Terse {
         Flags::UNMATCHED.only_if(self.unmatched).union(Flags::FAILED_OPEN.only_if(self.failed_open))
     }
 
-    /// The 40 bytes with which an answer begins.
     #[inline]
     fn to_bytes(self) -> [u8; TERSE_BYTES] {
         let (retry_kind, retry_nanos) = self.retry.to_wire();
@@ -94,9 +95,10 @@ impl Terse {
         })
     }
 
-    /// Appends the terse answer to a request of this op. This is the fast path.
-    // Not `inline`: here its copies become plain stores, also in a build without link-time
-    // optimization.
+    /// Appends a response that consists of this summary alone. `request` is the op being answered.
+    ///
+    /// This is the fast path. It is deliberately not `#[inline]`: compiled in this crate, its
+    /// copies become plain stores even without link-time optimization.
     pub fn encode(&self, request: Op, envelope: Envelope, out: &mut Vec<u8>) {
         let flags = self.to_flags();
         let body = self.to_bytes();
@@ -124,29 +126,30 @@ impl Terse {
     }
 }
 
-/// The result of one limit for one check.
+/// The state of one limit after a decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LimitNumbers {
-    /// Index into the handle's limits, or into the inline limits of the check.
+    /// The index of the limit in the handle, or in the inline request.
     pub index: u16,
-    /// The decision of this limit alone.
+    /// This limit's own decision.
     pub verdict: Decision,
-    /// Whether the limit is in shadow mode, so that its verdict had no effect.
+    /// Whether the limit is in shadow mode, so that its verdict was not enforced.
     pub shadow: bool,
-    /// When this limit would allow the same request.
+    /// When this limit would allow the request.
     pub retry: Retry,
-    /// The burst of a bucket, the units of other kinds; [`UNLIMITED`] if there is none.
+    /// The burst of a bucket, the quota of any other kind, or [`UNLIMITED`].
     pub limit: u64,
-    /// Units left after this decision; for a cap, all its units; [`UNLIMITED`] if there is no
-    /// limit.
+    /// The units remaining after this decision, or [`UNLIMITED`]. A cap always reports all of its
+    /// units.
     pub remaining: u64,
-    /// Nanoseconds until one more unit is left. For permits, until the first of them ends. 0 if all
-    /// units are left, or if there is no limit. [`NO_TIME`] if time gives none back, as for levels
-    /// and caps.
+    /// The time until one more unit is available. For permits, the time until the first one
+    /// expires.
+    ///
+    /// 0 if no units are used or the quota is unlimited. [`NO_TIME`] if units never return over
+    /// time, as for levels and caps.
     pub next_nanos: u64,
-    /// Nanoseconds until all units are left (bucket, sliding) or until the window ends (fixed,
+    /// The time until the quota has fully refilled (bucket, sliding) or the window ends (fixed,
     /// calendar). [`NO_TIME`] for other kinds.
-    /// In this released name, "full" means refilled.
     pub full_nanos: u64,
 }
 
@@ -187,12 +190,12 @@ impl<'a> Element<'a> for LimitNumbers {
     }
 }
 
-/// The numbers of all limits that applied.
+/// The per-limit numbers of a decision, for clients that build their own headers.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Numbers<'a> {
-    /// The node's wall time: nanoseconds since 1970-01-01T00:00:00Z.
+    /// The node's wall time, in nanoseconds since the Unix epoch.
     pub wall_nanos: u64,
-    /// One entry for each limit, at most [`CHECK_LIMITS_MAX`].
+    /// The limits that applied to the request, at most [`CHECK_LIMITS_MAX`].
     pub limits: List<'a, LimitNumbers>,
 }
 
@@ -221,17 +224,19 @@ impl<'a> Numbers<'a> {
     }
 }
 
-/// The HTTP response for the caller, as the policy defines it.
+/// The HTTP status, headers and body that the policy specifies for a decision.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rendered<'a> {
-    /// The HTTP status of a denial. 200 if the request is allowed; send the upstream server's
-    /// status then.
+    /// The HTTP status of a denial. For an allowed request this is 200, and the gateway should send
+    /// the upstream's status instead.
     pub status: u16,
-    /// The header values, by index into the handle's headers. Headers without a value are not sent.
+    /// The header values, indexed like
+    /// [`PrepareAnswer::headers`](crate::response::PrepareAnswer::headers). Do not send a header
+    /// that has no value.
     pub headers: Sparse<'a>,
-    /// The body's content type; empty if there is no body.
+    /// The content type of the body, or empty if there is no body.
     pub content_type: &'a str,
-    /// The body of a denial.
+    /// The body of a denial. Encoding omits a body longer than [`BODY_BYTES_MAX`].
     pub body: Option<&'a [u8]>,
 }
 
@@ -257,7 +262,6 @@ impl<'a> Rendered<'a> {
         Ok(Self { status, headers, content_type, body })
     }
 
-    /// Appends the block. A body that is too long is left out.
     #[inline]
     fn write(&self, writer: &mut Writer<'_>) {
         writer.u16(self.status);
@@ -276,20 +280,20 @@ impl<'a> Rendered<'a> {
     }
 }
 
-/// The answer to CHECK and PEEK, by handle or inline, and to RESERVE.
+/// The response to `CHECK`, `PEEK`, their inline forms, or `RESERVE`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Answer<'a> {
-    /// Decision, binding limit, retry time, and where it was decided.
+    /// The decision summary.
     pub terse: Terse,
-    /// The numbers of each limit, if the request asked for them.
+    /// The per-limit numbers, if requested. A batch response omits them if it runs out of space.
     pub numbers: Option<Numbers<'a>>,
-    /// Status, headers and body, if the request asked for them.
+    /// The rendered HTTP response, if requested. A batch response omits it if it runs out of space.
     pub rendered: Option<Rendered<'a>>,
-    /// Whether the body is left out because it is too long.
+    /// Whether the rendered body was omitted because of its size.
     pub body_omitted: bool,
-    /// The permit of concurrency limits, if the check got one. It is never left out.
+    /// The permit, if the check took units from a `concurrent` limit. Never omitted to save space.
     pub permit: Option<Permit>,
-    /// The reservation, if a RESERVE got one. It is never left out.
+    /// The reservation, if a `RESERVE` created one. Never omitted to save space.
     pub receipt: Option<Receipt<'a>>,
 }
 
@@ -326,11 +330,12 @@ impl<'a> Answer<'a> {
         Ok(Self { terse, numbers, rendered, body_omitted, permit, receipt })
     }
 
-    /// Appends the answer to a request of this op. If the body is too long, it is left out and the
-    /// flag BODY_OMITTED is set.
+    /// Appends the response to `out`. `request` is the op being answered. A rendered body that is
+    /// too long is omitted, and [`Flags::BODY_OMITTED`] is set.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     #[inline]
     pub fn encode(
         &self,
@@ -382,8 +387,8 @@ impl<'a> Answer<'a> {
         writer.finish(ANSWER_BYTES_MAX)
     }
 
-    /// The answer without its optional blocks. Permit and receipt remain, because without their ids
-    /// the units could not be given back.
+    /// Returns this response without the numbers and the rendered block. The permit and receipt are
+    /// kept, because the caller needs them to return the units.
     pub fn shortest(&self) -> Self {
         Self { permit: self.permit, receipt: self.receipt, ..self.terse.into() }
     }

@@ -1,4 +1,4 @@
-//! What a server says of a connection: its maxima, the answers to HELLO, PING and SESSION, GOAWAY.
+//! Responses that concern the connection: `HELLO`, `PING`, `SESSION` and `GOAWAY`.
 
 use alloc::vec::Vec;
 
@@ -8,17 +8,20 @@ use crate::header::{Envelope, Flags, Op};
 use crate::limits::{ANSWER_BYTES_MAX, MESSAGE_BYTES_MAX, PING_BYTES_MAX};
 use crate::status::{Capabilities, Code};
 
-/// The maxima that a server sends to its clients. The default is those of this crate.
+/// The protocol limits that a server announces in the handshake. The limit with wire code `n` is at
+/// index `n - 1`.
+///
+/// Decoding ignores unknown codes, and uses the default from [`crate::limits`] for a missing code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Maxima(pub [u64; Maxima::COUNT]);
 
 macro_rules! maxima {
     ($($(#[$meta:meta])* $name:ident = $code:literal: $default:expr,)+) => {
         impl Maxima {
-            /// Number of maxima in version 1.
+            /// The number of protocol limits that this crate knows.
             pub const COUNT: usize = [$($code,)+].len();
             const DEFAULTS: Self = Self([$($default as u64,)+]);
-            /// The names, in the order of their codes, which count from 1.
+            /// The names of the protocol limits, in the order of their codes.
             pub const NAMES: [&'static str; Self::COUNT] = [$(stringify!($name),)+];
 
             $($(#[$meta])* pub const fn $name(&self) -> u64 { self.0[$code - 1] })+
@@ -27,77 +30,77 @@ macro_rules! maxima {
 }
 
 maxima! {
-    /// Bytes of a frame before HELLO is answered.
+    /// Returns the maximum size of a frame during the handshake.
     handshake_frame_bytes = 1: crate::limits::HANDSHAKE_FRAME_BYTES_MAX,
-    /// Bytes of a frame from client to server.
+    /// Returns the maximum size of a request frame.
     frame_bytes = 2: crate::limits::FRAME_BYTES_MAX,
-    /// Bytes of a frame from server to client.
+    /// Returns the maximum size of a response frame.
     answer_bytes = 3: crate::limits::ANSWER_BYTES_MAX,
-    /// Items of a batch.
+    /// Returns the maximum number of items in a batch.
     batch_items = 4: crate::limits::BATCH_ITEMS_MAX,
-    /// Requests in flight on one connection.
+    /// Returns the maximum number of unanswered frames on a connection.
     in_flight = 5: crate::limits::IN_FLIGHT_MAX,
-    /// Bytes of unread answers, before the server stops reading.
+    /// Returns the number of unsent response bytes at which the server stops reading.
     write_buffer_bytes = 6: crate::limits::WRITE_BUFFER_BYTES_MAX,
-    /// Connections to the server.
+    /// Returns the maximum number of connections to the server.
     connections = 7: crate::limits::CONNECTIONS_MAX,
-    /// Milliseconds from accept to a complete HELLO.
+    /// Returns the time allowed from accepting a connection to receiving a complete `HELLO`.
     handshake_millis = 8: crate::limits::HANDSHAKE_MILLIS_MAX,
-    /// Milliseconds from a frame's first byte to its last.
+    /// Returns the time allowed between the first and last byte of a frame.
     frame_millis = 9: crate::limits::FRAME_MILLIS_MAX,
-    /// Milliseconds in which the client reads none of the answers that wait.
+    /// Returns how long a client may go without reading pending responses.
     stall_millis = 10: crate::limits::STALL_MILLIS_MAX,
-    /// Milliseconds without a frame while no request is in flight.
+    /// Returns how long a connection may go without a frame while no request is in flight.
     idle_millis = 11: crate::limits::IDLE_MILLIS_MAX,
-    /// Protocol errors of a connection; the last one closes it.
+    /// Returns the number of protocol errors at which the server closes a connection.
     protocol_errors = 12: crate::limits::PROTOCOL_ERRORS_MAX,
-    /// Slots of a handle.
+    /// Returns the maximum number of slots in a handle.
     slots = 13: crate::limits::SLOTS_MAX,
-    /// Bytes of a value.
+    /// Returns the maximum length of a slot value without [`Flags::LONG_VALUES`].
     value_bytes = 14: crate::limits::VALUE_BYTES_MAX,
-    /// Inline limits of a check.
+    /// Returns the maximum number of inline limits in a check.
     inline_limits = 15: crate::limits::INLINE_LIMITS_MAX,
-    /// Bytes of an inline key.
+    /// Returns the maximum length of an inline limit's key.
     inline_key_bytes = 16: crate::limits::INLINE_KEY_BYTES_MAX,
-    /// Bytes of a name.
+    /// Returns the maximum length of a name.
     name_bytes = 17: crate::limits::NAME_BYTES_MAX,
-    /// Bytes of a credential.
+    /// Returns the maximum length of a credential.
     credential_bytes = 18: crate::limits::CREDENTIAL_BYTES_MAX,
-    /// Meters of a handle.
+    /// Returns the maximum number of meters in a handle.
     meters = 19: crate::limits::METERS_MAX,
-    /// Limits of a handle.
+    /// Returns the maximum number of limits in a handle.
     handle_limits = 20: crate::limits::HANDLE_LIMITS_MAX,
-    /// Limits that apply to one check.
+    /// Returns the maximum number of limits that apply to one check.
     check_limits = 21: crate::limits::CHECK_LIMITS_MAX,
-    /// Response headers of a handle.
+    /// Returns the maximum number of header names in a handle.
     headers = 22: crate::limits::HEADERS_MAX,
-    /// Static headers of a denial.
+    /// Returns the maximum number of static headers in a handle.
     static_headers = 23: crate::limits::STATIC_HEADERS_MAX,
-    /// Bytes of a response header's value.
+    /// Returns the maximum length of a header value.
     header_value_bytes = 24: crate::limits::HEADER_VALUE_BYTES_MAX,
-    /// Bytes of a rendered body.
+    /// Returns the maximum length of a rendered body.
     body_bytes = 25: crate::limits::BODY_BYTES_MAX,
-    /// Bytes of a message for people.
+    /// Returns the maximum length of an error message.
     message_bytes = 26: crate::limits::MESSAGE_BYTES_MAX,
-    /// Bytes of a found value that an error repeats.
+    /// Returns the maximum length of an attribute value quoted in an error.
     found_bytes = 27: crate::limits::FOUND_BYTES_MAX,
-    /// Bytes of a PING's payload.
+    /// Returns the maximum length of a `PING` payload.
     ping_bytes = 28: crate::limits::PING_BYTES_MAX,
-    /// Highest cost.
+    /// Returns the maximum cost.
     cost = 29: crate::limits::COST_MAX,
-    /// Highest units per window, and burst.
+    /// Returns the maximum quota per window, which is also the maximum burst.
     units = 30: crate::limits::UNITS_MAX,
-    /// Shortest window in nanoseconds. This one is a minimum.
+    /// Returns the shortest window or lease.
     window_nanos_min = 31: crate::limits::WINDOW_NANOS_MIN,
-    /// Longest window in nanoseconds.
+    /// Returns the longest window or permit lease.
     window_nanos = 32: crate::limits::WINDOW_NANOS_MAX,
-    /// Tied permits of one connection.
+    /// Returns the maximum number of permits tied to one connection.
     tied_permits = 33: crate::limits::TIED_PERMITS_MAX,
-    /// Sequences of a session that are remembered.
+    /// Returns the number of sequence numbers that a session remembers.
     session_window = 34: crate::limits::SESSION_WINDOW_MAX,
-    /// Sessions that the server remembers.
+    /// Returns the maximum number of sessions that the server remembers.
     sessions = 35: crate::limits::SESSIONS_MAX,
-    /// Longest lease of a reservation in nanoseconds, and its longest life.
+    /// Returns the longest lease of a reservation, which is also its longest total lifetime.
     reservation_nanos = 36: crate::limits::RESERVATION_NANOS_MAX,
 }
 
@@ -113,7 +116,6 @@ impl Maxima {
         for _ in 0..reader.u16("count of maxima")? {
             let code = usize::from(reader.u16("maximum code")?);
             let number = reader.u64("maximum")?;
-            // Later versions may add codes, which this one ignores.
             if let Some(known) = code.checked_sub(1).and_then(|index| maxima.0.get_mut(index)) {
                 *known = number;
             }
@@ -129,7 +131,8 @@ impl Maxima {
         }
     }
 
-    /// Replaces the maximum with this code.
+    /// Returns a copy in which the protocol limit with wire code `code` is `number`. An unknown
+    /// code is ignored.
     pub fn with(mut self, code: usize, number: u64) -> Self {
         if let Some(known) = code.checked_sub(1).and_then(|index| self.0.get_mut(index)) {
             *known = number;
@@ -138,31 +141,32 @@ impl Maxima {
     }
 }
 
-/// The answer to HELLO.
+/// The response to `HELLO`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HelloAnswer<'a> {
-    /// The version that both sides speak from now on.
+    /// The negotiated protocol version.
     pub version: u16,
-    /// What the principal may do.
+    /// The principal's permissions.
     pub capabilities: Capabilities,
-    /// Extensions of version 1, such as [`LOCAL_ANSWERS`](Self::LOCAL_ANSWERS). Ignore unknown
-    /// bits.
+    /// The extensions that the server supports, such as [`HelloAnswer::LOCAL_ANSWERS`]. Ignore
+    /// unknown bits.
     pub features: u64,
-    /// Identifies the server's counters. It changes when a server starts without its old counters.
+    /// The id of the server's counter state. It changes when a server starts without its previous
+    /// counters.
     pub instance: [u8; 16],
-    /// The number of the server's node in its cluster; 0 outside a cluster.
+    /// The Raft node id of the server, or 0 for a standalone node.
     pub node: u64,
-    /// The client, as the server identifies it.
+    /// The name under which the client is authenticated.
     pub principal: &'a str,
-    /// The server's name and version, for people.
+    /// The name and version of the server software.
     pub server: &'a str,
-    /// Every maximum.
+    /// The server's protocol limits.
     pub maxima: Maxima,
 }
 
 impl<'a> HelloAnswer<'a> {
-    /// A bit of `features`: the server knows [`Flags::RETRIES`] and [`Flags::LAST_TRY`], and
-    /// answers a last try at once during an outage.
+    /// The feature bit for local fallback. The server supports [`Flags::RETRIES`] and
+    /// [`Flags::LAST_TRY`], and responds immediately to a final attempt during an outage.
     pub const LOCAL_ANSWERS: u64 = 1;
 
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
@@ -178,10 +182,11 @@ impl<'a> HelloAnswer<'a> {
         Ok(Self { version, capabilities, features, instance, node, principal, server, maxima })
     }
 
-    /// Appends the answer.
+    /// Appends the response to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let mut writer = Writer::begin(out, envelope, Op::HELLO.answer(), Flags::default());
         writer.u16(self.version);
@@ -197,14 +202,14 @@ impl<'a> HelloAnswer<'a> {
     }
 }
 
-/// The answer to PING.
+/// The response to `PING`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PingAnswer<'a> {
-    /// Cluster time in nanoseconds.
+    /// The node's cluster time.
     pub cluster_nanos: u64,
-    /// The node's wall time: nanoseconds since 1970-01-01T00:00:00Z.
+    /// The node's wall time, in nanoseconds since the Unix epoch.
     pub wall_nanos: u64,
-    /// What the PING carried.
+    /// The payload of the request.
     pub payload: &'a [u8],
 }
 
@@ -217,10 +222,11 @@ impl<'a> PingAnswer<'a> {
         })
     }
 
-    /// Appends the answer.
+    /// Appends the response to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let mut writer = Writer::begin(out, envelope, Op::PING.answer(), Flags::default());
         writer.u64(self.cluster_nanos);
@@ -230,14 +236,15 @@ impl<'a> PingAnswer<'a> {
     }
 }
 
-/// The answer to SESSION.
+/// The response to `SESSION`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionAnswer {
-    /// The session's number, for [`RequestId`](crate::RequestId)s.
+    /// The session id, for use in a [`RequestId`](crate::RequestId).
     pub session: u64,
-    /// How many sequences the server remembers, counted down from the highest that it has seen.
+    /// The number of sequence numbers that the server remembers, counting down from the highest
+    /// seen.
     pub window: u32,
-    /// The server may forget the session after this many nanoseconds without a request.
+    /// How long the session may be unused before the server may forget it.
     pub idle_nanos: u64,
 }
 
@@ -249,26 +256,26 @@ impl SessionAnswer {
         Ok(Self { session, window, idle_nanos: reader.u64("idle")? })
     }
 
-    /// Appends the answer.
+    /// Appends the response to `out`.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) {
         let mut writer = Writer::begin(out, envelope, Op::SESSION.answer(), Flags::default());
         writer.u64(self.session);
         writer.u32(self.window);
         writer.u32(0);
         writer.u64(self.idle_nanos);
-        // Twenty-four bytes always fit.
         let _ = writer.finish(ANSWER_BYTES_MAX);
     }
 }
 
-/// GOAWAY: send no new requests on this connection.
+/// An unsolicited notice that the server will close the connection. Send new requests on another
+/// connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GoAway<'a> {
-    /// Why.
+    /// The reason. An unknown code decodes as [`Code::Internal`].
     pub code: Code,
-    /// Milliseconds until the server closes the connection, even if requests are still in flight.
+    /// The time until the server closes the connection, even if requests are still in flight.
     pub grace_millis: u32,
-    /// For people.
+    /// A human-readable explanation.
     pub message: &'a str,
 }
 
@@ -282,10 +289,11 @@ impl<'a> GoAway<'a> {
         Ok(Self { code, grace_millis, message })
     }
 
-    /// Appends the frame; its call id is 0.
+    /// Appends the frame to `out`, with call id 0.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let op = Op::GOAWAY.answer();
         let mut writer = Writer::begin(out, Envelope::Call(0), op, Flags::default());

@@ -1,4 +1,4 @@
-//! The answer to a request that failed.
+//! The `ERROR` response and its machine-readable details.
 
 use alloc::vec::Vec;
 
@@ -8,57 +8,57 @@ use crate::header::{Envelope, Flags, Op};
 use crate::limits::{ANSWER_BYTES_MAX, FOUND_BYTES_MAX, MESSAGE_BYTES_MAX};
 use crate::status::{Capabilities, Code};
 
-/// The offset in an error that concerns no field.
 const NO_OFFSET: u32 = u32::MAX;
 
-/// Details of an error, for programs.
+/// Machine-readable information about an error.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub enum Detail<'a> {
-    /// Nothing.
+    /// No further information.
     #[default]
     None,
-    /// `UNSUPPORTED_VERSION`: the versions that the server speaks.
+    /// For `UNSUPPORTED_VERSION`, the protocol versions that the server supports.
     Versions {
-        /// Lowest version.
+        /// The oldest version.
         min: u16,
-        /// Highest version.
+        /// The newest version.
         max: u16,
     },
-    /// A number out of its range.
+    /// A field with an invalid value. See [`DecodeError`].
     Range {
-        /// The field's name in `SPEC.md`.
+        /// The name of the field in `SPEC.md`.
         field: &'a str,
-        /// The number found.
+        /// The value found.
         found: u64,
-        /// Lowest number allowed.
+        /// The minimum allowed value. Greater than `max` if the allowed values are not a range.
         min: u64,
-        /// Highest number allowed; below `min` if no number is allowed.
+        /// The maximum allowed value.
         max: u64,
     },
-    /// `BAD_ATTRIBUTE`: a value that a limit cannot use.
+    /// For `BAD_ATTRIBUTE`, the attribute that is missing or invalid.
     Attribute {
-        /// The limit's name; empty if it concerns no single limit.
+        /// The limit that needs the attribute, or empty if the error is not specific to one limit.
         limit: &'a str,
-        /// The attribute's name.
+        /// The name of the attribute.
         attribute: &'a str,
-        /// The value that was sent, cut at [`FOUND_BYTES_MAX`] bytes; `None` if there was none.
+        /// The value, truncated to [`FOUND_BYTES_MAX`] bytes, or `None` if the attribute was
+        /// missing.
         found: Option<&'a [u8]>,
     },
-    /// `STALE_HANDLE`: the body of the new answer to PREPARE, see
-    /// [`PrepareAnswer::decode_body`](super::PrepareAnswer::decode_body).
+    /// For `STALE_HANDLE`, the body of the current `PREPARE` response. Decode it with
+    /// [`PrepareAnswer::decode_body`](crate::response::PrepareAnswer::decode_body).
     Layout(&'a [u8]),
-    /// `FORBIDDEN`: the capabilities that the request needs.
+    /// For `FORBIDDEN`, the permissions that the request needs.
     Capability(Capabilities),
-    /// `NOT_LEADER`: the node that leads, see [`HelloAnswer::node`](super::HelloAnswer::node).
+    /// For `NOT_LEADER`, the current leader.
     Leader {
-        /// Its number in the cluster.
+        /// The leader's Raft node id, as in
+        /// [`HelloAnswer::node`](crate::response::HelloAnswer::node).
         node: u64,
     },
-    /// A kind of detail that this crate does not know.
+    /// A kind of detail that this crate does not know. Its contents are skipped.
     Unknown(u8),
 }
 
-// The values of the field `detail kind`.
 const KIND_NONE: u8 = 0;
 const KIND_VERSIONS: u8 = 1;
 const KIND_RANGE: u8 = 2;
@@ -108,7 +108,7 @@ impl<'a> Detail<'a> {
         })
     }
 
-    /// The bytes that [`Self::write`] appends.
+    /// Returns the number of bytes that `write` produces.
     fn encoded_bytes(self) -> usize {
         let name = |name: &str| 1 + name.len();
         match self {
@@ -153,33 +153,34 @@ impl<'a> Detail<'a> {
     }
 }
 
-/// ERROR: a request failed.
+/// An `ERROR` response. A denial is not an error, but an [`Answer`](crate::response::Answer).
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct ErrorAnswer<'a> {
-    /// What is wrong.
+    /// The error code. An unknown code decodes as [`Code::Internal`].
     pub code: Code,
-    /// Whether the server closes the connection after this frame.
+    /// Whether the server closes the connection after this response.
     pub closes: bool,
-    /// Offset in the request's frame of the wrong field, if a field is wrong.
+    /// The offset of the invalid field from the start of the request frame, or `None` if the error
+    /// is not about a field.
     pub offset: Option<u32>,
-    /// Try again after this many nanoseconds; 0 if not known.
+    /// How long to wait before retrying, or 0 if the server gives no hint.
     pub retry_nanos: u64,
-    /// The message for people.
+    /// A human-readable explanation.
     pub message: &'a str,
-    /// The details for programs.
+    /// Machine-readable information about the error.
     pub detail: Detail<'a>,
 }
 
 impl<'a> ErrorAnswer<'a> {
-    /// An error without offset, retry time and detail, which leaves the connection open. The
-    /// message is cut at [`MESSAGE_BYTES_MAX`].
+    /// Creates an error that leaves the connection open, and has no offset, retry time or detail.
+    /// `message` is truncated to [`MESSAGE_BYTES_MAX`] bytes at a character boundary.
     pub fn new(code: Code, message: &'a str) -> Self {
         let message =
             message.get(..message.floor_char_boundary(MESSAGE_BYTES_MAX)).unwrap_or_default();
         Self { code, closes: false, offset: None, retry_nanos: 0, message, detail: Detail::None }
     }
 
-    /// The error for bytes that could not be decoded.
+    /// Creates the response to a request that could not be decoded.
     pub fn from_decode(error: &DecodeError, message: &'a str) -> Self {
         let DecodeError { field, found, min, max, .. } = *error;
         Self {
@@ -189,13 +190,13 @@ impl<'a> ErrorAnswer<'a> {
         }
     }
 
-    /// The same error, after which the server closes the connection.
+    /// Marks the error as closing the connection.
     pub fn closing(mut self) -> Self {
         self.closes = true;
         self
     }
 
-    /// The same error with a detail.
+    /// Sets the detail.
     pub fn with_detail(mut self, detail: Detail<'a>) -> Self {
         self.detail = detail;
         self
@@ -214,17 +215,18 @@ impl<'a> ErrorAnswer<'a> {
         let body = Reader::new(reader.take(length, "detail")?, offset_of_detail);
         let detail = Detail::read(kind, body)?;
 
-        // A later version may have added the code. INTERNAL is the safe assumption: the request may
-        // have been charged.
+        // A later version may have added the code. INTERNAL is the safe default, because it implies
+        // that the request may have been charged.
         let code = Code::from_wire(code).unwrap_or(Code::Internal);
         let offset = Some(offset).filter(|offset| *offset != NO_OFFSET);
         Ok(Self { code, closes, offset, retry_nanos, message, detail })
     }
 
-    /// Appends the error.
+    /// Appends the response to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let mut writer = Writer::begin(out, envelope, Op::ERROR, Flags::default());
         writer.u16(self.code.to_wire());

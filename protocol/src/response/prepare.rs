@@ -1,4 +1,7 @@
-//! The answer to PREPARE: the layout of a handle.
+//! The response to `PREPARE`, which describes a handle.
+//!
+//! Names are sent once, in this description. Checks and their responses then refer to slots,
+//! meters, limits and headers by index.
 
 use alloc::vec::Vec;
 
@@ -11,14 +14,14 @@ use crate::limits::{
 };
 use crate::status::{Code, Kind, Mode, SlotUse, WhenUnavailable};
 
-/// A value that a check can have.
+/// A request attribute that a handle reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slot<'a> {
-    /// What the value is used for.
+    /// What the policy uses the value for.
     pub usage: SlotUse,
-    /// Without this value, the server may not be able to decide.
+    /// Whether the server may be unable to decide a check that lacks this value.
     pub required: bool,
-    /// The attribute's name.
+    /// The name of the attribute.
     pub name: &'a str,
 }
 
@@ -40,19 +43,20 @@ impl<'a> Element<'a> for Slot<'a> {
     }
 }
 
-/// A limit of a handle.
+/// A description of one of a handle's limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LimitInfo<'a> {
-    /// Its kind.
+    /// The limit's algorithm.
     pub kind: Kind,
-    /// Whether it can deny a request.
+    /// Whether the limit is enforced.
     pub mode: Mode,
-    /// The number to show to callers: the burst of a bucket, the units of other kinds. 0 if it
-    /// depends on the request, [`UNLIMITED`](super::UNLIMITED) if there is none.
+    /// The quota to show to customers: the burst of a bucket, or the units of any other kind. 0 if
+    /// the quota depends on the request, and [`UNLIMITED`](crate::response::UNLIMITED) if there is
+    /// none.
     pub limit: u64,
-    /// Its name.
+    /// The name of the limit in the policy.
     pub name: &'a str,
-    /// Its window's name (`minute`), empty for kinds without one.
+    /// The name of the window, such as `minute`. Empty for kinds that have no window.
     pub window: &'a str,
 }
 
@@ -78,12 +82,12 @@ impl<'a> Element<'a> for LimitInfo<'a> {
     }
 }
 
-/// A header of a denial with a fixed value.
+/// A header with a constant value, for denials that the client generates when it gets no decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StaticHeader<'a> {
-    /// The header's name.
+    /// The header name.
     pub name: &'a str,
-    /// Its value.
+    /// The header value.
     pub value: &'a [u8],
 }
 
@@ -99,36 +103,37 @@ impl<'a> Element<'a> for StaticHeader<'a> {
     }
 }
 
-/// The answer to PREPARE: all that a client needs to send checks, and to act if no answer comes.
+/// The response to `PREPARE`: everything that a client needs to send checks, and to act when it
+/// gets no decision.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct PrepareAnswer<'a> {
-    /// The number to send with checks. It is the same on all connections and nodes that have the
-    /// same policy.
+    /// The handle, which is the same on all connections and nodes that have the same policy.
     pub handle: u32,
-    /// What to do if the server does not decide.
+    /// Whether the client should fail open or fail closed when it gets no decision.
     pub when_unavailable: WhenUnavailable,
-    /// Whether some limit counts reports, so that the client should send them.
+    /// Whether any of the handle's limits counts `REPORT` requests, in which case the client should
+    /// send them.
     pub counts_reports: bool,
-    /// The HTTP status of a denial.
+    /// The HTTP status of a denial, which the client uses when it fails closed.
     pub denied_status: u16,
-    /// Stands for all slots, meters, limits and headers. It changes when they do. Every check must
-    /// have it.
+    /// A hash that changes whenever the slots, meters, limits or headers do. Each request must
+    /// carry it, so that the server can detect a stale handle.
     pub layout: u64,
-    /// The version of the policy.
+    /// The version of the policy that this description comes from.
     pub policy_version: u64,
-    /// The API's name.
+    /// The name of the API.
     pub api: &'a str,
-    /// The class's name, empty if the server finds the class itself.
+    /// The name of the class. Empty if the server routes each check.
     pub class: &'a str,
-    /// The values that a check can have, in the order of the presence bitmap.
+    /// The attributes, in the order of a request's values.
     pub slots: List<'a, Slot<'a>>,
-    /// Meters, in the order of a check's costs.
+    /// The names of the meters, in the order of a request's costs.
     pub meters: List<'a, &'a str>,
-    /// Limits, in the order of the indexes in answers.
+    /// The limits. Requests and responses refer to them by index.
     pub limits: List<'a, LimitInfo<'a>>,
-    /// Names of the response headers, in the order of a rendered answer's values.
+    /// The header names, in the order of a rendered response's values.
     pub headers: List<'a, &'a str>,
-    /// Headers of a denial that the client makes without an answer.
+    /// The headers with which the client fails closed.
     pub static_headers: List<'a, StaticHeader<'a>>,
 }
 
@@ -208,37 +213,40 @@ impl<'a> PrepareAnswer<'a> {
         self.static_headers.write(writer);
     }
 
-    /// Appends the answer.
+    /// Appends the response to `out`.
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode(&self, envelope: Envelope, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let mut writer = Writer::begin(out, envelope, Op::PREPARE.answer(), Flags::default());
         self.write(&mut writer);
         writer.finish(ANSWER_BYTES_MAX)
     }
 
-    /// Appends the body alone, for [`encode_prepare_answer`] and
-    /// [`Detail::Layout`](super::Detail::Layout).
+    /// Appends the body without a header, for [`encode_prepare_answer`] or
+    /// [`Detail::Layout`](crate::response::Detail::Layout).
     ///
     /// # Errors
-    /// The field that does not fit. Then nothing is appended.
+    ///
+    /// Fails if a field exceeds its maximum. `out` is then unchanged.
     pub fn encode_body(&self, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let mut writer = Writer::bare(out);
         self.write(&mut writer);
         writer.finish_bare()
     }
 
-    /// Decodes a body alone, such as that in [`Detail::Layout`](super::Detail::Layout).
+    /// Decodes a body without a header, such as the one in
+    /// [`Detail::Layout`](crate::response::Detail::Layout).
     ///
     /// # Errors
-    /// If it is not the body of an answer to PREPARE.
+    ///
+    /// Fails if `body` is not a valid `PREPARE` response.
     pub fn decode_body(body: &'a [u8]) -> Result<Self, DecodeError> {
         Self::read(&mut Reader::new(body, 0))
     }
 }
 
-/// Reads a list whose `count` was in this field, and may be at most `max`.
 fn read_list<'a, T: Element<'a>>(
     reader: &mut Reader<'a>,
     field: &'static str,
@@ -251,10 +259,11 @@ fn read_list<'a, T: Element<'a>>(
     reader.list(count)
 }
 
-/// Appends an answer to PREPARE with a body that was encoded before.
+/// Appends a `PREPARE` response whose body was encoded earlier by [`PrepareAnswer::encode_body`].
 ///
 /// # Errors
-/// If the body is too long. Then nothing is appended.
+///
+/// Fails if the body is too long. `out` is then unchanged.
 pub fn encode_prepare_answer(
     body: &[u8],
     envelope: Envelope,

@@ -1,36 +1,38 @@
-//! The fields by which an answer says where and when it was decided.
+//! Decision metadata, with which a client can order and audit decisions.
 
 use crate::codec::{Reader, Writer};
 use crate::error::DecodeError;
 
-/// Where and when the server made a decision.
+/// Decision metadata: the policy version, log position and time at which a request was applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Provenance {
-    /// The version of the policy that decided.
+    /// The version of the policy in effect.
     pub policy_version: u64,
-    /// Index of the log entry that decided; 0 if none did, such as outside a cluster.
+    /// The index of the Raft log entry that decided the request, or 0 if there was none, as on a
+    /// standalone node.
     pub log_index: u64,
-    /// Position of the request in that entry. Without an entry it is 0,
-    /// [`MEMORY_POSITION`](Self::MEMORY_POSITION) or [`LOCAL_POSITION`](Self::LOCAL_POSITION).
+    /// The position of the request within the log entry. Without an entry, this is 0,
+    /// [`Provenance::MEMORY_POSITION`] or [`Provenance::LOCAL_POSITION`].
     pub position: u32,
-    /// Cluster time of the decision in nanoseconds.
+    /// The cluster time of the decision. Cluster time is monotonic, and is not Unix time.
     pub cluster_nanos: u64,
 }
 
 impl Provenance {
-    /// The position that marks an answer from memory. No log entry has so many requests.
+    /// The `position` of a decision made from a node's quota share. No log entry has this many
+    /// requests.
     pub const MEMORY_POSITION: u32 = u32::MAX;
 
-    /// The position that marks a local answer.
+    /// The `position` of a decision made by local fallback.
     pub const LOCAL_POSITION: u32 = u32::MAX - 1;
 
-    /// Whether a node allowed or denied the check by itself, because no exact decision was
-    /// possible.
+    /// Returns `true` if the node allowed or denied the request by local fallback, because an exact
+    /// decision was unavailable.
     pub const fn is_local(&self) -> bool {
         self.position == Self::LOCAL_POSITION
     }
 
-    /// Whether a node of a cluster allowed the check from its memory, before the log had it.
+    /// Returns `true` if the node allowed the request from its quota share, before replicating it.
     pub const fn is_from_memory(&self) -> bool {
         self.position == Self::MEMORY_POSITION
     }

@@ -1,4 +1,4 @@
-//! What answers say about a reservation. The public path of these types is [`crate::reservation`].
+//! Responses to reservation requests. [`crate::reservation`] exports them.
 
 use alloc::vec::Vec;
 
@@ -11,15 +11,15 @@ use crate::status::ReservationState;
 
 use super::provenance::Provenance;
 
-/// The reservation block in the answer to RESERVE.
+/// The reservation created by an allowed `RESERVE`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Receipt<'a> {
-    /// Needed to prolong, settle or cancel the reservation.
+    /// The id with which to extend, settle or cancel the reservation.
     pub id: ReservationId,
-    /// Nanoseconds from the decision until the lease ends.
+    /// The time from the decision until the lease expires.
     pub expires_nanos: u64,
-    /// The reserved units of each meter, in the handle's order.
-    /// The name is released, and has nothing to do with the grants of prepaid credits.
+    /// The units reserved for each meter, in the handle's order. Unrelated to grants of prepaid
+    /// credits.
     pub granted: List<'a, u64>,
 }
 
@@ -36,17 +36,17 @@ impl<'a> Receipt<'a> {
     }
 }
 
-/// The answer to PROLONG, SETTLE and CANCEL.
+/// The response to `PROLONG`, `SETTLE` or `CANCEL`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct FollowUpAnswer<'a> {
-    /// What became of the reservation.
+    /// The state of the reservation after the request.
     pub state: ReservationState,
-    /// Where and when the request was performed.
+    /// When the request was applied.
     pub provenance: Provenance,
-    /// Nanoseconds from now until the lease ends; 0 if the reservation is not open.
+    /// The time from now until the lease expires, or 0 if the reservation is not open.
     pub expires_nanos: u64,
-    /// The total of each meter that a PROLONG named, in its order. Empty if the reservation is not
-    /// open.
+    /// The total reserved for each meter that a `PROLONG` named, in the request's order. Empty if
+    /// the reservation is not open.
     pub granted: List<'a, u64>,
 }
 
@@ -62,11 +62,12 @@ impl<'a> FollowUpAnswer<'a> {
         Ok(Self { state, provenance, expires_nanos, granted: read_amounts(reader)? })
     }
 
-    /// Appends the answer to a request of this op.
+    /// Appends the response to `out`. `request` is the op being answered.
     ///
     /// # Errors
-    /// If it has more than [`METERS_MAX`](crate::limits::METERS_MAX) amounts. Then nothing is
-    /// appended.
+    ///
+    /// Fails if there are more than [`METERS_MAX`](crate::limits::METERS_MAX) amounts. `out` is
+    /// then unchanged.
     pub fn encode(
         &self,
         request: Op,

@@ -1,4 +1,4 @@
-//! The last block of the answer to a check: whom the server has taken the request for.
+//! The optional last block of the response to a check, which identifies the customer.
 
 use alloc::vec::Vec;
 
@@ -9,20 +9,24 @@ use crate::framing::Message;
 use crate::header::Flags;
 use crate::limits::{ANSWER_BYTES_MAX, VALUE_BYTES_MAX};
 
-/// The account and the tier of a request. Each is empty if the policy has none for it.
+/// The account and tier that the server resolved for a check. A client opts in with
+/// [`Flags::SUBJECTS`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Subject<'a> {
-    /// The account that the request names, or else the one that its identity belongs to.
+    /// The account named in the request, or else the account of the request's identity. Empty if
+    /// there is none.
     pub account: &'a [u8],
-    /// The tier by which quotas were chosen.
+    /// The tier that selected the quotas. Empty if there is none.
     pub tier: &'a [u8],
 }
 
 impl<'a> Subject<'a> {
-    /// Reads the block from the answer to a check. Without it, both fields are empty.
+    /// Decodes the subject from the response to a check. Both fields are empty if the response has
+    /// no subject.
     ///
     /// # Errors
-    /// The answer is damaged.
+    ///
+    /// Fails if the response is malformed.
     pub fn decode(answer: &Message<'a>) -> Result<Self, DecodeError> {
         if !answer.flags.contains(Flags::SUBJECT) {
             return Ok(Self::default());
@@ -34,8 +38,10 @@ impl<'a> Subject<'a> {
         Ok(Self { account, tier: reader.bytes16("tier", VALUE_BYTES_MAX)? })
     }
 
-    /// Adds the block to the answer that begins at `start` and ends `out`. It is left out if it is
-    /// empty or does not fit.
+    /// Appends the subject to the response that starts at `out[start]`, and updates the header.
+    /// That response must be the last in `out`.
+    ///
+    /// Does nothing if the subject is empty or does not fit.
     pub fn append(&self, start: usize, out: &mut Vec<u8>) {
         let block_bytes = 2 * size_of::<u16>() + self.account.len() + self.tier.len();
         let length = out.len().saturating_sub(start) + block_bytes;

@@ -1,4 +1,5 @@
-//! The axum application of the scenarios. `clients/tests/README.md` says what it must do.
+//! The axum application for the client scenario tests. `clients/tests/README.md` specifies its
+//! behaviour.
 
 use std::convert::Infallible;
 use std::env::var;
