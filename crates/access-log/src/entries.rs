@@ -1,21 +1,9 @@
-//! Sorts requests by the time at which they began, in bounded memory. Requests with the same start
-//! keep their order.
+//! An external merge sort that orders requests by start time.
 //!
-//! A *run* is a batch of requests that was sorted in memory. If there are several, they go to a
-//! temporary file, and are merged when they are read.
-//!
-//! # Records
-//!
-//! One request of a log, and the record in which it is kept for sorting.
-//!
-//! | bytes, little-endian | what |
-//! | --- | --- |
-//! | 4 | the length of the rest |
-//! | 8 | the start |
-//! | 8 | the duration plus 1, or 0 if there is none |
-//! | 8 | the number of the line |
-//! | 8 | the grain in the lowest byte, two flags, and the number of the file in the upper half |
-//! | the rest | each value, after its length in 2 bytes |
+//! A replay needs requests in the order in which they arrived, but gateways log a request when it
+//! ends, and the logs may not fit in memory. `Sorter` encodes requests into a buffer, and spills
+//! each full buffer to a temporary file as a sorted *run*. [`Entries`] merges the runs. The sort is
+//! stable: requests with equal start times stay in input order.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -25,13 +13,14 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-/// The usual bytes of a run.
+/// The buffer size at which a run is spilled.
 pub(super) const RUN_BYTES: usize = 8 << 20;
 
-/// The most runs. They have room for about two billion requests.
+/// Bounds the memory of the merge, which needs one read buffer per run. Enough for about two
+/// billion requests.
 const RUNS_MAX: usize = 16_384;
 
-/// The buffer of each run while they are merged.
+/// The size of each run's read buffer during the merge.
 const BUFFER_BYTES: usize = 16 << 10;
 
 const LENGTH_BYTES: usize = 4;
@@ -40,40 +29,41 @@ const HAS_TEXT_ADDRESS: u64 = 1 << 8;
 const HAS_INVALID_STATUS: u64 = 1 << 9;
 const SOURCE_SHIFT: u32 = 32;
 
-/// Stands for the length of a value if the line has no field for it.
+/// The encoded length that marks a value whose field is not in the line.
 const NO_FIELD: u16 = u16::MAX;
 
 pub(super) struct Sorter {
     run_bytes: usize,
+    /// The encoded entries of the current run, in input order.
     records: Vec<u8>,
     index: Vec<RecordLocation>,
     sorted: SortedEntries,
 }
 
-/// Where a request lies in [`Sorter::records`].
+/// An entry's start time, and its byte range in `Sorter::records`.
 struct RecordLocation {
-    /// When the request began.
     start: u64,
     span: Range<u32>,
 }
 
-/// Requests in the order of their starts.
+/// The requests of all logs, stored as sorted runs.
 #[derive(Default)]
 pub struct SortedEntries {
-    /// The only run, if it fits into memory.
+    /// The only run, if nothing was spilled.
     memory: Vec<u8>,
     file: Option<File>,
+    /// The byte range of each run in `file`.
     runs: Vec<Range<u64>>,
 }
 
 impl Sorter {
-    /// It sorts so many bytes in memory, and then writes them to a file as one run.
     pub(super) fn new(run_bytes: usize) -> Self {
-        // With space for the record that fills the run, the buffer is never copied.
+        // The slack holds the record that crosses `run_bytes`, which avoids a reallocation.
         let records = Vec::with_capacity(run_bytes + run_bytes / 8);
         Self { run_bytes, records, index: Vec::new(), sorted: SortedEntries::default() }
     }
 
+    /// Adds an entry with the given `values`. The entry's own `values` field is ignored.
     pub(super) fn push<'v>(
         &mut self,
         entry: &Entry<'_>,
@@ -90,6 +80,7 @@ impl Sorter {
         Ok(())
     }
 
+    /// Writes the buffered records in sorted order, and clears the buffer.
     fn write_run(&mut self, out: &mut impl Write) -> io::Result<()> {
         self.index.sort_by_key(|place| place.start);
         for RecordLocation { span, .. } in self.index.drain(..) {
@@ -99,13 +90,12 @@ impl Sorter {
         out.flush()
     }
 
-    /// Moves the records from memory to the file, as one more run.
     fn spill(&mut self) -> io::Result<()> {
         if self.sorted.runs.len() == RUNS_MAX {
             return Err(io::Error::other("there are too many; replay fewer logs at once"));
         }
 
-        // It has no name, so nobody else reads it, and it is gone however the process ends.
+        // The file is unnamed, so it is private and disappears however the process exits.
         let file = self.sorted.file.take().map_or_else(tempfile::tempfile, Ok)?;
         let at = self.sorted.runs.last().map_or(0, |run| run.end);
         self.sorted.runs.push(at..at + self.records.len() as u64);
@@ -125,7 +115,7 @@ impl Sorter {
     }
 }
 
-/// What is left of a run in the file.
+/// A reader for one run. Reads are positional, so all runs can share the file.
 struct SpilledRun<'f> {
     file: &'f File,
     rest: Range<u64>,
@@ -140,9 +130,9 @@ impl Read for SpilledRun<'_> {
     }
 }
 
-/// A run, and its next record.
 struct Run<'s> {
     bytes: BufReader<Box<dyn Read + 's>>,
+    /// The current record, without its length prefix.
     record: Vec<u8>,
 }
 
@@ -151,7 +141,7 @@ impl<'s> Run<'s> {
         Self { bytes: BufReader::with_capacity(BUFFER_BYTES, Box::new(source)), record: Vec::new() }
     }
 
-    /// Reads the next record, and returns its start.
+    /// Loads the next record and returns its start time, or `None` at the end of the run.
     fn advance(&mut self) -> io::Result<Option<u64>> {
         if self.bytes.fill_buf()?.is_empty() {
             return Ok(None);
@@ -165,26 +155,28 @@ impl<'s> Run<'s> {
     }
 }
 
-/// The next request of a run. Of two with the same start, that of the earlier run comes first.
+/// The sort key of a run's current record. The run index breaks ties, which keeps the merge stable.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct RunHead {
     start: u64,
     run: usize,
 }
 
-/// Gives the requests one by one.
+/// A cursor that yields requests in order of start time.
 pub struct Entries<'s> {
     runs: Vec<Run<'s>>,
     heads: BinaryHeap<Reverse<RunHead>>,
-    /// Whether the first of `next` was returned already.
+    /// Whether the top of the heap has been returned. The returned entry borrows its run's buffer,
+    /// so that run advances only on the next call.
     is_head_consumed: bool,
 }
 
 impl SortedEntries {
-    /// Begins to read all requests. That can be done several times, also at once.
+    /// Returns a new cursor at the first request. Several cursors can be used at once.
     ///
     /// # Errors
-    /// The temporary file cannot be read.
+    ///
+    /// Fails if the temporary file cannot be read.
     pub fn entries(&self) -> io::Result<Entries<'_>> {
         let mut runs = Vec::new();
         if let Some(file) = &self.file {
@@ -205,10 +197,11 @@ impl SortedEntries {
 }
 
 impl Entries<'_> {
-    /// The next request.
+    /// Returns the next request, or `None` after the last.
     ///
     /// # Errors
-    /// The temporary file cannot be read.
+    ///
+    /// Fails if the temporary file cannot be read.
     pub fn next_entry(&mut self) -> io::Result<Option<Entry<'_>>> {
         if self.is_head_consumed
             && let Some(mut first) = self.heads.peek_mut()
@@ -228,30 +221,30 @@ impl Entries<'_> {
     }
 }
 
-/// One request of a log.
+/// One request from a log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Entry<'a> {
-    /// When it began, in nanoseconds since 1970.
+    /// When the request started, in nanoseconds since the Unix epoch.
     pub start: u64,
-    /// The seconds to which the log has cut its time, or 0 if it has fractions.
+    /// The resolution to which the log truncated the time: 60, 1, or 0 if finer than a second.
     pub resolution_secs: u8,
-    /// How long it took, in nanoseconds.
+    /// The duration in nanoseconds, if known.
     pub duration: Option<u64>,
-    /// The number of its file, from 0.
+    /// The index of the log, in the order that the logs were read.
     pub source: u32,
-    /// The number of its line, from 1.
+    /// The line number, starting at 1.
     pub line: u64,
-    /// Whether its `ip` is neither an address nor a hash.
+    /// Whether the client field holds something other than an IP address or a hash.
     pub has_text_address: bool,
-    /// Whether its `status` is no HTTP status.
+    /// Whether the status field holds something other than an HTTP status.
     pub has_invalid_status: bool,
-    /// The encoded values.
+    /// The values, encoded as in the record.
     pub(super) values: &'a [u8],
 }
 
 impl<'a> Entry<'a> {
-    /// The wanted values, in their order. One is empty if its field is, and `None` if the line has
-    /// no such field.
+    /// Returns the values in the order of [`Options::wanted`](crate::Options::wanted). A value is
+    /// `None` if the line has no such field, and empty if the field was logged without a value.
     pub fn values(&self) -> impl Iterator<Item = Option<&'a [u8]>> + use<'a> {
         let mut rest = self.values;
         std::iter::from_fn(move || {
@@ -260,7 +253,17 @@ impl<'a> Entry<'a> {
         })
     }
 
-    /// Appends the record. A value is cut to 65,534 bytes, which is more than a key may have.
+    /// Appends a record to `records`. Values are truncated to 65,534 bytes, which is more than a
+    /// key may have. All integers are little-endian.
+    ///
+    /// ```text
+    /// u32  length of the rest of the record
+    /// u64  start
+    /// u64  duration + 1, or 0 if unknown
+    /// u64  line
+    /// u64  source << 32 | flags | resolution_secs
+    /// for each value: u16 length or NO_FIELD, then the bytes
+    /// ```
     fn encode<'v>(&self, values: impl Iterator<Item = Option<&'v [u8]>>, records: &mut Vec<u8>) {
         let duration = self.duration.map_or(0, |duration| duration + 1);
         let mut packed = (u64::from(self.source) << SOURCE_SHIFT) | u64::from(self.resolution_secs);
@@ -286,7 +289,7 @@ impl<'a> Entry<'a> {
         records[offset..offset + LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
     }
 
-    /// Reads a record, without its length.
+    /// Decodes a record without its length prefix.
     pub(super) fn decode(record: &'a [u8]) -> Option<Self> {
         let (numbers, values) = record.split_at_checked(NUMBERS_BYTES)?;
         let (numbers, _) = numbers.as_chunks();

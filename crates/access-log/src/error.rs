@@ -1,74 +1,67 @@
-//! Why a line is no request, and why a file cannot be read.
+//! Errors for a single line and for a whole log.
 
 use std::io;
 
-/// The most bytes of a line, also of one that comes in parts, and of an element of a JSON array.
+/// The maximum length of a line. Also applies to a line joined from parts, and to an element of a
+/// JSON array.
 pub(super) const LINE_BYTES_MAX: usize = 1 << 20;
 
-/// Why a line is no request.
+/// The reason why a line yields no request. Reading normally continues with the next line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LineError {
-    /// It fits no format.
     #[error("it has no known format")]
     Format,
-    /// It begins like JSON.
+    /// The line starts like JSON, but does not parse.
     #[error("it is no JSON object")]
     Json,
-    /// It is a row of a table with too few or too many cells.
     #[error("it has another number of cells than the header")]
     CellCount,
-    /// It begins a row of CSV that never ends.
+    /// A CSV row never ends.
     #[error("a quote is not closed")]
     UnclosedQuote,
-    /// The file ends within a JSON array.
     #[error("the array is not closed, so the file may be cut off")]
     UnclosedArray,
-    /// It has an array of requests, its line end is missing, or syslog has written it in place of
-    /// equal lines.
+    /// The line holds an array of requests, lacks a line break between requests, or is syslog's
+    /// summary of repeated lines.
     #[error("it stands for several requests")]
     MultipleRequests,
-    /// It is a collector's notice of lines that it has lost.
+    /// A log collector reports that it lost lines.
     #[error("it says that lines were dropped, so requests may be missing")]
     DropNotice,
-    /// No field is known as its time.
     #[error("it has no time; name the field with --field time=NAME")]
     NoTime,
-    /// Its time is not understood.
     #[error("its time cannot be read")]
     Time,
-    /// Its time ends with a name such as `CST`, which several zones have, or none.
+    /// The time has an unknown zone name, or an ambiguous one such as `CST`.
     #[error("the name of its time zone is unknown or ambiguous; give one with --zone")]
     UnknownZone,
-    /// Its date shows that earlier ones were misread.
+    /// The date shows that earlier dates were misread. This aborts the log.
     #[error(
         "its date has the day first, but earlier ones were read with the month first; give --day-first"
     )]
     DayFirst,
-    /// Its duration is not understood.
     #[error("its duration cannot be read")]
     Duration,
-    /// It has other text where its format has the status.
     #[error("its status is no HTTP status")]
     Status,
-    /// It lacks the method and the path that its format has, though the server did not refuse it.
+    /// The method or path is missing, although the server did not reject the request.
     #[error("its method and path cannot be read")]
     Request,
-    /// An amount is not understood.
     #[error("a cost is no whole number")]
     Cost,
-    /// The server has refused it as malformed, or it was a connection without HTTP.
+    /// The server rejected the request as malformed, or the connection was not HTTP.
     #[error("it has no valid HTTP request")]
     Malformed,
-    /// It is an error or a notice that the server has written between the requests.
+    /// The line is an error message or notice from the server.
     #[error("it is a message of the server")]
     ServerMessage,
-    /// It is an application's line in a Heroku log whose requests come from the router's lines.
+    /// An application line in a Heroku log whose requests are taken from the router's lines.
     #[error(
         "only the lines of Heroku's router count; to replay the application's lines instead, save \
          them with `heroku logs --source app`"
     )]
     HerokuApplication,
-    /// It is the router's line in a Heroku log whose requests come from the application's lines.
+    /// A router line in a Heroku log whose requests are taken from the application's lines.
     #[error(
         "only the application's lines count; to replay the lines of Heroku's router instead, save \
          them with `heroku logs --source heroku`"
@@ -77,7 +70,8 @@ pub enum LineError {
 }
 
 impl LineError {
-    /// Whether the line is known to be nothing that a limiter would have been asked about.
+    /// Returns whether the line can be skipped without losing a request that a limiter would have
+    /// seen.
     pub fn is_harmless(self) -> bool {
         matches!(
             self,
@@ -86,42 +80,37 @@ impl LineError {
     }
 }
 
-/// Why a file cannot be read to its end.
+/// An error that stops the reading of a log.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The system has an error.
     #[error(transparent)]
     Io(io::Error),
-    /// Its decoder has an error.
     #[error("it cannot be unpacked, and may be damaged or cut off: {0}")]
     Corrupt(io::Error),
-    /// It is packed in this way, for which there is no decoder.
     #[error("it is packed as {0}, not with gzip, zstd, bzip2 or xz; unpack it, or save it as CSV")]
     UnsupportedCompression(&'static str),
-    /// It may unpack to itself.
+    /// The compression is nested too deeply. Such a file might decompress to itself.
     #[error("it is packed more than twice; unpack it")]
     TooManyLayers,
-    /// This line, or the JSON value that begins in it, is too long.
     #[error("line {0} has more than {LINE_BYTES_MAX} bytes, so this is no access log")]
     LineTooLong(u64),
-    /// It may never end.
+    /// The output exceeds any plausible compression ratio for a log, and might never end.
     #[error(
         "it unpacks to more than {ratio_max} times its size; if that is right, unpack it into a pipe"
     )]
     DecompressionBomb {
-        /// The most that a log with this packing gives.
         ratio_max: u64,
     },
-    /// The line is wrong, and so is the rest of the file.
+    /// An error in the line with this number means that the rest of the log cannot be read either.
     #[error("line {0} cannot be read, and neither can the others: {1}")]
     Line(u64, LineError),
-    /// The requests do not fit into memory, and cannot be kept on disk.
+    /// The requests do not fit in memory, and spilling them to disk failed.
     #[error("cannot keep the requests in a temporary file: {0}; TMPDIR says where that is")]
     TempFile(io::Error),
 }
 
 impl From<io::Error> for ReadError {
-    /// A reader can only return an `io::Error`, so ours wrap their errors in one.
+    /// Recovers a `ReadError` that was wrapped in an `io::Error` to pass through [`io::Read`].
     fn from(error: io::Error) -> Self {
         error.downcast().unwrap_or_else(Self::Io)
     }

@@ -1,11 +1,11 @@
-//! The fuzz target for access logs.
+//! The fuzz target for the reader, and helpers that it shares with the tests.
 
 use std::io::Read;
 
 use crate::entries::Sorter;
 use crate::{Options, ReadError, ReadStats, Reader, WantedValue};
 
-/// A request as a test sees it: its start, its duration and its values.
+/// A request's start time, duration and values.
 pub(super) type ParsedRequest = (u64, Option<u64>, Vec<String>);
 
 pub(super) fn options() -> Options {
@@ -20,11 +20,12 @@ pub(super) fn options() -> Options {
     }
 }
 
+/// Reads `logs` and returns their requests in order. Runs are tiny, so that small inputs exercise
+/// the merge.
 pub(super) fn read(
     logs: Vec<impl Read>,
     options: &Options,
 ) -> Result<(Vec<ParsedRequest>, ReadStats), ReadError> {
-    // With small runs, even a short log is sorted in a file.
     let mut reader = Reader::new(options);
     reader.sorter = Sorter::new(2 << 10);
     for log in logs {
@@ -43,9 +44,10 @@ pub(super) fn read(
     Ok((all, read_stats))
 }
 
-/// Any bytes are read without a panic. The requests are sorted, each has all values, and it does
-/// not matter in which pieces the bytes come. If the first line has a `$`, it is the format of the
-/// others.
+/// Checks that arbitrary input is read without a panic, that the requests are sorted, complete and
+/// consistent with the statistics, and that splitting the input across reads changes nothing.
+///
+/// The first line doubles as the pattern if it parses as one.
 pub(crate) fn access_log(input: &[u8]) {
     let first = input.split(|byte| *byte == b'\n').next().unwrap_or_default();
     let options = Options { pattern: String::from_utf8_lossy(first).parse().ok(), ..options() };

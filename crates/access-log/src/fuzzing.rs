@@ -1,6 +1,5 @@
-//! The fuzz targets of this crate.
+//! Registers this crate's fuzz targets.
 
 tollkeeper_engine::fuzz_targets! {
-    /// Access logs, for `replay`.
     access_log => crate::fuzz::access_log;
 }

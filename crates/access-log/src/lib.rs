@@ -1,22 +1,23 @@
-//! Reads the access logs of gateways, and gives their requests in the order in which they began.
-//! `docs/guides/replay.md` lists the formats.
+//! Reads gateways' access logs, so that their requests can be replayed against a policy.
+//! `docs/guides/replay.md` lists the supported formats.
 //!
-//! It makes no silent guess. A line is a request whose values are proven, or the [`ReadStats`] counts
-//! what is wrong or doubtful about it.
+//! A [`Reader`] detects each log's format, extracts the values listed in [`Options`], and returns
+//! the requests of all logs as [`SortedEntries`], ordered by start time. The reader never guesses
+//! silently: [`ReadStats`] counts every unreadable line and every doubtful value.
 //!
-//! | module | what it does |
+//! | module | responsibility |
 //! | --- | --- |
-//! | `reader` | leads each file through the steps below |
-//! | `input` | from bytes to the lines that the server wrote |
-//! | `formats` | the known formats, and the patterns that describe them |
-//! | `parse` | which format a line has, and from the line to fields with names |
-//! | `fields` | what the fields mean |
-//! | `time` | when a request ran |
-//! | `entries` | keeps the requests, and sorts them |
-//! | `survey` | what to tell the user |
+//! | `reader` | runs each file through the steps below |
+//! | `input` | turns bytes into the lines that the gateway wrote |
+//! | `formats` | lists the known formats and their patterns |
+//! | `parse` | detects a line's format, and splits the line into named fields |
+//! | `fields` | maps fields to the values of a request |
+//! | `time` | parses timestamps and durations |
+//! | `entries` | stores and sorts the requests |
+//! | `stats` | collects statistics and hints for the user |
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
-// Fuzz builds include the helpers of unit tests, but use only some of them.
+// Fuzz builds compile the unit tests' helpers, but use only some of them.
 #![cfg_attr(all(fuzzing, not(test)), allow(dead_code, unused_imports, unused_macros))]
 
 mod error;

@@ -1,11 +1,11 @@
-//! What a user says about the logs, and which values a replay wants of them.
+//! Options that say which values to extract from a log and how to interpret them.
 
 use tollkeeper_policy::TrustedProxies;
 
 use crate::formats::pattern::Pattern;
 use crate::time::zones::Zone;
 
-/// The values that the reader needs itself, and whose fields a user may name.
+/// The names accepted in [`Options::field_overrides`]. The order matches the column indices.
 pub const BUILT_IN_FIELDS: [&str; 9] = [
     "start",
     "end",
@@ -18,49 +18,47 @@ pub const BUILT_IN_FIELDS: [&str; 9] = [
     "request",
 ];
 
-/// What is kept of each request whatever the policy reads.
+/// The values that are extracted whatever the policy needs. [`Options::wanted`] must start with
+/// them, in this order.
 pub const BASE_VALUES: [&str; 4] = ["method", "path", "status", "ip"];
 
-/// How to read logs.
 #[derive(Default)]
 pub struct Options {
-    /// The values to keep of each request. They begin with [`BASE_VALUES`].
+    /// The values to extract from each request. Must start with [`BASE_VALUES`].
     pub wanted: Vec<WantedValue>,
-    /// For some of [`BUILT_IN_FIELDS`], what the log calls them.
+    /// Pairs of a name from [`BUILT_IN_FIELDS`] and the log field to read it from.
     pub field_overrides: Vec<(String, String)>,
-    /// For some wanted attributes, the header from which a policy takes them.
+    /// Pairs of an attribute and the request header that supplies it.
     pub headers: Vec<(String, String)>,
-    /// The format of all lines, in place of those that are recognized.
+    /// The line format, or `None` to detect it.
     pub pattern: Option<Pattern>,
-    /// The zone of times that name none.
+    /// The zone of times that are logged without one. `None` means UTC.
     pub zone: Option<Zone>,
-    /// Whether `01/02/2027` is in February.
+    /// Whether an ambiguous date such as `03/04/2026` has the day first.
     pub is_day_first: bool,
-    /// The proxies whose requests have their client in a forwarded header.
+    /// The proxies whose forwarded header is trusted to name the client.
     pub trusted_proxies: TrustedProxies,
-    /// Reading a file ends after so many requests.
+    /// The maximum number of requests to read from each log.
     pub requests_max: Option<u64>,
 }
 
-/// A value to keep of each request.
+/// A value to extract from each request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WantedValue {
     /// The name of an attribute or a meter.
     pub name: String,
-    /// What the log calls it. `None`: any of its usual names.
+    /// The log field to read, or `None` to try the default names.
     pub field: Option<String>,
-    /// Whether it must be a whole number.
+    /// Whether the value is a cost, and so must be a whole number.
     pub is_amount: bool,
 }
 
 impl Options {
-    /// Whether the user has said where the time is in a line.
     pub(super) fn specifies_time_field(&self) -> bool {
         self.pattern.is_some()
             || ["start", "end", "time"].iter().any(|name| self.field(name).is_some())
     }
 
-    /// The field that the user has named for one of [`BUILT_IN_FIELDS`].
     pub(super) fn field(&self, name: &str) -> Option<&str> {
         self.field_overrides
             .iter()

@@ -1,4 +1,4 @@
-//! Leads the lines of each file through the other modules, and collects the requests.
+//! Drives each log through unwrapping, format detection and sorting, and collects statistics.
 
 use std::borrow::Cow;
 use std::io::Read;
@@ -17,20 +17,20 @@ use crate::parse::heroku::HerokuLine;
 use crate::parse::table::ROW_LINES_MAX;
 use crate::stats::{FileStats, ReadStats, hint};
 
-/// The format of a file is chosen by so many lines, or by those within so many bytes.
+/// The number of leading lines on which format detection is calibrated.
 const SAMPLE_LINES_MAX: usize = 200;
 const SAMPLE_BYTES_MAX: usize = 1 << 20;
 
-/// A file that begins with so many unreadable lines is no log.
+/// Reading fails after this many unreadable lines without any request.
 const LEADING_UNREADABLE_MAX: u64 = 100_000;
 
-/// A hint is sought in so many lines of a file.
+/// The maximum number of lines per file that are analyzed for a hint.
 const HINT_LINES_MAX: u32 = 20;
 
-/// Compose puts the name of a service and a `|` before each line.
+/// The number of words in Docker Compose's prefix, `web-1 |`.
 const COMPOSE_PREFIX_WORDS: usize = 2;
 
-/// Collects the requests of several logs.
+/// A reader that merges the requests of any number of logs.
 pub struct Reader<'o> {
     options: &'o Options,
     names: FieldNames,
@@ -38,16 +38,15 @@ pub struct Reader<'o> {
     stats: ReadStats,
 }
 
-/// Reads one of them.
 struct FileReader<'r> {
     options: &'r Options,
     sorter: &'r mut Sorter,
     stats: &'r mut ReadStats,
     file: FileStats,
-    /// `None` if the user's flags describe the lines with their wrappers.
+    /// `None` if the user's flags describe the lines with their wrappers still on.
     wrappers: Option<Wrappers>,
     detector: FormatDetector<'r>,
-    /// The first line, which may be a header with unknown names.
+    /// The file's first line, which a hint may use as a CSV header.
     first_line: Vec<u8>,
     last_line_number: u64,
     first_error: Option<(u64, LineError)>,
@@ -55,7 +54,8 @@ struct FileReader<'r> {
 }
 
 impl<'o> Reader<'o> {
-    /// A reader without requests.
+    /// Creates a reader. `options.wanted` must start with [`BASE_VALUES`](crate::BASE_VALUES), or
+    /// [`read`](Self::read) panics.
     pub fn new(options: &'o Options) -> Self {
         Self {
             options,
@@ -65,10 +65,11 @@ impl<'o> Reader<'o> {
         }
     }
 
-    /// Adds the requests of a log.
+    /// Reads one log, which may be compressed.
     ///
     /// # Errors
-    /// See [`ReadError`]. Single lines that cannot be read are only counted.
+    ///
+    /// See [`ReadError`]. Individual unreadable lines are only counted and skipped.
     pub fn read(&mut self, log: impl Read) -> Result<(), ReadError> {
         let mut lines = Lines::new(log)?;
         let sample = read_sample(&mut lines)?;
@@ -79,21 +80,21 @@ impl<'o> Reader<'o> {
         result
     }
 
-    /// What is known about the lines so far, also after an error.
+    /// Returns the statistics so far, which remain available after an error.
     pub fn stats(&self) -> &ReadStats {
         &self.stats
     }
 
-    /// All requests, and what is known about them.
+    /// Returns the requests of all logs, sorted by start time, and the statistics.
     ///
     /// # Errors
-    /// The temporary file cannot be written.
+    ///
+    /// Fails if the temporary file cannot be written.
     pub fn finish(self) -> Result<(SortedEntries, ReadStats), ReadError> {
         Ok((self.sorter.finish().map_err(ReadError::TempFile)?, self.stats))
     }
 }
 
-/// Takes the first lines, with their numbers.
 fn read_sample(lines: &mut Lines<'_>) -> Result<Vec<NumberedLine>, ReadError> {
     let mut sample = Vec::new();
     let mut bytes = 0;
@@ -102,7 +103,8 @@ fn read_sample(lines: &mut Lines<'_>) -> Result<Vec<NumberedLine>, ReadError> {
         && bytes < SAMPLE_BYTES_MAX
         && let Some((number, line)) = lines.next()?
     {
-        // On Heroku, a build or a stack trace may come before the first request.
+        // On Heroku, only router lines count, because a build log or stack trace may precede the
+        // first request.
         if HerokuLine::parse(line).is_none_or(|line| line.is_from_router) {
             counted += 1;
         }
@@ -124,7 +126,7 @@ impl<'r> FileReader<'r> {
 
         let mut wrappers = Some(wrappers);
         let mut detector = FormatDetector::new(options, names, &unwrapped);
-        // The user's flags may describe the lines as they stand in the file, with their wrappers.
+        // The user's flags may describe the raw lines, including their wrappers.
         if detector.sampled_requests == 0 && options.specifies_time_field() {
             let wrapped: Vec<Vec<u8>> = sample.iter().map(|line| line.text.clone()).collect();
             let with_wrappers = FormatDetector::new(options, names, &wrapped);
@@ -166,7 +168,7 @@ impl<'r> FileReader<'r> {
             self.read_line(number, line)?;
         }
 
-        // A line whose last part is missing may lack only its line end.
+        // An unfinished line may lack only its line break.
         while let Some(line) = self.wrappers.as_mut().and_then(Wrappers::pop_unfinished) {
             self.read_line(line.number, &line.text)?;
         }
@@ -224,7 +226,8 @@ impl<'r> FileReader<'r> {
         };
         self.sorter.push(&entry, fields.values()).map_err(ReadError::TempFile)?;
 
-        // Users choose the names in these formats, so a value may be in a field of another name.
+        // Users choose the field names in these formats, so a missing value may be under another
+        // name.
         let format = parsed_line.format;
         let has_own_names = format.gateway == Gateway::Other && format.syntax != Syntax::W3c;
         let may_hide_address = has_own_names && fields.get(IP).is_none();
@@ -236,7 +239,8 @@ impl<'r> FileReader<'r> {
         Ok(())
     }
 
-    /// Counts the last lines, which began a row of CSV with a quote that is not closed.
+    /// Records the last `count` lines as unreadable, because they form a CSV row with an unclosed
+    /// quote.
     fn add_unfinished_row(&mut self, count: u64) -> Result<(), ReadError> {
         let number = (self.last_line_number + 1).saturating_sub(count);
         self.add_unreadable(number, b"", LineError::UnclosedQuote, count)
@@ -266,7 +270,8 @@ impl<'r> FileReader<'r> {
         Ok(())
     }
 
-    /// Looks for a flag that would find the `lacking` value in a line.
+    /// Looks for a flag that would extract the value `missing` from `line`, and keeps the file's
+    /// best hint.
     fn find_hint(&mut self, line: &[u8], missing: &str) {
         if self.hint_lines == HINT_LINES_MAX {
             return;

@@ -1,13 +1,12 @@
-//! Collects the fields of one line in their columns, and makes a request of them.
+//! Turns the fields of a log line into a request, whatever the log's format.
 //!
-//! # Clients
+//! A *field* is a named value in a line. A *column* is a value that the reader needs, such as the
+//! start time or the client address. Gateways name their fields differently, and one line may have
+//! several candidates for a column. `names` therefore maps each field to columns with a *rank*, and
+//! the non-empty field with the lowest rank wins.
 //!
-//! Finds the client of a request by the server's rule, and notices proxies that were taken for
-//! clients.
-//!
-//! Suppose that a line has the address 10.0.0.1 and `X-Forwarded-For: 203.0.113.7`. If 10.0.0.1 is
-//! a trusted proxy, the client is 203.0.113.7. Otherwise it is 10.0.0.1, and [`ProxyStats`] counts the
-//! request as a sign that a proxy is missing from the trusted ones.
+//! For each line, a parser calls `Fields::clear` and then `Fields::set` for every field.
+//! `Fields::finish` then derives the timing, method and path.
 
 pub(crate) mod names;
 pub(crate) mod values;
@@ -36,54 +35,57 @@ use values::{
     AddressKind, hop_syntax, host_of_url, is_status, is_status_placeholder, last_hop, split_request,
 };
 
-/// No spelling of null has more bytes.
+/// The length of the longest text that `is_null` accepts.
 const NULL_BYTES_MAX: usize = 6;
 
-/// Is added to the rank of a `status` that is no HTTP status, so that a field with a real one wins.
+/// Added to the rank of an invalid status, so that a valid status from any field wins.
 const INVALID_STATUS_PENALTY: usize = 1 << 20;
 
-/// The rank of a column for which the line has no field, and of one whose field is empty.
+/// The rank of a column for which the line has no field.
 const NO_FIELD: usize = usize::MAX;
 
+/// The rank of a column whose field is present but empty.
 const EMPTY_FIELD: usize = usize::MAX - 1;
 
 /// The first column after those of [`BASE_VALUES`].
 const FIRST_OPTIONAL: usize = IP + 1;
 
-/// The most addresses that are remembered as possible proxies, and as clients behind them.
 const PROXIES_MAX: usize = 1 << 13;
 
 const CLIENTS_MAX: usize = 1 << 14;
 
 #[derive(Clone)]
 struct Column {
+    /// Whether the value is a cost, and so must be a whole number.
     is_amount: bool,
-    /// Empty if the line lacks it.
     value: Vec<u8>,
-    /// The [rank](RankedColumn::rank) of the field that the value is from.
     rank: usize,
-    /// The name of the field that the value is from.
+    /// The name of the field that supplied `value`. Stale if `value` is empty.
     field: Rc<str>,
 }
 
-/// The values of one line.
+/// The columns of the current line, indexed by the constants in `names`. Reused for every line of a
+/// file.
 pub(super) struct Fields {
     columns: Vec<Column>,
-    /// The column of `@host`, if that is wanted.
+    /// The index of the `@host` column, if that value is wanted.
     host: Option<usize>,
     times: TimeReader,
 }
 
-/// When a request ran.
 #[derive(Clone, Copy)]
 pub(super) struct Timing {
     pub(super) start: LogTime,
+    /// The duration in nanoseconds, if known.
     pub(super) duration: Option<u64>,
-    /// The column that has the time.
+    /// The column from which `start` was derived.
     pub(super) column: usize,
 }
 
 impl Fields {
+    /// # Panics
+    ///
+    /// Panics unless `options.wanted` starts with [`BASE_VALUES`].
     pub(super) fn new(options: &Options) -> Self {
         let names = options.wanted.iter().map(|wanted| &*wanted.name);
         assert!(names.clone().take(BASE_VALUES.len()).eq(BASE_VALUES));
@@ -113,13 +115,16 @@ impl Fields {
         }
     }
 
-    /// Of two fields with one name the later counts, because a gateway writes its own after the
-    /// client's.
+    /// Stores `value` in each mapped column, unless the column already has a value with a lower
+    /// rank.
+    ///
+    /// Of two fields with the same name the later wins, because a gateway writes its own fields
+    /// after the client's.
     pub(super) fn set(&mut self, field_mapping: &FieldMapping, value: &[u8]) {
         for &RankedColumn { index, rank } in &field_mapping.columns {
             let column = &mut self.columns[index];
             let mut value = value.trim_ascii();
-            // Data frames write whole numbers so.
+            // Data frame exports write whole numbers as `200.0`.
             if index == STATUS || column.is_amount {
                 value = value.strip_suffix(b".0").unwrap_or(value);
             }
@@ -129,8 +134,8 @@ impl Fields {
                 value = quoted;
             }
 
-            // Caddy writes this for credentials. The request had a value, and the log does not tell
-            // it.
+            // Caddy redacts credentials. The request had a value, so the column is unknown rather
+            // than empty.
             if value == b"REDACTED" {
                 if column.value.is_empty() {
                     column.rank = NO_FIELD;
@@ -143,7 +148,7 @@ impl Fields {
             }
 
             let is_odd_status = index == STATUS && !is_status(value);
-            // Only Logstash has the status in this field. Others have the body.
+            // `response` is the status in Logstash, but the response body elsewhere.
             if is_odd_status && &*field_mapping.field == "response" {
                 continue;
             }
@@ -157,23 +162,24 @@ impl Fields {
         }
     }
 
-    /// Says that the line has all headers of its request. So what it lacks, the request lacked.
+    /// Records that the line lists all request headers, so an optional value without a field is
+    /// empty rather than unknown.
     pub(super) fn mark_headers_complete(&mut self) {
         for column in &mut self.columns[FIRST_OPTIONAL..] {
             column.rank = column.rank.min(EMPTY_FIELD);
         }
     }
 
+    /// Returns the column's value, unless it is empty or missing.
     pub(super) fn get(&self, column: usize) -> Option<&[u8]> {
         Some(&*self.columns[column].value).filter(|value| !value.is_empty())
     }
 
-    /// The name of the field that a column has its value from.
+    /// Returns the name of the field that supplied the column's value.
     pub(super) fn field(&self, column: usize) -> Option<&Rc<str>> {
         self.get(column).map(|_| &self.columns[column].field)
     }
 
-    /// The status, if it is no HTTP status.
     pub(super) fn invalid_status(&self) -> Option<&[u8]> {
         self.get(STATUS).filter(|status| !is_status(status))
     }
@@ -182,40 +188,38 @@ impl Fields {
         AddressKind::classify(&self.columns[IP].value)
     }
 
-    /// Replaces the logged address with that of the client.
     pub(super) fn set_client(&mut self, address: Vec<u8>) {
         self.columns[IP].value = address;
     }
 
-    /// The wanted values. One is empty if its field is, and `None` if the line has no such field.
+    /// Returns the wanted values in order, with `None` where the line has no such field.
     pub(super) fn values(&self) -> impl Iterator<Item = Option<&[u8]>> {
         let value_columns = self.columns[METHOD..].iter();
         value_columns.map(|column| (column.rank != NO_FIELD).then_some(&*column.value))
     }
 
-    /// Whether the line has a field for the method and the path, even an empty one.
+    /// Returns whether the line has fields for the method and path, even if they are empty.
     pub(super) fn has_request_fields(&self) -> bool {
         let has_field = |column: usize| self.columns[column].rank != NO_FIELD;
         has_field(REQUEST) || (has_field(METHOD) && has_field(PATH))
     }
 
-    /// Whether the line has an attribute or an amount that not every log has.
     pub(super) fn has_optional_values(&self) -> bool {
         (FIRST_OPTIONAL..self.columns.len())
             .any(|column| self.get(column).is_some() && Some(column) != self.host)
     }
 
-    /// Whether all dates so far could also have the day first.
     pub(super) fn has_guessed_date_order(&self) -> bool {
         self.times.has_guessed_date_order()
     }
 
-    /// Completes the values, and returns when the request ran.
+    /// Derives the timing, completes the method and path, and validates costs. Call it after all
+    /// fields are set.
     pub(super) fn finish(&mut self, format: &Format) -> Result<Timing, LineError> {
         let timing = self.parse_timing(format)?;
         self.complete_request();
 
-        // A server may log the header in the place of the address.
+        // Some servers log the forwarded header in place of the address.
         if self.get(FORWARDED).is_none() && self.columns[IP].value.contains(&b',') {
             self.columns[FORWARDED] = self.columns[IP].clone();
         }
@@ -227,7 +231,10 @@ impl Fields {
         Ok(timing)
     }
 
-    /// Fails unless the line has a method and a path.
+    /// Checks that the line has a method and a path.
+    ///
+    /// Returns the harmless `Malformed` if the line appears to record an invalid request: the
+    /// request fields are present, and the status is missing, 4xx or 5xx.
     pub(super) fn check_request(&self) -> Result<(), LineError> {
         if self.get(METHOD).is_some() && self.get(PATH).is_some() {
             return Ok(());
@@ -240,8 +247,10 @@ impl Fields {
         }
     }
 
+    /// Derives the start time and duration. If the line has both a start and an end time, the one
+    /// with the finer resolution is preferred.
     fn parse_timing(&mut self, format: &Format) -> Result<Timing, LineError> {
-        // `request_time` is a duration for nginx, and the start for AWS.
+        // `request_time` is a duration in nginx, but the start time in AWS logs.
         let has_misnamed_time = self.get(SECONDS).is_some_and(has_date_and_time);
         let stated = self.logged_duration()?;
 
@@ -258,8 +267,8 @@ impl Fields {
             _ => return Ok(timing),
         };
 
-        // The end and the duration give the start, if the line has none or a coarser one. The start
-        // and the end give the duration, if the end is no coarser.
+        // Compute the start from the end and the duration if the logged start is missing or
+        // coarser. Compute a missing duration only if the end is at least as precise as the start.
         match stated {
             Some(duration) if column == END || end.resolution_secs < time.resolution_secs => {
                 let start = LogTime { nanos: end.nanos.saturating_sub(duration), ..end };
@@ -272,6 +281,7 @@ impl Fields {
         }
     }
 
+    /// Returns the value of the first usable duration column, in nanoseconds.
     fn logged_duration(&self) -> Result<Option<u64>, LineError> {
         for column in [SECONDS, MILLIS, MICROS, NANOS, TIME_TAKEN] {
             let Some(text) = self.get(column) else { continue };
@@ -289,7 +299,8 @@ impl Fields {
         Ok(None)
     }
 
-    /// Reads the time in a column. Its date and its zone may have columns of their own.
+    /// Parses a time column, combined with the date and zone columns if the log keeps those
+    /// separate.
     fn parse_time(&mut self, column: usize, format: &Format) -> Result<LogTime, LineError> {
         let time = &*self.columns[column].value;
         let is_time_of_day = starts_with_time_of_day(time);
@@ -305,8 +316,8 @@ impl Fields {
         self.times.read([date, time, zone].join(&b' ').trim_ascii())
     }
 
-    /// Takes what the line lacks of method, path and host from `GET /path HTTP/1.1`, and adds the
-    /// query.
+    /// Fills in the method and path from the request line and the host from an absolute URL, and
+    /// appends a separately logged query to the path.
     fn complete_request(&mut self) {
         let (built_in, value_columns) = self.columns.split_at_mut(METHOD);
         let [method, path, others @ ..] = value_columns else { return };
@@ -316,7 +327,7 @@ impl Fields {
             method.fill_if_empty(logged_method, request);
             path.fill_if_empty(target, request);
         } else if request.value.starts_with(b"/") {
-            // Logstash has the target in `request`, and the name of the log's file in `path`.
+            // Logstash puts the target in `request`, and the log file's name in `path`.
             if &*path.field == "path" {
                 path.value.clear();
             }
@@ -336,7 +347,7 @@ impl Fields {
 }
 
 impl Column {
-    /// Takes a part of another column's value, unless this one has a value.
+    /// Sets an empty column to `part`, which was extracted from the column `whole`.
     fn fill_if_empty(&mut self, part: &[u8], whole: &Self) {
         if self.value.is_empty() {
             self.value.extend_from_slice(part);
@@ -346,6 +357,7 @@ impl Column {
     }
 }
 
+/// Returns whether `value` is empty or a placeholder such as `-` or `null`.
 fn is_empty(value: &[u8]) -> bool {
     match value {
         b"" | b"-" => true,
@@ -358,26 +370,25 @@ fn has_date_and_time(text: &[u8]) -> bool {
     text.contains(&b':') && (text.contains(&b'/') || text.contains(&b'-'))
 }
 
-/// The requests whose forwarded header has another address behind the one that counts as the
-/// client.
+/// Statistics on requests whose forwarded header lists another address beyond the resolved client.
+/// Such a client may be a proxy that should be trusted.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ProxyStats {
-    /// How many there are.
     pub requests: u64,
-    /// How many of them each address has sent.
+    /// The number of requests from each possible proxy.
     proxies: ahash::HashMap<IpAddr, u64>,
     clients: ahash::HashSet<IpAddr>,
 }
 
 impl ProxyStats {
-    /// The addresses that have sent them, the busiest first.
+    /// Returns the proxies' addresses, busiest first.
     pub fn proxies(&self) -> Vec<IpAddr> {
         let mut proxies: Vec<IpAddr> = self.proxies.keys().copied().collect();
         proxies.cold_sort_by_key(|proxy| (Reverse(self.proxies[proxy]), *proxy));
         proxies
     }
 
-    /// How many addresses are behind those, at least.
+    /// Returns the number of distinct clients behind the proxies, capped at 16,384.
     pub fn client_count(&self) -> usize {
         self.clients.len()
     }
@@ -393,7 +404,11 @@ impl ProxyStats {
     }
 }
 
-/// Puts the client's address in the place of the logged one, as a server with these proxies would.
+/// Replaces the logged address with the client's, by the same rule as the server.
+///
+/// Suppose that a line has the address 10.0.0.1 and `X-Forwarded-For: 203.0.113.7`. If 10.0.0.1 is
+/// trusted, the client is 203.0.113.7. Otherwise the client is 10.0.0.1, which `proxy_stats`
+/// records as a possible proxy.
 pub(super) fn resolve_client(
     fields: &mut Fields,
     trusted: &TrustedProxies,

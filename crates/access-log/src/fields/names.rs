@@ -1,43 +1,44 @@
-//! What the names of fields mean. Each value that a replay needs is a column, and has names by
-//! which logs call it, the best first. Names are compared by their letters and digits alone, so
-//! `X-API-Key` is `x_api_key`.
+//! Maps the names of log fields to columns.
+//!
+//! Names are compared without case and punctuation, so `clientIP` matches `client_ip`. Each column
+//! has a list of names in order of preference, and a name's position in the list is its rank.
 
 use std::rc::Rc;
 
 use crate::formats::Format;
 use crate::options::{BUILT_IN_FIELDS, Options, WantedValue};
 
-// The indexes of the columns. The reader needs those up to `QUERY` itself.
+// Column indices. The built-in columns follow the order of `BUILT_IN_NAMES`.
 pub(crate) const START: usize = 0;
 pub(crate) const END: usize = 1;
-/// A time of which the log does not say what it is. It is taken for the start.
+/// A time that the log does not identify as start or end. It is treated as the start.
 pub(crate) const TIME: usize = 2;
-/// This and the next three have the duration of a request, each in its unit.
+/// The request's duration. The next three columns hold the duration in other units.
 pub(crate) const SECONDS: usize = 3;
 pub(crate) const MILLIS: usize = 4;
 pub(crate) const MICROS: usize = 5;
 pub(super) const NANOS: usize = 6;
 pub(crate) const FORWARDED: usize = 7;
 pub(super) const REQUEST: usize = 8;
-/// W3C has seconds with a fraction in it, and IIS has whole milliseconds.
+/// A duration in fractional seconds (W3C) or whole milliseconds (IIS).
 pub(super) const TIME_TAKEN: usize = 9;
 pub(crate) const DATE: usize = 10;
 pub(super) const ZONE: usize = 11;
 pub(crate) const QUERY: usize = 12;
 
-/// The wanted values follow, and begin with [`BASE_VALUES`](crate::BASE_VALUES).
+/// The first column of `Options::wanted`, which starts with `BASE_VALUES`.
 pub(crate) const METHOD: usize = BUILT_IN_NAMES.len();
 pub(crate) const PATH: usize = METHOD + 1;
 pub(crate) const STATUS: usize = METHOD + 2;
 pub(crate) const IP: usize = METHOD + 3;
 
-/// What a list of addresses is called if its format has no name for it.
+/// The field name given to a list of addresses that appears in a line without a name.
 pub(crate) const UNNAMED: &str = "a field without a name";
 
-/// What the host is called if it stands before the line.
+/// The field name given to a host name that precedes the line.
 pub(crate) const PREFIX_HOST: &str = "the word before the line";
 
-/// The names of the columns up to [`QUERY`].
+/// The default field names of each built-in column, most preferred first.
 const BUILT_IN_NAMES: [&str; 13] = [
     "start start_time started_at request_start request_time_epoch",
     "end end_time msec time_iso8601 time_local",
@@ -55,7 +56,7 @@ const BUILT_IN_NAMES: [&str; 13] = [
     "query args query_string cs_uri_query",
 ];
 
-/// More names of some attributes.
+/// Other field names for common wanted values, most preferred first.
 const ATTRIBUTE_ALIASES: [(&str, &str); 7] = [
     ("method", "request_method verb"),
     (
@@ -76,39 +77,41 @@ const ATTRIBUTE_ALIASES: [(&str, &str); 7] = [
     ("requests", "cost"),
 ];
 
-/// What stands before the name of a header.
+/// Prefixes that logs put before the name of a request header.
 const HEADER_PREFIXES: [&str; 8] =
     ["", "http", "request_headers", "headers", "request", "req_headers", "req", "cs"];
 
-/// The most names of one format whose meaning is remembered, and the most bytes of one.
+/// A `MappingCache` is cleared when it reaches this many names.
 const NAMES_MAX: usize = 4096;
+/// Fields with longer names are ignored.
 pub(crate) const NAME_BYTES_MAX: usize = 256;
 
-/// What one field gives.
+/// The columns that one field can fill.
 #[derive(Clone, Default)]
 pub(crate) struct FieldMapping {
+    /// The field's name as logged.
     pub(crate) field: Rc<str>,
     pub(crate) columns: Vec<RankedColumn>,
 }
 
-/// A column that a field can fill.
 #[derive(Clone, Copy)]
 pub(crate) struct RankedColumn {
     pub(crate) index: usize,
-    /// Where the field's name stands among those of the column. Of several fields, the lowest wins.
+    /// The lowest rank wins if several fields fill the column.
     pub(crate) rank: usize,
 }
 
-/// The names of all columns.
+/// The normalized field names that each column accepts.
 pub(crate) struct FieldNames(Vec<ColumnNames>);
 
 enum ColumnNames {
-    /// The user has named the field.
+    /// The one field that the user named. A format's aliases do not apply.
     Custom(Vec<u8>),
+    /// The default names, most preferred first.
     Default(Vec<Vec<u8>>),
 }
 
-/// Remembers the meanings of the names that the lines of one format bring with them.
+/// A cache of mappings by field name. Each cache must be used with only one format.
 #[derive(Default)]
 pub(crate) struct MappingCache(ahash::HashMap<Vec<u8>, FieldMapping>);
 
@@ -124,7 +127,7 @@ impl FieldNames {
 
         let mut columns = Vec::new();
         for (column, usual) in BUILT_IN_NAMES.into_iter().enumerate() {
-            // A time or a duration that the user has named is the only one.
+            // If the user names a time or duration field, no default field may compete with it.
             let alternatives: &[usize] = match column {
                 START..=TIME => &[START, END, TIME],
                 SECONDS..=NANOS | TIME_TAKEN => &[SECONDS, MILLIS, MICROS, NANOS],
@@ -150,7 +153,6 @@ impl FieldNames {
         Self(columns)
     }
 
-    /// What a field of a format means.
     pub(crate) fn mapping(&self, field: &[u8], format: &Format) -> FieldMapping {
         let name = normalize(field);
         let alias = format
@@ -185,7 +187,7 @@ impl ColumnNames {
 }
 
 impl MappingCache {
-    /// Gives `take` the meaning of a field.
+    /// Calls `visit` with the mapping of `field`, unless the name is too long.
     pub(crate) fn with_mapping(
         &mut self,
         names: &FieldNames,
@@ -207,7 +209,7 @@ impl MappingCache {
     }
 }
 
-/// The names that logs give an attribute or a meter, with spaces between, the best first.
+/// Returns the space-separated field names for the wanted value `name`, most preferred first.
 fn default_names(name: &str, options: &Options) -> String {
     let known = ATTRIBUTE_ALIASES.iter().find(|(known, _)| *known == name);
     let known = known.map_or("", |(_, names)| names);
@@ -222,12 +224,12 @@ fn default_names(name: &str, options: &Options) -> String {
     usual
 }
 
-/// The names that logs give a header, each followed by a space.
+/// Returns the names under which logs record the header `name` or `x-name`.
 fn header_aliases(name: &str) -> String {
     HEADER_PREFIXES.map(|prefix| format!("{prefix}{name} {prefix}x{name} ")).concat()
 }
 
-/// The names that logs give a header whose whole name is known.
+/// Returns the field names for a header whose exact name is known.
 fn exact_header_aliases(header: &str) -> String {
     let others = match header {
         "user-agent" => "ua agent user_agent_original",
@@ -237,6 +239,7 @@ fn exact_header_aliases(header: &str) -> String {
     HEADER_PREFIXES.map(|prefix| format!("{prefix}{header} ")).concat() + others
 }
 
+/// Converts `name` to lower case, and removes all ASCII characters but letters and digits.
 fn normalize(name: &[u8]) -> Vec<u8> {
     let letters = name.iter().filter(|byte| byte.is_ascii_alphanumeric() || !byte.is_ascii());
     letters.map(u8::to_ascii_lowercase).collect()

@@ -1,63 +1,57 @@
-//! The formats that are recognized, as data. A new one is a row here and a sample in
-//! `tests/samples.rs`.
+//! The table of log formats that are detected automatically.
+//!
+//! To add a format, add an entry to `FORMATS` and a sample to `tests/samples.rs`.
 
 pub(crate) mod pattern;
 pub(crate) mod quoting;
 
-/// What has written a line.
+/// The gateway that probably wrote a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gateway {
-    /// nginx, Apache, Kong or APISIX. Their lines look alike.
+    /// nginx, Apache, Kong or APISIX, whose lines look alike.
     NginxOrApache,
-    /// nginx, with a format that the user has named.
+    /// nginx, with a format supplied by the user.
     Nginx,
-    /// Envoy, as text or as JSON.
     Envoy,
-    /// Caddy.
     Caddy,
-    /// Traefik, as text or as JSON.
     Traefik,
-    /// HAProxy.
     Haproxy,
-    /// A load balancer of AWS.
+    /// An AWS load balancer.
     Alb,
-    /// Any other program.
     Other,
 }
 
-/// How a line is divided into fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Syntax {
-    /// By a [`Pattern`](crate::Pattern). `text` says what the values of its variables must look
-    /// like.
+    /// Positional fields, described by a [`Pattern`](crate::Pattern). `parse::text` validates each
+    /// value according to its variable's name.
     Text(&'static str),
     Json,
-    /// `name:value`, with tabs between.
+    /// Tab-separated `name:value` pairs.
     Ltsv,
-    /// `name=value`, with spaces between.
+    /// Space-separated `name=value` pairs.
     Logfmt,
-    /// The same, after a time and a source. `heroku` reads those.
+    /// logfmt after a timestamp and a source.
     Heroku,
-    /// Columns that a line with `#Fields:` names.
+    /// The W3C extended log format, whose `#Fields:` directive names the columns.
     W3c,
     Csv,
 }
 
-/// One format of lines.
 pub(super) struct Format {
-    /// What users are told that a log has.
+    /// The name shown to the user.
     pub(super) name: &'static str,
     pub(super) gateway: Gateway,
     pub(super) syntax: Syntax,
-    /// Each line has all these texts. For a table, its header has them.
+    /// Strings that must all occur in the line, or in a table's header, for the format to apply.
     pub(super) markers: &'static [&'static str],
-    /// A line with one of these texts is no request of a client, though it looks like one.
+    /// Strings that each mark a line as not being a client's request, although it looks like one.
     pub(super) message_markers: &'static [&'static str],
-    /// Names of fields, each with the usual name for what it has. `names` lists the usual ones.
+    /// Pairs of a field name in this format and the default name that it stands for.
     pub(super) aliases: &'static [(&'static str, &'static str)],
-    /// Whether each request has a method and a path.
+    /// Whether every request must have a method and a path.
     pub(super) is_http: bool,
-    /// Whether its times are in UTC without saying so.
+    /// Whether a time of day without a zone is known to be in UTC.
     pub(super) is_utc: bool,
 }
 
@@ -72,11 +66,11 @@ const DEFAULT_FORMAT: Format = Format {
     is_utc: false,
 };
 
-/// Stands for the pattern that a user gives.
+/// The format of a pattern given with `--log-format`.
 pub(super) static CUSTOM_FORMAT: Format =
     Format { name: "--log-format", gateway: Gateway::Nginx, ..DEFAULT_FORMAT };
 
-/// The router writes a line when the response has ended. It appends its peer to `fwd`.
+/// The format of Heroku's router, which logs when the response ends and appends its peer to `fwd`.
 pub(super) const HEROKU: Format = Format {
     name: "Heroku's router",
     syntax: Syntax::Heroku,
@@ -84,7 +78,8 @@ pub(super) const HEROKU: Format = Format {
     ..DEFAULT_FORMAT
 };
 
-/// Of two formats that fit a line equally well, the first is right.
+/// All built-in formats. Earlier entries win ties, so a specific format must precede a more general
+/// one.
 pub(super) static FORMATS: &[Format] = &[
     Format {
         name: "Traefik",
@@ -142,7 +137,7 @@ pub(super) static FORMATS: &[Format] = &[
         ),
         ..DEFAULT_FORMAT
     },
-    // The three fields about upstreams may be lists with spaces, so `$_` takes them together.
+    // The three upstream fields may be lists with spaces, so a single `$_` covers all three.
     Format {
         name: "APISIX",
         gateway: Gateway::NginxOrApache,
@@ -340,7 +335,8 @@ pub(super) static FORMATS: &[Format] = &[
         ],
         ..DEFAULT_FORMAT
     },
-    // Azure does not say whether the time is the start. In v1, `requestQuery` is not the client's.
+    // Azure does not document whether the time is the start. In v1, `requestQuery` is not the
+    // client's query.
     Format {
         name: "Azure Application Gateway v1",
         syntax: Syntax::Json,
@@ -390,7 +386,7 @@ pub(super) static FORMATS: &[Format] = &[
             ("properties.hostName", "host"),
             ("properties.httpStatusCode", "status"),
         ],
-        // Its origin shield logs a request again.
+        // The origin shield logs each request a second time.
         message_markers: &["\"isReceivedFromClient\":false", "\"isReceivedFromClient\": false"],
         ..DEFAULT_FORMAT
     },
@@ -421,7 +417,7 @@ pub(super) static FORMATS: &[Format] = &[
         name: "JSON",
         syntax: Syntax::Json,
         is_http: false,
-        // Caddy's errors have the fields of a request, which has a line of its own too.
+        // Caddy's errors repeat the fields of a request that has its own line.
         message_markers: &[
             "\"logger\":\"http.log.error",
             "\"logger\":\"http.handlers.",

@@ -1,5 +1,7 @@
-//! Formats of text lines, written like nginx's `log_format`: `$remote_addr [$time_local]
-//! "$request"`.
+//! Splits lines by a pattern in the syntax of nginx's `log_format`.
+//!
+//! A pattern alternates literal text and variables. A value normally ends at the first occurrence
+//! of the literal that follows its variable, and matching never backtracks.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -7,10 +9,10 @@ use std::str::FromStr;
 
 use super::quoting::{Escapes, find_delimiter};
 
-/// The format of a line.
+/// A parsed line format, such as `$remote_addr [$time_local] "$request" $status`.
 #[derive(Clone, Debug)]
 pub struct Pattern {
-    /// The text before the first variable.
+    /// The literal text before the first variable.
     pub(crate) prefix: Vec<u8>,
     variables: Vec<Variable>,
     pub(crate) escapes: Escapes,
@@ -19,45 +21,43 @@ pub struct Pattern {
 #[derive(Clone, Debug)]
 struct Variable {
     name: String,
-    /// The text that follows it.
+    /// The literal text between this variable and the next.
     delimiter: Vec<u8>,
     end: Terminator,
 }
 
-/// Where the value of a variable ends.
+/// The rule that finds the end of a variable's value.
 #[derive(Clone, Copy, Debug)]
 enum Terminator {
-    /// At the text that follows, after so many spaces of its own.
+    /// At the delimiter, after skipping the `own_spaces` spaces that belong to the value.
     Text { own_spaces: usize },
-    /// At the last colon of a word, as in `$remote_addr:$remote_port`. An IPv6 address has colons
-    /// of its own.
+    /// At the last colon of the word, because an IPv6 address has colons of its own.
     Port,
-    /// Where a path begins.
+    /// At the first slash, as in `$host$request_uri`.
     Path,
-    /// At the end of the line, or where `NAME=VALUE` or a quoted text follows.
+    /// At the end of the line, or before appended fields that are named or quoted.
     Line,
-    /// At the end of a word.
+    /// At the next space, or the end of the line.
     Word,
-    /// At the end of the line, whatever it has.
+    /// At the end of the line.
     Rest,
-    /// At any number of spaces. A format says so with two spaces.
+    /// At a run of spaces of any length. Written as two spaces in the pattern.
     Padding,
 }
 
-/// What is wrong with a format.
+/// The reason why a [`Pattern`] is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum PatternError {
-    /// It is only text.
     #[error(
         "it has no variable, such as $remote_addr; put it in single quotes, so that the shell leaves `$` alone"
     )]
     NoVariable,
-    /// This variable is directly followed by another.
     #[error("nothing says where ${0} ends and the next variable begins")]
     NoDelimiter(String),
 }
 
-/// The format itself, if the text is nginx's whole directive or its quoted strings.
+/// Concatenates the quoted strings of a `log_format` directive copied from an nginx configuration.
+/// Other text is returned unchanged.
 fn unquote(text: &str) -> Cow<'_, str> {
     if !text.trim_start().starts_with("log_format") && !text.trim_start().starts_with('\'') {
         return text.into();
@@ -114,7 +114,7 @@ impl Pattern {
         self.variables.iter().map(|variable| &*variable.name)
     }
 
-    /// The bytes between the variables, except for spaces.
+    /// Returns the bytes of all delimiters, except spaces.
     pub(crate) fn separators(&self) -> impl Iterator<Item = u8> {
         self.variables
             .iter()
@@ -123,7 +123,8 @@ impl Pattern {
             .filter(|byte| *byte != b' ')
     }
 
-    /// Lets the last variable take one word, so that any fields may follow it.
+    /// Limits a variable at the very end of the pattern to one word, unless that variable takes the
+    /// rest of the line.
     pub(crate) fn end_with_word(&mut self) {
         if let Some(Variable { end: terminator @ Terminator::Line, .. }) = self.variables.last_mut()
         {
@@ -131,8 +132,8 @@ impl Pattern {
         }
     }
 
-    /// Replaces `spans` with where the value of each variable is. Returns the rest of the line, or
-    /// `None` if it has another format.
+    /// Stores the byte range of each variable's value in `spans`, and returns the text after the
+    /// match. Returns `None` if the line does not match.
     pub(crate) fn split<'l>(
         &self,
         line: &'l [u8],
@@ -155,7 +156,6 @@ impl Pattern {
 }
 
 impl Variable {
-    /// The length of this variable's value, with which `rest` begins.
     #[inline]
     fn value_length(&self, rest: &[u8], escapes: Escapes) -> Option<usize> {
         let Self { delimiter, end: terminator, .. } = self;
@@ -181,13 +181,13 @@ impl Variable {
 }
 
 impl Terminator {
-    /// For a variable that the text `after` follows. `next` begins with the next variable's name.
+    /// Chooses the rule for the variable `name`. `after` is its delimiter, and `next` is the
+    /// pattern text after the next `$`.
     fn for_variable(name: &str, after: &str, next: Option<&str>) -> Result<Self, PatternError> {
         let next_name = next.and_then(|next| next.split(ends_name).next());
+        // Spaces within values such as `27/Dec/2026:08:00:00 +0000` and `GET / HTTP/1.1`.
         let own_spaces = match name {
-            // `27/Dec/2026:08:00:00 +0000`
             "time_local" => 1,
-            // `GET / HTTP/1.1`
             "request" => 2,
             _ => 0,
         };

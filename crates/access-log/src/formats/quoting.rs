@@ -1,18 +1,15 @@
-//! Finds where a value ends in a line of text, despite its quotes and escapes.
+//! Handles quotes, backslash escapes and `name=value` pairs in text logs.
 
 use std::borrow::Cow;
 
-/// How a log writes a quote within a quoted value.
+/// How a gateway escapes special characters in values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Escapes {
-    /// A backslash is a character like any other.
     None,
-    /// A backslash escapes the next character.
     Backslash,
 }
 
 impl Escapes {
-    /// The value that a logged text stands for.
     pub(crate) fn decode(self, text: &[u8]) -> Cow<'_, [u8]> {
         match self {
             Self::None => text.into(),
@@ -21,13 +18,13 @@ impl Escapes {
     }
 }
 
-/// The position of the first `delimiter` that ends a value. An escaped quote does not, and neither
-/// does the space in a list such as `a, b`.
+/// Returns the offset of the first `delimiter` that is not part of a value. An escaped quote is
+/// part of a value, and so is a space after a comma, as in a list of addresses.
 pub(super) fn find_delimiter(line: &[u8], delimiter: &[u8], escapes: Escapes) -> Option<usize> {
     let (&first, others) = delimiter.split_first()?;
     let mut from = 0;
     loop {
-        // Most values without quotes are too short for `memchr` to pay off.
+        // Most unquoted values are too short for `memchr` to pay off.
         let distance = match first {
             b' ' => line[from..].iter().position(|byte| *byte == first)?,
             _ => memchr::memchr(first, &line[from..])?,
@@ -55,7 +52,7 @@ pub(super) fn find_delimiter(line: &[u8], delimiter: &[u8], escapes: Escapes) ->
     }
 }
 
-/// A value without the escapes of nginx and Apache: `\x22`, `\"` and `\\`.
+/// Decodes the escapes of nginx and Apache: `\xHH`, `\"` and `\\`. Other backslashes are kept.
 pub(crate) fn unescape(value: &[u8]) -> Cow<'_, [u8]> {
     if !value.contains(&b'\\') {
         return value.into();
@@ -79,7 +76,8 @@ pub(crate) fn unescape(value: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// Gives `take` each `NAME=VALUE` and `NAME="VALUE"` in the rest of a line.
+/// Calls `on_pair` for each `name=value` or `name="value"`, without unescaping the value. Quoted
+/// text without a name is skipped.
 pub(crate) fn for_each_pair<'l>(
     mut rest: &'l [u8],
     escapes: Escapes,

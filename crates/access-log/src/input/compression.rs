@@ -1,5 +1,5 @@
-//! Unpacks gzip, zstd, bzip2 and xz. The first bytes of a file say which it is, and its name does
-//! not matter. A file that unpacks to far more than any log does is refused.
+//! Decompresses gzip, zstd, bzip2 and xz, with limits against decompression bombs. The codec is
+//! detected by magic number, not by file name.
 
 use std::cell::Cell;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
@@ -13,16 +13,15 @@ use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
 use crate::error::ReadError;
 
-/// How often a file may be packed. A delivery stream may pack what its source has packed already.
+/// A delivery stream may compress data that its source has already compressed.
 pub(super) const LAYERS_MAX: usize = 2;
 
-/// Even the smallest file may unpack to so many bytes.
+/// The output size that is allowed regardless of the compression ratio.
 const BASE_SIZE_BYTES: u64 = 64 << 20;
 
-/// The most memory that a packer may ask for. `xz -9` and `zstd --long` stay within it.
+/// Bounds the memory of the zstd and xz decoders. Enough for `xz -9` and `zstd --long`.
 const WINDOW_BYTES_MAX: u32 = 128 << 20;
 
-/// A program that packs files.
 #[derive(Clone, Copy)]
 enum Codec {
     Gzip,
@@ -31,15 +30,17 @@ enum Codec {
     Xz,
 }
 
-/// The most bytes that a file may unpack to: [`BASE_SIZE_BYTES`], plus `ratio_max` for each packed byte
-/// that was read so far.
+/// A limit on decompressed size that grows with the input consumed, so the file's size need not be
+/// known.
 #[derive(Clone)]
 pub(super) struct SizeLimit {
+    /// The bytes read from the file so far.
     file_bytes: Rc<Cell<u64>>,
     ratio_max: u64,
 }
 
-/// The content of a file, and how much of it there may be.
+/// Returns the file's content with up to [`LAYERS_MAX`] layers of compression removed, and the size
+/// limit that applies to it.
 pub(super) fn decompress<'r>(
     file: impl Read + 'r,
 ) -> Result<(Box<dyn Read + 'r>, SizeLimit), ReadError> {
@@ -61,7 +62,7 @@ pub(super) fn decompress<'r>(
     Err(ReadError::TooManyLayers)
 }
 
-/// The first four bytes, and a reader that still begins with them.
+/// Returns up to four leading bytes, and a reader that still yields the whole stream.
 pub(super) fn peek<'r>(mut reader: impl Read + 'r) -> io::Result<(Vec<u8>, Box<dyn Read + 'r>)> {
     let mut first_bytes = Vec::new();
     reader.by_ref().take(4).read_to_end(&mut first_bytes)?;
@@ -69,10 +70,11 @@ pub(super) fn peek<'r>(mut reader: impl Read + 'r) -> io::Result<(Vec<u8>, Box<d
 }
 
 impl Codec {
+    /// Returns `None` for uncompressed data, and an error for a known but unsupported format.
     fn detect(first_bytes: &[u8]) -> Result<Option<Self>, ReadError> {
         match first_bytes {
             [0x1f, 0x8b, ..] => Ok(Some(Self::Gzip)),
-            // pzstd begins with a frame that decoders skip.
+            // Files from pzstd start with a skippable frame.
             b"\x28\xb5\x2f\xfd" | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => Ok(Some(Self::Zstd)),
             [b'B', b'Z', b'h', b'1'..=b'9'] => Ok(Some(Self::Bzip2)),
             b"\xfd7zX" => Ok(Some(Self::Xz)),
@@ -84,8 +86,10 @@ impl Codec {
         }
     }
 
-    /// gzip packs logs to about a twentieth of their size, and one repeated line to a
-    /// three-hundredth. The others pack such a line to less than a three-thousandth.
+    /// Returns the highest compression ratio that is accepted.
+    ///
+    /// gzip compresses real logs about 20:1, and a single repeated line about 300:1. The other
+    /// codecs compress a repeated line more than 3,000:1.
     fn ratio_max(self) -> u64 {
         match self {
             Self::Gzip => 100,
@@ -93,7 +97,7 @@ impl Codec {
         }
     }
 
-    /// Each decoder also reads files that were joined with `cat`.
+    /// Returns a decoder that also reads concatenated files.
     fn decoder<'r>(self, compressed: impl BufRead + 'r) -> Box<dyn Read + 'r> {
         match self {
             Self::Gzip => Box::new(MultiGzDecoder::new(compressed)),
@@ -105,7 +109,6 @@ impl Codec {
 }
 
 impl SizeLimit {
-    /// Fails if so many bytes are more than the file may have given so far.
     pub(super) fn check(&self, bytes: u64) -> Result<(), ReadError> {
         if bytes > BASE_SIZE_BYTES + self.ratio_max * self.file_bytes.get() {
             return Err(ReadError::DecompressionBomb { ratio_max: self.ratio_max });
@@ -114,7 +117,6 @@ impl SizeLimit {
     }
 }
 
-/// Counts the bytes that are read of a file.
 struct CountingReader<R> {
     file: R,
     bytes: Rc<Cell<u64>>,
@@ -128,7 +130,8 @@ impl<R: Read> Read for CountingReader<R> {
     }
 }
 
-/// Keeps what a decoder gives within the file's [`SizeLimit`].
+/// A decoder's output, with the size limit enforced and decoding errors reported as
+/// `ReadError::Corrupt`.
 struct LimitedReader<R> {
     decompressed: R,
     bytes: u64,
@@ -148,7 +151,8 @@ impl<R: Read> Read for LimitedReader<R> {
     }
 }
 
-/// All frames of a zstd file. The library's own reader ends after the first, and ignores checksums.
+/// A zstd decoder that reads all frames and verifies their checksums. The reader in `ruzstd` stops
+/// after the first frame, and ignores checksums.
 struct ZstdFrames<R> {
     compressed: R,
     frame: FrameDecoder,
@@ -161,6 +165,7 @@ impl<R: BufRead> ZstdFrames<R> {
         Self { compressed, frame }
     }
 
+    /// Reads the next frame's header, or discards the frame if it is skippable.
     fn begin_frame(&mut self) -> io::Result<()> {
         match self.frame.reset(&mut self.compressed) {
             Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame {

@@ -1,22 +1,24 @@
-//! Finds the records in JSON that does not have one on each line: arrays, arrays within an
-//! envelope, and objects that are indented or follow each other directly. It only counts brackets,
-//! so that it never buffers more than one record. `json` parses the records.
+//! Splits JSON into records where it does not have one object per line: arrays, pretty-printed
+//! objects and concatenated objects.
+//!
+//! An *envelope* is an object whose first field is the array of records, such as
+//! `{"records": [...]}`. Splitting only counts brackets, so at most one record needs to be
+//! buffered. `parse::json` parses the records.
 
 use serde::de::IgnoredAny;
 
-/// An object whose first field is one of these arrays is an envelope: of Azure, CloudWatch or
-/// Google.
+/// The names of the record array in exports from Azure, CloudWatch and Google.
 const ENVELOPE_FIELDS: [&str; 4] = ["\"Records\"", "\"records\"", "\"events\"", "\"entries\""];
 
-/// A piece at the start of a text.
+/// A record or separator at the start of the unread text.
 pub(super) struct TextSegment {
+    /// The number of bytes to consume.
     pub(super) bytes: usize,
-    /// How many of the first bytes are a record. `None` for what stands between records.
+    /// The record's length without trailing whitespace, or `None` for a separator.
     pub(super) record_bytes: Option<usize>,
     pub(super) newline_count: u64,
 }
 
-/// Where in its JSON a file is.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum JsonPosition {
     #[default]
@@ -36,7 +38,8 @@ impl TextSegment {
     }
 }
 
-/// Whether a file that begins with this text must be divided by its brackets.
+/// Returns whether a file that starts with `text` must be split at JSON brackets rather than at
+/// line breaks.
 pub(super) fn needs_bracket_splitting(text: &[u8]) -> bool {
     let text = text.trim_ascii_start();
     if let Some(elements) = text.strip_prefix(b"[") {
@@ -64,7 +67,8 @@ impl JsonPosition {
         *self != Self::Outside
     }
 
-    /// The first piece of a text, or `None` if more text is needed to tell where it ends.
+    /// Returns the first segment of `text` and updates the position. Returns `None` if more input
+    /// is needed.
     pub(super) fn next_segment(&mut self, text: &[u8]) -> Option<TextSegment> {
         let separators =
             text.iter().take_while(|byte| byte.is_ascii_whitespace() || **byte == b',').count();
@@ -76,7 +80,7 @@ impl JsonPosition {
                 (bytes, Self::InEnvelope)
             }
             (Self::InArray, b']') => (1, Self::Outside),
-            // Two brackets are open: that of the array, and that of the envelope.
+            // Both the array and the envelope are open.
             (Self::InEnvelope, b']') => (bytes_until_closed(text, 2)?, Self::Outside),
             (_, b'{' | b'[') => {
                 return Some(TextSegment::record(&text[..bytes_until_closed(text, 0)?]));
@@ -92,7 +96,7 @@ impl JsonPosition {
     }
 }
 
-/// The length of `{"records": [`, if the text begins like that.
+/// Returns the length of an envelope's opening, up to and including the `[`.
 fn envelope_prefix_bytes(text: &[u8]) -> Option<usize> {
     let rest = text.strip_prefix(b"{")?.trim_ascii_start();
     let rest = ENVELOPE_FIELDS.iter().find_map(|name| rest.strip_prefix(name.as_bytes()))?;
@@ -101,8 +105,8 @@ fn envelope_prefix_bytes(text: &[u8]) -> Option<usize> {
     Some(text.len() - rest.len())
 }
 
-/// The bytes up to where all brackets are closed, if `open` of them are open before the text. No
-/// string has a line end, so one within a string ends a record that was cut off.
+/// Returns the length of `text` up to and including the outermost closing bracket, given that
+/// `open` brackets are already open.
 fn bytes_until_closed(text: &[u8], mut open: usize) -> Option<usize> {
     let mut is_in_string = false;
     let mut bytes = text.iter().enumerate();
@@ -110,6 +114,7 @@ fn bytes_until_closed(text: &[u8], mut open: usize) -> Option<usize> {
         match byte {
             b'"' => is_in_string = !is_in_string,
             b'\\' if is_in_string => _ = bytes.next(),
+            // A JSON string cannot contain a line break, so the record is truncated.
             b'\n' if is_in_string => return Some(index),
             _ if is_in_string => {}
             b'{' | b'[' => open += 1,

@@ -1,5 +1,5 @@
-//! Turns the bytes of a file into lines. It may be UTF-16, and end its lines with LF, CRLF or CR.
-//! In a file of JSON arrays or of indented JSON, each object counts as a line.
+//! Splits a file into numbered lines, after decompressing it and converting UTF-16 to UTF-8. In a
+//! JSON document, each record counts as a line.
 
 use std::io::{self, Read};
 use std::ops::Range;
@@ -11,11 +11,10 @@ use crate::error::{LINE_BYTES_MAX, ReadError};
 use super::compression::{SizeLimit, decompress, peek};
 use super::documents::{self, JsonPosition, TextSegment};
 
-/// How much is read at a time.
 const CHUNK_BYTES: usize = 128 << 10;
 
-/// Each line counts as at least so many bytes against the [`SizeLimit`], because even an empty line
-/// takes time.
+/// The minimum that a line counts towards the size limit, since even an empty line takes time to
+/// process.
 const COUNTED_BYTES_MIN: usize = 32;
 
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
@@ -25,27 +24,23 @@ const TAR_MAGIC: &[u8] = b"\0ustar";
 const TAR_MAGIC_OFFSET: usize = 256;
 const TAR_TYPE_OFFSET: usize = 156;
 
-/// A line that was read ahead, or that waits for its last part.
 pub(crate) struct NumberedLine {
-    /// From 1.
     pub(crate) number: u64,
     pub(crate) text: Vec<u8>,
 }
 
-/// The lines of a file.
 pub(crate) struct Lines<'r> {
     text: Box<dyn Read + 'r>,
     buffer: Vec<u8>,
-    /// Where the next line begins in `buffer`.
+    /// The offset of the first unconsumed byte in `buffer`.
     position: usize,
-    /// Whether `buffer` has all that is left of the text.
+    /// Whether `buffer` holds all of the remaining text.
     is_eof: bool,
-    /// The number of the line at `position`, from 1.
+    /// The line number at `position`, starting at 1.
     number: u64,
-    /// `None` if line ends divide the file.
+    /// `None` if the file is split at line breaks.
     json_position: Option<JsonPosition>,
     size_limit: SizeLimit,
-    /// The bytes that the lines so far count against `size_limit`.
     counted_bytes: u64,
 }
 
@@ -54,7 +49,7 @@ impl<'r> Lines<'r> {
         let (content, size_limit) = decompress(file)?;
         let (first_bytes, content) = peek(content)?;
 
-        // Without a mark, the zeros in two characters of ASCII give UTF-16 away.
+        // UTF-16 without a byte order mark is recognized by the zero bytes in two ASCII characters.
         let bom: &[u8] = match first_bytes[..] {
             [1..=0x7F, 0, 1..=0x7F, 0] => b"\xff\xfe",
             [0, 1..=0x7F, 0, 1..=0x7F] => b"\xfe\xff",
@@ -79,12 +74,13 @@ impl<'r> Lines<'r> {
         Ok(lines)
     }
 
-    /// The number of the current line, if a JSON array is open there.
+    /// Returns the current line number if a JSON array is open. At the end of the file, this
+    /// indicates truncation.
     pub(crate) fn line_in_unclosed_array(&self) -> Option<u64> {
         self.json_position.as_ref().is_some_and(JsonPosition::is_in_array).then_some(self.number)
     }
 
-    /// The next line with its number.
+    /// Returns the next line's number and text, without the line break.
     pub(crate) fn next(&mut self) -> Result<Option<(u64, &[u8])>, ReadError> {
         let Some((number, range)) = self.next_range()? else { return Ok(None) };
         if range.len() > LINE_BYTES_MAX {
@@ -137,7 +133,7 @@ impl<'r> Lines<'r> {
     }
 }
 
-/// The first line of a text, or `None` if more text is needed to tell where it ends.
+/// Splits at LF, CR or CRLF. Returns `None` if more input is needed.
 fn first_line(text: &[u8]) -> Option<TextSegment> {
     let end = memchr::memchr2(b'\n', b'\r', text)?;
     let is_crlf = text[end] == b'\r' && *text.get(end + 1)? == b'\n';
@@ -148,9 +144,10 @@ fn first_line(text: &[u8]) -> Option<TextSegment> {
     })
 }
 
-/// Files that were joined have byte order marks in the middle, and one that was cut while it was
-/// open begins with zeros. In a tar archive, zeros and a header stand before the first line of each
-/// file.
+/// Removes leading byte order marks, NUL bytes and tar headers.
+///
+/// Concatenated files have byte order marks in the middle, and a file that was truncated while open
+/// starts with NULs. In a tar archive, NULs and a header precede each member's first line.
 fn trim_padding(mut line: &[u8]) -> &[u8] {
     loop {
         line = line.strip_prefix(BYTE_ORDER_MARK).unwrap_or(line);

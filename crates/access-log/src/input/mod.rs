@@ -1,7 +1,7 @@
-//! Turns the bytes of a file into the lines that the server wrote.
+//! Recovers the lines that a gateway wrote from the bytes of a file.
 //!
-//! `packing` decompresses the file, and `lines` and `documents` split it into lines. `wrappers` and
-//! `prefix` remove what container runtimes and log collectors added to each line.
+//! `compression` decompresses the file, and `lines` and `documents` split it into lines. `wrappers`
+//! and `prefix` remove what container runtimes and log collectors added to each line.
 
 mod compression;
 mod documents;

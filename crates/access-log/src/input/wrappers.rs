@@ -1,5 +1,9 @@
-//! Takes a server's line out of what container runtimes and collectors wrap it in, and joins the
-//! parts into which they split a long one. Plain words before a line are left to `prefix`.
+//! Extracts a gateway's lines from the records of container runtimes and log collectors.
+//!
+//! A *wrapper* is a format that carries another program's line as its payload, such as CRI or
+//! Docker's json-file. Wrappers can be nested, and can split a long line into parts that interleave
+//! with other streams. This module joins the parts, and also removes ANSI color codes. Plain words
+//! before a line are left to `prefix`.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -12,19 +16,20 @@ use crate::error::{LINE_BYTES_MAX, ReadError};
 use super::lines::NumberedLine;
 use super::prefix::{PrefixSplit, prefix_splits};
 
-/// The most wrappers around one line.
+/// The maximum number of nested wrappers.
 const DEPTH_MAX: usize = 8;
 
-/// The most lines that wait for their last part. Together they have at most [`LINE_BYTES_MAX`].
+/// The maximum number of partial lines, which together may hold [`LINE_BYTES_MAX`] bytes. Beyond
+/// this number, a part is treated as a whole line.
 const UNFINISHED_MAX: usize = 64;
 
 const ESCAPE: u8 = 0x1b;
 
-/// A JSON object that has a line in one of its fields.
 struct JsonWrapper {
     name: &'static str,
+    /// The field that holds the wrapped line.
     field: &'static str,
-    /// It has one of these fields too.
+    /// Fields of which at least one must be present.
     marker_fields: &'static [&'static str],
 }
 
@@ -45,40 +50,40 @@ const JSON_WRAPPERS: [JsonWrapper; 4] = [
     },
 ];
 
-/// What one wrapper has in it.
+/// The payload of one wrapper record: a line or part of one.
 struct WrappedLine {
     wrapper: &'static str,
     text: Vec<u8>,
-    /// The parts of one line have the same stream. Lines of other streams may come between them.
+    /// Identifies the output stream. Only parts from the same stream are joined.
     stream: Vec<u8>,
     is_last_part: bool,
 }
 
-/// What the parts of one line have in common.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct StreamKey {
-    /// How many other wrappers are around the one that has split the line.
+    /// The number of wrappers around the one that split the line.
     depth: usize,
-    /// See [`WrappedLine::stream`].
     stream: Vec<u8>,
 }
 
-/// Unwraps the lines of one file.
+/// The unwrapping state for one file.
 pub(crate) struct Wrappers {
-    /// Docker marks the last part of a line with its line end. Some collectors remove all of those.
+    /// Whether any Docker record has ended in a newline. Docker marks a line's last part that way,
+    /// but some collectors strip all the newlines.
     has_line_ends: bool,
-    /// The line that each stream has begun: the number of its first part, and its text so far.
+    /// Each stream's partial line, numbered by its first part.
     unfinished: BTreeMap<StreamKey, NumberedLine>,
-    /// The names of the wrappers that were found.
+    /// The names of the wrappers seen so far.
     pub(crate) found: Vec<&'static str>,
-    /// Finds the `stdout` or `stderr` in a line of a container runtime.
+    /// Finds the `stdout` or `stderr` of a CRI record.
     stream_finder: memmem::Finder<'static>,
-    /// Find the companions of [`JSON_WRAPPERS`]. Most lines have none, and are not parsed twice.
+    /// Finders for the marker fields of [`JSON_WRAPPERS`]. Most lines have none, and so are not
+    /// parsed twice.
     marker_finders: Vec<memmem::Finder<'static>>,
 }
 
 impl Wrappers {
-    /// For a file that begins with these lines.
+    /// Creates the state, and learns from `sample` whether Docker records keep their newlines.
     pub(crate) fn new(sample: &[NumberedLine]) -> Self {
         let mut marker_finders = Vec::new();
         for name in JSON_WRAPPERS.iter().flat_map(|wrapper| wrapper.marker_fields) {
@@ -92,7 +97,7 @@ impl Wrappers {
             marker_finders,
         };
 
-        // The first line may come in parts, so `has_line_ends` must be known before it.
+        // The very first line may be split, so `has_line_ends` must be known in advance.
         for line in sample {
             if wrappers.unwrap(line.number, &line.text).is_err() {
                 break;
@@ -102,12 +107,12 @@ impl Wrappers {
         wrappers
     }
 
-    /// Prepares to get the file's lines again from the first.
+    /// Discards partial lines, so that the file can be read again from the start.
     pub(crate) fn rewind(&mut self) {
         self.unfinished.clear();
     }
 
-    /// A line without its wrappers and colours, or `None` if its last part is still to come.
+    /// Removes all wrappers from `line`. Returns `None` if the line continues in a later record.
     pub(crate) fn unwrap<'l>(
         &mut self,
         number: u64,
@@ -140,12 +145,12 @@ impl Wrappers {
         Ok(Some(line))
     }
 
-    /// Takes a line whose last part has not come, with its number.
+    /// Removes and returns a line whose last part never arrived. Call it at the end of the file.
     pub(crate) fn pop_unfinished(&mut self) -> Option<NumberedLine> {
         self.unfinished.pop_first().map(|(_, line)| line)
     }
 
-    /// Adds a part to its line, and returns the line if that was the last.
+    /// Appends a part to its stream's partial line, and returns the line once it is complete.
     fn join(
         &mut self,
         number: u64,
@@ -188,7 +193,7 @@ impl Wrappers {
                 && wrapper.marker_fields.iter().any(|name| object.contains_key(*name))
         })?;
 
-        // journald writes a line that is not printable as an array of bytes.
+        // journald encodes a message that is not printable as an array of bytes.
         let mut text: Vec<u8> = match object.get_mut(wrapper.field)?.take() {
             Value::String(text) => text.into_bytes(),
             bytes => serde_json::from_value(bytes).ok()?,
@@ -210,8 +215,8 @@ impl Wrappers {
     }
 }
 
-/// Reads `2026-12-27T08:58:57Z stdout F text`, cut after its time. `P` in place of `F` marks a
-/// part.
+/// Parses a CRI record, `TIME STREAM TAG TEXT`, split after the time. The tag is `P` for a partial
+/// line and `F` for the final part.
 fn unwrap_cri(prefix_split: PrefixSplit<'_>) -> Option<WrappedLine> {
     if !prefix_split.rest.starts_with(b"std") || !prefix_split.last_word.contains(&b'T') {
         return None;
@@ -228,7 +233,7 @@ fn unwrap_cri(prefix_split: PrefixSplit<'_>) -> Option<WrappedLine> {
     Some(WrappedLine { wrapper: "CRI", text, stream: stream.to_vec(), is_last_part })
 }
 
-/// A line without the sequences that set a terminal's colours, such as `ESC [34m`.
+/// Removes ANSI color sequences, and keeps other escape sequences.
 fn strip_colors(line: &[u8]) -> Vec<u8> {
     let mut pieces = line.split(|byte| *byte == ESCAPE);
     let mut plain = pieces.next().unwrap_or_default().to_vec();

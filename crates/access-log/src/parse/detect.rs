@@ -1,10 +1,13 @@
-//! Finds the format of a file's lines.
+//! Detects the format of each line.
 //!
-//! A *layout* is one way to read a line: without so many words before it, and by one reader.
-//! Several may fit, so each reading gets a *grade*, mostly by what it has in the place of the
-//! address. The first lines of a file are tried in all layouts. They show which ones the file has,
-//! and which grade is usual for it. Only a line that is worse in those layouts is tried in all
-//! others again.
+//! One file can mix formats, prefixes and server messages, so a single format per file is not
+//! enough. Taking the first format that matches is not enough either, because a line often matches
+//! several with its fields shifted.
+//!
+//! A *layout* is a line reader together with a number of prefix words to skip. The detector tries
+//! every layout and keeps the one with the best [`Score`]. That search is slow, so the winning
+//! layouts are cached and tried first. A cached layout is accepted if it scores at least the median
+//! of a sample from the start of the file.
 
 use std::collections::BTreeSet;
 
@@ -27,28 +30,27 @@ use super::messages::{has_level_and_text, is_message};
 use super::table::{Row, Table};
 use super::text::{MatchQuality, TextReader};
 
-/// The most layouts that are tried first.
 const PREFERRED_LAYOUTS_MAX: usize = 8;
 
-/// What rsyslog writes before a line that stands for several equal ones.
+/// The text with which rsyslog introduces a line that replaces several identical ones.
 const RSYSLOG_REPEAT_MARKER: &[u8] = b"message repeated ";
 
 /// The directives of the W3C format.
 const DIRECTIVES: [&str; 5] = ["#Fields:", "#Version:", "#Software:", "#Date:", "#Remark:"];
 
-/// A line that is a request. Its values are in [`FormatDetector::fields`].
+/// The result of parsing a request. The values stay in [`FormatDetector::fields`] until the next
+/// line is read.
 #[derive(Clone, Copy)]
 pub(crate) struct ParsedLine {
     pub(crate) format: &'static Format,
     pub(crate) timing: Timing,
     pub(crate) score: Score,
-    /// How many words before the format's own were skipped.
     pub(crate) prefix_words: usize,
-    /// Whether the last of them is an address too.
+    /// Whether the last word of the prefix is an IP address, and so might be the real client.
     pub(crate) follows_address: bool,
 }
 
-/// How well a reading is proven. The higher is the better.
+/// How convincingly a layout matches a line. Greater is better, and the address is compared first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Score {
     pub(crate) address: AddressKind,
@@ -57,14 +59,14 @@ pub(crate) struct Score {
 
 const BEST_SCORE: Score = Score { address: AddressKind::Address, quality: MatchQuality::Exact };
 
-/// Of two layouts with the same grade, the lower is right.
+/// A way to parse a line. Of two layouts with the same score, the lesser wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Layout {
+    /// An index into `FormatDetector::readers`.
     reader: usize,
     prefix_words: usize,
 }
 
-/// A layout in which the current line can be read.
 #[derive(Clone, Copy)]
 struct Candidate<'l> {
     score: Score,
@@ -77,34 +79,36 @@ enum LineReader {
     KeyValue(KeyValueReader),
 }
 
-/// Reads the lines of one file.
 pub(crate) struct FormatDetector<'n> {
     names: &'n FieldNames,
     pub(crate) fields: Fields,
     readers: Vec<LineReader>,
     prefix_host: FieldMapping,
-    /// Whether `readers` has only the user's pattern.
     has_custom_pattern: bool,
-    /// In their order.
+    /// Layouts that won earlier searches, sorted in search order.
     preferred_layouts: Vec<Layout>,
     median_score: Score,
-    /// How many of the first lines are requests, without the rows of tables.
+    /// The number of sample lines that parsed as requests, not counting table rows.
     pub(crate) sampled_requests: usize,
-    /// Whether some of those has a path.
+    /// Whether any sampled request has a path.
     has_paths: bool,
-    /// Whether most of them begin with two addresses, of which the first varies more.
+    /// Whether the first of two leading addresses is the client. Set if most sampled requests have
+    /// two, and the first varies more.
     prefers_first_address: bool,
+    /// The table defined by the most recent CSV or W3C header.
     table: Option<Table>,
-    /// Whether the file has lines of Heroku's router. If not, those of an application are read like
-    /// any others.
+    /// Whether a line from Heroku's router has been seen. Until then, application lines are parsed
+    /// like any other log.
     has_router: bool,
-    /// Whether the application's lines count instead of the router's.
+    /// Whether a Heroku log's requests are taken from the application's lines instead of the
+    /// router's.
     prefers_application: bool,
     router_mappings: MappingCache,
 }
 
 impl<'n> FormatDetector<'n> {
-    /// For a file that begins with these lines.
+    /// Creates a detector for one file, calibrated on its first lines. The caller must still pass
+    /// those lines to `read`.
     pub(crate) fn new(options: &Options, names: &'n FieldNames, sample: &[Vec<u8>]) -> Self {
         let mut format_detector = Self {
             names,
@@ -131,6 +135,8 @@ impl<'n> FormatDetector<'n> {
         format_detector
     }
 
+    /// Chooses between the router's lines and the application's. Using both would count each
+    /// request twice.
     fn choose_heroku_source(&mut self, sample: &[Vec<u8>]) {
         let mut router = SourceSample::default();
         let mut application = SourceSample::default();
@@ -149,7 +155,8 @@ impl<'n> FormatDetector<'n> {
         self.prefers_application = application.can_replace(&router);
     }
 
-    /// Finds the usual layouts and the usual grade, which is the median.
+    /// Learns from `sample` which score to expect, and which of two leading addresses is the
+    /// client.
     fn calibrate(&mut self, sample: &[Vec<u8>]) {
         let mut scores = Vec::new();
         let mut first_addresses = Vec::new();
@@ -180,13 +187,12 @@ impl<'n> FormatDetector<'n> {
         self.prefers_first_address = most_have_two && first_varies_more;
     }
 
-    /// The lines of a row of CSV that has not ended.
     pub(crate) fn unfinished_row_lines(&self) -> u64 {
         self.table.as_ref().map_or(0, Table::unfinished_row_lines)
     }
 
-    /// Reads the next line. Returns `None` for a blank line, a comment, a header, or a part of a
-    /// row.
+    /// Parses one line into `self.fields`. Returns `Ok(None)` for a blank line, comment, header or
+    /// incomplete CSV row.
     pub(crate) fn read(&mut self, line: &[u8]) -> Result<Option<ParsedLine>, LineError> {
         if self.unfinished_row_lines() > 0 {
             return self.read_row(line);
@@ -233,8 +239,8 @@ impl<'n> FormatDetector<'n> {
         }
     }
 
-    /// Whether a line that looks like a comment may be a row whose first cell begins with `#`. With
-    /// an open quote, it is a comment.
+    /// Returns whether a line that looks like a comment could be a CSV row whose first cell starts
+    /// with `#`.
     fn may_be_csv_row(&self, text: &[u8]) -> bool {
         let is_in_csv = self.table.as_ref().is_some_and(|table| table.format.syntax == Syntax::Csv);
         let are_quotes_closed = memchr::memchr_iter(b'"', text).count().is_multiple_of(2);
@@ -245,8 +251,8 @@ impl<'n> FormatDetector<'n> {
         !self.has_custom_pattern && HerokuLine::parse(line).is_some_and(|line| line.is_from_router)
     }
 
-    /// `None` unless the line is from Heroku, and the file has lines of its router. Also `None` for
-    /// an application's line that counts, which is read like any other log's.
+    /// Parses a line of a Heroku log. Returns `None` if the file has no router lines, if the line
+    /// is not from Heroku, or if it is an application line that should go to the other parsers.
     fn read_heroku(&mut self, line: &[u8]) -> Option<Result<ParsedLine, LineError>> {
         if !self.has_router {
             return None;
@@ -267,7 +273,8 @@ impl<'n> FormatDetector<'n> {
         Ok(ParsedLine { format: &HEROKU, timing, score, prefix_words: 0, follows_address: false })
     }
 
-    /// Returns whether a line is a remark or a header. A header begins a table.
+    /// Returns whether `line` is a header, directive or comment. A header replaces the current
+    /// table.
     fn read_header(&mut self, line: &[u8]) -> bool {
         for prefix_split in prefix_splits(line) {
             let is_directive =
@@ -287,7 +294,7 @@ impl<'n> FormatDetector<'n> {
             return false;
         }
 
-        // Among requests of another format, one word such as `time` does not make a header.
+        // Among requests in another format, a single word such as `time` is not a header.
         let has_other_format = self.sampled_requests > 0
             || self.table.as_ref().is_some_and(|table| table.known_columns() > 1);
         let known_columns_min = if has_other_format { 2 } else { 1 };
@@ -328,10 +335,11 @@ impl<'n> FormatDetector<'n> {
         None
     }
 
-    /// Tries all layouts, and reads the line in the best.
+    /// Tries every layout, and caches the one with the best score. The earliest layout wins a tie.
     fn read_in_best_layout(&mut self, line: &[u8]) -> Result<ParsedLine, LineError> {
         let mut cuts: Vec<PrefixSplit<'_>> = prefix_splits(line).collect();
-        // After an address and a dash comes the user's name, which the client chooses.
+        // An address and a dash are followed by the user name, which the client controls. The
+        // prefix must end before that.
         if let Some(dash) = cuts
             .iter()
             .position(|split| split.rest.starts_with(b"- ") && is_bare_address(split.last_word))
@@ -412,7 +420,7 @@ impl<'n> FormatDetector<'n> {
         if self.needs_request(format, prefix_split.rest)
             && let Err(error) = self.fields.check_request()
         {
-            // A message about a customer may stand for a request.
+            // A message that has a wanted attribute may represent a request, so it is not harmless.
             let is_message = !self.fields.has_optional_values() && is_message(prefix_split.rest);
             return Err(if is_message { LineError::ServerMessage } else { error });
         }
@@ -425,8 +433,9 @@ impl<'n> FormatDetector<'n> {
         })
     }
 
-    /// Whether a line is no request unless it has a method and a path. A log of calls may have
-    /// neither, but then its lines must not look like something else.
+    /// Returns whether the line must have a method and a path to count as a request. A log of
+    /// non-HTTP calls may have neither, provided that the line does not look like a message or a
+    /// rejected request.
     fn needs_request(&self, format: &Format, line: &[u8]) -> bool {
         let fields = &self.fields;
         if self.has_custom_pattern {
@@ -469,17 +478,18 @@ fn build_readers(options: &Options, names: &FieldNames) -> Vec<LineReader> {
     readers
 }
 
-/// Whether a line is blank, is a comment, or tells a spreadsheet the separator.
+/// Returns whether `line` is blank, a comment, or a spreadsheet's `sep=` directive.
 fn is_blank_or_comment(line: &[u8]) -> bool {
     match line {
-        // A column of numbers may be called `#`.
+        // A CSV header may name its first column `#`.
         [b'#', b',' | b';', ..] => false,
         [] | [b'#', ..] => true,
         _ => line.len() <= "sep=;".len() && line.starts_with(b"sep="),
     }
 }
 
-/// Whether an error shows that the line has the format that was tried.
+/// Returns whether `error` shows that the line's format was recognized, which makes it more
+/// informative than other parsers' errors.
 fn confirms_format(error: LineError) -> bool {
     error.is_harmless()
         || matches!(

@@ -1,12 +1,12 @@
-//! Reads the log of an application on Heroku. Each line has a time and a source before its text:
+//! Parses Heroku's logs, in which each line has a timestamp and a source before its text.
 //!
-//! | written by | a line of the router |
+//! | written by | a router line |
 //! | --- | --- |
 //! | `heroku logs`, or syslog behind a drain | `TIME heroku[router]: at=info …` |
 //! | a drain | `231 <158>1 TIME host heroku router - at=info …` |
 //! | Papertrail's archives | `ID TIME … heroku/router at=info …` |
 //!
-//! The router and the application may both log each request, so only one source counts. That is
+//! The router and the application may both log each request, so only one source is used. That is
 //! the router, unless [`SourceSample::can_replace`] prefers the application.
 
 use std::collections::BTreeSet;
@@ -21,20 +21,19 @@ use crate::formats::quoting::{Escapes, for_each_pair, unescape};
 use crate::input::prefix::prefix_splits;
 use crate::options::BASE_VALUES;
 
-/// How the notices of lost lines begin.
+/// The errors with which Heroku reports that it dropped log lines.
 const DROP_NOTICES: [&[u8]; 4] = [b"Error L10", b"Error L11", b"Error L12", b"Error L13"];
 
-/// The application's request count may differ from the router's by this much. A sample can end
-/// between the two lines of a request.
+/// How far the application's request count may differ from the router's. The sample can end between
+/// the two lines of a request.
 const COUNT_TOLERANCE_PERCENT: usize = 10;
 
-/// A summary of the requests that one source has logged in the first lines of a file.
+/// A summary of the sampled requests from either the router or the application.
 #[derive(Default)]
 pub(crate) struct SourceSample {
     requests: usize,
-    /// The indexes of the wanted values that some request has, apart from [`BASE_VALUES`].
+    /// The indices of the optional wanted values that occurred.
     values: BTreeSet<usize>,
-    /// The address of each request that has one.
     clients: Vec<Vec<u8>>,
 }
 
@@ -52,8 +51,11 @@ impl SourceSample {
         self.clients.extend(fields.get(IP).or(last_hop).map(|client| client.trim_ascii().to_vec()));
     }
 
-    /// Whether this source logs the same requests as `router`, with more of the wanted values. An
-    /// application that logs the router's address as the client's would distort limits per `ip`.
+    /// Returns whether this source logs about the same requests and clients as `router`, with
+    /// strictly more of the wanted values.
+    ///
+    /// Clients are compared because an application that logs the router's address would distort
+    /// limits per `ip`.
     pub(super) fn can_replace(&self, router: &Self) -> bool {
         let count_difference = self.requests.abs_diff(router.requests);
         let known_clients = self.clients.iter().filter(|client| router.clients.contains(client));
@@ -64,16 +66,17 @@ impl SourceSample {
     }
 }
 
-/// One line of such a log.
 pub(crate) struct HerokuLine<'l> {
     time: &'l [u8],
+    /// Whether the source is `heroku` rather than `app`.
     pub(crate) is_from_platform: bool,
     pub(crate) is_from_router: bool,
     text: &'l [u8],
 }
 
 impl<'l> HerokuLine<'l> {
-    /// `None` for a line of another log. The first source counts, because a text may quote others.
+    /// Returns `None` if `line` is not from Heroku. The first source in the line counts, because
+    /// the text may quote other lines.
     pub(crate) fn parse(line: &'l [u8]) -> Option<Self> {
         let mut time = None;
         for prefix_split in prefix_splits(line) {
@@ -96,7 +99,8 @@ impl<'l> HerokuLine<'l> {
         let is_of_name = |byte: &&u8| byte.is_ascii_alphanumeric() || b"._-".contains(byte);
         let (process, rest) = rest.split_at(rest.iter().take_while(is_of_name).count());
 
-        // Heroku names a process, as in `app[web.1]`. A number, as in `app[412]`, is plain syslog.
+        // Heroku names the process, as in `app[web.1]`. A number, as in `app[412]`, is plain
+        // syslog.
         if !process.first()?.is_ascii_alphabetic() {
             return None;
         }
@@ -116,7 +120,7 @@ impl<'l> HerokuLine<'l> {
         })
     }
 
-    /// Replaces `fields` with those of the line.
+    /// Fills `fields` from a router line. Any other line is an error.
     pub(crate) fn read(
         &self,
         names: &FieldNames,
@@ -126,8 +130,7 @@ impl<'l> HerokuLine<'l> {
         if DROP_NOTICES.iter().any(|notice| self.text.starts_with(notice)) {
             return Err(LineError::DropNotice);
         }
-        // A drain frames each line by its length, so several may follow each other without line
-        // ends.
+        // A drain frames lines by length, so several may be joined without line breaks.
         if memmem::find(self.text, b" heroku router - ").is_some() {
             return Err(LineError::MultipleRequests);
         }
@@ -143,7 +146,8 @@ impl<'l> HerokuLine<'l> {
         }
 
         fields.clear();
-        // A target has no spaces, but may have quotes and backslashes that nobody has escaped.
+        // The path is split off separately, because it can contain unescaped quotes and
+        // backslashes, but no spaces.
         let (before, path, after) = split_at_path(self.text).ok_or(LineError::Request)?;
         let mut put = |name: &[u8], value: &[u8]| {
             cache.with_mapping(names, name, &HEROKU, |field_mapping| {
@@ -158,7 +162,7 @@ impl<'l> HerokuLine<'l> {
     }
 }
 
-/// The fields before `path`, its value, and the fields after it.
+/// Returns the text before the path, the path, and the text after it.
 fn split_at_path(text: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     const NAME: &[u8] = b" path=";
     let (before, rest) = text.split_at(memmem::find(text, NAME)?);

@@ -1,4 +1,5 @@
-//! The fields of a line of JSON. A field inside another has both names, as in `request.method`.
+//! Flattens a JSON object into fields with dotted names, such as `request.method`, without building
+//! a tree.
 
 use std::fmt;
 
@@ -7,14 +8,15 @@ use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess,
 use crate::error::LineError;
 use crate::fields::names::NAME_BYTES_MAX;
 
-/// Gives `take` the name and the text of each value. Of an array it gets the first, but the lines
-/// of `X-Forwarded-For` are joined. `null` is an empty text. Returns the names of the arrays of
-/// which elements were left out.
+/// Calls `on_field` with the name and text of each scalar. `null` is passed as an empty value.
+///
+/// Only the first element of an array is visited, except that `X-Forwarded-For` arrays are joined
+/// with commas. Returns the names of the arrays whose other elements were skipped.
 pub(super) fn split(
     line: &[u8],
     on_field: &mut dyn FnMut(&[u8], &[u8]),
 ) -> Result<Vec<Vec<u8>>, LineError> {
-    // The lossy conversion is much slower, even for valid text.
+    // `from_utf8_lossy` is much slower than `from_utf8`, even on valid text.
     let line = str::from_utf8(line).map_or_else(|_| String::from_utf8_lossy(line), Into::into);
     let mut parser = serde_json::Deserializer::from_str(&line);
     let mut visitor =
@@ -26,16 +28,14 @@ pub(super) fn split(
     Ok(visitor.long_arrays)
 }
 
-/// Walks through a value and all that is inside it.
 struct FieldVisitor<'t> {
-    /// The names of the arrays with more than one element.
     long_arrays: Vec<Vec<u8>>,
-    /// The name of the current value.
+    /// The dotted name of the current value.
     name: Vec<u8>,
     on_field: &'t mut dyn FnMut(&[u8], &[u8]),
 }
 
-/// Appends a key to a name.
+/// A visitor that appends an object key to a dotted name.
 struct KeyAppender<'n>(&'n mut Vec<u8>);
 
 impl<'de> DeserializeSeed<'de> for KeyAppender<'_> {
@@ -95,7 +95,7 @@ impl<'de> Visitor<'de> for &mut FieldVisitor<'_> {
     }
 
     fn visit_f64<E: serde::de::Error>(self, number: f64) -> Result<(), E> {
-        // This form keeps `.0`, which says that a time is not in whole seconds.
+        // `Debug` keeps a trailing `.0`, which shows that a time has subsecond resolution.
         self.visit_str(&format!("{number:?}"))
     }
 

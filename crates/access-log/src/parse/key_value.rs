@@ -1,4 +1,4 @@
-//! Reads a line whose fields bring their names with them: JSON, LTSV or logfmt.
+//! Parses lines that name their own fields: JSON, LTSV and logfmt.
 
 use memchr::memmem::Finder;
 
@@ -10,12 +10,13 @@ use crate::formats::{FORMATS, Format, Gateway, Syntax};
 
 use super::json;
 
-/// The formats of one syntax, prepared for the lines of one file.
+/// A reader for all formats of one syntax.
 pub(crate) struct KeyValueReader {
     syntax: Syntax,
     dialects: Vec<Dialect>,
 }
 
+/// One format of the syntax, with its markers compiled.
 struct Dialect {
     format: &'static Format,
     markers: Vec<Finder<'static>>,
@@ -35,7 +36,8 @@ impl KeyValueReader {
         Self { syntax, dialects: dialects.collect() }
     }
 
-    /// Replaces `fields` with those of a line, and returns its format.
+    /// Fills `fields` from `line`, and returns the first format whose markers all occur in the
+    /// line.
     pub(crate) fn read(
         &mut self,
         line: &[u8],
@@ -73,19 +75,19 @@ impl KeyValueReader {
     }
 }
 
-/// Whether a field of JSON is `outer` itself or lies in it, as `events.time` does in `events`.
+/// Returns whether the dotted name `field` is `outer` or is nested in it.
 fn is_within(field: &[u8], outer: &[u8]) -> bool {
     matches!(field.strip_prefix(outer), Some([] | [b'.', ..]))
 }
 
-/// The syntax that the first field of a line has.
+/// Guesses the syntax from the start of the line.
 pub(crate) fn detect_syntax(line: &[u8]) -> Option<Syntax> {
     let name = line.iter().take_while(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(byte));
     match line.split_at(name.count()) {
         ([], [b'{', rest @ ..]) if matches!(rest.trim_ascii_start(), [] | [b'"', ..]) => {
             Some(Syntax::Json)
         }
-        // A name does not begin with a digit, and `word: ` begins a message.
+        // A name cannot start with a digit, and `word: ` starts a message.
         ([] | [b'0'..=b'9', ..], _) | (_, [b':', b' ', ..]) => None,
         (_, [b':', rest @ ..]) if rest.contains(&b'\t') => Some(Syntax::Ltsv),
         (_, [b'=', ..]) => Some(Syntax::Logfmt),
@@ -93,7 +95,8 @@ pub(crate) fn detect_syntax(line: &[u8]) -> Option<Syntax> {
     }
 }
 
-/// Gives `take` the name and the value of each field. Returns what [`json::split`] does.
+/// Calls `on_field` with each name and unescaped value. Returns the names of JSON arrays of which
+/// only the first element was visited.
 pub(crate) fn split(
     syntax: Syntax,
     line: &[u8],

@@ -1,14 +1,15 @@
-//! Recognizes the errors and notices that servers write between their requests. They do not count
-//! against a log, so the shapes are narrow: an unknown line must not pass for one.
+//! Recognizes the errors and notices that servers mix into access logs.
+//!
+//! These lines are harmless and are not reported as lost requests, so the patterns are deliberately
+//! narrow: an unknown line must not match.
 
 use memchr::memmem;
 
 use crate::input::prefix::prefix_splits;
 
-/// Only so many bytes at the start of a message are compared.
 const COMPARED_BYTES_MAX: usize = 200;
 
-/// How messages begin that may quote a request. `9` stands for a digit, and `*` for any text.
+/// The starts of error messages, which may quote a request. See [`matches_pattern`] for the syntax.
 const ERROR_PATTERNS: &[&str] = &[
     // nginx
     "9999/99/99 99:99:99 [*] 9*#9",
@@ -24,9 +25,9 @@ const ERROR_PATTERNS: &[&str] = &[
     "{*\"logger\":\"admin.api",
 ];
 
-/// How other messages begin. A line that names a method is none of them.
+/// The starts of other messages. These do not apply to a line that contains an HTTP method.
 const NOTICE_PATTERNS: &[&str] = &[
-    // nginx, and its images
+    // nginx and its container images
     "nginx: [*] ",
     "/docker-entrypoint.sh: ",
     "99-*.sh: ",
@@ -77,7 +78,7 @@ const NOTICE_PATTERNS: &[&str] = &[
     "[99/*/9999:99:99:99.999] */*: ",
     // gunicorn
     "[9999-99-99 99:99:99 *] [9*] [",
-    // Compose and journalctl
+    // Docker Compose and journalctl
     "Attaching to ",
     "exited with code 9",
     "-- Logs begin at ",
@@ -88,14 +89,13 @@ const NOTICE_PATTERNS: &[&str] = &[
 
 pub(crate) const METHODS: [&str; 7] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD", "OPTIONS"];
 
-/// Whether a line that is no request is a message of a server.
 pub(super) fn is_message(line: &[u8]) -> bool {
     let looks_like_notice = has_level_and_text(line) || matches_any_pattern(line, NOTICE_PATTERNS);
     let is_notice = looks_like_notice && !METHODS.iter().any(|method| contains(line, method));
     is_notice || matches_any_pattern(line, ERROR_PATTERNS)
 }
 
-/// Whether a line of JSON has the two fields that logging libraries give each message.
+/// Returns whether `line` has the level and message keys of a JSON logger.
 pub(super) fn has_level_and_text(line: &[u8]) -> bool {
     contains(line, "\"level\"") && (contains(line, "\"msg\"") || contains(line, "\"message\""))
 }
@@ -111,7 +111,8 @@ fn matches_any_pattern(line: &[u8], shapes: &[&str]) -> bool {
     })
 }
 
-/// Whether a text begins with a shape. Each piece after a `*` is taken where it first fits.
+/// Returns whether `text` starts with `shape`, in which `9` matches any digit and `*` matches the
+/// shortest possible text. `shape` must start with something other than `*`.
 fn matches_pattern(mut text: &[u8], shape: &[u8]) -> bool {
     if !matches_piece(text, &shape[..1]) {
         return false;
@@ -127,7 +128,6 @@ fn matches_pattern(mut text: &[u8], shape: &[u8]) -> bool {
     true
 }
 
-/// The same for a piece without `*`.
 fn matches_piece(text: &[u8], piece: &[u8]) -> bool {
     let mut pairs = piece.iter().zip(text);
     text.len() >= piece.len()

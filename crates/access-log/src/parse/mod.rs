@@ -1,8 +1,8 @@
-//! Detects the format of a file, and parses its lines into named fields.
+//! Splits lines into named fields.
 //!
-//! `recognize` chooses the parser, and `messages` identifies lines that are not requests. `text`
-//! and `heroku` parse lines of text. `named`, `json` and `table` parse lines and tables that name
-//! their own fields.
+//! `detect` chooses the parser, and `messages` identifies lines that are not requests. `text` and
+//! `heroku` parse text formats. `key_value`, `json` and `table` parse logs that name their own
+//! fields.
 
 pub(crate) mod detect;
 pub(crate) mod heroku;

@@ -1,8 +1,4 @@
-//! Reads rows whose columns a header has named: those of CSV, and of the W3C format.
-//!
-//! # CSV
-//!
-//! The cells of CSV, which comes line by line.
+//! Parses logs whose header names the columns: CSV and the W3C extended log format.
 
 use std::borrow::Cow;
 
@@ -15,38 +11,34 @@ use crate::fields::names::{DATE, END, FieldMapping, FieldNames, PATH, QUERY, STA
 use crate::formats::{FORMATS, Format, Syntax};
 use crate::input::prefix::{PrefixSplit, prefix_splits, split_prefix};
 
-/// The most bytes of a header.
 const HEADER_BYTES_MAX: usize = 64 << 10;
 
-/// The most quotes within one quoted cell of the W3C format.
+/// Bounds the search for the closing quote of a W3C cell.
 const QUOTES_MAX: usize = 64;
 
-/// The last of these wins if they are equally frequent in the header.
+/// The possible CSV separators. The last one wins a tie.
 const SEPARATORS: [u8; 4] = *b"|\t;,";
 
-/// The most lines of one row. After them, a quote counts as not closed.
+/// The maximum number of lines in a CSV row. This limits the lines lost to an unclosed quote.
 pub(crate) const ROW_LINES_MAX: u64 = 16;
 
-/// The columns of the rows since the last header.
 pub(crate) struct Table {
     pub(crate) format: &'static Format,
-    /// How many words stand before the header, and before each row.
+    /// The number of words before the header, which are also skipped in each row.
     prefix_words: usize,
     mappings: Vec<FieldMapping>,
     /// `None` for the W3C format.
     csv: Option<CsvSplitter>,
 }
 
-/// What a line of a table is.
 #[derive(PartialEq, Eq)]
 pub(crate) enum Row {
     Complete,
-    /// A row without values, or a part of a row.
+    /// The row is blank, or continues on the next line.
     Skipped,
 }
 
 impl Table {
-    /// The table that begins with this line, if it has `#Fields:`.
     pub(super) fn from_w3c_header(
         prefix_split: PrefixSplit<'_>,
         names: &FieldNames,
@@ -58,12 +50,12 @@ impl Table {
         Some(Self { format, prefix_words: prefix_split.prefix_words, mappings, csv: None })
     }
 
-    /// The table that begins with this line, if it is CSV and one of its cells names a time.
+    /// Parses `line` as a CSV header. Returns `None` unless it has a time column.
     pub(super) fn from_csv_header(line: &[u8], names: &FieldNames) -> Option<Self> {
         let mut best: Option<Self> = None;
         for prefix_split in prefix_splits(line).filter(PrefixSplit::is_at_start) {
             let format = detect_format(Syntax::Csv, prefix_split.rest)?;
-            // Most lines that come here are no header, and a splitter is slow to make.
+            // Most lines that get here are not headers, and building a splitter is expensive.
             let mut words = prefix_split.rest.split(|byte| b",;|\t".contains(byte));
             if !words.any(|word| is_time(&names.mapping(word, format))) {
                 continue;
@@ -81,18 +73,17 @@ impl Table {
         best.filter(|table| table.mappings.iter().any(is_time))
     }
 
-    /// How many columns have something that a replay needs.
+    /// Returns the number of header cells whose names are recognized.
     pub(super) fn known_columns(&self) -> usize {
         self.mappings.iter().filter(|field_mapping| !field_mapping.columns.is_empty()).count()
     }
 
-    /// How many lines were read of a row whose closing quote has not come yet.
     pub(crate) fn unfinished_row_lines(&self) -> u64 {
         self.csv.as_ref().map_or(0, |csv| csv.unfinished_row_lines)
     }
 
-    /// Replaces `fields` with those of a row. If a quote is not closed within [`ROW_LINES_MAX`]
-    /// lines, one [`LineError::UnclosedQuote`] stands for all those lines.
+    /// Fills `fields` from a row. If a quote stays open for [`ROW_LINES_MAX`] lines, a single
+    /// [`LineError::UnclosedQuote`] covers all of those lines.
     pub(crate) fn read(&mut self, line: &[u8], fields: &mut Fields) -> Result<Row, LineError> {
         let line = match split_prefix(line, self.prefix_words) {
             Some(prefix_split) => prefix_split.rest,
@@ -166,7 +157,7 @@ fn read_w3c(
     if rest.is_empty() { Ok(Row::Complete) } else { Err(LineError::CellCount) }
 }
 
-/// Takes the first cell off a row, without its quotes.
+/// Removes and returns the first cell of `rest`, without its quotes.
 fn next_w3c_cell<'l>(rest: &mut &'l [u8], separator: u8) -> Option<&'l [u8]> {
     let quoted_end = match **rest {
         [] => return None,
@@ -185,8 +176,8 @@ fn next_w3c_cell<'l>(rest: &mut &'l [u8], separator: u8) -> Option<&'l [u8]> {
     Some(cell)
 }
 
-/// A header's value with its spaces, for which CloudFront writes `%20` and IIS writes `+`. A key
-/// may have a `+` of its own, so only those are replaced where a space is usual.
+/// Restores the spaces in a header value, which CloudFront logs as `%20` and IIS as `+`. An API key
+/// may contain a real `+`, so `+` is replaced only where a space is typical.
 fn decode_spaces<'l>(cell: &'l [u8], field: &str) -> Cow<'l, [u8]> {
     if memchr::memchr2(b'%', b'+', cell).is_none() {
         return cell.into();
@@ -203,21 +194,21 @@ fn decode_spaces<'l>(cell: &'l [u8], field: &str) -> Cow<'l, [u8]> {
     text.into_bytes().into()
 }
 
-/// Splits rows.
+/// An incremental CSV parser that is fed one line at a time.
 pub(crate) struct CsvSplitter {
     reader: Reader,
-    /// The cells of the current row without their quotes, and where each ends in that text.
+    /// The current row's unquoted cells, concatenated. The first `bytes` bytes are valid.
     text: Vec<u8>,
+    /// The end offset of each cell in `text`. The first `cells` offsets are valid.
     ends: Vec<usize>,
-    /// How much of `text` and `ends` the row has filled.
     bytes: usize,
     cells: usize,
-    /// The lines of a row that has not ended.
+    /// The number of lines consumed by a row that is still incomplete.
     pub(crate) unfinished_row_lines: u64,
 }
 
 impl CsvSplitter {
-    /// For rows with the separator that is most frequent in this header.
+    /// Creates a splitter for the separator that occurs most often in `header`, outside quotes.
     pub(crate) fn new(header: &[u8]) -> Self {
         let separator = SEPARATORS.into_iter().max_by_key(|byte| count_unquoted(header, *byte));
         let separator = separator.unwrap_or(b',');
@@ -232,7 +223,8 @@ impl CsvSplitter {
         }
     }
 
-    /// Adds a line that is not empty, unless a quote is open. Returns the cells if it ends a row.
+    /// Consumes a line and returns the row's cells, or `None` if the row is incomplete. `line` may
+    /// be empty only while a quote is open.
     pub(crate) fn push_line(
         &mut self,
         line: &[u8],
@@ -242,13 +234,13 @@ impl CsvSplitter {
             self.cells = 0;
         }
 
-        // Each byte, and the line end, may add a byte or a cell. The reader needs one to spare.
+        // Each byte and the newline can add one byte or one cell, and `csv_core` needs one spare.
         let capacity = line.len() + 2;
         self.text.resize(self.text.len().max(self.bytes + capacity), 0);
         self.ends.resize(self.ends.len().max(self.cells + capacity), 0);
 
         let mut has_ended = false;
-        // The reader takes empty input for the end of the file.
+        // `csv_core` treats empty input as the end of the file.
         for input in [line, b"\n"].into_iter().filter(|input| !input.is_empty()) {
             let (result, _, bytes, cells) = self.reader.read_record(
                 input,
@@ -273,14 +265,13 @@ impl CsvSplitter {
         &self.text[start..self.ends[index]]
     }
 
-    /// Forgets a row that has not ended.
+    /// Discards an incomplete row.
     pub(crate) fn reset(&mut self) {
         self.reader.reset();
         self.unfinished_row_lines = 0;
     }
 }
 
-/// How often a byte stands outside the quotes of a line.
 fn count_unquoted(line: &[u8], needle: u8) -> usize {
     let unquoted = line.split(|byte| *byte == b'"').step_by(2).flatten();
     unquoted.filter(|byte| **byte == needle).count()

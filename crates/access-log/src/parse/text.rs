@@ -1,5 +1,7 @@
-//! Reads a line of text by a pattern, and proves that it fits. A variable of a pattern matches any
-//! text, so its name says what its value must look like.
+//! Parses lines with positional fields, such as the combined log format.
+//!
+//! A pattern's delimiters alone match too many lines, so values are also checked against their
+//! variable's role. Any `name=value` pairs after the match are read as additional fields.
 
 use std::ops::Range;
 
@@ -16,49 +18,46 @@ use crate::input::prefix::{ends_prefix, is_host};
 
 use super::json;
 
-/// How well the words of a line fit a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum MatchQuality {
-    /// Some variable has taken up words that belong to none.
+    /// The pattern matches, but one variable seems to have absorbed extra fields.
     Loose,
     Exact,
 }
 
-/// What the value of a variable is.
+/// The kind of value that a variable must hold.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum VariableRole {
     Any,
-    /// The one with which a user's pattern begins.
+    /// The variable that starts a custom pattern, which might absorb the line's prefix.
     First,
     Number,
     Status,
     Host,
-    /// The scheme with which a line of an ALB begins.
+    /// The request type in an ALB log, such as `https` or `h2`.
     Scheme,
     /// A server behind the gateway. Unlike a forwarded address, it has a port.
     Upstream,
-    /// The field that nginx adds to the combined format. Users put others there too.
+    /// The field that nginx appends to the combined format. Users also put other values there.
     Forwarded,
-    /// One of the two fields between the address and the time. A user's name may have spaces.
+    /// One of the two fields between the address and the time. A user name may contain spaces.
     User,
-    /// Fields that the format does not name.
+    /// Free-form text that is searched for a list of addresses.
     Unnamed,
-    /// An object with more fields.
+    /// A JSON object with more fields.
     Json,
 }
 
-/// A pattern, prepared for the lines of one file.
 pub(crate) struct TextReader {
     format: &'static Format,
     pattern: Pattern,
     variables: Vec<(VariableRole, FieldMapping)>,
-    /// Where the values of the current line are.
+    /// The byte range of each variable in the current line.
     spans: Vec<Range<usize>>,
     cache: MappingCache,
 }
 
 impl TextReader {
-    /// For one of our own patterns.
     pub(crate) fn built_in(format: &'static Format, pattern: &str, names: &FieldNames) -> Self {
         let mut pattern: Pattern = pattern.parse().expect("a test reads a sample of each format");
         if matches!(format.gateway, Gateway::Envoy | Gateway::Haproxy) {
@@ -75,8 +74,8 @@ impl TextReader {
         Self { format, pattern, variables, spans: Vec::new(), cache: MappingCache::default() }
     }
 
-    /// For a user's pattern, whose variables may have any values. But the first one should not take
-    /// up the words before the line.
+    /// Creates a reader for the user's pattern. Its variables accept any value, but a match is
+    /// loose if the first variable absorbs the line's prefix.
     pub(crate) fn custom(format: &'static Format, pattern: Pattern, names: &FieldNames) -> Self {
         let mut variables = Vec::new();
         for name in pattern.names() {
@@ -90,12 +89,11 @@ impl TextReader {
         Self { format, pattern, variables, spans: Vec::new(), cache: MappingCache::default() }
     }
 
-    /// A quick test, which most lines of other formats fail whatever stands before them.
+    /// Cheaply rules out a line that lacks one of the pattern's delimiters.
     pub(super) fn may_match(&self, line: &[u8]) -> bool {
         self.pattern.separators().all(|separator| memchr::memchr(separator, line).is_some())
     }
 
-    /// Replaces `fields` with those of a line.
     pub(crate) fn read(
         &mut self,
         line: &[u8],
@@ -139,20 +137,19 @@ impl TextReader {
         Ok(match_quality)
     }
 
-    /// Checks each value of a line that was split. `rest` is what the line has after its pattern.
     fn check_match(&self, line: &[u8], rest: &[u8]) -> Result<MatchQuality, LineError> {
         let mut match_quality = MatchQuality::Exact;
         let mut status = Ok(());
         for ((role, _), span) in self.variables.iter().zip(&self.spans) {
             match role.check(&line[span.clone()], rest) {
-                // The status is to blame only if all else fits.
+                // Report an invalid status only if everything else matches.
                 Err(LineError::Status) => status = Err(LineError::Status),
                 checked => match_quality = match_quality.min(checked?),
             }
         }
         status?;
 
-        // An address with a port and one word too many after it is a virtual host.
+        // An address with a port, followed by one word too many, is a virtual host.
         if match_quality == MatchQuality::Loose
             && is_address_with_port(&line[self.spans[0].clone()])
         {
@@ -182,7 +179,7 @@ impl VariableRole {
         }
     }
 
-    /// `rest` is what the line has after its pattern.
+    /// Checks that `value` suits this role. `rest` is the text after the whole pattern.
     fn check(self, value: &[u8], rest: &[u8]) -> Result<MatchQuality, LineError> {
         let mut words = value.split(|byte| *byte == b' ');
         let fits = match self {
@@ -222,21 +219,23 @@ fn is_three_digits(value: &[u8]) -> bool {
     value.len() == 3 && is_number(value)
 }
 
-/// Whether a line has a second time and request, because a line end is missing.
+/// Returns whether `line` has a second time and request, because a line break is missing.
 fn has_two_requests(line: &[u8]) -> bool {
     let mut time_ends =
         memchr::memchr_iter(b']', line).filter(|at| line[*at..].starts_with(b"] \""));
     time_ends.nth(1).is_some_and(|at| memmem::find(&line[at..], b" HTTP/").is_some())
 }
 
-/// The same for the rest of a line, where a host may stand between the time and the request.
+/// Returns whether the text after a match contains another request. Unlike `has_two_requests`, this
+/// allows a host between the time and the request.
 fn has_request(rest: &[u8]) -> bool {
     !rest.is_empty()
         && memmem::find(rest, b" - - [")
             .is_some_and(|at| memmem::find(&rest[at..], b" HTTP/").is_some())
 }
 
-/// The first list of addresses among fields without names. It is probably a forwarded header.
+/// Returns the first comma-separated list of IP addresses in `text` that is not the value of a
+/// named field. Such a list is probably a forwarded header.
 fn address_list(text: &[u8]) -> Option<&[u8]> {
     let mut list: Option<Range<usize>> = None;
     let mut start = 0;

@@ -1,5 +1,5 @@
-//! Guesses the flag with which a line of an unknown format could be read. The guess is only shown
-//! to the user, and never used.
+//! Suggests a `--field` or `--log-format` flag for a line that was not understood, by guessing each
+//! field's meaning from its value. The guess is shown to the user, and never applied.
 
 use crate::fields::values::{is_address, is_status, last_hop, split_request};
 use crate::formats::Syntax;
@@ -10,22 +10,21 @@ use crate::parse::table::CsvSplitter;
 use crate::time::TimeReader;
 use crate::time::zones::Zone;
 
-/// No guess is made for a longer line.
+/// Longer lines get no hint.
 const LINE_BYTES_MAX: usize = 16 << 10;
 
-/// A mark divides a line if it stands there so often, outside quotes.
+/// How often a character must occur outside quotes to be taken as the line's separator.
 const SEPARATORS_MIN: usize = 3;
 
-/// A flag to try.
+/// A suggested command-line flag for reading a log.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Hint {
-    /// As it is typed in a shell.
+    /// The flag and its argument, ready to paste into a shell.
     pub flag: String,
-    /// The values that it names, such as `time` and `ip`.
+    /// The names of the values that the flag extracts.
     pub(crate) found_values: Vec<&'static str>,
 }
 
-/// What a value looks like.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ValueKind {
     Time,
@@ -36,20 +35,19 @@ enum ValueKind {
     Status,
 }
 
-/// A field of JSON, LTSV, logfmt or CSV.
 struct NamedValue {
     name: String,
     value: String,
 }
 
-/// A word of a line, or a text in quotes or brackets.
 struct Token<'l> {
-    /// What stands between it and the token before.
+    /// The separators, quotes and brackets between the previous value and this one.
     before: &'l str,
     value: &'l str,
 }
 
-/// The flag to try for a line. `first_line` is that of its file, which may be a header.
+/// Returns a flag that would read `line`, or `None` if no time is found. `first_line` is tried as a
+/// CSV header.
 pub(crate) fn suggest_flag(line: &[u8], first_line: &[u8]) -> Option<Hint> {
     if line.len().max(first_line.len()) > LINE_BYTES_MAX {
         return None;
@@ -65,7 +63,7 @@ pub(crate) fn suggest_flag(line: &[u8], first_line: &[u8]) -> Option<Hint> {
             })
             .ok()?;
             let hint = field_flag(&fields);
-            // The time of logfmt may stand before its fields.
+            // In logfmt, the time may precede the named fields.
             if hint.is_some() || syntax != Syntax::Logfmt {
                 return hint;
             }
@@ -86,16 +84,16 @@ pub(crate) fn suggest_flag(line: &[u8], first_line: &[u8]) -> Option<Hint> {
     format_flag(&lossy(line))
 }
 
-/// How good a [`Hint`] is. The fields are compared in this order.
+/// The quality of a hint, compared field by field. Greater is better.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct HintRank {
     values_besides_status: usize,
+    /// A response size can look like a status. Preferring hints without a status means that one is
+    /// suggested only if every line has it.
     lacks_status: bool,
 }
 
 impl Hint {
-    /// The hint with the higher rank is the better. A size may look like a status, so a status is
-    /// only believed if all lines have it.
     pub(crate) fn rank(&self) -> HintRank {
         let has_status = self.found_values.contains(&"status");
         HintRank {
@@ -137,7 +135,7 @@ impl ValueKind {
         }
     }
 
-    /// Parts of the names that such a field usually has, the best first.
+    /// Returns substrings that suggest this kind in a field name, strongest first.
     fn name_hints(self) -> &'static [&'static str] {
         match self {
             Self::Time => &["start", "time", "date"],
@@ -149,7 +147,7 @@ impl ValueKind {
     }
 }
 
-/// `--field` for these names and values.
+/// Builds a `--field` flag for a line with named fields.
 fn field_flag(fields: &[NamedValue]) -> Option<Hint> {
     let find = |kind| Some((kind, best_field(fields, kind)?));
 
@@ -169,7 +167,7 @@ fn field_flag(fields: &[NamedValue]) -> Option<Hint> {
     Some(Hint { flag: format!("--field {}", pairs.join(",")), found_values })
 }
 
-/// The likeliest name among the fields with a value of this kind.
+/// Returns the name of the field most likely to hold `kind`, with shell metacharacters replaced.
 fn best_field(fields: &[NamedValue], kind: ValueKind) -> Option<String> {
     let fitting = fields.iter().filter(|field| ValueKind::classify(&field.value) == Some(kind));
     let best = fitting.min_by_key(|field| {
@@ -177,12 +175,13 @@ fn best_field(fields: &[NamedValue], kind: ValueKind) -> Option<String> {
         kind.name_hints().iter().position(|clue| name.contains(clue)).unwrap_or(usize::MAX)
     })?;
 
-    // Only letters and digits count in a name, and a shell would act on some of the others.
+    // Punctuation is ignored when names are matched, so replacing it is safe.
     let is_special = |letter: char| !letter.is_alphanumeric() && !".@-".contains(letter);
     Some(best.name.replace(is_special, "_"))
 }
 
-/// `--log-format` for a line of text. It ends after the last variable that has a meaning.
+/// Builds a `--log-format` flag for a line with positional fields. The format stops soon after the
+/// last recognized value.
 fn format_flag(line: &str) -> Option<Hint> {
     let tokens = tokenize(line);
     let mut variables = variables_for(&tokens);
@@ -192,9 +191,9 @@ fn format_flag(line: &str) -> Option<Hint> {
 
     let last = variables.iter().rposition(|variable| *variable != "_")?;
     let mut format = String::new();
-    // The token after the last variable shows where that one ends.
+    // Include one more token, to delimit the last variable.
     for (token, variable) in tokens.iter().zip(&variables).take(last + 2) {
-        // A run of spaces aligns a column, and has another length in other lines.
+        // A run of spaces aligns a column, so its length varies between lines.
         let is_padding = token.before.len() > 1 && token.before.trim_matches(' ').is_empty();
         format += if is_padding { "  " } else { token.before };
         if !token.value.is_empty() {
@@ -209,7 +208,8 @@ fn format_flag(line: &str) -> Option<Hint> {
     })
 }
 
-/// The variable for each token, or `_` if it has no meaning. Of each kind, the first value counts.
+/// Returns a variable name for each token, or `_` if the token is not needed. Only the first value
+/// of each kind is named.
 fn variables_for(tokens: &[Token<'_>]) -> Vec<&'static str> {
     let mut variables = vec!["_"; tokens.len()];
     let mut index = 0;
@@ -234,14 +234,15 @@ fn variables_for(tokens: &[Token<'_>]) -> Vec<&'static str> {
     variables
 }
 
-/// The variables for a time whose date, time of day and zone are the first words.
+/// Returns the variable names for a timestamp that spans the first two or three tokens.
 fn time_in_words(tokens: &[Token<'_>]) -> Option<&'static [&'static str]> {
     let shapes: [&[&str]; 3] =
         [&["date", "time", "zone_of_time"], &["date", "time"], &["time", "zone_of_time"]];
     shapes.into_iter().find(|shape| begins_with_time(tokens, shape))
 }
 
-/// Whether the first tokens are a time with these variables, and the last of them is needed.
+/// Returns whether the leading tokens form a timestamp of this shape, in which the last token is
+/// significant.
 fn begins_with_time(tokens: &[Token<'_>], shape: &[&str]) -> bool {
     let Some(tokens) = tokens.get(..shape.len()) else { return false };
     let words: Vec<&str> = tokens.iter().map(|token| token.value).collect();
@@ -260,7 +261,8 @@ fn begins_with_time(tokens: &[Token<'_>], shape: &[&str]) -> bool {
     }
 }
 
-/// Divides a line. The last token has no value, and has what closes the one before it.
+/// Splits `line` into values, keeping quoted and bracketed text together. The last token is empty,
+/// and holds the trailing punctuation.
 fn tokenize(line: &str) -> Vec<Token<'_>> {
     let unquoted: String = line.split('"').step_by(2).collect();
     let separators = ['\t', '|', ';', ','];

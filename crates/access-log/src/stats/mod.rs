@@ -1,5 +1,5 @@
-//! What the reader has learnt about the logs besides their requests: their formats, the lines that
-//! it could not read, and all that speaks against its reading.
+//! Statistics on what was read, skipped and guessed, from which the caller warns about a log that
+//! may have been misread.
 
 pub(crate) mod hint;
 
@@ -18,130 +18,113 @@ use crate::parse::text::MatchQuality;
 
 use hint::Hint;
 
-/// So many unreadable lines are kept, to show them.
 const UNREADABLE_EXAMPLES_MAX: usize = 10;
 
-/// The most bytes that are shown of a line or a value.
 const EXCERPT_BYTES_MAX: usize = 120;
 
-/// So many services of a file are kept. Two show that it has the lines of several programs.
+/// Two services are enough to show that a file mixes several programs' lines.
 const SERVICES_MAX: usize = 2;
 
-/// A fingerprint has the values of so many requests, and the times of all.
+/// The fingerprint covers the values of this many requests, and the times of all.
 const HASHED_REQUESTS_MAX: u64 = 1000;
 
-/// Any fixed key will do, because a collision only causes a needless warning.
+/// Any fixed seed works, because a collision only causes a spurious warning.
 const FINGERPRINT: ahash::RandomState = ahash::RandomState::with_seeds(1, 2, 3, 4);
 
-/// What is known about all lines together.
+/// Statistics over all logs.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ReadStats {
-    /// How many are requests.
     pub requests: u64,
-    /// How many are not. Blank lines, comments and headers do not count.
+    /// The number of lines that are not requests, including harmless ones. Blank lines, comments
+    /// and headers are not counted.
     pub unreadable: u64,
-    /// How many of those are [harmless](LineError::is_harmless).
+    /// The number of skipped lines for which [`LineError::is_harmless`] is true.
     pub harmless: u64,
-    /// The first few unreadable lines. If there are too many, harmless ones are dropped first.
+    /// The first few skipped lines. Harmless lines are evicted to make room for others.
     pub first_unreadable: Vec<UnreadableExample>,
-    /// One for each file, in the order in which they were read.
+    /// One entry per log, in the order that the logs were read.
     pub files: Vec<FileStats>,
-    /// What has written the requests.
     pub gateways: Vec<Gateway>,
-    /// For each wanted value, how many requests have it.
+    /// For each wanted value, the number of requests in which it is not empty.
     pub with_value: Vec<u64>,
-    /// How many requests have a duration.
     pub with_duration: u64,
-    /// How many have a forwarded header.
+    /// The number of requests with a forwarded header.
     pub with_forwarded: u64,
-    /// Whether some request has a query in its path.
+    /// Whether any path has a query string.
     pub has_queries: bool,
-    /// How many have a time without fractions of a second.
+    /// The number of requests whose time has no fractional seconds.
     pub with_coarse_time: u64,
-    /// Whether some time was taken for UTC, because it names no zone.
+    /// Whether any time was assumed to be in UTC.
     pub lacks_zone: bool,
-    /// Whether the month was taken to be first in dates that do not show it.
+    /// Whether ambiguous dates were read month first, and no date confirmed that order.
     pub has_guessed_date_order: bool,
-    /// When the first and the last request began, in nanoseconds since 1970.
+    /// The earliest and latest start times, in nanoseconds since the Unix epoch.
     pub time_range: Option<(u64, u64)>,
-    /// Hashes in the place of the address.
+    /// Client fields that hold a hash instead of an IP address.
     pub hashed_addresses: Anomaly,
-    /// Any other text in that place.
+    /// Client fields that hold neither an IP address nor a hash.
     pub text_addresses: Anomaly,
-    /// Addresses with more fields beside them than their format has.
+    /// Addresses that are followed by fields which the format does not explain.
     pub addresses_with_extra_fields: Anomaly,
-    /// Addresses that directly follow another one.
+    /// Lines with two leading addresses, of which either might be the client.
     pub second_addresses: Anomaly,
-    /// Values that stand in the place of the status, but are not an HTTP status.
     pub invalid_statuses: Anomaly,
-    /// Times that are too early to be true, because there were no web servers yet.
+    /// Times before 1991, which predate public web servers.
     pub implausible_times: Anomaly,
-    /// Values of 1 or more in a field `duration`, which have no unit and were taken for seconds.
+    /// Unitless values of 1 or more in a `duration` field. They were read as seconds, but may be in
+    /// a smaller unit.
     pub long_durations: Anomaly,
-    /// The requests that may have come through a proxy.
     pub proxied: ProxyStats,
 }
 
-/// What is known about one file.
+/// Statistics for one log.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct FileStats {
-    /// How many of its lines are requests.
     pub requests: u64,
-    /// How many cannot be read, without the harmless ones.
+    /// The number of lines that were skipped, excluding harmless ones.
     pub unreadable: u64,
-    /// The formats of its requests.
     pub formats: Vec<DetectedFormat>,
-    /// What its lines were wrapped in.
+    /// The names of the container and collector formats that wrapped the lines.
     pub wrappers: Vec<&'static str>,
-    /// The first two services of Compose that have requests in it.
+    /// Up to two Docker Compose services that logged requests, without replica numbers.
     pub services: Vec<String>,
-    /// The flag to try for lines that cannot be read, or whose address or path was not found.
+    /// A flag to try if lines were unreadable, or if their address or path was not found.
     pub hint: Option<Hint>,
-    /// Files with the same requests have the same fingerprint.
+    /// A hash of the requests, for detecting a log that was given twice.
     pub fingerprint: u64,
 }
 
-/// A format of a file, with the names of the fields that were taken for each value.
 #[derive(Debug, PartialEq, Eq)]
 pub struct DetectedFormat {
-    /// What it is called.
     pub name: &'static str,
-    /// What writes it.
     pub gateway: Gateway,
-    /// How many requests have it.
     pub requests: u64,
-    /// How many words stand before the first of them.
+    /// The number of words skipped before the first request in this format.
     pub prefix_words: usize,
-    /// Where the time, the address, the forwarded header, the method and the path were found. Each
-    /// pair has the name that `--field` uses and the name in the log, such as `ip` and
-    /// `remote_addr`. The latter comes from the first line that has the value.
+    /// Pairs of a value's name for `--field` and the log field that first supplied it, such as `ip`
+    /// and `remote_addr`.
     pub fields: [(&'static str, Option<String>); 5],
 }
 
-/// A line that is no request.
 #[derive(Debug, PartialEq, Eq)]
 pub struct UnreadableExample {
-    /// The number of its file, from 0.
+    /// An index into [`ReadStats::files`].
     pub source: u32,
-    /// Its number, from 1.
+    /// The line number, starting at 1.
     pub line: u64,
-    /// What is wrong.
     pub error: LineError,
-    /// How it begins.
+    /// The start of the line.
     pub excerpt: String,
 }
 
-/// The requests that have one kind of doubtful value.
+/// A count of the requests with one kind of suspicious value, and the first such value.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Anomaly {
-    /// How many there are.
     pub requests: u64,
-    /// The value of the first.
     pub example: String,
 }
 
 impl ReadStats {
-    /// Counts a request.
     pub(super) fn record_request(&mut self, parsed_line: &ParsedLine, fields: &Fields) {
         let start = parsed_line.timing.start;
         self.requests += 1;
@@ -190,8 +173,8 @@ impl ReadStats {
         }
     }
 
-    /// Counts so many lines of the current file that are no request. The first has this number and
-    /// text.
+    /// Records `count` unreadable lines in the current file. `line` and `text` describe the first
+    /// of them.
     pub(super) fn record_unreadable(
         &mut self,
         line: u64,
@@ -217,7 +200,8 @@ impl ReadStats {
 }
 
 impl FileStats {
-    /// Notes the service in a line such as `web-1  | …`. Its replicas count as one.
+    /// Records the service name if `line` has a Docker Compose prefix such as `web-1 |`. Replicas
+    /// count as one service.
     pub(super) fn record_service(&mut self, line: &[u8]) {
         let Some(name) =
             split_prefix(line, 1).filter(|prefix_split| prefix_split.rest.starts_with(b"| "))

@@ -1,4 +1,5 @@
-//! Requests are written in each format, saved in each way, and must be read again.
+//! End-to-end tests of the reader. The main property is that the same requests are read back from
+//! every format, wrapper and compression.
 
 mod samples;
 mod variants;

@@ -1,4 +1,4 @@
-//! A line of each format, with a word in capitals for each part of a request.
+//! A line template for each built-in format, with placeholders for a request's values.
 
 use super::{EIGHT, MILLI, ParsedRequest};
 

@@ -1,4 +1,4 @@
-//! The less usual lines of APISIX and Heroku.
+//! Tests for variations in the logs of APISIX and Heroku.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Wraps, saves and packs a log as other programs do.
+//! Wraps, encodes and compresses test logs as container runtimes and other tools do.
 
 use std::io::Write;
 
@@ -108,7 +108,7 @@ pub(super) fn gzip(bytes: &[u8]) -> Vec<u8> {
     compressed.finish().unwrap()
 }
 
-/// Like pzstd, it begins with a frame to skip.
+/// Compresses `bytes` after a leading skippable frame, as pzstd does.
 fn zstd(bytes: &[u8]) -> Vec<u8> {
     let frame =
         ruzstd::encoding::compress_to_vec(bytes, ruzstd::encoding::CompressionLevel::Fastest);

@@ -1,12 +1,5 @@
-//! Reads times, as gateways, databases and spreadsheets write them.
-//!
-//! # Durations
-//!
-//! Reads how long a request took.
-//!
-//! # The scanner
-//!
-//! Takes the numbers and words of a time or a duration off a text, from left to right.
+//! Parses timestamps and durations as gateways, databases and spreadsheets write them, without
+//! being told the format.
 
 pub(crate) mod zones;
 
@@ -20,45 +13,43 @@ use zones::Zone;
 const MONTHS: [&str; 12] =
     ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 
-/// The year 2100. No log is later, and so sums of times cannot overflow.
+/// 2100-01-01 UTC. Later times are rejected, so that sums of times cannot overflow.
 const NANOS_MAX: u64 = 4_102_444_800 * SECOND;
 
-/// The year 1991, in which the first web server became public.
+/// The start of 1991, the year of the first public web server. An earlier time was probably
+/// misread.
 const PLAUSIBLE_NANOS_MIN: u64 = 662_688_000 * SECOND;
 
 /// No zone is further from UTC.
 const OFFSET_HOURS_MAX: u64 = 14;
 
-/// A higher number in a date is no day, or no month.
 const DAY_MAX: u64 = 31;
 
 const MONTH_MAX: u64 = 12;
 
-/// The longest duration of a request: a year.
+/// One year, in nanoseconds.
 const DURATION_MAX: u64 = 366 * 86_400 * SECOND;
 
 pub(super) const MILLISECOND: u64 = 1_000_000;
 pub(super) const MICROSECOND: u64 = 1_000;
 pub(super) const NANOSECOND: u64 = 1;
 
-/// So many digits of a fraction count.
 const FRACTION_DIGITS: usize = 9;
 
-/// How to read a date such as `01/02/2027`.
+/// The interpretation of a date such as `01/02/2027`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum DateOrder {
     DayFirst,
     MonthFirst,
 }
 
-/// A time in a log.
 #[derive(Clone, Copy)]
 pub(super) struct LogTime {
-    /// Since 1970.
+    /// Nanoseconds since the Unix epoch.
     pub(super) nanos: u64,
-    /// The seconds to which it was cut: 1, 60, or 0 if it has a fraction.
+    /// The resolution of the logged time: 60, 1, or 0 if finer than a second.
     pub(super) resolution_secs: u8,
-    /// Whether it was taken for UTC, because neither the log nor the user names a zone.
+    /// Whether UTC was assumed because neither the log nor the user gave a zone.
     pub(super) lacks_zone: bool,
 }
 
@@ -68,7 +59,6 @@ impl LogTime {
     }
 }
 
-/// A time of the day.
 struct TimeOfDay {
     hour: u64,
     minute: u64,
@@ -77,7 +67,6 @@ struct TimeOfDay {
 }
 
 impl TimeOfDay {
-    /// See [`LogTime::resolution_secs`].
     fn resolution_secs(&self) -> u8 {
         match (self.second, self.billionths) {
             (None, _) => 60,
@@ -87,26 +76,25 @@ impl TimeOfDay {
     }
 }
 
-/// A date. In `Sun Dec 27 08:00:00 2026`, the year comes later.
 struct Date {
+    /// `None` if the year follows the time of day, as in `Sun Dec 27 08:00:00 2026`.
     year: Option<u64>,
     month: u64,
     day: u64,
 }
 
-/// Reads the times of one file.
+/// A timestamp parser for one file.
 pub(super) struct TimeReader {
+    /// The zone of times that have none.
     zone: Option<Zone>,
-    /// The order in dates such as `01/02/2027`, once one was read.
+    /// The order of ambiguous numeric dates. Unless the user gave it, the first such date decides.
     order: Option<DateOrder>,
-    /// Whether some date has shown that the month is first.
     is_month_first_confirmed: bool,
-    /// The last two times with their texts. The next line often has one of them too.
+    /// The last two distinct texts and their results, since consecutive lines often repeat a time.
     recent: [(Vec<u8>, Option<LogTime>); 2],
 }
 
-/// Seconds, milliseconds, microseconds or nanoseconds since 1970. The size of the number tells
-/// which.
+/// Parses a Unix time, in the largest unit from seconds to nanoseconds that puts it before 2100.
 fn parse_unix_time(text: &[u8]) -> Option<LogTime> {
     let mut scanner = Scanner::new(text);
     let count = scanner.number()?;
@@ -125,7 +113,7 @@ fn parse_unix_time(text: &[u8]) -> Option<LogTime> {
     })
 }
 
-/// `2026-12-27 08:00:00` for `20261227080000`. As a count since 1970, it would be in that year.
+/// Rewrites `YYYYMMDDhhmmss` with separators. Read as a Unix time, the number would fall in 1970.
 fn expand_compact_time(text: &[u8]) -> Option<String> {
     let has_length = text.len() == "YYYYMMDDhhmmss".len();
     if !has_length || !text.starts_with(b"20") || !text.iter().all(u8::is_ascii_digit) {
@@ -139,12 +127,11 @@ fn expand_compact_time(text: &[u8]) -> Option<String> {
 }
 
 impl TimeReader {
-    /// `zone` is for times that name none.
     pub(super) fn new(zone: Option<Zone>, order: Option<DateOrder>) -> Self {
         Self { zone, order, is_month_first_confirmed: false, recent: Default::default() }
     }
 
-    /// Whether all dates could also have the day first.
+    /// Returns whether dates were read month first without any date confirming that order.
     pub(super) fn has_guessed_date_order(&self) -> bool {
         self.order == Some(DateOrder::MonthFirst) && !self.is_month_first_confirmed
     }
@@ -191,7 +178,8 @@ impl TimeReader {
         })
     }
 
-    /// Reads what is left after the time and the name of its zone, which may be empty.
+    /// Reads the offset that follows, or resolves the zone `name`. Returns `None` if neither the
+    /// text nor the user gives a zone.
     fn read_zone(
         &self,
         name: &[u8],
@@ -201,7 +189,7 @@ impl TimeReader {
         match scanner.rest {
             [b'+' | b'-', ..] if !name.contains(&b'/') => {
                 let zone = read_offset(scanner).and_then(Zone::fixed);
-                // Go, Java and JavaScript add a name to the offset.
+                // Go, Java and JavaScript append a zone name to the offset.
                 let is_over = matches!(scanner.rest, [] | [b' ' | b'[' | b']', ..])
                     && !scanner.rest.contains(&b':');
                 zone.filter(|_| is_over).map(Some).ok_or(LineError::Time)
@@ -218,9 +206,9 @@ impl TimeReader {
 
     fn read_date(&mut self, scanner: &mut Scanner<'_>) -> Result<Date, LineError> {
         scanner.take_while(|byte| b" [".contains(byte));
+        // Skip a leading weekday.
         let mut after_word = Scanner::new(scanner.rest);
         if parse_month(after_word.take_while(u8::is_ascii_alphabetic)).is_none() {
-            // Any other word is the day of the week.
             *scanner = after_word;
         }
 
@@ -247,7 +235,7 @@ impl TimeReader {
             skip_ordinal_suffix(scanner);
         }
 
-        // What is no time must not decide the order in the dates that follow.
+        // Text without a time of day is no timestamp, and must not decide the date order.
         read_time_of_day(&mut Scanner::new(scanner.rest)).ok_or(LineError::Time)?;
 
         let [first, second, third] = parts;
@@ -270,7 +258,8 @@ impl TimeReader {
         })
     }
 
-    /// The order in a date that has only numbers. The first such date decides for its whole file.
+    /// Returns the order of a numeric date. Fails if the day must be first, but earlier dates were
+    /// read month first.
     fn resolve_date_order(&mut self, first_number: u64) -> Result<DateOrder, LineError> {
         if first_number <= MONTH_MAX {
             return Ok(*self.order.get_or_insert(DateOrder::MonthFirst));
@@ -282,7 +271,6 @@ impl TimeReader {
     }
 }
 
-/// The number of the month whose name begins like this word, from 1.
 fn parse_month(word: &[u8]) -> Option<u64> {
     let start = word.get(..3)?;
     let index = MONTHS.iter().position(|month| start.eq_ignore_ascii_case(month.as_bytes()))?;
@@ -290,8 +278,8 @@ fn parse_month(word: &[u8]) -> Option<u64> {
 }
 
 fn to_civil(date: &Date, time_of_day: &TimeOfDay) -> Option<DateTime> {
-    // The last second of a minute stands for a leap second.
     let second = match time_of_day.second {
+        // `jiff` cannot represent a leap second.
         Some(60) => 59,
         second => second.unwrap_or(0),
     };
@@ -304,7 +292,7 @@ fn to_civil(date: &Date, time_of_day: &TimeOfDay) -> Option<DateTime> {
     DateTime::new(year, month, day, hour, minute, second.try_into().ok()?, 0).ok()
 }
 
-/// `08:00`, `08:00:00.25` or `8:00 PM`.
+/// Reads a time such as `08:00`, `08:00:00.25` or `8:00 PM`.
 fn read_time_of_day(scanner: &mut Scanner<'_>) -> Option<TimeOfDay> {
     scanner.take_while(|byte| b" ,:Tt@-_".contains(byte));
     let mut hour = scanner.number()?;
@@ -323,7 +311,7 @@ fn read_time_of_day(scanner: &mut Scanner<'_>) -> Option<TimeOfDay> {
     Some(TimeOfDay { hour, minute, second, billionths })
 }
 
-/// Seconds east of UTC, such as `+01:00`.
+/// Reads an offset such as `+0100`, `+01:00` or `+1`, and returns it in seconds east of UTC.
 fn read_offset(scanner: &mut Scanner<'_>) -> Option<i32> {
     let sign = if scanner.skip(b"+-")? == b'-' { -1 } else { 1 };
     let digits = scanner.take_while(u8::is_ascii_digit);
@@ -337,20 +325,18 @@ fn read_offset(scanner: &mut Scanner<'_>) -> Option<i32> {
     (hours <= OFFSET_HOURS_MAX && minutes < 60).then(|| sign * (hours * 3600 + minutes * 60) as i32)
 }
 
-/// Whether a text begins like `8:00` or `08:00`.
 pub(super) fn starts_with_time_of_day(text: &[u8]) -> bool {
     matches!(text, [_, b':', ..] | [_, _, b':', ..])
 }
 
-/// Skips the letters of `1st`, `2nd`, `3rd` or `4th`.
 fn skip_ordinal_suffix(scanner: &mut Scanner<'_>) {
     if let Some((b"st" | b"nd" | b"rd" | b"th", after)) = scanner.rest.split_at_checked(2) {
         scanner.rest = after;
     }
 }
 
-/// Reads `0.25`, `9.5e-05` or `250ms` as nanoseconds. A bare number counts in units of `unit`
-/// nanoseconds. A negative number gives `None`.
+/// Parses a duration such as `0.25`, `9.5e-05` or `250ms` into nanoseconds. A bare number is in
+/// units of `unit` nanoseconds. Returns `Ok(None)` for a negative duration.
 pub(super) fn parse_duration(text: &[u8], unit: u64) -> Result<Option<u64>, LineError> {
     let mut scanner = Scanner::new(text);
     if scanner.skip(b"+-") == Some(b'-') {
@@ -365,7 +351,7 @@ pub(super) fn parse_duration(text: &[u8], unit: u64) -> Result<Option<u64>, Line
         b"" => in_unit(unit),
         b"s" => in_unit(SECOND),
         b"ms" => in_unit(MILLISECOND),
-        // The escaped bytes are `µ` in UTF-8.
+        // `\xc2\xb5` is `µ` in UTF-8.
         b"us" | b"\xc2\xb5s" => in_unit(MICROSECOND),
         b"ns" => in_unit(NANOSECOND),
         [b'm', seconds @ .., b's'] if !seconds.contains(&b'm') => {
@@ -376,7 +362,7 @@ pub(super) fn parse_duration(text: &[u8], unit: u64) -> Result<Option<u64>, Line
     nanos.filter(|nanos| *nanos <= DURATION_MAX).map(Some).ok_or(LineError::Duration)
 }
 
-/// Go writes `1m2.5s`.
+/// Completes a duration in Go's notation, such as `1m2.5s`.
 fn parse_minutes_and_seconds(minutes: u64, seconds: &[u8]) -> Option<u64> {
     let nanos = parse_duration(seconds, SECOND).ok().flatten()?;
     minutes.checked_mul(60 * SECOND)?.checked_add(nanos)
@@ -387,7 +373,6 @@ fn parse_scientific(text: &[u8], unit: u64) -> Option<u64> {
     number.is_finite().then_some((number * unit as f64) as u64)
 }
 
-/// A text of which the start has been read.
 pub(super) struct Scanner<'t> {
     pub(super) rest: &'t [u8],
 }
@@ -397,7 +382,6 @@ impl<'t> Scanner<'t> {
         Self { rest: text }
     }
 
-    /// Takes bytes as long as they fit.
     pub(super) fn take_while(&mut self, fits: impl Fn(&u8) -> bool) -> &'t [u8] {
         let (prefix, rest) =
             self.rest.split_at(self.rest.iter().take_while(|byte| fits(byte)).count());
@@ -405,7 +389,7 @@ impl<'t> Scanner<'t> {
         prefix
     }
 
-    /// Skips one of these bytes.
+    /// Consumes and returns the next byte if it is one of `bytes`.
     pub(super) fn skip(&mut self, bytes: &[u8]) -> Option<u8> {
         let (first, rest) = self.rest.split_first().filter(|(first, _)| bytes.contains(first))?;
         self.rest = rest;
@@ -416,7 +400,7 @@ impl<'t> Scanner<'t> {
         parse_unsigned(self.take_while(u8::is_ascii_digit))
     }
 
-    /// The billionths that follow a decimal point or comma.
+    /// Reads a decimal point or comma and the digits after it, as billionths.
     fn fraction(&mut self) -> Option<u64> {
         self.skip(b".,")?;
         let digits = self.take_while(u8::is_ascii_digit);
@@ -428,13 +412,14 @@ impl<'t> Scanner<'t> {
         self.take_while(|byte| !byte.is_ascii_graphic());
     }
 
-    /// The next word, after any spaces. It may be the name of a zone, such as `America/New_York`.
+    /// Skips spaces and reads a word, which may be a zone name such as `America/New_York`.
     fn word(&mut self) -> &'t [u8] {
         self.skip_spaces();
         self.take_while(|byte| byte.is_ascii_alphabetic() || b"/_".contains(byte))
     }
 }
 
+/// Returns `None` on empty input or overflow. `digits` must contain only ASCII digits.
 fn parse_unsigned(digits: &[u8]) -> Option<u64> {
     if digits.is_empty() {
         return None;
@@ -447,8 +432,8 @@ fn parse_unsigned(digits: &[u8]) -> Option<u64> {
     Some(number)
 }
 
-/// A decimal number of units in nanoseconds, or `None` if that overflows. For `1.5ms`, `count` is
-/// 1, `billionths` is 500,000,000, and `unit` is [`MILLISECOND`].
+/// Converts a decimal number of units to nanoseconds, or returns `None` on overflow. For `1.5ms`,
+/// `count` is 1, `billionths` is 500,000,000 and `unit` is [`MILLISECOND`].
 fn to_nanos(count: u64, billionths: u64, unit: u64) -> Option<u64> {
     count.checked_mul(unit)?.checked_add(billionths * unit / SECOND)
 }

@@ -1,4 +1,4 @@
-//! The names of time zones: those of the tz database, and the abbreviations that follow times.
+//! Resolves time zone names and abbreviations, using the bundled IANA database.
 
 use std::str::FromStr;
 
@@ -6,8 +6,8 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::{Offset, TimeZone, TimeZoneDatabase};
 
-/// Abbreviations, by their minutes east of UTC. `CST`, `IST` and `AST` are missing on purpose: each
-/// is usual in several parts of the world.
+/// Offsets in minutes east of UTC, with their abbreviations. `CST`, `IST` and `AST` are omitted
+/// because each is common in several parts of the world.
 const ABBREVIATIONS: [(i32, &str); 21] = [
     (-600, "HST"),
     (-540, "AKST"),
@@ -32,11 +32,10 @@ const ABBREVIATIONS: [(i32, &str); 21] = [
     (780, "NZDT"),
 ];
 
-/// A time zone.
+/// A time zone, parsed from an IANA name such as `Europe/Berlin`.
 #[derive(Clone)]
 pub struct Zone(TimeZone);
 
-/// A name that no time zone has.
 #[derive(Debug, thiserror::Error)]
 #[error("there is no such time zone; write it like Europe/Berlin")]
 pub struct UnknownZone;
@@ -52,13 +51,15 @@ impl FromStr for Zone {
 impl Zone {
     pub(crate) const UTC: Self = Self(TimeZone::UTC);
 
-    /// The zone that is always so many seconds east of UTC.
+    /// Returns the zone with a constant offset of `seconds` east of UTC.
     pub(super) fn fixed(seconds: i32) -> Option<Self> {
         Some(Self(Offset::from_seconds(seconds).ok()?.to_time_zone()))
     }
 
-    /// The zone that a name after a time stands for. `given` is the user's zone. It counts if it
-    /// has that abbreviation at that time, or if the name is unknown.
+    /// Resolves a zone name or abbreviation from a log.
+    ///
+    /// The user's `custom_zone` applies if it has this abbreviation at `time`, or if the
+    /// abbreviation is unknown.
     pub(crate) fn from_name(
         name: &[u8],
         time: DateTime,
@@ -86,7 +87,6 @@ impl Zone {
         }
     }
 
-    /// When the zone's clocks show a time.
     pub(crate) fn timestamp(&self, time: DateTime) -> Option<Timestamp> {
         self.0.to_timestamp(time).ok()
     }
