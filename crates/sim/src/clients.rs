@@ -1,6 +1,8 @@
-//! Simulated clients. Each submits one group after the other, at random nodes. If the answer to a
-//! request without an id is missing, the outcome stays unknown. A request with an id is sent again,
-//! to any node, until it is answered.
+//! The clients of the basic scenario, which submit resolved command batches directly to the log.
+//!
+//! Each client submits one batch at a time, at a random node, and reports the result to the oracle.
+//! A request with an idempotency key is retried until it gets a reply. For any other request, a
+//! lost reply leaves the outcome unknown.
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -21,7 +23,7 @@ use super::redis::RedisClient;
 use super::reservation_clients::ReservationClient;
 use super::world::World;
 
-/// The longest pause between an answer and the next request, in ticks.
+/// The longest pause between a reply and the client's next request.
 const THINK_TICKS_MAX: u64 = 25;
 
 pub(super) type ReplyReceiver = oneshot::Receiver<Result<AppliedBatch, SubmitError>>;
@@ -30,22 +32,23 @@ pub(super) struct Client {
     number: usize,
     random: Random,
     session: Option<u64>,
-    /// The number of the next request with an id.
     next_sequence: u64,
-    /// A request with an id whose outcome is unknown: its number and cost.
+    /// The sequence number and cost of a check with an idempotency key, which is retried until its
+    /// outcome is known.
     in_doubt: Option<(u64, u64)>,
-    /// A permit that the client holds.
     permit: Option<PermitId>,
     pending: Option<PendingRequest>,
+    /// The tick at which the next request is due.
     next_at: u64,
-    /// The first client makes reservations too.
+    /// Only client 0 makes reservations.
     pub(super) reservation_client: Option<ReservationClient>,
-    /// The first ones are Redis clients too.
+    /// Only the first three clients send Redis commands.
     redis: Option<RedisClient>,
 }
 
 struct PendingRequest {
     node: usize,
+    /// The node's boot count when the request was sent. A change means that the reply is lost.
     boot: u64,
     called_at: u64,
     policy: u64,
@@ -55,47 +58,49 @@ struct PendingRequest {
 
 enum RequestKind {
     Checks(Vec<RequestedCharges>),
+    /// A check with an idempotency key: its sequence number and cost.
     WithId(u64, u64),
     OpenSession,
     /// Releases or renews a permit.
     Permit,
 }
 
-/// How many answers of each kind came.
+/// Statistics of one run, which let tests assert that a scenario exercised what it is meant to.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Tally {
     pub(super) allowed: u64,
     pub(super) denied: u64,
     pub(super) delayed: u64,
+    /// Idempotent replays.
     pub(super) replayed: u64,
     pub(super) unknown: u64,
+    /// Batches that were rejected because the policy had changed.
     pub(super) stale: u64,
     pub(super) refused: u64,
     pub(super) from_share: u64,
-    /// How often a request has waited for shareholders.
+    /// How often a request waited for share holders to flush.
     pub(super) flush_waits: u64,
     pub(super) written_off: u64,
-    /// Whether write-offs have left a voter without a share.
+    /// Whether write-offs ever kept a node from getting a quota share.
     pub(super) had_shortage: bool,
     pub(super) local_fallbacks: u64,
-    /// Units of local answers that the log has charged.
+    /// Charges made after the fact. In `Outages`, the local fallback units that the log has
+    /// charged.
     pub(super) charged_late: u64,
-    /// Private counters that were dropped.
+    /// Evicted local fallback counters.
     pub(super) evicted: u64,
-    /// Totals that have become final.
     pub(super) final_totals: u64,
-    /// Those of them that have a gap.
+    /// Final totals that have a gap.
     pub(super) with_gaps: u64,
-    /// Requests that a later link of a chain has paid.
+    /// Requests that were paid by a link other than the first of their chain.
     pub(super) chain_fallbacks: u64,
-    /// Early replies, and writes that were lost after theirs.
     pub(super) early_replies: u64,
+    /// Writes that were lost after an early reply.
     pub(super) lost_writes: u64,
-    /// The sum of all prepaid balances.
+    /// The sum of all subscribers' credit statements.
     pub(super) breakdown: Breakdown,
-    /// Answers after which a subscriber's bill was judged.
     pub(super) bills_checked: u64,
-    /// Units that fitted no link of a split chain.
+    /// Units that no link of a split chain had capacity for.
     pub(super) overdrawn: u64,
 }
 
@@ -119,7 +124,6 @@ impl Client {
         }
     }
 
-    /// Whether it waits for no answer and has nothing to send again.
     pub(super) fn is_done(&self) -> bool {
         self.pending.is_none()
             && self.in_doubt.is_none()
@@ -127,7 +131,8 @@ impl Client {
             && self.redis.iter().all(RedisClient::is_done)
     }
 
-    /// Takes an answer, or sends a request. Only starts a new request if `asks` is set.
+    /// Advances the client by one tick. Unless `may_send` is set, it only finishes outstanding
+    /// requests.
     pub(super) fn step(&mut self, world: &mut World, may_send: bool) {
         if let Some(client) = &mut self.reservation_client {
             client.step(world, may_send);
@@ -221,6 +226,8 @@ impl Client {
         )
     }
 
+    /// Returns a random check. Most are enclosed in the twin counters, which reveal a partial
+    /// charge.
     fn random_check(&mut self) -> RequestedCharges {
         let cost = self.random.between(1, 3);
         let limits: &[Limit] = match self.random.below(10) {
@@ -300,7 +307,7 @@ impl Client {
                     self.session = Some(name);
                 }
             }
-            // It does not matter whether the permit was still held.
+            // The permit may have expired, so any outcome is acceptable.
             RequestKind::Permit => {}
             RequestKind::WithId(sequence, cost) => {
                 let Ok(result) = answer else { return };
@@ -363,6 +370,7 @@ impl Client {
     }
 }
 
+/// Reduces an outcome to one word for the trace hash.
 fn outcome_code(outcome: &Outcome) -> u64 {
     match outcome {
         Outcome::Decided(decision) if decision.verdict == Verdict::Allow => 1,
@@ -373,7 +381,7 @@ fn outcome_code(outcome: &Outcome) -> u64 {
     }
 }
 
-/// Encodes the change that puts a policy in force.
+/// Encodes a switch to policy `version`, in the format that `SimHost` applies.
 pub(super) fn policy_change(version: u64) -> Bytes {
     Bytes::copy_from_slice(&version.to_le_bytes())
 }

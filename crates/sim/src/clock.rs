@@ -1,5 +1,5 @@
-//! Simulated clocks. The simulation has a true time. Each node's raw clock runs a little fast or
-//! slow, and starts at a random value at each boot. Its wall clock can be set.
+//! Simulated clocks. Each node derives its clocks from true time, with its own drift and wall-clock
+//! offset.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -8,33 +8,34 @@ use tollkeeper_cluster::Clocks;
 use tollkeeper_engine::time::{SECOND, Timestamp};
 use tollkeeper_platform::clock::ClockReading;
 
-/// The length of a tick in nanoseconds.
+/// The length of one simulation step.
 pub(super) const TICK_NANOS: u64 = 1_000_000;
 
-/// The wall time at which the simulation begins.
+/// The true wall time at tick 0, in nanoseconds since the Unix epoch.
 pub(super) const INITIAL_WALL_TIME: u64 = 1_800_000_000_000_000_000;
 
-/// The largest error of a raw clock, in parts per million. The guarantees allow twice as much.
+/// The maximum drift of a raw clock. The guarantees allow for twice as much.
 pub(super) const DRIFT_PPM_MAX: u64 = 900;
 
-/// The cluster time at which the run of a seed begins. Some runs cross the seventh year, and some
-/// the time at which narrow buckets wrap around.
+/// Returns the cluster time at which a run starts, in nanoseconds. Some runs cross the seven-year
+/// mark, and some the point at which narrow buckets wrap around.
 pub(super) fn initial_cluster_time(seed: u64) -> u64 {
     const YEAR: u64 = 365 * 86_400 * SECOND;
     [0, 0, 7 * YEAR - 3 * SECOND, (1 << 61) / 9 - 3 * SECOND, 30 * YEAR][(seed % 5) as usize]
 }
 
-/// The true time in nanoseconds. Only the world advances it.
+/// Nanoseconds since the start of the run, free of drift. Only the simulation loop advances it.
 pub(super) type TrueTime = Arc<AtomicU64>;
 
-/// The clocks of a node during one boot.
+/// The clocks of one incarnation of a node.
 pub(super) struct SimClocks {
     pub(super) now: TrueTime,
-    /// The error of the wall clock. It survives a reboot.
+    /// How far the wall clock is ahead of true time, in nanoseconds. Survives a restart.
     pub(super) wall_offset: Arc<AtomicI64>,
     pub(super) drift_ppm: i64,
+    /// The true time at which the node started.
     pub(super) booted_at: u64,
-    /// What the raw clock showed at boot.
+    /// The raw clock's first reading, which is random.
     pub(super) raw_at_boot: u64,
     pub(super) initial_cluster_time: u64,
 }

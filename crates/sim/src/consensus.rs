@@ -1,5 +1,5 @@
-//! Joins the product's service to a simulated node, so that callers go the whole way of a request.
-//! It also tells the oracle which groups end without a known outcome.
+//! Connects the real service to a simulated node, so that requests take their full path. Batches
+//! with an unknown outcome are reported to the oracle.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -18,6 +18,8 @@ use tollkeeper_service::{BatchReply, Consensus, Peers};
 use super::history::SharedOracle;
 use super::host::SimHost;
 
+/// The service's interface to the log. The references are weak because the cluster node owns the
+/// service, and a crash must drop both.
 pub(super) struct SimConsensus {
     pub(super) node: Weak<ClusterNode>,
     pub(super) early_replies: Option<WeakEarlyReplies>,
@@ -25,7 +27,7 @@ pub(super) struct SimConsensus {
     pub(super) oracle: SharedOracle,
 }
 
-/// The service must not keep its node alive.
+/// A weak reference, so that the service does not keep its node alive.
 pub(super) struct WeakEarlyReplies(pub(super) Weak<EarlyReplies>);
 
 impl EarlyStore for WeakEarlyReplies {
@@ -52,7 +54,8 @@ impl SimConsensus {
         self.node.upgrade().unwrap()
     }
 
-    /// The number by which the simulation knows a version of the policy.
+    /// Translates the service's policy version to the simulation's policy number. Returns 0, which
+    /// is always stale, if the policy is no longer loaded.
     fn policy_number(&self, version: u64) -> u64 {
         if version == ANY_POLICY {
             return version;

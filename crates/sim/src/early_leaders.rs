@@ -1,4 +1,4 @@
-//! Moments in which a leader must not reply early, and which the campaigns seldom or never reach.
+//! Tests of situations in which a leader must not reply early, and which random runs rarely reach.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use tollkeeper_service::StoreRequest;
 
 use super::rogue_peer::TestCluster;
 
-/// Whether a write gets its reply before any other task of the node has run.
+/// Returns whether `node` replies to a Redis write on the first poll, and so before replicating it.
 fn replies_immediately(cluster: &TestCluster, node: usize) -> bool {
     let mut commands = Vec::new();
     put_command(&mut commands, [&b"incr"[..], b"count"]);
@@ -21,7 +21,7 @@ fn replies_immediately(cluster: &TestCluster, node: usize) -> bool {
     cluster.running_node(node).poll(pin!(future)).is_ready()
 }
 
-/// After a pause, a worker may run before Raft's thread does.
+/// After a pause, a worker may run before the Raft thread has learned of the new leader.
 #[test]
 fn a_leader_that_has_slept_through_an_election_gives_no_early_reply() {
     let mut cluster = TestCluster::start_configured(1, 3, |node| node.replies_early = true);
@@ -47,7 +47,8 @@ fn a_leader_that_has_slept_through_an_election_gives_no_early_reply() {
     assert!(!replies_immediately(&cluster, leader), "it replies after its successor");
 }
 
-/// Regression: a rival with a slow disk deposed the winner after 30 ms, so one failover lost twice.
+/// Regression test: a candidate with a slow disk deposed the new leader after 30 ms, so that one
+/// failover lost writes twice.
 #[test]
 fn a_new_leader_gives_no_early_reply_for_an_election_timeout() {
     let mut cluster = TestCluster::start_configured(1, 3, |node| node.replies_early = true);

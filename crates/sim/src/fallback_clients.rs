@@ -1,5 +1,7 @@
-//! Simulated callers of the product's service, under a real policy whose limits answer locally.
-//! They send requests at their own pace, whether earlier ones were answered or not.
+//! The clients of the outage scenario, which exercise local fallback.
+//!
+//! Requests go through the service, under a real policy. The load is open-loop: a new request does
+//! not wait for earlier ones. Callers differ in their deadlines and in how they retry.
 
 use std::sync::Arc;
 
@@ -16,7 +18,7 @@ use super::invariants::local_fallback::{Call, CallResponse, Caller, DecidedBy, R
 use super::random::Random;
 use super::world::World;
 
-/// The limits of the callers. `once` has a counter for each request that the log may decide alone.
+/// The limit `once` has a counter per request, which shows how often the log charged that request.
 pub(super) const POLICY: &str = "
 [api.shop.limit]
 once    = { on = ['/bucket', '/sliding', '/fixed', '/day', '/tiny'], per = ['request'], calendar = '9/day' }
@@ -29,33 +31,30 @@ tiny    = { on = '/tiny', per = ['user'], calendar = '3/day' }
 memory  = { on = '/memory', per = ['user'], sliding = '16/s', answer = 'memory' }
 ";
 
-/// How often a client of a release sends one request id.
 const LEGACY_ATTEMPTS: u64 = 8;
 
-/// How often a client that retries asks for an exact answer before its last try.
+/// How many attempts of a retrying client require an exact decision.
 const EXACT_ATTEMPTS: u64 = 2;
 
-/// How a caller asks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ClientBehavior {
-    /// Once, without an id, and with a deadline of so many milliseconds.
+    /// Makes one attempt without an idempotency key, with a deadline in milliseconds.
     Gateway(u64),
-    /// Once, without an id or a deadline.
+    /// Makes one attempt without an idempotency key or a deadline.
     NoDeadline,
-    /// With an id, again and again until an answer is not marked as failed open.
+    /// An older released client, which retries a fail-open response with the same idempotency key.
     Legacy,
-    /// With an id, first for an exact answer, then for any.
+    /// Retries with an idempotency key, and accepts a local decision only on its last attempt.
     Retrying,
-    /// Resets the counter.
+    /// Resets a counter.
     Operator,
 }
 
-/// A request that has no final answer yet.
 struct PendingRequest {
     call: Call,
     behavior: ClientBehavior,
     attempts: u64,
-    /// The node of the present try, its boot, and the answer.
+    /// The node, its boot count and the reply of the current attempt.
     in_flight: Option<(usize, u64, oneshot::Receiver<CallResponse>)>,
 }
 
@@ -64,9 +63,9 @@ pub(super) struct FallbackClients {
     session: Option<u64>,
     pending_session: Option<oneshot::Receiver<Option<u64>>>,
     requests: u64,
-    /// The number of the last request id.
+    /// The sequence number of the last idempotency key.
     sequence: u64,
-    /// The node to which most requests go for a while, as a gateway's do.
+    /// The node that gets most requests for a while, as it would from a gateway.
     preferred_node: usize,
     pending: Vec<PendingRequest>,
 }
@@ -89,7 +88,6 @@ impl FallbackClients {
         self.pending.is_empty()
     }
 
-    /// Takes answers, and sends tries. Only begins new requests if `asks` is set.
     pub(super) fn step(&mut self, world: &mut World, may_send: bool) {
         if world.tick.is_multiple_of(300) && self.random.chance_per_mille(400) {
             self.preferred_node = world.random_running_node(&mut self.random).unwrap_or_default();
@@ -106,7 +104,7 @@ impl FallbackClients {
         self.pending = pending_request;
     }
 
-    /// A node that has power, does not stand still, and would have opened its ports.
+    /// Picks a running node. Returns `None` if that node would not have opened its ports yet.
     fn pick_node(&mut self, world: &World, is_sticky: bool) -> Option<usize> {
         let node = world.random_running_node(&mut self.random)?;
         let node = if is_sticky && world.is_running(self.preferred_node) {
@@ -168,7 +166,7 @@ impl FallbackClients {
         });
     }
 
-    /// Returns whether the request is still open.
+    /// Polls the current attempt or sends the next. Returns false once the request is finished.
     fn advance(&mut self, world: &mut World, request: &mut PendingRequest) -> bool {
         if let Some((node, boot, receiver)) = &mut request.in_flight {
             let answer = match receiver.try_recv() {
@@ -216,13 +214,13 @@ impl FallbackClients {
     }
 }
 
-/// The requests that begin at a tick.
+/// Returns the requests that start at `tick`.
 fn due_requests(tick: u64) -> Vec<(Route, Caller)> {
     let mut due = Vec::new();
     for (offset, route) in (0..).zip([Route::Bucket, Route::Sliding, Route::Fixed, Route::Day]) {
         let time = tick + 13 * offset;
         due.extend(time.is_multiple_of(55).then_some((route, Caller::Greedy)));
-        // A third of the quota. No run has time for more than ten requests of the day's.
+        // A third of the quota. For the daily limit, that is ten requests in the whole run.
         let is_due = time.is_multiple_of(500) && (route != Route::Day || tick <= 5_000);
         due.extend(is_due.then_some((route, Caller::Modest)));
     }
@@ -233,7 +231,6 @@ fn due_requests(tick: u64) -> Vec<(Route, Caller)> {
     due
 }
 
-/// Calls `take` with the request of a call.
 fn with_request<R>(handle: &Handle, call: &Call, f: impl FnOnce(Request<'_>) -> R) -> R {
     let user = if call.user == Caller::Operator { Caller::ResetTarget } else { call.user };
     let path = format!("/{:?}", call.route).to_lowercase();
@@ -246,7 +243,7 @@ fn with_request<R>(handle: &Handle, call: &Call, f: impl FnOnce(Request<'_>) -> 
     f(Request { values: &values, costs: &[] })
 }
 
-/// The charges of a call: that of `once`, and that of its route.
+/// Returns the call's charges on the limit `once` and on its route's limit.
 pub(super) fn resolve_charges(service: &Service, call: &Call) -> [Option<Charge>; 2] {
     let (loaded, mut charges) = (service.loaded(), Vec::new());
     let (handle, context) =
@@ -261,7 +258,6 @@ pub(super) fn resolve_charges(service: &Service, call: &Call) -> [Option<Charge>
     })
 }
 
-/// Makes one try at a node.
 async fn send_attempt(
     decider: Arc<SharedDecider>,
     call: Call,

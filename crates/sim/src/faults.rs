@@ -1,90 +1,77 @@
-//! The faults of a run. The seed decides which kinds happen, and when. A fault that cannot happen
-//! yet waits until it can. If one never can, the run is void.
+//! The kinds of fault, and the random plans that schedule them.
+//!
+//! `world/fault_injection.rs` carries out the plans. A fault that cannot be injected at its tick is
+//! postponed, and the run is void if the fault never fires.
 
 use super::random::Random;
 
-/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Fault {
-    /// The network is slow, each time by a different amount.
     Latency,
-    /// The network loses much.
     PacketLoss,
-    /// The nodes fall into two groups that cannot reach each other.
+    /// Splits the nodes into two random groups.
     Partition,
-    /// The leader is cut off from all others.
     IsolateLeader,
-    /// One node cannot reach another one, but hears from it.
     OneWayPartition,
-    /// All connections between two nodes break.
     ResetConnections,
-    /// A node loses power.
+    /// A node loses power, and with it any unsynced writes.
     Crash,
-    /// The leader loses power.
     CrashLeader,
-    /// All nodes lose power.
     CrashAll,
-    /// The leader loses power, and so does the next node that has voted.
+    /// Crashes the leader, and then the next node that votes for another node.
     CrashVoter,
-    /// A node stands still for a while.
+    /// Suspends a node's process while its clocks keep running.
     Pause,
-    /// The leader stands still for a while.
     PauseLeader,
-    /// The wall clock of one node is set wrong, by up to ten years.
+    /// Steps a node's wall clock by up to ten years, in either direction.
     StepClock,
-    /// The wall clocks of all nodes are set wrong.
     StepAllClocks,
-    /// The disk of a node's log fails at one of its next operations, and the node stops.
+    /// One of the next operations on a node's log disk fails, which stops the node.
     DiskFails,
-    /// A node loses power at one of the next operations of its log, in the middle of a write.
+    /// A node loses power while it writes its log.
     CrashWriting,
-    /// A node takes a snapshot.
     Snapshot,
-    /// A node takes a snapshot, and its disk fails meanwhile.
+    /// A node's disk fails while it writes a snapshot.
     SnapshotFails,
-    /// A node takes a snapshot, and loses power meanwhile.
+    /// A node loses power while it writes a snapshot.
     CrashSnapshot,
-    /// Another policy is put in force.
+    /// Switches to a new policy.
     Policy,
-    /// A node is away until the others have purged the entries that it needs.
+    /// A node stays down while the others purge their logs, so that it needs a snapshot.
     DownUntilPurged,
-    /// From now on nobody can connect to the leader, but it can connect to the others. This fault
-    /// never ends.
+    /// A firewall blocks inbound connections to the leader for the rest of the run.
     BlockInbound,
-    /// The next node that answers from memory for a bucket loses power at once.
+    /// Crashes the next node that admits a request from its share of a bucket.
     CrashShareHolder,
-    /// A node stands still until it is written off.
     PauseUntilWriteOff,
-    /// A node runs on, but is cut off until it is written off.
     IsolateUntilWriteOff,
-    /// A shareholder hears nothing until the others have purged its last reports from their logs.
+    /// A share holder receives nothing until the others have purged its last reports from their
+    /// logs.
     BlockReceiveUntilPurged,
-    /// A node gives up its shares, stops and starts again.
+    /// A node releases its shares, shuts down and restarts.
     Restart,
-    /// A node is cut off and connected again, several times.
+    /// Isolates one node repeatedly.
     Flap,
-    /// The log of a node is not written for a while.
+    /// A node's log writes stall for a while.
     DiskHangs,
-    /// A node loses power, and is cut off when it starts again.
+    /// A node crashes, and restarts while it is partitioned.
     RestartIsolated,
-    /// The leader stands still, for less time than its followers wait.
+    /// Pauses the leader for less time than its followers wait before an election.
     BriefLeaderPause,
-    /// The leader transfers its leadership.
     TransferLeader,
-    /// The leader stops in order, and starts again.
+    /// The leader shuts down gracefully and restarts.
     StopLeader,
-    /// The leader's disk has no room, and its log is full.
+    /// Fills the leader's disk.
     LogFull,
 }
 
-/// How bad a run with shares gets.
+/// How severe the faults of a run with quota shares are. Milder runs allow stricter checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FaultLevel {
-    /// No node fails or is late. So no request may be denied falsely, and no refund be lost.
+    /// No node fails or lags, so no request may be denied wrongly and no refund may be lost.
     NoFailures,
-    /// Nodes restart, pause, fall behind and hold elections. So nothing may be written off.
+    /// Restarts, pauses, lag and elections, none of which may cause a write-off.
     Mild,
-    /// Anything may happen.
     Severe,
 }
 
@@ -97,7 +84,7 @@ impl FaultLevel {
         }
     }
 
-    /// Draws the faults between two ticks.
+    /// Returns a random plan for the ticks from `from` to `to`.
     pub(super) fn plan(self, random: &mut Random, from: u64, to: u64) -> Vec<PlannedFault> {
         let (mut plan, more): (_, &[Fault]) = match self {
             Self::NoFailures => {
@@ -118,7 +105,7 @@ impl FaultLevel {
             ),
             Self::Severe => (plan(random, from, to), &SHARE_HOLDER_FAULTS),
         };
-        // With all the faults of other runs, nodes would seldom have a lease.
+        // With the full plan, nodes would seldom hold a lease.
         let kept = random.between(200, 1000);
         plan.retain(|_| random.chance_per_mille(kept));
         for &fault in more {
@@ -140,7 +127,6 @@ impl FaultLevel {
     }
 }
 
-/// The faults that only runs with shares have.
 pub(super) const SHARE_HOLDER_FAULTS: [Fault; 5] = [
     Fault::CrashShareHolder,
     Fault::BlockReceiveUntilPurged,
@@ -149,20 +135,20 @@ pub(super) const SHARE_HOLDER_FAULTS: [Fault; 5] = [
     Fault::Restart,
 ];
 
-/// The faults that only runs with early replies have. None may lose a write while the lease holds.
+/// The faults specific to early replies. None of them may lose a write while the leader's lease
+/// holds.
 pub(super) const EARLY_REPLY_FAULTS: [Fault; 4] =
     [Fault::BriefLeaderPause, Fault::TransferLeader, Fault::StopLeader, Fault::LogFull];
 
-/// The faults that only runs with outages have.
 pub(super) const OUTAGE_FAULTS: [Fault; 3] =
     [Fault::Flap, Fault::DiskHangs, Fault::RestartIsolated];
 
-/// Draws the faults of a run with outages.
+/// Returns a random plan with at least one of [`OUTAGE_FAULTS`].
 pub(super) fn outage_plan(random: &mut Random, from: u64, to: u64) -> Vec<PlannedFault> {
     let mut plan = FaultLevel::Severe.plan(random, from, to);
-    // Its callers are no customers, whose answers from memory this fault waits for.
+    // Only the clients of the quota share scenario trigger this fault.
     plan.retain(|planned| planned.fault != Fault::CrashShareHolder);
-    // With all faults at once, few runs of a node would last until their answers are corrected.
+    // With the full plan, few incarnations would live to reconcile their local decisions.
     let kept = random.between(100, 1000);
     plan.retain(|_| random.chance_per_mille(kept));
     let sure = random.pick(&OUTAGE_FAULTS);
@@ -176,6 +162,7 @@ pub(super) fn outage_plan(random: &mut Random, from: u64, to: u64) -> Vec<Planne
     plan
 }
 
+/// The faults of the basic scenario, from which [`plan`] chooses.
 pub(super) const ALL: [Fault; 22] = [
     Fault::Latency,
     Fault::PacketLoss,
@@ -201,13 +188,14 @@ pub(super) const ALL: [Fault; 22] = [
     Fault::BlockInbound,
 ];
 
-/// A planned fault.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PlannedFault {
+    /// The earliest tick at which to inject the fault.
     pub(super) at: u64,
     pub(super) fault: Fault,
     pub(super) has_fired: bool,
-    /// When it was last triggered, and how often such a fault had happened by then.
+    /// For a fault with a delayed effect: the tick at which it was injected, and how often the
+    /// effect had occurred before.
     pub(super) armed: Option<(u64, u64)>,
 }
 
@@ -217,7 +205,7 @@ impl PlannedFault {
     }
 }
 
-/// Draws the faults between two ticks, in order of time.
+/// Returns a non-empty plan with a random subset of [`ALL`], sorted by tick.
 pub(super) fn plan(random: &mut Random, from: u64, to: u64) -> Vec<PlannedFault> {
     let mut plan = Vec::new();
     for fault in ALL {
@@ -225,7 +213,7 @@ pub(super) fn plan(random: &mut Random, from: u64, to: u64) -> Vec<PlannedFault>
             continue;
         }
         for _ in 0..random.between(1, 3) {
-            // Some faults wait for an opportunity, so none is planned for the last quarter.
+            // Leave the last quarter free, because some faults must wait for an opportunity.
             let at = random.between(from, from + (to - from) * 3 / 4);
             plan.push(PlannedFault::new(at, fault));
         }

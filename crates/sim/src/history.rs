@@ -1,5 +1,8 @@
-//! What happened in a run: the requests with the times of their calls and replies, what the nodes
-//! applied, and the trace. The trace is a hash of all events in order.
+//! The oracle, which records what clients and nodes observe during a run.
+//!
+//! The oracle holds the state of every invariant, and outlives node crashes. It also hashes all
+//! events into a trace, which shows whether two runs were identical.
+
 #![allow(clippy::print_stdout, reason = "the trace of one seed is for people to read")]
 
 use std::collections::BTreeMap;
@@ -23,7 +26,7 @@ use super::invariants::votes::Votes;
 use super::limits::Limit;
 use super::subscribers::LogTimes;
 
-/// FNV-1a over words.
+/// A 64-bit FNV-1a hash.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TraceHash(u64);
 
@@ -45,7 +48,7 @@ impl TraceHash {
     }
 }
 
-/// The charges of a check.
+/// The limits that one check charges, with the cost on each.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RequestedCharges {
     pub(super) charges: Vec<(Limit, u64)>,
@@ -61,33 +64,29 @@ impl RequestedCharges {
     }
 }
 
-/// What a client knows about a check.
+/// What a client knows about whether its check was charged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KnownOutcome {
-    /// It was charged.
     Charged,
-    /// It was not charged.
     NotCharged,
-    /// It may have been charged.
     Unknown,
 }
 
-/// A check whose client has stopped waiting.
+/// A check as its client saw it. Times are true time in nanoseconds.
 #[derive(Clone, Debug)]
 pub(super) struct FinishedCheck {
     pub(super) requested: RequestedCharges,
-    /// The true time of the call and of the reply, in nanoseconds.
     pub(super) called_at: u64,
     pub(super) replied_at: u64,
     pub(super) outcome: KnownOutcome,
 }
 
-/// Collects what all parts of the simulation see, and checks the invariants.
+/// The observer that collects events from all parts of the simulation and checks the invariants.
 pub(super) struct Oracle {
-    /// The true time in nanoseconds.
+    /// True time in nanoseconds.
     pub(super) now: u64,
     pub(super) finished_checks: Vec<FinishedCheck>,
-    /// The cost of each request with an id that a client was told is charged, by client and number.
+    /// The cost of each acknowledged check with an idempotency key, by client and sequence number.
     pub(super) charged_by_id: BTreeMap<(usize, u64), u64>,
     pub(super) additions: Vec<Addition>,
     pub(super) same_state: SameState,
@@ -97,23 +96,23 @@ pub(super) struct Oracle {
     pub(super) policies: Policies,
     pub(super) applied_once: AppliedOnce,
     pub(super) votes: Votes,
-    /// Whether some limits are answered from memory.
+    /// Whether nodes hold shares of the limits in `share_limits`.
     pub(super) has_shares: bool,
     pub(super) voters: u64,
-    /// Whether write-offs have ever left a voter without a share.
+    /// Whether write-offs ever left a voter without a quota share.
     pub(super) had_shortage: bool,
     pub(super) local_fallback: FallbackModel,
-    /// The memory for local answers, if the run has callers.
+    /// The memory budget for local fallback counters. `None` unless clients use a real policy.
     pub(super) fallback_bytes: Option<u64>,
     pub(super) shares: ShareModel,
-    /// Whether some limits have `keep`.
     pub(super) has_totals_clients: bool,
-    /// Whether the callers' ledger judges the run. Only then do nodes keep their arrears on disk.
+    /// Only if this is set do nodes persist their deferred writes.
     pub(super) has_ledger_clients: bool,
     pub(super) has_subscribers: bool,
     pub(super) log_times: LogTimes,
     pub(super) totals: TotalsModel,
     pub(super) chains: ChainModel,
+    /// How many snapshots the nodes have restored.
     pub(super) restores: u64,
     /// The first violation of an invariant.
     pub(super) violation: Option<String>,
@@ -158,7 +157,7 @@ impl Oracle {
         }
     }
 
-    /// Adds an event to the trace.
+    /// Adds `words` to the trace hash, and prints the event in a verbose run.
     pub(super) fn record_event(&mut self, describe: impl FnOnce() -> String, words: &[u64]) {
         self.events += 1;
         self.trace.update(self.now);
@@ -172,7 +171,7 @@ impl Oracle {
         self.trace.value()
     }
 
-    /// Keeps the error if it is the first violation.
+    /// Records an error as the run's violation, unless there already is one.
     pub(super) fn require(&mut self, checked: Result<(), String>) {
         if let Err(reason) = checked {
             let now = self.now as f64 / 1e9;
@@ -180,7 +179,7 @@ impl Oracle {
         }
     }
 
-    /// A node applied an entry or restored a snapshot.
+    /// Checks a node's state and time after it has applied an entry or restored a snapshot.
     pub(super) fn on_applied(&mut self, node: usize, now: Now, state: StateDigest) {
         let StateDigest { table, sessions, policy } = state;
         let (time, utc) = (now.time.as_nanos(), now.utc.as_nanos());
@@ -193,25 +192,21 @@ impl Oracle {
         self.require(checked);
     }
 
-    /// A node has applied the entries up to this index.
     pub(super) fn on_applied_index(&mut self, node: usize, index: u64, state: StateDigest) {
         let checked = self.same_state.check_at_index(node, index, state);
         self.require(checked);
     }
 
-    /// A node restored a snapshot.
     pub(super) fn on_restore(&mut self, node: usize) {
         self.restores += 1;
         self.record_event(|| format!("node {node} takes over a snapshot"), &[2, node as u64]);
     }
 
-    /// A node put a policy in force.
     pub(super) fn on_policy_switch(&mut self, version: u64, now: Now) {
         let checked = self.policies.on_switch(version, now);
         self.require(checked);
     }
 
-    /// The log told a node that this vote is on disk.
     pub(super) fn on_vote_saved(&mut self, node: usize, vote: Option<Vote>) {
         if self.votes.on_saved(node, vote) {
             let words = [3, node as u64, vote.map_or(0, |vote| vote.term)];

@@ -1,9 +1,9 @@
-//! Watches the product's host in a simulated node, and reports its state to the oracle after each
-//! entry.
+//! The state machine of a simulated node: the real `ServiceHost`, which reports its state to the
+//! oracle after each entry.
 //!
-//! The invariants need policies with rising numbers, which real versions are not. So a change in
-//! the log is just a number here. Each node makes a real policy and a real identity of it. Only
-//! orders for credits are in the log as the product writes them.
+//! The invariants need increasing policy versions, and real versions have no order. A policy change
+//! in the log is therefore only a number, from which each node generates a real policy and an
+//! identity. Only credit changes use the real encoding.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -31,29 +31,29 @@ use super::limits::{self, IDENTITY};
 use super::share_limits::{self, FLOODED_KEYS_MAX, ShareLimit};
 use super::totals_clients;
 
-/// The most counters. So few that the leader has to look for room at every request.
+/// The table's capacity. It is so small that the leader must check for space on every request.
 const KEYS_MAX: u64 = 2000;
 
-/// Policies from this version on need the rules in the lowest byte of their version.
+/// From this policy version on, the low byte is the apply version that the policy requires.
 const VERSIONED_POLICIES_FROM: u64 = 1 << 32;
 
-/// The version of a policy that needs these rules. It rises with `serial`.
+/// Returns a policy version that requires apply version `rules`. Versions increase with `serial`.
 pub(super) fn policy_requiring(rules: u8, serial: u64) -> u64 {
     VERSIONED_POLICIES_FROM + (serial << 8) + u64::from(rules)
 }
 
 pub(super) struct SimHost {
     node: usize,
+    /// Whether the node stands for an old release, which supports only apply version 1.
     is_legacy: bool,
-    /// Whether the run has callers, and so real limits.
+    /// Whether clients use a real policy, as in every scenario with a local fallback budget.
     has_fallback_clients: bool,
     has_totals_clients: bool,
     has_ledger_clients: bool,
     has_subscribers: bool,
     inner: ServiceHost,
-    /// A hash of the records, as a snapshot has them.
     records_hash: AtomicU64,
-    /// The state after the last entry.
+    /// The state after the last applied entry.
     last_state: Mutex<Option<StateDigest>>,
     oracle: SharedOracle,
 }
@@ -93,7 +93,7 @@ impl SimHost {
         &self.inner.service
     }
 
-    /// Puts a policy in force whose origin is this number, and adds an identity.
+    /// Activates policy `number` and adds an identity, so that snapshots have records to carry.
     fn activate_policy(&self, number: u64, now: Now) {
         let text = format!(
             "schema = 1\n[api.sim]\nsubject.account = ['key']\n\
@@ -117,23 +117,23 @@ impl SimHost {
         self.hash_records();
     }
 
+    /// Returns whether `change` is a real operator change, as opposed to a policy version.
     fn is_credit_change(&self, change: &[u8]) -> bool {
         self.has_subscribers && change.len() > size_of::<u64>()
     }
 
     fn hash_records(&self) {
-        // The bytes have names and identities in no fixed order.
+        // Names and identities are saved in no fixed order, so sort the bytes.
         let mut bytes = self.inner.save_records().bytes.to_vec();
         bytes.sort_unstable();
         self.records_hash.store(crc32c::crc32c(&bytes).into(), Ordering::Relaxed);
     }
 
-    /// The state after the last applied entry.
     pub(super) fn last_state(&self) -> Option<StateDigest> {
         *self.last_state.lock().unwrap()
     }
 
-    /// A hash of all that the state's own hash leaves out.
+    /// Hashes what the state's own hash omits: sessions, reservations and records.
     fn sessions_hash(&self) -> u64 {
         let (opened, saved) = self.state().saved_sessions();
         let mut hash = TraceHash::default();
@@ -243,7 +243,7 @@ impl Host for SimHost {
 
 impl Audit for SimHost {
     fn on_time_advanced(&self, now: Now) {
-        // There is no hash while a snapshot is written.
+        // The hash is unavailable while a snapshot is being written.
         let table = self.state().hash(now).unwrap_or_default();
         let state =
             StateDigest { table, sessions: self.sessions_hash(), policy: self.policy_version() };

@@ -1,5 +1,8 @@
-//! Simulated callers who keep a ledger of what they were told. They ask the product's service, for
-//! kept limits with each `when_unavailable`, for one that answers from memory, and for a chain.
+//! Clients that keep their own ledger of what they were served, for comparison with the usage
+//! totals.
+//!
+//! Requests go through the service. There is one path for each `when_unavailable` mode, one for
+//! quota shares, and one for a fallback chain.
 
 use std::sync::Arc;
 
@@ -29,29 +32,28 @@ overage = { per = ['user'], calendar = '20/day', keep = '9day' }
 
 pub(super) const PATHS: [&str; 5] = ["/local", "/deny", "/allow", "/memory", "/chain"];
 
-/// How a user asks. Each manner is one customer.
+/// A customer, named after how it sends requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum User {
-    /// Once, without an id, and with a short deadline.
+    /// Makes one attempt, without an idempotency key.
     ShortDeadline,
-    /// Once, without an id or a deadline.
+    /// Makes one attempt, without an idempotency key.
     NoDeadline,
-    /// With an id, until an answer is no error or it has tried three times. It has some charges
-    /// refunded.
+    /// Retries an error with the same idempotency key, for up to three attempts. Sometimes requests
+    /// a refund.
     Retrying,
-    /// With an id, and once more after each allow, as if that was lost.
+    /// Also repeats each allowed request once, as if the response had been lost.
     Replaying,
 }
 
 pub(super) const USERS: [User; 4] =
     [User::ShortDeadline, User::NoDeadline, User::Retrying, User::Replaying];
 
-/// A request that its user may send again.
 struct PendingRequest {
-    /// Its place in the ledger, which is also its id.
+    /// The request's index in the ledger, which is also its idempotency key.
     number: usize,
     attempts: u64,
-    /// The node of the present try, when that was sent, and its answer. `None` is an error.
+    /// The node, call time and reply of the current attempt.
     in_flight: Option<(usize, u64, oneshot::Receiver<Option<Verdict>>)>,
 }
 
@@ -59,7 +61,8 @@ pub(super) struct LedgerClients {
     random: Random,
     pending: Vec<PendingRequest>,
     pub(super) ledger: Vec<LedgerEntry>,
-    /// Whether the memory is full at times. It then forgets request ids, so users send none.
+    /// Whether nodes run out of memory at times. Nodes then drop idempotency keys, so clients send
+    /// none.
     pub(super) has_memory_pressure: bool,
 }
 
@@ -72,7 +75,6 @@ impl LedgerClients {
         self.pending.is_empty()
     }
 
-    /// Takes answers, and sends tries. Only begins new requests if `asks` is set.
     pub(super) fn step(&mut self, world: &mut World, may_send: bool) {
         if may_send && world.tick > 500 && self.random.chance_per_mille(100) {
             self.start_request(world.wall_time());
@@ -118,7 +120,7 @@ impl LedgerClients {
         self.ledger.push(entry);
     }
 
-    /// Returns whether the request is still open.
+    /// Polls the current attempt or sends the next. Returns false once the request is finished.
     fn advance(&mut self, world: &mut World, request: &mut PendingRequest) -> bool {
         let entry = &mut self.ledger[request.number];
         let Some((node, called_at, receiver)) = &mut request.in_flight else {
@@ -161,8 +163,8 @@ impl LedgerClients {
             (User::ShortDeadline | User::NoDeadline, _) => false,
             (User::Replaying, Ok(Some(Verdict::Allow))) => !was_served,
             (_, Ok(Some(_))) => false,
-            // If it gave up after an allow, no node could know whether it has heard that, and a gap
-            // would be right.
+            // Keep retrying after an allow. Otherwise no node could know whether the caller
+            // received the allow, and a gap would be justified.
             (_, Ok(None)) => request.attempts < 3 || entry.units < 0 || was_served,
             (_, Err(_)) => true,
         }
@@ -184,7 +186,6 @@ fn with_request<R>(
     f(Request { values: &values, costs: &[cost] })
 }
 
-/// The charges of a user's requests for a path.
 pub(super) fn resolve_charges(service: &Service, path: &str, user: User) -> Vec<Charge> {
     let loaded = service.loaded();
     let handle = loaded.policy.find_handle("bill", None).unwrap();
@@ -198,7 +199,7 @@ pub(super) fn resolve_charges(service: &Service, path: &str, user: User) -> Vec<
     charges
 }
 
-/// Makes one try at a node.
+/// Sends one attempt. Returns `None` for an error response.
 async fn send_attempt(
     decider: Arc<SharedDecider>,
     entry: LedgerEntry,

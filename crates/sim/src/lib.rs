@@ -1,44 +1,55 @@
-//! Simulates a whole cluster in one thread. Each node runs its real code, from the proposals down
-//! to the bytes of its log. Network, disks and clocks are simulated. Everything random comes from
-//! one seed, so the same seed gives the same run, event by event.
+//! A deterministic simulation of a Tollkeeper cluster.
 //!
-//! A run has two phases. In the first, things go wrong: the network is slow, loses data or is cut;
-//! nodes lose power, and with it all data that was not synced; nodes stand still; wall clocks are
-//! set; disks fail. In the second phase all faults end, and every node must decide again. Only a
-//! firewall that lets nobody connect to one of the nodes may stay. `invariants` has one file for
-//! each thing that must always hold. A run is void if a planned fault did not happen, and never
-//! because of a violation. `situations` builds what seeds reach only by luck.
+//! Distributed bugs depend on rare interleavings, which tests with real processes seldom reach and
+//! cannot reproduce. This crate runs the real node code, from proposals down to the bytes of the
+//! log, on one thread with a simulated network, disks and clocks. All randomness comes from one
+//! seed, so a seed reproduces its run event by event.
 //!
-//! A run *with shares* also has limits that are answered from memory, with `customers` of their own
-//! and some more faults. One in four of these runs has only mild faults, and must hold more.
+//! A run begins with a safety phase, which injects faults: latency, packet loss, partitions, power
+//! failures that lose unsynced data, pauses, wall-clock steps and disk errors. In the healing phase
+//! the faults end, and every node must decide requests again, although one node may stay behind a
+//! firewall that blocks inbound connections. `invariants` has one file for each property that must
+//! hold throughout. A run in which a planned fault never fired is void, unless it found a
+//! violation.
 //!
-//! A run *with outages* has `callers` of the product's service in place of the clients, and longer
-//! faults. They get local answers.
+//! # Scenarios
 //!
-//! A run *with totals* has `payers` in their place, whose limits have `keep` or are links of a
-//! chain.
+//! `world` drives a run. Each scenario has its own clients:
 //!
-//! A run *with plans* has `subscribers`, who use a split chain and buy credits for it. A calculator
-//! that is never told an estimate judges their bills after each answer.
+//! - `clients` have every request decided through the log. This is the basic scenario.
+//! - `share_clients` use limits with quota shares, under additional faults. One run in four has
+//!   only mild faults or none, and stricter invariants.
+//! - `fallback_clients` call the service during long outages, and get local decisions.
+//! - `totals_clients` and `ledger_clients` use limits with usage totals, and fallback chains.
+//! - `subscribers` use a split chain and buy credits. After each response, their bill is compared
+//!   with a model that never sees an estimate.
+//! - `writers` are Redis connections that get early replies.
 //!
-//! A run *with early replies* has `writers`, which are connections of Redis clients.
+//! `situations` scripts cases that random runs rarely reach. In `self_replacement`, a node loses
+//! its disk and rejoins.
 //!
-//! `seats` has runs of its own, in which a node loses its disk and replaces itself.
+//! # Running
 //!
 //! ```text
-//! cargo test -p tollkeeper-sim                             # a few seeds
-//! TOLLKEEPER_SIM_SEEDS=1000 .ci/long campaign shares outages totals bills plans seats  # many, in an optimized build
-//! TOLLKEEPER_SIM_SEED=7 cargo test -p tollkeeper-sim tests::seeds -- --nocapture    # with its trace
+//! # A few seeds.
+//! cargo test -p tollkeeper-sim
+//! # Many seeds, in an optimized build.
+//! TOLLKEEPER_SIM_SEEDS=1000 .ci/long campaign shares outages totals bills plans seats
+//! # One seed, with its trace.
+//! TOLLKEEPER_SIM_SEED=7 cargo test -p tollkeeper-sim tests::seeds -- --nocapture
 //! ```
 //!
-//! Each node has a tokio runtime with a paused clock. The world advances the runtimes by one
-//! millisecond each, in random order. When a node loses power, its runtime is dropped with all
-//! tasks. The network is our own, behind `cluster::peer::Net`, and not that of the crate turmoil.
-//! turmoil does not resend lost data, so one loss would end a connection, where TCP is only late.
-//! It also cannot pause a node while the clock goes on.
+//! # Design
 //!
-//! The whole crate is a test, so the program has none of it. It uses the other crates as a node
-//! does, with the small thresholds of `tuning`.
+//! Each node has a tokio runtime with a paused clock. Each tick advances every runtime by one
+//! millisecond, in random order. A power failure drops the runtime with all its tasks.
+//!
+//! The network is implemented here, behind `cluster::peer::Net`, because turmoil does not fit. It
+//! does not retransmit, so one lost packet would end a connection that TCP would only delay. It
+//! also cannot pause a node while time continues.
+//!
+//! The crate is compiled only for tests. It uses the other crates as a node does, with the small
+//! thresholds in `tuning`.
 
 #![cfg(test)]
 

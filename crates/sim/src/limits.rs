@@ -1,4 +1,4 @@
-//! The limits that simulated clients are charged on, and the guarantee of each.
+//! The limits of the basic scenario. Clients build their charges directly, without a policy.
 
 use tollkeeper_disk::{InstanceIdentity, LimitName};
 use tollkeeper_engine::charge::{Charge, ChargeOn, LimitId};
@@ -7,7 +7,7 @@ use tollkeeper_engine::key::{KeySpace, Seed};
 use tollkeeper_engine::quota::{Align, Kind, Quota};
 use tollkeeper_engine::time::{Nanos, UtcTime};
 
-/// The secret from which the cluster derives its keys.
+/// The secret from which the cluster derives counter keys.
 pub(super) const SEED: [u8; 16] = [5; 16];
 
 pub(super) const CLUSTER: [u8; 16] = [9; 16];
@@ -15,62 +15,52 @@ pub(super) const CLUSTER: [u8; 16] = [9; 16];
 pub(super) const IDENTITY: InstanceIdentity =
     InstanceIdentity { id: CLUSTER, seed: SEED, created_at: UtcTime::from_nanos(0) };
 
-/// The version of the first policy.
 pub(super) const FIRST_POLICY: u64 = 1;
 
-/// How many keys [`Limit::PerKey`] has.
+/// The number of keys of [`Limit::PerKey`].
 pub(super) const KEYS: u64 = 40;
 
 /// How many permits may be held at once.
 pub(super) const PERMITS: u64 = 4;
 
-/// For how long a permit is given.
 pub(super) const LEASE: Nanos = Nanos::new(400_000_000);
 
-/// The buckets at which requests wait for their turn.
 pub(super) const QUEUES: [Limit; 2] = [Limit::Queue(2), Limit::Queue(3)];
 
 const DAY: Nanos = Nanos::from_secs(86_400);
 
-/// A limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Limit {
-    /// A bucket that all clients use: 20 a second, at most 10 at once.
+    /// A bucket that all clients contend for.
     Hot,
-    /// At most 30 in any two seconds.
     Sliding,
-    /// A bucket that refills in a day, so next to nothing returns during a run.
+    /// A bucket so slow that it hardly refills during a run.
     DayBucket,
-    /// At most 80 in a day.
     Day,
-    /// A bucket for each of a few keys.
     PerKey(u64),
-    /// A bucket with so many units a second, at which requests may wait for a second.
+    /// A bucket with this rate per second, which delays requests by up to a second.
     Queue(u64),
-    /// The first charge of every check of several limits.
+    /// The first charge of a multi-limit check. It never denies, and must always equal `TwinAfter`.
     TwinBefore,
-    /// The last charge of the same checks.
     TwinAfter,
-    /// Counts all units of some requests without an id.
+    /// Counts the units of some checks without an idempotency key, and never denies.
     Total,
-    /// Counts all units of the requests with an id.
+    /// Counts the checks with an idempotency key.
     TotalById,
-    /// Permits.
     Permits,
     /// A level for reservations.
     Budget,
-    /// A level that only amendments raise. The key [`SUM_KEY`] of a Redis client counts the same.
+    /// A level that only amendments raise.
     Amended,
 }
 
-/// The guarantee of a limit: an interval admits at most `burst`, plus `units` for each `window`
-/// that passes in it.
+/// The maximum that a limit may admit in an interval: `burst`, plus `units` per `window_nanos`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bound {
     pub(super) burst: u64,
     pub(super) units: u64,
     pub(super) window_nanos: u64,
-    /// Whether the guarantee is only about intervals of at most one window.
+    /// If true, the bound is `burst` alone, and covers only intervals of up to one window.
     pub(super) is_per_window: bool,
 }
 
@@ -92,6 +82,7 @@ impl Limit {
         quota.unwrap()
     }
 
+    /// Returns the admission bound, or `None` if the limit does not limit a rate.
     pub(super) fn bound(self) -> Option<Bound> {
         let bucket = |units, window: Nanos, burst| Bound {
             burst,
@@ -110,7 +101,7 @@ impl Limit {
                 window_nanos: Nanos::from_secs(2).get(),
                 is_per_window: true,
             }),
-            // The window opens with the first charge, and a run is shorter than a day.
+            // The window opens with the first charge, and outlasts the run.
             Self::Day => Some(bucket(0, DAY, 80)),
             Self::TwinBefore
             | Self::TwinAfter
@@ -122,6 +113,7 @@ impl Limit {
         }
     }
 
+    /// Returns the limit id and the key's value.
     fn number(self) -> (u16, u64) {
         match self {
             Self::Hot => (1, 0),
@@ -144,7 +136,8 @@ impl Limit {
         let (number, value) = self.number();
         let space = KeySpace::derive(&Seed::new(SEED), [&number.to_le_bytes()[..]]);
         let key = space.key_of_one(&value.to_le_bytes());
-        // A slower quota for some checks. The bound holds only if the bucket keeps its units.
+        // Some checks use a slower quota. The bound holds only if the counter keeps its used units
+        // across quota changes.
         let slower = Quota::bucket(14, Nanos::from_secs(1), 10).unwrap();
         let quota = if matches!(self, Self::Hot) && cost > 1 { slower } else { self.quota() };
         let on = match self {
@@ -155,7 +148,7 @@ impl Limit {
     }
 }
 
-/// The names of the limits, for snapshots.
+/// Returns the limits' names, which a snapshot needs.
 pub(super) fn names() -> Vec<LimitName> {
     let name = |number: u16, kind| LimitName {
         id: LimitId(number),

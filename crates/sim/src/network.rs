@@ -1,7 +1,8 @@
-//! The simulated network. A connection has a pipe in each direction, which keeps the order of bytes
-//! as TCP does. Lost data is sent again, so it arrives late. Data that is sent during a cut arrives
-//! after it, unless a node closes the connection first. A firewall can also let nobody connect to a
-//! node, while the node can connect to all others.
+//! A simulated TCP network between the nodes.
+//!
+//! A connection is two pipes, each reliable and ordered. As with TCP, packet loss appears as delay,
+//! and a partition holds data back until it is repaired. Only a reset or a crash loses data. Times
+//! are in ticks.
 
 use core::pin::Pin;
 use core::task::{Context, Poll, Waker};
@@ -18,36 +19,33 @@ use tollkeeper_cluster::types::NodeId;
 
 use super::random::Random;
 
-/// The most bytes on their way in one pipe.
+/// A writer blocks when this many bytes are unread.
 const PIPE_BYTES_MAX: usize = 256 << 10;
 
-/// Lost data is sent again after a random time. These are the shortest and the longest one, in
-/// ticks.
+/// The minimum and maximum delay that a lost packet adds.
 const RETRANSMIT_TICKS: (u64, u64) = (20, 220);
 
-/// How long to wait before trying again to connect during a cut.
+/// How often a blocked connection attempt is retried.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 
-/// The whole network. All clones share it.
+/// A shared handle to the network.
 #[derive(Clone)]
 pub(super) struct Network(Arc<Mutex<State>>);
 
-/// What happened to the data, for checking that the planned faults took place.
+/// Counts that show whether the network faults had any effect.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct TrafficStats {
-    /// How often data was sent.
     pub(super) sent: u64,
-    /// How often data was lost and sent again.
     pub(super) lost: u64,
-    /// How often a cut delayed data or a connection.
+    /// Operations that a partition or the firewall held back.
     pub(super) delayed: u64,
-    /// How many connections broke.
     pub(super) broken: u64,
 }
 
 struct State {
     now: u64,
     random: Random,
+    /// The minimum and maximum one-way delay.
     latency: (u64, u64),
     loss_per_mille: u64,
     blocked: Blocked,
@@ -57,12 +55,11 @@ struct State {
     traffic: TrafficStats,
 }
 
-/// What does not get through.
 #[derive(Default)]
 struct Blocked {
-    /// From the first node to the second one.
+    /// The blocked directions, as `(from, to)`.
     partitions: BTreeSet<(usize, usize)>,
-    /// A node behind a firewall that only lets connections out.
+    /// A node that receives nothing on inbound connections. Its outbound connections still work.
     firewalled: Option<usize>,
 }
 
@@ -83,17 +80,21 @@ impl Blocked {
 struct Node {
     boot: u64,
     is_listening: bool,
+    /// Connections that await `accept`, each with the node that dialed.
     backlog: VecDeque<(Endpoint, usize)>,
     accept_waker: Option<Waker>,
 }
 
+/// One direction of a connection.
 struct Pipe {
     from: usize,
     to: usize,
     /// The node that accepted the connection.
     acceptor: usize,
+    /// Chunks in flight, with their delivery times.
     queue: VecDeque<(u64, Bytes)>,
     bytes: usize,
+    /// No later chunk arrives before this time, which preserves the order.
     last_delivery_at: u64,
     closes_at: Option<u64>,
     is_broken: bool,
@@ -130,7 +131,6 @@ impl Network {
         self.0.lock().unwrap()
     }
 
-    /// The network as this node sees it.
     pub(super) fn interface(&self, node: usize) -> Arc<dyn Net> {
         Arc::new(Interface { network: self.clone(), node })
     }
@@ -139,7 +139,7 @@ impl Network {
         self.lock().traffic
     }
 
-    /// Advances the network to this tick.
+    /// Advances the time, and wakes the readers whose data has arrived.
     pub(super) fn tick(&self, now: u64) {
         let mut state = self.lock();
         state.now = now;
@@ -160,11 +160,11 @@ impl Network {
         self.lock().latency = (min_latency, max_latency);
     }
 
-    /// Sets how many of a thousand sends are lost.
     pub(super) fn set_loss(&self, in_thousand: u64) {
         self.lock().loss_per_mille = in_thousand;
     }
 
+    /// Blocks traffic in one direction.
     pub(super) fn partition(&self, from: usize, to: usize) {
         self.lock().blocked.partitions.insert((from, to));
     }
@@ -173,27 +173,27 @@ impl Network {
         self.lock().blocked.partitions.remove(&(from, to));
     }
 
-    /// From now on, nobody can connect to this node. That ends for the node before it.
+    /// Puts `node` behind the firewall, in place of any previous node.
     pub(super) fn block_inbound(&self, node: usize) {
         self.lock().blocked.firewalled = Some(node);
     }
 
-    /// Ends all cuts, losses and delays. The firewall stays.
+    /// Ends all partitions, loss and extra latency. The firewall stays.
     pub(super) fn heal(&self) {
         let mut state = self.lock();
         state.blocked.partitions.clear();
         (state.loss_per_mille, state.latency) = (0, (1, 2));
     }
 
-    /// Breaks all connections between two nodes.
+    /// Resets all connections between two nodes.
     pub(super) fn reset(&self, one: usize, other: usize) {
         self.break_pipes(|pipe| {
             (pipe.from.min(pipe.to), pipe.from.max(pipe.to)) == (one.min(other), one.max(other))
         });
     }
 
-    /// A node lost power, and the data that it sent is lost. If `is_silent`, the other nodes notice
-    /// it only because nothing comes any more. Else their connections break at once.
+    /// Discards the node's data in flight. Its peers see a connection reset, unless `is_silent` is
+    /// set.
     pub(super) fn crash(&self, node: usize, is_silent: bool) {
         let mut state = self.lock();
         state.nodes[node].boot += 1;
@@ -205,6 +205,7 @@ impl Network {
             pipe.bytes = 0;
         }
         drop(state);
+        // Dropping an endpoint takes the lock.
         drop(backlog);
         if !is_silent {
             self.break_pipes(|pipe| pipe.from == node || pipe.to == node);
@@ -247,6 +248,7 @@ impl State {
         id
     }
 
+    /// Returns the delay of one packet, including retransmissions.
     fn random_delay(&mut self) -> u64 {
         let (min_latency, max_latency) = self.latency;
         let mut delay = self.random.between(min_latency, max_latency);
@@ -275,7 +277,6 @@ fn node_index(address: &str) -> io::Result<usize> {
     number.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, address.to_owned()))
 }
 
-/// The address of a node.
 pub(super) fn address(node: usize) -> String {
     format!("node-{node}:1")
 }
@@ -448,7 +449,7 @@ impl Drop for Endpoint {
     fn drop(&mut self) {
         let mut state = self.network.lock();
         let now = state.now;
-        // A node without power does not close its connections.
+        // A crashed node does not close its connections.
         let is_alive = state.nodes[self.node].boot == self.boot;
         let mut woken = Vec::new();
         for (id, is_outgoing) in [(self.write_pipe, true), (self.read_pipe, false)] {

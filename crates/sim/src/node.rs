@@ -1,5 +1,7 @@
-//! A simulated node, with its disks, its clocks, and a single-threaded runtime whose time only the
-//! world advances.
+//! A simulated machine, and the node process that runs on it.
+//!
+//! Each process has its own single-threaded tokio runtime with a paused clock, which advances only
+//! when the simulation runs it. A crash drops the runtime, and with it all tasks.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -31,25 +33,27 @@ use super::network::{Network, address};
 use super::random::Random;
 use super::tuning::SMALL;
 
-/// Small, so that a run fills many segments.
+/// Small, so that a short run rotates and purges log segments.
 const SEGMENT_BYTES: u64 = 64 << 10;
 
+/// A machine: the disks, clocks and settings that outlive a process.
 pub(super) struct Node {
+    /// The index in the simulation.
     pub(super) number: usize,
-    /// Its id in the cluster. It changes if the node replaces itself.
+    /// The Raft node id, which changes when the node is replaced.
     pub(super) id: u64,
     pub(super) data_disk: FaultyDisk,
     pub(super) log_disk: FaultyDisk,
-    /// Whether its disk reports that no room is left.
+    /// Whether the disk reports that it has no free space.
     pub(super) is_full: Arc<AtomicBool>,
-    /// Whether writes of its log do not return.
     pub(super) is_log_hung: Arc<AtomicBool>,
     pub(super) wall_offset: Arc<AtomicI64>,
     pub(super) drift_ppm: i64,
+    /// Incremented at each start and each crash.
     pub(super) boot: u64,
-    /// Whether it runs the first version.
+    /// Whether the node simulates the first release.
     pub(super) is_legacy: bool,
-    /// The highest protocol version that it knows, if it runs a version between that and this one.
+    /// The highest peer protocol that the node advertises. `None` for the current one.
     pub(super) protocol: Option<u16>,
     pub(super) timing: Timing,
     pub(super) replies_early: bool,
@@ -57,28 +61,28 @@ pub(super) struct Node {
     pub(super) log_bytes_max: Option<u64>,
     pub(super) process: Option<RunningNode>,
     pub(super) paused_until: Option<u64>,
-    /// Ticks that passed while the node stood still.
+    /// The ticks that have passed during the current pause.
     pub(super) missed_ticks: u64,
     pub(super) down_until: u64,
-    /// The file of its arrears.
+    /// The contents of the deferred writes file.
     deferred_writes: Vec<u8>,
     random: Random,
 }
 
-/// A node that has power.
+/// One incarnation of a node.
 pub(super) struct RunningNode {
     pub(super) cluster_node: Arc<ClusterNode>,
     pub(super) host: Arc<SimHost>,
-    /// Whether its disk has failed. The node must stop then.
+    /// Set when a log write fails. The node must then stop.
     pub(super) has_failed: Arc<AtomicBool>,
-    /// Whether it has given up its shares, and may lose power without loss.
+    /// Set when a graceful shutdown is complete, so that a power cut loses nothing.
     pub(super) has_left: Arc<AtomicBool>,
     pub(super) decider: Arc<SharedDecider>,
     clocks: Arc<SimClocks>,
     runtime: tokio::runtime::Runtime,
 }
 
-/// The id of a node in its cluster.
+/// Returns the initial Raft node id of the node with this index.
 pub(super) fn id(node: usize) -> u64 {
     node as u64 + 1
 }
@@ -113,12 +117,11 @@ impl Node {
         }
     }
 
-    /// Opens its snapshots.
     pub(super) fn open_data_directory(&self) -> Result<DataDirectory, DiskError> {
         DataDirectory::open_storage(self.data_disk.clone(), "home".to_owned(), IDENTITY)
     }
 
-    /// Starts the node with what its disks have.
+    /// Starts a process that recovers from the node's disks.
     pub(super) fn start(
         &mut self,
         network: &Network,
@@ -225,7 +228,8 @@ impl Node {
         Ok(())
     }
 
-    /// Replays the log on its disk up to an entry. Returns the last applied index and the state.
+    /// Replays the node's snapshot and log offline, up to index `to`. Returns the index reached and
+    /// the state there.
     pub(super) fn replay(
         &self,
         to: Option<u64>,
@@ -252,7 +256,8 @@ impl Node {
         Ok((replayed.to, host.last_state()))
     }
 
-    /// Ends its run, and leaves in the file what the product would have there.
+    /// Ends the process, and stores what its successor will find: the deferred writes after a
+    /// graceful shutdown, and otherwise only their gaps.
     pub(super) fn save_deferred_writes(&mut self) {
         let Some(process) = self.process.take() else { return };
         process.install_clock();
@@ -269,7 +274,7 @@ impl Node {
         });
     }
 
-    /// Gives a node without power empty disks and a new id.
+    /// Replaces the machine with an empty one that has the Raft node id `id`.
     pub(super) fn wipe(&mut self, id: u64) {
         self.id = id;
         self.data_disk = FaultyDisk::default();
@@ -278,7 +283,8 @@ impl Node {
         self.is_full.store(false, Ordering::Relaxed);
     }
 
-    /// Takes the power away. Data that was not synced may survive or not.
+    /// Cuts the power. Unsynced writes may be lost, and peers may or may not see a connection
+    /// reset.
     pub(super) fn crash(&mut self, network: &Network) {
         let is_silent = self.random.chance_per_mille(500);
         network.crash(self.number, is_silent);
@@ -291,8 +297,7 @@ impl Node {
 }
 
 impl RunningNode {
-    /// Runs the node for one tick. First lets the missed ticks pass at once, as for a process that
-    /// stood still.
+    /// Runs the process for one tick, after skipping the `missed` ticks of a pause.
     pub(super) fn run(&self, missed: u64) {
         self.install_clock();
         if missed > 0 {
@@ -303,24 +308,24 @@ impl RunningNode {
         self.runtime.block_on(async { tokio::time::sleep(Duration::from_millis(1)).await });
     }
 
-    /// Makes the service, which reads the system's clock, read this node's.
+    /// Makes this thread's `SystemClock` read this node's clock. All nodes share the thread, so
+    /// call this before calling into the service.
     pub(super) fn install_clock(&self) {
         SystemClock::simulate_raw(self.clocks.read().raw);
     }
 
-    /// The time by this node's clock. `None` before the first entry.
+    /// Returns the cluster time according to this node's clock. `None` before the first entry.
     pub(super) fn now(&self) -> Option<Now> {
         self.cluster_node.proposals.applied().now_at(self.clocks.read().raw)
     }
 
-    /// Asks the node something that depends on Raft's clock. Outside its runtime, that is the real
-    /// one.
+    /// Calls `question` inside the node's runtime. Outside it, Raft would read the real clock.
     pub(super) fn in_runtime<T>(&self, question: impl FnOnce(&ClusterNode) -> T) -> T {
         let _inside = self.runtime.enter();
         question(&self.cluster_node)
     }
 
-    /// Polls a future as a worker of this node would, at a time when Raft's thread does not run.
+    /// Polls `work` once, as a worker thread would while the Raft thread is not running.
     pub(super) fn poll<T>(&self, work: Pin<&mut dyn Future<Output = T>>) -> Poll<T> {
         self.install_clock();
         self.in_runtime(|_| work.poll(&mut Context::from_waker(Waker::noop())))
@@ -331,7 +336,7 @@ impl RunningNode {
     }
 }
 
-/// Writes the node's log at the speed of a disk, in place of the thread of [`log::Log::open`].
+/// A task that replaces the log's writer thread, with random disk latency.
 struct LogWriter {
     writer: Writer,
     random: Random,
@@ -353,7 +358,7 @@ impl LogWriter {
             }
             self.writer.write_batch();
             if self.has_failed.load(Ordering::Relaxed) {
-                // Nobody was told that the last records are on disk.
+                // The last records were never reported as durable.
                 return;
             }
             self.oracle.lock().unwrap().on_vote_saved(self.node, self.writer.vote());

@@ -1,30 +1,33 @@
-//! What subscribers are sold: a daily plan, then credits, then overage. The path of a request names
-//! its tier and model. Each new policy changes the price, and what the plan includes of one model.
+//! The policy of the subscription scenario: a daily plan, then prepaid credits, then overage.
+//!
+//! A request's path names its tier and model. Each new policy version changes the price, and the
+//! quota of one model.
 
-/// What each tier includes in a day.
+/// The units per day that each tier includes.
 pub(super) const TIERS: [u64; 4] = [30, 45, 70, 120];
 
 pub(super) const MODELS: [Model; 4] = [Model::Small, Model::Large, Model::Excluded, Model::Prepaid];
 
 pub(super) const PRICE_MAX: u64 = 2;
 
-/// The most overage of a day.
+/// The maximum overage per day.
 const CEILING: u64 = 60;
 
+/// The kind of service that a call uses, which determines its quotas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Model {
-    /// It may use the whole plan.
+    /// May use the whole plan.
     #[default]
     Small,
-    /// It may use a part of the plan.
+    /// May use a fraction of the plan.
     Large,
-    /// The plan has a quota of 0 for it.
+    /// Is not included in the plan.
     Excluded,
-    /// It has no overage, so its overruns are debt of the balance.
+    /// May use the whole plan, but has no overage, so an overrun becomes debt on the balance.
     Prepaid,
 }
 
-/// What chooses the quotas of a request. The default has all three links.
+/// The attributes that select a request's quotas. The default product has all three links.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Product {
     pub(super) tier: usize,
@@ -49,7 +52,7 @@ impl Product {
     }
 }
 
-/// The units that an amount of 1 costs.
+/// Returns the units that an amount of 1 costs under `policy`.
 pub(super) fn price(policy: u64) -> u64 {
     1 + policy % PRICE_MAX
 }
@@ -67,6 +70,7 @@ pub(super) fn policy(number: u64) -> String {
     )
 }
 
+/// Formats a quota for each product's route, omitting the products that have none.
 fn quotas(quota_of: impl Fn(Product) -> Option<u64>) -> String {
     let products = (0..TIERS.len()).flat_map(|tier| MODELS.map(|model| Product { tier, model }));
     let entries: Vec<String> = products

@@ -1,4 +1,4 @@
-//! Random numbers from one seed.
+//! The simulation's only source of randomness.
 
 use core::cell::Cell;
 
@@ -8,7 +8,7 @@ std::thread_local! {
     static FOR_RAFT: Cell<Random> = const { Cell::new(Random(0)) };
 }
 
-/// Starts a simulation with this seed on this thread.
+/// Makes Raft's randomness on this thread a function of `seed`.
 pub(super) fn seed_thread(seed: u64) {
     FOR_RAFT.set(Random::new(seed));
     runtime::make_deterministic(next_for_raft);
@@ -21,7 +21,7 @@ fn next_for_raft() -> u64 {
     number
 }
 
-/// SplitMix64.
+/// A SplitMix64 generator.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Random(u64);
 
@@ -37,22 +37,20 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// A new generator, whose numbers do not depend on how often this one is used later.
+    /// Returns an independent generator, so that one component's draws do not shift another's.
     pub(super) fn fork(&mut self) -> Self {
         Self(self.next_u64())
     }
 
-    /// A number from 0 to `bound - 1`.
     pub(super) fn below(&mut self, bound: u64) -> u64 {
         (self.next_u64() >> 11) % bound
     }
 
-    /// A number from `least` to `most`.
+    /// Returns a number in `min..=max`.
     pub(super) fn between(&mut self, min: u64, max: u64) -> u64 {
         min + self.below(max - min + 1)
     }
 
-    /// Returns true this many times in a thousand.
     pub(super) fn chance_per_mille(&mut self, times: u64) -> bool {
         self.below(1000) < times
     }

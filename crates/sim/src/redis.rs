@@ -1,5 +1,7 @@
-//! Simulated Redis clients. Each adds 1 to the same key, in one of several ways, and hears the sum.
-//! At first they send the calls of format 3, and from a random moment on commands and scripts.
+//! A Redis client that increments one key through the log, by scripts, transactions and `WATCH`.
+//!
+//! It starts with the legacy calls of format 3, and switches to commands and scripts at a random
+//! tick.
 
 use tokio::sync::oneshot::error::TryRecvError;
 use tollkeeper_engine::batch::{ANY_POLICY, Command, CommandBatch, Outcome, Outcomes, SubmitError};
@@ -12,7 +14,7 @@ use super::invariants::redis_sum::{Addition, SUM_KEY};
 use super::random::Random;
 use super::world::World;
 
-/// Keeps a long list beside a count of its items. Both expire soon, and must always agree.
+/// Increments the sum. Also keeps a short-lived list and a count of its items, which must agree.
 const SCRIPT: &str = "for i = 1, tonumber(ARGV[2]) do end
     local count = tonumber(redis.call('get', 'count') or 0)
     if redis.call('llen', 'list') ~= count then return redis.error_reply('the list differs') end
@@ -25,15 +27,15 @@ const SCRIPT: &str = "for i = 1, tonumber(ARGV[2]) do end
 
 pub(super) struct RedisClient {
     random: Random,
-    /// The tick from which it sends no calls.
+    /// The tick at which the client stops sending legacy calls.
     upgrades_at: u64,
-    /// What its `WATCH` has got, and the sum that it has read then.
+    /// The watch token, and the sum that was read with it.
     watched: Option<(Vec<u8>, i64)>,
-    /// Whether it has heard that the cluster has the script.
+    /// Whether a reply has shown that the cluster has the script.
     has_sent_script: bool,
-    /// The node that was asked, its boot, the time of the call, and its answer.
+    /// The node, its boot count, the call time and the reply.
     pending: Option<(usize, u64, u64, ReplyReceiver)>,
-    /// Whether that request adds 1.
+    /// Whether the pending request increments the sum.
     adds: bool,
     next_at: u64,
 }
@@ -49,7 +51,6 @@ impl RedisClient {
         self.pending.is_none()
     }
 
-    /// Takes an answer, or sends a request if `asks` is set.
     pub(super) fn step(&mut self, world: &mut World, may_send: bool) {
         if let Some((node, boot, called_at, answer)) = &mut self.pending {
             let called_at = *called_at;
@@ -83,7 +84,7 @@ impl RedisClient {
         }
     }
 
-    /// Also uses another key, which expires.
+    /// Returns an increment of the sum, and a random call on another, expiring key.
     fn legacy_calls(&mut self) -> CommandBatch {
         let (name, millis) = ([self.random.below(8) as u8], self.random.between(1, 900) as i64);
         let others = [
@@ -120,7 +121,7 @@ impl RedisClient {
                 &[&[b"set", SUM_KEY, sum.as_bytes()], &[b"incr", SUM_KEY]],
             );
         } else if choice <= 1 {
-            // Both are quick, so nothing comes between them.
+            // Both commands are quick, so nothing runs between them.
             push(0, b"", &[&[b"incrby", SUM_KEY, b"0"]]);
             push(0, b"", &[&[b"watch", SUM_KEY]]);
         } else if choice == 2 {
@@ -132,7 +133,7 @@ impl RedisClient {
         } else {
             let (hash, millis) =
                 (sha1_hex(SCRIPT.as_bytes()), self.random.between(1, 80).to_string());
-            // Too many for the first try.
+            // 30,000 iterations exceed the budget of the first attempt.
             let rounds: &[u8] = if choice == 3 { b"30000" } else { b"0" };
             match self.has_sent_script {
                 true => push(0, b"", &[&[b"evalsha", &hash, b"0", millis.as_bytes(), rounds]]),
@@ -149,7 +150,8 @@ impl RedisClient {
         CommandBatch::for_store(command, request)
     }
 
-    /// The sum in an answer. `None`: the request was ignored, or its transaction has aborted.
+    /// Returns the sum in the reply, or `None` if the request was ignored or its transaction
+    /// aborted.
     fn parse_sum(&mut self, outcomes: &Outcomes) -> Result<Option<i64>, String> {
         let mut sum =
             match (&outcomes.list[..], outcomes.call_outcomes.first().map(|called| called.reply)) {

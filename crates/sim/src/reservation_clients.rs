@@ -1,5 +1,4 @@
-//! Simulated clients with reservations. Each sends a step again, to any node, until it is answered.
-//! Some never settle.
+//! A client that reserves units, and then extends, settles, cancels or abandons the reservation.
 
 use tokio::sync::oneshot::error::TryRecvError;
 use tollkeeper_engine::batch::{Command, CommandBatch, Outcome, Outcomes};
@@ -15,12 +14,11 @@ use super::world::World;
 pub(super) struct ReservationClient {
     random: Random,
     last_id: Option<RequestId>,
-    /// What the client sends until it is answered.
+    /// The batch to retry until its outcome is known.
     outstanding: Option<CommandBatch>,
-    /// The node that was asked, its boot, and its answer.
+    /// The node, its boot count and the reply of the current attempt.
     pending: Option<(usize, u64, ReplyReceiver)>,
     next_at: u64,
-    /// The sum of all settlements.
     pub(super) settled: u64,
 }
 
@@ -33,7 +31,6 @@ impl ReservationClient {
         self.outstanding.is_none()
     }
 
-    /// Takes an answer, or sends a step. Only begins a new reservation if `asks` is set.
     pub(super) fn step(&mut self, world: &mut World, may_send: bool) {
         if let Some((node, boot, answer)) = &mut self.pending {
             match answer.try_recv() {
@@ -60,6 +57,7 @@ impl ReservationClient {
         }
     }
 
+    /// Returns a batch that makes a reservation, or that opens the session if there is none yet.
     fn new_reservation(&mut self) -> CommandBatch {
         let Some(id) = &mut self.last_id else {
             return CommandBatch {
@@ -95,6 +93,7 @@ impl ReservationClient {
                 let id = receipt.id;
                 let amounts = vec![Amount::exactly(Meter(1), self.random.below(200))];
                 let step = match self.random.below(8) {
+                    // Abandon the reservation, so that it expires.
                     0 => return Ok(()),
                     1 => Step::Cancel(id),
                     2 | 3 => Step::Prolong { id, totals: amounts, lease: None },

@@ -1,5 +1,7 @@
-//! A stranger takes the place of the third of three nodes, and sends what no node would. The other
-//! two must go on, and decide.
+//! Tests in which an impostor takes the place of the third node and sends invalid messages. The
+//! other two nodes must keep running.
+//!
+//! Also defines `TestCluster`, which other scripted tests share.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -33,13 +35,13 @@ use super::network::{Network, address};
 use super::node::{Node, RunningNode, id, member};
 use super::random::Random;
 
-/// The stranger's place in the network.
+/// The member that never starts. The tests send messages in its name.
 const ROGUE_NODE: usize = 2;
 
-/// A node answers within this many ticks, even if it has to elect a leader first.
+/// Enough time for a response, including an election.
 const RESPONSE_TICKS: u64 = 500;
 
-/// Two of three nodes, or all three.
+/// A three-member cluster without random faults, which a test drives step by step.
 pub(super) struct TestCluster {
     tick: u64,
     now: TrueTime,
@@ -53,18 +55,18 @@ impl TestCluster {
         Self::start_with(seed, &[false; ROGUE_NODE])
     }
 
-    /// Starts one node for each element, which says whether the node runs the old version.
+    /// Starts one node for each element of `old`, which says whether that node runs an old release.
     pub(super) fn start_with(seed: u64, old: &[bool]) -> Self {
         Self::start_configured(seed, old.len(), |node| node.is_legacy = old[node.number])
     }
 
-    /// Starts three nodes, of which one speaks only this protocol version.
+    /// Starts three nodes, of which `older` supports peer protocols only up to `protocol`.
     pub(super) fn start_mixed_protocol(seed: u64, older: usize, protocol: u16) -> Self {
         let prepare = |node: &mut Node| node.protocol = (node.number == older).then_some(protocol);
         Self::start_configured(seed, 3, prepare)
     }
 
-    /// Starts `count` of three nodes, after `prepare` has changed their settings.
+    /// Starts the first `count` of the three members, and waits until they decide requests.
     pub(super) fn start_configured(seed: u64, count: usize, prepare: impl Fn(&mut Node)) -> Self {
         super::random::seed_thread(seed);
         let mut random = Random::new(seed);
@@ -111,6 +113,7 @@ impl TestCluster {
         }
     }
 
+    /// Panics if either of the first two nodes has stopped.
     pub(super) fn require_running(&self, context: &str) {
         for node in 0..ROGUE_NODE {
             if let Some(reason) = self.running_node(node).cluster_node.wait_stopped().now_or_never()
@@ -120,6 +123,7 @@ impl TestCluster {
         }
     }
 
+    /// Panics unless every node decides a request and no invariant has been violated.
     pub(super) fn require_decisions(&mut self) {
         let mut batch = CommandBatch::default();
         batch.commands.push(Command::OpenSession { owner: 1 });
@@ -136,7 +140,7 @@ impl TestCluster {
         assert_eq!(self.oracle.lock().unwrap().violation, None);
     }
 
-    /// Connects to a node in the name of `from`, and sends these frames.
+    /// Connects to node `to` as peer `from`, and sends `frames` after the handshake.
     fn send(&mut self, from: NodeId, to: usize, purpose: Purpose, frames: &[u8]) {
         let net = self.network.interface(ROGUE_NODE);
         let hello = Hello {
@@ -172,7 +176,7 @@ impl TestCluster {
         self.run(60);
     }
 
-    /// Forwards a proposal to the leader.
+    /// Forwards a proposal to the leader. `fill` writes its body.
     fn forward(
         &mut self,
         from: NodeId,
@@ -196,6 +200,7 @@ impl TestCluster {
     }
 }
 
+// The kinds of forwarded proposal.
 const BATCH: u8 = 1;
 const CHANGE: u8 = 2;
 
@@ -208,7 +213,7 @@ fn undecodable_batch(id: ProposalId) -> ProposedBatch {
     ProposedBatch { id, policy: FIRST_POLICY, refused: Vec::new(), body, callers: 1 }
 }
 
-/// One such entry once ended all nodes, and ended them again at each start.
+/// Regression test: one malformed entry stopped all nodes, and did so again at every restart.
 #[test]
 fn all_nodes_skip_what_is_malformed_in_the_log() {
     let mut cluster = TestCluster::start(1);
@@ -231,7 +236,7 @@ fn all_nodes_skip_what_is_malformed_in_the_log() {
     cluster.require_decisions();
 }
 
-/// Any node could once replace the policy, and end the others.
+/// Regression test: any node could replace the policy, or stop the other nodes.
 #[test]
 fn the_leader_takes_only_valid_proposals_of_members() {
     let mut cluster = TestCluster::start(1);
@@ -261,7 +266,7 @@ fn the_leader_takes_only_valid_proposals_of_members() {
     cluster.require_decisions();
 }
 
-/// The node would have started from the wrong state, or not at all.
+/// Such a snapshot would make the node restart from the wrong state, or fail to restart.
 #[test]
 fn a_snapshot_with_other_contents_than_announced_is_refused() {
     let mut cluster = TestCluster::start(1);
@@ -291,13 +296,15 @@ fn a_snapshot_with_other_contents_than_announced_is_refused() {
     cluster.require_decisions();
 }
 
-/// Makes messages whose numbers are near those of the cluster, or at the ends of their range.
+/// A generator of well-framed peer messages with arbitrary contents.
 struct MessageFuzzer {
     random: Random,
+    /// The receiver's last applied entry.
     known: LogId,
 }
 
 impl MessageFuzzer {
+    /// Returns an extreme value, or one close to `near`.
     fn number(&mut self, near: u64) -> u64 {
         const EXTREME_VALUES: &[u64] = &[0, 1 << 40, 1 << 62, u64::MAX - 1, u64::MAX];
         if self.random.chance_per_mille(300) {
@@ -322,7 +329,7 @@ impl MessageFuzzer {
         (0..self.random.below(60)).map(|_| self.random.next_u64() as u8).collect()
     }
 
-    /// Entries that follow each other, as the layout requires.
+    /// Returns entries with consecutive indexes, which the wire format requires.
     fn entries(&mut self, prev: Option<LogId>) -> Vec<LogEntry> {
         let first = prev.map_or(0, |prev| prev.index.saturating_add(1));
         let leader_id = self.log_id().leader_id;
@@ -341,7 +348,7 @@ impl MessageFuzzer {
     fn messages(&mut self, purpose: Purpose) -> BytesMut {
         let mut out = BytesMut::new();
         for number in 0..3 {
-            // Some of these cannot even be written.
+            // Some of these messages cannot be encoded.
             let _ = match purpose {
                 Purpose::Control => self.call(number, &mut out),
                 Purpose::Link => wire::put_link(&self.bytes(), &mut out),
@@ -394,15 +401,15 @@ impl MessageFuzzer {
     }
 }
 
-/// A vote for the last possible term once ended every node that heard of it, and others waited for
-/// entries that do not exist.
+/// Regression test: a vote for the highest possible term stopped every node that received it, and
+/// other messages made nodes wait for entries that did not exist.
 #[test]
 fn no_message_of_a_peer_ends_a_node() {
     for seed in 1..=test_effort(12, 1000) {
         let mut cluster = TestCluster::start(seed);
         let mut random = Random::new(seed);
-        // Whoever speaks for a leader can make the logs differ for good. Only certificates keep
-        // strangers from that.
+        // A peer that poses as a leader can make the logs diverge permanently. Only certificates
+        // prevent that.
         let leads = seed % 2 == 0;
         let purposes: &[Purpose] = if leads {
             &[Purpose::Append, Purpose::Heartbeat, Purpose::Snapshot, Purpose::Control]

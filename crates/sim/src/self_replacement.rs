@@ -1,7 +1,7 @@
-//! Self-replacement under load. A node loses its disk, and a fault comes at one step of its return.
+//! Tests that a node which has lost its disk rejoins under load, despite a fault at any step.
 //!
-//! Whatever the fault, the seat gets a voter again, no number is taken twice, and all nodes have
-//! every charge that was acknowledged.
+//! Its stable node id must get a voter again, no Raft node id may be issued twice, and every node
+//! must keep all acknowledged charges.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -26,52 +26,50 @@ use super::node::{id, member};
 use super::random::Random;
 use super::rogue_peer::TestCluster;
 
-/// Within this many ticks, a step is reached, or the seat has a voter again.
 const TICKS_MAX: u64 = 40_000;
 
-/// A client asks once in so many ticks.
+/// The mean time between requests.
 const REQUEST_INTERVAL_TICKS: u64 = 40;
 
+/// A stage of the replacement, at which a test can inject a fault.
 #[derive(Clone, Copy, Debug)]
 enum ReplacementStep {
-    /// The leader has a ticket, and has proposed the new number.
+    /// The leader has the node's ticket, and has proposed a new Raft node id.
     Proposed,
-    /// The number is committed, and on its way to the node.
     Committed,
-    /// The node has the number, but not on its disk.
+    /// The node has received the new id, but not yet saved it.
     Invited,
     /// The node has applied some entries.
     CatchingUp,
-    /// The first of the two entries that swap the votes is proposed.
+    /// The leader has proposed the joint configuration that swaps the ids.
     JointProposed,
-    /// The other nodes have that entry too.
+    /// All nodes have the joint configuration.
     JointReplicated,
-    /// The second entry is proposed.
+    /// The leader has proposed the final configuration.
     Swapped,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     LeaderCrashes,
-    /// It goes on with its step, while the others elect another.
+    /// The old leader continues its step while the others elect a new one.
     LeaderIsolated,
     JoinerCrashes,
     JoinerLosesDisk,
     AllCrash,
 }
 
-/// The process of a node with an empty disk.
+/// A process with an empty disk, which waits for an invitation.
 struct WaitingProcess {
     runtime: Runtime,
     invitations: Receiver<Invitation>,
-    /// The number that it has taken, and the ticks until that is on its disk.
+    /// The id from the invitation, and the ticks until it is on disk.
     accepted_id: Option<(NodeId, u64)>,
 }
 
 struct ReplacementSim {
     cluster: TestCluster,
     random: Random,
-    /// The process of each node whose disk is empty.
     waiting: [Option<WaitingProcess>; 3],
     used_ids: BTreeSet<NodeId>,
     pending: Vec<Receiver<Result<AppliedBatch, SubmitError>>>,
@@ -114,7 +112,7 @@ impl ReplacementSim {
         self.waiting[node] = Some(WaitingProcess { runtime, invitations, accepted_id: None });
     }
 
-    /// Takes a node's power, and starts it again after some ticks.
+    /// Crashes `nodes`, and starts them again after `ticks`.
     fn restart(&mut self, nodes: &[usize], ticks: u64) {
         let were_empty: Vec<bool> = nodes.iter().map(|node| self.crash(*node)).collect();
         self.run(ticks);
@@ -123,7 +121,7 @@ impl ReplacementSim {
         }
     }
 
-    /// Returns whether the node's disk is empty.
+    /// Crashes the node, and returns whether it was waiting for an invitation.
     fn crash(&mut self, node: usize) -> bool {
         self.cluster.nodes[node].crash(&self.cluster.network);
         self.waiting[node].take().is_some()
@@ -142,6 +140,7 @@ impl ReplacementSim {
         self.start_waiting(node);
     }
 
+    /// Advances the cluster under a light load.
     fn run(&mut self, ticks: u64) {
         for _ in 0..ticks {
             if self.random.below(REQUEST_INTERVAL_TICKS) == 0 {
@@ -264,7 +263,7 @@ impl ReplacementSim {
         }
     }
 
-    /// Whether all nodes are ready, and know exactly each other as members, all with a vote.
+    /// Returns whether all nodes are ready, and agree that they are the only members.
     fn is_converged(&self) -> bool {
         let numbers: BTreeSet<NodeId> = self.cluster.nodes.iter().map(|node| node.id).collect();
         (0..3).all(|node| {
@@ -276,6 +275,7 @@ impl ReplacementSim {
         })
     }
 
+    /// Panics unless every node has all acknowledged charges, and has kept its stable node id.
     fn require_all_charges(&mut self) {
         self.cluster.require_decisions();
         self.tick();
@@ -296,7 +296,7 @@ fn assert_rejoins(seed: u64, step: ReplacementStep, fault: Fault) {
     let mut sim = ReplacementSim::start(seed);
     let lost = sim.random.below(3) as usize;
     if sim.random.chance_per_mille(500) {
-        // So that the new node needs a snapshot.
+        // Compact the logs, so that the new node needs a snapshot.
         for node in 0..3 {
             let cluster_node = Arc::clone(&sim.cluster.running_node(node).cluster_node);
             sim.cluster.running_node(node).spawn(async move { _ = cluster_node.compact().await });
@@ -313,7 +313,7 @@ fn assert_rejoins(seed: u64, step: ReplacementStep, fault: Fault) {
     sim.require_all_charges();
 }
 
-/// Runs seeds. Any 35 in a row have each fault at each step.
+/// Runs one replacement per seed. Any 35 consecutive seeds cover every pair of step and fault.
 pub(super) fn run_seeds(seeds: Range<u64>) {
     use {Fault::*, ReplacementStep::*};
     let steps = [Proposed, Committed, Invited, CatchingUp, JointProposed, JointReplicated, Swapped];
@@ -337,7 +337,7 @@ fn a_swap_is_ended_if_its_leader_dies_between_the_two_entries() {
     let (lost, other) = ((leader + 1) % 3, (leader + 2) % 3);
     sim.lose_disk(lost);
     sim.run_until("the first entry", |sim| sim.has_reached(ReplacementStep::JointProposed, lost));
-    // So the leader never learns that the first entry is committed.
+    // Keep the leader from learning that the first entry is committed.
     sim.cluster.network.partition(other, leader);
     let is_joint = |sim: &ReplacementSim| sim.members(other).unwrap().get_joint_config().len() > 1;
     sim.run_until("the first entry at a follower", is_joint);
@@ -350,15 +350,15 @@ fn a_swap_is_ended_if_its_leader_dies_between_the_two_entries() {
     sim.require_all_charges();
 }
 
-/// The leader took the last status of a node that it had just removed for the return of its old
-/// data, and dropped the new learner on that seat.
+/// Regression test: the leader mistook the last status of a node that it had just removed for the
+/// return of the old data, and dropped the new learner with the same stable node id.
 #[test]
 fn a_stable_node_id_can_be_reused_right_after_it_was_closed() {
     let mut sim = ReplacementSim::start(4);
     let leader = sim.leader().unwrap();
     let (cluster_node, lost) =
         (Arc::clone(&sim.cluster.running_node(leader).cluster_node), (leader + 1) % 3);
-    // Until just after a round of questions.
+    // Wait until just after a round of status requests.
     let requested_at = |sim: &ReplacementSim| {
         let statuses = sim.cluster.running_node(leader).cluster_node.peer_statuses();
         statuses[&id(lost)].clock.map(|clock| clock.raw)
@@ -388,7 +388,7 @@ fn without_a_majority_no_empty_node_gets_a_number() {
     assert_eq!(sim.members(leader).unwrap().nodes().count(), 3);
 }
 
-/// A volume was not mounted, and is back before the node has saved its new number.
+/// A volume that failed to mount is back before the node has saved its new id.
 #[test]
 fn a_node_whose_old_disk_is_back_keeps_its_number() {
     let mut sim = ReplacementSim::start(2);
@@ -402,7 +402,7 @@ fn a_node_whose_old_disk_is_back_keeps_its_number() {
     sim.require_all_charges();
 }
 
-/// An older member would refuse the seat's certificate for the new number.
+/// An older member would reject the node's certificate under the new Raft node id.
 #[test]
 fn no_number_is_given_while_a_member_knows_no_stable_node_ids() {
     let old = 2;

@@ -1,8 +1,9 @@
-//! Simulated customers of limits that are answered from memory.
+//! The clients of the quota share scenario.
 //!
-//! A customer comes several times. During a visit it sends small checks to all nodes, and now and
-//! then a greedy one for all that seems to be left. So the log is always asked for the very units
-//! that other nodes may have admitted. Visits are often as far apart as a counter stays closed.
+//! A customer sends bursts of small checks to all nodes, with an occasional check for everything
+//! that appears to remain. The log is thus asked for the very units that other nodes may have
+//! admitted from their shares. The pause between bursts is often about as long as a share
+//! suspension.
 
 use tokio::sync::oneshot::error::TryRecvError;
 use tollkeeper_cluster::Host;
@@ -20,14 +21,16 @@ use super::random::Random;
 use super::share_limits::{self, OVERRIDE, ShareLimit};
 use super::world::World;
 
-/// How many customers there are at a time.
+/// The maximum number of customers at a time.
 const CUSTOMERS: usize = 7;
 
 pub(super) struct ShareClients {
     random: Random,
     customers: Vec<Customer>,
+    /// The last key that was assigned.
     keys: u64,
-    /// The key whose units were lost in a crash. Its customer stays, to see the write-off end.
+    /// The key whose units were lost in a crash. Its customer stays active to see the write-off
+    /// expire.
     written_off_key: u64,
     requests: Vec<PendingRequest>,
 }
@@ -37,30 +40,29 @@ struct Customer {
     limits: Vec<ShareLimit>,
     behavior: Behavior,
     visits_left: u64,
-    /// The ticks of its next visit.
+    /// The first tick and the end of the current or next burst.
     visit: (u64, u64),
 }
 
 #[derive(Clone, Copy, PartialEq)]
 enum Behavior {
     None,
-    /// Its tier changes from one request to the next, and may be an override.
+    /// Changes tier between requests, sometimes to an override.
     Tiers,
-    /// An operator resets its counters.
+    /// Has its counters reset by an operator.
     Resets,
-    /// It asks for refunds.
     Refunds,
-    /// Its greedy requests are reservations, which take what is left.
+    /// Takes the remaining units with a reservation instead of a check.
     Reserves,
 }
 
-/// A request that waits for the log.
 struct PendingRequest {
     node: usize,
     boot: u64,
     called_at: u64,
     policy: u64,
     batch: CommandBatch,
+    /// Whether to refund the check if it is allowed.
     is_refunded: bool,
     reply: ReplyReceiver,
 }
@@ -74,7 +76,6 @@ impl ShareClients {
         self.requests.is_empty()
     }
 
-    /// Takes the answers that have come. Only starts new requests if `asks` is set.
     pub(super) fn step(&mut self, world: &mut World, may_send: bool) {
         for mut request in core::mem::take(&mut self.requests) {
             match request.reply.try_recv() {
@@ -99,7 +100,8 @@ impl ShareClients {
             let customer = self.new_customer(world.tick);
             self.customers.push(customer);
         }
-        // All requests charge this limit, so its bound would send them all to the log for good.
+        // Nearly every request charges `Total`. Forgive its write-offs, or their bound would send
+        // all requests to the log for the rest of the run.
         if world.tick.is_multiple_of(200)
             && let Some(node) = world.random_running_node(&mut self.random)
             && world
@@ -165,6 +167,7 @@ impl ShareClients {
         }
     }
 
+    /// Sends the customer's requests for this tick, or schedules its next burst.
     fn visit(&mut self, world: &mut World, customer: &mut Customer) {
         let (from, to) = customer.visit;
         if world.tick >= to {
@@ -201,7 +204,7 @@ impl ShareClients {
         }
     }
 
-    /// Picks a node, and finds the charges as that node would.
+    /// Picks a node, and resolves the charges with that node's policy and time.
     fn resolve(
         &mut self,
         world: &World,
@@ -219,7 +222,8 @@ impl ShareClients {
         ))
     }
 
-    /// Sends a check. Without a cost, it asks for about all that its node finds left.
+    /// Tries the node's share, and then the log. Without a `cost`, requests about as much as the
+    /// node sees remaining.
     fn check(
         &mut self,
         world: &mut World,
@@ -232,7 +236,8 @@ impl ShareClients {
             (world.running_node(node), world.policy_at(node), Vec::new());
         let (state, now) = (up.host.state(), up.now().unwrap());
         let cost = cost.unwrap_or_else(|| {
-            // A real node has had years to move its horizon. This one may begin just before it.
+            // A real node has had years to advance the table's horizon, but a run may start just
+            // before it.
             state.table().advance_to(now);
             state
                 .peek(&charges, &state.table().pin(), &mut DecisionClock::at(now), &mut readings)
@@ -307,7 +312,8 @@ impl ShareClients {
         });
     }
 
-    /// Records an admission. If it has a time `refunded_from`, another node is asked for its units.
+    /// Reports an admission to the oracle, and refunds it if `refunded_from` gives the time of the
+    /// charge.
     fn record_admission(
         &mut self,
         world: &mut World,
@@ -339,8 +345,8 @@ impl ShareClients {
         drop(oracle);
         if let (Some(now), Some(node)) =
             (refunded_from, world.random_running_node(&mut self.random))
-            // While a new policy makes all shareholders leave, a refund looks in one sub-window
-            // only.
+            // While share holders leave after a policy change, a refund searches only one
+            // sub-window.
             && (charges[0].limit != ShareLimit::Refunded.id() || world.policy_at(node) == policy)
         {
             let amend = match charges[0] {
@@ -364,7 +370,7 @@ impl ShareClients {
         let is_up = world.boot(node) == request.boot;
         let AppliedBatch { outcomes, position, .. } = match answer {
             Ok(applied) => applied,
-            // These charges mean the same under every policy.
+            // These charges are the same under every policy, so they can be sent again.
             Err(SubmitError::StalePolicy)
                 if is_up
                     && matches!(command, Command::Amend { .. })
@@ -409,7 +415,7 @@ impl ShareClients {
     }
 }
 
-/// The limits of a request, its key and its tier.
+/// The limits, key and tier of a request.
 type RequestTarget<'a> = (&'a [ShareLimit], u64, usize);
 
 fn submit(

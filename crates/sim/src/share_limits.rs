@@ -1,5 +1,4 @@
-//! The limits that simulated nodes answer from memory. Their quotas and shares change with the
-//! policy.
+//! The limits of the quota share scenario. Their quotas and shares change with the policy version.
 
 use tollkeeper_disk::LimitName;
 use tollkeeper_engine::charge::{Charge, LimitId};
@@ -13,17 +12,16 @@ use super::limits::{Bound, SEED};
 
 const DAY: Nanos = Nanos::from_secs(86_400);
 
-/// The most counters of [`ShareLimit::Flooded`].
+/// The cap on the counters of [`ShareLimit::Flooded`].
 pub(super) const FLOODED_KEYS_MAX: u64 = 64;
 
-/// The guarantee of [`ShareLimit::Bucket`].
 pub(super) const BUCKET: Bound =
     Bound { burst: 32, units: 16, window_nanos: SECOND, is_per_window: false };
 
-/// The units of the tiers of sliding and fixed windows. The last one is too small for a share.
+/// The quota of each tier, for sliding and fixed windows. The last is too small for a share.
 const TIERS: [u64; 3] = [48, 480, 8];
 
-/// Stands for a tier: the key has an override, which the shares know nothing of.
+/// The tier index that stands for an override, whose quota the policy does not list.
 pub(super) const OVERRIDE: usize = TIERS.len();
 
 /// A limit with `answer = "memory"`.
@@ -33,13 +31,13 @@ pub(super) enum ShareLimit {
     Sliding,
     Fixed,
     Calendar,
-    /// Counts all units of the four above, on one counter.
+    /// A single counter for the units of the four limits above. It never denies.
     Total,
-    /// Each unit is given back right after its check.
+    /// Each charge is subtracted right after its check.
     Subtracted,
-    /// The same with a refund, which must find the sub-window of the charge.
+    /// Each charge is refunded, and the refund must find the charge's sub-window.
     Refunded,
-    /// Gets more keys than it has room for.
+    /// Gets more keys than it has capacity for.
     Flooded,
 }
 
@@ -59,7 +57,7 @@ impl ShareLimit {
         LimitId(self as u16)
     }
 
-    /// Every third policy doubles the quotas of the windows.
+    /// Returns the quota under `policy`. Every third policy doubles the quotas of the windows.
     fn quota(self, policy: u64, tier: usize, now: Now) -> Quota {
         let times = if policy % 3 == 2 { 2 } else { 1 };
         let units = TIERS.get(tier).map_or(20, |units| units * times);
@@ -82,7 +80,6 @@ impl ShareLimit {
         quota.unwrap()
     }
 
-    /// The charge of a request that is resolved by this policy at `now`.
     pub(super) fn charge(
         self,
         (key, tier): (u64, usize),
@@ -101,7 +98,7 @@ impl ShareLimit {
     }
 }
 
-/// The shares of a policy. Every third one leaves two limits to the log.
+/// Returns the shares under `policy`. Every third policy decides two of the limits through the log.
 pub(super) fn shares(policy: u64) -> Vec<Share> {
     let is_on_log = |share_limit: &ShareLimit| {
         policy.is_multiple_of(3) && matches!(share_limit, ShareLimit::Bucket | ShareLimit::Sliding)
@@ -113,7 +110,6 @@ pub(super) fn shares(policy: u64) -> Vec<Share> {
     ALL.into_iter().filter(|share_limit| !is_on_log(share_limit)).map(share).collect()
 }
 
-/// The names of the limits, for snapshots.
 pub(super) fn names() -> impl Iterator<Item = LimitName> {
     ALL.into_iter().map(|share_limit| LimitName {
         id: share_limit.id(),

@@ -1,4 +1,4 @@
-//! Situations that seeds reach only by luck, built step by step.
+//! Scripted tests of situations that random runs rarely reach.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -20,15 +20,15 @@ use super::tuning::SMALL;
 
 const WINDOW_SECONDS: u64 = 100;
 
-/// Within this many ticks, a cluster with a leader answers, or writes a snapshot.
+/// Enough time to commit a batch or take a snapshot.
 const WORK_TICKS: u64 = 300;
 
-/// Within this many ticks after a start, a cluster has a leader and follows its clocks.
+/// Enough time for a restarted cluster to elect a leader and correct its wall time.
 const START_TICKS: u64 = 3000;
 
 const CHECK: Command = Command::Check { charges: 1, id: None };
 
-/// The same command for each of the charges.
+/// Returns a batch that repeats `command` for each charge.
 fn batch(command: Command, charges: Vec<Charge>) -> CommandBatch {
     CommandBatch { commands: vec![command; charges.len()], charges, ..CommandBatch::default() }
 }
@@ -38,7 +38,7 @@ fn charge(share_limit: ShareLimit, key: u64, cost: u64) -> Charge {
 }
 
 impl TestCluster {
-    /// Submits all groups at once, at the first node.
+    /// Submits all batches at once at node 0, and returns their outcomes.
     fn submit_all(&mut self, batches: &[CommandBatch]) -> Vec<Outcomes> {
         let proposals = &self.running_node(0).cluster_node.proposals;
         let answers: Vec<_> =
@@ -47,7 +47,7 @@ impl TestCluster {
         answers.into_iter().map(|mut answer| answer.try_recv().unwrap().unwrap().outcomes).collect()
     }
 
-    /// Performs a command on a fixed window. Returns its time, and the units used after it.
+    /// Applies `command` to a clock-aligned fixed window. Returns the timestamp and the units used.
     fn apply_to_window(&mut self, command: Command, cost: u64) -> (Timestamp, u64) {
         let quota = Quota::fixed(1000, Nanos::from_secs(WINDOW_SECONDS), Align::Clock).unwrap();
         let charge = Charge { quota, ..charge(ShareLimit::Fixed, 1, cost) };
@@ -67,7 +67,6 @@ impl TestCluster {
         self.run(WORK_TICKS);
     }
 
-    /// Takes a snapshot, and returns its meta and its bytes.
     fn snapshot_to_send(&mut self, node: usize) -> (SnapshotMeta, Vec<u8>) {
         self.apply_to_window(CHECK, 1);
         self.take_snapshot(node);
@@ -79,8 +78,8 @@ impl TestCluster {
         )
     }
 
-    /// All nodes take a snapshot and lose power. So many seconds later, the first `count` start
-    /// again.
+    /// Snapshots and crashes all nodes, advances their wall clocks by `seconds`, and starts the
+    /// first `count`.
     pub(super) fn restart_after(&mut self, seconds: u64, count: usize) {
         for node in 0..self.nodes.len() {
             if self.nodes[node].process.is_some() {
@@ -96,26 +95,26 @@ impl TestCluster {
     }
 }
 
-/// All nodes were down while a window ended. The refund of a charge from before then emptied the
-/// new window, which admitted twice its limit.
+/// Regression test: a window ended while all nodes were down. The refund of an earlier charge then
+/// emptied the new window, which admitted twice its limit.
 #[test]
 fn a_refund_stays_in_its_window_however_long_all_nodes_were_down() {
     let mut cluster = TestCluster::start_with(1, &[false; 3]);
     let (first_at, _) = cluster.apply_to_window(CHECK, 1000);
     cluster.restart_after(WINDOW_SECONDS / 10, 3);
     assert_eq!(cluster.refund(100, first_at), 900);
-    // The rules for skips go on without the third node.
+    // Wall time steps are recorded even without the third node.
     cluster.restart_after(WINDOW_SECONDS, 2);
     let (second_at, used) = cluster.apply_to_window(CHECK, 1000);
     assert_eq!((used, cluster.refund(900, first_at)), (1000, 1000));
-    // Now only the snapshots know of that skip.
+    // After this restart, only the snapshots have that step.
     cluster.restart_after(0, 3);
     assert_eq!(cluster.refund(900, first_at), 1000);
     assert_eq!(cluster.refund(300, second_at), 700);
     assert_eq!(cluster.oracle.lock().unwrap().violation, None);
 }
 
-/// A node of protocol version 7 keeps no skips, and could not read a snapshot that has any.
+/// A node with protocol 7 records no wall time steps, and cannot read a snapshot that has any.
 #[test]
 fn wall_time_steps_are_kept_only_once_all_members_know_their_rules() {
     let mut cluster = TestCluster::start_mixed_protocol(1, 2, 7);
@@ -131,9 +130,8 @@ fn wall_time_steps_are_kept_only_once_all_members_know_their_rules() {
     assert_eq!(cluster.oracle.lock().unwrap().violation, None);
 }
 
-/// The leader put more into an entry than a segment of the log holds, and its Raft stopped.
-/// Refusals did not count, although a group of equal checks has far more bytes of them than of its
-/// own.
+/// Regression test: the leader built an entry larger than a log segment, which stopped its Raft.
+/// The size omitted refusals, which can be far larger than a batch of identical checks.
 #[test]
 fn no_entry_is_larger_than_a_segment() {
     let mut cluster = TestCluster::start_with(1, &[false; 3]);
@@ -149,9 +147,9 @@ fn no_entry_is_larger_than_a_segment() {
     }
 }
 
-/// A node had kept a snapshot but not installed it, and a new leader sent it an earlier one. The
-/// node installed the later file as the earlier snapshot, and applied the entries between them
-/// twice.
+/// Regression test: a node had stored a snapshot without installing it, and a new leader sent it an
+/// earlier one. The node installed the later file as the earlier snapshot, and applied the entries
+/// in between twice.
 #[test]
 fn an_earlier_snapshot_does_not_rename_a_later_one() {
     let mut cluster = TestCluster::start_with(1, &[false; 3]);
@@ -169,8 +167,8 @@ fn an_earlier_snapshot_does_not_rename_a_later_one() {
     assert_eq!(second, first);
 }
 
-/// A leader purges no entries that it is sending, so a purge may stay scheduled. After the next
-/// snapshot, openraft's own rule then asked for a shorter one, and failed an assertion.
+/// Regression test: a leader postpones a purge while it is sending the entries. After the next
+/// snapshot, openraft's own purge rule then requested a shorter purge, and failed an assertion.
 #[test]
 fn a_snapshot_does_not_shorten_a_purge_that_waits() {
     let mut cluster = TestCluster::start_with(1, &[false; 3]);
@@ -199,7 +197,7 @@ fn a_snapshot_does_not_shorten_a_purge_that_waits() {
     assert_eq!(cluster_node.raft_status().purged, status.snapshot);
 }
 
-/// openraft has a rule of its own for purges after a snapshot. It must be off.
+/// openraft's own rule for purging after a snapshot must be disabled.
 #[test]
 fn a_node_that_keeps_its_log_purges_nothing_after_a_snapshot() {
     let mut cluster = TestCluster::start_configured(1, 3, |node| node.log_bytes_max = None);
@@ -218,7 +216,7 @@ fn a_node_that_keeps_its_log_purges_nothing_after_a_snapshot() {
     }
 }
 
-/// Raft refuses a change of the members until a new leader has committed an entry.
+/// Raft rejects a membership change until a new leader has committed an entry.
 #[test]
 fn a_leader_changes_the_members_right_after_its_election() {
     for seed in 1..=3 {
@@ -243,13 +241,13 @@ fn a_leader_changes_the_members_right_after_its_election() {
     }
 }
 
-/// A node applied each entry at once. On a busy machine a large one took longer than an election
-/// timeout.
+/// Regression test: a node applied each entry without yielding. On a busy machine, a large entry
+/// took longer than an election timeout.
 #[test]
 fn other_tasks_run_while_a_large_entry_is_applied() {
     const BATCHES: u64 = 16;
     let mut cluster = TestCluster::start_with(1, &[false; 3]);
-    // Smaller groups would share a proposal.
+    // Smaller batches would be merged into one proposal.
     let checks = |first| (first..first + 33).map(|key| charge(ShareLimit::Fixed, key, 1)).collect();
     let submit = |number| {
         let commands = batch(CHECK, checks(33 * number));
@@ -271,8 +269,8 @@ fn other_tasks_run_while_a_large_entry_is_applied() {
     assert_eq!(*seen, one_by_one);
 }
 
-/// A follower lost power before it could say that it had a snapshot. It was back at once, but the
-/// leader sent it nothing until it had waited ten seconds for that answer.
+/// Regression test: a follower crashed before it acknowledged a snapshot. It restarted at once, but
+/// the leader waited ten seconds for the acknowledgement before sending anything.
 #[test]
 fn a_follower_that_starts_again_during_a_snapshot_soon_gets_entries() {
     let mut cluster = TestCluster::start_with(1, &[false; 3]);
@@ -289,7 +287,6 @@ fn a_follower_that_starts_again_during_a_snapshot_soon_gets_entries() {
         cluster.network.crash(follower, is_silent);
         cluster.nodes[follower].process = None;
     };
-    // Runs until the follower has applied what the leader has now, for at most three seconds.
     let catches_up = |cluster: &mut TestCluster| {
         let target = cluster_node.proposals.applied().log_id;
         (0..START_TICKS).any(|_| {
@@ -312,7 +309,7 @@ fn a_follower_that_starts_again_during_a_snapshot_soon_gets_entries() {
     assert!(catches_up(&mut cluster));
 }
 
-/// The others write off a shareholder that they do not hear, so it must have stopped by then.
+/// The others write off an unreachable share holder, so it must have stopped deciding by then.
 #[test]
 fn a_share_holder_that_is_partitioned_decides_from_its_share_only_during_its_lease() {
     let mut cluster = TestCluster::start_with(1, &[false; 3]);

@@ -1,5 +1,8 @@
-//! Simulated customers of a split chain with a balance. Each sends a request or an order again, to
-//! any node, until it is answered. So it knows what it has used and bought, and in which order.
+//! The clients of the subscription scenario.
+//!
+//! A subscriber mixes checks, overlapping reservations, grants and revocations. It sends one
+//! request at a time and retries until the outcome is known, so its reference model sees them in
+//! log order.
 
 use std::collections::BTreeMap;
 
@@ -27,30 +30,30 @@ use super::random::Random;
 use super::totals_clients::{final_step, resolve_charges};
 use super::world::World;
 
-/// A subscriber's orders have so few numbers that they repeat.
+/// Few enough that grants and revocations repeat.
 const GRANT_IDS: u64 = 8;
 
-/// More than all links together ever have.
+/// More than all links together can ever pay.
 const UNPAYABLE: u64 = 1000;
 
 const OPEN_CALLS_MAX: usize = 6;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Behavior {
-    /// Stays within the plan, and upgrades when that is used up.
+    /// Never uses more than the plan includes, and upgrades its tier when needed.
     WithinPlan,
-    /// Never estimates too little, changes its product or revokes. So its bound of debt is tight.
+    /// Never underestimates, changes product or revokes a grant, so its debt bound is tight.
     Conservative,
-    /// Does everything.
     Unrestricted,
 }
 
-/// When the log has performed requests. The answer to a repeat does not say that.
+/// When the log first applied each request. A subscriber cannot tell this from the reply to a
+/// retry.
 #[derive(Default)]
 pub(super) struct LogTimes {
-    /// By session and sequence.
+    /// By session and sequence number.
     admissions: BTreeMap<(u64, u64), Admission>,
-    /// The second in which each change came first.
+    /// Unix time in seconds, by encoded change.
     credit_changes: BTreeMap<Vec<u8>, u32>,
 }
 
@@ -87,16 +90,17 @@ enum Request {
         estimate: u64,
         used: u64,
     },
-    /// Settles with this amount, or cancels if it is 0.
+    /// Settles a reservation with the amount used, or cancels it if that is 0.
     Finalize(ReservationId, u64),
-    /// These two have the number of an order.
+    /// Adds the grant with this number.
     Grant(u64),
+    /// Revokes the grant with this number.
     Revoke(u64),
 }
 
 enum Reply {
     Batch(ReplyReceiver),
-    /// The change, and its answer.
+    /// The encoded change, and its reply.
     CreditChange(
         Vec<u8>,
         oneshot::Receiver<Result<Result<ChangeResult, ChangeRefusal>, SubmitError>>,
@@ -113,17 +117,17 @@ struct Attempt {
 pub(super) struct Subscriber {
     pub(super) number: usize,
     random: Random,
-    /// Some grants expire around this second.
+    /// The Unix time at which the run's second day begins.
     pub(super) midnight: u32,
     behavior: Behavior,
     product: Product,
-    /// The real costs of the calls that were admitted, by day. Open calls count too.
+    /// The actual cost of the calls admitted on each day, including open calls.
     spent: BTreeMap<usize, u64>,
     last_id: Option<RequestId>,
     outstanding: Option<Request>,
     attempt: Option<Attempt>,
     next_at: u64,
-    /// Each with the amount that its call will use.
+    /// The open reservations, with the amount that each will use.
     reservations: Vec<(ReservationId, u64)>,
     pub(super) model: CustomerModel,
 }
@@ -159,7 +163,6 @@ impl Subscriber {
         self.outstanding.is_none() && self.reservations.is_empty()
     }
 
-    /// Takes an answer, or sends a request. Unless `asks` is set, it only ends what it has begun.
     pub(super) fn step(&mut self, world: &mut World, may_send: bool) {
         if let Some(attempt) = self.attempt.take() {
             return self.poll(world, attempt);
@@ -212,7 +215,7 @@ impl Subscriber {
         }
     }
 
-    /// What a call uses. A modest subscriber makes sure that the plan has it at any price.
+    /// Returns a call's usage. For `WithinPlan`, the amount fits the plan at any price.
     fn choose_amount(&mut self, max_amount: u64) -> u64 {
         let amount = self.random.between(1, max_amount);
         if self.behavior != Behavior::WithinPlan {
@@ -294,7 +297,7 @@ impl Subscriber {
         format!("{}-{order}", self.number).into()
     }
 
-    /// Every second order is a trial.
+    /// Returns when a grant expires. Odd grants expire around midnight, during the run.
     fn grant_expiry(&self, order: u64) -> Option<u32> {
         (order % 2 == 1).then_some(self.midnight - 1 + order as u32 / 2)
     }
@@ -358,7 +361,7 @@ impl Subscriber {
         usize::from(second >= self.midnight)
     }
 
-    /// Counts the call that was just allowed, and returns its terms by the tariff.
+    /// Records that the last request was allowed, and returns the terms that applied.
     fn admit(&mut self, used: u64, world: &mut World) -> CallTerms {
         let Some(RequestId::Numbered { session, sequence }) = self.last_id else { unreachable!() };
         let Admission { second, policy } =
@@ -372,11 +375,12 @@ impl Subscriber {
         CallTerms { quotas, price: price(policy), second }
     }
 
+    /// Settles the call in the model, and checks that the receipt names the same parts.
     fn handle_finalized(&mut self, receipt: &Receipt, used: u64, world: &World) {
         let paid = self.model.settle(receipt.id, used);
         let parts = [paid.plan, paid.credits, paid.overage].into_iter().filter(|units| *units > 0);
         let is_right = parts.eq(receipt.paid.iter().map(|link| link.units));
-        // The answer to a repeat names no links.
+        // The receipt of an idempotent replay lists no links.
         if !is_right && receipt.state == ReservationState::Closed && world.expects_holds() {
             world.oracle.lock().unwrap().require(Err(format!("{receipt:?} should have {paid:?}")));
         }
@@ -397,7 +401,7 @@ impl Subscriber {
 }
 
 fn submit_credit_change(world: &World, node: usize, credit_change: CreditChange) -> Reply {
-    // The order gets the time of its entry.
+    // The change takes its time from its log entry.
     let changes = CreditChanges { at: 0, changes: vec![credit_change] };
     let change = Change::encode_operator(&OperatorChange::Credits(changes));
     Reply::CreditChange(

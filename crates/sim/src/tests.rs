@@ -1,4 +1,6 @@
-//! Runs many seeds, and plans of faults that once found bugs.
+//! Runs each scenario, with a few seeds in ordinary tests and many in campaigns. Also runs fixed
+//! fault plans as regression tests.
+
 #![allow(clippy::print_stdout, reason = "what a campaign came to is for people to read")]
 
 use std::collections::BTreeMap;
@@ -25,14 +27,14 @@ use super::world::{Report, Scenario, Verdict, run};
 /// How many seeds a campaign runs by default.
 const CAMPAIGN_SEEDS: u64 = 1000;
 
-/// At most one of this many runs may be void.
+/// At most one in this many runs may be void.
 const RUNS_PER_VOID: u64 = 5;
 
 fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
-/// Runs a seed on a new thread, so that nothing is left of another run.
+/// Runs a seed on a new thread, so that no thread-local state remains from another run.
 fn run_on_own_thread(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
     let thread = std::thread::spawn(move || run(seed, scenario, is_verbose));
     thread.join().unwrap_or_else(|_| panic!("seed {seed}: the simulation panicked"))
@@ -181,14 +183,14 @@ impl Campaign {
         let void: u64 = void.values().sum();
         assert_eq!(passed + void, count);
         if count < RUNS_PER_VOID {
-            // So few runs cannot have every kind of fault.
+            // Too few runs to cover every kind of fault.
             return assert!(*passed > 0, "all runs are void");
         }
         assert!(void * RUNS_PER_VOID <= count, "{void} of {count} runs are void");
         self.expect_variety(scenario);
     }
 
-    /// Requires that the runs had all that the scenario is about.
+    /// Asserts that the runs exercised everything that the scenario is meant to test.
     fn expect_variety(&self, scenario: &Scenario) {
         let Self { fired, restores, repeated, unknown, stale, .. } = self;
         let Self {
@@ -265,7 +267,8 @@ impl Campaign {
     }
 }
 
-/// Runs the first seeds, or only the one that the environment names, with its trace.
+/// Runs the first `count` seeds. If `TOLLKEEPER_SIM_SEED` is set, runs only that seed and prints
+/// its trace.
 fn run_seeds(scenario: Scenario, count: u64) {
     if let Some(seed) = number("TOLLKEEPER_SIM_SEED") {
         let report = run_on_own_thread(seed, scenario, true);
@@ -275,8 +278,8 @@ fn run_seeds(scenario: Scenario, count: u64) {
     }
     let campaign = Campaign::run(&scenario, 1, count, 1);
     if count == 1 && !campaign.void.is_empty() {
-        // A void run shows nothing. With the second seed, the quick tier passes whenever a landing
-        // does.
+        // A void run proves nothing. Falling back to seed 2 lets the quick tier pass whenever the
+        // tier with two seeds does.
         return Campaign::run(&scenario, 2, 1, 1).judge(&scenario, 1);
     }
     campaign.judge(&scenario, count);
@@ -295,7 +298,7 @@ fn seeds() {
     run_seeds(Scenario::Log, tiered(1, 2, 300));
 }
 
-/// They also hold for limits that are answered from memory.
+/// The invariants also hold for limits with quota shares.
 #[test]
 fn shares_seeds() {
     run_seeds(Scenario::Shares, tiered(1, 2, 300));
@@ -313,13 +316,13 @@ fn early_campaign() {
     run_campaign(Scenario::EarlyReplies);
 }
 
-/// Local answers keep their bound, and the log gets each of their units at most once.
+/// Local fallback stays within its bound, and the log charges each of its units at most once.
 #[test]
 fn outages_seeds() {
     run_seeds(Scenario::Outages, tiered(1, 2, 300));
 }
 
-/// Each total is what its caller was told, or has a gap that explains the difference.
+/// Each total matches the callers' ledger, or has a gap that explains the difference.
 #[test]
 fn bills_seeds() {
     run_seeds(Scenario::Bills, tiered(1, 2, 300));
@@ -331,15 +334,15 @@ fn bills_campaign() {
     run_campaign(Scenario::Bills);
 }
 
-/// Regression: a late charge opened tomorrow's counters before the log's midnight, so today's
-/// overage passed its ceiling.
+/// Regression test: a deferred charge opened the next day's counters before midnight in the log, so
+/// the current day's overage exceeded its ceiling.
 #[test]
 fn bills_keep_their_ceiling_while_the_log_is_behind_a_node() {
     let report = run_on_own_thread(56, Scenario::Bills, false);
     assert!(!matches!(report.verdict, Verdict::Violated(_)), "{}", summary(&report));
 }
 
-/// The same with full memory, where a limit that says `deny` loses no unit.
+/// Totals also match the ledger when memory is full, and a fail-closed limit loses no units.
 #[test]
 fn full_memory_seeds() {
     run_seeds(Scenario::FullMemory, tiered(1, 2, 300));
@@ -351,7 +354,7 @@ fn full_memory_campaign() {
     run_campaign(Scenario::FullMemory);
 }
 
-/// A node that leaves has its units billed or covered by a gap, and planned work leaves no gap.
+/// A removed node's units are billed or covered by a gap. A planned removal leaves no gap.
 #[test]
 fn departures_seeds() {
     run_seeds(Scenario::Departures, tiered(1, 1, 100));
@@ -363,7 +366,7 @@ fn departures_campaign() {
     run_campaign(Scenario::Departures);
 }
 
-/// No estimate changes a bill, debt keeps its bound, and the books balance.
+/// Estimates do not affect bills, debt stays bounded, and the credit ledger balances.
 #[test]
 fn plans_seeds() {
     run_seeds(Scenario::Plans, tiered(1, 2, 300));
@@ -375,7 +378,8 @@ fn plans_campaign() {
     run_campaign(Scenario::Plans);
 }
 
-/// The judge notices the old rules, even if it looks only after all reservations have ended.
+/// The check detects billing without holds, even though it runs only after all reservations have
+/// ended.
 #[test]
 fn plans_without_holds_break_the_invariant() {
     let report = run_on_own_thread(3, Scenario::PlansWithoutHolds, false);
@@ -384,7 +388,7 @@ fn plans_without_holds_break_the_invariant() {
     assert!(is_noticed, "{}", summary(&report));
 }
 
-/// Each total is what the log has charged, and a final one never changes. The right links pay.
+/// Each total matches the log, a final total never changes, and the right links pay.
 #[test]
 fn totals_seeds() {
     run_seeds(Scenario::Totals, tiered(1, 2, 300));
@@ -434,8 +438,8 @@ fn the_same_seed_gives_the_same_run() {
     }
 }
 
-/// When a snapshot could not be written, Raft stopped at that node. The node
-/// stayed up and decided nothing.
+/// Regression test: a failed snapshot write stopped Raft, and the node stayed up without deciding
+/// anything.
 #[test]
 fn a_failed_snapshot_does_not_stop_the_node() {
     let fails = |at| PlannedFault::new(at, Fault::SnapshotFails);
@@ -447,8 +451,8 @@ fn a_failed_snapshot_does_not_stop_the_node() {
     }
 }
 
-/// A leader that nobody could connect to kept the lead, because its own connections worked. The
-/// others could not hand it requests, so they decided nothing for as long as it lasted.
+/// Regression test: a leader that accepted no connections stayed the leader, because its outbound
+/// connections worked. The followers could not forward requests, and so decided nothing.
 #[test]
 fn a_leader_that_nobody_can_connect_to_gets_requests() {
     for seed in 1..=2 {
@@ -458,8 +462,8 @@ fn a_leader_that_nobody_can_connect_to_gets_requests() {
     }
 }
 
-/// Raft stops at the first error of the log. The node must report it. It once stayed up instead,
-/// and decided nothing.
+/// Regression test: Raft stops at the first log error, and the node stayed up without reporting it
+/// or deciding anything.
 #[test]
 fn a_node_reports_that_its_raft_has_stopped() {
     super::random::seed_thread(1);

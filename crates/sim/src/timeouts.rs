@@ -1,6 +1,5 @@
-//! What a longer election timeout is for: machines that stall, and nodes that are far apart. Also
-//! how long a leader with a full disk keeps the others waiting, and whose silence costs a
-//! write-off.
+//! Tests of timeouts: a longer election timeout tolerates pauses and distant nodes, a leader with a
+//! full disk is replaced quickly, and only a dead node is written off.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -16,10 +15,9 @@ use super::network::Network;
 use super::node::{Node, RunningNode, id, member};
 use super::random::Random;
 
-/// The most ticks that anything here may take.
 const TICKS_MAX: u64 = 15_000;
 
-/// Three nodes without clients, and with no faults but those of a test.
+/// Three nodes without clients or random faults.
 struct Cluster {
     tick: u64,
     now: TrueTime,
@@ -29,7 +27,8 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Begins a cluster with these election timeouts and this delay each way, in milliseconds.
+    /// Starts three nodes with these election timeouts and this one-way latency, all in
+    /// milliseconds.
     fn start(seed: u64, elections: [u64; 3], delay: u64) -> Self {
         Self::with_oracle(Oracle::new(3, false), seed, elections, delay)
     }
@@ -59,7 +58,6 @@ impl Cluster {
         self.nodes[node].process.as_ref().unwrap()
     }
 
-    /// Advances everything by one millisecond, except the `paused` node.
     fn step(&mut self, paused: Option<usize>) {
         self.tick += 1;
         self.now.store(self.tick * TICK_NANOS, Ordering::Relaxed);
@@ -82,7 +80,7 @@ impl Cluster {
         found.unwrap_or_else(|| panic!("waited in vain for {condition}"))
     }
 
-    /// Waits until all running nodes are ready under one running leader. Returns it, and its term.
+    /// Waits until all running nodes are ready and agree on the leader. Returns its index and term.
     fn wait_for_stable_leader(&mut self) -> (usize, u64) {
         self.wait_for("a leader", |cluster| {
             let running = || cluster.nodes.iter().flat_map(|node| &node.process);
@@ -98,7 +96,6 @@ impl Cluster {
         })
     }
 
-    /// Has a request decided at a node.
     fn decide(&mut self, node: usize) {
         let up = self.running_node(node);
         let policy = up.host.policy_version();
@@ -107,8 +104,8 @@ impl Cluster {
         assert_eq!(answer.err(), None, "at node {node}");
     }
 
-    /// Stops the leader three times for 700 ms, which outlasts four default election timeouts.
-    /// Returns how often that caused an election.
+    /// Pauses the leader three times for 700 ms, which is over four default election timeouts.
+    /// Returns how many of the pauses caused an election.
     fn elections_after_pauses(&mut self) -> usize {
         let causes_election = |_: &u32| {
             let (leader, term) = self.wait_for_stable_leader();
@@ -162,7 +159,7 @@ fn nodes_with_different_timeouts_work_together() {
     }
 }
 
-/// Regression: the others waited for almost four seconds, but only for 0.6 if the leader had died.
+/// Regression test: the followers waited almost 4 s, compared with 0.6 s for a dead leader.
 #[test]
 fn a_leader_with_a_full_disk_is_replaced_as_soon_as_a_dead_one() {
     let mut cluster = Cluster::start(1, [150; 3], 1);
@@ -180,7 +177,7 @@ fn a_leader_with_a_full_disk_is_replaced_as_soon_as_a_dead_one() {
     assert!((100..=600).contains(&longest), "{longest} ms");
 }
 
-/// A step of 5 s is twice the silence after which a simulated shareholder is written off.
+/// A step of 5 s is twice the time after which a silent share holder is written off here.
 #[test]
 fn a_leader_that_dies_while_all_clocks_step_costs_one_write_off() {
     for seed in 1..=tiered(2, 4, 200) {

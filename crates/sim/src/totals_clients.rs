@@ -1,7 +1,8 @@
-//! Simulated customers of limits with `keep`. Each sends a step on the limit `paid` again, to any
-//! node, until it is answered, so it knows what it owes. Besides, it asks the service for `fast`,
-//! which is answered from memory, and for `loose`, which is answered locally in an outage. Some of
-//! its steps are for a chain.
+//! The clients of the totals scenario, which use every operation that changes a usage total.
+//!
+//! Each client retries its operations on the limit `paid` until the outcome is known, so it knows
+//! exactly what that total must be. It also uses a fallback chain, and calls the service for
+//! `fast`, which has quota shares, and `loose`, which has local fallback.
 
 use std::sync::Arc;
 
@@ -21,8 +22,8 @@ use super::clients::{ReplyReceiver, Tally};
 use super::random::Random;
 use super::world::World;
 
-/// The limits. The quota of `paid` changes with the policy, and every third policy does not keep
-/// `loose`.
+/// Returns policy `number`. The quota of `paid`, and whether `loose` keeps totals, vary with the
+/// number.
 pub(super) fn policy(number: u64) -> String {
     let (quota, keep) = (5040 - number % 2 * 5000, "keep = '3660day'");
     let loose = if number.is_multiple_of(3) { "" } else { keep };
@@ -38,7 +39,6 @@ pub(super) fn policy(number: u64) -> String {
     )
 }
 
-/// What a payer sends until it is answered.
 #[derive(Clone, Debug)]
 enum Operation {
     OpenSession,
@@ -47,7 +47,7 @@ enum Operation {
     Reserve(u64),
     CheckChain(u64),
     ReserveChain(u64),
-    /// Ends a reservation, which changes what is owed by so much.
+    /// Ends a reservation, which changes the expected total by the given units.
     Finalize(Step, i64),
 }
 
@@ -56,12 +56,12 @@ pub(super) struct TotalsClient {
     random: Random,
     last_id: Option<RequestId>,
     outstanding: Option<Operation>,
-    /// The node that was asked, its boot, when, and its answer.
+    /// The node, its boot count, the call time and the reply.
     pending: Option<(usize, u64, u64, ReplyReceiver)>,
     next_at: u64,
-    /// The time and the cost of a check that it has not refunded.
+    /// The timestamp and cost of the last allowed check, unless it has been refunded.
     refundable: Option<(Timestamp, u64)>,
-    /// What it was told that it owes on `paid`.
+    /// The units that the limit `paid` must have, over all days.
     pub(super) expected_total: i64,
 }
 
@@ -73,7 +73,6 @@ fn with_request<R>(till: &Handle, path: &str, user: usize, f: impl FnOnce(&Reque
     f(&Request { values: &values, costs: &[] })
 }
 
-/// The charge of a payer's request for a path at `now`.
 pub(super) fn resolve_charge(service: &Service, path: &str, user: usize, now: Now) -> Charge {
     resolve_charges(service, path, user, now)[0]
 }
@@ -93,6 +92,7 @@ pub(super) fn reserve(units: u64, charges: usize) -> Step {
     Step::Reserve { amounts: vec![Amount::exactly(Meter(1), units)], terms, lease: None }
 }
 
+/// Returns the step that settles a reservation, or cancels it if nothing was used.
 pub(super) fn final_step(id: ReservationId, used: u64) -> Step {
     let settle = Step::Settle { id, amounts: vec![Amount::exactly(Meter(1), used)] };
     if used == 0 { Step::Cancel(id) } else { settle }
@@ -117,7 +117,6 @@ impl TotalsClient {
         self.outstanding.is_none()
     }
 
-    /// Takes an answer, or sends a step. Only begins a new one if `asks` is set.
     pub(super) fn step(&mut self, world: &mut World, may_send: bool) {
         if may_send && self.random.chance_per_mille(40) {
             self.call_service(world);
@@ -149,6 +148,7 @@ impl TotalsClient {
         }
     }
 
+    /// Sends a check through the service, which may decide it from a share or locally.
     fn call_service(&mut self, world: &World) {
         let node = world.random_running_node(&mut self.random);
         let Some(node) = node.filter(|node| world.running_node(*node).now().is_some()) else {

@@ -1,4 +1,4 @@
-//! The thresholds of a simulated node.
+//! Thresholds scaled down so that a short run with little load reaches the code behind them.
 
 use std::time::Duration;
 
@@ -6,7 +6,6 @@ use tollkeeper_cluster::Tuning;
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_redis::Thresholds;
 
-/// So small that a run of some seconds crosses each of them.
 pub(super) const SMALL: Tuning = Tuning {
     // The simulated network and disks are slower than real ones.
     fast_nanos_max: 8_000_000,
@@ -16,7 +15,7 @@ pub(super) const SMALL: Tuning = Tuning {
     log_entries_kept: 50,
     lease: Duration::from_millis(250),
     write_offs_count_for: Nanos::from_secs(1),
-    // A simulation has no other threads, so a third of the entries pretend.
+    // There are no other threads, so fake contention for about a third of the entries.
     simulate_contention: |applied| applied.time.as_nanos().count_ones().is_multiple_of(3),
     redis: Thresholds { watches_min: 8, expiring_millis: 3, exact_bytes_max: 4 << 10, slots: 200 },
 };

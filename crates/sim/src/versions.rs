@@ -1,4 +1,4 @@
-//! Nodes of two versions in one cluster, upgraded one after the other.
+//! Tests of clusters with mixed releases: a feature is enabled only once every member supports it.
 
 use std::ops::RangeFrom;
 
@@ -13,10 +13,9 @@ use super::host::policy_requiring;
 use super::random::Random;
 use super::rogue_peer::TestCluster;
 
-/// Within this many ticks, a change is made or refused.
 const RESPONSE_TICKS: u64 = 400;
 
-/// A change that is new in this version is refused at first, and made once all nodes are upgraded.
+/// A change that needs this release is rejected until all nodes have been upgraded.
 #[test]
 fn an_old_node_never_gets_a_change_that_it_does_not_know() {
     for seed in 1..=tiered(1, 4, 200) {
@@ -27,7 +26,8 @@ fn an_old_node_never_gets_a_change_that_it_does_not_know() {
             let cluster_node = &cluster.running_node(node).cluster_node;
             let change = policy_change(versions.next().unwrap());
             let known = cluster_node.check_change_supported(&change);
-            // Propose it even if this node would refuse it: the leader must check for itself.
+            // Propose the change even if this node would reject it, because the leader must check
+            // too.
             let mut answer = cluster_node.proposals.submit_change(change);
             cluster.run(RESPONSE_TICKS);
             (known, answer.try_recv())
@@ -57,7 +57,7 @@ fn an_old_node_never_gets_a_change_that_it_does_not_know() {
     }
 }
 
-/// A reservation is refused while a member is older, but not because a member is down.
+/// A reservation is rejected while a member is outdated, but not merely because a member is down.
 #[test]
 fn an_old_node_never_gets_a_reservation() {
     let commands = vec![Command::Reservation { charges: 0, id: None }];
@@ -87,16 +87,15 @@ fn an_old_node_never_gets_a_reservation() {
     assert_eq!(send(&mut cluster), Ok(()));
 }
 
-/// The place of the node that is older, or down.
 const OUTDATED_NODE: usize = 2;
 
 pub(super) const PROTOCOL_BEFORE_HOLDS: u16 = 9;
 
-/// The protocol versions of the releases of formats 3 to 6, and that of this one.
+/// The peer protocols of the releases with formats 3 to 6, and the current one.
 const PROTOCOLS: [u16; 5] = [5, 7, 8, PROTOCOL_BEFORE_HOLDS, PROTOCOL_MAX];
 
-/// The highest rules for which the first two nodes take a change. Each node must foresee what the
-/// log does.
+/// Proposes a policy for each apply version, and returns the highest version that the cluster
+/// accepts. Asserts that nodes 0 and 1 predict each result.
 fn highest_accepted_version(cluster: &mut TestCluster, serials: &mut RangeFrom<u64>) -> u8 {
     let mut accepted = Vec::new();
     for rules in 1..=APPLY_VERSION_MAX {
@@ -121,8 +120,8 @@ fn highest_accepted_version(cluster: &mut TestCluster, serials: &mut RangeFrom<u
     highest as u8
 }
 
-/// Whatever is down or has restarted, a cluster takes all that its oldest member knows, and nothing
-/// else.
+/// A cluster accepts exactly what its oldest member supports, whichever nodes are down or have
+/// restarted.
 #[test]
 fn a_node_that_is_down_counts_with_the_rules_that_it_knows() {
     for protocol in PROTOCOLS {
@@ -133,7 +132,8 @@ fn a_node_that_is_down_counts_with_the_rules_that_it_knows() {
         cluster.run(3 * RESPONSE_TICKS);
         assert_eq!(highest_accepted_version(&mut cluster, &mut serials), known, "it is down");
 
-        // Now only the snapshots know, and no node has met the third.
+        // Now only the snapshots have the third node's version, because no running process has met
+        // it.
         cluster.restart_after(0, 2);
         assert_eq!(
             highest_accepted_version(&mut cluster, &mut serials),
@@ -152,8 +152,8 @@ fn a_node_that_is_down_counts_with_the_rules_that_it_knows() {
     }
 }
 
-/// The last node is upgraded, and is down before the log has told it so. The log does not follow it
-/// back.
+/// The last node is upgraded, and then downgraded before it learns that the new version is active.
+/// The cluster keeps the new version.
 #[test]
 fn a_node_that_goes_back_too_late_is_kept_out() {
     for [older, newer] in PROTOCOLS.array_windows() {

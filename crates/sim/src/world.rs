@@ -1,5 +1,14 @@
-//! The simulated world: nodes, network, clients and faults. It runs on one thread and advances by
-//! one millisecond at a time.
+//! One run of the simulation: the nodes, network, clients and faults, advanced in ticks of 1 ms.
+//!
+//! A run has three phases:
+//!
+//! 1. Safety: clients send requests while faults are injected.
+//! 2. Healing: the faults end, and every node must decide requests again.
+//! 3. Convergence: clients finish their requests, and the history is checked against the final
+//!    state.
+//!
+//! Some invariants are also checked after every applied entry. The submodules inject faults, and
+//! set up and check the individual scenarios.
 
 mod billing;
 mod departures;
@@ -43,23 +52,24 @@ use super::writers::Writer;
 use departures::Departure;
 use fault_injection::FaultEnd;
 
-/// The tick at which faults end.
+/// The tick at which the safety phase ends.
 const FAULTS_UNTIL: u64 = 5_000;
 
-/// The first tick with faults. The cluster has begun by then.
+/// The first tick with faults. The cluster has formed by then.
 const FAULTS_FROM: u64 = 600;
 
-/// For at least this many ticks, clients go on after the last fault.
+/// The minimum length of the healing phase.
 const HEALED_TICKS_MIN: u64 = 1_000;
 
 const CLIENTS: usize = 8;
 
-/// After this many ticks, a disk has written everything that waited.
+/// Enough time for a node to write its log to disk.
 const DISK_FLUSH_TICKS: u64 = 200;
 
-/// After this many ticks without faults and requests, the log has all reports.
+/// Enough time, without faults or requests, for share holders to replicate what they admitted.
 const SHARE_FLUSH_TICKS: u64 = 500;
 
+/// The state of a run. Only the clients of the run's scenario are present.
 pub(super) struct World {
     pub(super) tick: u64,
     pub(super) oracle: SharedOracle,
@@ -69,60 +79,50 @@ pub(super) struct World {
     network: Network,
     nodes: Vec<Node>,
     fault_plan: Vec<PlannedFault>,
-    /// When each lasting fault ends.
+    /// Scheduled follow-ups of injected faults, with their ticks.
     fault_ends: Vec<(u64, FaultEnd)>,
-    /// Whether the next node that votes loses power.
     crashes_next_voter: bool,
-    /// Whether the next node that answers from memory for a bucket loses power.
     crashes_next_share_holder: bool,
-    /// Only a run with shares has these.
+    /// `None` unless the scenario is `Shares`.
     fault_level: Option<FaultLevel>,
     share_clients: Option<ShareClients>,
-    /// Only a run with outages has these.
     fallback_clients: Option<FallbackClients>,
-    /// Only a run with totals has these.
     totals_clients: Vec<TotalsClient>,
-    /// Only a run with a ledger has these.
     ledger_clients: Option<LedgerClients>,
-    /// How nodes leave the cluster, in a run in which they do.
     departure: Option<Departure>,
-    /// Only a run with plans has these.
     subscribers: Vec<Subscriber>,
-    /// Only a run with early replies has these.
     writers: Vec<Writer>,
     pub(super) writes: Vec<Write>,
-    /// The term of a leader that has stood still until its lease was over, unless it has led again
-    /// since.
+    /// The term of a leader that was paused until its lease expired, unless it has led again since.
     expired_lease_term: Option<u64>,
-    /// Whether its faults must leave no gap, and lose no write.
+    /// Whether the faults are so mild that they must leave no gap and lose no write.
     is_mild: bool,
-    /// How far the time of its leaders was from the true one.
+    /// The largest difference seen between the cluster's wall time and the clients'.
     skew: tollkeeper_engine::time::Nanos,
+    /// The last policy version that was proposed.
     policy: u64,
     healed_at: Option<u64>,
-    /// Which nodes have decided a request that came after the last fault.
+    /// Whether each node has decided a request that was sent after the faults ended.
     has_decided: Vec<bool>,
-    /// The tick in which the last of them did.
     recovered_at: Option<u64>,
-    /// How many nodes stopped because their log could not be written.
+    /// How many nodes stopped because a log write failed.
     failed_logs: u64,
-    /// How many snapshots were interrupted by a failing disk or a loss of power.
+    /// How many snapshots a disk error or power failure interrupted.
     failed_snapshots: u64,
-    /// How many nodes lost power just after they had voted.
+    /// How many nodes crashed right after voting.
     voters_lost: u64,
 }
 
-/// The result of a run.
 #[derive(Clone, Debug)]
 pub(super) struct Report {
     pub(super) seed: u64,
     pub(super) nodes: usize,
-    /// The hash of all events.
+    /// The hash of all events. The same seed must give the same hash.
     pub(super) trace: u64,
     pub(super) events: u64,
     pub(super) entries: usize,
     pub(super) restores: u64,
-    /// How many ticks after the last fault every node decided again.
+    /// The ticks from the end of the faults until every node had decided a request.
     pub(super) recovered_after: Option<u64>,
     pub(super) tally: Tally,
     pub(super) fired: BTreeMap<Fault, u64>,
@@ -131,12 +131,10 @@ pub(super) struct Report {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// All planned faults happened, and no invariant was violated.
     Passed,
-    /// No invariant was violated, but some planned faults did not happen. So the run proves
-    /// nothing.
+    /// No invariant was violated, but the named faults had no effect, so the run does not count as
+    /// a pass.
     Void(String),
-    /// An invariant was violated.
     Violated(String),
 }
 
@@ -188,29 +186,29 @@ impl World {
         }
     }
 
-    /// Lets some limits be answered from memory.
     fn add_shares(&mut self, fault_level: FaultLevel) {
         self.oracle.lock().unwrap().has_shares = true;
         self.fault_plan = fault_level.plan(&mut self.random, FAULTS_FROM, FAULTS_UNTIL);
         (self.fault_level, self.share_clients) =
             (Some(fault_level), Some(ShareClients::new(self.random.fork())));
         if fault_level == FaultLevel::NoFailures {
-            // So that no disk is slow enough to be a fault.
+            // Keep slow disk writes from causing elections.
             self.nodes.iter_mut().for_each(|node| node.timing.election *= 3);
         }
     }
 
-    // What clients call.
 
+    /// Returns the true time.
     pub(super) fn nanos(&self) -> u64 {
         self.tick * TICK_NANOS
     }
 
+    /// Returns a count that changes whenever the node starts or crashes.
     pub(super) fn boot(&self, node: usize) -> u64 {
         self.nodes[node].boot
     }
 
-    /// A random node that has power and does not stand still.
+    /// Returns a random node that is neither down nor paused.
     pub(super) fn random_running_node(&self, random: &mut Random) -> Option<usize> {
         let process =
             self.nodes.iter().filter(|node| node.process.is_some() && node.paused_until.is_none());
@@ -218,12 +216,11 @@ impl World {
         random.pick(&process)
     }
 
-    /// The lease of the shareholders.
     pub(super) fn lease(&self) -> Lease {
         LocalShareHolder::lease_for(self.nodes[0].timing, &SMALL)
     }
 
-    /// A node has answered from memory for a bucket. Returns whether it loses power.
+    /// Crashes the node if `CrashShareHolder` is armed, and returns whether it did.
     pub(super) fn on_share_admission(&mut self, node: usize) -> bool {
         let crashes = core::mem::take(&mut self.crashes_next_share_holder);
         if crashes {
@@ -250,7 +247,7 @@ impl World {
         self.running_node(node).cluster_node.proposals.submit(batch, policy, None)
     }
 
-    /// A node decided a request that was sent at `called_at`.
+    /// Records that `node` has decided a request through the log, for the recovery invariant.
     pub(super) fn record_decision(&mut self, node: usize, called_at: u64) {
         if self.healed_at.is_some_and(|healed_at| called_at >= healed_at * TICK_NANOS) {
             self.has_decided[node] = true;
@@ -260,7 +257,6 @@ impl World {
         }
     }
 
-    // How the world advances.
 
     fn record_event(&self, words: &[u64], describe: impl FnOnce() -> String) {
         self.oracle.lock().unwrap().record_event(describe, words);
@@ -275,6 +271,7 @@ impl World {
         }
     }
 
+    /// Cuts the node's power for `down` ticks.
     fn crash(&mut self, node: usize, down: u64) {
         self.record_event(&[6, node as u64], || format!("node {node} loses power for {down} ms"));
         if self.oracle.lock().unwrap().has_ledger_clients {
@@ -284,6 +281,7 @@ impl World {
         self.nodes[node].down_until = self.tick + down;
     }
 
+    /// Returns an unpaused node that considers itself the leader.
     pub(super) fn leader(&self) -> Option<usize> {
         let leads = |node: &&Node| {
             node.paused_until.is_none()
@@ -299,7 +297,6 @@ impl World {
         self.oracle.lock().unwrap().violation.is_some()
     }
 
-    /// Advances those who ask in some scenarios only.
     fn step_scenario_clients(&mut self, may_send: bool) {
         if let Some(mut share_clients) = self.share_clients.take() {
             share_clients.step(self, may_send);
@@ -326,7 +323,7 @@ impl World {
         self.writers = writers;
     }
 
-    /// Advances everything by one millisecond.
+    /// Advances the network, faults, clients and nodes by one tick.
     fn step(&mut self, clients: &mut [Client], may_send: bool) {
         self.tick += 1;
         self.now.store(self.nanos(), Ordering::Relaxed);
@@ -359,7 +356,7 @@ impl World {
                 _ => node.paused_until = None,
             }
             process.run(core::mem::take(&mut node.missed_ticks));
-            // Each node sweeps at other times.
+            // Sweep at different times on each node, which must not affect the logical state.
             if self.random.chance_per_mille(4) {
                 let now = process.cluster_node.proposals.applied().now;
                 process.host.state().sweep(&mut SweepCursor::default(), || now);
@@ -393,7 +390,7 @@ impl World {
         }
     }
 
-    /// Checks the invariants that are about the whole run.
+    /// Checks the final invariants of the basic scenario.
     fn check_all(&self, clients: &[Client]) -> Result<(), String> {
         let oracle = self.oracle.lock().unwrap();
         oracle.policies.check()?;
@@ -430,7 +427,6 @@ impl World {
         Ok(())
     }
 
-    /// Checks the limits that are answered from memory, once all reports have had time to arrive.
     fn check_shares(&mut self, fault_level: FaultLevel) -> Result<(), String> {
         (0..SHARE_FLUSH_TICKS).for_each(|_| self.step(&mut [], false));
         let oracle = self.oracle.lock().unwrap();
@@ -453,7 +449,7 @@ impl World {
         if fault_level == FaultLevel::NoFailures {
             oracle.shares.check_exact(state, now)?;
         }
-        // Nothing is pending any more, so each shareholder has its whole share again.
+        // Nothing is pending now, so each share holder must have its whole share available.
         let has_share = |id| {
             let share_holder =
                 registry.holders().iter().filter(|share_holder| Some(share_holder.id) == id);
@@ -561,17 +557,17 @@ impl World {
         self.check_replay()
     }
 
-    /// Requires that the replay of a node's log gives the state of that node.
+    /// Checks that an offline replay of a random node's disks reproduces its state.
     fn check_replay(&mut self) -> Result<(), String> {
         let number = self.random.below(self.nodes.len() as u64) as usize;
-        // A node applies what a majority has on disk. Its own disk may be behind.
+        // A node applies what a quorum has on disk, so its own disk may need time to catch up.
         let up = self.running_node(number);
         let applied = up.cluster_node.proposals.applied().log_id.map(|log_id| log_id.index);
         let expected = (applied, up.host.last_state());
         (0..DISK_FLUSH_TICKS).for_each(|_| self.step(&mut [], false));
         let replayed = self.nodes[number].replay(applied, &self.oracle)?;
-        // Shareholders go on reporting, so a snapshot may have passed that entry. The oracle has
-        // compared it.
+        // Share holders keep reporting, so a snapshot may already be past that entry. In that case
+        // the oracle has compared the state.
         if replayed != expected && replayed.0 <= expected.0 {
             return Err(format!(
                 "node {number} has {expected:x?}, and its log comes to {replayed:x?}"
@@ -584,34 +580,34 @@ impl World {
     }
 }
 
-/// What a run is about.
+/// The workload and fault plan of a run.
 #[derive(Clone, Debug)]
 pub(super) enum Scenario {
-    /// Limits on the log, under the faults that the seed draws.
+    /// The basic scenario, in which the log decides every request.
     Log,
-    /// The same under these faults.
+    /// The basic scenario with a fixed fault plan.
     Faults(Vec<PlannedFault>),
-    /// Also limits that are answered from memory.
+    /// The basic scenario, plus limits with quota shares.
     Shares,
-    /// Limits that answer locally, asked through the service.
+    /// Local fallback.
     Outages,
-    /// Limits with `keep`.
+    /// Usage totals, compared with the log.
     Totals,
-    /// The same, judged by what callers were told.
+    /// Usage totals, compared with the callers' ledger.
     Bills,
-    /// The same, while the memory is full from time to time.
+    /// `Bills`, with nodes that run out of memory.
     FullMemory,
-    /// The same while nodes are removed and replaced.
+    /// `Bills`, with nodes that are removed and replaced.
     Departures,
-    /// A split chain with a prepaid balance.
+    /// Subscriptions with prepaid credits and overage.
     Plans,
-    /// The same with a member that knows no holds, so that they never begin.
+    /// `Plans`, with a member that is too old for holds. Estimates then affect bills.
     PlansWithoutHolds,
-    /// Early replies to Redis clients, beside limits on the log.
+    /// The basic scenario, plus early replies to Redis clients.
     EarlyReplies,
 }
 
-/// Runs a seed on this thread.
+/// Runs `scenario` from `seed` on the current thread.
 pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
     super::random::seed_thread(seed);
     let mut world = World::new(seed, is_verbose);

@@ -1,5 +1,7 @@
-//! Connections of Redis clients in a run with early replies. They ask the product's service, mostly
-//! at the leader, and stay with their node for a while, whatever becomes of it.
+//! The Redis clients of the early reply scenario.
+//!
+//! Each write appends its own number to one list. A writer calls the service, usually at the
+//! leader, and keeps its connection for a while even if that node stops leading.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,11 +18,12 @@ use super::invariants::early_replies::{Write, WriteReply};
 use super::random::Random;
 use super::world::World;
 
-/// The key with the numbers of all writes.
 pub(super) const LIST_KEY: &[u8] = b"writes";
 
-/// Also keeps a large key that expires soon. Each pair of keys agrees unless a script was applied
-/// in part. The key must exceed 512 bytes, or the log gets all of it instead of its changes.
+/// Appends to the list and returns its length.
+///
+/// The keys come in pairs that agree unless a script was applied in part. The short-lived key
+/// `large` must exceed 512 bytes, or the log would carry its whole value instead of its changes.
 const SCRIPT: &str = "for i = 1, tonumber(ARGV[3]) do end
     local size = tonumber(redis.call('get', 'size') or 0)
     if redis.call('llen', 'large') ~= size then return redis.error_reply('ERR applied in part') end
@@ -33,8 +36,9 @@ const SCRIPT: &str = "for i = 1, tonumber(ARGV[3]) do end
     return length";
 
 enum Completion {
-    /// The answer to a write with this number, or to a `WATCH`.
+    /// A finished request, with its index in `World::writes` if it is a write.
     Request(Option<usize>, StoreRequest),
+    /// A finished `WAIT`. `None` if it timed out.
     Wait(Option<CommitStatus>),
 }
 
@@ -43,11 +47,11 @@ struct Connection {
     node: usize,
     boot: u64,
     unconfirmed: UnconfirmedReplies,
-    /// The numbers of its writes since the last `WAIT`.
+    /// The writes that the next successful `WAIT` confirms.
     written: Vec<usize>,
-    /// What its `WATCH` has got, and the length that it has read then.
+    /// The watch token, and the list's length when it was watched.
     watched: Option<(Vec<u8>, usize)>,
-    /// The length that its transaction must hear.
+    /// The length that the pending transaction must return if it runs.
     expected_length: Option<usize>,
     pending: Option<Pin<Box<dyn Future<Output = Completion>>>>,
 }
@@ -55,7 +59,7 @@ struct Connection {
 pub(super) struct Writer {
     random: Random,
     connection: Option<Connection>,
-    /// How many of a thousand commands are `WAIT`. One that waits often hardly ever sees a loss.
+    /// How often a command is a `WAIT`. A client that waits often rarely sees a loss.
     wait_per_mille: u64,
     next_at: u64,
 }
@@ -107,6 +111,7 @@ impl Writer {
         }
     }
 
+    /// Connects if necessary, and sometimes reconnects. Prefers the leader.
     fn connect(&mut self, world: &World) {
         let is_at_leader =
             self.connection.as_ref().map(|connection| connection.node) == world.leader();
@@ -155,7 +160,7 @@ impl Writer {
                 reply: WriteReply::Missing,
                 is_confirmed: false,
             });
-            // The first are too many for a worker.
+            // 30,000 iterations exceed the budget of a worker thread.
             let rounds = if self.random.chance_per_mille(20) { 30_000 } else { 0 };
             let arguments = [number as u64, self.random.between(1, 120), rounds]
                 .map(|candidate| candidate.to_string());

@@ -1,8 +1,9 @@
-//! All or nothing: a check of several limits is charged on all of them or on none. Most checks of
-//! the simulation charge `TwinBefore` first and `TwinAfter` last, and the others charge neither. So
-//! these two counters must always be equal.
+//! Invariant: a check is charged on all of its limits or on none.
+//!
+//! Most checks charge `TwinBefore` first and `TwinAfter` last, and the rest charge neither, so the
+//! two counters must be equal.
 
-/// Compares the units on `TwinBefore` with those on `TwinAfter`.
+/// Compares the usage of `TwinBefore` with that of `TwinAfter`.
 pub(in super::super) fn check(first: u64, last: u64) -> Result<(), String> {
     if first == last {
         return Ok(());

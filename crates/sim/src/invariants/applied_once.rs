@@ -1,12 +1,14 @@
-//! Each proposal is performed at most once, even if it was forwarded several times, or to several
-//! leaders. The sums of charges cannot prove this: a request with an unknown outcome may or may not
-//! be in them.
+//! Invariant: no proposal is applied twice, even if it is forwarded repeatedly or to several
+//! leaders.
+//!
+//! Counter sums cannot prove this, because they may or may not include requests with an unknown
+//! outcome.
 
 use std::collections::HashMap;
 
 use tollkeeper_cluster::entry::ProposalId;
 
-/// For each node, the index at which it performed each proposal since its last start.
+/// For each node, the log index at which it applied each proposal since it last started.
 pub(in super::super) struct AppliedOnce(Vec<HashMap<ProposalId, u64>>);
 
 impl AppliedOnce {
@@ -14,7 +16,6 @@ impl AppliedOnce {
         Self(vec![HashMap::new(); nodes])
     }
 
-    /// A node applied this proposal in the entry at `index`.
     pub(in super::super) fn on_applied(
         &mut self,
         node: usize,
@@ -29,7 +30,7 @@ impl AppliedOnce {
         }
     }
 
-    /// The node restarted, and applies its log again.
+    /// Clears the node's record, because a restarted node applies its log again.
     pub(in super::super) fn on_restart(&mut self, node: usize) {
         self.0[node].clear();
     }

@@ -1,30 +1,35 @@
-//! The law of holds: a bill does not depend on estimates. This calculator makes one customer's bill
-//! from the real costs and the orders. It is never told an estimate.
+//! A reference model of one customer's bill, for a fallback chain of plan, prepaid credits and
+//! overage.
+//!
+//! The invariant of holds is that a bill does not depend on estimates. The model therefore never
+//! sees an estimate: it charges each call once, when the actual usage is known.
 
 use std::collections::BTreeMap;
 
 use tollkeeper_engine::billing::credits::Breakdown;
 use tollkeeper_engine::reservation::ReservationId;
 
-/// The links and the window of a call.
+/// The quotas under which a call was admitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Quotas {
-    /// It is 0 before midnight, and 1 after it.
+    /// 0 before the run's midnight, and 1 after.
     pub(crate) day: usize,
+    /// The units that the plan includes per day.
     pub(crate) included: u64,
-    /// `None`: the chain ends with the credits.
+    /// The maximum overage per day. `None` if the chain ends at the credits.
     pub(crate) ceiling: Option<u64>,
 }
 
-/// What was in force when a call was admitted.
+/// The terms that a call is billed under, fixed at its admission.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CallTerms {
     pub(crate) quotas: Quotas,
     pub(crate) price: u64,
+    /// Unix time of the admission.
     pub(crate) second: u32,
 }
 
-/// What each link has paid.
+/// The units charged to each link of the chain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LinkUnits {
     pub(crate) plan: u64,
@@ -44,16 +49,17 @@ struct Grant {
 #[derive(Debug, Default)]
 pub(crate) struct BillingModel {
     pub(crate) days: [LinkUnits; 2],
+    /// The calls that are reserved and not yet finalized.
     pub(crate) open: BTreeMap<ReservationId, CallTerms>,
-    /// The oldest first.
+    /// Oldest first.
     grants: Vec<Grant>,
-    /// What the balance owes now.
     pub(crate) debt: u64,
-    /// All units that ever fitted no link.
+    /// The units that no link had capacity for.
     pub(crate) overdrawn: u64,
 }
 
 impl BillingModel {
+    /// Adds a grant, which first pays off any debt.
     pub(crate) fn grant(&mut self, number: u64, amount: u64, expires_at: Option<u32>, second: u32) {
         let expires_at = expires_at.unwrap_or(u32::MAX);
         self.grants.push(Grant { number, amount, used: 0, expires_at, is_revoked: false });
@@ -64,7 +70,8 @@ impl BillingModel {
         self.grants.iter_mut().find(|grant| grant.number == order).unwrap().is_revoked = true;
     }
 
-    /// Takes the cost of an amount from the links in order. The last link pays what fits none.
+    /// Charges the plan, then the credits, then the overage, and returns each link's part. The last
+    /// link takes any units that fit nowhere.
     pub(crate) fn charge(&mut self, terms: CallTerms, amount: u64) -> LinkUnits {
         let Quotas { day, included, ceiling } = terms.quotas;
         let cost = amount * terms.price;
@@ -89,7 +96,7 @@ impl BillingModel {
         paid
     }
 
-    /// Gives a larger quota to the open calls that still have room in the plan.
+    /// Raises the included quota of the day's open calls that have not exhausted their own.
     fn upgrade_quota(&mut self, day: usize, included: u64) {
         for CallTerms { quotas, .. } in self.open.values_mut() {
             if quotas.day == day && self.days[day].plan < quotas.included {
@@ -98,7 +105,8 @@ impl BillingModel {
         }
     }
 
-    /// Takes up to `units` from the grants that had not expired at `second`, and says how many.
+    /// Draws up to `units` from the grants that are valid at `second`, earliest expiry first.
+    /// Returns the units drawn.
     fn spend(&mut self, units: u64, second: u32) -> u64 {
         let mut payers: Vec<&mut Grant> = self.grants.iter_mut().collect();
         payers.retain(|grant| !grant.is_revoked && second < grant.expires_at);
@@ -113,7 +121,7 @@ impl BillingModel {
         spent
     }
 
-    /// The line of each grant, the oldest first.
+    /// Returns the breakdown of each grant at Unix time `second`, oldest grant first.
     pub(crate) fn statement(&self, second: u32) -> Vec<Breakdown> {
         let line = |grant: &Grant| {
             let unused = grant.amount - grant.used;

@@ -1,8 +1,8 @@
-//! Totals and statements are those that the calculator makes of what their customer was told. Each
-//! order counts once, the books balance, and whoever stays within the plan pays nothing more.
+//! Invariant: a customer's totals and credit statement match the reference model.
 //!
-//! Debt has a bound: the overruns, and the holds that were open when a grant was revoked or when a
-//! call with other quotas was booked.
+//! In addition, each grant counts once, the credit ledger balances, and a customer within the plan
+//! pays nothing extra. Debt is bounded by the usage beyond estimates, plus the holds that were open
+//! when a grant was revoked or a call with different quotas was charged.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,35 +16,34 @@ use crate::invariants::totals::TotalsViolation;
 
 pub(crate) const HOLD_INVARIANT_VIOLATED: &str = "the bill differs from that of the calculator";
 
-/// What one customer was told.
+/// What one customer's bill must be, according to the responses that the customer received.
 #[derive(Debug, Default)]
 pub(crate) struct CustomerModel {
     pub(crate) stays_within_plan: bool,
     pub(crate) billing: BillingModel,
-    /// The amount of each order. It is 0 if the revocation came first.
+    /// The amount of each grant, by number. 0 if the grant was revoked before it arrived.
     amounts: BTreeMap<u64, u64>,
-    /// The orders that were revoked before their expiry.
+    /// The grants that were revoked before they expired.
     revoked: BTreeSet<u64>,
     holds: BTreeMap<ReservationId, Hold>,
-    /// The bound of all debt so far.
+    /// The upper bound on the overdrawn units.
     overdrawn_max: u64,
 }
 
 #[derive(Debug)]
 struct Hold {
     units: u64,
-    /// Whether the bound has its units.
+    /// Whether `overdrawn_max` already includes these units.
     is_in_debt_bound: bool,
 }
 
-/// What a node has for one customer.
+/// One customer's bill, as read from a node.
 pub(crate) struct Bill {
     pub(crate) second: u32,
     pub(crate) days: [LinkUnits; 2],
     pub(crate) balance: Arc<Balance>,
-    /// The sum of the statement, in which holds count as used.
+    /// The statement's sums, in which held units count as used.
     pub(crate) statement_sum: Breakdown,
-    /// What the statement says is only held.
     pub(crate) held: u64,
 }
 
@@ -53,6 +52,7 @@ pub(crate) fn grant_amount(order: u64) -> u64 {
 }
 
 impl CustomerModel {
+    /// Records a grant, and checks that a retry is idempotent.
     pub(crate) fn grant(
         &mut self,
         order: u64,
@@ -61,7 +61,7 @@ impl CustomerModel {
         second: u32,
     ) -> Result<(), TotalsViolation> {
         let is_right = match self.amounts.get(&order) {
-            // The answer to an earlier attempt may be lost.
+            // `Replayed` is possible if the reply to an earlier attempt was lost.
             None => matches!(outcome, CreditChangeOutcome::Applied | CreditChangeOutcome::Replayed),
             Some(0) => outcome == CreditChangeOutcome::Void,
             Some(_) => outcome == CreditChangeOutcome::Replayed,
@@ -76,6 +76,7 @@ impl CustomerModel {
         Ok(())
     }
 
+    /// Records a revocation, and checks its outcome.
     pub(crate) fn revoke(
         &mut self,
         order: u64,
@@ -106,7 +107,7 @@ impl CustomerModel {
         self.holds.insert(id, Hold { units: estimate * terms.price, is_in_debt_bound: false });
     }
 
-    /// Ends a reservation. A cancelled one has an amount of 0.
+    /// Ends a reservation. For a cancellation, `amount` is 0.
     pub(crate) fn settle(&mut self, id: ReservationId, amount: u64) -> LinkUnits {
         let terms = self.billing.open.remove(&id).unwrap();
         let hold = self.holds.remove(&id).unwrap();
@@ -121,7 +122,7 @@ impl CustomerModel {
         self.billing.charge(terms, amount)
     }
 
-    /// Adds to the bound the holds that may lose what they have counted on.
+    /// Raises the bound by each hold that may have lost the capacity it reserved.
     fn add_holds_to_debt_bound(&mut self, may_lose: impl Fn(Quotas) -> bool) {
         for (id, hold) in &mut self.holds {
             if !hold.is_in_debt_bound && may_lose(self.billing.open[id].quotas) {
@@ -131,7 +132,7 @@ impl CustomerModel {
         }
     }
 
-    /// Compares it with the server's numbers, while no request of the customer is unanswered.
+    /// Compares `bill` with the model. The customer must have no request in flight.
     pub(crate) fn check(&self, bill: &Bill) -> Result<(), TotalsViolation> {
         let Bill { second, days, ref balance, statement_sum, held } = *bill;
         let billing_model = &self.billing;
@@ -173,6 +174,7 @@ fn total_units(days: &[LinkUnits]) -> u64 {
     days.iter().map(|day| day.plan + day.credits + day.overage).sum()
 }
 
+/// Returns whether every granted unit is used, expired, revoked or still in the balance.
 fn adds_up_to(breakdown: Breakdown, granted: u64) -> bool {
     let consumed = breakdown.used + breakdown.expired + breakdown.revoked;
     consumed.checked_add_signed(breakdown.balance) == Some(granted)

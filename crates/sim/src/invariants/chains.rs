@@ -1,5 +1,7 @@
-//! In each chain the first link with room pays, and no other, by a plain model that reads the log.
-//! Links are days of the calendar, or levels.
+//! Invariant: in a fallback chain, only the first link with capacity pays, and an idempotent replay
+//! names the same link.
+//!
+//! The model supports daily calendar limits and levels as links.
 
 use std::collections::BTreeMap;
 
@@ -14,27 +16,26 @@ use tollkeeper_engine::time::Now;
 
 const DAY: u32 = 86_400;
 
-/// What is wrong with a decision.
 #[derive(Debug)]
 pub(in super::super) struct ChainViolation(pub(in super::super) String);
 
+/// A reference model of the chains' counters, which follows the log.
 #[derive(Default)]
 pub(in super::super) struct ChainModel {
-    /// The place in the log of the last group that was read.
+    /// The log index and position of the last batch seen.
     last_position: (u64, u32),
-    /// The day of each counter, and its units.
+    /// The day and the units used. A level stays at day 0.
     counters: BTreeMap<Key, (u32, u64)>,
-    /// Which link has paid for each request.
+    /// The index of the link that paid for each request.
     paying_links: BTreeMap<RequestId, usize>,
-    /// The charge of each open reservation, and its day.
+    /// The paying link's charge and day, for each open reservation.
     reserved: BTreeMap<ReservationId, (Charge, u32)>,
-    /// How often a later link has paid.
+    /// How many requests a link other than the first has paid.
     pub(in super::super) fallbacks: u64,
 }
 
 impl ChainModel {
-    /// The day and the units of a counter, once it has caught up with the time. A level has only
-    /// day 0.
+    /// Returns the counter for `charge`, after resetting it if a new day has begun.
     fn counter(&mut self, charge: &Charge, now: Now) -> &mut (u32, u64) {
         let opens_at = Window::resolved_for(charge)
             .map(|window| window.opens_at.max(to_epoch_secs(now.calendar())));
@@ -46,7 +47,8 @@ impl ChainModel {
         counter
     }
 
-    /// Reads a group. Of one that another node has performed before, it checks only who paid.
+    /// Applies a batch to the model. If another node has already reported the batch, only checks
+    /// the paying links.
     pub(in super::super) fn on_applied(
         &mut self,
         batch: &CommandBatch,
@@ -94,7 +96,8 @@ impl ChainModel {
         Ok(())
     }
 
-    /// Charges the first link with room, returns it, and compares all counters with their readings.
+    /// Decides a request in the model and compares the readings. Returns the paying link, or `None`
+    /// for a denial.
     fn decide(
         &mut self,
         charges: &[Charge],
@@ -111,8 +114,8 @@ impl ChainModel {
         for (charge, reading) in charges.iter().zip(readings) {
             let (day, used) = *self.counter(charge, now);
             let waits = payer.is_none() && !reading.is_on_standby();
-            // The wait is in wall time. After the clocks went back, the calendar stands still for
-            // most of it.
+            // The retry time is in wall time. After clocks move backwards, the calendar is paused
+            // for most of the wait.
             let day_after = |span| to_epoch_secs(now.utc.after(span)) / DAY;
             let ends_the_day =
                 matches!(reading.retry(), Retry::After(span) if day_after(span) == day + 1);
@@ -125,6 +128,7 @@ impl ChainModel {
         Ok(payer)
     }
 
+    /// Returns the unused part of an estimate to its link, unless the day has ended.
     fn settle(&mut self, id: &ReservationId, used: u64, now: Now) {
         if let Some((charge, day)) = self.reserved.remove(id)
             && let counter = self.counter(&charge, now)

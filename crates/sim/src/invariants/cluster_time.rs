@@ -1,17 +1,17 @@
-//! Cluster time never goes back at a node. It never runs ahead of true time by more than the clocks
-//! may be wrong.
+//! Invariant: cluster time never moves backwards, and never runs ahead of true time by more than
+//! the clock error.
 
 use tollkeeper_engine::time::Now;
 
-/// How wrong clocks may be, in parts per million.
 const CLOCK_ERROR_PPM: u64 = 2000;
 
-/// Cluster time does not begin at exactly zero.
+/// A tolerance, because cluster time does not start at exactly its initial value.
 const SLACK_NANOS: u64 = 1_000_000;
 
 pub(in super::super) struct ClusterTime {
-    /// The cluster time at which the run begins.
+    /// The cluster time at the start of the run.
     pub(in super::super) initial: u64,
+    /// The last timestamp that each node applied.
     last: Vec<u64>,
 }
 
@@ -20,7 +20,6 @@ impl ClusterTime {
         Self { initial: 0, last: vec![0; nodes] }
     }
 
-    /// A node applied an entry with the time `now`, when the true time was `true_nanos`.
     pub(in super::super) fn on_applied(
         &mut self,
         node: usize,
@@ -40,7 +39,7 @@ impl ClusterTime {
         Ok(())
     }
 
-    /// The node restarted, and applies its log again.
+    /// Resets the node's time, because a restarted node applies its log again.
     pub(in super::super) fn on_restart(&mut self, node: usize) {
         self.last[node] = 0;
     }

@@ -1,4 +1,4 @@
-//! Requests that wait for their turn start no faster than each bucket allows, and in order.
+//! Invariant: delayed requests start no faster than their limit allows, and in order of arrival.
 
 use tollkeeper_engine::decision::Decision;
 
@@ -6,16 +6,16 @@ use super::super::history::RequestedCharges;
 use super::super::limits::{Limit, QUEUES};
 use super::over_admission::check_intervals;
 
-/// How much longer than its delay a request may wait in true time, because clocks are wrong.
+/// How far a delay may differ in true time, because of clock error.
 const DRIFT_PER_MILLE: u64 = 2;
 
-/// An allowed check of buckets with a delay.
 struct DelayedCheck {
+    /// Which of `QUEUES` the check charged.
     queues: [bool; 2],
     called_at: u64,
     replied_at: u64,
     delay: u64,
-    /// The cluster time of its start.
+    /// The cluster time at which the delay ends.
     starts_at: u64,
 }
 

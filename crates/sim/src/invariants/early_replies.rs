@@ -1,35 +1,38 @@
-//! What early replies may lose: the last writes of a leader, within a bounded span. Each write
-//! appends its number to a list and hears the length, so the final list says which replies have
-//! held.
+//! Invariant: early replies lose only the last writes of a failed leader, within a bounded span.
+//!
+//! Each write appends its own number to one Redis list and gets the new length, so the final list
+//! shows which writes survived, and in which order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The promised 100 ms, by a clock that may be slow.
+/// The longest span of one leader's lost writes: 100 ms, plus the clock error.
 const LOSS_NANOS_MAX: u64 = 100_200_000;
 
-/// A write, as its caller knows it.
 #[derive(Clone, Copy, Debug)]
 pub(in super::super) struct Write {
     pub(in super::super) called_at: u64,
     pub(in super::super) reply: WriteReply,
-    /// Whether a `WAIT` has confirmed it.
+    /// Whether a later `WAIT` reported the write as committed.
     pub(in super::super) is_confirmed: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(in super::super) enum WriteReply {
+    /// The outcome is unknown.
     Missing,
-    /// An error that says that it was not performed, or a transaction that has aborted.
+    /// The write was not applied: it was rejected, or its transaction aborted.
     Refused,
-    /// The length of the list, when, and the term if the node that was asked has led.
+    /// The write was acknowledged, with the list's new length.
     Length {
         length: usize,
         at: u64,
+        /// The term of the node that replied, if it was the leader.
         leader: Option<u64>,
     },
 }
 
-/// Returns how many writes are lost. `may_lose` says whether the leader of a term has failed.
+/// Compares the replies with the final `list`, and returns the number of lost writes. `may_lose`
+/// says whether the leader of a term has failed.
 pub(in super::super) fn check(
     writes: &[Write],
     list: &[usize],
@@ -41,7 +44,7 @@ pub(in super::super) fn check(
     }
 
     let mut lost = Vec::new();
-    // For each term, the greatest length that has held, and the time of the first reply.
+    // For each term, the greatest length that survived, and the time of the first reply.
     let (mut longest, mut first_reply) = (BTreeMap::new(), BTreeMap::new());
     for (number, write) in writes.iter().enumerate() {
         match (write.reply, kept.contains(&number)) {

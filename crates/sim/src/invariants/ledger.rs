@@ -1,5 +1,7 @@
-//! A total without a gap equals what its caller was told. One with gaps differs by at most the
-//! units that were sent during them. The model knows nothing of the log.
+//! Invariant: a total without gaps equals the callers' own ledger.
+//!
+//! A total with gaps may differ by at most the units that were sent during the gaps. This check
+//! never looks at the log.
 
 use tollkeeper_engine::billing::totals::{Gap, GapDirection, Span, Window, to_epoch_secs};
 use tollkeeper_engine::time::{Nanos, UtcTime};
@@ -7,33 +9,32 @@ use tollkeeper_engine::time::{Nanos, UtcTime};
 use crate::invariants::totals::TotalsViolation;
 use crate::ledger_clients::User;
 
-/// What a caller has heard of a request in the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FinalResponse {
     Allowed,
     Denied,
-    /// Its node has died, and it did not ask again.
+    /// The node crashed, and the caller did not retry.
     Unknown,
 }
 
-/// One request with all its tries.
+/// A request in the callers' ledger, with all of its attempts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LedgerEntry {
     pub(crate) path: &'static str,
     pub(crate) user: User,
     /// Negative for a refund.
     pub(crate) units: i64,
-    /// The time that a refund names.
+    /// For a refund, the time of the original charge.
     pub(crate) charged_at: Option<UtcTime>,
     pub(crate) sent_at: UtcTime,
     pub(crate) replied_at: UtcTime,
     pub(crate) response: FinalResponse,
-    /// Whether its last try was denied after an allow. No node can know which of the two the caller
-    /// has heard.
+    /// Whether the last attempt was denied after an earlier allow. No node can know which response
+    /// the caller received.
     pub(crate) is_contradicted: bool,
 }
 
-/// The totals of one user and path in some days.
+/// A customer's total for one window, as the cluster reports it.
 #[derive(Debug)]
 pub(crate) struct TotalsRow {
     pub(crate) window: Window,
@@ -42,14 +43,15 @@ pub(crate) struct TotalsRow {
 }
 
 impl LedgerEntry {
-    /// When it may count, if the cluster's clock differs from the caller's by up to `skew`.
+    /// Returns the seconds in which the cluster may have counted the request, given a clock error
+    /// of `skew`.
     fn span(&self, skew: Nanos) -> Span {
         let earliest = UtcTime::from_nanos(self.sent_at.as_nanos() - skew.get());
         let request_span =
             Span { from: to_epoch_secs(earliest), to: to_epoch_secs(self.replied_at.after(skew)) };
         match (self.charged_at, self.response) {
             (Some(charged_at), _) => Span::at(to_epoch_secs(charged_at)),
-            // A leader may get it long after the node has died.
+            // The request may reach a leader long after its node has crashed.
             (None, FinalResponse::Unknown) => Span { to: u32::MAX, ..request_span },
             (None, _) => request_span,
         }
@@ -57,7 +59,7 @@ impl LedgerEntry {
 }
 
 impl TotalsRow {
-    /// Compares it with the entries of its user and path.
+    /// Checks that the total lies within the range that `entries` and the reported gaps allow.
     pub(crate) fn check(
         &self,
         entries: &[LedgerEntry],

@@ -1,8 +1,12 @@
-//! Local answers keep their bound, deny nobody wrongly, and leave the table with each unit at most
-//! once.
+//! Invariants of local fallback.
 //!
-//! Every request but those that may be answered from memory also charges the limit `once` on a
-//! counter of its own. So the readings of the log say what has become of each.
+//! - Beyond what the log admits, each incarnation of a node admits at most one extra quota.
+//! - A caller that stays within its limit is not denied.
+//! - The log charges no request twice.
+//! - Locally admitted units are charged afterwards, or counted as uncharged.
+//!
+//! Except on the route with quota shares, each request also charges its own counter of the limit
+//! `once`. The readings of that counter show what the log did with the request.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,14 +24,13 @@ use super::super::fallback_clients::resolve_charges;
 use super::super::limits::Bound;
 use super::over_admission::check_intervals;
 
-/// What has broken the invariant.
 #[derive(Debug)]
 pub(in super::super) struct Violation(pub(in super::super) String);
 
-/// A node and its boot.
+/// A node and its boot count.
 pub(in super::super) type Incarnation = (usize, u64);
 
-/// The limit that a request is for, besides `once`.
+/// A path of the policy in `fallback_clients`, named after its limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in super::super) enum Route {
     Bucket,
@@ -40,15 +43,15 @@ pub(in super::super) enum Route {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in super::super) enum Caller {
-    /// Asks for far more than the quota.
+    /// Sends about three times its quota.
     Greedy,
-    /// Asks for a third of it.
+    /// Stays within a third of its quota.
     Modest,
-    /// Is reset now and then.
+    /// Exhausts a counter that the operator resets periodically.
     ResetTarget,
-    /// Stands for the operator who does that.
+    /// Resets the counter of `ResetTarget`.
     Operator,
-    /// Asks for more than the quota at once, and never again.
+    /// Sends one burst above the quota of the limit with shares. Each burst is a new user.
     Bursting(u64),
 }
 
@@ -57,7 +60,7 @@ pub(in super::super) enum DecidedBy {
     Log,
     Share,
     LocalFallback,
-    /// No limit has decided.
+    /// No limit decided the request.
     Undecided,
 }
 
@@ -67,25 +70,24 @@ pub(in super::super) struct CallResponse {
     pub(in super::super) decided_by: DecidedBy,
 }
 
-/// A request, as of its present try.
+/// A request, and the node's state at its latest attempt.
 #[derive(Clone, Debug)]
 pub(in super::super) struct Call {
     pub(in super::super) number: u64,
     pub(in super::super) route: Route,
     pub(in super::super) user: Caller,
     pub(in super::super) id: Option<RequestId>,
-    /// Whether the node knows that a local answer is final.
+    /// Whether the node knows that a local decision is final.
     pub(in super::super) is_last_attempt: bool,
+    /// The key of the counter that only this request charges.
     request_key: Key,
-    /// The counter of its route.
     route_key: Key,
     first_called_at: Option<u64>,
     pub(in super::super) called_at: u64,
-    /// What the node's table showed as used, and whether the node had caught up.
+    /// The usage in the node's table, and whether the node had caught up.
     observed: (u64, bool),
-    /// The day by the node's clock.
+    /// The day according to the node's clock.
     day: u64,
-    /// See [`wall_step`].
     wall_step: u64,
 }
 
@@ -135,8 +137,10 @@ impl Call {
     }
 }
 
-/// How far wall time is ahead of a steady time, in tenths of a second. It changes when a downtime
-/// is skipped, which ends one window by the clock early and begins another in its middle.
+/// Returns how far window time is ahead of a monotonic time, in tenths of a second.
+///
+/// The value changes when wall time steps over a downtime. Such a step ends one clock-aligned
+/// window early, and starts another in its middle.
 fn wall_step(now: Now, steady_nanos: u64) -> u64 {
     now.aligned().as_nanos().wrapping_sub(steady_nanos) / (SECOND / 10)
 }
@@ -151,9 +155,10 @@ impl Route {
         }
     }
 
+    /// Returns the admission bound. An interval can span two fixed windows, which doubles their
+    /// bound.
     fn bound(self) -> Bound {
         let (burst, window_nanos) = match self {
-            // A second may contain parts of two windows.
             Self::Fixed => (2 * self.quota(), SECOND * 99 / 100),
             Self::Day | Self::Tiny => (self.quota(), 86_400 * SECOND),
             _ => (self.quota(), SECOND),
@@ -162,17 +167,16 @@ impl Route {
     }
 }
 
-/// What the log has done on the counter of one request.
+/// What the log did with one request.
 #[derive(Default)]
 struct LogRecord {
-    /// The place in the log of the last command, and the units used after it.
+    /// The last position in the log that touched the request's counter, and the usage there.
     used: ((u64, u64), u64),
-    /// When a node first applied a check that allowed it.
+    /// The true time at which the log first allowed the request.
     allowed_at: Option<u64>,
-    /// The time of that check.
     timestamp: Now,
     permit: Option<PermitId>,
-    /// Whether a node has not learnt the outcome of a check, and of an amendment.
+    /// Whether a check (index 0) or an amendment (index 1) ended with an unknown outcome.
     unknown: [bool; 2],
 }
 
@@ -189,11 +193,11 @@ pub(in super::super) struct FallbackModel {
     logged: BTreeMap<Key, LogRecord>,
     released: BTreeSet<[u8; 16]>,
     completed: Vec<CompletedCall>,
-    /// When each node has applied resets.
+    /// The true times at which each node applied a reset.
     resets: BTreeMap<usize, Vec<u64>>,
-    /// When each node has last applied a command to a counter.
+    /// The true time at which each node last applied a command to each counter.
     changed: BTreeMap<(usize, Key), u64>,
-    /// The latest cluster time of an entry.
+    /// The latest timestamp that any node has applied.
     time: Timestamp,
 }
 
@@ -202,7 +206,6 @@ impl FallbackModel {
         self.logged.entry(call.request_key).or_default();
     }
 
-    /// A node has not learnt the outcome of a group.
     pub(in super::super) fn on_unknown_outcome(&mut self, batch: &CommandBatch) {
         for (command, operands) in batch.iter() {
             for charge in operands.charges {
@@ -214,7 +217,6 @@ impl FallbackModel {
         }
     }
 
-    /// A node has applied a group. No request may be charged twice.
     pub(in super::super) fn on_applied(
         &mut self,
         node: usize,
@@ -258,6 +260,7 @@ impl FallbackModel {
         Ok(())
     }
 
+    /// Records the response to one attempt, and checks it.
     pub(in super::super) fn on_response(
         &mut self,
         call: &Call,
@@ -292,9 +295,10 @@ impl FallbackModel {
         })
     }
 
-    /// Whether a caller was told by the log, within one sliding window, that a whole quota is
-    /// allowed. Then it has not kept to a third: its retries have piled up, or cluster time stood
-    /// still with all nodes down.
+    /// Returns whether the log has allowed the caller a full quota within one sliding window.
+    ///
+    /// Even a modest caller can get there, if its retries pile up or cluster time pauses while all
+    /// nodes are down.
     fn has_exhausted_quota(&self, call: &Call) -> bool {
         let is_recent = |log_record: &LogRecord| {
             log_record.allowed_at.is_some()
@@ -309,7 +313,8 @@ impl FallbackModel {
         call.route == Route::Sliding && matching.count() as u64 >= call.route.quota()
     }
 
-    /// The requests of one user and route that a run has allowed without the log, each once.
+    /// Counts the distinct requests of this user and route that `incarnation` allowed without the
+    /// log.
     fn admitted_locally<'a>(
         &'a self,
         call: &'a Call,
@@ -331,6 +336,7 @@ impl FallbackModel {
             .len() as u64
     }
 
+    /// Returns why a local allow was wrong, if it was.
     fn allow_violation(
         &self,
         call: &Call,
@@ -339,7 +345,7 @@ impl FallbackModel {
     ) -> Option<&'static str> {
         let is_used_up =
             call.route == Route::Day && call.observed.1 && call.observed.0 >= call.route.quota();
-        // A refund may have come since the table was read.
+        // Check only immediate responses, because a refund may arrive after the table was read.
         if call.id.is_none() && is_used_up && now <= call.called_at + SECOND / 1000 {
             return Some("passes although the table shows it as used up");
         }
@@ -350,14 +356,15 @@ impl FallbackModel {
         .then_some("passes beside what was admitted from memory")
     }
 
+    /// Returns why a local denial was wrong, if it was.
     fn denial_violation(
         &self,
         call: &Call,
         incarnation: Incarnation,
         now: u64,
     ) -> Option<&'static str> {
-        // The node may have changed while the request waited, and answers of this tick may be
-        // missing.
+        // The node's state may change while a request waits, and other responses from this tick may
+        // not be recorded yet.
         let is_at_once = now <= call.called_at + SECOND / 1000;
         if call.route == Route::Day
             && is_at_once
@@ -379,7 +386,7 @@ impl FallbackModel {
             .then_some("is denied for units from before a reset")
     }
 
-    /// The log and each run of a node admit one limit each.
+    /// Checks that the log and each incarnation separately stayed within the quota.
     pub(in super::super) fn check_bound(&self) -> Result<(), Violation> {
         let (mut shares, mut seen) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
         for CompletedCall { call, incarnation, response, replied_at, .. } in &self.completed {
@@ -387,7 +394,7 @@ impl FallbackModel {
             let by = Some(*incarnation).filter(|_| {
                 response.decided_by == DecidedBy::LocalFallback && allowed_at.is_none()
             });
-            // A late charge makes the log take a request id for done.
+            // After a deferred charge, the log treats the idempotency key as completed.
             let is_repeat =
                 response.decided_by == DecidedBy::Log && allowed_at.is_none() && call.id.is_some();
             if response.verdict == Some(Verdict::Allow)
@@ -413,7 +420,8 @@ impl FallbackModel {
             .map_err(Violation)
     }
 
-    /// What a run that has lasted to the end has answered by itself is in the table, or counted.
+    /// Checks that a node that ran to the end has reconciled its local decisions with the log, and
+    /// that `stats` accounts for every unit.
     pub(in super::super) fn check_incarnation(
         &self,
         incarnation: Incarnation,
@@ -469,7 +477,7 @@ impl FallbackModel {
         }
         let by_reason = stats.uncharged.iter().sum::<u64>()
             - stats.uncharged[UnchargedReason::UnalignedWindow as usize];
-        // A request with an id may have been done before, and counted nothing.
+        // A request with an idempotency key may be a replay, which counts nothing.
         let (mut min_units, mut with_id) = (0, BTreeSet::new());
         for CompletedCall { call, .. } in
             local().filter(|answered| answered.response.verdict == Some(Verdict::Allow))

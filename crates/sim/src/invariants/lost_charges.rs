@@ -1,11 +1,11 @@
-//! No acknowledged charge is lost. A counter that never refills contains every charge that was
-//! reported to a client. Beyond that, it may contain only charges whose outcome the client does not
-//! know.
+//! Invariant: no acknowledged charge is lost.
+//!
+//! A counter that never refills must hold every acknowledged charge. Any further units must come
+//! from checks with an unknown outcome.
 
 use super::super::history::{FinishedCheck, KnownOutcome};
 use super::super::limits::Limit;
 
-/// Compares a counter with what the clients know.
 pub(in super::super) fn check(
     limit: Limit,
     used: u64,

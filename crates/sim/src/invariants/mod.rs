@@ -1,5 +1,5 @@
-//! The invariants, one in each file. Some are checked during the run. The others are checked on the
-//! history afterwards.
+//! The invariants, one per file. Some are checked during a run, and the rest on its history
+//! afterwards.
 
 pub(super) mod all_or_none;
 pub(super) mod applied_once;

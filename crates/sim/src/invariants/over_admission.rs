@@ -1,13 +1,13 @@
-//! No interval of true time admits more than the limit allows. An admission counts for an interval
-//! if both its call and its reply are in it.
+//! Invariant: no interval of true time contains more admissions than the limit allows.
+//!
+//! An admission counts in an interval that contains both its call and its reply, so the check
+//! trusts no node's clock.
 
 use super::super::history::{FinishedCheck, KnownOutcome};
 use super::super::limits::{Bound, Limit};
 
-/// How wrong clocks may be, in parts per million.
 const CLOCK_ERROR_PPM: u128 = 2000;
 
-/// Checks one limit.
 pub(in super::super) fn check(limit: Limit, finished: &[FinishedCheck]) -> Result<(), String> {
     let Some(bound) = limit.bound() else { return Ok(()) };
     let admitted = finished
@@ -22,19 +22,20 @@ pub(in super::super) fn check(limit: Limit, finished: &[FinishedCheck]) -> Resul
     check_intervals(&limit, bound, admitted)
 }
 
-/// Checks admissions, each with the times of its call and its reply, and its cost.
+/// Checks every interval from a call to a reply. Each element of `admitted` is a call time, a reply
+/// time and a cost.
 pub(super) fn check_intervals(
     limit: &dyn core::fmt::Debug,
     bound: Bound,
     mut admitted: Vec<(u64, u64, u64)>,
 ) -> Result<(), String> {
-    // From the latest call to the earliest, so that the list of later admissions only grows.
+    // Latest call first, so that `later` only grows.
     admitted.sort_unstable_by(|one, other| other.cmp(one));
     let mut later: Vec<(u64, u64)> = Vec::new();
     for (at, &(from, replied_at, cost)) in admitted.iter().enumerate() {
         let place = later.partition_point(|(replied, _)| *replied <= replied_at);
         later.insert(place, (replied_at, cost));
-        // The next one has the same call time, so it belongs to the same interval.
+        // Calls at the same time start the same intervals, so check those only once.
         if admitted.get(at + 1).is_some_and(|next| next.0 == from) {
             continue;
         }
@@ -55,13 +56,14 @@ pub(super) fn check_intervals(
     Ok(())
 }
 
-/// The most that an interval of this length may admit. `None` if the limit says nothing about it.
+/// Returns the maximum cost in an interval of length `nanos`, or `None` if the bound does not cover
+/// so long an interval.
 fn max_admitted(bound: Bound, nanos: u64) -> Option<u64> {
     if bound.is_per_window {
         return (nanos <= bound.window_nanos).then_some(bound.burst);
     }
     let longest = u128::from(nanos) * (1_000_000 + CLOCK_ERROR_PPM) / 1_000_000;
-    // Costs are whole units, so a partly returned unit admits nothing.
+    // Round down, because a partly refilled unit admits nothing.
     let refilled = longest * u128::from(bound.units) / u128::from(bound.window_nanos);
     Some(bound.burst + refilled as u64)
 }

@@ -1,14 +1,15 @@
-//! Clients never hold more permits at once than the limit allows. A client surely holds a permit
-//! from the reply until somebody asks to release it, or until its lease ends by the fastest clock.
+//! Invariant: clients never hold more permits than the limit allows, and no permit id is issued
+//! twice.
+//!
+//! A permit is certainly held from the reply until a release is sent, or until its lease ends by
+//! the fastest possible clock.
 
 use tollkeeper_engine::permit::PermitId;
 
 use super::super::limits::{LEASE, PERMITS};
 
-/// How wrong clocks may be, in parts per million.
 const CLOCK_ERROR_PPM: u64 = 2000;
 
-/// The permits that clients received.
 #[derive(Default)]
 pub(in super::super) struct Permits {
     issued: Vec<HeldPermit>,
@@ -21,7 +22,6 @@ struct HeldPermit {
     until: u64,
 }
 
-/// The earliest end of a lease that was given after this call.
 fn earliest_expiry(called_at: u64) -> u64 {
     called_at + LEASE.get() / (1_000_000 + CLOCK_ERROR_PPM) * 1_000_000
 }
@@ -37,7 +37,8 @@ impl Permits {
         self.issued.push(HeldPermit { id, units, from: replied, until: earliest_expiry(called) });
     }
 
-    /// Somebody asked to release the permit, with whatever result.
+    /// Ends the permit's interval. Call it when the release is sent, because it can take effect
+    /// from then on.
     pub(in super::super) fn on_release(&mut self, id: PermitId, at: u64) {
         for issued in self.issued.iter_mut().filter(|issued| issued.id == id) {
             issued.until = issued.until.min(at);
@@ -45,7 +46,7 @@ impl Permits {
     }
 
     pub(in super::super) fn check(&self) -> Result<(), String> {
-        // At equal times, releases come first.
+        // At equal times, releases sort first.
         let mut changes: Vec<(u64, bool, u64)> = Vec::new();
         for issued in self.issued.iter().filter(|issued| issued.from < issued.until) {
             changes.push((issued.until, false, issued.units));

@@ -1,5 +1,5 @@
-//! The policy changes on all nodes at the same entry. No group is performed under another policy
-//! than the one by which it was resolved.
+//! Invariant: all nodes switch policy at the same entry, and a batch is applied only under the
+//! policy that it was resolved with.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,9 @@ use super::super::limits::FIRST_POLICY;
 
 #[derive(Default)]
 pub(in super::super) struct Policies {
-    /// The cluster time at which each policy came into force.
+    /// The cluster time at which each version took effect.
     activated_at: BTreeMap<u64, u64>,
+    /// The policy version and cluster time of each applied batch.
     applied: Vec<(u64, u64)>,
 }
 
@@ -24,7 +25,6 @@ impl Policies {
         Ok(())
     }
 
-    /// A group that was resolved by this policy was performed at `now`.
     pub(in super::super) fn on_applied(&mut self, policy: u64, now: Now) {
         self.applied.push((policy, now.time.as_nanos()));
     }

@@ -1,10 +1,10 @@
-//! Once all faults have ended, every node soon decides again, and all nodes reach the same index.
+//! Invariant (liveness): once the faults end, every node decides requests again, and all nodes
+//! converge.
 
-/// The time limit until every node decides again, in ticks.
+/// How soon after the faults end every node must have decided a request.
 pub(in super::super) const RECOVERY_TICKS_MAX: u64 = 10_000;
 
-/// The time limit until all requests are answered and all nodes have applied the same entries, in
-/// ticks.
+/// How soon after the last new request all clients must be done, and all nodes at the same index.
 pub(in super::super) const CONVERGENCE_TICKS_MAX: u64 = 15_000;
 
 pub(in super::super) fn check_all_decide(nodes_deciding: &[bool]) -> Result<(), String> {

@@ -1,18 +1,19 @@
-//! A key of Redis clients is linearizable, whichever leader has run their scripts: no two additions
-//! hear the same sum, a later one hears a higher sum, and the key has all that were acknowledged.
+//! Invariant: a Redis key is linearizable, whichever leader runs the scripts.
+//!
+//! No two increments return the same sum, a later increment returns a higher sum, and the key
+//! includes every acknowledged increment.
 
 use tollkeeper_engine::store::Store;
 use tollkeeper_engine::time::Timestamp;
 
-/// The name of the key.
 pub(in super::super) const SUM_KEY: &[u8] = b"sum";
 
-/// A request that has added 1, or may have.
+/// An increment of [`SUM_KEY`] by one.
 #[derive(Clone, Copy, Debug)]
 pub(in super::super) struct Addition {
     pub(in super::super) called_at: u64,
     pub(in super::super) replied_at: u64,
-    /// `None`: its outcome is unknown.
+    /// The value in the reply. `None` if the outcome is unknown.
     pub(in super::super) sum: Option<i64>,
 }
 

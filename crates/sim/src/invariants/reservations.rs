@@ -1,7 +1,6 @@
-//! Reservations lose no unit and leak none. Once the last one has ended, their counter holds
-//! exactly what was settled, however often or late a settlement came.
+//! Invariant: once all reservations have ended, their counter holds exactly the settled units, even
+//! if settlements were repeated or late.
 
-/// Compares the counter with the sum of all settlements.
 pub(in super::super) fn check(used: u64, settled: u64) -> Result<(), String> {
     if used == settled {
         return Ok(());

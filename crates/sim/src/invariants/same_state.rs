@@ -1,15 +1,14 @@
-//! Nodes that have applied the log up to the same index have equal counters, sessions and policies.
-//! This is checked after every entry, which is identified by its time, and after every tick, when
-//! the index is known too.
+//! Invariant: all nodes have the same counters, sessions and policy after the same entry.
+//!
+//! States are compared by timestamp after every entry, and by log index after every tick.
 
 use std::collections::BTreeMap;
 
 use tollkeeper_engine::time::Now;
 
-/// The replicated state, as hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in super::super) struct StateDigest {
-    /// The table's hash; 0 if it could not be hashed because a snapshot was being written.
+    /// The hash of the counter table, or 0 if a snapshot was being written.
     pub(in super::super) table: u64,
     pub(in super::super) sessions: u64,
     pub(in super::super) policy: u64,
@@ -21,7 +20,6 @@ pub(in super::super) struct SameState {
     by_index: BTreeMap<u64, Observation>,
 }
 
-/// What the first node had that got there.
 struct Observation {
     node: usize,
     state: StateDigest,
@@ -29,7 +27,6 @@ struct Observation {
 }
 
 impl SameState {
-    /// A node applied an entry with this time.
     pub(in super::super) fn check_at_time(
         &mut self,
         node: usize,
@@ -41,7 +38,6 @@ impl SameState {
         compare(&mut self.by_timestamp, stamp, Observation { node, state, utc }, describe)
     }
 
-    /// A node has applied the entries up to this index.
     pub(in super::super) fn check_at_index(
         &mut self,
         node: usize,
@@ -52,12 +48,12 @@ impl SameState {
         compare(&mut self.by_index, index, Observation { node, state, utc: 0 }, describe)
     }
 
-    /// How many entries were applied.
     pub(in super::super) fn entry_count(&self) -> usize {
         self.by_timestamp.len()
     }
 }
 
+/// Compares `seen` with the first observation at `at`. A table hash of 0 matches any other.
 fn compare(
     all: &mut BTreeMap<u64, Observation>,
     at: u64,

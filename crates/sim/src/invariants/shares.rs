@@ -1,10 +1,11 @@
-//! Limits that are answered from memory admit no more than the log would. Without faults, they also
-//! admit no less, and lose no refund.
+//! Invariant: quota shares admit no more than the log would. Without failures they also admit no
+//! less, and lose no refund.
 //!
-//! Each admission has a place in the log: that of its entry, or just after the last entry that its
-//! node had applied. Together with all earlier ones that still count, it must fit the quota that it
-//! came with. So tiers, overrides and policies may change between any two requests. Only a quota
-//! that is too small for a share is not held to what that share has admitted.
+//! Tiers, overrides and policies may change between any two requests, so a counter has no fixed
+//! bound. Instead, each admission gets a position in the log: that of its entry or, for a decision
+//! from a share, just after the node's last applied entry. Together with all earlier admissions
+//! that still count, it must fit the quota that it was decided under. The exception is a quota that
+//! is too small for a share, which does not count the units admitted from that share.
 
 use std::collections::BTreeMap;
 
@@ -19,12 +20,13 @@ use super::super::share_limits::{BUCKET, FLOODED_KEYS_MAX, OVERRIDE, ShareLimit}
 use super::local_fallback::Violation;
 use super::over_admission;
 
-/// A place in the log.
+/// Where an admission belongs in the order of the log.
 #[derive(Clone, Copy, Debug)]
 pub(in super::super) struct AdmissionPosition {
-    /// The time of an entry.
+    /// The time of the entry.
     pub(in super::super) at: Now,
-    /// The position in that entry. `None`: after it, from memory.
+    /// The batch's position in its entry. `None` for a decision from a share, which follows the
+    /// node's last applied entry.
     pub(in super::super) position: Option<u32>,
 }
 
@@ -34,31 +36,30 @@ impl AdmissionPosition {
     }
 }
 
-/// One charge of a request that a client was allowed.
+/// One charge of an allowed request. Call and reply times are true time.
 #[derive(Clone, Copy, Debug)]
 pub(in super::super) struct Admission {
     pub(in super::super) charge: Charge,
     pub(in super::super) position: AdmissionPosition,
-    /// The true time of the call and of the reply.
     pub(in super::super) called_at: u64,
     pub(in super::super) replied_at: u64,
-    /// The share by which it was admitted; 0 if the log did it.
+    /// The size of the node's share, or 0 if the log decided.
     pub(in super::super) share: u64,
-    /// Whether the client has asked for its units back.
+    /// Whether the client has requested a refund.
     pub(in super::super) is_refunded: bool,
 }
 
 #[derive(Default)]
 pub(in super::super) struct ShareModel {
     admissions: BTreeMap<Key, Vec<Admission>>,
-    /// For each counter the places of its resets, and the true times at which they were first
+    /// For each counter, the position of each reset and the true time at which it was first
     /// applied.
     resets: BTreeMap<Key, BTreeMap<(u64, u32), u64>>,
-    /// Denied requests of [`ShareLimit::Calendar`], and the true times of their replies.
+    /// The denials of the calendar limit, with their reply times.
     denials: Vec<(Charge, u64)>,
-    /// Units of [`ShareLimit::Total`] that may have been charged.
+    /// The units of [`ShareLimit::Total`] whose outcome is unknown.
     in_doubt_units: u64,
-    /// Units that counters of [`ShareLimit::Refunded`] had right after their refunds.
+    /// The units that counters of [`ShareLimit::Refunded`] still held right after their refunds.
     pub(in super::super) used_after_refunds: u64,
 }
 
@@ -80,7 +81,6 @@ impl ShareModel {
             .sum::<u64>();
     }
 
-    /// A node has applied the reset of a counter.
     pub(in super::super) fn record_reset(
         &mut self,
         key: Key,
@@ -97,7 +97,7 @@ impl ShareModel {
             .filter(move |admission| admission.charge.limit == share_limit.id())
     }
 
-    /// Checks what holds whatever goes wrong.
+    /// Checks that no counter over-admitted between two resets. This holds under any faults.
     pub(in super::super) fn check_bound(&self) -> Result<(), String> {
         for (key, all) in
             self.admissions.iter().filter(|(_, all)| all[0].charge.limit < ShareLimit::Total.id())
@@ -123,8 +123,8 @@ impl ShareModel {
         Ok(())
     }
 
-    /// Checks that keys were admitted from memory only while the table had room. Each of the `lost`
-    /// shareholders may have admitted one that the table never got.
+    /// Checks that shares admitted new keys only while the table had capacity. Each of the `lost`
+    /// share holders may have admitted one key that never reached the table.
     pub(in super::super) fn check_flood(&self, lost: u64) -> Result<(), String> {
         let flood = self
             .admissions_for(ShareLimit::Flooded)
@@ -138,8 +138,8 @@ impl ShareModel {
         Ok(())
     }
 
-    /// Checks that reports were charged once. Unless a shareholder `was_lost`, all must have
-    /// arrived.
+    /// Checks that the log has counted every admitted unit once. Units may be missing only if a
+    /// share holder was lost.
     pub(in super::super) fn check_total(
         &self,
         state: &State,
@@ -158,7 +158,8 @@ impl ShareModel {
         Ok(())
     }
 
-    /// Checks what holds while no node fails or is late.
+    /// Checks that no denial was premature and that refunds were complete. This holds only in a run
+    /// without failures.
     pub(in super::super) fn check_exact(&self, state: &State, now: Now) -> Result<(), String> {
         for (charge, replied_at) in &self.denials {
             let earlier = self.admissions.get(&charge.key).into_iter().flatten();
@@ -186,12 +187,12 @@ impl ShareModel {
     }
 }
 
-/// A share concerns a quota of this limit that has so many times its units.
+/// Returns how many times larger than a share a quota must be for the share to apply.
 fn quota_to_share_ratio(limit: LimitId) -> u64 {
     if limit == ShareLimit::Calendar.id() { 256 } else { 16 }
 }
 
-/// Checks what crashes have cost a key that has never asked, in a cluster of so many voters.
+/// Checks that write-offs cost an unused key no more than two shares per voter.
 pub(in super::super) fn check_write_offs(
     state: &State,
     policy: u64,
@@ -237,7 +238,7 @@ fn check_counter(all: &[&Admission]) -> Result<(), String> {
             kept().map(|entry| (entry.called_at, entry.replied_at, entry.charge.cost)).collect();
         return over_admission::check_intervals(&all[0].charge.key, BUCKET, admitted);
     }
-    // An admission had to fit when it was made, even if its units came back later.
+    // An admission had to fit when it was made, even if it was refunded later.
     for last in all {
         let counts = |other: &&&Admission| match last.charge.quota {
             _ if other.position.sort_key() > last.position.sort_key() => false,

@@ -1,5 +1,5 @@
-//! Each total equals what the log has charged, by a plain model that reads the log. A final total
-//! never changes its units, and never loses a gap.
+//! Invariant: usage totals equal what the log has charged, day by day. A final total never changes
+//! its units or loses a gap.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -16,27 +16,30 @@ use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
 
 const DAY: u32 = 86_400;
 
-/// The units of one key by day.
+/// Units by day since the Unix epoch.
 pub(in super::super) type Days = BTreeMap<u32, i64>;
 
-/// What is wrong with a total.
 #[derive(Debug)]
 pub(in super::super) struct TotalsViolation(pub(in super::super) String);
 
+/// A reference model of the totals, which follows the log.
 #[derive(Default)]
 pub(in super::super) struct TotalsModel {
-    /// The place in the log of the last group that was read.
+    /// The log index and position of the last batch seen. Every node reports each batch, and only
+    /// the first report counts.
     last_position: (u64, u32),
     keys: BTreeMap<Key, Days>,
-    /// The day of each entry, for refunds.
+    /// The day of each entry, for refunds that name the timestamp of their charge.
     days: BTreeMap<Timestamp, u32>,
-    /// The key, the first day and the estimate of each open reservation.
+    /// The key, day and estimate of each open reservation.
     reserved: BTreeMap<ReservationId, (Key, u32, i64)>,
+    /// The units of each total when it was first final, and whether it was free of gaps.
     final_totals: BTreeMap<(Key, u32), (i64, bool)>,
-    /// How many units went to a day before the current one.
+    /// How many charges went to a day that had already ended.
     pub(in super::super) late_units: u64,
-    /// How many requests for `fast` were made, and how many of them are known to be allowed.
+    /// Requests to the limit `fast`, which has quota shares.
     pub(in super::super) fast_requested: i64,
+    /// The requests to `fast` that are known to have been allowed.
     pub(in super::super) fast_allowed: i64,
 }
 
@@ -44,14 +47,16 @@ fn day_number(time: UtcTime) -> u32 {
     to_epoch_secs(time) / DAY
 }
 
-/// The day in which a charge was resolved. A node whose time is ahead may find a later day than the
-/// leader's stamp has, or than its own local answer after a correction. Then that day's quota
-/// counts it.
+/// Returns the day for which a charge was resolved.
+///
+/// On a node whose clock is ahead, this can be later than the day of the leader's timestamp, or of
+/// the node's own local decision after a clock correction. The charge then counts for the later
+/// day.
 fn resolved_day(charge: &Charge) -> u32 {
     Window::resolved_for(charge).unwrap().opens_at / DAY
 }
 
-/// The totals that a state has of a key.
+/// Returns a customer's non-zero totals. Pending corrections appear under day `u32::MAX`.
 pub(in super::super) fn totals_by_day(totals: &Totals, key: Key) -> Days {
     let page = totals.page(page_of(key)).unwrap_or_default();
     let Some(customer) = page.get(&key) else { return Days::new() };
@@ -71,14 +76,13 @@ impl TotalsModel {
         *days.entry(day).or_default() += units;
     }
 
-    /// The same, but the units of a day that is closed go to the current one.
+    /// Adds `units` to `day`, or to the current day if `day` is closed.
     fn add_correction(&mut self, charge: &Charge, day: u32, units: i64, now: UtcTime) {
         let is_closed = to_epoch_secs(now) >= (day + 1) * DAY + 13 * 3600;
         let today = day_number(now).max(resolved_day(charge));
         self.add(charge.key, if is_closed { today } else { day }, units, now);
     }
 
-    /// Reads a group, unless another node has performed it before.
     pub(in super::super) fn on_applied(
         &mut self,
         batch: &CommandBatch,
@@ -136,8 +140,8 @@ impl TotalsModel {
                     },
                     _ => continue,
                 };
-                // A limit that has lost its `keep` still takes corrections of the totals that it
-                // has.
+                // A limit that has lost its `keep` still accepts corrections to its existing
+                // totals.
                 if is_kept(charge.limit) || has_total(charge.key, day * DAY) {
                     self.add_correction(charge, day, units, now);
                 }
@@ -145,7 +149,7 @@ impl TotalsModel {
         }
     }
 
-    /// Reads a step of a reservation. `charge` is there if the step has made the reservation.
+    /// Applies one step of a reservation. `charge` is `Some` if the step created the reservation.
     fn on_reservation_step(
         &mut self,
         step: &Step,
@@ -158,7 +162,7 @@ impl TotalsModel {
                 let (estimate, today) =
                     (amounts[0].amount as i64, day_number(now).max(resolved_day(charge)));
                 self.reserved.insert(id, (charge.key, today, estimate));
-                // An estimate of nothing opens a total too.
+                // `add` ignores 0 units, but an estimate of 0 must open a total too.
                 self.add(charge.key, today, estimate + 1, now);
                 return self.add(charge.key, today, -1, now);
             }
@@ -171,7 +175,7 @@ impl TotalsModel {
         }
     }
 
-    /// Requires that the final totals of a node are what they were when they were first seen.
+    /// Checks that no final total has changed, except by gaining a gap.
     pub(in super::super) fn check_final_totals(
         &mut self,
         state: &State,
@@ -198,12 +202,11 @@ impl TotalsModel {
         Ok(())
     }
 
-    /// How many totals have become final.
     pub(in super::super) fn final_count(&self) -> u64 {
         self.final_totals.len() as u64
     }
 
-    /// Compares a node that has applied the whole log with the model.
+    /// Compares the model with the totals of a node that has applied the whole log.
     pub(in super::super) fn check(&self, totals: &Totals) -> Result<(), TotalsViolation> {
         for (key, days) in &self.keys {
             let (mut charged, kept) = (days.clone(), totals_by_day(totals, *key));

@@ -1,5 +1,5 @@
-//! A vote that was reported as saved survives a loss of power. For entries, the other invariants
-//! check the same.
+//! Invariant: a saved vote survives a power failure. The other invariants cover the durability of
+//! entries.
 
 use tollkeeper_disk::log::Vote;
 
@@ -16,19 +16,17 @@ impl Votes {
         Self { saved: vec![None; nodes] }
     }
 
-    /// The log told a node that this vote is on disk. Returns whether the vote is new.
+    /// Records the node's durable vote, and returns whether it has changed.
     pub(in super::super) fn on_saved(&mut self, node: usize, vote: Option<Vote>) -> bool {
         let is_new = self.saved[node] != vote;
         self.saved[node] = vote;
         is_new
     }
 
-    /// The last vote of a node that is on disk.
     pub(in super::super) fn last_saved(&self, node: usize) -> Option<Vote> {
         self.saved[node]
     }
 
-    /// A node started and found this vote.
     pub(in super::super) fn check_recovered(
         &self,
         node: usize,

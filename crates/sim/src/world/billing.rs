@@ -1,4 +1,4 @@
-//! The part of the world for runs with totals.
+//! The `Totals` scenario, which compares usage totals with what the log has charged.
 
 use std::sync::atomic::Ordering;
 
@@ -15,8 +15,6 @@ use super::{FAULTS_FROM, FAULTS_UNTIL, SHARE_FLUSH_TICKS, World};
 const TOTALS_CLIENTS: usize = 4;
 
 impl World {
-    /// Adds payers. In the middle of the run it is midnight, or the totals of yesterday become
-    /// final.
     pub(super) fn add_totals_clients(&mut self, seed: u64) {
         let mut oracle = self.oracle.lock().unwrap();
         (oracle.fallback_bytes, oracle.has_totals_clients) = (Some(8 << 20), true);
@@ -28,13 +26,12 @@ impl World {
         self.totals_clients = (0..TOTALS_CLIENTS)
             .map(|number| TotalsClient::new(number, self.random.fork()))
             .collect();
+        // Start a few seconds before midnight, or before the previous day's totals close.
         let middle = (24 + seed % 2 * 13) * 3600 * SECOND - INITIAL_WALL_TIME % (86_400 * SECOND);
         let offset = middle - self.random.between(2 * SECOND, 4 * SECOND);
         self.nodes.iter().for_each(|node| node.wall_offset.store(offset as i64, Ordering::Relaxed));
     }
 
-    /// Compares the totals with the log and with what payers were told, once all reports have had
-    /// time to arrive.
     pub(super) fn check_totals(&mut self) -> Result<(), TotalsViolation> {
         (0..2 * SHARE_FLUSH_TICKS).for_each(|_| self.step(&mut [], false));
         let oracle = self.oracle.lock().unwrap();

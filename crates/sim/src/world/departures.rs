@@ -1,4 +1,7 @@
-//! The part of the world for runs in which nodes leave, while buyers keep their ledger.
+//! The `Departures` scenario, in which nodes are removed and replaced under load.
+//!
+//! A removed node takes its deferred writes with it, so the totals must report a gap unless the
+//! node flushed them first.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,21 +16,19 @@ use crate::node::member;
 
 use super::{FAULTS_FROM, World};
 
-/// Each step of an operator ends within this many ticks.
 const STEP_TICKS_MAX: u64 = 30_000;
 
-/// How a node leaves before another takes its place.
+/// What happens to a node before it is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Departure {
-    /// It is removed while it runs, and is asked for a while longer.
+    /// The node is removed while it runs, and gets requests for a while longer.
     Removed,
-    /// Every node restarts, and then stops in order.
+    /// The node restarts, and then shuts down gracefully. Every node is replaced in turn.
     Stopped,
-    /// It answers while all others are down, and loses its disk.
+    /// The node decides locally while all others are down, and then never returns.
     DiskLostWhileIsolated,
-    /// It is removed while its disk is full.
     DiskFull,
-    /// It stops in order, starts on a full disk, and loses that.
+    /// The node shuts down gracefully, restarts with a full disk, and then never returns.
     DiskFullAfterStop,
 }
 
@@ -43,7 +44,7 @@ impl World {
         self.departure = Some(departure);
     }
 
-    /// Starts the tasks with which the product keeps a node's standing.
+    /// Starts the tasks that track which members may have deferred writes.
     pub(super) fn spawn_member_sync(&self, node: usize) {
         let Some(process) = &self.nodes[node].process else { return };
         let service = Arc::clone(process.host.service());
@@ -73,7 +74,6 @@ impl World {
         }
     }
 
-    /// Does what comes before the removal.
     fn depart(&mut self, node: usize, departure: Departure) {
         match departure {
             Departure::Removed => {}
@@ -125,6 +125,7 @@ impl World {
         }
     }
 
+    /// Keeps the node down until it is started explicitly.
     fn power_off(&mut self, node: usize) {
         if self.nodes[node].process.is_some() {
             self.crash(node, 0);
@@ -140,7 +141,7 @@ impl World {
         up.spawn(async move {
             service.drain();
             let paid = async {
-                // The time in which the ports answer their last requests.
+                // Stands for the time in which the frontends finish their last requests.
                 sleep(Duration::from_millis(100)).await;
                 service.deferred_writes().wait_until_flushed().await;
                 service.member_sync().announce_stop().await;
@@ -156,7 +157,7 @@ impl World {
         self.power_off(node);
     }
 
-    /// Repeats a command at the leader until it says that it is done.
+    /// Runs `command` at the current leader until it returns true.
     fn retry_at_leader<F>(
         &mut self,
         condition: &str,

@@ -1,4 +1,5 @@
-//! Runs with early replies.
+//! The `EarlyReplies` scenario, in which the leader replies to Redis writes before they are
+//! committed.
 
 use tollkeeper_cluster::Host;
 
@@ -10,12 +11,12 @@ use super::{FAULTS_FROM, FAULTS_UNTIL, World};
 
 const WRITERS: usize = 6;
 
-/// After so many ticks without faults and requests, all nodes have all writes.
+/// Enough time, without faults or requests, for all writes to reach all nodes.
 const REPLICATION_TICKS: u64 = 400;
 
 impl World {
-    /// In every third run no leader fails, so nothing may be lost, unless a pause outlasts the
-    /// lease.
+    /// Sets up the scenario. In every third run no leader fails, so writes may be lost only if a
+    /// pause outlasts the lease.
     pub(super) fn add_writers(&mut self, seed: u64) {
         self.nodes.iter_mut().for_each(|node| node.replies_early = true);
         self.writers = (0..WRITERS).map(|_| Writer::new(self.random.fork())).collect();
@@ -28,7 +29,7 @@ impl World {
             return self.fault_plan =
                 ticks.zip(faults).map(|(at, fault)| PlannedFault::new(at, fault)).collect();
         }
-        // With all faults at once, there would seldom be a leader.
+        // With the full plan, there would seldom be a leader.
         let kept = self.random.between(100, 700);
         self.fault_plan.retain(|_| self.random.chance_per_mille(kept));
         let more = [Fault::DiskHangs, Fault::IsolateLeader, Fault::PauseLeader, Fault::CrashLeader];

@@ -1,4 +1,4 @@
-//! Makes the planned faults happen, and ends them.
+//! Injects the planned faults, ends them, and verifies that they had an effect.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,22 +14,23 @@ use crate::random::Random;
 
 use super::World;
 
-/// What a busy leader has left of its lease of 300 ms. After a longer pause it may fall silent, so
-/// that the others elect a new one.
+/// What a busy leader has left of its 300 ms lease. After a longer pause it may stop sending, so
+/// that the others elect a new leader.
 const LEASE_TICKS_LEFT: u64 = 280;
 
-/// A fault that had no effect is triggered again after this many ticks.
+/// The ticks after which an armed fault that has had no effect is injected again.
 const RETRY_AFTER: u64 = 300;
 
 const YEAR_NANOS: u64 = 365 * 86_400 * 1_000_000_000;
 
-/// How a lasting fault ends.
+/// A scheduled follow-up to a fault, usually its end.
 pub(super) enum FaultEnd {
+    /// Restores normal latency and loss.
     Network,
     Partition(usize, usize),
-    /// The connections break, so what a cut has held up is lost.
+    /// Resets the connections, which discards the data that a partition has held back.
     Reset(usize, usize),
-    /// A node is cut off again, until this tick.
+    /// Isolates the node again, until the given tick.
     Flap(usize, u64),
     DiskHang(usize),
     DiskFull(usize),
@@ -80,7 +81,8 @@ impl World {
         }
     }
 
-    /// How often a fault of this kind took effect. `None` for faults that always do.
+    /// Returns how often a fault's delayed effect has occurred, or `None` if the fault takes effect
+    /// at once.
     fn occurrences(&self, fault: Fault) -> Option<u64> {
         match fault {
             Fault::DiskFails | Fault::CrashWriting => Some(self.failed_logs),
@@ -91,7 +93,7 @@ impl World {
         }
     }
 
-    /// Makes a fault happen, if it can happen now.
+    /// Injects `fault`. Returns false if there is no suitable node at the moment.
     pub(super) fn inject(&mut self, fault: Fault) -> bool {
         let mut random = self.random.fork();
         let Some(some) = self.random_running_node(&mut random) else { return false };
@@ -191,8 +193,8 @@ impl World {
                     self.fault_ends.push((self.tick + 350, FaultEnd::Reset(from, some)));
                     self.fault_ends.push((self.tick + 1500, FaultEnd::Partition(from, some)));
                 }
-                // A leader purges nothing that it is sending. So the followers do, and one takes
-                // over.
+                // A leader does not purge entries that it is still sending. So the followers purge,
+                // and one of them takes over.
                 self.schedule_on_all(|cluster_node| async move {
                     if !cluster_node.raft.is_leader() {
                         let _ = cluster_node.compact().await;
@@ -207,21 +209,20 @@ impl World {
                 let (cluster_node, has_left) =
                     (Arc::clone(&up.cluster_node), Arc::clone(&up.has_left));
                 let service = self.ledger_clients.is_some().then(|| Arc::clone(up.host.service()));
-                // The product hands its leadership over. If that fails, requests lose their
-                // outcomes as in a crash, which is no mild fault.
+                // A real node transfers its leadership. Without a transfer, requests lose their
+                // outcomes as in a crash, which is not a mild fault.
                 let hands_over = self.is_mild;
                 up.spawn(async move {
                     if let Some(service) = service {
                         service.drain();
-                        // The time in which the ports answer their last requests.
+                        // Stands for the time in which the frontends finish their last requests.
                         tokio::time::sleep(Duration::from_millis(100)).await;
                         let _ = timeout(
                             Duration::from_secs(1),
                             service.deferred_writes().wait_until_flushed(),
                         )
                         .await;
-                        // As the product does, it then stops even if the other shareholders do not
-                        // leave.
+                        // Like a real node, stop even if the other share holders do not leave.
                         let _ =
                             timeout(Duration::from_secs(2), cluster_node.release_shares()).await;
                         if hands_over {
@@ -245,7 +246,6 @@ impl World {
                 self.inject_leader_fault(fault, leader, &mut random);
             }
             Fault::DownUntilPurged => {
-                // Meanwhile the others take snapshots and purge their logs.
                 self.crash(some, random.between(900, 1500));
                 self.schedule_on_all(|cluster_node| async move {
                     _ = cluster_node.trigger_snapshot().await
@@ -309,7 +309,7 @@ impl World {
         }
     }
 
-    /// Lets all running nodes do something in a while.
+    /// Runs `work` on every running node, 800 ms from now.
     fn schedule_on_all<F>(&self, work: fn(Arc<ClusterNode>) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -329,6 +329,7 @@ impl World {
         up.spawn(async move { _ = cluster_node.trigger_snapshot().await });
     }
 
+    /// Separates the nodes for which `is_in` holds from the others, until tick `until`.
     fn partition(&mut self, is_in: impl Fn(usize) -> bool, until: u64) {
         for from in 0..self.nodes.len() {
             for to in (0..self.nodes.len()).filter(|to| is_in(from) != is_in(*to)) {
@@ -345,7 +346,7 @@ impl World {
         self.nodes[node].wall_offset.fetch_add(step, Ordering::Relaxed);
     }
 
-    /// Ends all faults, except that nobody can connect to one of the nodes.
+    /// Ends the safety phase. The firewall and wall-clock offsets stay.
     pub(super) fn heal(&mut self) {
         self.healed_at = Some(self.tick);
         self.record_event(&[8], || "all faults end".to_owned());
@@ -362,7 +363,8 @@ impl World {
         }
     }
 
-    /// The planned faults that did not happen.
+    /// Returns the reasons why the run is void: faults that had no effect, or a workload that did
+    /// nothing.
     pub(super) fn unfired_faults(&self) -> Vec<String> {
         let traffic = self.network.traffic();
         let plans = |faults: &[Fault]| {

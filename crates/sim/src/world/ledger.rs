@@ -1,4 +1,4 @@
-//! The part of the world for runs in which the callers' ledger judges the totals.
+//! The `Bills` and `FullMemory` scenarios, which compare usage totals with the callers' ledger.
 
 use std::sync::atomic::Ordering;
 
@@ -19,16 +19,14 @@ use super::{FAULTS_FROM, FAULTS_UNTIL, SHARE_FLUSH_TICKS, World};
 
 pub(super) const DAY: u32 = 86_400;
 
-/// These leave no gap, unless requests pass uncounted.
+/// Faults that leave no gap, unless requests are allowed without being counted.
 const MILD_FAULTS: [Fault; 5] =
     [Fault::Restart, Fault::PauseLeader, Fault::Pause, Fault::ResetConnections, Fault::Policy];
 
-/// So many ticks after the last request, all arrears are paid and all lost shareholders are written
-/// off.
+/// Enough time to flush all deferred writes and write off all lost share holders.
 const QUIESCE_TICKS: u64 = 15_000;
 
 impl World {
-    /// Adds buyers. In the middle of the run it is midnight.
     pub(super) fn add_ledger_clients(&mut self, seed: u64) {
         let mut oracle = self.oracle.lock().unwrap();
         oracle.fallback_bytes = Some(8 << 20);
@@ -44,7 +42,7 @@ impl World {
                 .map(|at| PlannedFault::new(at, random.pick(&MILD_FAULTS).unwrap()))
                 .into(),
         };
-        // Callers could not say to which day a request belongs if the clocks were wrong.
+        // With wrong clocks, callers could not tell which day a request belongs to.
         self.fault_plan.retain(|planned| {
             ![Fault::CrashShareHolder, Fault::StepClock, Fault::StepAllClocks]
                 .contains(&planned.fault)
@@ -52,17 +50,17 @@ impl World {
         self.is_mild = seed % 5 >= 3;
         self.ledger_clients = Some(LedgerClients::new(random.fork()));
         let day = u64::from(DAY) * SECOND;
+        // Start a few seconds before midnight.
         let offset = day - INITIAL_WALL_TIME % day - random.between(2 * SECOND, 4 * SECOND);
         self.nodes.iter().for_each(|node| node.wall_offset.store(offset as i64, Ordering::Relaxed));
     }
 
-    /// Adds buyers, for whose counters and totals there is often no memory.
     pub(super) fn add_ledger_clients_low_memory(&mut self, seed: u64) {
         self.add_ledger_clients(seed);
         self.ledger_clients.as_mut().unwrap().has_memory_pressure = true;
     }
 
-    /// Now and then gives each node a maximum of its own: nearly nothing, or plenty.
+    /// Periodically sets each node's memory budget to either almost nothing or plenty.
     pub(super) fn vary_memory(&mut self) {
         if self.tick.is_multiple_of(300) {
             for process in self.nodes.iter().flat_map(|node| &node.process) {
@@ -72,19 +70,18 @@ impl World {
         }
     }
 
-    /// What the callers' clocks show.
+    /// Returns the clients' wall time, which is that of node 0's system clock.
     pub(crate) fn wall_time(&self) -> UtcTime {
         let offset = self.nodes[0].wall_offset.load(Ordering::Relaxed);
         UtcTime::from_nanos((INITIAL_WALL_TIME + self.nanos()).saturating_add_signed(offset))
     }
 
-    /// Whether the ports of a running node are open.
+    /// Returns whether a running node would have its ports open.
     pub(crate) fn is_serving(&self, node: usize) -> bool {
         self.running_node(node).now().is_some()
             && !self.running_node(node).host.service().is_draining()
     }
 
-    /// Notes how far the time of the leader is from that of the callers.
     pub(super) fn record_skew(&mut self) {
         for up in self
             .nodes
@@ -101,6 +98,8 @@ impl World {
         }
     }
 
+    /// Returns whether all nodes run, none has deferred writes, and all lost share holders are
+    /// written off.
     fn is_quiescent(&self) -> bool {
         let share_holders: Vec<_> = self
             .nodes
@@ -121,7 +120,6 @@ impl World {
         })
     }
 
-    /// Compares the totals of both days with the ledger.
     pub(super) fn check_ledger(&mut self) -> Result<(), TotalsViolation> {
         let until = self.tick + QUIESCE_TICKS;
         while !(self.is_quiescent() && self.ledger_clients.as_ref().unwrap().is_done()) {
@@ -165,7 +163,7 @@ impl World {
             return Err(TotalsViolation("the overage is beyond its ceiling".to_owned()));
         }
 
-        // A follower's time lags behind its leader's by the way of an entry.
+        // A follower's time lags behind the leader's by the replication latency.
         let skew = Nanos::new(self.skew.get() + SECOND / 4);
         row(totals, charges, &days).check(entries, skew)?;
         let may_lack_memory =
@@ -191,7 +189,8 @@ impl World {
     }
 }
 
-/// The sum of the totals that these charges have in these days.
+/// Sums the totals of `charges` over `days`, and collects their gaps. Carried corrections count for
+/// the day that they correct.
 pub(super) fn row(totals: &Totals, charges: &[Charge], days: &[Window]) -> TotalsRow {
     let head = totals.head();
     let window = Window { opens_at: days[0].opens_at, ends_at: days[days.len() - 1].ends_at };
@@ -202,12 +201,12 @@ pub(super) fn row(totals: &Totals, charges: &[Charge], days: &[Window]) -> Total
         let series = &head.series[&totals.series_of(charge.limit).unwrap()];
         row.gaps.extend(series.gaps(day));
         if totals.with_customer(charge.key, |customer| customer.units(day)).flatten().is_none() {
-            // An export lists these for the customers who have no row.
+            // An export lists these gaps for customers without a row.
             row.gaps.extend(series.record.refused.within(day));
             row.gaps.extend(series.record.refused_unknown.within(day));
         }
         totals.with_customer(charge.key, |customer| {
-            // A refund for a day without a total is carried to the next one.
+            // A refund for a day without a total is carried over to the next day.
             let next = Window { opens_at: day.ends_at, ends_at: day.ends_at + DAY };
             row.units +=
                 customer.units(day).unwrap_or(0) - customer.carried(day) + customer.carried(next);

@@ -1,4 +1,4 @@
-//! The part of the world for runs with local answers.
+//! The `Outages` scenario, which checks local fallback.
 
 use tollkeeper_engine::decision::Verdict;
 
@@ -10,8 +10,8 @@ use crate::node::RunningNode;
 use super::{FAULTS_FROM, FAULTS_UNTIL, SHARE_FLUSH_TICKS, World};
 
 impl World {
-    /// Lets callers ask the service. One run in three has so little memory that it must drop
-    /// counters.
+    /// Sets up the scenario. Every third run has so little memory that fallback counters are
+    /// evicted.
     pub(super) fn add_fallback_clients(&mut self, seed: u64) {
         self.oracle.lock().unwrap().fallback_bytes =
             Some(if seed.is_multiple_of(3) { 48 << 10 } else { 8 << 20 });
@@ -23,13 +23,12 @@ impl World {
         self.nodes[node].process.is_some() && self.nodes[node].paused_until.is_none()
     }
 
-    /// A node, whose clock the service reads from now on.
+    /// Returns the node after installing its clock, so that the caller can call into its service.
     pub(crate) fn enter(&self, node: usize) -> &RunningNode {
         self.running_node(node).install_clock();
         self.running_node(node)
     }
 
-    /// A caller has got an answer to one try.
     pub(crate) fn record_response(
         &mut self,
         call: &Call,
@@ -53,7 +52,7 @@ impl World {
         oracle.require(checked.map_err(|Violation(reason)| reason));
     }
 
-    /// Checks the local answers, once their corrections have had time to arrive.
+    /// Checks the local decisions, after leaving time to reconcile them with the log.
     pub(super) fn check_local_fallback(&mut self) -> Result<(), Violation> {
         (0..2 * SHARE_FLUSH_TICKS).for_each(|_| self.step(&mut [], false));
         let oracle = self.oracle.lock().unwrap();

@@ -1,4 +1,5 @@
-//! The part of the world for runs with plans.
+//! The `Plans` scenario, which compares each subscriber's bill with a reference model after every
+//! request.
 
 use tollkeeper_cluster::Host;
 use tollkeeper_engine::billing::totals::{Window, to_epoch_secs};
@@ -17,11 +18,10 @@ use super::ledger::{DAY, row};
 
 const SUBSCRIBERS: usize = 6;
 
-/// The ticks between two changes of the price.
 const PRICE_CHANGE_TICKS: u64 = 700;
 
 impl World {
-    /// Adds subscribers in place of buyers, with the same faults and the same midnight.
+    /// Sets up the scenario, with the same faults and start time as `Bills`.
     pub(super) fn add_subscribers(&mut self, seed: u64) {
         self.add_ledger_clients(seed);
         self.ledger_clients = None;
@@ -44,12 +44,13 @@ impl World {
         self.subscribers = subscribers;
     }
 
-    /// Whether all nodes run this version. Otherwise totals have the estimates of open calls.
+    /// Returns whether every member supports holds. Without holds, totals include the estimates of
+    /// open calls.
     pub(crate) fn expects_holds(&self) -> bool {
         self.nodes.iter().all(|node| node.protocol.is_none())
     }
 
-    /// Judges a subscriber's bill at the node that has just answered it.
+    /// Checks a subscriber's bill at the node that has just replied to the subscriber.
     pub(crate) fn check_bill(&mut self, subscriber: &Subscriber, node: usize) {
         let Some(process) = &self.nodes[node].process else { return };
         let checked = read_bill(subscriber, process).and_then(|bill| subscriber.model.check(&bill));
@@ -57,7 +58,6 @@ impl World {
         self.tally.bills_checked += 1;
     }
 
-    /// Judges all bills, once all reservations have ended.
     pub(super) fn check_plans(&mut self) -> Result<(), TotalsViolation> {
         if !self.subscribers.iter().all(Subscriber::is_done) {
             return Err(TotalsViolation("a subscriber gets no answer".to_owned()));
