@@ -1,9 +1,13 @@
-//! Imports the rules of envoyproxy/ratelimit: a tree of descriptors, some of which have a rate.
+//! Converts one domain of `envoyproxy/ratelimit` into one API of a policy.
 //!
-//! There, a rule is for descriptors that have exactly its keys, in this order. At each level the
-//! best entry counts: one with the same value, then the first one in the file whose pattern fits,
-//! then one without a value. Here, the attribute `descriptor` has the keys, and `except` leaves out
-//! what better entries match. The API has plain keys, so no key or value means anything else.
+//! A domain is a tree of entries, some of which have a `rate_limit` and so form a rule. A rule
+//! matches descriptors that have exactly its keys, in order. At each level of the tree only the
+//! best entry applies: an exact value, or else the first matching pattern in the file, or else the
+//! entry without a value.
+//!
+//! A policy has no such precedence, so the importer flattens the tree. Each limit matches the list
+//! of keys through the attribute `descriptor`, and uses `except` to exclude what a better entry
+//! matches. The API sets `envoy.keys = "plain"`, so that no key or value has a special meaning.
 
 mod fields;
 mod policy_text;
@@ -23,26 +27,25 @@ use super::{Diagnostic, Imported};
 use fields::{Fields, read_flag, read_text};
 use rule::{ImportedRate, Level, Matcher, ReplacedRule, Rule};
 
-/// The most attributes for keys. An API also has `method`, `path` and `descriptor`.
+/// The maximum number of attributes named after descriptor keys. `method`, `path` and `descriptor`
+/// use the other three slots.
 const KEY_NAMES_MAX: usize = SLOTS_MAX - 3;
 
-/// The domain of Envoy AI Gateway's `QuotaPolicy`. Its costs always come after the response.
+/// The domain of Envoy AI Gateway's `QuotaPolicy`, which always sends costs after the response.
 const AI_GATEWAY_DOMAIN: &str = "ai-gateway-quota";
 
-/// What the imported limits do with a cost that does not fit.
+/// The treatment of a cost that exceeds the remaining quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OverrunMode {
-    /// They deny it and charge nothing.
+    /// The request is denied, and nothing is charged.
     Deny,
-    /// They charge it as past use, even into debt. This is for gateways that send the cost after
-    /// the response.
+    /// A request is allowed while one unit is left, and its whole cost is charged, even into debt.
+    /// Suits gateways that send the cost after the response.
     Retroactive,
 }
 
-/// Imports the checked rules of one domain as the tables of one API, which has the domain's name.
-///
-/// # Errors
-/// The first line that is wrong.
+/// Converts a normalized rule set into the tables of one API, named after the domain. Stops at the
+/// first error.
 pub(super) fn import_domain(root: &YamlNode, overrun: OverrunMode) -> Result<Imported, Diagnostic> {
     let mut import = Importer { rules: Vec::new(), diagnostics: Vec::new() };
     let mut root = Fields::from_node(root, "the file")?;
@@ -55,7 +58,7 @@ pub(super) fn import_domain(root: &YamlNode, overrun: OverrunMode) -> Result<Imp
         import.read_descriptors(descriptors, &[])?;
     }
 
-    // The name of the xDS resource means nothing for requests.
+    // The name of the xDS resource does not affect requests.
     root.remove("name");
     for key in root.remaining_keys() {
         import.warn_unknown_key(key);
@@ -79,7 +82,7 @@ struct Importer {
     diagnostics: Vec<Diagnostic>,
 }
 
-/// The flags beside a rate.
+/// The flags that apply to a rule but are written beside its `rate_limit`.
 #[derive(Clone, Copy)]
 struct RuleModes {
     shadow: bool,
@@ -91,20 +94,19 @@ impl Importer {
         self.diagnostics.push(Diagnostic::warning(line, text));
     }
 
-    /// Notes a key that this importer does not know.
     fn warn_unknown_key(&mut self, key: &YamlNode) {
         let text =
             format!("`{}` is left out: policies have nothing like it", describe_value(&key.value));
         self.warn(key.line, text);
     }
 
-    /// Reads one list, and all lists below it. An entry must know the others with its key, so these
-    /// are collected first.
+    /// Reads a list of sibling entries and their descendants. `above` holds their ancestors.
     fn read_descriptors(&mut self, list: &YamlNode, above: &[Level]) -> Result<(), Diagnostic> {
         let YamlValue::List(list) = &list.value else {
             return Err(Diagnostic::warning(list.line, "`descriptors` is not a list"));
         };
 
+        // What an entry matches depends on its siblings, so collect all the matchers first.
         let mut sibling_matchers = Vec::new();
         let mut known = HashSet::new();
         let mut by_key = HashMap::<String, Vec<Matcher>>::new();
@@ -255,7 +257,7 @@ impl Importer {
         Ok(())
     }
 
-    /// Fails if an API cannot have one more rule with such a rate.
+    /// Fails if the API has no capacity for another rule with this `rate`.
     fn check_rule_count(&self, rate: &ImportedRate, line: usize) -> Result<(), Diagnostic> {
         let similar_rules =
             self.rules.iter().filter(|rule| rule.rate.denies_all() == rate.denies_all()).count();
@@ -274,7 +276,8 @@ impl Importer {
         Err(Diagnostic::warning(line, too_many))
     }
 
-    /// Notes the names in `replaces` that no rule has. Envoy ignores them, too.
+    /// Reports names in `replaces` that belong to no rule. `envoyproxy/ratelimit` ignores such
+    /// names too.
     fn report_unknown_replaced(&mut self) {
         let known: HashSet<&str> =
             self.rules.iter().filter_map(|rule| rule.name.as_deref()).collect();
@@ -286,8 +289,8 @@ impl Importer {
         }
     }
 
-    /// Names entries by their position if there are more keys than an API may have attributes.
-    /// Gateways make up a key for each route.
+    /// Names the attributes by position (`entry_1`, `entry_2`, ...) if there are too many distinct
+    /// keys, as happens when a gateway generates a key for each route.
     fn cap_attribute_count(&mut self) {
         let all: HashSet<&String> = self.rules.iter().flat_map(|rule| &rule.attributes).collect();
         if all.len() > KEY_NAMES_MAX {
@@ -298,7 +301,6 @@ impl Importer {
     }
 }
 
-/// Reads the names in `replaces`, each with its line.
 fn read_replaces(list: &YamlNode, own_name: Option<&str>) -> Result<Vec<ReplacedRule>, Diagnostic> {
     let YamlValue::List(nodes) = &list.value else {
         return Err(Diagnostic::warning(list.line, "`replaces` is not a list"));
@@ -335,6 +337,7 @@ fn read_requests_per_unit(node: &YamlNode) -> Result<u64, Diagnostic> {
     })
 }
 
+/// Returns the policy language's spelling of `unit`.
 fn window_for_unit(unit: &str) -> Option<&'static str> {
     Some(match unit.to_ascii_lowercase().as_str() {
         "second" => "s",
@@ -342,7 +345,7 @@ fn window_for_unit(unit: &str) -> Option<&'static str> {
         "hour" => "hour",
         "day" => "day",
         "week" => "week",
-        // Envoy counts 30 and 365 days, from the epoch.
+        // Envoy's months and years are 30 and 365 days long, aligned to the Unix epoch.
         "month" => "30day",
         "year" => "365day",
         _ => return None,

@@ -1,4 +1,7 @@
-//! Imports several files as one policy, with an API for each domain and the notes at its top.
+//! Imports several files as one policy, with one API for each domain.
+//!
+//! Lines are numbered consecutively across all files, so that a single number identifies both the
+//! file and the line of a diagnostic.
 
 use core::fmt::Write;
 use std::collections::HashMap;
@@ -14,40 +17,36 @@ use super::rule_sets::{RuleSet, RuleSetFinder};
 use super::yaml::{YamlNode, YamlValue};
 use super::{Diagnostic, Imported};
 
-/// The most notes of each sort at the top of a policy.
+/// The maximum number of warnings, and of notes, listed in the policy's header.
 const DIAGNOSTICS_MAX: usize = 100;
 
-/// The most characters of a note there.
 const DIAGNOSTIC_CHARS_MAX: usize = 500;
 
-/// The files of one import. The line of a [`Diagnostic`] is counted through all of them.
+/// A set of YAML files that contain rules for `envoyproxy/ratelimit`.
 pub struct EnvoyFiles<'a> {
     files: Vec<InputFile<'a>>,
 }
 
 struct InputFile<'a> {
-    /// How many line numbers the earlier files take up.
+    /// The offset that turns this file's line numbers into global line numbers.
     lines_before: usize,
     source: Source<'a>,
 }
 
 impl<'a> EnvoyFiles<'a> {
-    /// Takes the names and texts of YAML files.
     pub fn new(sources: &[Source<'a>]) -> Self {
         let mut files = Vec::new();
         let mut lines_before = 0;
         for source in sources {
             files.push(InputFile { lines_before, source: *source });
-            // The parser may report the line after the last one.
+            // Leave a spare line number, because the parser may report the line after the last.
             lines_before += source.text.matches(['\n', '\r']).count() + 2;
         }
         Self { files }
     }
 
-    /// Imports all rule sets. Those that name no domain are for `domain`.
-    ///
-    /// # Errors
-    /// The first line that is wrong.
+    /// Converts all rule sets into one policy, or returns the first error. `domain` is the default
+    /// for rule sets that name none.
     pub fn import(
         &self,
         overrun: OverrunMode,
@@ -55,7 +54,7 @@ impl<'a> EnvoyFiles<'a> {
     ) -> Result<Imported, Diagnostic> {
         self.convert(overrun, domain).map_err(|mut error| {
             let (source, line) = self.location(error.line);
-            // The parser notices a template only in the line after it.
+            // The parser reports a template expression one line late.
             let near = || source.text.lines().skip(line.saturating_sub(2)).take(2);
             if near().any(|line| line.contains("{{")) {
                 error.message += "; if this is a template, import the output of `helm template`";
@@ -68,14 +67,14 @@ impl<'a> EnvoyFiles<'a> {
         })
     }
 
-    /// A note on one line, after its file and line.
+    /// Formats `diagnostic` with its file name and its line within that file.
     pub fn describe(&self, diagnostic: &Diagnostic) -> String {
         let (Source { name, .. }, line) = self.location(diagnostic.line);
         let colon = if name.is_empty() { "line " } else { ":" };
         printable(&format!("{name}{colon}{line}: {}", diagnostic.message)).into_owned()
     }
 
-    /// The file that has a line, and the number of the line there.
+    /// Converts a global line number into a file and a line within the file.
     fn location(&self, line: usize) -> (Source<'a>, usize) {
         let after = self.files.partition_point(|file| file.lines_before < line);
         let file = self.files.get(after.saturating_sub(1));
@@ -119,14 +118,14 @@ impl<'a> EnvoyFiles<'a> {
             }
         }
 
-        // An anchor has its notes once, however many aliases there are.
+        // Report a problem in an anchor once, however many aliases refer to the anchor.
         diagnostics.cold_sort_by(|a, b| (a.line, &a.message).cmp(&(b.line, &b.message)));
         diagnostics.dedup();
         let policy = format!("{}schema = 1\n{apis}", self.comments(&diagnostics));
         Ok(Imported { policy, diagnostics, drops_costs })
     }
 
-    /// The notes as comments, with the warnings first.
+    /// Formats `diagnostics` as TOML comments for the top of the policy, warnings first.
     fn comments(&self, diagnostics: &[Diagnostic]) -> String {
         let mut out = String::new();
         for (changes_rule, title) in [
@@ -141,7 +140,6 @@ impl<'a> EnvoyFiles<'a> {
                 continue;
             }
 
-            // Writing to a `String` cannot fail.
             let _ = writeln!(out, "# {title}");
             for diagnostic in diagnostics.iter().take(DIAGNOSTICS_MAX) {
                 let _ = writeln!(out, "#   {:.DIAGNOSTIC_CHARS_MAX$}", self.describe(diagnostic));
@@ -155,7 +153,7 @@ impl<'a> EnvoyFiles<'a> {
     }
 }
 
-/// The rules of a domain as one table, as if one file had them all.
+/// Builds the root table of a file that would contain all of the domain's rules.
 fn root_table(domain: &str, descriptors: Vec<YamlNode>, line: usize) -> YamlNode {
     let text = |text: &str| YamlNode::new(line, YamlValue::Text(text.to_owned()));
     let descriptors = YamlNode::new(line, YamlValue::List(descriptors));
@@ -163,7 +161,7 @@ fn root_table(domain: &str, descriptors: Vec<YamlNode>, line: usize) -> YamlNode
     YamlNode::new(line, YamlValue::Table(entries))
 }
 
-/// Joins the rule sets of each domain.
+/// Merges the rule sets of each domain, keeping the domains in order of first appearance.
 fn group_by_domain(
     sets: Vec<RuleSet>,
     default: Option<&str>,

@@ -1,15 +1,16 @@
-//! The fuzz target of this crate.
+//! The importer's fuzz target.
 
 use tollkeeper_policy::fuzz;
 
 use crate::OverrunMode;
 
 tollkeeper_engine::fuzz_targets! {
-    /// Rules of envoyproxy/ratelimit.
+    /// Fuzzes the import of `envoyproxy/ratelimit` rules.
     import => import_is_valid;
 }
 
-/// Imported rules are a valid policy, unless they are too large for one.
+/// Asserts that an imported policy compiles, apart from known errors such as exceeding a maximum
+/// size.
 fn import_is_valid(input: &[u8]) {
     let Ok(text) = core::str::from_utf8(input) else { return };
     let Ok(imported) = crate::envoy(text, OverrunMode::Deny) else { return };

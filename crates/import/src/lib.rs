@@ -1,7 +1,8 @@
-//! Imports the rules of other rate limiters. The result is the text of a policy, and notes on
-//! everything that a policy cannot say.
+//! Converts the rules of `envoyproxy/ratelimit` into a policy, and reports whatever is omitted or
+//! changes meaning. This crate does no I/O and is not a public API.
 //!
-//! This crate is pure. It is a part of the program `tollkeeper`, and no public API.
+//! `yaml` parses the input, `rule_sets` finds the rule sets in it, `normalize` validates their keys
+//! and values, and `envoy` converts each domain into an API. `files` runs these steps.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 
@@ -23,44 +24,42 @@ use tollkeeper_policy::Source;
 pub use envoy::OverrunMode;
 pub use files::EnvoyFiles;
 
-/// Imports the rules of envoyproxy/ratelimit in one YAML text.
-///
-/// # Errors
-/// The first line that is wrong.
+/// Imports a single unnamed file, or returns the first error. See [`EnvoyFiles`] for several files.
 pub fn envoy(text: &str, overrun: OverrunMode) -> Result<Imported, Diagnostic> {
     EnvoyFiles::new(&[Source { name: "", text }]).import(overrun, None)
 }
 
-/// An imported policy.
+/// The result of a successful import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Imported {
-    /// Its text.
+    /// The policy as TOML.
     pub policy: String,
-    /// What could not be imported, or has another meaning here.
+    /// What was omitted, or has a different meaning in the policy.
     pub diagnostics: Vec<Diagnostic>,
-    /// Whether one of its limits charges nothing for a cost that does not fit.
+    /// Whether some limit uses [`OverrunMode::Deny`], and so does not charge a cost that exceeds
+    /// its remaining quota.
     pub drops_costs: bool,
 }
 
-/// A note about one line of the imported file.
+/// An error, warning or note about a line of the input.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{line}: {message}")]
 pub struct Diagnostic {
-    /// Line, from 1. With several files, [`EnvoyFiles::describe`] finds the file and its line.
+    /// The line number, counted from 1 across all files. See [`EnvoyFiles::describe`].
     pub line: usize,
-    /// The note, for people.
     pub message: String,
-    /// Whether a rule is left out, or decides otherwise than it reads.
+    /// Whether a rule is omitted or does not behave as written. Also true for errors.
     pub changes_rule: bool,
 }
 
 impl Diagnostic {
-    /// An error, or a note that a rule is left out or changes its meaning. `--strict` fails on it.
+    /// Creates an error, or a warning that a rule is omitted or changes meaning. `--strict` fails
+    /// on warnings.
     fn warning(line: usize, text: impl Into<String>) -> Self {
         Self { line, message: text.into(), changes_rule: true }
     }
 
-    /// A note about something that changes no decision.
+    /// Creates a note about something that affects no decision.
     fn info(line: usize, text: impl Into<String>) -> Self {
         Self { line, message: text.into(), changes_rule: false }
     }

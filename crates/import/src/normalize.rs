@@ -1,24 +1,26 @@
-//! Checks the keys of a rule set, and reads its values as envoyproxy/ratelimit does.
+//! Validates a rule set's keys and rewrites its values in canonical form.
 //!
-//! The result is a tree in one spelling: each table has only its own keys, each of them once, and
-//! none that is null or empty. Booleans are `true` or `false`, and numbers are decimal.
+//! The import must read a file as `envoyproxy/ratelimit` does, including duplicate keys, merge
+//! keys, octal numbers and YAML 1.1 booleans. This module resolves all of these, and warns where
+//! the result is probably not what the author meant.
+//!
+//! In the output, each table has only the keys that belong in it, each key occurs once, and no
+//! value is null or empty. Booleans are `true` or `false`, and numbers are decimal.
 
 use tollkeeper_policy::did_you_mean;
 
 use super::Diagnostic;
 use super::yaml::{YamlEntry, YamlNode, YamlValue};
 
-/// Who reads the keys of a rule set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RuleSetOrigin {
-    /// envoyproxy/ratelimit reads this very text.
+    /// A file that `envoyproxy/ratelimit` reads directly.
     File,
-    /// A chart or an operator reads it, and writes the file. Keys may be in camel case, and other
-    /// settings may stand beside `descriptors`.
+    /// Values from which a Helm chart or Kubernetes operator generates the file. Keys may be in
+    /// camel case, and unrelated settings may appear beside `descriptors`.
     ChartValues,
 }
 
-/// The tables of a rule set.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TableKind {
     Root,
@@ -50,6 +52,7 @@ impl TableKind {
         }
     }
 
+    /// Returns how messages refer to a place in this kind of table.
     fn location(self) -> &'static str {
         match self {
             Self::Root => "at the top",
@@ -60,7 +63,7 @@ impl TableKind {
     }
 }
 
-/// Checks a rule set. It may lack `domain`.
+/// Returns the canonical form of the rule set `root`, which need not have a `domain`.
 pub(super) fn normalize_rule_set(
     root: &YamlNode,
     origin: RuleSetOrigin,
@@ -69,7 +72,7 @@ pub(super) fn normalize_rule_set(
     Normalizer { origin, diagnostics }.normalize_table(root, TableKind::Root)
 }
 
-/// Whether a word is this key, or probably a misspelling of it.
+/// Whether `word` could be a misspelling of `key`.
 pub(super) fn resembles(word: &str, key: &str) -> bool {
     did_you_mean(word, [key]).is_some()
 }
@@ -80,7 +83,8 @@ struct Normalizer<'a> {
 }
 
 impl Normalizer<'_> {
-    /// A value of another type than expected stays as it is, and the conversion refuses it.
+    /// Normalizes a table. A node of the wrong type is returned unchanged, for the conversion to
+    /// reject.
     fn normalize_table(
         &mut self,
         node: &YamlNode,
@@ -89,7 +93,8 @@ impl Normalizer<'_> {
         self.normalize_merged_table(&[], node, table)
     }
 
-    /// Checks a table that inherits the keys of the tables in `bases`, unless it has them itself.
+    /// Normalizes `node` as if the entries of `bases` preceded its own. The last entry for a key
+    /// wins.
     fn normalize_merged_table(
         &mut self,
         bases: &[&YamlNode],
@@ -119,7 +124,8 @@ impl Normalizer<'_> {
             let merges_tables =
                 key == "rate_limit" && self.origin == RuleSetOrigin::File && last.node.is_table();
             let value = if merges_tables {
-                // The Go library reads a second `rate_limit` into the first, so keys of both count.
+                // The Go YAML library decodes a second `rate_limit` into the first, so the keys of
+                // both apply.
                 let tables = earlier.rsplit(|entry| !entry.node.is_table()).next();
                 let bases: Vec<_> = tables.into_iter().flatten().map(|entry| entry.node).collect();
                 Some(self.normalize_merged_table(&bases, last.node, TableKind::Rate)?)
@@ -137,7 +143,6 @@ impl Normalizer<'_> {
         Ok(checked)
     }
 
-    /// Warns of a checked `rate_limit` that probably does not mean what it says.
     fn warn_suspicious_rate(&mut self, checked: &YamlNode) {
         let has = |key| checked.find(key).is_some();
         let unlimited = checked.find("unlimited").and_then(YamlNode::text) == Some("true");
@@ -151,7 +156,8 @@ impl Normalizer<'_> {
         }
     }
 
-    /// Warns if the `last` entry of a key overrides a value that the same table has written out.
+    /// Warns if `last` overrides a different value that was written in the table itself, rather
+    /// than merged into it.
     fn warn_overridden(&mut self, key: &str, earlier: &[YamlEntry<'_>], last: &YamlEntry<'_>) {
         let differs = |earlier: &YamlEntry<'_>| {
             earlier.node.text().is_none() || earlier.node.text() != last.node.text()
@@ -170,7 +176,8 @@ impl Normalizer<'_> {
         self.diagnostics.push(Diagnostic::warning(last.merged_at.unwrap_or(last.line), text));
     }
 
-    /// The key that an entry stands for, or `None` if it means nothing here.
+    /// Returns the canonical key of `entry`, or `None` if the entry is ignored. Fails on an unknown
+    /// key.
     fn resolve_key(
         &mut self,
         entry: YamlEntry<'_>,
@@ -186,7 +193,7 @@ impl Normalizer<'_> {
         }
 
         let similar = did_you_mean(name, table.keys().iter().copied());
-        // The name of an xDS resource means nothing for requests. Neither do a chart's settings.
+        // Neither the name of an xDS resource nor a chart's other settings affect requests.
         if table == TableKind::Root && (name == "name" || (is_from_chart && similar.is_none())) {
             return Ok(None);
         }
@@ -213,7 +220,7 @@ impl Normalizer<'_> {
         Ok(None)
     }
 
-    /// The value of a key in its one spelling, or `None` if it says nothing.
+    /// Returns the canonical value, or `None` if the entry should be dropped.
     fn normalize_value(
         &mut self,
         key: &str,
@@ -266,7 +273,8 @@ impl Normalizer<'_> {
         Ok(Some(YamlNode::new(node.line, value)))
     }
 
-    /// The value of `requests_per_unit` in decimal. A text that is no number stays as it is.
+    /// Rewrites an unquoted integer in decimal, and warns if a leading zero made it octal. Other
+    /// text is returned unchanged.
     fn decimal_rate(&mut self, line: usize, node: &YamlNode, text: &str) -> YamlValue {
         let Some(number) = node.unquoted_text().and_then(parse_yaml_integer) else {
             return YamlValue::Text(text.to_owned());
@@ -282,7 +290,7 @@ impl Normalizer<'_> {
     }
 }
 
-/// `similar` suggests a key of the same table.
+/// Formats the error for an unknown key. `similar` is a suggestion from the same table.
 fn unknown_key_message(name: &str, table: TableKind, similar: Option<String>) -> String {
     let all = TableKind::ALL.into_iter().flat_map(|table| table.keys()).copied();
     let help = similar.or_else(|| did_you_mean(name, all)).unwrap_or_else(|| {
@@ -292,8 +300,8 @@ fn unknown_key_message(name: &str, table: TableKind, similar: Option<String>) ->
     format!("unknown key `{name}`, which envoyproxy/ratelimit refuses too; {help}")
 }
 
-/// A whole number of YAML 1.1: `1_000`, `+5`, `0x10`, or `010`, which is octal. Helm writes a
-/// million as `1e+06`.
+/// Parses a YAML 1.1 integer, such as `1_000`, `+5`, `0x10` or the octal `010`. Also accepts a
+/// whole float, because Helm writes a million as `1e+06`.
 fn parse_yaml_integer(text: &str) -> Option<u32> {
     let digits = text.trim_start_matches('+').replace('_', "").to_ascii_lowercase();
     let prefixes = [("0x", 16), ("0o", 8), ("0b", 2), ("0", 8)];

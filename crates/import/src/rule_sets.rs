@@ -1,31 +1,31 @@
-//! Finds the rule sets of envoyproxy/ratelimit in YAML files.
+//! Finds rule sets in YAML documents.
 //!
-//! A rule set is a table with `domain` and `descriptors`. It is a whole document, a text inside of
-//! one (a key of a ConfigMap, or a chart's `config: |`), or a table among the values of a chart.
-//! Charts agree on no path, so the search goes by shape.
+//! A *rule set* is a table with `domain` and `descriptors`. It may be a whole document, a string
+//! inside a document (a ConfigMap's key, or a chart's `config: |`), or a table among a Helm chart's
+//! values. Charts have no common layout, so rule sets are recognized by their shape.
 
 use super::Diagnostic;
 use super::normalize::{RuleSetOrigin, normalize_rule_set, resembles};
 use super::yaml::{YamlEntry, YamlNode, YamlReader, YamlStyle, YamlValue};
 
-/// How deep YAML may be nested in texts of other YAML.
+/// The maximum nesting depth of YAML inside YAML strings.
 const EMBEDDED_DEPTH_MAX: usize = 3;
 
-/// Keys by which a document is the values of a chart, even with `descriptors` at its top.
+/// Top-level keys that identify a document as the values of a Helm chart, even if it also has
+/// `descriptors`.
 const CHART_KEYS: [&str; 6] =
     ["image", "replicaCount", "nameOverride", "fullnameOverride", "serviceAccount", "resources"];
 
 const RATE_KEYS: [&str; 2] = ["requests_per_unit", "requestsPerUnit"];
 
-/// The checked rules of one domain.
+/// A normalized rule set.
 pub(super) struct RuleSet {
     pub(super) line: usize,
-    /// `None` if the file does not name it.
+    /// `None` if the file names no domain.
     pub(super) domain: Option<String>,
     pub(super) descriptors: Vec<YamlNode>,
 }
 
-/// What the files of one import have.
 #[derive(Default)]
 pub(super) struct RuleSetFinder {
     pub(super) sets: Vec<RuleSet>,
@@ -35,7 +35,7 @@ pub(super) struct RuleSetFinder {
 }
 
 impl RuleSetFinder {
-    /// Searches a file. Its lines are counted on from `lines_before`.
+    /// Collects the rule sets in `text`, adding `lines_before` to each line number.
     pub(super) fn search_file(
         &mut self,
         text: &str,
@@ -63,7 +63,8 @@ impl RuleSetFinder {
         let diagnostics_before = self.diagnostics.len();
         self.search_children(document, None)?;
 
-        // If nothing else was found, the document itself is meant, perhaps with a typo.
+        // If nothing else was found, assume that the document is itself a rule set, perhaps with a
+        // typo.
         let names = |key| document.entries().iter().any(|entry| resembles(entry.name, key));
         if self.sets.len() == sets_before && (names("domain") || names("descriptors")) {
             self.diagnostics.truncate(diagnostics_before);
@@ -72,8 +73,8 @@ impl RuleSetFinder {
         Ok(())
     }
 
-    /// Searches a value of a chart or of a Kubernetes object. `domain` is its key, if that names a
-    /// domain.
+    /// Collects the rule sets in a value of a chart or Kubernetes object, which may itself be a
+    /// rule set. `domain` is the value's key, if that key names a domain.
     fn search_values(&mut self, node: &YamlNode, domain: Option<&str>) -> Result<(), Diagnostic> {
         if is_rule_set(node) {
             let name = node.find("name").and_then(YamlNode::text);
@@ -103,7 +104,8 @@ impl RuleSetFinder {
                 Ok(())
             }
             (YamlValue::Table(_), _) => {
-                // `kubectl apply` keeps a copy of an object in its annotations.
+                // Skip `metadata`, because `kubectl apply` keeps a copy of the object in its
+                // annotations.
                 let is_kubernetes_object = node.find("kind").is_some();
                 let mut entries = node.entries();
                 entries.retain(|entry| !(is_kubernetes_object && entry.name == "metadata"));
@@ -132,7 +134,7 @@ impl RuleSetFinder {
         }
     }
 
-    /// Searches a text that may be a file of its own.
+    /// Searches a string that may itself contain YAML, such as a file in a ConfigMap.
     fn search_embedded(&mut self, node: &YamlNode, text: &str) -> Result<(), Diagnostic> {
         let has_rates = RATE_KEYS.iter().any(|rate| text.contains(rate));
         if !has_rates && !text.contains("descriptors") {
@@ -180,7 +182,7 @@ impl RuleSetFinder {
         Ok(())
     }
 
-    /// Checks a rule set and keeps it. Without `domain`, it is for the domain `name`.
+    /// Normalizes and stores a rule set. `name` is the domain to use if the rule set names none.
     fn add(
         &mut self,
         node: &YamlNode,
@@ -214,7 +216,6 @@ impl RuleSetFinder {
     }
 }
 
-/// Whether a table inside of a document is meant as a rule set.
 fn is_rule_set(node: &YamlNode) -> bool {
     let has_domain = node.find("domain").is_some_and(|domain| domain.text().is_some());
     node.entries().iter().any(|entry| match entry.name {
@@ -226,14 +227,15 @@ fn is_rule_set(node: &YamlNode) -> bool {
     })
 }
 
-/// Whether this is a list of descriptors. Those in the config of Envoy itself have `entries`.
+/// Whether `list` looks like the `descriptors` of a rule set. Items with `entries` belong to
+/// Envoy's own configuration, and do not count.
 fn has_descriptors(list: &YamlNode) -> bool {
     let keys = ["key", "rate_limit", "rateLimit"];
     let is_one = |item: &YamlNode| keys.iter().any(|key| item.find(key).is_some());
     list.items().iter().any(|item| is_one(item) && item.find("entries").is_none())
 }
 
-/// Whether `descriptors` is a table with a list for each domain, as some charts have it.
+/// Whether `descriptors` is a table with one list per domain, as in some charts.
 fn has_lists_by_domain(node: &YamlNode) -> bool {
     node.find("domain").is_none() && node.find("descriptors").is_some_and(YamlNode::is_table)
 }

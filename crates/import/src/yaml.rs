@@ -1,5 +1,7 @@
-//! Reads YAML into trees with line numbers. An alias becomes a copy of its anchor's value, and a
-//! budget limits what all values and copies may take.
+//! Parses YAML into a tree that keeps line numbers and duplicate keys.
+//!
+//! Aliases are expanded, so a small input could produce a huge tree. Size and depth are therefore
+//! bounded.
 
 use std::collections::HashMap;
 
@@ -7,19 +9,17 @@ use saphyr_parser::{Event, Parser, ScalarStyle};
 
 use super::Diagnostic;
 
-/// The most bytes that the trees of one import may take.
+/// The memory budget for all the trees of one import.
 const TREE_BYTES_MAX: usize = 32 << 20;
 
-/// What a value counts for, without its text.
+/// The estimated size of a node, excluding its text.
 const NODE_BYTES: usize = 64;
 
-/// How deep lists and tables may be nested.
 const DEPTH_MAX: usize = 64;
 
-/// The parser numbers anchors from 1.
+/// The anchor id of a node without an anchor. The parser numbers anchors from 1.
 const NO_ANCHOR: usize = 0;
 
-/// A value and its line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct YamlNode {
     pub(super) line: usize,
@@ -34,26 +34,24 @@ pub(super) enum YamlValue {
     Table(Vec<(YamlNode, YamlNode)>),
 }
 
-/// How a text is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum YamlStyle {
-    /// Without quotes. Only then can it be null, or the merge key.
+    /// An unquoted scalar. Only such a scalar can be null or the merge key.
     Plain,
-    /// After `|`, so each of its lines is a line of the file.
+    /// A `|` block, whose lines correspond to lines of the file.
     Literal,
-    /// In quotes, after `>`, or with the tag `!!str`.
+    /// A scalar in quotes, after `>` or tagged `!!str`. Also used for lists and tables.
     Quoted,
 }
 
-/// A key of a table and its value.
 #[derive(Clone, Copy)]
 pub(super) struct YamlEntry<'a> {
-    /// The key. It is empty if the key is a list or a table.
+    /// The key, or an empty string if the key is a list or table.
     pub(super) name: &'a str,
     /// The line of the key.
     pub(super) line: usize,
     pub(super) node: &'a YamlNode,
-    /// The line of the merge key `<<`, if that has brought the entry.
+    /// The line of the `<<` that merged this entry into the table, if any.
     pub(super) merged_at: Option<usize>,
 }
 
@@ -70,7 +68,7 @@ impl YamlNode {
         matches!(self.value, YamlValue::Table(_))
     }
 
-    /// The text as it is written, also of a number or a boolean. Null has none.
+    /// Returns a scalar as written, even a number or boolean. Returns `None` for null.
     pub(super) fn text(&self) -> Option<&str> {
         match &self.value {
             YamlValue::Text(text) if !self.is_null() => Some(text),
@@ -78,7 +76,6 @@ impl YamlNode {
         }
     }
 
-    /// The text, if it has no quotes.
     pub(super) fn unquoted_text(&self) -> Option<&str> {
         match &self.value {
             YamlValue::Text(text) if self.style == YamlStyle::Plain => Some(text),
@@ -86,13 +83,12 @@ impl YamlNode {
         }
     }
 
-    /// The items, if this is a list.
     pub(super) fn items(&self) -> &[Self] {
         if let YamlValue::List(items) = &self.value { items } else { &[] }
     }
 
-    /// The entries, if this is a table. The entries that `<<` brings stand in its place. A key may
-    /// come several times, and then the last one counts.
+    /// Returns a table's entries with merge keys (`<<`) expanded in place. Among duplicates, the
+    /// last takes precedence.
     pub(super) fn entries(&self) -> Vec<YamlEntry<'_>> {
         let YamlValue::Table(pairs) = &self.value else { return Vec::new() };
         let mut entries = Vec::new();
@@ -102,7 +98,7 @@ impl YamlNode {
                 _ => core::slice::from_ref(node),
             };
             if key.unquoted_text() == Some("<<") && tables.iter().all(Self::is_table) {
-                // Of several merged tables, the first one counts.
+                // The first of several merged tables takes precedence, so it must come last.
                 let merged = tables.iter().rev().flat_map(Self::entries);
                 entries
                     .extend(merged.map(|entry| YamlEntry { merged_at: Some(key.line), ..entry }));
@@ -114,7 +110,7 @@ impl YamlNode {
         entries
     }
 
-    /// The value of a key, if this is a table.
+    /// Returns the value of the last entry called `name`.
     pub(super) fn find(&self, name: &str) -> Option<&Self> {
         self.entries().into_iter().rfind(|entry| entry.name == name).map(|entry| entry.node)
     }
@@ -130,15 +126,12 @@ impl YamlNode {
     }
 }
 
-/// What a value takes from the budget.
 struct NodeSize {
     bytes: usize,
-    /// How many lists and tables are nested in it.
     depth: usize,
 }
 
 impl NodeSize {
-    /// The size of a list or a table with these nodes in it.
     fn for_container<'n>(nodes: impl Iterator<Item = &'n YamlNode>) -> Self {
         let mut size = Self { bytes: NODE_BYTES, depth: 1 };
         for inner in nodes.map(YamlNode::size) {
@@ -149,24 +142,22 @@ impl NodeSize {
     }
 }
 
-/// Reads all texts of one import, within one budget.
+/// A parser whose memory budget is shared by all the texts that it reads.
 #[derive(Default)]
 pub(super) struct YamlReader {
     bytes: usize,
 }
 
-/// A list or table whose end has not come yet.
+/// A list or table that is still being parsed.
 struct OpenContainer {
     node: YamlNode,
-    /// The key that waits for its value.
     pending_key: Option<YamlNode>,
-    /// The parser's number for its anchor, or [`NO_ANCHOR`].
     anchor: usize,
 }
 
 impl YamlReader {
-    /// Reads the documents of a text, without the empty ones. `line_of` turns a line of the text
-    /// into the line to report.
+    /// Returns the non-empty documents in `text`. `line_of` maps a line of `text`, counted from 1,
+    /// to the line to report.
     pub(super) fn read(
         &mut self,
         text: &str,
@@ -231,7 +222,8 @@ impl YamlReader {
         Ok(documents)
     }
 
-    /// Takes a value from the budget. `depth` lists and tables are around it.
+    /// Charges `node` to the budget. Fails if the budget is exceeded, or if `node` nests too deeply
+    /// when placed at `depth`.
     fn consume_budget(
         &mut self,
         node: &YamlNode,

@@ -1,4 +1,6 @@
-//! The checks of a load in the binary protocol: the handshake, requests, and what answers mean.
+//! Generates load in Tollkeeper's binary protocol.
+//!
+//! The request is encoded once. Each check copies it and patches in the call id and the key.
 
 use std::io;
 
@@ -14,21 +16,22 @@ use tollkeeper_protocol::{
 
 use super::{KEY_DIGITS, LoadPlan, LoadProtocol, LoadResponse, LoadTarget};
 
-/// A frame's header begins with the frame's length, and ends with its call id.
+/// The size of a frame header, which starts with the frame's length and ends with the call id.
 const HEADER_BYTES: usize = 16;
 const LENGTH_BYTES: usize = 4;
 const CALL_ID_OFFSET: usize = 8;
 
 pub(super) struct BinaryProtocol {
-    /// An encoded check, which ends with its key. Only its call id and its key change.
+    /// The encoded request, which ends with the key.
     frame: Vec<u8>,
 }
 
 impl BinaryProtocol {
+    /// Performs the handshake, if `load` has a target, and encodes the request.
     pub(super) async fn prepare(stream: &mut Stream, load: &LoadPlan) -> io::Result<Self> {
         let (handle, layout) = match &load.target {
             Some(target) => handshake(stream, target, load.token.as_deref()).await?,
-            // A server that only echoes takes any.
+            // An echo server accepts any handle and layout.
             None => (1, 1),
         };
 
@@ -88,7 +91,7 @@ impl LoadProtocol for BinaryProtocol {
     }
 }
 
-/// What the last answer of a call says.
+/// Classifies a response without decoding all of it. A fail-open response counts as an error.
 #[inline]
 fn classify(frame: &Frame<'_>) -> LoadResponse {
     let op = frame.header.op;
@@ -97,7 +100,7 @@ fn classify(frame: &Frame<'_>) -> LoadResponse {
         return LoadResponse::Error(call);
     }
 
-    // The first byte of an answer is its decision, or the state of its reservation.
+    // The body starts with the decision, or with the reservation's state.
     let first_byte = frame.body.first().copied().unwrap_or(0);
     if op == Op::CHECK.answer() || op == Op::RESERVE.answer() {
         let is_allowed = first_byte == Decision::Allow.to_wire();
@@ -108,8 +111,8 @@ fn classify(frame: &Frame<'_>) -> LoadResponse {
     if is_settled { LoadResponse::Allowed(call) } else { LoadResponse::Error(call) }
 }
 
-/// Appends a SETTLE of the reservation in an answer, with the same call id. It uses less than was
-/// reserved, so that the server has a refund to make.
+/// Appends a `SETTLE` for the reservation in `answer`, under the same call id. It uses less than
+/// was reserved, so that the server has to refund the rest.
 fn push_settle(answer: &Frame<'_>, out: &mut Vec<u8>) -> io::Result<()> {
     let receipt = match Response::decode(&answer.message()) {
         Ok(Response::Check(answer)) => answer.receipt,
@@ -122,7 +125,7 @@ fn push_settle(answer: &Frame<'_>, out: &mut Vec<u8>) -> io::Result<()> {
     settle.encode(Envelope::Call(answer.header.call), out).map_err(io::Error::other)
 }
 
-/// Does the handshake and prepares the target's handle.
+/// Sends `HELLO` and `PREPARE`, and returns the handle and its layout.
 async fn handshake(
     stream: &mut Stream,
     target: &LoadTarget,

@@ -1,4 +1,5 @@
-//! One connection of a load. It chooses keys, and times and counts answers, in any protocol.
+//! One connection of a load, in any protocol. It picks keys, sends checks, and times and counts the
+//! responses.
 
 use std::io;
 use std::rc::Rc;
@@ -10,21 +11,21 @@ use tollkeeper_protocol::limits::{ANSWER_BYTES_MAX, IN_FLIGHT_MAX};
 
 use super::{LoadPlan, LoadRun};
 
-/// Digits of a key. All keys are equally long, so that a request's length never changes.
+/// The length of a key. Keys are zero-padded decimal numbers, so that all requests have the same
+/// length.
 pub const KEY_DIGITS: usize = 8;
 
-/// The most different keys that these digits can write.
+/// The maximum number of distinct keys.
 pub const KEYS_MAX: u64 = 10_u64.pow(KEY_DIGITS as u32);
 
-/// How one connection writes checks and reads their answers.
+/// The codec of one connection.
 pub trait LoadProtocol {
-    /// Appends a check. No other check in flight on this connection has the number `call`.
+    /// Appends a check of `key` to `out`. `call` is unique among this connection's in-flight
+    /// checks.
     fn push_check(&mut self, call: u64, key: [u8; KEY_DIGITS], out: &mut Vec<u8>);
 
-    /// The answer at the front of `input` with its length, once all of it is there.
-    ///
-    /// # Errors
-    /// If the load cannot go on after these bytes.
+    /// Parses the first response in `input`, and returns it with its length in bytes, or `None` if
+    /// it is incomplete. An error aborts the run.
     fn next_response(
         &mut self,
         input: &[u8],
@@ -32,16 +33,14 @@ pub trait LoadProtocol {
     ) -> io::Result<Option<(LoadResponse, usize)>>;
 }
 
-/// What an answer says of the call with this number.
+/// The outcome of a check, with its call id.
 #[derive(Clone, Copy, Debug)]
 pub enum LoadResponse {
-    /// It passed.
     Allowed(u64),
-    /// It was denied.
     Denied(u64),
-    /// It failed, or passed without a decision.
+    /// The check failed, or was allowed without a decision (fail open).
     Error(u64),
-    /// The call goes on with a request that the protocol has appended to `out`.
+    /// The call is still in flight: the protocol has appended a follow-up request to `out`.
     Continued,
 }
 
@@ -51,9 +50,8 @@ pub(super) struct LoadConnection<S, P> {
     key_count: u64,
     is_zipf: bool,
     rng_state: u64,
-    /// For each call in flight, from when its latency counts.
+    /// When each in-flight check was due, indexed by call id.
     due_at: Vec<Option<Instant>>,
-    /// The calls that are not in flight.
     free_call_ids: Vec<u64>,
     input: Vec<u8>,
     output: Vec<u8>,
@@ -75,7 +73,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
         }
     }
 
-    /// Ends when the pacer has no more checks, and all of this connection's are answered.
+    /// Sends checks until the pacer has no more and every response has arrived.
     pub(super) async fn run(mut self, run: Rc<LoadRun>) -> io::Result<()> {
         loop {
             let now = Instant::now();
@@ -150,14 +148,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
     }
 
     fn next_key(&mut self) -> [u8; KEY_DIGITS] {
-        // xorshift64*: Vigna, "An experimental exploration of Marsaglia's xorshift generators".
+        // xorshift64*, from Vigna, "An experimental exploration of Marsaglia's xorshift
+        // generators".
         self.rng_state ^= self.rng_state >> 12;
         self.rng_state ^= self.rng_state << 25;
         self.rng_state ^= self.rng_state >> 27;
         let rng_state = self.rng_state.wrapping_mul(0x2545_F491_4F6C_DD1D);
 
         let mut key = if self.is_zipf {
-            // Equal chances for the logarithm give the n-th key a chance of about 1/n.
+            // A log-uniform sample picks the n-th key with a probability roughly proportional to
+            // 1/n.
             let fraction = rng_state as f64 / u64::MAX as f64;
             (0.5 * (2.0 * self.key_count as f64).powf(fraction) - 0.5) as u64
         } else {

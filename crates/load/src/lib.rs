@@ -1,9 +1,12 @@
-//! Sends load, for `tollkeeper bench` and the benches, in one of two ways.
+//! The load generator for `tollkeeper bench` and the benchmarks. All connections run on one thread.
 //!
-//! | loop | a check is sent | its latency counts from |
+//! A closed loop sends nothing while the server stalls, so its latencies hide most of the stall
+//! (coordinated omission). Setting a rate selects an open loop, which measures the stall in full.
+//!
+//! | loop | a check is sent | latency is measured from |
 //! | --- | --- | --- |
-//! | closed | for each answer, so that each connection keeps a fixed number in flight | when it was sent |
-//! | open | when it is due at a fixed rate, on a connection that has room | when it was due |
+//! | closed | after each response, so the number in flight is fixed | when it was sent |
+//! | open | on a fixed-rate schedule, on any connection with capacity | when it was due |
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 
@@ -41,82 +44,73 @@ use self::pacer::Pacer;
 use self::schedule::Schedule;
 use self::timer::PreciseTimer;
 
-/// The highest rate: more checks a second than one thread can send.
+/// The maximum rate in checks per second, which is more than one thread can send.
 pub const RATE_MAX: u64 = 100_000_000;
 
-/// A longer latency is recorded as this.
+/// Longer latencies are clamped to this value.
 const LATENCY_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// So many significant digits of a latency are recorded.
+/// The histogram's precision in significant decimal digits.
 const LATENCY_DIGITS: u8 = 3;
 
-/// How long an open loop waits for any answer, once its last check was due.
+/// How long to wait for a handshake, or for the next response once the schedule has ended.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The load to send.
 #[derive(Clone, Debug)]
 pub struct LoadPlan {
-    /// Servers, as `host:port` or `unix:/path`. Connections are spread over them in turn.
+    /// Addresses as `host:port` or `unix:/path`, assigned to connections round-robin.
     pub servers: Vec<String>,
-    /// Speaks TLS with these settings, except on Unix sockets.
+    /// Ignored for Unix sockets.
     pub tls: Option<Arc<ClientConfig>>,
-    /// Shows this token of a principal.
+    /// The token with which to authenticate as a principal.
     pub token: Option<String>,
-    /// Connections, each with its own checks in flight.
     pub connections: usize,
-    /// Checks in flight on each connection.
+    /// The maximum number of checks in flight per connection.
     pub in_flight: usize,
-    /// Number of different keys, chosen at random.
+    /// The number of distinct keys, from which each check picks at random.
     pub key_count: u64,
-    /// Whether the n-th key has about 1/n of the chance of the first. Otherwise all have the same.
+    /// Whether the n-th key is about 1/n as likely as the first. Otherwise keys are uniformly
+    /// distributed.
     pub is_zipf: bool,
-    /// Whether to reserve and settle, instead of each check.
+    /// Whether each check is a reservation followed by its settlement.
     pub uses_reservations: bool,
-    /// How long a caller waits. Each check is then a last try, which the server answers in time.
+    /// How long a caller waits. If set, each check is flagged as a last attempt, so that the server
+    /// responds within the deadline.
     pub deadline: Option<Duration>,
-    /// Checks a second on all connections together, in an open loop. `None` is a closed loop.
+    /// Checks per second over all connections. `None` runs a closed loop.
     pub rate: Option<NonZeroU64>,
-    /// When to stop.
     pub stop_condition: StopCondition,
-    /// The class to check. `None` sends frames of the same size to a server that echoes them.
+    /// The class to check. `None` skips the handshake and sends frames of the same size, for an
+    /// echo server.
     pub target: Option<LoadTarget>,
 }
 
-/// An API and one of its classes.
 #[derive(Clone, Debug)]
 pub struct LoadTarget {
-    /// The API.
     pub api: String,
-    /// The class.
     pub class: String,
 }
 
-/// When a load ends.
 #[derive(Clone, Copy, Debug)]
 pub enum StopCondition {
-    /// After this many checks.
     Requests(u64),
-    /// After this long.
     Elapsed(Duration),
 }
 
-/// The results.
 #[derive(Clone, Debug)]
 pub struct LoadReport {
-    /// Checks that passed.
     pub allowed: u64,
-    /// Checks that were denied.
     pub denied: u64,
-    /// Checks answered with an error, or let through without a decision.
+    /// Checks that failed, or were allowed without a decision (fail open).
     pub errors: u64,
-    /// Checks that were due, but for which no connection had room before the load ended.
+    /// Checks that were due, but for which no connection had capacity before the run ended.
     pub unsent: u64,
-    /// Whether an open loop did not keep up with its rate.
+    /// Whether an open loop left checks unsent or ended significantly late.
     pub has_missed_rate: bool,
-    /// From the start to the last answer.
+    /// The time from the start of the run until the last response.
     pub elapsed: Duration,
-    /// From when a check was sent, or was due, to reading its answer, in nanoseconds. An unsent
-    /// check counts with the time that it had waited when the load ended.
+    /// Nanoseconds from when a check was due (in a closed loop, sent) until its response was read.
+    /// An unsent check counts until the end of the run.
     pub latency: Histogram<u64>,
 }
 
@@ -134,48 +128,49 @@ impl LoadReport {
         }
     }
 
-    /// Answers received.
     pub fn responses(&self) -> u64 {
         self.allowed + self.denied + self.errors
     }
 
-    /// Answers per second.
+    /// Returns responses per second.
     pub fn throughput(&self) -> f64 {
         self.responses() as f64 / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE)
     }
 
-    /// The latency, in nanoseconds, that this fraction of the answers did not exceed.
+    /// Returns the latency in nanoseconds at `fraction`, which is between 0 and 1.
     pub fn latency_quantile(&self, fraction: f64) -> u64 {
         self.latency.value_at_quantile(fraction)
     }
 }
 
-/// Counts checks while the load runs, also for a progress bar.
+/// A response counter that another thread, such as a progress bar, can read during a run.
 #[derive(Debug, Default)]
 pub struct LoadProgress {
     responses: AtomicU64,
 }
 
 impl LoadProgress {
-    /// Answers so far.
     pub fn responses(&self) -> u64 {
         self.responses.load(Ordering::Relaxed)
     }
 }
 
-/// Sends a load over the binary protocol from one thread, until its end.
+/// Runs `load` over the binary protocol, and blocks until it ends.
 ///
 /// # Errors
-/// If a connection fails, a server does not know the target, or an open loop gets no more answers.
+///
+/// Fails if a connection fails, a server does not know the target, or an open loop stops receiving
+/// responses.
 pub fn run(load: &LoadPlan, progress: &Arc<LoadProgress>) -> io::Result<LoadReport> {
     run_with(load, progress, async |stream| BinaryProtocol::prepare(stream, load).await)
 }
 
-/// Like [`run`], in the protocol that `prepare` returns for each new connection. The plan's
-/// `token`, `reserves` and `target` are left to that protocol.
+/// Runs `load` over the protocol that `prepare` returns for each new connection. That protocol is
+/// responsible for the plan's `token`, `uses_reservations`, `deadline` and `target`.
 ///
 /// # Errors
-/// As for [`run`].
+///
+/// See [`run`].
 pub fn run_with<P: LoadProtocol + 'static>(
     load: &LoadPlan,
     progress: &Arc<LoadProgress>,
@@ -208,14 +203,14 @@ async fn connect(server: &str, config: Option<&Arc<ClientConfig>>) -> io::Result
     Ok(Encrypted(Box::new(stream.into())))
 }
 
-/// What the connections of a load share.
+/// The state that all connections of a run share.
 struct LoadRun {
     pacer: Pacer,
     report: RefCell<LoadReport>,
     progress: Arc<LoadProgress>,
 }
 
-/// Runs the connections to the end of the load. It needs a [`LocalSet`].
+/// Runs the connections until the load ends. Must be called within a [`LocalSet`].
 async fn drive<S: AsyncRead + AsyncWrite + Unpin + 'static, P: LoadProtocol + 'static>(
     load: &LoadPlan,
     progress: &Arc<LoadProgress>,
@@ -261,7 +256,7 @@ async fn drive<S: AsyncRead + AsyncWrite + Unpin + 'static, P: LoadProtocol + 's
     Ok(report)
 }
 
-/// Waits for the last answers, as long as any come.
+/// Waits for the outstanding responses. Fails if none arrives for `IDLE_TIME_MAX`.
 async fn drain_responses(
     mut answered: impl Future<Output = io::Result<()>> + Unpin,
     run: &LoadRun,

@@ -1,8 +1,8 @@
-//! Hands the checks of a load to its connections, when they are due, until the load ends.
+//! Decides when the next check may be sent, for all connections together.
 //!
-//! In an *open loop*, a [`Schedule`] says when checks are due: at 1,000 a second, one each
-//! millisecond, however slowly the server answers. In a *closed loop* there is no schedule, and a
-//! connection sends whenever it has room.
+//! In an *open loop*, a [`Schedule`] fixes when each check is due, however slowly the server
+//! responds: at 1,000 per second, one is due every millisecond. A *closed loop* has no schedule,
+//! and a connection sends whenever it has capacity.
 
 use std::cell::Cell;
 use std::io;
@@ -14,16 +14,16 @@ use tokio::time::Instant;
 use super::StopCondition;
 use super::schedule::Schedule;
 
-/// How long an open loop goes on sending late checks after its time is over.
+/// How long overdue checks may still be sent after a timed schedule ends.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 
 pub(super) struct Pacer {
     started_at: Instant,
     stop_condition: StopCondition,
-    /// `None` in a closed loop, where a check is due whenever a connection has room.
+    /// `None` in a closed loop.
     schedule: Option<Schedule>,
-    /// A permit for each check that is due and not sent, so a backlog takes no memory. Connections
-    /// get them in turn. It is closed when no more checks will become available.
+    /// One permit for each check that is due and unsent, so a backlog uses no memory. Waiting
+    /// connections are served in FIFO order. Closed once there are no more checks to send.
     due: Semaphore,
     sent: Cell<u64>,
 }
@@ -45,7 +45,7 @@ impl Pacer {
         self.sent.get()
     }
 
-    /// Takes the oldest check that is due, if there is one. Returns when it was due.
+    /// Claims the oldest check that may be sent now, and returns when it was due.
     pub(super) fn try_acquire(&self, now: Instant) -> Option<Instant> {
         if let Some(schedule) = self.schedule {
             self.due.try_acquire().ok()?.forget();
@@ -63,14 +63,14 @@ impl Pacer {
         Some(now)
     }
 
-    /// Waits for the next check of the schedule, and takes it. `None` if there will be none.
+    /// Waits for a scheduled check, and returns when it was due. Returns `None` if no more are
+    /// scheduled, as in a closed loop.
     pub(super) async fn acquire(&self) -> Option<Instant> {
         let schedule = self.schedule?;
         self.due.acquire().await.ok()?.forget();
         Some(self.record_sent(schedule))
     }
 
-    /// Counts the next check of the schedule as sent, and returns when it was due.
     fn record_sent(&self, schedule: Schedule) -> Instant {
         let check = self.sent.replace(self.sent() + 1);
         if self.sent() == schedule.checks() {
@@ -79,8 +79,10 @@ impl Pacer {
         self.started_at + schedule.due_after(check)
     }
 
-    /// Makes checks available when they are due. A load of so many checks sends all of them,
-    /// however late. A load of some time gives up on the rest.
+    /// Releases checks as they become due.
+    ///
+    /// With a request count, every check is sent, however late. With a duration, checks still
+    /// unsent `CATCH_UP_MAX` after the end are abandoned.
     pub(super) async fn run(
         &self,
         schedule: Schedule,

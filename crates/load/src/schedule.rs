@@ -1,5 +1,5 @@
-//! When each check of a load with a fixed rate is due. It reads no clock, and knows nothing of
-//! answers.
+//! Computes when each check of a fixed-rate load is due, independently of responses. Reads no
+//! clock.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -8,18 +8,19 @@ use super::StopCondition;
 
 const NANOS_PER_SECOND: u128 = 1_000_000_000;
 
-/// A load has kept up if it takes at most a fiftieth longer than planned, or [`OVERRUN_MIN`].
+/// A run may end late by this fraction (2%) of its planned duration, or by `OVERRUN_MIN` if that is
+/// more.
 const OVERRUN_DIVISOR: u32 = 50;
 
-/// Leaves a short load the time for its last answer.
+/// Gives a short run time to receive its last response.
 const OVERRUN_MIN: Duration = Duration::from_millis(50);
 
-/// The most groups that [`Schedule::groups_from`] returns.
 const GROUPS_MAX: u64 = 10_000;
 
-/// Checks at even intervals, numbered from 0. The first is due one interval after the start.
+/// Evenly spaced checks, numbered from 0. The first is due one interval after the start.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Schedule {
+    /// Checks per second.
     rate: NonZeroU64,
     checks: u64,
 }
@@ -37,19 +38,20 @@ impl Schedule {
         self.checks
     }
 
-    /// The time from the start until this check is due.
+    /// Returns the time from the start until `check`, counted from 0, is due.
     pub(super) fn due_after(self, check: u64) -> Duration {
         let nanos = ((u128::from(check) + 1) * NANOS_PER_SECOND).div_ceil(self.rate.get().into());
         Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX))
     }
 
-    /// How many checks are due by this time after the start.
+    /// Returns how many checks are due by `elapsed`.
     pub(super) fn due_within(self, elapsed: Duration) -> u64 {
         let due = elapsed.as_nanos().saturating_mul(self.rate.get().into()) / NANOS_PER_SECOND;
         due.min(self.checks.into()) as u64
     }
 
-    /// The checks from `first` on, in groups: when the last of a group is due, and how many it has.
+    /// Splits the checks from `first` onwards into at most `GROUPS_MAX` groups. Yields the due time
+    /// of each group's last check, and the group's size.
     pub(super) fn groups_from(self, first: u64) -> impl Iterator<Item = (Duration, u64)> {
         let size = (self.checks - first).div_ceil(GROUPS_MAX).max(1);
         (first..self.checks).step_by(size as usize).map(move |start| {
@@ -58,7 +60,7 @@ impl Schedule {
         })
     }
 
-    /// Whether a load that took this long has not kept up.
+    /// Whether a run that took `elapsed` failed to sustain the rate.
     pub(super) fn is_overrun(self, elapsed: Duration) -> bool {
         let planned = self.due_after(self.checks.saturating_sub(1));
         elapsed > planned + (planned / OVERRUN_DIVISOR).max(OVERRUN_MIN)

@@ -1,10 +1,11 @@
-//! A timer that is more precise than tokio's, which rounds up to a millisecond. That would count as
-//! latency.
+//! A timer with sub-millisecond resolution.
+//!
+//! Tokio's timer rounds up to a millisecond, and that delay would count as the server's latency.
+//! Linux uses a `timerfd` instead, and other systems sleep on a blocking thread.
 
 use std::io;
 use std::time::Duration;
 
-/// A timer of the kernel.
 #[cfg(target_os = "linux")]
 pub(super) struct PreciseTimer(tokio::net::unix::pipe::Receiver);
 
@@ -15,7 +16,7 @@ impl PreciseTimer {
 
         let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
         let timer = timerfd_create(TimerfdClockId::Monotonic, flags)?;
-        // It is read like a pipe. Tokio's `AsyncFd` cannot be made in safe code.
+        // Read the timer like a pipe, because Tokio's `AsyncFd` cannot be constructed in safe code.
         tokio::net::unix::pipe::Receiver::from_owned_fd_unchecked(timer).map(Self)
     }
 
@@ -23,17 +24,17 @@ impl PreciseTimer {
         use rustix::time::{Itimerspec, TimerfdTimerFlags, Timespec, timerfd_settime};
         use tokio::io::AsyncReadExt;
 
-        // A time of zero would switch the timer off.
+        // A zero value would disarm the timer.
         let span = span.max(Duration::from_nanos(1));
         let it_value = Timespec::try_from(span).map_err(io::Error::other)?;
         let once = Itimerspec { it_interval: Timespec::default(), it_value };
         timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &once)?;
-        // The timer has 8 bytes to read. A short read tells tokio not to try another one.
+        // The timer yields 8 bytes. With a larger buffer, the short read tells Tokio not to attempt
+        // another.
         self.0.read(&mut [0; 16]).await.map(drop)
     }
 }
 
-/// A thread that sleeps.
 #[cfg(not(target_os = "linux"))]
 pub(super) struct PreciseTimer;
 

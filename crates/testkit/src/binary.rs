@@ -1,4 +1,4 @@
-//! Finds the program under test, and runs its commands.
+//! Runs the `tollkeeper` binary and captures its output.
 
 use std::ffi::OsStr;
 use std::process::{Command, Stdio};
@@ -8,7 +8,8 @@ use serde_json::Value;
 
 use crate::directory::profile_directory;
 
-/// The program under test. `TOLLKEEPER_TEST_BINARY` names another build of it, such as `--release`.
+/// Returns the path of the binary under test. Set `TOLLKEEPER_TEST_BINARY` to test another build,
+/// such as a release build.
 pub fn binary() -> &'static str {
     static PATH: LazyLock<String> = LazyLock::new(|| {
         let named = std::env::var("TOLLKEEPER_TEST_BINARY");
@@ -18,12 +19,13 @@ pub fn binary() -> &'static str {
     &PATH
 }
 
-/// The binary with these arguments, and without the `TOLLKEEPER_*` variables of the environment.
+/// Returns a command for the binary under test, with no stdin and no inherited `TOLLKEEPER_*`
+/// variables.
 pub fn command<S: AsRef<OsStr>>(arguments: impl IntoIterator<Item = S>) -> Command {
     command_for(binary(), arguments)
 }
 
-/// Like [`command`], for another build.
+/// Returns a command like [`command`], but for another binary.
 pub fn command_for<S: AsRef<OsStr>>(
     binary: &str,
     arguments: impl IntoIterator<Item = S>,
@@ -38,7 +40,7 @@ pub fn command_for<S: AsRef<OsStr>>(
     command
 }
 
-/// Runs a command and waits for its end.
+/// Runs `command` to completion. Panics if a signal kills it.
 pub fn run(command: &mut Command) -> Output {
     let output = command.output().unwrap();
     Output {
@@ -48,19 +50,14 @@ pub fn run(command: &mut Command) -> Output {
     }
 }
 
-/// The output of a command.
 #[derive(Debug)]
 pub struct Output {
-    /// Its exit code.
     pub code: i32,
-    /// What it has written to standard output.
     pub stdout: String,
-    /// What it has written to standard error.
     pub stderr: String,
 }
 
 impl Output {
-    /// Checks that the command has succeeded.
     #[track_caller]
     pub fn assert_success(self) -> Self {
         assert_eq!(self.code, 0, "{self:?}");
@@ -73,7 +70,7 @@ impl Output {
         parsed.unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    /// The decision in each line of JSON on stdout.
+    /// Returns the `decision` field of each JSON line.
     pub fn decisions(&self) -> Vec<String> {
         let decision = |report: Value| report["decision"].as_str().unwrap().to_owned();
         self.json().into_iter().map(decision).collect()

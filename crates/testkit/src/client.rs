@@ -1,4 +1,4 @@
-//! Clients of the binary protocol, with the options that tests need.
+//! Options and helpers for the Rust client in tests.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -10,12 +10,12 @@ use tollkeeper_protocol::status::Code;
 
 use crate::wait::WAIT_TIMEOUT;
 
-/// Options for a client that does not give up because the machine is slow.
+/// Returns the default options with timeouts long enough for a busy machine.
 pub fn relaxed_options() -> Options {
     Options { deadline: WAIT_TIMEOUT, connect_within: WAIT_TIMEOUT, ..Options::default() }
 }
 
-/// A client that returns errors as they are, and does not apply `when_unavailable`.
+/// Connects a client that returns errors unchanged instead of applying `when_unavailable`.
 pub async fn connect(address: SocketAddr, deadline: Duration) -> Client {
     Client::connect(address.to_string(), options(deadline)).await.unwrap()
 }
@@ -29,8 +29,10 @@ pub(crate) fn options(deadline: Duration) -> Options {
     }
 }
 
-/// Sends a check that is part of a load. The load can delay heartbeats on a slow machine, so NO_QUORUM
-/// makes this ask again. That error charges nothing, and counts stay exact. Any other fails the test.
+/// Sends a check, retrying on `NO_QUORUM` for up to [`WAIT_TIMEOUT`]. Panics on any other error.
+///
+/// On a slow machine, load can delay heartbeats and cause `NO_QUORUM`. That error charges nothing,
+/// so retrying keeps counts exact.
 pub async fn check_under_load(client: &Client, handle: &Handle, args: &CheckArgs) -> Answer {
     let began = Instant::now();
     loop {
@@ -43,7 +45,7 @@ pub async fn check_under_load(client: &Client, handle: &Handle, args: &CheckArgs
     }
 }
 
-/// The error code of the server's answer, if there was one.
+/// Returns the status code if the server refused the request.
 pub fn error_code(error: &ClientError) -> Option<Code> {
     match error {
         ClientError::Refused(refused) => Some(refused.code),

@@ -1,4 +1,4 @@
-//! Starts one server, collects its log, and runs commands against it.
+//! Runs `tollkeeper serve` as a child process.
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -10,23 +10,20 @@ use crate::binary::{Output, command, run};
 use crate::wait::{WAIT_TIMEOUT, until};
 use crate::{http, machine};
 
-/// A running server. It is killed when this is dropped.
+/// A server process that has printed its ready line. Killed on drop.
 pub struct Daemon {
     child: Child,
-    /// Kept open, because the server may write to it until it ends.
+    /// Kept open, because the server may write to it until it exits.
     _stdout: BufReader<ChildStdout>,
     log: Option<Log>,
-    /// Receives each line of the log.
     log_lines: mpsc::Receiver<String>,
-    /// The line that the server printed when it was ready.
     pub ready_line: String,
-    /// Address of the binary protocol.
+    /// The address of the binary protocol.
     pub address: SocketAddr,
-    /// The admin address.
     pub admin: SocketAddr,
 }
 
-/// The log of a server. If the test fails, its end is printed.
+/// The server's stderr, collected by a thread. The last lines are printed if the test panics.
 struct Log {
     text: Arc<Mutex<String>>,
     reader: JoinHandle<()>,
@@ -37,7 +34,7 @@ impl Log {
         self.text.lock().unwrap().clone()
     }
 
-    /// The log of a server that has ended.
+    /// Waits for stderr to close, and returns the whole log.
     fn into_text(self) -> String {
         until("the log ends", || self.reader.is_finished());
         self.text_so_far()
@@ -59,33 +56,33 @@ impl Drop for Log {
 }
 
 impl Daemon {
-    /// Starts a server with the built-in example policy and waits until it is ready.
+    /// Starts a standalone server with the built-in policy on ephemeral ports, and waits until it
+    /// is ready.
     pub fn start() -> Self {
         Self::start_with(&[])
     }
 
-    /// The same with more arguments.
     pub fn start_with(arguments: &[&str]) -> Self {
         StartingDaemon::new(&[&["--listen", "127.0.0.1:0"], arguments].concat()).wait_ready()
     }
 
-    /// Runs `tollkeeper ARGUMENTS --server` with the address of this server.
+    /// Runs a CLI command with `--server` set to this server.
     pub fn client_command(&self, arguments: &[&str]) -> Output {
         run(command(arguments).args(["--server", &self.address.to_string()]))
     }
 
-    /// Runs `tollkeeper ARGUMENTS --admin` with the admin address of this server.
+    /// Runs a CLI command with `--admin` set to this server.
     pub fn admin_command(&self, arguments: &[&str]) -> Output {
         run(command(arguments).args(["--admin", &self.admin.to_string()]))
     }
 
-    /// The address of a protocol, by its name in the ready line.
+    /// Returns the address that the ready line gives for `protocol`.
     pub fn address_for(&self, protocol: &str) -> SocketAddr {
         address_after(&self.ready_line, &format!(" · {protocol} "))
             .unwrap_or_else(|| panic!("no {protocol}: {}", self.ready_line))
     }
 
-    /// Sends a request to the port for HTTP.
+    /// Sends a request to the HTTP frontend.
     pub fn request(
         &self,
         method: &str,
@@ -96,12 +93,12 @@ impl Daemon {
         http::send_request(self.address_for("http"), method, path, headers, body).unwrap()
     }
 
-    /// The id of its process.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Resident memory, in bytes. The code of the program does not count: it is paged in when it first runs.
+    /// Returns the resident anonymous memory. This excludes the binary's code, which is paged in
+    /// when it first runs.
     pub fn resident_bytes(&self) -> u64 {
         let path = format!("/proc/{}/status", self.child.id());
         let status = std::fs::read_to_string(path).unwrap();
@@ -109,26 +106,26 @@ impl Daemon {
         line.split_whitespace().next().unwrap().parse::<u64>().unwrap() * 1024
     }
 
-    /// The value of a metric, by its name and labels.
+    /// Returns the value of one series, truncated to an integer. `name` includes any labels.
     pub fn metric(&self, name: &str) -> u64 {
         let page = http::get(self.admin, "/metrics").body;
         let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         value.unwrap_or_else(|| panic!("no {name}: {page}")).parse::<f64>().unwrap() as u64
     }
 
-    /// The sum of a metric over all its labels.
+    /// Returns the sum of all labelled series of the metric `name`.
     pub fn metric_sum(&self, name: &str) -> u64 {
         let page = http::get(self.admin, "/metrics").body;
         let series = page.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix('{'));
         series.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
     }
 
-    /// All that the server has logged so far.
     pub fn log(&self) -> String {
         self.log.as_ref().unwrap().text_so_far()
     }
 
-    /// Waits for a line of the log and returns it. The next call begins after that line.
+    /// Returns the next log line that contains `words`. Later calls do not see that line or earlier
+    /// lines.
     pub fn wait_for_log(&self, words: &str) -> String {
         while let Ok(line) = self.log_lines.recv_timeout(WAIT_TIMEOUT) {
             if line.contains(words) {
@@ -138,18 +135,15 @@ impl Daemon {
         panic!("{words:?} never appeared in the log");
     }
 
-    /// Sends SIGTERM.
     pub fn terminate(&self) {
         self.signal("TERM");
     }
 
-    /// Sends SIGKILL.
     pub fn kill(&self) {
         self.signal("KILL");
     }
 
-    /// Sends SIGSTOP, and waits until all threads stand still. They may run on for a while after the
-    /// signal was sent.
+    /// Sends `SIGSTOP`, and waits until every thread has stopped, which is not immediate.
     pub fn pause(&self) {
         self.signal("STOP");
         until("all threads stand still", || {
@@ -161,17 +155,16 @@ impl Daemon {
         });
     }
 
-    /// Sends a signal.
+    /// Sends a signal, named without the `SIG` prefix.
     pub fn signal(&self, name: &str) {
         signal(&self.child, name);
     }
 
-    /// Whether the server has ended.
     pub fn has_exited(&mut self) -> bool {
         self.child.try_wait().unwrap().is_some()
     }
 
-    /// Waits until the server ends. Returns its exit status and its log.
+    /// Waits for the process to exit, and returns its status and log.
     pub fn wait(mut self) -> (ExitStatus, String) {
         let status = self.child.wait().unwrap();
         (status, self.log.take().unwrap().into_text())
@@ -180,7 +173,7 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        // The server may have ended already.
+        // The server may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -188,7 +181,7 @@ impl Drop for Daemon {
 
 fn signal(child: &Child, name: &str) {
     let id = child.id().to_string();
-    // This uses the shell's own `kill`, because there may be no program of that name.
+    // Use the shell's builtin, because a `kill` executable may not be installed.
     let kill = Command::new("sh").args(["-c", "kill -$1 \"$0\"", &id, name]).status().unwrap();
     assert!(kill.success());
 }
@@ -197,7 +190,7 @@ fn address_after(ready: &str, word: &str) -> Option<SocketAddr> {
     ready.split_once(word)?.1.split_whitespace().next()?.parse().ok()
 }
 
-/// A server that is starting. It is killed when this is dropped.
+/// A server process that may not be ready yet. Killed on drop.
 pub struct StartingDaemon {
     child: Option<Child>,
     stdout: Option<BufReader<ChildStdout>>,
@@ -206,16 +199,15 @@ pub struct StartingDaemon {
 }
 
 impl StartingDaemon {
-    /// Starts `tollkeeper serve` with these arguments.
+    /// Spawns `tollkeeper serve` with `arguments`.
     pub fn new(arguments: &[&str]) -> Self {
         Self::spawn(command(["serve"]).args(arguments))
     }
 
-    /// Starts a command that runs a server.
+    /// Spawns `command`. The admin API uses an ephemeral port unless `--admin` is given.
     pub fn spawn(command: &mut Command) -> Self {
         machine::lock_shared();
         let mut child = command
-            // As a variable, because a test can then still override it with `--admin`.
             .env("TOLLKEEPER_ADMIN", "127.0.0.1:0")
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -229,7 +221,7 @@ impl StartingDaemon {
         let reader = std::thread::spawn(move || {
             for line in stderr.lines().map_while(Result::ok) {
                 all.lock().unwrap().extend([&line, "\n"]);
-                // Most tests have dropped the receiver.
+                // The receiver may have been dropped.
                 let _ = log.send(line);
             }
         });
@@ -237,29 +229,27 @@ impl StartingDaemon {
         Self { child, stdout, log: Some(Log { text, reader }), log_lines: Some(logged) }
     }
 
-    /// Sends SIGTERM, and waits until the server ends.
+    /// Sends `SIGTERM`, and waits for the process to exit.
     pub fn terminate(mut self) -> ExitStatus {
         signal(self.child.as_ref().unwrap(), "TERM");
         until("the server ends after SIGTERM", || self.has_exited());
         self.child.as_mut().unwrap().wait().unwrap()
     }
 
-    /// Whether the server has ended.
     pub fn has_exited(&mut self) -> bool {
         self.child.as_mut().unwrap().try_wait().unwrap().is_some()
     }
 
-    /// All that the server has logged so far.
     pub fn log(&self) -> String {
         self.log.as_ref().unwrap().text_so_far()
     }
 
-    /// Waits until the server is ready.
     pub fn wait_ready(self) -> Daemon {
         self.try_wait_ready().unwrap_or_else(|log| panic!("no ready line\n{log}"))
     }
 
-    /// Waits until the server is ready. If it ends instead, returns its log.
+    /// Waits for the ready line. Returns the log as the error if the server exits or prints
+    /// something else.
     pub fn try_wait_ready(mut self) -> Result<Daemon, String> {
         let mut ready_line = String::new();
         let mut stdout = self.stdout.take().unwrap();

@@ -1,12 +1,13 @@
-//! Directories for the files of a test.
+//! Temporary directories inside Cargo's target directory. `/tmp` is avoided because it may be in
+//! memory.
 
 use std::path::PathBuf;
 
-/// A directory for one test. It is removed when this is dropped.
+/// A temporary directory that is removed on drop.
 pub struct Directory(pub PathBuf);
 
 impl Directory {
-    /// Creates it on the disk of the build, because `/tmp` may be in memory.
+    /// Creates the directory. `name` must be unique among the tests of this process.
     pub fn new(name: &str) -> Self {
         let path = profile_directory()
             .with_file_name("tmp")
@@ -29,7 +30,8 @@ impl Drop for Directory {
     }
 }
 
-/// Where cargo has built this test, such as `target/debug`. The test itself is in its folder `deps`.
+/// Returns Cargo's profile directory, such as `target/debug`. The running test is in its `deps`
+/// subdirectory.
 pub(crate) fn profile_directory() -> PathBuf {
     let test = std::env::current_exe().unwrap();
     test.ancestors().nth(2).unwrap().to_owned()

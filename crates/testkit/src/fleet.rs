@@ -1,4 +1,6 @@
-//! Starts clusters: several server processes on loopback addresses.
+//! A cluster of server processes on this machine.
+//!
+//! Methods identify a node by its index, counted from 0. Its `--node-id` is the index plus one.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -18,53 +20,54 @@ use crate::namespace::MountNamespace;
 use crate::ports::reserve;
 use crate::wait::eventually;
 
-/// The library of Debian's package `libfaketime`.
+/// The library from Debian's `libfaketime` package.
 pub const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
-/// A node reads a whole segment of its log when it starts. With this budget, a segment has 8 MiB instead
-/// of 64. It has no unit, because older builds take none.
+/// The environment variable that caps the Raft log at 128 MiB.
+///
+/// A node reads a whole log segment at startup, and this budget shrinks segments from 64 MiB to 8
+/// MiB. The value has no unit suffix, because older builds accept none.
 pub const SMALL_LOG: (&str, &str) = ("TOLLKEEPER_LOG_MAX_BYTES", "134217728");
 
-/// Nodes learn each other's hashes once a second. This is enough for a few such rounds.
+/// How long to wait for state hashes before requesting them again. Nodes exchange hashes once per
+/// second, so this allows several rounds.
 const HASH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The addresses of one node.
 #[derive(Clone, Copy)]
 pub struct NodeAddresses {
-    /// For the binary protocol.
+    /// The address of the binary protocol.
     pub clients: SocketAddr,
-    /// For operators.
     pub admin: SocketAddr,
-    /// Where it listens for the other nodes.
     pub peers: SocketAddr,
-    /// The address that the other nodes use: `peers`, or a proxy in front of it.
+    /// The address that peers connect to. Equal to `peers` unless the test inserts a proxy.
     pub advertised: SocketAddr,
 }
 
-/// The nodes of a cluster. Their numbers begin at 1, their indexes here at 0.
+/// The nodes of a test cluster. Changes to the settings take effect when a node next starts.
 pub struct Fleet {
-    /// The addresses of each node.
     pub node_addresses: Vec<NodeAddresses>,
-    /// The nodes that run and have joined.
+    /// `None` for a node that is not running or has not joined.
     pub nodes: Vec<Option<Daemon>>,
-    /// The path of the policy, from the fleet's directory. If it is empty, the nodes get no `--policy`.
+    /// The path of the policy file, resolved from the fleet's directory. If empty, nodes get no
+    /// `--policy`.
     pub policy: String,
-    /// Additional environment variables for each node.
+    /// Extra environment variables for each node.
     pub environment: Vec<Vec<(String, String)>>,
-    /// The build that each node runs.
+    /// The path of the binary that each node runs.
     pub binaries: Vec<String>,
-    /// Additional flags for all nodes.
+    /// Extra flags for all nodes.
     pub flags: Vec<String>,
-    /// The mount namespace of each node, if it has one.
     pub namespaces: Vec<Option<MountNamespace>>,
-    /// Whether the nodes run as in production. Otherwise they have two workers and a small log.
+    /// Whether nodes run with production defaults, instead of two workers and a small log.
     pub is_full_size: bool,
-    /// It has the policy, and the data of all nodes. It comes last, so that they end before it is removed.
+    /// Holds the policy and all nodes' data. Declared last, so that the nodes are killed before it
+    /// is removed.
     pub directory: Directory,
 }
 
 impl Fleet {
-    /// Reserves the addresses of `count` nodes and starts none.
+    /// Reserves ports and a directory for `count` nodes, and writes the text `policy` to a file.
+    /// Starts no node.
     pub fn plan(name: &str, policy: &str, count: usize) -> Self {
         let directory = Directory::new(name);
         let policy = directory.write("policy.toml", policy);
@@ -90,28 +93,31 @@ impl Fleet {
         }
     }
 
-    /// Adds flags for all nodes.
     #[must_use]
     pub fn with_flags(mut self, flags: &[&str]) -> Self {
         self.flags.extend(flags.iter().map(ToString::to_string));
         self
     }
 
-    /// For tests that need the same leader throughout, also if the machine stalls.
+    /// Lengthens the election timeout, for tests that need a stable leader even if the machine
+    /// stalls.
     #[must_use]
     pub fn with_long_election_timeout(self) -> Self {
         self.with_flags(&["--election-timeout=1s"])
     }
 
-    /// Like [`Fleet::init`], at the end of a chain of calls.
+    /// Calls [`Self::init`] at the end of a builder chain.
     #[must_use]
     pub fn started(mut self, members: usize) -> Self {
         self.init(members);
         self
     }
 
-    /// Starts the first `members` nodes, creates the cluster, and waits until each of them can decide.
-    /// Every cluster of a test or a bench begins here, unless its beginning is what is tested.
+    /// Starts the first `members` nodes, forms a cluster of them, and waits until each is ready to
+    /// decide.
+    ///
+    /// Every test and benchmark should create its cluster this way, unless it tests the bootstrap
+    /// itself.
     pub fn init(&mut self, members: usize) {
         let starting: Vec<StartingDaemon> = (0..members).map(|node| self.start(node)).collect();
 
@@ -129,22 +135,21 @@ impl Fleet {
         self.await_ready();
     }
 
-    /// A node in the form that `cluster init` and `cluster add` take.
+    /// Returns the `id=address` argument for `cluster init` and `cluster add`.
     pub fn member_arg(&self, node: usize) -> String {
         format!("{}={}", node + 1, self.node_addresses[node].advertised)
     }
 
-    /// The data directory of a node.
     pub fn data_directory(&self, node: usize) -> String {
         self.directory.0.join(format!("node-{}", node + 1)).display().to_string()
     }
 
-    /// Starts a node without waiting for it.
+    /// Spawns a node without waiting for it or adding it to `nodes`.
     pub fn start(&self, node: usize) -> StartingDaemon {
         self.start_as(node, node as u64 + 1)
     }
 
-    /// The same under another number, with the addresses and the data of `node`.
+    /// Spawns a node with the addresses and data of `node`, but with `number` as its `--node-id`.
     pub fn start_as(&self, node: usize, number: u64) -> StartingDaemon {
         let mut serve = self.serve_command(node, number);
         if let Some(namespace) = &self.namespaces[node] {
@@ -162,7 +167,7 @@ impl Fleet {
         serve
             .current_dir(&self.directory.0)
             .args(["--node-id", &number.to_string(), "--data", &self.data_directory(node)])
-            // As a variable, so that `environment` can add a Unix socket.
+            // A variable rather than a flag, so that `environment` can add a Unix socket.
             .env("TOLLKEEPER_LISTEN", node_addresses.clients.to_string())
             .args(["--admin", &node_addresses.admin.to_string()])
             .args(["--peer-listen", &node_addresses.peers.to_string()])
@@ -177,7 +182,7 @@ impl Fleet {
         serve
     }
 
-    /// Starts stopped nodes again and waits until they serve.
+    /// Starts stopped nodes concurrently, and waits for their ready lines.
     pub fn restart(&mut self, nodes: &[usize]) {
         let starting: Vec<StartingDaemon> = nodes.iter().map(|&node| self.start(node)).collect();
         for (&node, starting) in nodes.iter().zip(starting) {
@@ -193,8 +198,8 @@ impl Fleet {
         self.nodes[node] = Some(starting.wait_ready());
     }
 
-    /// Gives each node a wall clock that [`Fleet::set_clock`] sets. Returns `false` if the test must be
-    /// skipped.
+    /// Makes nodes start under libfaketime, which enables [`Self::set_clock`]. Returns `false`, and
+    /// reports the test as skipped, if the library is missing.
     pub fn fake_clocks(&mut self) -> bool {
         if !std::path::Path::new(FAKETIME).exists() {
             report_skipped("libfaketime is not installed");
@@ -212,7 +217,8 @@ impl Fleet {
         true
     }
 
-    /// Sets a node's wall clock ahead by some seconds. Returns the file that says so.
+    /// Offsets a node's system clock by `seconds` from real time. Returns the path of the file that
+    /// holds the offset.
     pub fn set_clock(&self, node: usize, seconds: i64) -> String {
         let new = self.directory.write("clock", &format!("{seconds:+}"));
         let path = format!("{new}-{node}");
@@ -220,7 +226,8 @@ impl Fleet {
         path
     }
 
-    /// Gives each node a disk of its own. Returns `false` if the test must be skipped.
+    /// Mounts a tmpfs at each node's data directory. Returns `false` if mount namespaces are not
+    /// permitted.
     pub fn mount_small_disks(&mut self, mebibytes: u64) -> bool {
         (0..self.nodes.len()).all(|node| {
             let data = self.data_directory(node);
@@ -231,16 +238,16 @@ impl Fleet {
         })
     }
 
-    /// Fills the small disk of a node, except for a mebibyte.
+    /// Fills a disk from [`Self::mount_small_disks`] until 1 MiB is left.
     pub fn fill_disk(&self, node: usize) {
         let (data, disk) = (self.data_directory(node), self.namespaces[node].as_ref().unwrap());
         let bytes = "$(( $(stat -f -c '%a * %S' .) - 1048576 ))";
         let fill = format!("fallocate -l {bytes} ballast");
-        // The first attempt fails if the node begins a file just then.
+        // The first attempt fails if the node creates a file at the same moment.
         disk.run(&format!("cd {data} && ({fill} || {fill})"));
     }
 
-    /// Undoes [`Fleet::fill_disk`].
+    /// Undoes [`Self::fill_disk`].
     pub fn clear_disk(&self, node: usize) {
         self.namespaces[node]
             .as_ref()
@@ -248,12 +255,12 @@ impl Fleet {
             .run(&format!("rm {}/ballast", self.data_directory(node)));
     }
 
-    /// Waits until a node has raised an alarm, and returns its text.
+    /// Waits until the node raises the alarm `name`, and returns its text.
     pub fn await_alarm(&self, node: usize, name: &str) -> String {
         self.wait_for(name, |fleet| Some(fleet.status(node)?["alarms"][name].as_str()?.to_owned()))
     }
 
-    /// Stops a node with SIGTERM, and returns its log.
+    /// Shuts a node down gracefully, and returns its log.
     pub fn stop(&mut self, node: usize) -> String {
         let daemon = self.nodes[node].take().unwrap();
         daemon.terminate();
@@ -262,7 +269,7 @@ impl Fleet {
         log
     }
 
-    /// Sends SIGTERM to all running nodes, and only then waits until they have ended.
+    /// Sends `SIGTERM` to all running nodes before waiting for any of them to exit.
     pub fn stop_all(&mut self) {
         let daemons: Vec<Daemon> = self.nodes.iter_mut().filter_map(Option::take).collect();
         daemons.iter().for_each(Daemon::terminate);
@@ -271,41 +278,36 @@ impl Fleet {
         }
     }
 
-    /// Kills a node.
     pub fn kill(&mut self, node: usize) {
         let daemon = self.nodes[node].take().unwrap();
         daemon.kill();
         let _ = daemon.wait();
     }
 
-    /// A node that runs.
     pub fn node(&self, node: usize) -> &Daemon {
         self.nodes[node].as_ref().unwrap()
     }
 
-    /// The ids of the processes of the running nodes.
     pub fn pids(&self) -> Vec<u32> {
         self.nodes.iter().flatten().map(Daemon::pid).collect()
     }
 
-    /// The address of each node for the binary protocol.
+    /// Returns the client address of every node, running or not.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.node_addresses.iter().map(|node| node.clients).collect()
     }
 
-    /// The indexes of the running nodes.
     pub fn running(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|&node| self.nodes[node].is_some()).collect()
     }
 
-    /// Runs `tollkeeper ARGUMENTS --admin` with the address of a node, even if it has not joined
-    /// yet.
+    /// Runs a CLI command with `--admin` set to `node`, which need not have joined yet.
     pub fn admin_command(&self, node: usize, arguments: &[&str]) -> Output {
         run(command(arguments).args(["--admin", &self.node_addresses[node].admin.to_string()]))
     }
 
-    /// Runs a command that only the leader takes. An election can come at any time, so this goes on to
-    /// the next leader if the node says that it does not lead.
+    /// Runs an admin command on the leader. An election can happen at any time, so the command is
+    /// retried if the node is no longer the leader.
     pub fn leader_command(&self, arguments: &[&str]) -> Output {
         self.wait_for("the leader takes the command", |fleet| {
             let output = fleet.admin_command(fleet.leader(), arguments);
@@ -314,7 +316,8 @@ impl Fleet {
         })
     }
 
-    /// Makes a node the leader. That takes an election, which a slow node can lose.
+    /// Transfers leadership to `node`, and waits until all running nodes are ready. Retries,
+    /// because a slow node can lose the election.
     pub fn make_leader(&self, node: usize) {
         let number = (node + 1).to_string();
         self.wait_for("the node takes over", |fleet| {
@@ -325,24 +328,23 @@ impl Fleet {
         self.await_ready();
     }
 
-    /// What `cluster status` says at a node.
+    /// Returns the node's `cluster status`, or `None` if the command fails.
     pub fn status(&self, node: usize) -> Option<Value> {
         let output = self.admin_command(node, &["cluster", "status", "--json"]);
         (output.code == 0).then(|| output.json().remove(0))
     }
 
-    /// Waits until `look` returns a value.
+    /// Polls until `poll` returns a value. On timeout, panics with the status of every running
+    /// node.
     #[track_caller]
     pub fn wait_for<T>(&self, description: &str, mut poll: impl FnMut(&Self) -> Option<T>) -> T {
         eventually(|| poll(self).ok_or(WaitDiagnostics { what: description, fleet: self }))
     }
 
-    /// Waits until all running nodes are ready.
     pub fn await_ready(&self) {
         self.await_nodes_ready(&self.running());
     }
 
-    /// Waits until these nodes are ready.
     pub fn await_nodes_ready(&self, nodes: &[usize]) {
         for &node in nodes {
             let probe =
@@ -351,20 +353,20 @@ impl Fleet {
         }
     }
 
-    /// Waits until a node has applied all that another one has. Until then it may deny a check by its own
-    /// table, although units were given back.
+    /// Waits until `node` has applied every entry that `with` has applied now. Until then, `node`
+    /// may deny a check from its stale table although units were refunded.
     pub fn await_caught_up(&self, node: usize, with: usize) {
         let applied = |node| self.status(node)?["applied"].as_u64();
         let min_index = applied(with).unwrap();
         self.wait_for("the node catches up", |_| applied(node).filter(|index| *index >= min_index));
     }
 
-    /// Has all nodes hash their tables at the same new entry, and compares the hashes.
+    /// Asserts that the first three nodes have the same state hash at a new log index.
     pub fn assert_tables_are_equal(&self) {
         let since = self.status(0).unwrap()["applied"].as_u64();
         let mut requested_at: Option<Instant> = None;
         let nodes = self.wait_for("all nodes have a new hash", |fleet| {
-            // A request is lost if its leader is deposed.
+            // A request is lost if the leader is deposed.
             if requested_at.is_none_or(|at| at.elapsed() > HASH_TIMEOUT) {
                 fleet.request_hash();
                 requested_at = Some(Instant::now());
@@ -379,8 +381,10 @@ impl Fleet {
         );
     }
 
-    /// Asks the leader for new hashes. The others refuse, and so does a leader of an older release. That
-    /// one has them taken within half a minute.
+    /// Asks the leader for new state hashes, by sending the request to every running node.
+    ///
+    /// Followers refuse. So does a leader from an older release, which triggers hashing by itself
+    /// within 30 seconds.
     pub fn request_hash(&self) {
         for node in self.running() {
             let json = ["content-type: application/json"];
@@ -394,7 +398,7 @@ impl Fleet {
         }
     }
 
-    /// Waits until a node says that it is the leader.
+    /// Waits until a running node reports that it is the leader, and returns its index.
     pub fn leader(&self) -> usize {
         self.wait_for("a leader", |fleet| {
             fleet
@@ -404,19 +408,19 @@ impl Fleet {
         })
     }
 
-    /// A client of the whole cluster. It stays with a follower, so that tests use forwarding too.
+    /// Connects a cluster client that does not move to the leader, so that tests also exercise
+    /// forwarding.
     pub async fn cluster_client(&self, deadline: Duration) -> Cluster {
         let addresses = self.node_addresses.iter().map(|node| node.clients.to_string());
         Cluster::connect(addresses, options(deadline)).await.unwrap().ignore_leader()
     }
 
-    /// A client of one node.
     pub async fn client(&self, node: usize) -> Client {
         connect(self.node_addresses[node].clients, Duration::from_secs(10)).await
     }
 }
 
-/// What a test waits for. If it fails, it shows the status of each node.
+/// A timeout message that queries the nodes only when it is formatted.
 struct WaitDiagnostics<'a> {
     what: &'a str,
     fleet: &'a Fleet,

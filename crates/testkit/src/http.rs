@@ -1,4 +1,4 @@
-//! A small HTTP client, which can also send invalid requests.
+//! A minimal blocking HTTP/1.1 client that can also send invalid requests.
 
 use std::io::{Error, Read, Result, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -7,19 +7,16 @@ use serde_json::Value;
 
 use crate::wait::WAIT_TIMEOUT;
 
-/// A response.
 #[derive(Debug)]
 pub struct Response {
-    /// Such as 200.
     pub status: u16,
-    /// The status line and the headers.
+    /// The status line and headers.
     pub head: String,
-    /// The body, with its chunks joined.
+    /// The body, with any chunked encoding removed.
     pub body: String,
 }
 
 impl Response {
-    /// Reads all that a server has sent.
     pub fn parse(text: &str) -> Result<Self> {
         let parsed = text.split_once("\r\n\r\n").and_then(|(head, body)| {
             let status = head.split(' ').nth(1)?.parse().ok()?;
@@ -33,19 +30,18 @@ impl Response {
         Ok(response)
     }
 
-    /// The first value of a header.
+    /// Returns the first value of the header `name`.
     pub fn header(&self, name: &str) -> Option<&str> {
         let headers = self.head.lines().filter_map(|line| line.split_once(':'));
         let mut named = headers.filter(|(found, _)| found.eq_ignore_ascii_case(name));
         named.next().map(|(_, value)| value.trim())
     }
 
-    /// The body, which must be JSON.
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    /// The code and the message of an error.
+    /// Returns the code and message of a JSON error body.
     pub fn error(&self) -> (String, String) {
         let body = self.json();
         let text = |name: &str| body["error"][name].as_str().unwrap().to_owned();
@@ -66,7 +62,7 @@ fn decode_chunked(mut body: &str) -> String {
     whole
 }
 
-/// Sends bytes and reads until the end of the connection.
+/// Sends raw bytes, and returns everything received until the connection closes or times out.
 pub fn send(address: SocketAddr, bytes: &[u8]) -> String {
     try_send(address, bytes).unwrap()
 }
@@ -74,14 +70,15 @@ pub fn send(address: SocketAddr, bytes: &[u8]) -> String {
 fn try_send(address: SocketAddr, bytes: &[u8]) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
-    // The server may answer a bad request and close before it has read all of it.
+    // The server may reject a bad request and close the connection before reading all of it.
     let _ = stream.write_all(bytes);
     let mut answer = Vec::new();
     let _ = stream.read_to_end(&mut answer);
     Ok(String::from_utf8_lossy(&answer).into_owned())
 }
 
-/// Sends one request on a new connection. Fails if no complete response comes.
+/// Sends one request on a new connection. Each of `headers` has the form `name: value`. Fails if no
+/// response can be parsed.
 pub fn send_request(
     address: SocketAddr,
     method: &str,
@@ -97,26 +94,23 @@ pub fn send_request(
     if !headers.iter().any(|header| header.starts_with("host:")) {
         request.push_str("host: x\r\n");
     }
-    // The request is sent in one write. With two, the second would wait until the first is
-    // acknowledged.
+    // Send the request in one write. A second write would wait for the first to be acknowledged.
     request.push_str(&format!("content-length: {length}\r\n\r\n{body}"));
     Response::parse(&try_send(address, request.as_bytes())?)
 }
 
-/// Sends a GET, which must be answered.
 pub fn get(address: SocketAddr, path: &str) -> Response {
     send_request(address, "GET", path, &[], "").unwrap()
 }
 
-/// Posts a body as JSON, whether it is valid or not.
+/// Posts `body` with a JSON content type, whether or not it is valid JSON.
 pub fn post(address: SocketAddr, path: &str, body: &str) -> Response {
     send_request(address, "POST", path, &["content-type: application/json"], body).unwrap()
 }
 
-/// Reads from a socket until the end of the connection.
+/// Reads until the connection ends, ignoring errors such as a reset.
 pub fn read_to_end(stream: &mut impl Read) -> Vec<u8> {
     let mut bytes = Vec::new();
-    // A reset also ends the connection.
     let _ = stream.read_to_end(&mut bytes);
     bytes
 }

@@ -1,15 +1,16 @@
-//! Starts servers and clusters for tests and benches. It is no part of the program.
+//! Starts servers and clusters as real processes, for tests and benchmarks. Not shipped.
 //!
 //! | to | use |
 //! | --- | --- |
 //! | run a command | [`command`] and [`run`] |
-//! | start one server | [`Daemon`], or [`StartingDaemon`] if it may not get ready |
+//! | start one server | [`Daemon`], or [`StartingDaemon`] if it may not become ready |
 //! | start a cluster | [`Fleet::plan`], then [`Fleet::started`] |
-//! | get ports that outlast a server | [`reserve`] |
-//! | wait for an event | [`until`], or [`eventually`] for its result |
-//! | read a server's log | [`Daemon::log`] and [`Daemon::wait_for_log`]. A test that fails prints the end of each log |
+//! | get ports that outlive a server | [`reserve`] |
+//! | wait for an event | [`until`], or [`eventually`] to get its result |
+//! | read a server's log | [`Daemon::log`] and [`Daemon::wait_for_log`] |
 //!
-//! What goes wrong here fails the test, so these functions panic and return no errors.
+//! A failure here should fail the test, so most helpers panic instead of returning errors. A
+//! failing test prints the end of each server's log.
 
 mod binary;
 

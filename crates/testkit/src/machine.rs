@@ -1,4 +1,8 @@
-//! The machine, which tests that run at the same time must share.
+//! Helpers for tests that depend on the machine's load, clock or installed tools.
+//!
+//! Tests run in parallel, so heavy load from one test can make another test's cluster miss
+//! heartbeats and lose its leader. A test that starts a server therefore holds a process-wide lock
+//! in shared mode, and a test that generates load or measures time holds the lock exclusively.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -7,21 +11,20 @@ use std::path::PathBuf;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, SystemTime};
 
-/// A test that fails poisons this lock. That does not matter here.
+/// A failing test may poison this lock, which is harmless because it guards no data.
 static MACHINE: RwLock<()> = RwLock::new(());
 
-/// How a test uses the machine.
 enum MachineGuard {
     Shared { _guard: RwLockReadGuard<'static, ()> },
     Exclusive,
 }
 
 thread_local! {
-    /// Each test has a thread of its own, so its claim ends with it.
+    /// The lock mode that this thread holds. Each test has its own thread, so a shared lock is
+    /// released when the test ends.
     static CLAIM: RefCell<Option<MachineGuard>> = const { RefCell::new(None) };
 }
 
-/// While a test has this, no other test runs a server.
 pub struct ExclusiveGuard {
     _guard: RwLockWriteGuard<'static, ()>,
 }
@@ -32,22 +35,23 @@ impl Drop for ExclusiveGuard {
     }
 }
 
-/// For tests that load the machine or measure time. Beside such a load, the cluster of another test
-/// would miss heartbeats and lose its leader.
+/// Waits until no other test in this process runs a server, and blocks such tests until the guard
+/// is dropped.
 pub fn lock_exclusive() -> ExclusiveGuard {
     CLAIM.set(Some(MachineGuard::Exclusive));
     ExclusiveGuard { _guard: MACHINE.write().unwrap_or_else(PoisonError::into_inner) }
 }
 
-/// Waits until no other test has its [`lock_exclusive`], and lets none begin until this test ends. Must be called
-/// on the test's own thread.
+/// Takes the shared lock until this test ends, unless the test already holds the lock. Must be
+/// called on the test's own thread.
 pub fn lock_shared() {
     let shared =
         || MachineGuard::Shared { _guard: MACHINE.read().unwrap_or_else(PoisonError::into_inner) };
     CLAIM.with_borrow_mut(|machine_guard| _ = machine_guard.get_or_insert_with(shared));
 }
 
-/// For short tests with windows of a day or a month. If midnight is near, waits until it has passed.
+/// Sleeps past midnight UTC if it is less than 30 seconds away, so that daily and monthly windows
+/// do not reset during a short test.
 #[allow(clippy::disallowed_methods, reason = "servers in other processes follow this clock")]
 pub fn avoid_midnight() {
     const DAY: u64 = 86_400;
@@ -58,19 +62,18 @@ pub fn avoid_midnight() {
     }
 }
 
-/// Prints that a test, or a part of one, is skipped, and why.
+/// Reports that the current test, or part of it, is skipped.
 pub fn report_skipped(reason: &str) {
     let thread = std::thread::current();
     let test = thread.name().unwrap_or("a test");
-    // `eprintln!` would not do, because the test harness hides its text when a test passes.
+    // The harness captures `eprintln!`, and hides the text if the test passes.
     let _ = writeln!(std::io::stderr(), "SKIPPED {test}: {reason}");
 }
 
-/// How long each thread of a process has waited for a processor so far.
+/// The total time that each thread of a process has spent runnable but waiting for a CPU.
 pub struct CpuWaitTimes(BTreeMap<PathBuf, Duration>);
 
 impl CpuWaitTimes {
-    /// Reads them now.
     pub fn for_process(process: u32) -> Self {
         let threads = std::fs::read_dir(format!("/proc/{process}/task")).unwrap().flatten();
         let waits = threads.filter_map(|thread| {
@@ -80,7 +83,8 @@ impl CpuWaitTimes {
         Self(waits.collect())
     }
 
-    /// The longest that one thread has waited since then. Zero if the system does not say.
+    /// Returns the largest increase for any one thread since `before`, or zero if the kernel
+    /// reports no wait times.
     pub fn max_since(&self, before: &Self) -> Duration {
         let waits =
             self.0.iter().filter_map(|(thread, now)| now.checked_sub(*before.0.get(thread)?));

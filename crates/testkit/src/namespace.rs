@@ -1,16 +1,16 @@
-//! Gives a test mounts of its own, such as a small disk.
+//! Private mount namespaces, in which a test can mount a small disk or replace files.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
 use crate::machine::report_skipped;
 
-/// A mount namespace, in which a test can replace files. It ends when this is dropped.
+/// A mount namespace, kept alive by a sleeping process that is killed on drop.
 pub struct MountNamespace(Child);
 
 impl MountNamespace {
-    /// Creates a namespace and runs this script in it. If namespaces are not permitted, prints that
-    /// the test is skipped and returns `None`.
+    /// Creates a namespace and runs the shell `script` in it. Returns `None`, and reports the test
+    /// as skipped, if either step fails.
     pub fn new(script: &str) -> Option<Self> {
         let script = format!("{script} && echo ready && exec sleep 3600");
         let holder = Command::new("unshare")
@@ -30,7 +30,8 @@ impl MountNamespace {
         ready
     }
 
-    /// The same command, but inside this namespace.
+    /// Returns a command that runs inside the namespace, with the program, arguments and
+    /// environment of `command`.
     pub fn wrap_command(&self, command: &Command) -> Command {
         let mut inside = Command::new("nsenter");
         inside.arg(format!("--mount=/proc/{}/ns/mnt", self.0.id()));
@@ -45,7 +46,7 @@ impl MountNamespace {
         inside
     }
 
-    /// Runs a script in the namespace.
+    /// Runs the shell `script` inside the namespace, and asserts that it succeeds.
     pub fn run(&self, script: &str) {
         let mut shell = Command::new("sh");
         shell.args(["-c", script]);

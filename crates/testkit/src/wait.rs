@@ -1,29 +1,28 @@
-//! Waits for events. Each function here looks again and again, and fails the test after [`WAIT_TIMEOUT`].
+//! Polls for a condition, so that tests need no fixed sleeps.
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
-/// Longer than anything in these tests takes. A test that waits this long has failed.
+/// How long a test waits before it fails.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The shortest and the longest pause between two looks. It grows with the wait, because a look may start
-/// a process.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
-/// Waits until `holds` returns true.
+/// Polls until `holds` returns `true`. Panics with `description` after [`WAIT_TIMEOUT`].
 #[track_caller]
 pub fn until(description: &str, mut holds: impl FnMut() -> bool) {
     eventually(|| holds().then_some(()).ok_or(description));
 }
 
-/// Tries until an attempt succeeds. Fails with the last error if that takes too long.
+/// Retries `attempt` until it succeeds. Panics with the last error after [`WAIT_TIMEOUT`].
 #[track_caller]
 pub fn eventually<T, E: Debug>(attempt: impl FnMut() -> Result<T, E>) -> T {
     eventually_within(WAIT_TIMEOUT, attempt)
 }
 
-/// Like [`eventually`], where the time is a promise, or a longer one is needed.
+/// Retries like [`eventually`] with a custom timeout, for a guaranteed time bound or an unusually
+/// long wait.
 #[track_caller]
 pub fn eventually_within<T, E: Debug>(
     time_max: Duration,
@@ -38,12 +37,12 @@ pub fn eventually_within<T, E: Debug>(
     }
 }
 
-/// Like [`until`], without holding up other tasks.
+/// Polls like [`until`], without blocking other tasks.
 pub async fn until_async(description: &str, mut holds: impl AsyncFnMut() -> bool) {
     eventually_async(async || holds().await.then_some(()).ok_or(description)).await;
 }
 
-/// Like [`eventually`], without holding up other tasks.
+/// Retries like [`eventually`], without blocking other tasks.
 pub async fn eventually_async<T, E: Debug>(mut attempt: impl AsyncFnMut() -> Result<T, E>) -> T {
     let began = Instant::now();
     loop {
@@ -55,6 +54,8 @@ pub async fn eventually_async<T, E: Debug>(mut attempt: impl AsyncFnMut() -> Res
     }
 }
 
+/// Returns a delay that grows with `waited`, because each poll may spawn a process. Panics once
+/// `time_max` has passed.
 #[track_caller]
 fn next_poll_interval(waited: Duration, time_max: Duration, awaited: &dyn Debug) -> Duration {
     assert!(waited < time_max, "waited in vain for {time_max:?}: {awaited:?}");

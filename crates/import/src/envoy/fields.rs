@@ -1,15 +1,17 @@
-//! Takes the values out of a table of a rule set, one key after the other.
+//! Reads the fields of a YAML table by name.
 
 use crate::Diagnostic;
 use crate::yaml::{YamlNode, YamlValue};
 
-/// A table of the file. Keys that are not taken from it are reported.
+/// The unread entries of a table. Reading removes an entry, so the remaining keys are the unknown
+/// ones.
 pub(super) struct Fields<'a> {
     pub(super) line: usize,
     entries: Vec<&'a (YamlNode, YamlNode)>,
 }
 
 impl<'a> Fields<'a> {
+    /// Fails unless `node` is a table. `label` names the node in the error.
     pub(super) fn from_node(node: &'a YamlNode, label: &str) -> Result<Self, Diagnostic> {
         match &node.value {
             YamlValue::Table(entries) => {
@@ -40,6 +42,7 @@ pub(super) fn read_text(node: &YamlNode, label: &str) -> Result<String, Diagnost
     }
 }
 
+/// Removes and parses the boolean field `name`, which defaults to `false`.
 pub(super) fn read_flag(fields: &mut Fields<'_>, name: &str) -> Result<bool, Diagnostic> {
     let Some(node) = fields.remove(name) else { return Ok(false) };
     match read_text(node, name)?.to_ascii_lowercase().as_str() {

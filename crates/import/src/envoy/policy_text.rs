@@ -1,4 +1,4 @@
-//! Writes the rules of one domain as the TOML of one API.
+//! Writes imported rules as the TOML of a policy.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -10,7 +10,10 @@ use crate::Diagnostic;
 use super::OverrunMode;
 use super::rule::{ImportedRate, Matcher, Rule};
 
-/// A rule with a rate of 0 becomes an entry of `deny`, and any other a limit.
+/// Returns the tables of the API for `domain`. A rule with a rate of 0 becomes an entry in `deny`,
+/// and any other rule becomes a limit.
+///
+/// Fails at the first rule that makes the text exceed `POLICY_BYTES_MAX`.
 pub(super) fn write(
     rules: &[Rule],
     domain: &str,
@@ -74,7 +77,7 @@ fn limit_line(rule: &Rule, name: &str, charge: &str) -> String {
 
     let per = rule.attributes().filter(|(_, level)| level.counts_each_value());
     let per = per.map(|(attribute, _)| toml_string(attribute)).collect::<Vec<_>>().join(", ");
-    // In envoyproxy/ratelimit, a descriptor without one of the keys matches nothing.
+    // In `envoyproxy/ratelimit`, a descriptor that lacks one of the keys does not match.
     let missing = if per.is_empty() { "" } else { ", missing = \"skip\"" };
 
     let kind = match rule.rate {
@@ -85,8 +88,10 @@ fn limit_line(rule: &Rule, name: &str, charge: &str) -> String {
     format!("{name} = {{ on = {on}{except}, per = [{per}]{missing}, {kind}{mode} }}\n")
 }
 
-/// The line of `envoy.replaces` for a rule. `names` has the name of each rule in the policy.
-/// Several rules of the file may have one name, and all of them are replaced.
+/// Returns the `envoy.replaces` line for `rule`, or an empty string if `rule` replaces nothing.
+///
+/// `names` holds the policy's name for each of `rules`. If several rules share a name in the input,
+/// all of them are replaced.
 fn replaces_line(rule: &Rule, name: &str, rules: &[Rule], names: &[String]) -> String {
     let replaced_names: BTreeSet<&String> =
         rule.replaces.iter().map(|replaced| &replaced.name).collect();
@@ -101,7 +106,6 @@ fn replaces_line(rule: &Rule, name: &str, rules: &[Rule], names: &[String]) -> S
     }
 }
 
-/// A name for each rule that no other rule has.
 fn unique_names(rules: &[Rule]) -> Vec<String> {
     let mut used_names = HashSet::new();
     let mut names = Vec::new();
@@ -113,7 +117,7 @@ fn unique_names(rules: &[Rule]) -> Vec<String> {
     names
 }
 
-/// The condition for the descriptors that a rule matches.
+/// Returns an inline table that matches descriptors with exactly the rule's keys and values.
 fn condition(rule: &Rule) -> String {
     let keys = plain_descriptor(rule.levels.iter().map(|level| &*level.key));
     let mut on = format!("{{ {DESCRIPTOR} = {}", toml_string(&keys));
@@ -125,7 +129,8 @@ fn condition(rule: &Rule) -> String {
     on + " }"
 }
 
-/// The condition for what better entries match.
+/// Returns the conditions under which a sibling takes precedence over `rule`, as a TOML array, or
+/// `None` if there are none.
 fn exceptions(rule: &Rule) -> Option<String> {
     let mut tables = Vec::new();
     for (attribute, level) in rule.attributes() {
@@ -137,7 +142,7 @@ fn exceptions(rule: &Rule) -> Option<String> {
     (!tables.is_empty()).then(|| format!("[{}]", tables.join(", ")))
 }
 
-/// Writes a text as a TOML string on one line.
+/// Quotes `text` as a single-line TOML string.
 fn toml_string(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');

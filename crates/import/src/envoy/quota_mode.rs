@@ -1,8 +1,9 @@
-//! Decides whether rules with `quota_mode` keep their meaning as ordinary limits.
+//! Checks whether rules with `quota_mode` keep their meaning as ordinary limits.
 //!
-//! envoyproxy/ratelimit groups the quotas of a call by backend and model. A quota that names
-//! neither is a group of its own. The call passes while one group has units in all its quotas.
-//! Here, every limit can deny a call. So the two agree if a call has only one group.
+//! `envoyproxy/ratelimit` groups a call's quotas by backend and model, and a quota that names
+//! neither forms its own group. The call is allowed as long as one group has units left in all of
+//! its quotas. In a policy, any limit can deny a call. The two agree if each call has only one
+//! group, so this module looks for pairs of rules that break this condition.
 
 use std::collections::HashSet;
 
@@ -10,10 +11,11 @@ use crate::Diagnostic;
 
 use super::rule::{ImportedRate, Level, Rule};
 
-/// The keys whose values name a group.
+/// The descriptor keys whose values identify a quota group.
 const GROUP_KEYS: [&str; 2] = ["backend_name", "model_name_override"];
 
-/// Keys whose values Envoy's config chooses. One call often has several values for them.
+/// Keys whose values are set by Envoy's configuration. One call often sends several values for such
+/// a key.
 const LABEL_KEYS: [&str; 5] =
     ["generic_key", "header_match", "query_match", "masked_remote_address", "remote_address_match"];
 
@@ -25,18 +27,18 @@ const SEVERAL_MODELS: &str = "`quota_mode` does not fail over here: a call that 
 
 /// Whether one call can match two quotas in different groups.
 enum Overlap {
-    /// Not if it has one value for each key, or it would change no decision.
+    /// Impossible if the call has one value per key, or without effect on the decision.
     Harmless,
-    /// Only if its route has several backends or models.
+    /// Possible only if the call's route has several backends or models.
     OnFailover,
-    /// Nothing in the rules prevents it.
+    /// Nothing in the rules prevents the overlap.
     Possible,
 }
 
-/// Returns the note on a domain's rules with `quota_mode`, if it has any.
+/// Returns a diagnostic about `quota_mode`, or `None` if no rule with a rate uses it.
 ///
-/// # Errors
-/// If an ordinary call can match two quotas, and should pass while either has units.
+/// Fails if an ordinary call can match two quotas and should be allowed while either has units
+/// left.
 pub(super) fn check(rules: &[Rule]) -> Result<Option<Diagnostic>, Diagnostic> {
     let quotas: Vec<&Rule> = rules
         .iter()
@@ -74,7 +76,7 @@ fn overlap(first: &Rule, second: &Rule) -> Overlap {
         return Overlap::Harmless;
     }
 
-    // Rules that branch at two values of one key are for different requests.
+    // Rules that diverge at two values of the same key normally match different requests.
     match (first_rest.first(), second_rest.first()) {
         (Some(a), Some(b)) if a.key == b.key && is_group_key(a) => Overlap::OnFailover,
         (Some(a), Some(b)) if a.key == b.key && !LABEL_KEYS.contains(&a.key.as_str()) => {

@@ -1,7 +1,8 @@
-//! A rule of envoyproxy/ratelimit: which descriptors it matches, and what it is called here.
+//! The intermediate form of an imported rule: what it matches, and its name in the policy.
 //!
 //! A *descriptor* is a list of keys and values that Envoy sends, such as `plan=free, user=ann`. The
-//! config also says `descriptors` for its nested lists, whose entries match one key each.
+//! configuration also calls its nested lists `descriptors`. Each *entry* in such a list matches one
+//! key.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -9,46 +10,46 @@ use std::sync::Arc;
 use tollkeeper_policy::envoy_names::attribute_name;
 use tollkeeper_policy::{RESERVED_LIMIT_NAMES, SHADOWED_BY_LIMITS, is_name};
 
-/// The longest name that is made here. A number may be appended.
+/// The length to which a limit's name is truncated, which leaves space for a suffix.
 const NAME_BYTES: usize = 56;
 
-/// One level of a [`Rule`]: an entry in a `descriptors` list of the config.
+/// One entry on the path from the root to a [`Rule`].
 #[derive(Clone)]
 pub(super) struct Level {
     pub(super) key: String,
-    /// The matchers of all entries in its list that have this key, in their order.
+    /// The matchers of all entries with this key in the same list, including this entry, in file
+    /// order.
     pub(super) sibling_matchers: Arc<[Matcher]>,
-    /// Its position among them.
+    /// This entry's index in `sibling_matchers`.
     pub(super) position: usize,
-    /// Whether all values that match a pattern share one counter.
+    /// `share_threshold`: all values that match the pattern use one counter.
     pub(super) shares_counter: bool,
 }
 
-/// The values that an entry is for.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) enum Matcher {
+    /// The entry has no `value`.
     Any,
     Value(String),
+    /// A value with `*` wildcards.
     Pattern(String),
 }
 
-/// An entry of the config that has a rate, with the entries in which it is nested.
+/// An entry that has a `rate_limit`, together with its ancestors.
 pub(super) struct Rule {
     pub(super) line: usize,
     pub(super) levels: Vec<Level>,
-    /// The attribute for each level.
+    /// The policy's attribute name for each of `levels`.
     pub(super) attributes: Vec<String>,
     pub(super) name: Option<String>,
-    /// The rules that it replaces.
     pub(super) replaces: Vec<ReplacedRule>,
     pub(super) rate: ImportedRate,
     pub(super) shadow: bool,
     pub(super) quota_mode: bool,
 }
 
-/// An entry of `replaces`.
 pub(super) struct ReplacedRule {
-    /// The line of the list that names it.
+    /// The line of the `replaces` list.
     pub(super) line: usize,
     pub(super) name: String,
 }
@@ -57,7 +58,7 @@ pub(super) enum ImportedRate {
     Unlimited,
     Fixed {
         units: u64,
-        /// As a policy writes it.
+        /// The window as the policy language spells it.
         window: &'static str,
     },
 }
@@ -73,7 +74,7 @@ impl Level {
         &self.sibling_matchers[self.position]
     }
 
-    /// Whether each value of its key has a counter of its own.
+    /// Whether each matching value has its own counter.
     pub(super) fn counts_each_value(&self) -> bool {
         match self.matcher() {
             Matcher::Any => true,
@@ -82,7 +83,8 @@ impl Level {
         }
     }
 
-    /// The values and patterns of better entries, if they may match a value that fits this one.
+    /// Returns the siblings' values and patterns that may overlap this entry and take precedence
+    /// over it.
     pub(super) fn excluded_values(&self) -> Vec<&str> {
         let better =
             self.sibling_matchers.iter().enumerate().filter_map(|(at, other)| match other {
@@ -105,12 +107,12 @@ impl Level {
 }
 
 impl Rule {
-    /// The levels, each with the name of its attribute.
     pub(super) fn attributes(&self) -> impl Iterator<Item = (&String, &Level)> {
         self.attributes.iter().zip(&self.levels)
     }
 
-    /// The rule's name, or one made of its keys and values. If it is taken, a number is appended.
+    /// Returns a valid limit name that is not in `used_names`, derived from the rule's `name` or
+    /// else from its keys and values.
     pub(super) fn unique_name(&self, used_names: &HashSet<String>) -> String {
         let text = self.name.clone().unwrap_or_else(|| {
             let words = self.levels.iter().map(|level| match level.matcher() {
@@ -134,8 +136,8 @@ impl Rule {
     }
 }
 
-/// Whether some text may match both, each a value or a pattern. They must agree before their first
-/// `*` and after their last one.
+/// Returns `false` only if no text matches both `a` and `b`, each a value or a pattern. Compares
+/// just the parts before the first `*` and after the last.
 fn may_overlap(a: &str, b: &str) -> bool {
     let front = |text| str::split(text, '*').next().unwrap_or_default();
     let back = |text| str::rsplit(text, '*').next().unwrap_or_default();

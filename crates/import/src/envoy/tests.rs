@@ -1,4 +1,4 @@
-//! Tests what the importer writes, notes and refuses.
+//! Tests of the conversion from descriptors to limits.
 
 use proptest::prelude::*;
 use tollkeeper_engine::key::Seed;

@@ -1,4 +1,5 @@
-//! Tests that rule sets give the same policy in every form in which people save them.
+//! Tests of whole imports: wrappers around rule sets, YAML spellings, multiple files and
+//! diagnostics.
 
 use proptest::prelude::*;
 use tollkeeper_policy::testing::compile_text;
@@ -25,7 +26,7 @@ fn refusal(text: &str) -> String {
     envoy(text, OverrunMode::Deny).unwrap_err().to_string()
 }
 
-/// The policy without the notes at its top.
+/// Returns the policy without the diagnostics at its top.
 fn tables(text: &str) -> String {
     import(text).policy.split_once("schema = 1\n").unwrap().1.to_owned()
 }
