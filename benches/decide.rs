@@ -1,15 +1,18 @@
-//! Measures what a decision costs the engine alone, for each kind of limit: to hash a random key,
-//! find its counter and charge it, in batches of 128 as from a busy connection. Then it measures
-//! checks of several limits, requests to the example policies, and permits when many are held. It
-//! uses one thread and no sockets.
+//! Measures the cost of a decision in the engine, on one thread and without sockets.
 //!
-//! It prints the nanoseconds for a decision in the fastest of eighty rounds, and the same in cycles
-//! of the processor's nominal rate. For permits it prints means. What distorts the figures: other
-//! work on the machine, which shares its caches, and a real rate above the nominal one.
+//! For each kind of limit, a decision hashes a random key, finds its counter and charges it.
+//! Decisions run in batches of 128, as on a busy connection. Further cases cover checks of several
+//! limits, requests to the example policies, and permits when many are held.
+//!
+//! Results are nanoseconds per decision in the fastest of 80 rounds, and the equivalent in cycles
+//! at the CPU's nominal frequency. Results for permits are means. Other processes that share the
+//! caches distort the results, as does a CPU that runs above its nominal frequency.
 //!
 //! ```text
-//! cargo bench --bench decide             # or a part: decide -- bucket
+//! cargo bench --bench decide             # all cases
+//! cargo bench --bench decide -- bucket   # only matching cases
 //! ```
+
 #![allow(clippy::print_stdout, reason = "a bench is read by people")]
 
 use std::hint::black_box;

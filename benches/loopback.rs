@@ -1,20 +1,23 @@
-//! Measures the CPU time that a decision over loopback TCP costs the server process, kernel
-//! included. For comparison, an echo server answers frames of the same sizes without deciding
-//! anything.
+//! Measures the server's CPU time per decision over loopback TCP, including kernel time. The
+//! baseline is an echo server that exchanges frames of the same sizes.
 //!
-//! Each server runs on core 0 with one worker, the load on core 1. The servers take turns in one
-//! run. What distorts the figures: other work on the machine (compare ratios, not times), the
-//! processor's frequency and caches, and at 1 in flight a load that cannot keep the server busy.
+//! Each server runs with one worker on core 0, and the load generator runs on core 1. The servers
+//! are interleaved within one run. Other processes, CPU frequency and caches distort the results,
+//! so compare ratios rather than absolute times. With one request in flight, the load may also fail
+//! to saturate the server.
 //!
-//! With `--callgrind` it counts user instructions, which other work does not change. They are
-//! distorted too: valgrind slows the server, so more checks wait for each read.
+//! `--callgrind` counts user-space instructions instead, which other processes do not affect. These
+//! counts are biased too: valgrind slows the server, so each read returns more checks.
 //!
 //! ```text
-//! cargo bench --bench loopback [-- --seconds 4] [--rounds N] [--server BINARY] [--against BINARY] [--tls]
-//! cargo bench --bench loopback -- --callgrind [--checks 200000] [--server BINARY] [--against BINARY]
+//! cargo bench --bench loopback [-- --seconds 4] [--rounds N] [--server BINARY] [--against BINARY]
+//!     [--tls]
+//! cargo bench --bench loopback -- --callgrind [--checks 200000] [--server BINARY]
+//!     [--against BINARY]
 //! ```
-//! `--server` measures BINARY instead of this build. `--against` measures BINARY too, in turns.
-//! `--tls` also measures this build over TLS.
+//!
+//! `--server` measures another binary instead of this build, and `--against` measures one in
+//! addition. `--tls` also measures this build over TLS.
 
 #![allow(clippy::print_stdout, reason = "a bench is read by people")]
 

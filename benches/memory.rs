@@ -1,10 +1,13 @@
-//! Measures the memory of a counter, for each kind of limit and several table sizes: how much the
-//! process's resident memory grows, divided by the number of keys. It also prints what the table
-//! itself reports. One unit is charged on each counter, so each concurrency limit holds one permit.
+//! Measures memory per counter, for each kind of limit and several table sizes.
+//!
+//! The result is the growth of resident memory divided by the number of keys, shown beside the
+//! table's own accounting. Each counter is charged one unit, so each concurrency limit holds one
+//! permit.
 //!
 //! ```text
 //! cargo bench --bench memory
 //! ```
+
 #![allow(clippy::print_stdout, reason = "a bench is read by people")]
 
 use tollkeeper::engine::charge::{Charge, LimitId};

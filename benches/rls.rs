@@ -1,15 +1,15 @@
-//! Measures what a call of Envoy's rate limit service costs the server process: CPU time, kernel
-//! included, or with `--callgrind` user instructions, which hardly change from run to run.
+//! Measures the server's cost per call to Envoy's rate limit service, as CPU time including kernel
+//! time. `--callgrind` counts user-space instructions instead, which are nearly deterministic.
 //!
-//! The server runs on core 0, the load on core 1. Each call has one descriptor, for a random team.
-//! One limit applies and allows them all.
+//! The server runs on core 0 and the load generator on core 1. Each call has one descriptor for a
+//! random team. One limit applies, and allows every call.
 //!
-//! Other work on the machine distorts CPU times. Instructions are the difference between a run of
-//! 2N calls and one of N calls that takes as long, so they leave out the server's start and what it
-//! does while idle. But valgrind slows the server, so more calls wait at a time than usual.
+//! Other processes distort CPU times. Instruction counts are the difference between two equally
+//! long runs of 2N and N calls, which cancels out startup and idle work. However, valgrind slows
+//! the server, so more calls are queued at a time than usual.
 //!
-//! `--peer` measures another server too. In its command, write ADDRESS for the address at which it
-//! must listen.
+//! `--peer` also measures another implementation. `ADDRESS` in its command is replaced with the
+//! address to listen on.
 //!
 //! ```text
 //! cargo bench --bench rls [-- --calls 200000] [--callgrind] [--policy FILE] [--server BINARY]

@@ -1,22 +1,23 @@
-//! Measures snapshots of ten million narrow counters: how long one takes, how much it delays
-//! decisions, how much memory it needs, and how long a restart from it takes.
+//! Measures snapshots of ten million narrow counters: their duration, their effect on decision
+//! latency, their memory use, and the time to restart from one.
 //!
-//! A batch of decisions with random keys is due each millisecond, even if the batch before is not
-//! done. Each decision is timed twice:
+//! A batch of decisions on random keys is scheduled every millisecond, whether or not the previous
+//! batch has finished. Each decision is timed in two ways:
 //!
-//! - *since due*: from when its batch was due. So a slow batch also counts for those that wait
-//!   behind it. Other work on the machine counts too.
-//! - *on the processor*: only the CPU time of its thread.
+//! - *since due* is the time since the batch was scheduled. It includes queueing behind slow
+//!   batches, and interference from other processes.
+//! - *on the processor* is only the thread's CPU time.
 //!
-//! Times on a shared machine drift, so each round also measures decisions without a snapshot. What
-//! distorts the figures: other work on the machine, and the file system of the build directory, to
-//! which the snapshot is written. Before a *cold* restart the file is dropped from the page cache
-//! (`dd iflag=nocache`), but the disk may have a cache of its own.
+//! Timings drift on a shared machine, so each round also measures decisions without a snapshot. The
+//! results depend on other processes and on the file system of the build directory, where the
+//! snapshot is written. Before a *cold* restart the file is evicted from the page cache
+//! (`dd iflag=nocache`), but the disk may have its own cache.
 //!
 //! ```text
 //! cargo bench --bench snapshots
 //! cargo bench --bench snapshots -- 1000000
 //! ```
+
 #![allow(clippy::print_stdout, reason = "a bench is read by people")]
 
 use std::path::Path;

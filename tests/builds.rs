@@ -1,4 +1,4 @@
-//! Tests of what `Cargo.toml` promises about the builds.
+//! Checks the Cargo features and profiles that determine build time and optimization.
 
 use std::collections::BTreeSet;
 use std::process::Command;

@@ -1,7 +1,8 @@
-//! Three habits that the product's code must not have, and that clippy cannot find. It finds the
-//! others: see `clippy.toml`.
+//! Searches the shipped source for three discouraged patterns that clippy cannot detect. See
+//! `clippy.toml` for the others.
 //!
-//! These are text searches, and rely on rustfmt. Tests, the simulation and the test kit are free.
+//! The searches are textual, and assume rustfmt's formatting. Tests, the simulation and the test
+//! kit are exempt.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,14 +1,17 @@
-//! Tests of the source itself: which crate and folder may import which, that imports form no circle,
-//! where a dependency is used within its crate, where clocks are read and `unsafe` is allowed, that every
-//! file belongs to a module, that `SPEC.md` has the numbers of the code, and that the bugs of `tests/bugs`
-//! still fit it.
+//! Checks rules about the source tree that the compiler does not enforce, using simple text
+//! searches:
 //!
-//! They are simple text searches, for what the compiler does not check. The tables at the top are the
-//! rules, and to change one is to change the architecture. Clippy checks other rules: see `clippy.toml`
-//! and the lints in `Cargo.toml`.
+//! - Crates and directories import only what their layer allows, and imports have no cycles.
+//! - Dependencies, clock reads and `unsafe` appear only in designated places.
+//! - Every file belongs to a module.
+//! - The numbers in `SPEC.md` match the code.
+//! - The planted bugs in `tests/bugs` still apply.
 //!
-//! A module is named by its crate and its path there, such as `cluster::peer`. Those of `src` have no crate
-//! in front.
+//! The tables at the top of this file define the rules, so changing a table changes the
+//! architecture. Clippy enforces further rules: see `clippy.toml` and the lints in `Cargo.toml`.
+//!
+//! A module is named by its crate and its path within the crate, such as `cluster::peer`. Modules
+//! in `src` have no crate prefix.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fs, path::Path};
@@ -27,8 +30,8 @@ const LAYERS: &[&str] = &[
     "sim testkit",
 ];
 
-/// Folders that may import less than their crate may. If several rows match a file, the longest path
-/// counts. Unit tests must follow this too.
+/// Directories with stricter import rules than their crate. If several rows match a file, the
+/// longest path wins. The rules also apply to unit tests.
 const ARROWS: &[(&str, &str)] = &[
     // Text, compiler and runtime import each other one way only. Tests may do otherwise.
     (
@@ -94,7 +97,7 @@ const WITHOUT_CIRCLES: &[&str] = &[
 /// Dependencies that only a part of a crate may use. That part converts their types to ours. A crate that a
 /// row does not mention may use the dependency everywhere, if its `Cargo.toml` has it.
 const CRATES: &[(&str, &str)] = &[
-    // Faster than std's hash, but strangers could choose keys that collide.
+    // Faster than the standard hasher, but untrusted clients could choose colliding keys.
     ("ahash", "crates/cluster/src/batcher/leader.rs crates/service/src/observe/activity"),
     ("annotate_snippets", "crates/policy/src/text/error.rs"),
     (
@@ -410,7 +413,7 @@ fn forbidden_import(path: &str, name: &str, files: &Files) -> Option<String> {
     const FRONTENDS: &str = "crates/frontends/src";
     let crate_path = name.strip_prefix("crate::")?;
 
-    // Only the root of the crate may use a frontend's module from outside its folder.
+    // Outside a frontend's directory, only the crate root may use the frontend's module.
     let frontend = crate_path.strip_prefix("frontends::").and_then(|rest| rest.split("::").next());
     let directory = format!("{FRONTENDS}/{}", frontend.unwrap_or_default());
     let is_neighbour = files.contains_key(&format!("{directory}/mod.rs"))
@@ -691,8 +694,8 @@ fn number(text: &str) -> u64 {
     factors.split(" * ").map(number).product::<u64>() << number(shift)
 }
 
-/// Whether a file is one of these places or lies in one. A module's file and its folder are the
-/// same place.
+/// Returns whether `path` is one of `places` or is inside one. A module's file and its directory
+/// count as the same place.
 fn lies_in(path: &str, places: &str) -> bool {
     let mut rests = places.split(' ').filter_map(|place| path.strip_prefix(place));
     rests.any(|rest| rest.is_empty() || rest == ".rs" || rest.starts_with('/'))

@@ -1,5 +1,8 @@
-//! Shared by the benches that measure server processes: starts servers, sends them a load, measures
-//! what it costs them, and compares versions in turns. Needs `setpriv` and `taskset` of util-linux.
+//! Helpers for benchmarks of server processes: starting servers, generating load, measuring CPU
+//! cost, and comparing builds in interleaved rounds.
+//!
+//! Requires `setpriv` and `taskset` from util-linux.
+
 #![allow(dead_code, reason = "no bench needs all of it")]
 
 use std::collections::BTreeMap;
@@ -304,9 +307,11 @@ impl Cost {
     }
 }
 
-/// Measures servers in turns, so that all of them see the same noise, and prints the median of each
-/// column. The column `ratio` compares a server's CPU time with that of the row above. The ratio is
-/// computed in each round, and printed as median, least and greatest.
+/// Measures the servers in interleaved rounds, so that noise affects them equally, and prints the
+/// median of each column.
+///
+/// The `ratio` column compares a server's CPU time with that of the previous row. The ratio is
+/// computed per round, and printed as median, minimum and maximum.
 pub(crate) fn compare(servers: &[&str], rounds: u64, measure: impl Fn(&str, usize) -> Cost) {
     println!(
         "{:>9} {:>10} {:>8} {:>8} {:>8} {:>8}   {:<20} server",

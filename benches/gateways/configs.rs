@@ -1,4 +1,4 @@
-//! Writes the config of a gateway, and starts it.
+//! Configures and starts the gateways, the upstream server and limitador for the gateway benchmark.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -179,7 +179,7 @@ pub(crate) fn start_limitador(
 ) -> Server {
     let (rls, http) = (ports.rls[0].port(), ports.http[0].port());
     let flags = format!("-b 127.0.0.1 -p {rls} -B 127.0.0.1 -P {http} -H DRAFT_VERSION_03");
-    // It watches the folder of this file, so nothing else may be written there.
+    // limitador watches this file's directory, so nothing else may be written there.
     let limits = write(&directory.join("limitador"), "limits.yaml", LIMITADOR_LIMITS);
     let storage = format!("redis://{valkey}");
     let command = [executable].into_iter().chain(flags.split(' '));

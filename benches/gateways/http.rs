@@ -1,4 +1,4 @@
-//! Requests to a gateway. Any response but 200 ends the load.
+//! HTTP requests for generating load on a gateway. Any status other than 200 aborts the run.
 
 use std::io;
 

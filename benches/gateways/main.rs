@@ -1,20 +1,22 @@
-//! Measures what limiting adds to a request in real nginx and Envoy, at a fixed rate: the CPU time of
-//! gateway and limiter together, and the median and 99th percentile.
+//! Measures the overhead of rate limiting in real nginx and Envoy at a fixed request rate: the
+//! combined CPU time of gateway and limiter, and median and p99 latency.
 //!
-//! The gateways run the configs of `examples/gateways` without TLS, and with kept connections to the
-//! upstream server. The peer in nginx is lua-resty-redis, with a script on Valkey and two replicas.
-//! The peer in Envoy is limitador on the same Valkey, and Envoy sends it only the team. Without
-//! limitador, the ratios in Envoy are left out.
+//! The gateways use the configurations in `examples/gateways`, without TLS and with keep-alive
+//! connections to the upstream server. The baseline for nginx is lua-resty-redis with a script on
+//! Valkey, which has two replicas. The baseline for Envoy is limitador on the same Valkey, and
+//! Envoy sends limitador only the team. If limitador is missing, the ratios for Envoy are omitted.
 //!
-//! On a Unix socket, a gateway asks only the server on its own machine: one node of the three, or
-//! Valkey's primary. Over TCP, forward-auth asks all three nodes, and Envoy prefers the leader.
+//! Over a Unix socket, a gateway calls only the server on its own machine: one of the three nodes,
+//! or Valkey's primary. Over TCP, forward-auth uses all three nodes, and Envoy prefers the leader.
 //!
 //! ```text
-//! cargo bench --bench gateways [-- --rate 1000] [--seconds 3] [--rounds 3] [--server BINARY] [--valkey PROGRAM]
-//!     [--limitador PROGRAM]
+//! cargo bench --bench gateways [-- --rate 1000] [--seconds 3] [--rounds 3] [--server BINARY]
+//!     [--valkey PROGRAM] [--limitador PROGRAM]
 //! ```
-//! It needs `envoy`, `valkey-server` or `redis-server`, and Debian's `nginx`, `libnginx-mod-http-lua`
-//! and `lua-nginx-redis`. These three may be unpacked into any one folder.
+//!
+//! Requires `envoy`, either `valkey-server` or `redis-server`, and the Debian packages `nginx`,
+//! `libnginx-mod-http-lua` and `lua-nginx-redis`. The three packages may be unpacked into any
+//! common directory instead of being installed.
 
 #![allow(clippy::print_stdout, reason = "a bench is read by people")]
 

@@ -1,4 +1,5 @@
-//! Draws what each row costs as bars, beside what it waits for before it answers.
+//! Draws an SVG bar chart of each row's cost, annotated with what the servers wait for before they
+//! respond.
 
 use crate::pool::{FULL_CPU, ONE_P50, headline};
 use crate::stats::{Stats, number};

@@ -1,4 +1,4 @@
-//! Latency against rate: the load of [`pool`] at rising rates, until a row cannot keep up.
+//! Measures latency under the [`pool`] workload at increasing request rates, up to saturation.
 
 use std::time::Duration;
 

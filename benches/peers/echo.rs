@@ -1,5 +1,7 @@
-//! A server that decides nothing, and so shows the least that one can cost: one thread with epoll,
-//! and one read and one write for each request. Its clients have one request in flight.
+//! An echo server that gives a lower bound on the cost of a request.
+//!
+//! The server has one epoll thread, and does one read and one write per request. Clients must have
+//! only one request in flight.
 
 use std::io::{self, ErrorKind, Read, Write};
 

@@ -1,5 +1,5 @@
-//! Draws latency against rate, with a panel for the median and one for the 99th percentile. Both
-//! axes are logarithmic.
+//! Draws latency against request rate as a log-log SVG chart, with one panel for the median and one
+//! for p99.
 
 use crate::curve::{SATURATION, points};
 use crate::stats::{Stats, number};

@@ -1,33 +1,35 @@
-//! Measures Tollkeeper beside Valkey or Redis as a rate limiter, alone and replicated, and prints
-//! the tables of the README and `docs/reference/performance.md` as Markdown.
+//! Compares Tollkeeper with Valkey or Redis as a rate limiter, both standalone and replicated.
+//! Prints the Markdown tables for the README and `docs/reference/performance.md`.
 //!
-//! | part | load | rows |
+//! | Part | Load | Rows |
 //! | --- | --- | --- |
-//! | `pool` | 1 and 50 connections with one request in flight | `echo`; ours: `node`, `node-increx`, `node-unix`, `cluster`, `spread`, `cluster-increx`, `early`, `early-lua`, `memory`, `memory-unix`; Redis: `increx`, `increx-unix`, `increx-replicas`, `increx-replicas-unix`, `increx-wait`, `increx-fsync`, `cell`; Lua: `replicas` |
-//! | `curve` | the same 50 connections at rising rates | `node`, `cluster`, `increx-replicas`, `increx-fsync` |
-//! | `pipeline` | 128 in flight, a million keys | `bucket`, `fixed`, `sliding`, `node`, `cluster-bucket`, `ping`, `increx`, `increx-replicas`, `cell` |
+//! | `pool` | 1 and 50 connections, each with one request in flight | `echo`; Tollkeeper: `node`, `node-increx`, `node-unix`, `cluster`, `spread`, `cluster-increx`, `early`, `early-lua`, `memory`, `memory-unix`; Redis: `increx`, `increx-unix`, `increx-replicas`, `increx-replicas-unix`, `increx-wait`, `increx-fsync`, `cell`; Lua: `replicas` |
+//! | `curve` | The same 50 connections at increasing rates | `node`, `cluster`, `increx-replicas`, `increx-fsync` |
+//! | `pipeline` | 128 requests in flight, a million keys | `bucket`, `fixed`, `sliding`, `node`, `cluster-bucket`, `ping`, `increx`, `increx-replicas`, `cell` |
 //!
-//! `--rows` can also name our `policy` and `cluster-os`, and Lua's `valkey`, `wait` and `wait-fsync`.
+//! Some rows run only if `--rows` names them: `policy` and `cluster-os` for Tollkeeper, and
+//! `valkey`, `wait` and `wait-fsync` for Lua.
 //!
-//! `INCREX` needs Redis 8.8: the program that `REDIS8` names, or one on the PATH. It counts a fixed
-//! window, which can allow twice the quota around its end. The other rows of `pool` have a bucket.
+//! `INCREX` requires Redis 8.8, which is found through `REDIS8` or on the `PATH`. `INCREX` counts a
+//! fixed window, which can admit twice the quota around a window boundary. The other rows of `pool`
+//! use a bucket.
 //!
-//! One client asks all rows. In each round every row gets new servers, so the rows take turns. The
-//! bench fails if any check is denied, fails, or passes without a decision.
+//! All rows are measured with the same client. Rows are interleaved, and get fresh servers in every
+//! round. The benchmark fails if any check is denied, returns an error or fails open.
 //!
-//! What distorts the figures: other work on the machine; servers and load that share cores, and
-//! logs that share a disk; and the kernel's own threads, whose work for the disk is not counted.
+//! The results are distorted by other processes, by servers that share cores with the load
+//! generator, and by logs that share a disk. Disk work in kernel threads is not counted.
 //!
 //! ```text
 //! cargo bench --bench peers [-- OPTIONS]
-//!   --parts A,B  --rows A,B     only these
-//!   --rounds N  --seconds N     3 rounds, and 1 second for each load
-//!   --server BINARY             measures BINARY instead of this build, such as a profiled one
-//!   --against BINARY            measures BINARY too, and prints ratios
-//!   --redis-server PROGRAM      for Lua, instead of valkey-server or redis-server on the PATH
-//!   --redis-cell MODULE         adds the row `cell`, for which Redis loads libredis_cell.so
-//!   --svg FILE                  draws `pool`
-//!   --curve-svg FILE            draws `curve`
+//!   --parts A,B  --rows A,B     run only these parts or rows
+//!   --rounds N  --seconds N     default: 3 rounds, and 1 second per load
+//!   --server BINARY             measure BINARY instead of this build, such as a profiled build
+//!   --against BINARY            also measure BINARY, and print ratios
+//!   --redis-server PROGRAM      use for Lua, instead of valkey-server or redis-server on the PATH
+//!   --redis-cell MODULE         add the row `cell`, for which Redis loads libredis_cell.so
+//!   --svg FILE                  write the chart for `pool`
+//!   --curve-svg FILE            write the chart for `curve`
 //! ```
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a bench is read by people")]

@@ -1,5 +1,7 @@
-//! What a check costs when TCP costs next to nothing: 128 in flight on each connection, and a
-//! million random keys. All servers of a row share core 0, and the load has core 1.
+//! Measures the cost of a check when pipelining amortizes the cost of TCP.
+//!
+//! Each connection has 128 requests in flight, over a million random keys. All servers of a row
+//! share core 0, and the load generator runs on core 1.
 
 use std::time::Duration;
 

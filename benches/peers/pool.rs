@@ -1,5 +1,5 @@
-//! The load of a gateway's connection pool: one request in flight on each connection, and a few
-//! very busy keys. Nothing is pinned to a core.
+//! Measures servers under the load of a gateway's connection pool: one request in flight per
+//! connection, and a few hot keys. No process is pinned to a core.
 
 use std::num::NonZeroU64;
 use std::thread::sleep;

@@ -1,4 +1,4 @@
-//! Finds out which build a program of Tollkeeper is, and which rows it can run.
+//! Identifies the build of a Tollkeeper binary, and detects which benchmark rows it supports.
 
 use std::fmt;
 

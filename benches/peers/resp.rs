@@ -1,4 +1,5 @@
-//! Checks in the Redis protocol. Any reply but that of an allowed check ends the load.
+//! A minimal Redis protocol client for generating load and configuring servers. Under load, any
+//! reply other than an allowed check aborts the run.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Write};

@@ -1,4 +1,4 @@
-//! The deployments that are compared, and what each guarantees.
+//! The server configurations under comparison, each with its workload and guarantees.
 
 use crate::common::Transport;
 use crate::program::Build;

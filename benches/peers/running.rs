@@ -1,4 +1,4 @@
-//! Starts the servers of a row, sends them loads, and reads their CPU time.
+//! Starts the servers of one benchmark row, sends load to them and reads their CPU time.
 
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;

@@ -1,4 +1,4 @@
-//! Measures rows in turns, and prints medians and ratios as Markdown.
+//! Measures rows in interleaved rounds, and prints medians and ratios as Markdown.
 
 use crate::common::spread;
 use crate::rows::Row;

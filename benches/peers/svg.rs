@@ -1,4 +1,4 @@
-//! What both pictures share. Their colours follow the reader's light or dark theme.
+//! SVG helpers shared by both charts. Colors follow the viewer's light or dark theme.
 
 pub(crate) const WIDTH: f64 = 860.0;
 pub(crate) const MARGIN: f64 = 12.0;

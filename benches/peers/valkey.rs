@@ -1,4 +1,4 @@
-//! Finds Valkey or Redis, and starts it alone or with two replicas.
+//! Finds Valkey or Redis, and starts it standalone or with two replicas.
 
 use std::net::SocketAddr;
 use std::path::Path;

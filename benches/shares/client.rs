@@ -1,4 +1,5 @@
-//! Sends each check when it is due, without waiting for earlier answers, and notes what came of it.
+//! An open-loop client: sends each check at its scheduled time without waiting for earlier
+//! responses, and records the outcome.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,24 +1,23 @@
-//! Measures a cluster with `answer = "memory"` under the traffic of an API: how many checks it
-//! answers from memory, how long answers take, and whether any subject gets more than its limit.
+//! Measures a cluster with `answer = "memory"` under realistic API traffic: the fraction of checks
+//! decided from quota shares, and their latency. Fails if any subject exceeds its limit.
 //!
-//! | part | nodes | customers | seconds |
+//! | Part | Nodes | Customers | Seconds |
 //! | --- | --- | --- | --- |
-//! | `local` | three on loopback | 50,000 ordinary ones | 90 |
-//! | `regions` | three that are 70 ms apart one way | the same, and a greedy one | 65 |
+//! | `local` | Three on loopback | 50,000 ordinary customers | 90 |
+//! | `regions` | Three with a one-way delay of 70 ms | The same, plus a greedy one | 65 |
 //!
-//! The limit is a sliding window of 60 a minute. A single node with the same policy gets each check
-//! too, half a second later. So both take turns all the time, and see the same noise. The bench
-//! fails if a subject gets more than its limit.
+//! The limit is a sliding window of 60 per minute. The baseline is a standalone node with the same
+//! policy. It receives each check half a second later, so noise affects both equally.
 //!
-//! What distorts the figures: all counters are empty at first, so few are near their limit in the
-//! first minute. And the servers are mostly idle, so an answer's time includes waking them.
+//! Two effects distort the results. Counters start empty, so few are near their limit in the first
+//! minute. The servers are also mostly idle, so latency includes their wake-up time.
 //!
 //! ```text
 //! cargo bench --bench shares [-- OPTIONS]
-//!   --part NAME       only this one
-//!   --seconds N       how long each part takes
-//!   --connections N   32 for each node; our clients have 1
-//!   --server BINARY   measures BINARY instead of this build
+//!   --part NAME       run only this part
+//!   --seconds N       duration of each part
+//!   --connections N   connections per node (default 32; the client libraries use 1)
+//!   --server BINARY   measure BINARY instead of this build
 //! ```
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a bench is read by people")]

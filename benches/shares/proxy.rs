@@ -1,4 +1,4 @@
-//! A TCP proxy that delays all bytes, as a long cable does.
+//! A TCP proxy that adds a fixed delay in each direction, to simulate the distance between regions.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};

@@ -1,4 +1,4 @@
-//! Makes figures of the outcomes, and prints them as Markdown.
+//! Computes statistics from the recorded outcomes, and prints them as Markdown.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Who asks which node, and when. Every run has the same checks.
+//! Generates the schedule of checks: which subject calls which node, and when. The schedule is the
+//! same in every run.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The tiers of accounts, and lists of identities and overrides in pages.
+//! Tests account tiers, and paginated listing of identities and overrides.
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::http::{get, post};

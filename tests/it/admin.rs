@@ -1,4 +1,4 @@
-//! The admin API over real sockets: metrics, status, checks, and errors for invalid requests.
+//! Tests the admin port: metrics, checks over HTTP, readiness and `tollkeeper status`.
 
 use std::collections::{HashMap, HashSet};
 use std::io::{Read, Write};

@@ -1,4 +1,5 @@
-//! Attributes that a policy declares: all frontends and commands agree on the key.
+//! Tests that attributes declared in a policy select the same key and quota in all frontends and
+//! commands.
 
 use tollkeeper_testkit::{Daemon, Directory, http};
 

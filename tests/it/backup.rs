@@ -1,5 +1,6 @@
-//! Backups, and clusters that begin again: from a backup, or from the only node that is left. These
-//! tests run the commands of `docs/operating/backups.md` and `docs/operating/cluster.md`.
+//! Tests backups, and rebuilding a cluster from a backup or from its only surviving node.
+//!
+//! The tests use the commands in `docs/operating/backups.md` and `docs/operating/cluster.md`.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

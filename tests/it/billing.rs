@@ -1,4 +1,5 @@
-//! Request ids, refunds, gaps, room and erasure, one case at a time. `ledger` tries them together.
+//! Tests billing features individually: idempotency keys, refunds, gaps, capacity for totals and
+//! erasure. The `ledger` module tests them in combination.
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::{Daemon, Directory, Fleet, Output, avoid_midnight, eventually, http};

@@ -1,5 +1,5 @@
-//! An account has used up its month, and gets another billing day. Once, that gave it a second quota, and
-//! totals that overlapped.
+//! Tests changing the billing day of an account that has exhausted its monthly quota. The change
+//! must neither grant a second quota nor produce overlapping totals.
 
 use serde_json::{Value, json};
 use tollkeeper::engine::time::SECOND;

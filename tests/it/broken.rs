@@ -1,5 +1,7 @@
-//! One broken policy for each error code. In `tests/fixtures/policies`, `CODE.toml` is the policy
-//! and `CODE.txt` is what `policy check` must print.
+//! Tests policy error messages, with one invalid policy for each error code.
+//!
+//! In `tests/fixtures/policies`, `CODE.toml` is the policy and `CODE.txt` is the expected output of
+//! `policy check`.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Drives a headless Chromium, by the WebDriver protocol of `chromedriver`.
+//! A minimal WebDriver client that controls a headless Chromium through `chromedriver`.
 
 use std::cell::Cell;
 use std::path::Path;

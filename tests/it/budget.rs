@@ -1,4 +1,4 @@
-//! The budget of memory, in real processes.
+//! Tests that nodes stay within their memory budget under floods of keys and requests.
 
 use std::io::Write;
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! `identity import` and `export`, and the same for overrides.
+//! Tests bulk import and export of identities and overrides.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};

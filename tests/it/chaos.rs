@@ -1,9 +1,15 @@
-//! A cluster under faults: the leader is killed, paused and disconnected, clocks jump and disks fill,
-//! while clients ask all nodes. All times are measured by the test's own clock.
+//! Injects faults into a cluster under load, and checks that no limit is exceeded and no
+//! acknowledged charge is lost.
 //!
-//! This takes minutes, and needs libfaketime and mount namespaces.
-//! For twenty faults of each kind, run
-//! `TOLLKEEPER_TEST_EFFORT=full cargo test --test it chaos -- --ignored --nocapture`.
+//! While clients call all nodes, the leader is killed, paused and partitioned, clocks jump, and
+//! disks fill up. All times come from the test's own clock.
+//!
+//! The tests take minutes, and require libfaketime and mount namespaces. To inject twenty faults of
+//! each kind, run:
+//!
+//! ```sh
+//! TOLLKEEPER_TEST_EFFORT=full cargo test --test it chaos -- --ignored --nocapture
+//! ```
 
 mod memory;
 
@@ -513,7 +519,7 @@ fn faults_neither_break_limits_nor_lose_charges() {
     // All nodes must have the same count. It includes all answered charges, and at most those
     // without an answer in addition.
     let (min_used, unknown) = (tri_admitted.len() as u64, tri.unknown.load(Ordering::Relaxed));
-    // The log never stands still, because holders report.
+    // The log keeps growing, because share holders continue to report.
     let leader = fleet.leader();
     (0..NODES).for_each(|node| fleet.await_caught_up(node, leader));
     let used: Vec<u64> = (0..NODES)

@@ -1,4 +1,4 @@
-//! The output and the exit codes of commands.
+//! Tests the output and exit codes of the client commands.
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::{Daemon, Directory, command, reserve, run};

@@ -1,5 +1,5 @@
-//! The scenarios of `clients/tests`, for each language whose applications are installed. These
-//! tests download nothing.
+//! Runs the shared scenarios in `clients/tests` for each language whose test applications are
+//! installed. The tests download nothing.
 
 use std::process::Command;
 

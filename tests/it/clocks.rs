@@ -1,4 +1,4 @@
-//! Clusters and single nodes on machines with wrong clocks. These tests need libfaketime.
+//! Tests clusters and standalone nodes whose system clocks are wrong. Requires libfaketime.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

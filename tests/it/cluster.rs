@@ -1,4 +1,5 @@
-//! Clusters of real server processes: what the README promises about them.
+//! Tests the README's guarantees on clusters of real processes: shared limits, failover, restarts,
+//! policy changes and membership changes.
 
 // Some of these tests print measurements.
 #![allow(clippy::print_stdout)]

@@ -1,4 +1,5 @@
-//! A principal with `--api` reaches nothing of another API.
+//! Tests that a principal restricted with `--api` cannot access the reservations or permits of
+//! another API.
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::{Daemon, Directory, Fleet, http, until};

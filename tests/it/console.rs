@@ -1,6 +1,7 @@
-//! The console in a real browser: the tasks that operators come for, at three nodes under load.
+//! Tests common operator tasks in the web console, using a real browser and a three-node cluster
+//! under load.
 //!
-//! With `TOLLKEEPER_TEST_PICTURES=DIR`, the tests named `operators_…` also take the pictures of
+//! With `TOLLKEEPER_TEST_PICTURES=DIR`, the `operators_*` tests also take the screenshots for
 //! `docs/operating/console.md`.
 
 mod demo;
@@ -38,7 +39,7 @@ const CUSTOMERS: [(&str, &str, u64); 12] = [
     ("", "POST /login", 500),
 ];
 
-/// The customers ask all nodes in turn, until the runtime is dropped.
+/// Sends customer traffic to all nodes round-robin until the returned runtime is dropped.
 fn load(fleet: &Fleet) -> Runtime {
     let runtime = Runtime::new().unwrap();
     for node in 0..3 {

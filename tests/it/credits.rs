@@ -1,4 +1,5 @@
-//! `tollkeeper credits`: what sellers and operators do with prepaid balances.
+//! Tests prepaid credits: grants, revocations, import and export, permissions and low-balance
+//! events.
 
 use std::net::TcpListener;
 

@@ -1,4 +1,5 @@
-//! Limits with `delay` at the frontends. Only lower bounds on time are asserted.
+//! Tests limits that delay a request instead of denying it. The tests assert only lower bounds on
+//! elapsed time.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -43,7 +44,7 @@ fn authorize(daemon: &Daemon, api: &str) -> Response {
     http::send_request(daemon.address_for("http"), "GET", &path, &AUTHORIZE, "").unwrap()
 }
 
-/// The delay in whole turns of `slow`.
+/// Returns the delay in emission intervals of the `slow` limit, rounded up.
 fn delay_intervals(answer: &Value) -> Option<u64> {
     answer["delay_ms"].as_u64().map(|delay| delay.div_ceil(240_000))
 }
@@ -84,7 +85,7 @@ fn only_a_caller_that_can_wait_gets_a_delay() {
     let delay = reply.split("delay_ms\r\n:").nth(1).unwrap().lines().next().unwrap();
     assert_eq!(delay.parse::<u64>().unwrap().div_ceil(240_000), 2);
 
-    // The third turn is 12 minutes away, and 10 are allowed.
+    // A third delayed request would wait 12 minutes, but the maximum is 10.
     let denied = send_check(&daemon, "/v1/check", "slow", true);
     assert_eq!((&denied["decision"], delay_intervals(&denied)), (&json!("deny"), None));
     assert!(denied["limits"][0]["retry_after_ns"].as_u64().unwrap() <= 120_000_000_000);

@@ -1,4 +1,4 @@
-//! `tollkeeper demo`, judged by what it prints, by what its nodes answer, and by what it leaves.
+//! Tests `tollkeeper demo`, including failover and cleanup.
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::net::SocketAddr;

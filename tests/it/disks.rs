@@ -1,4 +1,5 @@
-//! Clusters with small disks under heavy load, and nodes that replay their logs.
+//! Tests a cluster's use of its disks: the log's size budget, a full disk on the leader, and log
+//! replay.
 
 use std::process::Command;
 use std::time::{Duration, Instant};

@@ -1,5 +1,13 @@
-//! A release opens whole a directory of this build, or refuses it by its version and changes nothing.
-//! 406ee3e reads data format 3, 4a8c29b format 4, 7aae892 format 5, 18acff6 format 6, and c0dd18d format 7.
+//! Tests that an older release either loads this build's data directory completely, or refuses it
+//! by format version and changes nothing.
+//!
+//! | Release | Data format |
+//! | --- | --- |
+//! | 406ee3e | 3 |
+//! | 4a8c29b | 4 |
+//! | 7aae892 | 5 |
+//! | 18acff6 | 6 |
+//! | c0dd18d | 7 |
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,5 +1,8 @@
-//! Stopping a server: it tells its clients, answers their requests, and exits. A server that only
-//! stood still goes on, but not with requests whose deadline has passed.
+//! Tests graceful shutdown: the server notifies its clients, responds to their pending requests and
+//! exits.
+//!
+//! Also tests that a paused server, once resumed, does not charge requests whose deadline has
+//! passed.
 
 use std::io::{ErrorKind, Write};
 use std::net::{Shutdown, TcpStream};

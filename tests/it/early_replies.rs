@@ -1,5 +1,7 @@
-//! Three real nodes with `--redis-reply early`, judged by what callers were told. Each write appends its own
-//! number to a list and hears the length, so the final list says which replies have held.
+//! Tests which acknowledged writes a three-node cluster with `--redis-reply early` can lose.
+//!
+//! Each write appends a unique number to a list, and receives the list's length as its reply. The
+//! final list therefore shows which acknowledged writes survived.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};

@@ -1,4 +1,4 @@
-//! Tests Envoy's rate limit service with a gRPC client.
+//! Tests the Envoy rate limit service frontend on a standalone node.
 
 use std::net::TcpStream;
 use std::time::{Duration, Instant};

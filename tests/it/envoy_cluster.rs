@@ -1,4 +1,4 @@
-//! Envoy's frontend in a cluster: all nodes count together.
+//! Tests that the nodes of a cluster share counters for Envoy's calls.
 
 use std::time::{Duration, Instant};
 

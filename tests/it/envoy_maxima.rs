@@ -1,5 +1,5 @@
-//! Envoy's frontend at its maxima: what a client sees that reaches one, and that other clients are
-//! still served.
+//! Tests the Envoy frontend's limits on concurrent calls and connections: what a client sees at a
+//! limit, and that other clients are still served.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};

@@ -1,6 +1,8 @@
-//! Random rules of envoyproxy/ratelimit are imported and served, and random calls get the answers of
-//! a plain model of its documented matching. As `docs/guides/envoy-migration.md` says, the model
-//! charges a call only if it passes, and a rate of 0 denies whatever the cost.
+//! Imports random envoyproxy/ratelimit rules, and compares the responses to random calls with a
+//! reference model of that project's documented matching.
+//!
+//! As described in `docs/guides/envoy-migration.md`, the model charges only calls that are allowed,
+//! and a rate of 0 denies a call of any cost.
 
 use std::collections::HashMap;
 

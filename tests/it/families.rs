@@ -1,4 +1,5 @@
-//! Counters for the entries of a table, and free requests, as operators see them.
+//! Tests how operators see limits with one counter per entry of a quota table, and requests of zero
+//! cost.
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::{Daemon, Directory, until};

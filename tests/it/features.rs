@@ -1,5 +1,7 @@
-//! Each feature that some release does not know, in both directions: a cluster refuses it while such a
-//! release is a member, and takes it afterwards even while a node is down.
+//! Tests feature gating in mixed-version clusters.
+//!
+//! A cluster must refuse a feature while any member runs a release that lacks it. After the
+//! upgrade, the cluster must accept the feature even while a node is down.
 
 use tollkeeper::disk::Format;
 use tollkeeper_testkit::{Fleet, Output, binary, command, command_for, eventually, run};

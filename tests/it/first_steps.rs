@@ -1,4 +1,5 @@
-//! What a developer does first: write a policy with `init`, and test an application against a server.
+//! Tests `tollkeeper init`, and the test mode in which a client can reset the server and advance
+//! its clock.
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::{Daemon, Directory, command, http, run};

@@ -1,6 +1,7 @@
-//! The frontends for Redis and HTTP over real sockets. Broken, slow or hostile clients must get a
-//! clear error or a closed connection. Meanwhile memory must stay bounded and other clients must be
-//! served.
+//! Tests the HTTP and Redis frontends over real sockets.
+//!
+//! Broken, slow or hostile clients must get a clear error or a closed connection, while memory
+//! stays bounded and other clients are still served.
 
 // Some of these tests print measurements.
 #![allow(clippy::print_stdout)]

@@ -1,5 +1,7 @@
-//! A single node starts on a full disk. These tests need mount namespaces, and are skipped where the
-//! system does not permit them.
+//! Tests that a standalone node starts and decides on a full disk, and saves its state once space
+//! is available.
+//!
+//! The tests are skipped if the system does not permit mount namespaces.
 
 use std::net::TcpListener;
 
@@ -19,7 +21,7 @@ const FORMAT_2: &str =
 const FILLS: [&str; 2] =
     ["! cat /dev/zero >ballast/0", "n=0; while touch ballast/$n; do n=$((n + 1)); done"];
 
-/// A small disk, whose folder `data` is the data directory.
+/// A small file system, with the data directory at `data`.
 struct Disk {
     namespace: MountNamespace,
     directory: Directory,
@@ -181,7 +183,8 @@ fn a_directory_of_format_2_is_used_and_upgraded_once_there_is_space() {
     for fill in FILLS {
         let Some(disk) = Disk::new("full-format-2") else { return };
         disk.run(&format!("cp -r {FORMAT_2} data"));
-        // With room, after the upgrade and after one more start, which numbers the overrides anew.
+        // Record the state with free space, once after the upgrade and once after another start,
+        // which renumbers the overrides.
         let expected = records(&disk.serve());
         let restarted = records(&disk.serve());
         assert!(expected.iter().all(|list| !list.is_empty()));

@@ -1,4 +1,5 @@
-//! Money comes first in memory. A ledger of what callers were told judges the totals of real nodes.
+//! Tests that billing data takes priority when memory runs short, by comparing the nodes' totals
+//! with a ledger of the responses that callers received.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -136,8 +137,8 @@ fn a_flooded_node_bills_all_that_it_serves() {
     sell_during_floods(&daemon, || go_to(&daemon, "2050-05-01"));
 }
 
-/// Regression: a stranger was served without a total. Once the account was recorded, it got a total
-/// that lacked those units and listed no gap.
+/// Regression test: an unknown account was served without a total. Once the account was recorded,
+/// its new total lacked those units but listed no gap.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn an_account_that_is_recorded_after_it_was_refused_a_total_has_a_gap() {

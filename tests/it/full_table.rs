@@ -1,4 +1,4 @@
-//! One caller fills limits with made-up keys. All other limits go on counting.
+//! Tests that a flood of keys on one limit does not disable other limits.
 
 use serde_json::json;
 use tollkeeper_testkit::{Daemon, Directory, Fleet, http, until};
@@ -27,7 +27,7 @@ fn allowed(
     attributes.filter(passes).count()
 }
 
-/// The server has room for 200 counters.
+/// Expects a server with capacity for 200 counters.
 fn flood_and_count(daemon: &Daemon) {
     allowed(daemon, "shop", (0..200).map(|at| json!({ "ip": format!("10.1.0.{at}") })));
     allowed(daemon, "login", (0..50).map(|at| json!({ "user": format!("made-up-{at}") })));

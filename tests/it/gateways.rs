@@ -1,8 +1,11 @@
-//! Loads each config of `examples/gateways` into the real gateway, and sends requests through it. Each
-//! gateway has two tests: [`one_node`] and [`three_nodes`]. All of them share those of [`outages`].
+//! Loads each configuration in `examples/gateways` into the real gateway, and sends requests
+//! through it.
 //!
-//! A gateway that is not on PATH is skipped, with a line `SKIPPED gateways::…`. With
-//! `TOLLKEEPER_GATEWAYS=all`, a missing gateway is a failure.
+//! Each gateway has one test from [`one_node`] and one from [`three_nodes`]. The tests in
+//! [`outages`] cover all gateways together.
+//!
+//! A gateway that is not on the `PATH` is skipped with a `SKIPPED gateways::…` line. With
+//! `TOLLKEEPER_GATEWAYS=all`, a missing gateway fails the test instead.
 
 #![allow(clippy::print_stdout)]
 
@@ -36,11 +39,11 @@ struct Gateway {
     modules: &'static [&'static str],
     arguments: &'static [&'static str],
     environment: &'static [(&'static str, &'static str)],
-    /// Files to copy in addition to those of its folder.
+    /// Files to copy in addition to those in the example's directory.
     also: &'static [&'static str],
-    /// A script in its folder that changes the config first.
+    /// A script in the example's directory that edits the configuration first.
     sed_script: Option<&'static str>,
-    /// Makes the files to run from those of its folder, if they do not run as they are.
+    /// Adapts the example's files if they cannot run unchanged.
     prepare: fn(&mut front::Files),
     /// Whether a client sees the headers of an allowed request.
     has_headers_when_allowed: bool,

@@ -1,4 +1,4 @@
-//! A client of Envoy's rate limit service: its messages, and a gRPC connection.
+//! A gRPC client for Envoy's rate limit service, with its own message definitions.
 
 use bytes::Bytes;
 use h2::RecvStream;

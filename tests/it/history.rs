@@ -1,4 +1,4 @@
-//! Totals and denials as operators and customers get them.
+//! Tests usage totals and denial history: persistence, export, permissions and erasure.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -1,8 +1,10 @@
-//! The binary protocol with broken, slow and hostile clients. Each must get a clear error or a
-//! closed connection. Meanwhile memory must stay bounded, and a good client must be served.
+//! Tests the binary protocol with broken, slow and hostile clients.
 //!
-//! With `TOLLKEEPER_TEST_EFFORT=full` there are 10,000 silent connections and 1,000 that never read
-//! (this needs `ulimit -n 20000`). Ignored tests wait for deadlines of ten seconds.
+//! Each such client must get a clear error or a closed connection, while memory stays bounded and a
+//! well-behaved client is still served. The ignored tests wait for ten-second deadlines.
+//!
+//! With `TOLLKEEPER_TEST_EFFORT=full`, the tests open 10,000 silent connections and 1,000 that
+//! never read, which requires `ulimit -n 20000`.
 
 // These tests print measurements.
 #![allow(clippy::print_stdout)]
@@ -784,7 +786,7 @@ fn silent_connections_use_little_memory_and_disturb_nobody() {
     daemon.await_connections(count + 1, Duration::from_secs(10));
     std::thread::sleep(Duration::from_secs(1));
     good.assert_served(&format!("{count} silent connections"));
-    // The allowance is for a debug build, whose tasks are larger.
+    // The bound allows for the larger tasks of a debug build.
     assert_grown_below(&daemon, before, 4 * MIB + count * 2 * KIB, "silent connections");
     greeted.iter_mut().for_each(Peer::assert_served);
     drop(greeted);

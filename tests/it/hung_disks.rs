@@ -1,4 +1,4 @@
-//! Makes the disks of real nodes hang, by a library that they load first.
+//! Simulates a hung disk by preloading a small C library into each node.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! The example of `clients/java` against a real server.
+//! Tests the example in `clients/java` against a real server.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

@@ -1,4 +1,4 @@
-//! Adding nodes to a cluster: a new node is a learner first, and votes once it has caught up.
+//! Tests that a new node joins as a learner, and votes only once it has caught up.
 
 use serde_json::Value;
 use tollkeeper_testkit::{Fleet, NodeAddresses};

@@ -1,4 +1,4 @@
-//! Loading a large policy does not hold up the checks that come meanwhile.
+//! Tests that nodes keep responding while they load a large policy.
 
 // These tests print measurements.
 #![allow(clippy::print_stdout)]

@@ -1,6 +1,8 @@
-//! Judges totals by the callers' ledger: what callers were told, noted outside the server.
+//! Compares usage totals with the *ledger*: a record, kept outside the server, of the responses
+//! that callers received.
 //!
-//! To cross more than 50 windows under all faults, and for a year of a business, run `.ci/long ledger`.
+//! `.ci/long ledger` runs the long tests, which cross more than 50 windows under all faults and
+//! simulate a year of a business.
 
 mod model;
 

@@ -1,5 +1,7 @@
-//! A node from empty to removed, when commands fail, disks are lost, and old clusters still run.
-//! `docs/internals/lifecycle.md` has the states.
+//! Tests a node's lifecycle from empty to removed, with failing commands, lost disks, and old
+//! clusters that are still running.
+//!
+//! `docs/internals/lifecycle.md` describes the states.
 
 mod generated;
 mod site;
@@ -165,7 +167,8 @@ fn a_recovered_node_whose_first_start_was_cut_short_can_be_recovered_again() {
     until("the node has the charge", || site.has_spent(0, "ann"));
 }
 
-/// The command is killed after it has moved some of the old files, and the new ones wait in their folder.
+/// The command is killed after it has moved some of the old files, while the new files are still in
+/// their staging directory.
 #[test]
 fn a_start_finishes_a_recovery_that_was_interrupted() {
     let mut site = Site::begin("lifecycle-swap", 3, &[]);

@@ -1,5 +1,5 @@
-//! Nodes that can connect in one direction only, and what a cluster tells its operator: in its log,
-//! its status, its metrics and its health checks.
+//! Tests nodes that can connect in only one direction, and how a cluster reports its connectivity
+//! in logs, status, metrics and health checks.
 
 use serde_json::Value;
 use tollkeeper_testkit::{Fleet, command, http, run};

@@ -1,4 +1,5 @@
-//! `tollkeeper log inspect` on the logs of stopped nodes.
+//! Tests `tollkeeper log inspect`: the Raft logs of all stopped nodes must replay to the same
+//! counter table.
 
 use tollkeeper_protocol::client::CheckArgs;
 use tollkeeper_testkit::{Fleet, command, run};

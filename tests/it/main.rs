@@ -1,5 +1,6 @@
-//! Black-box tests: they start the built binary and talk to it over real sockets. A test that
-//! cannot run here prints a line that begins with `SKIPPED`.
+//! Black-box tests that start the built binary and communicate with it over real sockets.
+//!
+//! A test that cannot run on this machine prints a line that starts with `SKIPPED`.
 
 use tollkeeper::engine::test_effort;
 

@@ -1,8 +1,8 @@
-//! Checks the manual against the program: it has every setting, route, metric and alert, it has no
-//! others, and its links lead somewhere.
+//! Checks that the manual lists exactly the settings, routes, metrics and alerts that exist, and
+//! has no broken links.
 //!
-//! The lists of settings and metrics are generated. With `TOLLKEEPER_TEST_REWRITE=1`, their tests
-//! write them anew.
+//! The lists of settings and metrics are generated. Run their tests with
+//! `TOLLKEEPER_TEST_REWRITE=1` to regenerate them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

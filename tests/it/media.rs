@@ -1,9 +1,9 @@
-//! Checks the built-in example policy against the API page that it comes from: 120 requests at
-//! once, then one per second.
+//! Checks the built-in example policy against the API documentation that it models: a burst of 120
+//! requests, then one per second.
 //!
-//! The bucket refills in real time. On a slow machine, a run can take more than a second, and then
-//! one more check is rightly allowed. A test recognizes such a run by its numbers and repeats it
-//! with another team.
+//! The bucket refills in real time, so a run that takes more than a second on a slow machine
+//! correctly allows an extra check. The tests detect such a run from the responses, and retry with
+//! another team.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

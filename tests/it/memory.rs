@@ -1,7 +1,9 @@
-//! Answers from memory, in clusters of real processes. This file has what the tests share.
+//! Tests decisions from quota shares (`answer = "memory"`) in clusters of real processes. This file
+//! has the shared helpers.
 //!
-//! A holder that stalls makes the others deny its share, and rightly so. Most of these clusters
-//! therefore have an election timeout of a second, with which they wait some seconds for it.
+//! If a share holder stalls, the other nodes correctly deny requests for its share. Most of these
+//! clusters therefore use an election timeout of one second, which makes them wait several seconds
+//! for a stalled holder.
 
 mod bound;
 mod changes;

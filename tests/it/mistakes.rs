@@ -1,4 +1,5 @@
-//! The command line leads a new user: its help is short, and a mistake gets the right form.
+//! Tests that the help is concise, and that common command-line mistakes produce errors that show
+//! the correct usage.
 
 use tollkeeper_testkit::{Daemon, Directory, command, run};
 

@@ -1,4 +1,5 @@
-//! On a terminal, a server with the built-in policy says what to try next.
+//! Tests the example command that `serve` prints when it runs in a terminal with the built-in
+//! policy.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Policies whose limits come and go, until new ones get the numbers of old ones.
+//! Tests that a limit that reuses an id inherits no state from the id's previous limit.
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::{Daemon, Fleet, avoid_midnight, binary, http};
@@ -78,7 +78,7 @@ fn reuse_numbers(name: &str, first_binary: &str) {
     let refusal = apply(node, &policy(&[NEW], 4094)).unwrap_err();
     assert!(refusal.contains("let their reservations end"), "{refusal}");
 
-    // It gets the number of `seats`.
+    // The new limit reuses the id of `seats`.
     apply(node, &policy(&[NEW], 0)).unwrap();
     assert!(allows(node, "new", "a", 2));
     assert_eq!(node.metric_sum("tollkeeper_units_total"), 2);

@@ -1,5 +1,5 @@
-//! Tests that the commands, settings, routes, JSON fields and policies of release 4ba7ea8 work beside
-//! today's, and that nothing offers them.
+//! Tests that the commands, settings, routes, JSON fields and policies of release 4ba7ea8 still
+//! work alongside their replacements, but are never advertised.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,4 @@
-//! Checks that `openapi.json` describes what the server does.
+//! Checks `openapi.json` against the responses of real servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -1,5 +1,5 @@
-//! Operating a running server: new policies, overrides, identities, `explain` and `usage`, the log
-//! of denials, and the admin token.
+//! Tests operating a running server: policy reloads, overrides, identities, `explain`, `usage`,
+//! denial logs and the admin token.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

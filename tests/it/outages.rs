@@ -1,5 +1,6 @@
-//! Local answers at every frontend that has a policy, with real processes. The simulation checks their
-//! bound under all faults.
+//! Tests local fallback with real processes, at every frontend that uses a policy.
+//!
+//! The bound on over-admission under all faults is checked by the simulation.
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::{Daemon, Fleet, http, until};

@@ -1,4 +1,5 @@
-//! What customers are shown of their own limits, by `/v1/rate-limit/API` and by USAGE.
+//! Tests that `/v1/rate-limit/API` and `USAGE` show customers all of their own usage and none of
+//! anyone else's.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! TLS between the nodes of a cluster: who can connect to a peer port, and how a running cluster
-//! moves to it.
+//! Tests TLS between peers: rejection of unauthenticated clients, and enabling TLS in a running
+//! cluster.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -71,7 +71,8 @@ fn unauthenticated_clients_at_a_peer_port_learn_nothing_and_change_nothing() {
     };
     assert_eq!(plain(&hello(CLUSTER, 2, 1)), b"");
     assert_eq!(plain(&[7; 300]), b"");
-    // The name of node 1 among its peers. A stranger does not know it, and uses the address.
+    // Peers address node 1 by this name. An unauthenticated client does not know the name, and uses
+    // the address.
     let credentials = Credentials::read(certs.path("node").as_ref()).unwrap();
     let node_1 = peer_name(&credentials.ca[0], CLUSTER, 1);
     let handshake = |certificates: &str, name: &str| {
@@ -88,7 +89,7 @@ fn unauthenticated_clients_at_a_peer_port_learn_nothing_and_change_nothing() {
     assert_eq!(block_on(greet(port, &foreign, &node_1, &hello)), b"");
     // Node 2 itself is answered. The answer is a refusal, because the id of the cluster is wrong.
     assert!(String::from_utf8_lossy(&handshake("node-2", &node_1)).contains("the log of the node"));
-    // Hundreds of strangers who never finish keep no node out.
+    // Hundreds of unfinished handshakes must not keep a node from connecting.
     let _held: Vec<TcpStream> = (0..300)
         .map(|_| {
             let mut stream = TcpStream::connect(port).unwrap();

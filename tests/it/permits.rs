@@ -1,5 +1,6 @@
-//! Permits, levels, caps and request ids over real sockets. One connection can release the permit
-//! of another, and a request that is sent twice is performed once.
+//! Tests permits, levels, caps and idempotency keys over real sockets.
+//!
+//! One connection can release another's permit, and a request that is sent twice is applied once.
 
 use std::time::Duration;
 

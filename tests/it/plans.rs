@@ -1,4 +1,5 @@
-//! Chains, attributes of accounts, and overrides on top, as operators and gateways use them.
+//! Tests fallback chains, account attributes and stacked overrides, as operators and gateways use
+//! them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! `tollkeeper policy check` and `policy test`.
+//! Tests `tollkeeper policy check` and `tollkeeper policy test`.
 
 use serde_json::json;
 use tollkeeper_testkit::{Directory, Output, command, run};

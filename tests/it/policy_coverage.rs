@@ -1,4 +1,5 @@
-//! Limits and rules that never apply: the server, the console and a replay must name them.
+//! Tests that the server, the console and `replay` report limits and rules that never match a
+//! request.
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::{Daemon, Directory, Fleet, command, http, run, until};

@@ -1,5 +1,7 @@
-//! What the ports do with callers that are set up wrongly, and with few file descriptors. Gateways
-//! let requests pass that get no decision, so the server must serve them or say why it does not.
+//! Tests the ports with misconfigured clients and with few file descriptors.
+//!
+//! Gateways fail open when they get no decision, so the server must either serve a client or report
+//! why it cannot.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};

@@ -1,5 +1,6 @@
-//! A full disk and a power failure at one node of three. These tests need mount namespaces and are
-//! skipped where the system does not permit them.
+//! Tests a full disk and a power failure on one node of three.
+//!
+//! The tests are skipped if the system does not permit mount namespaces.
 
 use std::time::{Duration, Instant};
 
@@ -35,8 +36,8 @@ fn used(fleet: &Fleet, node: usize) -> u64 {
     UNITS - peeked.json()[0]["limits"][0]["remaining"].as_u64().unwrap()
 }
 
-/// Changes go into the log even if it has no room for requests. If a write then fails, the node must
-/// stop with its own exit code.
+/// Operator changes are appended to the log even when it has no capacity for requests. If a write
+/// then fails, the node must exit with a dedicated exit code.
 #[test]
 #[ignore = "slow; .ci/long runs it"]
 #[allow(clippy::print_stdout, reason = "its figures are worth reading")]

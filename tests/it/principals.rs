@@ -1,4 +1,4 @@
-//! Who may do what: tokens and rights, at every frontend of a running server.
+//! Tests authentication and permissions of principals at every frontend.
 
 // The table of rights is printed.
 #![allow(clippy::print_stdout)]

@@ -1,4 +1,4 @@
-//! Measures how long answers take after a cluster has lost its majority.
+//! Tests that a node without a quorum still responds in time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,4 +1,5 @@
-//! The keys of Redis clients during an upgrade from a release. That of data format 3 runs no Lua.
+//! Tests that Redis rate limiters keep their counts through an upgrade from an earlier release. The
+//! release with data format 3 does not run Lua.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -27,7 +28,7 @@ const BURST: i64 = 100_000;
 /// The cost of each request in the moving window, whose quota is [`BURST`] times as much.
 const COST: i64 = 5000;
 
-/// More requests than one entry of the log has room for, if each has a time of its own.
+/// More requests than fit in one log entry if each has a distinct timestamp.
 const LONG: usize = 40_000;
 
 #[test]
@@ -224,7 +225,7 @@ impl Counts {
         }
     }
 
-    /// Sends requests to two nodes in turns, until `work` is done.
+    /// Sends requests to the two nodes alternately until `work` returns.
     fn during(&mut self, addresses: [SocketAddr; 2], work: impl FnOnce()) {
         struct SetOnDrop<'a>(&'a AtomicBool);
         impl Drop for SetOnDrop<'_> {

@@ -1,6 +1,7 @@
-//! What a release has stored opens, whole. `tests/fixtures/releases` has data directories and
-//! backups of each release. `scenario` and the modules `format_*` say what is in them, and `record` how
-//! they are made.
+//! Tests that this build completely loads the data of every release.
+//!
+//! `tests/fixtures/releases` has each release's data directories and backups. The `scenario` and
+//! `format_*` modules define their contents, and `record` creates them.
 
 mod built_in;
 mod format_4;

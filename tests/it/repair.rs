@@ -1,5 +1,7 @@
-//! A cluster mends what it can, and says what to do about the rest: damaged snapshots, older and empty
-//! disks, clones, policies that do not fit, and keys that move from Redis.
+//! Tests that a cluster repairs what it can, and tells the operator how to fix the rest.
+//!
+//! The cases are corrupted snapshots, stale and empty disks, cloned nodes, policies that do not fit
+//! in memory, and keys imported from Redis.
 
 use std::fs;
 use std::io::Write;

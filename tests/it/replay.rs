@@ -1,4 +1,6 @@
-//! `tollkeeper replay`. The tests with real gateways are in `gateways/replayed.rs`.
+//! Tests `tollkeeper replay`, which evaluates a policy against access logs.
+//!
+//! The tests with real gateways are in `gateways/replayed.rs`.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,6 @@
-//! Reports of answered requests: limits that count only failures, or costs that the upstream server
-//! states. Each frontend takes reports, and so does each node of a cluster.
+//! Tests reports of completed requests, at every frontend and every node of a cluster.
+//!
+//! Reports charge limits that count only failures, or whose cost the upstream server determines.
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::http::{post, send};

@@ -1,5 +1,7 @@
-//! A budget of tokens on three nodes. Many streams run at once, their estimates are wrong, some of
-//! their clients die, and so does the leader. To see the figures:
+//! Tests that reservations enforce a token budget on three nodes, with many concurrent streams,
+//! wrong estimates, and crashes of clients and the leader.
+//!
+//! To see the measurements, run:
 //!
 //! ```text
 //! cargo test --test it reservations:: -- --ignored --nocapture

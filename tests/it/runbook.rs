@@ -1,5 +1,5 @@
-//! Runs the commands of the manual's pages on clusters and backups as they stand there, with other
-//! addresses and paths.
+//! Runs the commands in the manual's pages on clusters, troubleshooting and backups, substituting
+//! only addresses and paths.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,8 @@
-//! Who may send Lua scripts to the Redis port, and how an operator learns of commands and scripts
-//! that fail. Limiters hide such errors and let requests pass.
+//! Tests who may send Lua scripts to the Redis port, and how failed commands and scripts are
+//! reported.
+//!
+//! Rate limiter libraries swallow such errors and fail open, so the server has to tell the
+//! operator.
 
 use tollkeeper_testkit::{Daemon, Directory, Fleet, http};
 

@@ -1,11 +1,12 @@
-//! `--self-replace`: a node that has lost its data comes back by itself, on its seat.
+//! Tests `--self-replace`, with which a node that has lost its data rejoins automatically under its
+//! stable node id.
 
 use serde_json::Value;
 use tollkeeper_testkit::{Fleet, command, run};
 
 const POLICY: &str = "schema = 1\napi.shop.limit.buy = { per = ['user'], level = 100 }\n";
 
-/// Each number on a seat is this much higher than the one before.
+/// The difference between successive Raft node ids for one stable node id.
 const STABLE_NODE_ID_MODULUS: u64 = 10_000_000_000;
 
 /// Three nodes with certificates.
@@ -23,8 +24,8 @@ fn three(name: &str) -> Fleet {
     fleet
 }
 
-/// Waits until the members are the voters 1, 2 and a number on seat 3 above `old`. Returns that number.
-/// A slow machine may skip some.
+/// Waits until the members are voters 1 and 2, and a voter with stable node id 3 whose Raft node id
+/// exceeds `old`. Returns that Raft node id. A slow machine may skip some ids.
 fn await_successor(fleet: &Fleet, old: u64) -> u64 {
     fleet.wait_for("a new node votes on seat 3", |fleet| {
         let nodes = fleet.status(2)?["nodes"].as_array()?.clone();

@@ -1,4 +1,5 @@
-//! A seller is told of what would cost them, or their customers, money.
+//! Tests that operators who bill for usage are warned of anything that would cost them or their
+//! customers money.
 
 mod holds;
 mod many;

@@ -1,5 +1,6 @@
-//! Ways in which limits stop limiting without any error. The metrics, the log and the console must
-//! show each, and keep quiet about what only looks like one.
+//! Tests conditions in which limits stop being enforced without any error.
+//!
+//! The metrics, the log and the console must show each condition, and must raise no false alarms.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -108,7 +109,7 @@ fn current_problems(daemon: &Daemon) -> String {
     http::post(daemon.admin, "/v1/top", "{}").json()["trouble"].to_string()
 }
 
-/// A cluster that decides nothing while its follower stands still.
+/// Starts a two-node cluster, which cannot commit while its follower is paused.
 fn pair(name: &str, election_timeout: &str) -> Fleet {
     let mut fleet = Fleet::plan(name, POLICY, 2);
     let ports =

@@ -1,4 +1,6 @@
-//! Restarts: what a server keeps, what it loses in a crash, and which data directories it refuses.
+//! Tests restarts of a standalone node: what it keeps, what it loses in a crash, and which data
+//! directories it refuses.
+
 #![allow(clippy::print_stdout, reason = "prints how much was lost")]
 
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! What operators are told about a plan of tokens that is spent.
+//! Tests what `explain`, overrides and the console tell operators about an exhausted token plan.
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::{Daemon, Directory, Output, avoid_midnight, http};

@@ -1,27 +1,30 @@
-//! A program that was written against a release keeps working: no command, flag, variable, config
-//! key, route, JSON field or metric of a release is gone. `tests/released_names` guards log events,
-//! error codes and other names that a scenario cannot reach completely.
+//! Tests that no released command, flag, environment variable, config key, route, JSON field or
+//! metric has been removed, so that programs written against a release keep working.
+//! `tests/released_names` covers log events, error codes and other names that a scenario cannot
+//! trigger exhaustively.
 //!
-//! Each release has a list, `tests/fixtures/releases/COMMIT/surface.txt`. The code that checks the
-//! lists also records them. To add a release, build its program, add it to [`RELEASES`], and run:
+//! Each release has a list of names in `tests/fixtures/releases/COMMIT/surface.txt`, which the same
+//! code records and checks. To add a release, build its binary, add the release to [`RELEASES`],
+//! and run:
 //!
 //! ```text
-//! SURFACE_BINARY=/path/to/tollkeeper SURFACE_RECORD=COMMIT cargo test --workspace --test it surface::no_name
+//! SURFACE_BINARY=/path/to/tollkeeper SURFACE_RECORD=COMMIT \
+//!     cargo test --workspace --test it surface::no_name
 //! ```
 //!
-//! Recording fails if [`scenario`] has no step for one of the program's routes or `--json` commands.
-//! Without `SURFACE_RECORD`, the test compares that program with the lists.
+//! Recording fails if [`scenario`] has no step for one of the binary's routes or `--json` commands.
+//! Without `SURFACE_RECORD`, the test compares the given binary with the lists.
 //!
-//! A list has headings, and under each the names that belong to it:
+//! A list groups its names under headings:
 //!
-//! | heading | names |
+//! | Heading | Names |
 //! | --- | --- |
 //! | `command serve` | `-h`, `--policy=` (takes a value), `--restore=latest`, `$VARIABLE`, and `2=off` for a value of the second argument |
 //! | `config` | `workers:integer` |
-//! | `route admin /v1/status` | its methods |
-//! | `request …`, `answer …` | `limits[].name:string`, and `decision=deny` for some fields. The type `any` stands for a field that was null, or whose content depends on timing |
+//! | `route admin /v1/status` | The route's methods |
+//! | `request …`, `answer …` | `limits[].name:string`, and for some fields a value such as `decision=deny`. The type is `any` if the field was null or depends on timing |
 //! | `metrics …` | `name:counter`, `name{label}` and `name{label=value}` |
-//! | `starts with`, `variables of all clients` | values and variables that only a run shows |
+//! | `starts with`, `variables of all clients` | Values and variables that can be found only by running the binary |
 
 mod chart;
 mod declared;

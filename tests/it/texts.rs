@@ -1,4 +1,5 @@
-//! Files as people save them, and the text of others wherever it is shown.
+//! Tests text handling: line endings and byte order marks in files, structured header fields, and
+//! the escaping of untrusted text.
 
 use serde_json::json;
 use tollkeeper_testkit::http::post;

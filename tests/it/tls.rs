@@ -1,5 +1,7 @@
-//! TLS on the ports for clients, with certificates that `tollkeeper cert` made. Most servers here
-//! listen on all addresses, because a loopback address needs no certificate.
+//! Tests TLS on the client ports, with certificates from `tollkeeper cert`.
+//!
+//! Most of these servers listen on all addresses, because a loopback address requires no
+//! certificate.
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
@@ -323,8 +325,8 @@ fn new_certificates_are_used_without_a_restart() {
     assert_eq!(load.join().unwrap(), 0);
 }
 
-/// Each of these clients begins a handshake and never ends it. There are more of them than the
-/// server has room for, and its timeout for a handshake is five seconds.
+/// Each client starts a handshake and never completes it. The clients exceed the server's capacity,
+/// and the handshake timeout is five seconds.
 #[test]
 fn half_open_handshakes_hold_up_nobody() {
     let _exclusive = lock_exclusive();

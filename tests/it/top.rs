@@ -1,4 +1,5 @@
-//! Offenders without a browser: `tollkeeper top`, hashes in other commands, and who may see what.
+//! Tests `tollkeeper top`, the use of its key hashes in other commands, and who may see its output.
+//! Also tests shell completions and man pages.
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::{Daemon, Directory, Fleet, command, eventually, http, run};

@@ -1,5 +1,5 @@
-//! Clients that go on asking a cluster while a test changes it. No request may fail, and each must be
-//! charged once.
+//! Background load that runs while a test changes a cluster. No request may fail, and each must be
+//! charged exactly once.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,4 @@
-//! What strangers, web pages and other users of the machine must not achieve.
+//! Tests the protections against unauthenticated clients, web pages and other local users.
 
 use std::fs::{Permissions, set_permissions};
 use std::io::Write;

@@ -1,4 +1,4 @@
-//! Unix sockets: all four protocols, who may connect, and the life of the files.
+//! Tests Unix sockets: all four protocols, access control, and the lifecycle of the socket files.
 
 use std::fs;
 use std::io::{Read, Write};

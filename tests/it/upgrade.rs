@@ -1,4 +1,4 @@
-//! A release and this build in one cluster.
+//! Tests rolling upgrades and downgrades, and clusters that mix an earlier release with this build.
 
 mod credits;
 mod holds;
@@ -59,7 +59,7 @@ fn upgrade_and_go_back(format: u8) {
     let redis = RedisPorts::open(&mut fleet);
     fleet.binaries.fill(old.clone());
     if format > 3 {
-        // An election that nobody asked for would turn an exact answer into a local one.
+        // A spurious election would turn an exact decision into a local fallback decision.
         fleet.flags.push("--election-timeout=1s".to_owned());
     }
     fleet.init(3);

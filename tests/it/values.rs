@@ -1,4 +1,5 @@
-//! Addresses in any spelling, long values, and the answer to a value that cannot be used.
+//! Tests the normalization of IP addresses, long attribute values, and the response to an unusable
+//! value.
 
 use serde_json::json;
 use tollkeeper_testkit::{Daemon, Directory, Fleet, command, http, run, until};

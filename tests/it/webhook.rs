@@ -1,4 +1,5 @@
-//! `notify` in a policy, with a receiver that fails and a server that is killed.
+//! Tests the signing and delivery of webhook events (`notify`), with a failing receiver and a
+//! crashing server.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{BufRead, BufReader, Read, Write};

@@ -1,4 +1,4 @@
-//! Proxies between the nodes of a cluster, which can hold up or cut their connections.
+//! TCP proxies between cluster nodes that can stall, drop or delay each link.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};

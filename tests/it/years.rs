@@ -1,4 +1,4 @@
-//! Data directories that are many years old, and buckets whose quota changes.
+//! Tests data directories that are many years old, and buckets whose quota changes.
 
 use tollkeeper::disk::{SnapshotHeader, VerifiedSnapshot};
 use tollkeeper::engine::time::{SECOND, Timestamp};

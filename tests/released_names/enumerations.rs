@@ -1,8 +1,8 @@
-//! Checks that no released alarm kind, error code, gap cause or similar name is gone.
+//! Checks that no released alarm kind, error code, gap cause or similar name has been removed.
 //!
-//! Where a crate exports an enumeration, the guard calls the code that produces the names. Other
-//! names are string literals, and count only in the position from which they are emitted. Neither
-//! method depends on the name of a file, and the compiler tracks the identifiers used here.
+//! If a crate exports an enumeration, the test calls the code that produces the names. Other names
+//! are string literals, which count only at the position where they are emitted. Neither method
+//! depends on file names, and the compiler checks the identifiers used here.
 
 use std::collections::BTreeSet;
 

@@ -1,16 +1,16 @@
-//! Guards the released names that no scenario can trigger completely: the targets and fields of log
-//! events, and enumerations such as alarm kinds, error codes and gap causes.
+//! Checks the released names that no scenario can trigger exhaustively: the targets and fields of
+//! log events, and enumerations such as alarm kinds, error codes and gap causes.
 //!
-//! Each release from 0.5.0 on has two lists in `tests/fixtures/releases/COMMIT`: `log-events.txt`
-//! and `enumerations.txt`. To record them, run this on the commit of the release, and then add the
-//! commit to [`RELEASES`]:
+//! Each release since 0.5.0 has two lists in `tests/fixtures/releases/COMMIT`: `log-events.txt` and
+//! `enumerations.txt`. To record them, run this on the release's commit, and then add the commit to
+//! [`RELEASES`]:
 //!
 //! ```text
 //! NAMES_RECORD=COMMIT cargo test --workspace --test released_names -- released
 //! ```
 //!
 //! `NAMES_SOURCE=DIR` reads the source from another directory, such as the output of `git archive`.
-//! It does not affect the enumerations that come from the compiled crates.
+//! The variable does not affect enumerations that come from the compiled crates.
 
 mod enumerations;
 mod log_events;

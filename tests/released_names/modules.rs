@@ -1,6 +1,7 @@
-//! Loads the module tree of each shipped crate as the compiler does, and drops test code.
+//! Loads each shipped crate's module tree as the compiler does, and drops test code.
 //!
-//! Code for any platform or product feature is kept, so the result is the same on every machine.
+//! Code for all platforms and non-test features is kept, so the result is the same on every
+//! machine.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! A lexer that turns Rust source into token trees and drops comments.
+//! A minimal Rust lexer that produces token trees and drops comments.
 
 #[derive(Clone, Debug)]
 pub(crate) struct Token {

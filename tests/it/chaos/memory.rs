@@ -1,7 +1,7 @@
-//! The limits of the chaos test that are answered from memory, their clients, and their judge.
+//! The limits, clients and checker for the part of the chaos test that uses quota shares.
 //!
-//! A customer who stays at the limit is answered by the log. So all clients turn to a new customer
-//! every two seconds, and use up that one's quota.
+//! Requests of a customer who stays at the limit go through the log. To keep exercising shares, all
+//! clients switch to a new customer every two seconds and exhaust that customer's quota.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,7 +1,8 @@
-//! The console of `tollkeeper demo`. README's picture comes from here:
+//! Tests the console of a running `tollkeeper demo`. To regenerate the README's screenshot, run:
 //!
 //! ```sh
-//! TOLLKEEPER_TEST_PICTURES=docs/images/console cargo test --release --test it console::demo -- --ignored
+//! TOLLKEEPER_TEST_PICTURES=docs/images/console \
+//!     cargo test --release --test it console::demo -- --ignored
 //! ```
 
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The history on the console, at a node that has lived through several days.
+//! Tests the console's history of usage and denials, on a node with several days of data.
 
 use tollkeeper_testkit::{
     Daemon, Directory, FAKETIME, StartingDaemon, avoid_midnight, command, lock_exclusive,

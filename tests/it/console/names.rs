@@ -1,4 +1,4 @@
-//! Which names the console suggests, and what it says about a name that nobody has.
+//! Tests the console's name suggestions, and its response to a search for an unknown name.
 
 use serde_json::json;
 use tollkeeper_testkit::{Daemon, Directory, eventually, http};

@@ -1,4 +1,4 @@
-//! What the console and `top` say about answers, and about the version and fullness of nodes.
+//! Tests how the console and `top` show each node's decision paths, version and capacity.
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::{Daemon, Directory, Fleet, eventually, http};

@@ -1,4 +1,5 @@
-//! What the console, `top`, `usage` and `status` say about a policy with several APIs and windows.
+//! Tests what the console, `top`, `usage` and `status` report for a policy with several APIs and
+//! windows.
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::{Daemon, Directory, eventually, http};

@@ -1,4 +1,4 @@
-//! A load balancer before a gateway, and clients with addresses of their own.
+//! An nginx load balancer in front of a gateway, and clients with distinct source addresses.
 
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};

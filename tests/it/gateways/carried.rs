@@ -1,5 +1,8 @@
-//! Limits by a token, a claim, a query parameter, a cookie and the host behind each gateway, and the tries to
-//! evade them. Every limit skips requests without its attribute, so a try that works gets 200.
+//! Tests limits keyed by a bearer token, JWT claim, query parameter, cookie or host behind each
+//! gateway, and attempts to evade them.
+//!
+//! Every limit skips requests that lack its attribute, so a successful evasion shows up as
+//! status 200.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

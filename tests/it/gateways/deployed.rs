@@ -1,5 +1,6 @@
-//! Each gateway behind a load balancer, with the lines that the guides give for that and for a header
-//! that the policy names. Without them, all clients had the balancer's counter.
+//! Tests each gateway behind a load balancer, with the guides' settings for client addresses and
+//! for headers that the policy declares. Without those settings, all clients would share the load
+//! balancer's counter.
 
 use std::net::Ipv4Addr;
 

@@ -1,5 +1,5 @@
-//! Tests that only Envoy needs: a second API on the same listener, headers that Envoy makes itself,
-//! missing descriptors, its failure mode, and permits that are released when a request ends.
+//! Tests specific to Envoy: a second API on the same listener, headers that Envoy generates,
+//! missing descriptors, the failure mode, and releasing permits when a request ends.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

@@ -1,5 +1,7 @@
-//! Limits on tokens in a real Envoy, configured as Envoy AI Gateway does it. A request is checked at
-//! cost 0, and an ordinary call charges its tokens when the stream has ended.
+//! Tests LLM token limits in a real Envoy, configured as by Envoy AI Gateway.
+//!
+//! Each request is checked at cost 0. When its stream ends, an ordinary rate limit call charges the
+//! tokens.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener};

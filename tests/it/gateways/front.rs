@@ -1,4 +1,4 @@
-//! Finds a gateway's program, and starts it with its example config.
+//! Finds a gateway's binary, and starts it with its example configuration.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use super::{Gateway, ROOT};
 /// Where the examples expect the modules of nginx, below /usr.
 const MODULES: &str = "lib/nginx/modules";
 
-/// nginx's own folders for temporary files are missing, or only for root.
+/// The default directories for nginx's temporary files may be missing, or writable only by root.
 const TEMPORARY: &str = "\nhttp { client_body_temp_path body; proxy_temp_path proxy; \
                          fastcgi_temp_path fastcgi; uwsgi_temp_path uwsgi; scgi_temp_path scgi;";
 
@@ -63,10 +63,10 @@ pub(super) fn send_request(
     http::send_request(address, "POST", path, headers, "")
 }
 
-/// Finds a gateway's program, or skips the test if it is not installed.
+/// Finds a gateway's binary. If it is not installed, reports the test as skipped.
 pub(super) fn installed(gateway: &Gateway) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    // Debian installs servers in a folder that is only on root's PATH.
+    // Debian installs servers in a directory that is only on root's `PATH`.
     let directories = std::env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
     let mut programs =
         directories.flat_map(|directory| directory.join(gateway.binary).canonicalize());

@@ -1,4 +1,4 @@
-//! Takes configs and lines from the guides, so that the tests run what users copy.
+//! Extracts gateway configurations from the guides, so that tests run the documented text.
 
 use super::front::Files;
 use super::{Gateway, NGINX, ROOT};

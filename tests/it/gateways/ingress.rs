@@ -1,5 +1,7 @@
-//! The recipe for ingress-nginx, in a plain nginx. This file does the controller's part: it puts the
-//! snippets of `values.yaml` among the directives that the template of version 1.15 has around them.
+//! Tests the ingress-nginx example in a plain nginx.
+//!
+//! This module emulates the controller: it surrounds the snippets in `values.yaml` with the
+//! directives from the template of ingress-nginx 1.15.
 
 use tollkeeper_testkit::{Directory, lock_exclusive, until};
 

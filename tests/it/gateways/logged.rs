@@ -1,4 +1,4 @@
-//! The access log of each nginx example has the status that the client got.
+//! Tests that nginx's access log records the status that the client received.
 
 use tollkeeper_testkit::{Directory, eventually};
 

@@ -1,4 +1,4 @@
-//! The Lua client, in the Lua 5.1 of nginx and the Lua 5.3 of HAProxy.
+//! Tests the Lua client under nginx (Lua 5.1) and HAProxy (Lua 5.3).
 
 use std::net::{SocketAddr, TcpListener};
 

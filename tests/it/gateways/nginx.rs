@@ -1,4 +1,5 @@
-//! The route for nginx without modules, and the advice in the log for those who set a gateway up.
+//! Tests the example for nginx without extra modules, and the setup advice that the server logs for
+//! it.
 
 use tollkeeper_testkit::Directory;
 

@@ -1,4 +1,5 @@
-//! Starts the nodes that the examples name: at 127.0.0.1, 127.0.0.2 and 127.0.0.3, with TLS.
+//! Starts nodes with TLS at the addresses that the examples use: 127.0.0.1, 127.0.0.2 and
+//! 127.0.0.3.
 
 use std::net::SocketAddr;
 
@@ -20,7 +21,7 @@ thread_local! {
     };
 }
 
-/// The folder with the certificates of `gateway`, or of a node such as `node-1`.
+/// Returns the certificate directory for `gateway`, or for a node such as `node-1`.
 pub(super) fn certificates(name: &str) -> String {
     CERTIFICATES.with(|certs| certs.path(name))
 }

@@ -1,4 +1,4 @@
-//! Requests that are large or odd, as bytes.
+//! Unusual and oversized requests to send through gateways.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};

@@ -1,6 +1,8 @@
-//! A gateway of whose three nodes only the first exists. 120 requests of a burst must pass. The 121st
-//! must get the status, headers and body of the policy. When the node is killed, the gateway must do
-//! what `examples/gateways/README.md` says.
+//! Tests a gateway that is configured for three nodes, of which only the first is running.
+//!
+//! The first 120 requests of a burst must pass, and the 121st must get the policy's status, headers
+//! and body. When the node is killed, the gateway must behave as documented in
+//! `examples/gateways/README.md`.
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -1,5 +1,8 @@
-//! All gateways in front of one cluster, with a node that is cut off and then alone. A gateway must
-//! leave that node while another one is ready, and must take its answers when none is.
+//! Tests all gateways against one cluster, in which a node is first partitioned and then the only
+//! one left.
+//!
+//! A gateway must avoid that node while another node is ready, and must use its decisions when no
+//! node is ready.
 
 use std::cell::Cell;
 use std::net::SocketAddr;

@@ -1,5 +1,8 @@
-//! Sends bursts through each gateway, and replays its log. The log has the format that `replay` recommends for
-//! a default line of that gateway.
+//! Sends bursts through each gateway, and tests that replaying the access log reproduces the live
+//! decisions.
+//!
+//! Each log uses the format that `replay` recommends when given a line in that gateway's default
+//! format.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

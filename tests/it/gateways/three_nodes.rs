@@ -1,5 +1,5 @@
-//! What must hold for every gateway in front of a cluster: nothing passes uncounted, and nothing
-//! ordinary is denied.
+//! Tests the invariants of every gateway in front of a cluster: no request passes uncounted, and no
+//! ordinary request is denied.
 
 use std::net::SocketAddr;
 
@@ -59,7 +59,7 @@ pub(super) fn test_gateway(gateway: &Gateway) {
     }
 }
 
-/// The laws for a gateway that limits each team's requests to `/calls`.
+/// The invariant checks for a gateway that limits each team's requests to `/calls`.
 pub(super) struct Invariants {
     pub(super) front: SocketAddr,
     pub(super) upstream: Upstream,

@@ -1,4 +1,4 @@
-//! Gateways that ask one node over its Unix sockets. Its TCP ports have TLS.
+//! Tests gateways that reach a node through its Unix sockets, while its TCP ports use TLS.
 
 use std::net::SocketAddr;
 

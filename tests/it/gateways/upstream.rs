@@ -1,4 +1,4 @@
-//! The server behind a gateway. It takes requests of any size, and records them.
+//! A mock upstream server that accepts and records requests of any size.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

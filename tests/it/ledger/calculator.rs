@@ -1,5 +1,6 @@
-//! What a customer owes by the price list. It knows only the calls that were served, and their real
-//! costs: no estimate, and no cancelled call.
+//! A reference model that computes a customer's bill from the price list.
+//!
+//! The model sees only served calls and their actual costs, never estimates or cancelled calls.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Callers that ask a cluster over HTTP, and note what they are told.
+//! Concurrent callers that send billable requests to a cluster over HTTP, and record each outcome
+//! in the ledger.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -203,7 +204,8 @@ impl Caller {
         self.entries.push(refund);
     }
 
-    /// Asks one node after the other, and notes the result in the entry. Returns the last allow.
+    /// Tries the nodes in order, and records the outcome in `entry`. Returns the last response that
+    /// allowed the request.
     fn send(&self, route: &str, body: &Value, mut retry: Retry, entry: &mut Entry) -> Value {
         let began = self.clock.now();
         let deadline = Instant::now() + 2 * WAIT_TIMEOUT;

@@ -1,4 +1,5 @@
-//! Nodes are removed, replaced, and restarted on a full disk, while callers keep their ledger.
+//! Tests that totals match the ledger, or report a gap, when nodes are removed, replaced or
+//! restarted on a full disk.
 
 use std::net::SocketAddr;
 use std::thread::sleep;
@@ -223,7 +224,8 @@ fn deferred_writes_on_a_limit_that_is_removed_meanwhile_leave_a_gap() {
 #[ignore = "takes long; .ci/long runs it"]
 fn long_answers_of_a_node_that_is_lost_without_witnesses_lie_in_its_gap() {
     let mut shop = Shop::start(Shop::plan("ledger-lost"));
-    // Its orderly stop must not speak for its next run.
+    // The graceful shutdown must not count as proof that the next incarnation has no deferred
+    // writes.
     shop.under_load(|shop| shop.restart(0));
     shop.fleet.leader_command(&["cluster", "snapshot"]).assert_success();
     shop.fleet.kill(1);

@@ -1,7 +1,8 @@
-//! A cluster that crosses midnight again and again, each time under one fault.
+//! Tests that totals match the ledger, or report a gap, when a fault coincides with a window
+//! boundary.
 //!
-//! A round skips to a few seconds before a midnight, and lets that pass under load. No two rounds
-//! share a day, so each gap has one fault that must explain it.
+//! Each round steps wall time to a few seconds before midnight, and crosses midnight under load
+//! with one fault. No two rounds share a day, so each gap must be explained by exactly one fault.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::sleep;
@@ -43,7 +44,7 @@ enum Fault {
     HungDisk,
     /// The node is cut off, answers alone, and is killed.
     KillInDebt,
-    /// The same with an orderly stop.
+    /// The node is partitioned, decides locally, and is shut down gracefully.
     StopInDebt,
     /// The same, and the node returns only when the rows are final.
     Absence,
@@ -177,7 +178,8 @@ impl Trial {
 
     fn round(&mut self, fault: Fault, victim: Victim) {
         let midnight = self.end_of_today() + DAY;
-        // A holder that is lost within a lease of the skip may owe units of the last round's day.
+        // A share holder that is lost within one lease of the wall time step may still have
+        // unreported units from the previous round's day.
         let flushed_after =
             SECOND.mul_f64(1.25 * self.site.election_timeout.div_duration_f64(USUAL));
         self.site.step_wall_time_to(midnight - EVENING - flushed_after);
@@ -275,7 +277,7 @@ impl Trial {
         self.site.await_no_deferred_writes();
     }
 
-    /// Skips to tomorrow evening, and waits until the rows up to today are final.
+    /// Steps wall time to tomorrow evening, and waits until all rows up to today are final.
     fn close(&mut self) {
         let end = self.end_of_today();
         self.site.step_wall_time_to(end + DAY * 3 / 4);

@@ -1,4 +1,5 @@
-//! One request id at several nodes.
+//! Tests that an idempotency key sent to three nodes at once is charged once, even across
+//! elections.
 
 use std::net::SocketAddr;
 use std::sync::Barrier;

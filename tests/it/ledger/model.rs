@@ -1,10 +1,11 @@
-//! The ledger, and its comparison with the server's rows.
+//! The callers' ledger, and the rules for comparing it with the server's totals.
 //!
-//! A caller knows only that its request was decided between call and answer. If a window ends in that
-//! time, either row may have the units. So each row is judged alone, and also in a sum with the
-//! neighbours that share a request with it.
+//! A caller knows only that its request was decided between call and response. If a window ends in
+//! that interval, the units may be in either row. Each row is therefore checked alone, and also
+//! summed with the adjacent rows that share such a request.
 //!
-//! A correction of a final row is expected in the row of its arrival, as `carried`.
+//! A correction to a final row is expected as `carried` units in the row during which the
+//! correction arrived.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;

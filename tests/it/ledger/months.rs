@@ -1,7 +1,8 @@
-//! Three months of one server under a moved clock, with the exports of a billing job.
+//! Simulates three months on a standalone node by advancing its clock, with the exports of a
+//! billing job. Each row must match the ledger and be exported once.
 //!
-//! All windows end at a full or half hour, and all requests come at a quarter past. So the window of
-//! each request is certain, and so is whether an earlier one is final.
+//! All windows end on the hour or half hour, and all requests are sent at a quarter past. It is
+//! therefore unambiguous which window a request falls in, and whether an earlier window is final.
 
 use std::time::Duration;
 
@@ -190,7 +191,7 @@ impl Shop {
         response.json()
     }
 
-    /// Sends a request, at times twice with an id, and notes the answer.
+    /// Sends a request, sometimes twice with an idempotency key, and records the response.
     fn send(&mut self, route: &str, body: Value, mut entry: Entry) -> Value {
         let is_repeated = self.random.below(3) == 0;
         let body = if is_repeated { with_id(body) } else { body };
@@ -249,7 +250,7 @@ impl Shop {
         assert_eq!(total["from"], window_of(&refund).from.to_string(), "{refund:?}: {answer}");
     }
 
-    /// Sends a check before, during and after an override that turns its limit off.
+    /// Sends a check before, during and after an override that disables its limit.
     fn serve_while_off(&mut self, customer: &'static str) {
         let account = format!("account={customer}");
         self.check_between_pauses(customer);
@@ -280,7 +281,8 @@ impl Shop {
         });
     }
 
-    /// A single server owes nothing, so this judges open rows too.
+    /// Compares all rows with the ledger, including open rows, because a standalone node has no
+    /// deferred writes.
     fn judge(&mut self) {
         let totals = Totals::read(self.daemon.admin);
         let differences = self.ledger.differences(&totals);

@@ -1,7 +1,9 @@
-//! A cluster sells a plan while its leaders die. Each link must have what the price list says.
+//! Tests that each limit in a chain of plan, credits and overage is billed according to the price
+//! list while leaders crash.
 //!
-//! Parallel callers cannot tell whether a grant or a settlement came first. So each customer gets all
-//! grants before its first call, and new customers keep coming.
+//! Concurrent callers cannot tell whether a grant or a settlement came first. Each customer
+//! therefore receives all grants before its first call, and new customers are added throughout.
+
 #![allow(clippy::print_stdout, reason = "the figures are for people to read")]
 
 use std::collections::BTreeMap;
@@ -162,7 +164,7 @@ impl Shop {
         }
     }
 
-    /// Asks these nodes in turn, until one allows or acknowledges the request.
+    /// Tries the nodes in order until one allows or acknowledges the request.
     fn send(&self, nodes: &[SocketAddr], route: &str, body: &Value) -> Value {
         let mut rotation = nodes.iter().cycle();
         eventually(|| match Reply::to(*rotation.next().unwrap(), route, body) {

@@ -1,4 +1,5 @@
-//! A plan with included units, credits and overage, for the tests of split chains.
+//! The policy for the tests of spillover billing: included units first, then prepaid credits, then
+//! overage.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

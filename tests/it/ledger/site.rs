@@ -1,4 +1,4 @@
-//! Three nodes whose clocks, links and disks the test controls.
+//! A three-node cluster whose clocks, network links and disks the test controls.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

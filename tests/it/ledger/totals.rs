@@ -1,4 +1,5 @@
-//! The server's rows for the API `bill`. In these tests, the only chain is `plan` and then `overage`.
+//! Reads the totals and gaps of the `bill` API from a server. Assumes that the only fallback chain
+//! is `plan` followed by `overage`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

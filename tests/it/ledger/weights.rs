@@ -1,4 +1,4 @@
-//! A split chain that charges a weighted sum, on a single node.
+//! Tests a fallback chain with spillover billing and weighted costs, on a standalone node.
 
 use serde_json::{Value, json};
 use tollkeeper_testkit::{Daemon, Directory, http};

@@ -1,4 +1,7 @@
-//! A node that starts alone dates its answers by its machine's clock, which may be wrong.
+//! Tests that local fallback does not bill units to the wrong day.
+//!
+//! A node that starts without a quorum timestamps its decisions with the system clock, which may be
+//! wrong.
 
 use std::time::Duration;
 
@@ -18,7 +21,8 @@ fn a_clock_that_is_a_day_ahead_moves_no_units_to_tomorrow() {
     answer_a_day_ahead("ledger-clock", 0);
 }
 
-/// Regression: the next run did not know that the clock had dated these answers.
+/// Regression test: after a restart, the node no longer knew that these decisions had timestamps
+/// from its system clock.
 #[test]
 #[ignore = "takes long; .ci/long runs it"]
 fn long_doubts_about_the_clock_outlast_a_stop() {

@@ -1,9 +1,10 @@
-//! Three nodes run a year of a business, and lose their leader each month. Invoices and statements
-//! must equal those of a [`Calculator`], which is never told an estimate.
+//! Simulates a year of a business on three nodes, which lose their leader every month. Invoices and
+//! statements must equal those of a [`Calculator`], which never sees an estimate.
 //!
-//! The business trades in two nights of each month, an hour before and an hour after midnight. Trials
-//! expire at those midnights, and the second one ends the month. Calls stay open across them. Requests
-//! go out one at a time, so the calculator knows their order.
+//! Traffic runs on two nights each month, an hour before and an hour after midnight. Trials expire
+//! at those midnights, the second of which ends the month, and calls stay open across them.
+//! Requests are sent one at a time, so that the calculator knows their order.
+
 #![allow(clippy::print_stdout, reason = "the figures are for people to read")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -473,7 +474,8 @@ impl Business {
         }))
     }
 
-    /// Asks the nodes in turn, until the log has decided. Returns `None` for a denial.
+    /// Tries the nodes in order until the request is decided through the log. Returns `None` for a
+    /// denial.
     fn send(&self, nodes: &[SocketAddr], route: &str, body: &Value) -> Option<Value> {
         let mut rotation = nodes.iter().cycle().skip(self.step as usize % NODES);
         eventually(|| match Reply::to(*rotation.next().unwrap(), route, body) {
@@ -506,7 +508,7 @@ impl Business {
         }
     }
 
-    /// Notes a case for the open calls of one customer, or of all.
+    /// Tags the open calls of `customer` with `case`, or those of all customers if `None`.
     fn tag_calls(&mut self, customer: Option<usize>, case: &'static str) {
         for call in &mut self.calls {
             if customer.is_none_or(|customer| customer == call.customer) {

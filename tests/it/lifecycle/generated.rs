@@ -1,12 +1,16 @@
-//! Takes real nodes through random steps, and then lets an operator mend the cluster by the advice in
-//! its logs and alarms. The laws:
+//! Takes real nodes through random steps, and then has a simulated operator repair the cluster by
+//! following the advice in its logs and alarms.
 //!
-//! - A node that a peer has told of its membership creates no cluster.
-//! - No file that a node has not written is deleted, moved or changed.
-//! - SIGTERM ends a node in every state.
-//! - While one member, the *keeper*, has its disk, the advice leads to a cluster with every charge.
+//! The invariants are:
 //!
-//! A seed fixes the steps, but not how they race with the nodes.
+//! - A node that has learned of its membership from a peer never creates a cluster.
+//! - A node never deletes, moves or modifies a file that it did not write.
+//! - SIGTERM stops a node in every state.
+//! - As long as one member, `keeper`, retains its disk, following the advice restores a cluster
+//!   with every charge.
+//!
+//! The seed determines the steps, but not how they race with the nodes.
+
 #![allow(clippy::print_stdout, reason = "the steps explain a failure")]
 
 use std::fs;
@@ -25,7 +29,7 @@ const MACHINES: usize = 4;
 
 const STEPS_PER_ROUND: usize = 7;
 
-/// The operator gives a cluster this long to elect a leader, or to mend something by itself.
+/// How long the operator waits for the cluster to elect a leader or recover without help.
 const GRACE: Duration = Duration::from_secs(4);
 
 struct Trial {

@@ -1,4 +1,5 @@
-//! Machines on which nodes come and go. A process here may wait, serve, or have ended by itself.
+//! The machines of a lifecycle test. A machine's node process may be waiting or serving, or may
+//! have exited on its own.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! What a node that keeps crashing costs, what operators see of it, and what removing a node costs.
+//! Tests the bound on the quota that a crash-looping node forfeits, how operators see the loss, and
+//! the cost of removing a node.
 
 use serde_json::Value;
 use tollkeeper_testkit::Fleet;

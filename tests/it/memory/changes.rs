@@ -1,4 +1,5 @@
-//! Once a change is acknowledged, no node admits by the old numbers, and no unit is lost.
+//! Tests that once a change is acknowledged, no share holder admits requests under the old
+//! parameters, and no charge is lost.
 
 use tollkeeper_testkit::Fleet;
 

@@ -1,4 +1,5 @@
-//! A holder that is gone without a last report costs each customer one share, and no more.
+//! Tests that a share holder that disappears without a final report costs each customer exactly one
+//! share.
 
 use std::ops::RangeInclusive;
 use std::time::Instant;

@@ -1,4 +1,5 @@
-//! Every frontend answers from memory, and says what the log would say.
+//! Tests that every frontend decides from quota shares, with the same response as for a decision
+//! through the log.
 
 use std::time::Instant;
 

@@ -1,4 +1,4 @@
-//! With too little CPU, callers wait longer, but the leader stays.
+//! Tests that CPU starvation increases latency but causes no election.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;

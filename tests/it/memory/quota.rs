@@ -1,4 +1,5 @@
-//! Without faults, a customer gets exactly the quota, and `remaining` is nearly exact.
+//! Tests that without faults a customer gets exactly the quota, and `remaining` is accurate to
+//! within a share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Clean stops and new leaders write nothing off, and lose no unit.
+//! Tests that graceful shutdowns and leader changes forfeit no quota shares and lose no charges.
 
 use tollkeeper_testkit::Fleet;
 

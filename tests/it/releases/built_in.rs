@@ -1,5 +1,8 @@
-//! Releases differ in the text of their built-in policy. A node without `--policy` once took that
-//! for an edit of its files, and deleted the policy that its operator had applied.
+//! Tests that built-in and applied policies survive upgrades and downgrades.
+//!
+//! The text of the built-in policy differs between releases. A node without `--policy` must not
+//! mistake that difference for an edit of its files, and discard the policy that an operator
+//! applied.
 
 use std::fs;
 use std::time::Instant;

@@ -1,5 +1,6 @@
-//! What the releases from data format 4 on store besides [`super::scenario`], and the values that it must
-//! have afterwards. Most of it is in `format_4.txt`. This file has what no command can ask for.
+//! The state that data format 4 adds to [`super::scenario`], and its expected values after loading.
+//!
+//! Most steps are in `format_4.txt`. This file has the steps that no command can express.
 
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;

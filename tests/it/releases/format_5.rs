@@ -1,5 +1,6 @@
-//! What the releases from data format 5 on store besides [`super::format_4`], and the values that it must
-//! have afterwards. Most of it is in `format_5.txt`. This file has what no command can ask for.
+//! The state that data format 5 adds to [`super::format_4`], and its expected values after loading.
+//!
+//! Most steps are in `format_5.txt`. This file has the steps that no command can express.
 
 use serde_json::{Value, json};
 use tollkeeper_protocol::client::CheckArgs;
@@ -74,14 +75,16 @@ fn refund_day(daemon: &Daemon, account: &str, charged_at: u64) {
     });
 }
 
-/// Charges two accounts before wall time skips three days. Returns the cluster times of the charges.
+/// Charges two accounts before wall time steps forward by three days. Returns the cluster times of
+/// the charges.
 pub(super) fn store_before_wall_step(daemon: &Daemon) -> Value {
     let skipped = charge_day(daemon, "skipped", 20);
     let waiting = charge_day(daemon, "waiting", 20);
     json!({ "skipped": skipped, "waiting": waiting })
 }
 
-/// Waits for the skip. Then there are final totals, and this adds a correction that waits for a window.
+/// Waits for the wall time step, which finalizes totals. Then adds a correction that stays pending
+/// until there is a window for it.
 pub(super) fn store_after_wall_step(daemon: &Daemon, before: &Value) {
     until("the server follows the clock", || {
         let peeked = daemon.client_command(&["peek", "paid", "/days", "account=skipped", "--json"]);

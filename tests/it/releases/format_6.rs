@@ -1,5 +1,6 @@
-//! What the releases from data format 6 on store besides [`super::format_5`], and the values that it must
-//! have afterwards. Most of it is in `format_6.txt`.
+//! The state that data format 6 adds to [`super::format_5`], and its expected values after loading.
+//!
+//! Most steps are in `format_6.txt`.
 
 use std::path::Path;
 
@@ -12,7 +13,7 @@ use super::steps::Steps;
 /// What comes before the policy of format 5.
 pub(super) const POLICY: &str = include_str!("../../fixtures/releases/policy-6.toml");
 
-/// The units that a node owes the log when it stops.
+/// The units in the node's deferred writes when it stops.
 const DEFERRED_UNITS: u64 = 13;
 
 /// Stores a round, and returns the ids that the server gave out.

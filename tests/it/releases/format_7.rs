@@ -1,5 +1,6 @@
-//! The state that data format 7 adds to [`super::format_6`], and the values that it must have after
-//! loading. Most of it is in `format_7.txt`. This file has the steps that no command can express.
+//! The state that data format 7 adds to [`super::format_6`], and its expected values after loading.
+//!
+//! Most steps are in `format_7.txt`. This file has the steps that no command can express.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,7 +25,7 @@ pub(super) const POLICY: &str = include_str!("../../fixtures/releases/policy-7.t
 /// With more than 250 balances, `credits give-up` deletes them by key.
 const DROPPED_BALANCES: usize = 251;
 
-/// Returns so many APIs that the next policy without them begins an edition of limit numbers.
+/// Returns enough APIs that the next policy without them starts a new limit id epoch.
 pub(super) fn filler_apis() -> String {
     (0..255).map(|number| format!("[api.z{number}]\nlimit.l.cap = 1\n")).collect()
 }
@@ -134,8 +135,9 @@ fn read_snapshot(name: &str) -> VerifiedSnapshot {
 
 #[test]
 fn the_fixtures_have_every_kind_of_section() {
-    // Only a cluster has share holders (11), the link of Redis effects (17) and standings (28).
-    // Only the cluster's recording has forgotten request ids (21).
+    // Only a cluster has `ShareHolders` (11), `RedisSerial` (17) and `MemberSyncStates` (28). Only
+    // the cluster's recording has forgotten idempotency keys, and thus `IdempotencyWatermarks`
+    // (21).
     let files: [(&str, &[u16]); 3] = [
         ("cluster.backup", &[]),
         ("node-2/000000000001.snap", &[]),
@@ -150,8 +152,9 @@ fn the_fixtures_have_every_kind_of_section() {
     }
 }
 
-/// The numbered names follow the policy's text: their count (4 bytes), the edition as a record of kind 5
-/// (5 bytes), and the limits, whose records have kind 6 if they have editions.
+/// The table of names and ids follows the policy text. It has a count (4 bytes), the epoch as a
+/// record of kind 5 (5 bytes), and then the limits, whose records are of kind 6 if they have an
+/// epoch.
 #[test]
 fn the_fixtures_have_a_limit_id_epoch() {
     let policy = last_policy(7);

@@ -1,5 +1,7 @@
-//! What a release from data format 4 on goes through after the rounds, so that its data has what only time
-//! and trouble bring. This takes a minute, so only the recording of fixtures does it.
+//! Takes a release with data format 4 or later through failures and clock changes after the
+//! scenario's rounds, to produce state that only those events create.
+//!
+//! This takes a minute, so it runs only when fixtures are recorded.
 
 use std::fs;
 use std::path::Path;
@@ -67,8 +69,8 @@ pub(super) fn live_through(fleet: &mut Fleet, format: u8, ahead: i64) -> u64 {
     fleet.node(0).metric(WRITE_OFFS)
 }
 
-/// Gives a cluster of format 5 late charges, a node with the second number of its seat, and forgiven
-/// write-offs. Returns the number of all write-offs.
+/// Produces late charges, a node that is the second to use its stable node id, and forgiven
+/// write-offs in a cluster of format 5. Returns the total number of write-offs.
 pub(super) fn live_through_outage(fleet: &mut Fleet) -> u64 {
     fleet.stop(1);
     fleet.stop(2);
@@ -97,7 +99,7 @@ pub(super) fn live_through_outage(fleet: &mut Fleet) -> u64 {
     fleet.node(0).metric(WRITE_OFFS)
 }
 
-/// Sets the clocks, and waits until the calendar stands still.
+/// Sets the clocks, and waits until calendar windows are paused.
 fn set_clocks_back(fleet: &Fleet, ahead: i64) {
     let await_alarms = |holds: fn(&Value) -> bool| {
         fleet.wait_for("the nodes see the clocks", |fleet| {

@@ -1,12 +1,15 @@
-//! Has a release store the scenario. To make its fixtures, which needs libfaketime, add it to
-//! [`super::RELEASES`], name its binary by its data format, and run:
+//! Runs the scenario on the binary of a release, to record fixtures and to test downgrades.
+//!
+//! Recording requires libfaketime. Add the release to [`super::RELEASES`], pass its binary in the
+//! variable for its data format, and run:
 //!
 //! ```sh
-//! TOLLKEEPER_TEST_FORMAT_7=BINARY TOLLKEEPER_TEST_RECORD=COMMIT cargo test --test it releases::record::what_a_release -- --ignored
+//! TOLLKEEPER_TEST_FORMAT_7=BINARY TOLLKEEPER_TEST_RECORD=COMMIT \
+//!     cargo test --test it releases::record::what_a_release -- --ignored
 //! ```
 //!
-//! Fixtures are recorded with a clock that is decades ahead. No time passes for a server whose clock
-//! is behind its data, so their windows and leases do not end as the fixtures get older.
+//! Fixtures are recorded with a clock that is decades ahead. A server whose clock is behind its
+//! data sees no elapsed downtime, so windows and leases do not expire as the fixtures age.
 
 use std::fs;
 use std::path::Path;
@@ -29,11 +32,12 @@ use super::{format_5, format_6, format_7};
 /// By how many seconds the clock is ahead while fixtures are recorded.
 const AHEAD: i64 = 20_000 * 86_400;
 
-/// The same before wall time skips, which it does from data format 5 on.
+/// The clock offset before the wall time step, which is recorded for data format 5 and later.
 const AHEAD_BEFORE_WALL_STEP: i64 = AHEAD - 3 * 86_400;
 
-/// How long a single node is down before the skip, from data format 7 on. That is longer than an expired
-/// reservation can be settled. The downtime of a cluster does not count for that.
+/// How long a standalone node is down before the wall time step, for data format 7 and later. This
+/// exceeds the time in which an expired reservation can still be settled. A cluster's downtime does
+/// not count towards that time.
 const DOWNTIME_SECS: i64 = 3600;
 
 /// The units that the counter `busy` has before its load begins.
@@ -257,7 +261,7 @@ impl Recording {
             &["check", "more", "/busy", "user=busy", "--cost", &BUSY.to_string()],
         );
         recorded["busy"] = json!(BUSY);
-        // The limit has no room for this key.
+        // The limit has no capacity for this key.
         daemon.client_command(&["check", "more", "/few", "user=third"]);
         format_4::charge_fast_limits(daemon, "last", SHARE + 1);
         format_4::charge_fast_limits(daemon, "near", 252 * SHARE);

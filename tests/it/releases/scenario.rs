@@ -1,5 +1,6 @@
-//! Every kind of state that a release can store, and the values that it must have afterwards. Each
-//! round has a user, an API key and Redis keys of its own.
+//! Stores every kind of state that a release supports, and verifies the values after loading.
+//!
+//! Each round uses its own user, API key and Redis keys.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};

@@ -1,15 +1,17 @@
-//! Runs the steps of the files `format_*.txt`. A line is a verb and its words, and perhaps `=>`
-//! and what must come of it. Apostrophes enclose a word with spaces.
+//! Runs the scripted steps in the `format_*.txt` files.
 //!
-//! | verb | sends | after `=>` |
+//! Each line has a verb and its arguments, optionally followed by `=>` and the expected result.
+//! Single quotes enclose an argument that contains spaces.
+//!
+//! | Verb | Arguments | Expected result |
 //! | --- | --- | --- |
-//! | `ask` | a command that uses the binary protocol | `NAME=VALUE` or `NAME=LEAST..MOST`, for a field of the answer, what is left of a limit, or `LIMIT/FIELD` |
-//! | `operate` | a command that uses the admin port | texts that its JSON has, or with `!` lacks |
-//! | `rows` | fields with commas between them, and such a command that prints a line for each row | those fields of all rows, sorted, or `none` |
-//! | `post` | a path and a body to the admin port | |
-//! | `redis` | commands with `;` between them, on one connection | the values of all replies |
+//! | `ask` | A command that uses the binary protocol | `NAME=VALUE` or `NAME=MIN..MAX`, where the name is a response field, a limit (for its remaining units) or `LIMIT/FIELD` |
+//! | `operate` | A command that uses the admin port | Strings that the JSON output must contain, or with `!` must not contain |
+//! | `rows` | Comma-separated fields, and an admin command that prints one line per row | Those fields of all rows, sorted, or `none` |
+//! | `post` | A path and a body for the admin port | |
+//! | `redis` | Commands separated by `;`, sent on one connection | The values of all replies |
 //!
-//! `NAME=FIELD` before the verb keeps a field of the answer, and later lines have it as `$NAME`.
+//! `NAME=FIELD` before the verb saves a response field, which later lines can use as `$NAME`.
 //! `$round` is the name of the round.
 
 use serde_json::{Value, json};

@@ -1,4 +1,5 @@
-//! What a seller sees of calls whose cost comes later.
+//! Tests the billing of calls whose cost is known only later, through holds, settlements and
+//! reports.
 
 use tollkeeper_testkit::Fleet;
 

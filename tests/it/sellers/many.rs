@@ -1,4 +1,4 @@
-//! What a seller does to one of many customers, or to all of them.
+//! Tests deleting and searching prepaid balances when there are many customers.
 
 use super::*;
 

@@ -1,4 +1,5 @@
-//! No value of a released Helm chart is gone. A release's `values.yaml` is beside its list of names.
+//! Tests that the Helm chart keeps every value of its released versions. Each release's
+//! `values.yaml` is stored next to its `surface.txt`.
 
 use std::collections::BTreeSet;
 use std::fs;

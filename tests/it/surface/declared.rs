@@ -1,5 +1,7 @@
-//! The commands, flags, variables and config keys of a program. It lists most of them in `--help` and
-//! in error messages. Whether it accepts one that it does not list is found out by trying.
+//! Collects a binary's commands, flags, environment variables and config keys.
+//!
+//! Most names appear in `--help` or in error messages. Hidden names are tested by passing them to
+//! the binary.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;

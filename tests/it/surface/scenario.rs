@@ -1,5 +1,5 @@
-//! Uses nodes and small clusters, and notes the routes, the JSON fields and the metrics that show.
-//! Most of the steps are in `steps.txt`.
+//! Exercises standalone nodes and small clusters, and collects the routes, JSON fields and metrics
+//! that appear. Most steps are in `steps.txt`.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -199,7 +199,8 @@ impl User<'_> {
         self.steps(&section("principals"));
     }
 
-    /// The steps turn a kept limit off. Its gap may reach the totals a moment later.
+    /// The steps disable a limit with `keep`. The resulting gap may appear in the totals after a
+    /// short delay.
     fn use_credits(&mut self) {
         self.steps(&section("credits"));
         let totals = r#"admin POST /v1/history/totals {"api":"sold"}"#;
@@ -611,7 +612,7 @@ fn is_among(words: &str, word: &str) -> bool {
     words.split_whitespace().any(|known| known == word)
 }
 
-/// Notes the path and the type of a value and of all that it contains.
+/// Records the path and type of `value`, and recursively of its contents.
 fn record_fields(found: &mut Surface, heading: &str, path: &str, value: &Value) {
     let field = path.rsplit('.').next().unwrap();
     let inner =

@@ -1,4 +1,4 @@
-//! A customer who buys and uses credits during an upgrade. It needs data format 6.
+//! A customer who buys and uses prepaid credits during a rolling upgrade. Requires data format 6.
 
 use serde_json::Value;
 use tollkeeper_testkit::{Daemon, Fleet, Output, eventually};

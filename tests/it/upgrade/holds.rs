@@ -1,5 +1,7 @@
-//! The release of format 6 charges a reservation its estimate, and this build only holds it. What is open
-//! during the upgrade must be billed once, at its real cost.
+//! Tests that a reservation that is open during an upgrade is billed once, at its actual cost.
+//!
+//! The release with data format 6 charges a reservation's estimate, whereas this build only holds
+//! it.
 
 use serde_json::Value;
 use tollkeeper_testkit::{
@@ -119,7 +121,8 @@ fn a_cluster_bills_once_what_format_6_left_open_and_holds_after_its_last_node() 
     fleet.assert_tables_are_equal();
 }
 
-/// Regression: the rows said `complete`, although nobody knew what the node owed.
+/// Regression test: rows were marked `complete` although the removed node's deferred writes were
+/// unknown.
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_removal_beside_format_6_leaves_a_gap() {

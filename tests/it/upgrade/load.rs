@@ -1,5 +1,7 @@
-//! Clients that send every kind of command to a cluster while a test changes it. The quotas are small
-//! and the windows short, so that counters fill, deny and refill, and refunds come late.
+//! Clients that send every kind of command to a cluster during an upgrade.
+//!
+//! Quotas are small and windows short, so that counters fill, deny and refill, and refunds arrive
+//! late.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -96,7 +98,7 @@ const REFUNDED_PATHS: [&str; 5] = ["fixed", "bucket", "sliding", "first", "calen
 /// Each has the name of its path.
 const BALANCES: [&str; 3] = ["chain", "wallet", "tab"];
 
-/// How many things a customer with credits does in a turn.
+/// The number of operations that a customer with credits performs per iteration.
 const PURCHASE_STEPS: usize = 12;
 
 /// Changes a key of each type. Some expire, and the hash and the sorted set become large.
@@ -132,7 +134,7 @@ enum Work {
 }
 
 impl Work {
-    /// A turn with credits has many more commands than the others.
+    /// An iteration with credits has many more commands than the other kinds.
     fn iterations_to_await(self) -> u64 {
         if matches!(self, Self::Credits | Self::Postpaid) { BALANCES.len() as u64 } else { 10 }
     }
@@ -147,7 +149,8 @@ impl Work {
     }
 }
 
-/// The clients go to the nodes in turns, so each node gets checks to answer from memory.
+/// Clients are assigned to nodes round-robin, so every node gets checks to decide from quota
+/// shares.
 const CLIENTS: [Work; 11] = [
     Work::Memory,
     Work::Memory,
@@ -358,8 +361,9 @@ impl Client {
         answer.is_allowed() && !answer.failed_open
     }
 
-    /// Small grants are used up, expire and are revoked, among checks, refunds and open reservations. Overruns
-    /// and the balance `tab` make debts. A customer stays for three turns of each balance.
+    /// Exhausts, expires and revokes small grants, interleaved with checks, refunds and open
+    /// reservations. Overruns and the `tab` balance create debt. Each customer lasts for three
+    /// iterations per balance.
     async fn use_credits(&self) -> bool {
         let plans = self.plans.as_ref().unwrap();
         let mut random = Random(self.iteration as u64);
@@ -444,7 +448,8 @@ impl Client {
     }
 }
 
-/// Prolongs a reservation. Then it is settled, cancelled or left to expire, in turns.
+/// Extends a reservation, and then settles it, cancels it or lets it expire, depending on
+/// `iteration`.
 async fn finish(mut reservation: Reservation, iteration: u64) {
     let total = Total { meter: "requests", amount: 4, at_least: 3 };
     reservation.prolong(&[total], None).await.unwrap();

@@ -1,4 +1,4 @@
-//! What operators do with paid plans during an upgrade. It needs data format 5.
+//! Operator changes to paid plans during an upgrade. Requires data format 5.
 
 use serde_json::Value;
 use tollkeeper_testkit::Fleet;

@@ -1,7 +1,8 @@
-//! Finds the log events in the source, with the target and the field names that each one emits.
+//! Extracts log events, with their targets and field names, from the `tracing` macro calls in the
+//! source.
 //!
-//! A form that the extractor does not understand is an error, because skipping it would leave an
-//! event unguarded. That includes spans, which the product does not use.
+//! An unrecognized form is an error, because skipping it would leave an event unchecked. This
+//! includes spans, which Tollkeeper does not use.
 
 use crate::modules::{Module, load_example};
 use crate::tokens::{Token, split_commas};

@@ -1,13 +1,15 @@
-//! Checks that every log event of a release still has its target and its fields.
+//! Checks that every released log event keeps its target and fields.
 //!
-//! Operators filter by targets and query by fields, but both can change without an edit to the
-//! event: a field takes its name from a variable, and a target from the module path.
+//! Operators filter by target and query by field, but both can change without an edit to the event:
+//! a field is named after a variable, and the target is the module path.
 //!
-//! Events have no identifiers, and their messages may be reworded. So each released event must be
-//! paired with a current event of its own that has the same target and at least the same fields.
-//! While a message is unchanged, it also identifies its event. Once the messages are reworded, the
-//! guard cannot see two events with equal fields swap targets, or a new event replace one that has
-//! the same target and fields. Levels are not promised, and are listed only to help find an event.
+//! Events have no identifiers, and their messages may be reworded. Each released event must
+//! therefore be matched with a distinct current event that has the same target and at least the
+//! same fields. An unchanged message also identifies its event. After a rewording, the test cannot
+//! detect two events with equal fields that swap targets, or a new event that replaces one with the
+//! same target and fields.
+//!
+//! Log levels are not guaranteed, and are listed only to help locate an event.
 
 mod extract;
 
