@@ -1,4 +1,4 @@
-//! What can be wrong with the arguments that describe a request. Several commands share them.
+//! Errors in the arguments of the commands that send a request, such as `check` and `adjust`.
 
 use std::io;
 
@@ -6,7 +6,7 @@ use tollkeeper_protocol::limits::COST_MAX;
 
 use crate::policy::{ValueTextError, did_you_mean};
 
-/// Why an argument cannot be sent. Where clap reports one, it names the argument first.
+/// An invalid argument. clap prefixes the argument's name, so some messages have no subject.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ArgumentError {
     #[error("must not be empty")]
@@ -44,14 +44,13 @@ pub(super) enum ArgumentError {
 }
 
 impl ArgumentError {
-    /// For an attribute or a meter that is none of the `known` ones.
+    /// Creates the error for an attribute or meter that is not in `known`.
     pub(super) fn unused_name(thing: &'static str, name: &str, known: &[&str]) -> Self {
         let known = known.iter().map(|name| (*name).to_owned()).collect();
         Self::UnusedName { thing, name: name.to_owned(), known }
     }
 }
 
-/// The end of a message about an unknown name, if a known one is similar.
 fn suggestion_suffix(name: &str, known: &[String]) -> String {
     let guess = did_you_mean(name, known.iter().map(String::as_str));
     guess.map_or(String::new(), |guess| format!("; {guess}"))

@@ -1,5 +1,5 @@
-//! `tollkeeper backup` saves the state of a running server or cluster in a file. `tollkeeper
-//! restore` prepares a data directory from it.
+//! `tollkeeper backup` saves the state of a running server or cluster to a file, and
+//! `tollkeeper restore` creates a data directory from that file.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IsTerminal, Write};
@@ -22,10 +22,11 @@ use super::http::AdminClient;
 use super::members::parse_member;
 use super::{fail, print_lines, snapshot, succeed};
 
-/// Longest wait for a server that shows no sign of life. The backup itself may take longer.
+/// How long the server may send nothing before the download fails.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// In a directory, the name of a backup has this form, with the time in UTC for the zeros.
+/// The name of a backup in a directory, with 0 for each digit of the UTC time. Such names sort
+/// chronologically.
 const FILE_NAME_PATTERN: &str = "0000-00-00T000000Z.backup";
 
 /// Saves everything that a running server or cluster knows in one file: the policy, overrides,
@@ -125,8 +126,7 @@ impl Backup {
         succeed(&text)
     }
 
-    /// Writes the backup to standard output. To verify it, this process would have to buffer all of
-    /// it.
+    /// Streams the backup without verifying it, which would require buffering all of it.
     fn write_to_stdout(&self) -> ExitCode {
         if self.node.json || io::stdout().is_terminal() {
             return fail(
@@ -139,8 +139,8 @@ impl Backup {
         sent.map_or_else(|error| error.print(&self.node), |()| ExitCode::SUCCESS)
     }
 
-    /// Deletes old backups, and what older runs have left unfinished. The new one stays, whatever
-    /// the clock says.
+    /// Deletes all but `keep` backups, and the temporary files of earlier attempts. The backup just
+    /// written is kept even if the clock has moved backwards.
     fn delete_old(&self, directory: &Path, keep: NonZeroUsize) -> io::Result<()> {
         let others = list_backups(directory, "")?.into_iter().filter(|path| *path != self.backup);
         let unfinished =
@@ -151,7 +151,8 @@ impl Backup {
         Ok(())
     }
 
-    /// Writes the file, and says what is in it. If that fails, prints why.
+    /// Downloads the backup to `unfinished`, moves it into place, and returns the summary. On
+    /// failure, the error has already been printed.
     fn save(&self, unfinished: &Path) -> Result<String, ExitCode> {
         let failed =
             |error: io::Error| fail(&format!("cannot write {}: {error}", self.backup.display()));
@@ -165,7 +166,7 @@ impl Backup {
         self.finish(&file, unfinished).map_err(failed)
     }
 
-    /// Verifies a downloaded file and renames it. Says what is in it.
+    /// Verifies the download, renames it durably, and returns the summary.
     fn finish(&self, file: &File, unfinished: &Path) -> io::Result<String> {
         file.sync_all()?;
         let verified = VerifiedSnapshot::verify(map_file(unfinished)?);
@@ -189,7 +190,7 @@ impl Backup {
     }
 }
 
-/// The files whose names are a [`FILE_NAME_PATTERN`] and this ending, the oldest first.
+/// Returns the files named by a timestamp followed by `ending`, oldest first.
 fn list_backups(directory: &Path, ending: &str) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for entry in fs::read_dir(directory)? {
@@ -203,7 +204,7 @@ fn list_backups(directory: &Path, ending: &str) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// The newest backup in a directory. Any other path is returned as it is.
+/// Returns the newest backup in `path` if `path` is a directory, and otherwise `path` itself.
 pub(super) fn newest_backup(path: &Path) -> io::Result<PathBuf> {
     if !path.is_dir() {
         return Ok(path.into());
@@ -255,7 +256,7 @@ impl RestoreArgs {
     }
 }
 
-/// A new instance as JSON.
+/// Returns the `--json` output of `restore` and `cluster recover`.
 pub(super) fn report(new: &NewInstance) -> Value {
     json!({
         "instance": new.id,

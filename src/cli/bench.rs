@@ -1,4 +1,4 @@
-//! `tollkeeper bench`: sends load over the binary protocol and prints what `load` measured.
+//! `tollkeeper bench`: runs the load generator against a server and prints the results.
 
 use std::io::{IsTerminal, Write};
 use std::num::NonZeroU64;
@@ -14,7 +14,6 @@ use super::connection::{TlsArgs, TokenArgs};
 use crate::build;
 use crate::load::{self, LoadPlan, LoadProgress, LoadReport, LoadTarget, StopCondition};
 
-/// A `--rate` that the load generator cannot keep.
 #[derive(Debug, thiserror::Error)]
 #[error("must be a whole number of checks a second, from 1 to {}", load::RATE_MAX)]
 struct RateError;
@@ -210,7 +209,8 @@ fn parse_rate(text: &str) -> Result<NonZeroU64, RateError> {
     rate.ok_or(RateError)
 }
 
-/// Starts a progress bar on a thread of its own, so that drawing it does not slow the load.
+/// Starts a progress bar. A separate thread draws it, so that drawing does not slow the load
+/// generator.
 fn show_progress(stop_condition: StopCondition, progress: Arc<LoadProgress>) -> ProgressBar {
     let length = match stop_condition {
         StopCondition::Requests(requests) => requests,

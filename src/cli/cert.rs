@@ -1,5 +1,5 @@
-//! `tollkeeper cert`: makes a private CA, and certificates for servers and clients. It writes a
-//! directory for each, and never changes files that exist.
+//! `tollkeeper cert`: creates a private CA, and issues certificates for servers and clients. Each
+//! certificate gets a new directory, and existing files are never modified.
 
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::{self, Write};
@@ -20,14 +20,12 @@ use crate::tls::{CA, CERTIFICATE, Credentials, KEY, peer_name};
 
 use super::{fail, succeed};
 
-/// The file with the CA's key.
 const CA_KEY: &str = "ca.key";
 
-/// Every server's certificate is also for these names. With the first three, commands on its
-/// machine can use TLS. The last is for gateways such as nginx, which expect one name of all nodes.
+/// Names that every server certificate includes. The loopback names let local commands use TLS.
+/// `tollkeeper` is for gateways such as nginx, which expect all nodes to share one name.
 const DEFAULT_NAMES: [&str; 4] = ["localhost", "127.0.0.1", "::1", "tollkeeper"];
 
-/// Why no certificate is made.
 #[derive(Debug, thiserror::Error)]
 enum CertError {
     #[error("a node's number must be 1 or more, but is `{0}`")]
@@ -133,9 +131,10 @@ struct Expiry {
     days: u32,
 }
 
-/// A server that gets a certificate.
+/// One `[N=]HOST[,HOST]` argument.
 #[derive(Clone, Debug)]
 struct ServerHosts {
+    /// The stable node id, or `None` for a standalone server.
     node: Option<u64>,
     hosts: Vec<String>,
 }
@@ -204,15 +203,13 @@ impl Ca {
 }
 
 impl ServerHosts {
-    /// The directory for its certificate.
     fn directory(&self) -> String {
         self.node.map_or("node".to_owned(), |node| format!("node-{node}"))
     }
 }
 
 impl NodeArgs {
-    /// Finds errors before the first certificate is written, so that the command does not fail
-    /// halfway.
+    /// Checks all servers up front, so that a bad argument leaves no partial output.
     fn validate(&self) -> Result<(), CertError> {
         for (index, server) in self.servers.iter().enumerate() {
             let is_twice = self.servers[..index].iter().any(|other| other.node == server.node);
@@ -244,7 +241,7 @@ impl NodeArgs {
             );
             let directory = server.directory();
 
-            // `serve` takes IP addresses, not names.
+            // The listen flags of `serve` accept only IP addresses.
             let address = hosts.iter().find_map(|host| host.parse().ok());
             let address = address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
             let mut flags = format!("--listen {}", SocketAddr::new(address, LISTEN.port()));
@@ -288,9 +285,10 @@ impl ClientArgs {
     }
 }
 
-/// The CA, read from its directory.
 struct LoadedAuthority {
+    /// The CA certificates, as DER.
     ca: Vec<Vec<u8>>,
+    /// The CA certificate file, as PEM.
     certificate: String,
     key: String,
 }
@@ -310,7 +308,6 @@ impl Authority {
 }
 
 impl LoadedAuthority {
-    /// Makes a certificate, and writes it and all that goes with it to a new directory.
     fn issue(
         &self,
         subject: &CertificateSubject<'_>,
@@ -330,7 +327,6 @@ fn validity(days: u32) -> Validity {
     Validity { now: Duration::from_nanos(wall_now().as_nanos()), days }
 }
 
-/// Writes files to a new directory that only its owner can read.
 fn write_directory(directory: &Path, files: &[(&str, &String)]) -> Result<(), CertError> {
     create_files(directory, files).map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => CertError::Exists(directory.to_owned()),
@@ -338,6 +334,8 @@ fn write_directory(directory: &Path, files: &[(&str, &String)]) -> Result<(), Ce
     })
 }
 
+/// Creates `directory` with these files, accessible only to its owner. Fails if the directory
+/// exists.
 fn create_files(directory: &Path, files: &[(&str, &String)]) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(directory)?;
     for (name, text) in files {

@@ -1,4 +1,4 @@
-//! `tollkeeper check` and `peek`: ask a server about one request, over the binary protocol.
+//! `tollkeeper check` and `tollkeeper peek`, which request a decision over the binary protocol.
 
 mod ordered_futures;
 
@@ -23,13 +23,11 @@ use super::{EXIT_FAILED, print_lines};
 use ordered_futures::OrderedFutures;
 use report::{report, undecided_report};
 
-/// Exit code if a check was denied.
 const EXIT_DENIED: u8 = 1;
 
-/// With `--count`, at most this many checks are in flight.
 const IN_FLIGHT_MAX: usize = 64;
 
-/// With this many checks or more, a terminal shows a progress bar.
+/// The smallest `--count` that shows a progress bar.
 const PROGRESS_CHECKS_MIN: u64 = 10_000;
 
 /// Asks a server whether a request may pass, and charges it if allowed.
@@ -117,7 +115,8 @@ impl CheckSender {
         Ok(print_decision(&report, &line))
     }
 
-    /// Sends many checks, which the server decides in the order in which they were sent.
+    /// Pipelines `count` checks, which the server decides in order. Prints each decision as JSON,
+    /// or else a summary and the last decision.
     async fn check_many(&self, count: u64) -> Result<ExitCode, CommandError> {
         let bar = (!self.json && count >= PROGRESS_CHECKS_MIN && io::stderr().is_terminal())
             .then(|| progress_bar(count));
@@ -140,7 +139,7 @@ impl CheckSender {
             };
 
             tally.add(&report);
-            // A closed pipe ends the run: its reader has seen enough.
+            // Stop early if the reader has closed the pipe.
             if self.json && print_lines(&mut stdout, &as_json(&report)).is_err() {
                 return Ok(exit_code(&tally));
             }
@@ -163,8 +162,8 @@ impl CheckSender {
         ended.map(|()| exit_code(&tally))
     }
 
-    /// Turns an outcome into a report. If the server could not decide, the report has the error,
-    /// and what a gateway would do.
+    /// Converts an outcome to a report. If the server could not decide, the result is a report with
+    /// an error, not an `Err`.
     pub(super) fn report(
         &self,
         outcome: Result<Answer, ClientError>,
@@ -183,7 +182,7 @@ impl CheckSender {
     }
 }
 
-/// Prints the text of one decision, and returns the exit code for it.
+/// Prints `text`, and returns the exit code for `report`.
 pub(super) fn print_decision(report: &CheckReport, text: &str) -> ExitCode {
     let _ = print_lines(&mut io::stdout().lock(), text);
     let mut tally = CheckTally::default();

@@ -1,5 +1,5 @@
-//! `tollkeeper cluster`: creates a cluster, shows its nodes, adds and removes nodes, and changes
-//! the leader.
+//! `tollkeeper cluster`: creates, inspects and repairs a cluster. The commands that change its
+//! membership are in `members`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -24,7 +24,7 @@ use super::members::{
 use super::text::{dash_if_empty, or_dash, pluralize, table};
 use super::{fail, succeed, warn};
 
-/// Longest wait for the first leader of a new cluster.
+/// How long to wait for the first leader of a new cluster.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates a cluster, shows it, adds and removes nodes.
@@ -275,8 +275,8 @@ impl ClusterCommand {
     }
 }
 
-/// Waits until the node knows a leader. Until then, it would refuse the operator's next command.
-/// If none is elected, that is only a warning: the cluster exists, and must not be created again.
+/// Waits until the node knows a leader, because it would refuse the operator's next command before
+/// then. A timeout is only a warning: the cluster exists, and must not be created again.
 fn await_leader(client: &AdminClient) {
     let began = Instant::now();
     let mut alarms = BTreeMap::new();
@@ -284,7 +284,7 @@ fn await_leader(client: &AdminClient) {
         match client.get("/v1/cluster") {
             Ok((ClusterStatus { leader: Some(_), .. }, _)) => return,
             Ok((status, _)) => alarms = status.alarms,
-            // The admin port closes for a moment while the node starts its log.
+            // The admin port closes briefly while the node starts its log.
             Err(_) => {}
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -304,7 +304,6 @@ fn format_size(bytes: Option<u64>) -> String {
     or_dash(bytes.map(|bytes| format!("{} MiB", bytes >> 20)))
 }
 
-/// The cluster's time, and how it compares with the clocks of its machines.
 fn clock_text(status: ClusterStatus) -> String {
     let verdict = match (status.alarms.get("clock"), status.clock_lead_seconds) {
         (Some(alarm), _) => alarm.to_owned(),
@@ -319,14 +318,13 @@ fn clock_text(status: ClusterStatus) -> String {
     format!("wall time  {wall}\ncalendar   {calendar}\n{verdict}")
 }
 
-/// The shareholders, which the output calls "holders", and the number of write-offs.
+/// Formats the nodes that hold quota shares, and the number of write-offs.
 pub(super) fn share_holders_text(holders: &[u64], write_offs: u64) -> String {
     let nodes: Vec<String> = holders.iter().map(u64::to_string).collect();
     let nodes = if nodes.is_empty() { "none".to_owned() } else { nodes.join(", ") };
     format!("holders {nodes} · write-offs {write_offs}")
 }
 
-/// The cluster as a table, with one line for each node.
 fn as_text(status: &ClusterStatus, admin: &str) -> String {
     let ClusterStatus { node, state, term, applied, policy, .. } = status;
     if state == "waiting" {
@@ -358,7 +356,7 @@ fn as_text(status: &ClusterStatus, admin: &str) -> String {
     out
 }
 
-/// The column `shares` is left out unless the cluster has shareholders or write-offs.
+/// Formats the members. The `shares` column is omitted unless there are quota shares or write-offs.
 fn nodes_table(status: &ClusterStatus) -> String {
     const NUMBER_COLUMNS: [usize; 3] = [3, 4, 5];
 

@@ -1,5 +1,5 @@
-//! What the commands that speak the binary protocol share: the connection and the errors. Also the
-//! flag for TLS, which all commands that ask a server have.
+//! The connection setup and errors of the commands that use the binary protocol, and the TLS and
+//! token flags of all commands that call a server.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,11 +16,10 @@ use super::argument_error::ArgumentError;
 use super::fail;
 use super::wrong_address::{OtherProtocol, unreachable_server};
 
-/// Longest wait for an answer. It is longer than a gateway's, since a person would rather wait than
-/// try again.
+/// How long to wait for a response. This is longer than a gateway's deadline, because a person
+/// would rather wait than retry.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// Why a command cannot prove who it is.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CredentialsError {
     #[error("--tls {0}: {1}")]
@@ -50,10 +49,7 @@ pub(super) struct TlsArgs {
 }
 
 impl TlsArgs {
-    /// The settings for a connection. `None`: it does not speak TLS.
-    ///
-    /// # Errors
-    /// The certificates cannot be used.
+    /// Loads the TLS configuration, or returns `None` without `--tls`.
     pub(super) fn config(&self) -> Result<Option<Arc<ClientConfig>>, CredentialsError> {
         let Some(directory) = &self.directory else { return Ok(None) };
         let config = Credentials::read(directory).and_then(|found| found.client_config());
@@ -78,12 +74,9 @@ pub(super) struct TokenArgs {
 }
 
 impl TokenArgs {
-    /// Reads the token.
-    ///
-    /// # Errors
-    /// The file cannot be read.
+    /// Reads the token, or returns `None` if no file is configured.
     pub(super) fn read(&self) -> Result<Option<String>, CredentialsError> {
-        // The name of the variable before there were other tokens.
+        // The variable's former name is still accepted.
         let old = || std::env::var_os("TOLLKEEPER_ADMIN_TOKEN_FILE").map(PathBuf::from);
         let Some(file) = self.file.clone().or_else(old) else { return Ok(None) };
         let token = text_file::read(&file).map_err(|error| CredentialsError::Token(file, error))?;
@@ -91,17 +84,14 @@ impl TokenArgs {
     }
 }
 
-/// Why a command failed.
 pub(super) enum CommandError {
-    /// The caller must act: an argument does not fit the policy.
     BadArgument(ArgumentError),
     Credentials(CredentialsError),
-    /// The caller must act: the address is that of another port.
+    /// The address speaks another protocol.
     WrongPort {
         server: String,
         found: OtherProtocol,
     },
-    /// The client library failed; its error says who must act.
     Client(ClientError),
 }
 
@@ -127,8 +117,8 @@ impl CommandError {
     }
 }
 
-/// The end of the message for a name that the policy lacks. The binary protocol does not list
-/// names.
+/// Returns a hint to append to an error about an unknown name. The binary protocol cannot list the
+/// valid names.
 fn hint(error: &ClientError) -> &'static str {
     let ClientError::Refused(error) = error else { return "" };
     match error.code {
@@ -138,6 +128,7 @@ fn hint(error: &ClientError) -> &'static str {
     }
 }
 
+/// Runs `command` on a single-threaded runtime, and prints its error, if any.
 pub(super) fn block_on(command: impl Future<Output = Result<ExitCode, CommandError>>) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = match runtime {
@@ -148,8 +139,7 @@ pub(super) fn block_on(command: impl Future<Output = Result<ExitCode, CommandErr
 }
 
 impl ServerArgs {
-    /// Connects to the server. An error is reported as it is, and not replaced by
-    /// `when_unavailable`.
+    /// Connects to the server. The client reports errors instead of applying `when_unavailable`.
     pub(super) async fn connect(&self) -> Result<Client, CommandError> {
         let options = Options {
             client: concat!("tollkeeper-cli/", env!("CARGO_PKG_VERSION")).into(),
@@ -160,7 +150,7 @@ impl ServerArgs {
             ..Options::default()
         };
         Client::connect(&*self.server, options).await.map_err(|error| match error {
-            // If the very first field of the answer is wrong, the port speaks another protocol.
+            // If the first field of the response is invalid, the port speaks another protocol.
             ClientError::BadAnswer(error) if error.offset == 0 => CommandError::WrongPort {
                 server: self.server.clone(),
                 found: OtherProtocol::from_length(error.found),

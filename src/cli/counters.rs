@@ -1,4 +1,4 @@
-//! `tollkeeper report`, `adjust`, `set` and `reset`: change counters after the fact, over the
+//! `tollkeeper report`, `adjust`, `set` and `reset`, which change counters after the fact over the
 //! binary protocol.
 
 use std::process::ExitCode;
@@ -114,12 +114,13 @@ fn parse_units(text: &str) -> Result<i64, ArgumentError> {
     found.ok_or(ArgumentError::Units)
 }
 
+/// Parses a time to nanoseconds since the Unix epoch.
 fn parse_wall_nanos(text: &str) -> Result<u64, ArgumentError> {
     parse_time(text).map(|time| time.as_nanos().max(1)).ok_or(ArgumentError::Time)
 }
 
-/// Whether the server, such as one of 0.3.0, has rejected a trailer that only asks for details of
-/// the outcome.
+/// Whether an older server, such as 0.3.0, rejected a trailer that only requests details of the
+/// outcome.
 fn can_omit_trailer(error: &ClientError, trailer: Trailer<'_>) -> bool {
     matches!(error, ClientError::Refused(error) if error.code == Code::UnsupportedFlag)
         && trailer == Trailer::default()
@@ -175,6 +176,7 @@ impl SetArgs {
         self.run_as("set")
     }
 
+    /// Runs the command, using `word` as the verb in its output.
     fn run_as(self, word: &str) -> ExitCode {
         block_on(async {
             let prepared = self.request.prepare(&Costs::none()).await?;
@@ -193,8 +195,10 @@ impl Reset {
 }
 
 impl LimitArg {
-    /// The index of the limit in the handle, or `None` for all limits. The protocol takes one index
-    /// or all. So if a limit has several windows, the caller must name one.
+    /// Returns the position of `--limit` among the handle's limits, or `None` for all limits.
+    ///
+    /// The protocol selects either one index or all, so a limit with several windows must be
+    /// qualified by a window.
     fn index(&self, description: &Description) -> Result<Option<u16>, CommandError> {
         let Some(named) = &self.limit else { return Ok(None) };
 
@@ -226,8 +230,7 @@ impl LimitArg {
 }
 
 impl CheckSender {
-    /// Prints how many counters changed. `past` and `verb` are the command's word: "adjusted 1
-    /// counter", or "nothing to adjust".
+    /// Prints the result. `past` and `verb` name the operation, such as "charged" and "charge".
     fn print(&self, answer: &SetAnswer, past: &str, verb: &str) -> ExitCode {
         let effects = self.take_effects();
         for SkippedLimitReport { limit, message, .. } in &effects.skipped {

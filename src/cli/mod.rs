@@ -1,8 +1,10 @@
-//! The command line. Each command has a file of its own: it parses its arguments, asks a server or
-//! reads files, and prints text or JSON. This file lists the commands and has what all of them
-//! share.
+//! The command line. Each command has its own module, which parses its arguments, calls a server or
+//! reads files, and prints text or JSON.
+//!
+//! Output can contain untrusted text, so the helpers here escape control characters before
+//! printing.
 
-// What the commands share.
+// Shared by the commands.
 mod argument_error;
 mod connection;
 mod http;
@@ -12,7 +14,7 @@ mod request;
 mod shell;
 mod text;
 
-// Running a server, and watching it.
+// Running and monitoring a server.
 mod bench;
 mod demo;
 mod log_format;
@@ -41,20 +43,20 @@ mod history;
 mod identities;
 mod overrides;
 
-// Clusters and access.
+// Clusters and access control.
 mod cert;
 mod chart;
 mod cluster;
 mod members;
 mod principals;
 
-// Data.
+// Stored data.
 mod backup;
 mod log;
 mod redis;
 mod snapshot;
 
-// Help, advice after a mistake, and the names of old releases.
+// Help, hints for usage errors, and flags from older releases.
 mod help;
 mod legacy;
 mod manual;
@@ -154,7 +156,7 @@ enum CliCommand {
     Man(manual::Man),
 }
 
-/// Runs the command that the arguments name.
+/// Runs the command named by the process's arguments.
 pub(crate) fn run() -> ExitCode {
     let mut arguments = std::env::args_os().collect();
     let legacy_args = match legacy::LegacyArgs::rewrite(&mut arguments) {
@@ -209,7 +211,8 @@ pub(crate) fn run() -> ExitCode {
     }
 }
 
-/// Prints the help, or what is wrong with the arguments. An error may repeat one of them.
+/// Prints an error or help text from clap. An error can quote arguments, so control characters are
+/// escaped.
 fn report_usage_error(error: &clap::Error) -> ExitCode {
     let text = error.render().to_string();
     if !error.use_stderr() || crate::policy::printable_lines(&text) == text {
@@ -219,10 +222,10 @@ fn report_usage_error(error: &clap::Error) -> ExitCode {
     ExitCode::from(EXIT_FAILED)
 }
 
-/// Exit code of every failure other than a denial.
+/// The exit code for every failure other than a denial.
 const EXIT_FAILED: u8 = 2;
 
-/// Prints that a server cannot be reached and what to do about it.
+/// Prints a connection error, with a hint for the common causes.
 fn fail_unreachable(server: &str, error: &std::io::Error) -> ExitCode {
     use std::io::ErrorKind::{ConnectionRefused, NotFound, PermissionDenied, TimedOut};
     let is_socket = server.contains("unix:/");
@@ -239,24 +242,23 @@ fn fail_unreachable(server: &str, error: &std::io::Error) -> ExitCode {
     fail(&message)
 }
 
-/// Prints a warning on standard error.
 fn warn(message: &str) {
     let _ = print_lines(&mut std::io::stderr().lock(), &format!("tollkeeper: {message}"));
 }
 
-/// Prints an error message.
+/// Prints `message` to standard error, and returns the exit code for errors.
 fn fail(message: &str) -> ExitCode {
     let _ = print_lines(&mut std::io::stderr().lock(), &format!("tollkeeper: {message}"));
     ExitCode::from(EXIT_FAILED)
 }
 
-/// Prints a result. A closed pipe is not an error: its reader has seen enough.
+/// Prints `text` to standard output. Write errors, such as a closed pipe, are ignored.
 fn succeed(text: &str) -> ExitCode {
     let _ = print_lines(&mut std::io::stdout().lock(), text.trim_end());
     ExitCode::SUCCESS
 }
 
-/// Prints lines that may contain untrusted text, so that they cannot control the terminal.
+/// Writes each line of `text`, with control characters escaped.
 fn print_lines(out: &mut impl Write, text: &str) -> std::io::Result<()> {
     for line in text.split('\n') {
         writeln!(out, "{}", text::printable(line))?;

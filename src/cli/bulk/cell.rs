@@ -1,42 +1,40 @@
-//! One cell of a CSV file: how a text is written so that a spreadsheet leaves it alone, and how it
-//! is read again.
+//! Escapes CSV cells so that their text survives a round trip through a spreadsheet.
 //!
-//! | text | cell |
+//! | Text | Cell |
 //! | --- | --- |
-//! | one that a spreadsheet would run or convert | an apostrophe and the text: `'=1+1`, `'007` |
-//! | with spaces at its ends, or hidden characters | an apostrophe and a JSON string: `'" a\n"` |
-//! | any other | the text |
+//! | A spreadsheet would evaluate or convert it | An apostrophe and the text: `'=1+1`, `'007` |
+//! | Has padding or invisible characters | An apostrophe and a JSON string: `'" a\n"` |
+//! | Anything else | Unchanged |
 
 use std::borrow::Cow;
 
 use crate::policy::is_placeholder;
 use crate::policy::printable;
 
-/// A cell that begins with one of these is a formula.
+/// Characters that start a formula, including their full-width forms.
 const FORMULA_PREFIXES: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
 
-/// What spreadsheets save for a formula that failed.
+/// What spreadsheets save in place of a failed formula.
 const FORMULA_ERRORS: [&str; 8] =
     ["#N/A", "#REF!", "#NAME?", "#VALUE!", "#DIV/0!", "#NUM!", "#NULL!", "#ERROR!"];
 
-/// Spreadsheets know the months of their own language, and the first letters of each: English,
-/// German, French and Spanish.
+/// Month names in English, German, French and Spanish. Spreadsheets recognize the names of their
+/// locale, and abbreviations of them.
 const MONTHS: &str = "january february march april may june july august september october november december \
     januar februar märz mrz mai juni juli oktober dezember \
     janvier février mars avril juin juillet août septembre octobre novembre décembre \
     enero febrero marzo abril mayo junio julio agosto septiembre octubre noviembre diciembre";
 
-/// What is left of a character that a program could not read.
 const REPLACEMENT_CHAR: char = char::REPLACEMENT_CHARACTER;
 
-/// Spreadsheets save a number with more digits as 1.23457E+11.
+/// Spreadsheets save longer integers in scientific notation, which loses digits.
 const DIGITS_MAX: usize = 11;
 
-/// A spreadsheet has put something else in the place of a name or a key.
+/// A cell whose original text was lost by a spreadsheet.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct MangledCell;
 
-/// Adds a text to a line of CSV.
+/// Appends `text` to `line` as one cell, escaped and quoted as needed.
 pub(in crate::cli) fn write(text: &str, line: &mut String) {
     let is_short_number = is_digits(text) && text.len() <= DIGITS_MAX && !text.starts_with('0');
     let is_odd = trim(text) != text || printable(text) != text || text.contains(REPLACEMENT_CHAR);
@@ -59,14 +57,14 @@ pub(in crate::cli) fn write(text: &str, line: &mut String) {
     }
 }
 
-/// Where semicolons separate cells, a formula may begin after one.
+/// Whether a spreadsheet that splits cells at semicolons would find a formula inside `text`.
 fn hides_formula(text: &str) -> bool {
     text.split(';')
         .skip(1)
         .any(|rest| rest.trim_start_matches([' ', '"']).starts_with(FORMULA_PREFIXES))
 }
 
-/// The text of a cell.
+/// Reverses the escaping of `write`, and unwraps `="text"`. The CSV quotes must already be removed.
 pub(super) fn read(cell: &str) -> Cow<'_, str> {
     let cell = trim(cell);
     if let Some(rest) = cell.strip_prefix('\'') {
@@ -76,12 +74,13 @@ pub(super) fn read(cell: &str) -> Cow<'_, str> {
         return serde_json::from_str::<String>(rest).map_or(Cow::Borrowed(cell), Cow::Owned);
     }
 
-    // Other programs protect a number as `="007"`.
+    // Other programs write `="007"` to protect a number.
     let inner = cell.strip_prefix("=\"").and_then(|rest| rest.strip_suffix('"'));
     Cow::Borrowed(inner.filter(|inner| !inner.contains('"')).unwrap_or(cell))
 }
 
-/// Checks that a cell with a name or a key is not what a spreadsheet has made of one.
+/// Rejects a name or key that a spreadsheet has evidently mangled. An escaped number or formula
+/// error passes.
 pub(super) fn check(cell: &str) -> Result<(), MangledCell> {
     let cell = trim(cell);
     let is_ruined = is_formatted_number(cell)
@@ -90,13 +89,12 @@ pub(super) fn check(cell: &str) -> Result<(), MangledCell> {
     if is_ruined { Err(MangledCell) } else { Ok(()) }
 }
 
-/// A cell without its padding.
+/// Trims whitespace, byte order marks and zero-width spaces.
 pub(super) fn trim(cell: &str) -> &str {
     cell.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}'))
 }
 
-/// Whether a text needs an apostrophe: it is a formula, a number, a date or a truth value, or it
-/// would not be read as it is.
+/// Whether a spreadsheet or an import would read `text` as something other than plain text.
 fn needs_escape(text: &str) -> bool {
     text.starts_with(FORMULA_PREFIXES)
         || text.starts_with('\'')
@@ -107,14 +105,14 @@ fn needs_escape(text: &str) -> bool {
         || is_textual_date(text)
 }
 
-/// `007`, `1e5`, `$3.50` or `10/7`.
+/// Whether `text` could be converted to a number or date, like `007`, `1e5`, `$3.50` or `10/7`.
 fn looks_like_number(text: &str) -> bool {
     text.chars().all(|c| c.is_ascii_digit() || ".,:/-+eE%$€£() ".contains(c))
         && text.contains(|c: char| c.is_ascii_digit())
         && !text.starts_with(['e', 'E'])
 }
 
-/// `Oct 7`, `7-Oct-26`, `MARCH1` or `3 PM`.
+/// Whether `text` could be converted to a date or time, like `Oct 7`, `MARCH1` or `3 PM`.
 fn is_textual_date(text: &str) -> bool {
     let mut words =
         text.split(|letter: char| !letter.is_alphabetic()).filter(|word| !word.is_empty());
@@ -130,7 +128,7 @@ fn is_date_word(word: &str) -> bool {
     is_month || ["am", "pm", "st", "nd", "rd", "th"].contains(&&*word)
 }
 
-/// `1.23E+15`, `42.0` or `1,234`.
+/// Whether `text` has a form such as `1.23E+15`, `42.0` or `1,234`.
 fn is_formatted_number(text: &str) -> bool {
     if !text.starts_with(|c: char| c.is_ascii_digit()) {
         return false;

@@ -1,7 +1,7 @@
-//! Finds out what the names in the header of a file stand for.
+//! Maps the names in a CSV header or JSON object to the columns of an import.
 //!
-//! In the header `API Key,customer_id,email`, the first name stands for `api_key`. The second needs
-//! `--column account=customer_id`, and the third `--ignore email`.
+//! For example, in the header `API Key,customer_id,email`, the first name matches `api_key`. The
+//! second needs `--column account=customer_id`, and the third `--ignore email`.
 
 use std::str::FromStr;
 
@@ -11,7 +11,6 @@ use super::cell;
 use super::csv::CsvError;
 use super::problems::redact;
 
-/// What is wrong with the names in a header, or in a line of JSON.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HeaderError {
     #[error(transparent)]
@@ -26,31 +25,28 @@ pub(super) enum HeaderError {
     MissingColumn(String),
 }
 
-/// The columns that a file may have.
+/// The columns that an import accepts.
 pub(super) struct Columns {
-    /// Those of this kind of record.
+    /// The built-in columns of the record kind.
     pub(super) fixed: &'static [&'static str],
-    /// The columns that every export has. A header with all of them is treated as an export's.
+    /// The columns that every export has, used to recognize an exported file.
     pub(super) exported: &'static [&'static str],
-    /// The fixed columns that are read only from an export, or if `--column` names them.
+    /// Columns that are skipped unless `--column` names them or the file is an export.
     pub(super) opt_in: Vec<&'static str>,
-    /// Attributes of the policy, whose names may head a column too.
+    /// Columns named after the policy's attributes.
     pub(super) attributes: Vec<String>,
-    /// Those that the operator wants to be skipped.
     pub(super) ignored: Vec<String>,
-    /// Whether unknown ones are skipped too.
     pub(super) ignores_others: bool,
     pub(super) mappings: Vec<ColumnMapping>,
 }
 
-/// A column that has another name in the file.
+/// One `--column COLUMN=NAME_IN_FILE` argument.
 #[derive(Clone)]
 pub(super) struct ColumnMapping {
     pub(super) column: String,
     pub(super) in_file: String,
 }
 
-/// What is wrong with a `--column`.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ColumnMappingError {
     #[error("write COLUMN=NAME_IN_FILE, such as account=customer_id")]
@@ -68,17 +64,18 @@ impl FromStr for ColumnMapping {
     }
 }
 
-/// What a name in a header stands for.
+/// How one column of the file is treated.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Column<'c> {
     Known(&'c str),
     Ignored,
-    /// One of [`Columns::opt_in`] that is not read. Unlike an ignored column, it causes a warning.
+    /// An opt-in column that was not requested. Skipping it raises a warning.
     Skipped(&'c str),
+    /// A column with no name, whose cells must be empty.
     Unnamed,
 }
 
-/// Compares names without regard to case, spaces, `_` and `-`, so `API Key` is like `api_key`.
+/// Compares names, ignoring case, whitespace, `_` and `-`.
 fn names_match(one: &str, other: &str) -> bool {
     fn normalized_chars(name: &str) -> impl Iterator<Item = char> {
         let counts = |letter: &char| !letter.is_whitespace() && !matches!(letter, '_' | '-');
@@ -96,7 +93,6 @@ impl Columns {
         self.names().collect::<Vec<_>>().join(", ")
     }
 
-    /// Checks what the operator has renamed.
     pub(super) fn validate_mappings(&self) -> Result<(), ColumnMappingError> {
         let unknown = self
             .mappings
@@ -110,9 +106,10 @@ impl Columns {
         })
     }
 
+    /// Looks up a name from the file. Returns `None` if the name is unknown.
     fn find(&self, name: &str) -> Option<Column<'_>> {
-        // If two files were joined, the second header may begin with a byte order mark. The CSV
-        // reader then takes the quotes of its first name for text, so they are removed here.
+        // In concatenated files, a later header can start with a byte order mark. The CSV reader
+        // then leaves the quotes around its first name.
         let name = cell::trim(name).trim_matches('"');
         if let Some(column_mapping) =
             self.mappings.iter().find(|column_mapping| names_match(&column_mapping.in_file, name))
@@ -124,6 +121,8 @@ impl Columns {
             .names()
             .find(|known| *known == name)
             .or_else(|| self.names().find(|known| names_match(known, name)));
+        // If `--column` reads this column from elsewhere, the file's column of that name is
+        // ignored.
         let is_replaced =
             self.mappings.iter().any(|column_mapping| Some(&*column_mapping.column) == known);
         if is_replaced || self.ignored.iter().any(|ignored| names_match(ignored, name)) {
@@ -132,7 +131,6 @@ impl Columns {
         known.map(Column::Known).or(name.is_empty().then_some(Column::Unnamed))
     }
 
-    /// Like [`Self::find`], but applies `--ignore-others`.
     fn find_or_ignore(&self, name: &str) -> Option<Column<'_>> {
         match self.find(name) {
             None | Some(Column::Unnamed) if self.ignores_others => Some(Column::Ignored),
@@ -144,13 +142,12 @@ impl Columns {
         self.find_or_ignore(name) == Some(Column::Ignored)
     }
 
-    /// Whether a header has all columns of an export, even if some of them are ignored.
+    /// Whether `names` includes every column of an export. Ignored columns count too.
     fn is_export<'n>(&self, names: impl Iterator<Item = &'n str> + Clone) -> bool {
         let names = names.map(|name| cell::trim(name).trim_matches('"'));
         self.exported.iter().all(|exported| names.clone().any(|name| names_match(exported, name)))
     }
 
-    /// Marks the [opt-in](Self::opt_in) columns of a header that must not be read.
     fn skip_opt_in(&self, header: &mut [Option<Column<'_>>]) {
         for column in header {
             if let Some(Column::Known(name)) = *column
@@ -162,8 +159,8 @@ impl Columns {
         }
     }
 
-    /// Whether a row after `header` is the header of another file that was joined to it: it names
-    /// all columns of `header` again, or it has nothing but names of columns.
+    /// Whether `cells` is the header of a concatenated file: it repeats all known columns of
+    /// `header`, or consists only of column names.
     pub(super) fn is_header(&self, cells: &[String], header: &[Column<'_>]) -> bool {
         let is_known = |column: &Column<'_>| matches!(column, Column::Known(_));
         let has_name =
@@ -177,7 +174,7 @@ impl Columns {
         has_only_names && known.count() > 1
     }
 
-    /// The column of each name, or all that is wrong with the names.
+    /// Returns the column for each name, or all errors in the names.
     pub(super) fn resolve<'n>(
         &self,
         names: impl Iterator<Item = &'n str> + Clone,
@@ -187,7 +184,8 @@ impl Columns {
             self.skip_opt_in(&mut found);
         }
 
-        // A line without any known name may be data with a secret, so the error repeats none of it.
+        // A line with no known name may be data that contains a secret, so the error does not quote
+        // it.
         if !found.iter().any(|column| matches!(column, Some(Column::Known(_)))) {
             return Err(vec![HeaderError::NoHeader { known: self.listed_names() }]);
         }
@@ -211,7 +209,7 @@ impl Columns {
         HeaderError::Unknown { number, name: redact(name).to_owned(), help }
     }
 
-    /// What is wrong if a header lacks a name that the operator has given.
+    /// Returns an error if `--column` names a column that `header` lacks.
     pub(super) fn missing_column_error(&self, header: &[Column<'_>]) -> Option<HeaderError> {
         let missing = self
             .mappings

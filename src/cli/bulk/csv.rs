@@ -1,29 +1,28 @@
-//! Splits CSV into records and cells. Finds the separator, and refuses quotes that would swallow
-//! other records.
+//! Splits CSV text into records and cells. Detects the separator, and rejects unbalanced quotes,
+//! which would swallow later records.
 
 use csv_core::{ReadFieldResult, Reader, ReaderBuilder};
 
 use super::cell::trim;
 use super::encoding::count_line_endings;
 
-/// The last of these wins if they are equally frequent in the header.
+/// In a tie, the later separator wins.
 const SEPARATORS: [u8; 4] = *b"|\t;,";
 
-/// The most bytes of a cell. A key has at most 64 KiB.
+/// Large enough for a key, which has at most 64 KiB.
 const CELL_BYTES_MAX: usize = 128 << 10;
 
-/// The most bytes of a record, and of a line of JSON, not counting the values of ignored columns.
-/// This bounds the memory that parsing a line takes.
+/// The maximum size of a CSV record or JSON line, excluding ignored columns. This bounds the memory
+/// used to parse a line.
 pub(super) const LINE_BYTES_MAX: usize = 1 << 20;
 
-/// A cell of an ignored column is truncated to this length. The prefix is enough to recognize a
-/// blank row or another header.
+/// Cells of ignored columns are truncated to this length, which is enough to recognize a blank row
+/// or another header.
 const IGNORED_CELL_BYTES_MAX: usize = 1 << 10;
 
-/// The most cells of a record: the columns of a spreadsheet.
+/// The maximum number of columns in a spreadsheet.
 const CELLS_MAX: usize = 16_384;
 
-/// Why a record cannot be divided into cells.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CsvError {
     #[error("a quote is not closed, or text follows it; write a quote in a cell as \"\"")]
@@ -36,30 +35,30 @@ pub(super) enum CsvError {
     TooManyCells,
 }
 
-/// One record that is not blank.
 pub(super) struct CsvRecord {
-    /// The line in which it begins.
+    /// The line on which the record starts, counted from 1.
     pub(super) line: u64,
-    /// After an error there are no more records.
     pub(super) cells: Result<Vec<String>, CsvError>,
-    /// Whether the text ends without ending its line.
+    /// Whether the file ends without a line ending after this record.
     pub(super) is_unterminated: bool,
 }
 
-/// The records of a text.
+/// An iterator over the non-blank records of a CSV file. It ends after the first error.
 pub(super) struct CsvRecords<'t> {
     rest: &'t str,
-    /// The line in which `rest` begins.
+    /// The line on which `rest` starts.
     line: u64,
     reader: Reader,
     separator: char,
+    /// A scratch buffer for the current cell.
     cell: Vec<u8>,
-    /// For each column of the current header, whether it is ignored.
+    /// Whether each column is ignored. The caller sets this after reading a header.
     pub(super) is_ignored: Vec<bool>,
 }
 
 impl<'t> CsvRecords<'t> {
-    /// Skips what comes before the header: blank lines, comments, and Excel's `sep=;`.
+    /// Skips any blank lines, `#` comments and `sep=` line before the header. Without a `sep=`
+    /// line, the separator is inferred from the header.
     pub(super) fn new(text: &'t str) -> Self {
         let mut rest = text;
         let mut stated_separator = None;
@@ -72,7 +71,7 @@ impl<'t> CsvRecords<'t> {
                 {
                     stated_separator = Some(*separator);
                 }
-                // A header may begin with a column for the numbers of the rows.
+                // A `#` followed by a separator is a column of row numbers, not a comment.
                 [b'#', rest @ ..]
                     if !rest.first().is_some_and(|next| SEPARATORS.contains(next)) => {}
                 _ if trim(first).is_empty() && !rest.is_empty() => {}
@@ -92,7 +91,6 @@ impl<'t> CsvRecords<'t> {
         }
     }
 
-    /// Bytes of the text that are still to be read.
     pub(super) fn bytes_left(&self) -> usize {
         self.rest.len()
     }
@@ -102,7 +100,8 @@ impl<'t> CsvRecords<'t> {
         let mut counted_bytes = 0;
         while cells.len() < CELLS_MAX {
             let bytes_before = self.rest.len();
-            // A quote counts only as the first character of its cell.
+            // `csv_core` recognizes a quote only at the start of a cell, so skip any padding before
+            // it.
             let is_padding = |c| matches!(c, ' ' | '\t' | '\u{feff}') && c != self.separator;
             let unpadded = self.rest.trim_start_matches(is_padding);
             if unpadded.starts_with('"') {
@@ -116,7 +115,7 @@ impl<'t> CsvRecords<'t> {
                 return Err(CsvError::UnclosedQuote);
             }
             if result == ReadFieldResult::InputEmpty {
-                // Empty input tells the reader that the text has ended.
+                // Empty input signals the end of the file to `csv_core`.
                 (result, _, _) = self.reader.read_field(&[], &mut []);
             }
 
@@ -176,7 +175,8 @@ fn most_frequent_separator(header: &str) -> u8 {
     SEPARATORS.into_iter().max_by_key(count).unwrap_or(b',')
 }
 
-/// Whether a cell that begins with a quote ends with one, and has only pairs of them in between.
+/// Whether `raw`, which starts with a quote, ends with one and doubles every quote in between.
+/// `csv_core` does not check this.
 fn is_well_quoted(raw: &str) -> bool {
     let inner = raw[1..].trim_end().strip_suffix('"');
     inner.is_some_and(|inner| inner.split("\"\"").all(|part| !part.contains('"')))

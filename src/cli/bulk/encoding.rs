@@ -1,14 +1,15 @@
-//! Turns the bytes of a file into text, in whichever encoding a spreadsheet or a shell saved it.
+//! Detects a file's encoding (UTF-8, UTF-16 or Windows-1252) and decodes it.
 
-/// What the bytes from 0x80 to 0x9F are in Windows-1252. All others are their own code points.
+/// The characters for the bytes 0x80 to 0x9F, with `\0` for undefined bytes. Every other byte
+/// equals its code point.
 const WINDOWS_1252: &str = "€\0‚ƒ„…†‡ˆ‰Š‹Œ\0Ž\0\0‘’“”•–—˜™š›œ\0žŸ";
 
-/// The most bytes in a row that are not ASCII, in a Western language. Other scripts have more.
+/// Western languages rarely have longer runs of non-ASCII bytes, so a longer run suggests another
+/// encoding.
 const NON_ASCII_RUN_MAX: usize = 2;
 
 const SAVE_AS_HINT: &str = "save it as CSV UTF-8";
 
-/// Why the bytes of a file are no text that can be read.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum EncodingError {
     #[error("it is a workbook or an archive; {SAVE_AS_HINT}")]
@@ -23,27 +24,27 @@ pub(super) enum EncodingError {
     InvalidUtf16,
 }
 
-/// The text of a file.
 #[derive(Debug)]
 pub(super) struct DecodedText {
     pub(super) text: String,
-    /// The first line that is not UTF-8, if the file was taken for Windows-1252.
+    /// Set if the file was decoded as Windows-1252.
     pub(super) first_non_utf8_line: Option<u64>,
 }
 
-/// Reads UTF-8, UTF-16 or Windows-1252. A byte order mark stays in the text.
+/// Decodes a file's contents. A byte order mark is kept in the text.
 pub(super) fn decode(bytes: Vec<u8>) -> Result<DecodedText, EncodingError> {
     let text = match bytes[..] {
-        // These are the signatures of ZIP (.xlsx) and of older Office files (.xls).
+        // The magic numbers of ZIP (.xlsx) and of older Office files (.xls).
         [b'P', b'K', 3, 4, ..] | [0xD0, 0xCF, 0x11, 0xE0, ..] => {
             return Err(EncodingError::Workbook);
         }
-        // This is the signature of gzip.
+        // The magic number of gzip.
         [0x1F, 0x8B, ..] => return Err(EncodingError::Compressed),
         [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => {
             return Err(EncodingError::Utf32);
         }
-        // Without a mark, the zeros in two characters of ASCII give UTF-16 away.
+        // Without a byte order mark, UTF-16 is recognized by the zero bytes of two ASCII
+        // characters.
         [0xFF, 0xFE, ..] | [1..=0x7F, 0, 1..=0x7F, 0, ..] => {
             decode_utf16(&bytes, u16::from_le_bytes)?
         }
@@ -65,7 +66,7 @@ pub(super) fn decode(bytes: Vec<u8>) -> Result<DecodedText, EncodingError> {
     Ok(DecodedText { text, first_non_utf8_line: None })
 }
 
-/// How many lines end in these bytes, with LF, CRLF or CR.
+/// Counts LF, CRLF and lone CR as one line ending each.
 pub(super) fn count_line_endings(bytes: &[u8]) -> u64 {
     let ends = |&(at, byte): &(usize, &u8)| {
         *byte == b'\n' || (*byte == b'\r' && bytes.get(at + 1) != Some(&b'\n'))
@@ -79,7 +80,7 @@ fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, Encodi
     text.map_err(|_| EncodingError::InvalidUtf16)
 }
 
-/// `None` if the bytes look like another code page, or like a mix with UTF-8.
+/// Returns `None` if the bytes look like another code page, or are partly UTF-8.
 fn decode_windows_1252(bytes: &[u8]) -> Option<String> {
     let is_other_encoding = |run: &[u8]| {
         run.len() > NON_ASCII_RUN_MAX || (!run.is_empty() && std::str::from_utf8(run).is_ok())

@@ -1,5 +1,7 @@
-//! `identity export` and `override export`. Nothing is written before the server has listed all
-//! records, so a failure never leaves half an export.
+//! The `export` subcommands, which write records in a format that `import` reads back.
+//!
+//! All records are fetched before anything is written, so a server error never leaves a partial
+//! export.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
@@ -41,12 +43,11 @@ enum Format {
     Jsonl,
 }
 
-/// One record as text.
+/// A formatted record.
 struct Line {
-    /// Lines are sorted by this.
     sort_key: u64,
     text: Box<str>,
-    /// How many cells it has for [`RecordKind::OPTIONAL`].
+    /// How many optional columns `text` includes.
     optional_cells: u8,
 }
 
@@ -71,7 +72,8 @@ impl ExportArgs {
 
         match replace_file(&self.path, write) {
             Err(error) => fail(&format!("cannot write {name}: {error}")),
-            // A path such as /dev/stdout gets no summary, which would end up among the records.
+            // Print no summary for a path such as `/dev/stdout`, where it would mix with the
+            // records.
             Ok(()) if !self.path.is_file() => ExitCode::SUCCESS,
             Ok(()) if self.node.json => {
                 succeed(&json!({ "file": name, "rows": lines.len() }).to_string())
@@ -88,6 +90,7 @@ impl ExportArgs {
         self.format.unwrap_or(if is_json { Format::Jsonl } else { Format::Csv })
     }
 
+    /// Fetches and formats all records, sorted so that the output is deterministic.
     fn list<K: RecordKind>(&self, format: Format) -> Result<Vec<Line>, ServerError> {
         let mut server = BatchClient::new(&self.node, K::PATH)?;
         let no_author = "";
@@ -105,7 +108,6 @@ impl ExportArgs {
             lines.push(Line { sort_key, text: text.as_str().into(), optional_cells });
         })?;
 
-        // Two exports of the same records are equal, so that they can be compared.
         lines.sort_unstable_by(|a, b| (a.sort_key, &a.text).cmp(&(b.sort_key, &b.text)));
         Ok(lines)
     }
@@ -126,6 +128,7 @@ fn json_line<'n>(names: impl Iterator<Item = &'n str>, values: &[Value]) -> Stri
     printable(&Value::Object(fields).to_string()).into_owned()
 }
 
+/// Writes the lines. In CSV, each line is padded to the last optional column that any line uses.
 fn write<K: RecordKind>(lines: &[Line], format: Format, out: &mut dyn Write) -> io::Result<()> {
     let mut out = BufWriter::with_capacity(64 << 10, out);
     let rare_cells = match format {
@@ -134,7 +137,8 @@ fn write<K: RecordKind>(lines: &[Line], format: Format, out: &mut dyn Write) -> 
     };
 
     if format == Format::Csv {
-        // Excel needs the mark to read UTF-8, but many scripts stumble over it.
+        // Excel needs a byte order mark to recognize UTF-8, but it breaks many scripts, so it is
+        // written only if necessary.
         let bom = if lines.iter().all(|line| line.text.is_ascii()) { "" } else { "\u{feff}" };
         let names: Vec<_> =
             K::EXPORTED.iter().chain(&K::OPTIONAL[..rare_cells.into()]).copied().collect();
@@ -152,15 +156,15 @@ fn write<K: RecordKind>(lines: &[Line], format: Format, out: &mut dyn Write) -> 
     out.flush()
 }
 
-/// Writes a file beside its place, and renames it once it is on disk.
+/// Replaces the file at `path` atomically, following symlinks and keeping its permissions. A new
+/// file is readable only by its owner.
 fn replace_file(path: &Path, write: impl Fn(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
     let old = fs::metadata(path).ok();
-    // A pipe or a device is written directly, because renaming would replace it with a file.
+    // Write directly to a pipe or device, because a rename would replace it with a regular file.
     if old.as_ref().is_some_and(|old| !old.is_file()) {
         return write(&mut OpenOptions::new().write(true).open(path)?);
     }
 
-    // A symbolic link stays too: the file that it points to is replaced.
     let path = if old.is_some() { fs::canonicalize(path)? } else { std::path::absolute(path)? };
     let unfinished = path.with_added_extension(format!("{}.tmp", std::process::id()));
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&unfinished)?;
@@ -174,7 +178,6 @@ fn replace_file(path: &Path, write: impl Fn(&mut dyn Write) -> io::Result<()>) -
     File::open(path.parent().unwrap_or(&path))?.sync_all()
 }
 
-/// The new file gets the permissions of the `old` one.
 fn write_and_sync(
     file: &mut File,
     old: Option<fs::Metadata>,

@@ -1,4 +1,4 @@
-//! The columns of a file of grants.
+//! Import and export of prepaid credit grants.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,6 @@ use super::rows::Row;
 use super::server::{BatchClient, ServerError, progress_bar};
 use super::values::{ExpiryCell, parse_bool};
 
-/// Grants of prepaid credits.
 pub(in crate::cli) struct Grants;
 
 impl RecordKind for Grants {
@@ -35,7 +34,8 @@ impl RecordKind for Grants {
 
     fn parse_row(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, RecordError> {
         let is_exported = is_exported(&row);
-        // An attribute's cell stays in the row, and becomes part of the key.
+        // Outside an export, a column named after one of the policy's attributes stays in the row
+        // and becomes part of the key.
         let unless_attribute = |row: &mut Row<'_>, column| {
             if !is_exported && scope.has_attribute(column) {
                 Ok(None)
@@ -149,7 +149,8 @@ impl RecordKind for Grants {
     }
 }
 
-/// Whether a row has the shape of an export's: all of its columns, with any customer in `key`.
+/// Whether `row` looks like part of an export: it has all exported columns, and any customer is in
+/// `key`.
 fn is_exported(row: &Row<'_>) -> bool {
     let cell = |column: &str| row.cells.iter().find(|(name, _)| *name == column);
     let is_filled = |column| cell(column).is_some_and(|(_, text)| !text.is_empty());
@@ -168,13 +169,13 @@ fn is_revoked(row: &mut Row<'_>) -> Result<bool, RecordError> {
     row.take("revoked").map_or(Ok(false), |text| parse_bool(&text).ok_or(RecordError::Revoked))
 }
 
-/// Orders the grants, and puts the debt on one, so that an import arrives at the same balance.
+/// Orders the grants and assigns the debt to one of them, so that an import reproduces the balance.
 ///
-/// An imported grant is open until its revocation. So revoked ones come first, where they neither
-/// exceed the maximum of open grants nor pay the debt, which comes last.
+/// An imported grant is open until its revocation is applied. Revoked grants therefore come first,
+/// where they neither exceed the maximum of open grants nor pay off the debt, which comes last.
 ///
-/// The debt is added to the `used` of a grant that is used up: a grant of 100 and a debt of 30 give
-/// a `used` of 130. If there is no such grant, the debt is returned, for the column `debt`.
+/// A fully used grant carries the debt in `used`: a grant of 100 with a debt of 30 has a `used`
+/// of 130. If there is no such grant, the debt is returned, for the `debt` column of the last row.
 fn prepare_for_import(statement: &mut CreditStatement) -> Option<u64> {
     let CreditStatement { grants, debt, hash, .. } = statement;
     grants.sort_by_key(|grant| grant.revoked_at.is_none());
@@ -196,18 +197,19 @@ fn prepare_for_import(statement: &mut CreditStatement) -> Option<u64> {
     if used_up.is_some() {
         carrier.breakdown.used = carrier.breakdown.granted.saturating_add(*debt);
     } else if carrier.revoked_at.is_some() {
-        // Otherwise it would pay the debt before its revocation is imported.
+        // Without this, the grant would pay off the debt before its revocation is imported.
         carrier.refunded = Some(carrier.breakdown.granted);
     }
     grants.push(carrier);
     used_up.is_none().then_some(*debt)
 }
 
-/// The fields of an object in the order of the columns, with `null` for those that it lacks.
+/// Returns the object's fields in column order, with null for missing fields.
 fn column_values(fields: &Value) -> Vec<Value> {
     Grants::COLUMNS.iter().map(|column| fields[column].clone()).collect()
 }
 
+/// Returns the cells of a grant, in the order of `Grants::COLUMNS`.
 fn cells(statement: &CreditStatement, grant: &GrantReport, debt: Option<u64>) -> [Value; 11] {
     let key = if !statement.named {
         Value::Object(Map::from_iter([(HASH.to_owned(), Value::from(statement.hash.as_str()))]))

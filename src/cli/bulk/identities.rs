@@ -1,5 +1,5 @@
-//! The columns of a file of identities. A row without an identity has the tier or other attributes
-//! of an account.
+//! Import and export of identities. A row without an identity sets the tier or attributes of an
+//! account.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -15,7 +15,6 @@ use super::rows::Row;
 use super::server::{BatchClient, ServerError, progress_bar};
 use super::values::Ambiguity;
 
-/// Identities, and the tiers of their accounts.
 pub(in crate::cli) struct Identities;
 
 impl RecordKind for Identities {
@@ -41,7 +40,7 @@ impl RecordKind for Identities {
             return skip_or_reject(scope, RecordError::Missing("account"));
         }
 
-        // The other columns have the names of attributes.
+        // The remaining cells are named after attributes.
         let mut rows = Vec::new();
         for (name, value) in row.cells.iter().filter(|(_, value)| !value.is_empty()) {
             let attribute = Some((*name).to_owned());
@@ -76,6 +75,7 @@ impl RecordKind for Identities {
             write(0, &cells.map(Value::from).collect::<Vec<_>>());
         })?;
 
+        // An account's tier needs its own row only if no identity row has stated it.
         list(server, scope, Some(ACCOUNT), |record| {
             if !written_tiers.contains(&digest((&record.api, &record.account))) {
                 write(
@@ -110,7 +110,7 @@ impl RecordKind for Identities {
         });
 
         let mut surplus = Surplus::default();
-        // The accounts of identities that the file cannot have keep their tiers.
+        // Accounts that have an identity outside the file's columns keep their tier and attributes.
         let mut spared = HashSet::new();
         if has_identities {
             list(server, scope, None, |identity| {
@@ -156,12 +156,11 @@ impl RecordKind for Identities {
     }
 }
 
-/// Skips a row that lacks its account or identity, or refuses it.
 fn skip_or_reject(scope: &Scope, error: RecordError) -> Result<Vec<Record>, RecordError> {
     if scope.skips_incomplete { Ok(Vec::new()) } else { Err(error) }
 }
 
-/// The first column for an identity, if the row has such columns and all are empty.
+/// Returns the name of the first identity column if the row has such columns and all are empty.
 fn missing_identity<'c>(row: &Row<'c>, scope: &Scope) -> Option<&'c str> {
     let mut identities =
         row.cells.iter().filter(|(name, _)| !scope.account_attributes.contains(*name));
@@ -179,7 +178,7 @@ fn to_record(row: IdentityRow, scope: &Scope) -> Record {
     Record { json: json(&row), content_digest, tier_digest: row.tier.map(digest), ambiguity }
 }
 
-/// The row of a batch that removes an identity, or an attribute of an account.
+/// Returns the batch row that removes an identity or an account attribute.
 fn removal_row(api: String, attribute: String, hash: String) -> String {
     json(&IdentityRow {
         api: Some(api),
@@ -199,6 +198,8 @@ fn tier_removal_row(api: String, account: String) -> String {
     })
 }
 
+/// Visits all identities, or with `attribute`, the accounts' tiers (`ACCOUNT`) or attributes
+/// (`ACCOUNT_ATTRIBUTES`).
 fn list(
     server: &mut BatchClient<'_>,
     scope: &Scope,

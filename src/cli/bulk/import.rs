@@ -1,5 +1,4 @@
-//! `identity import` and `override import`: checks a whole file, then makes its changes, and says
-//! what came of it.
+//! The `import` subcommands: validate a file, apply the changes in batches, and report the result.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read};
@@ -24,16 +23,16 @@ use super::record_kind::{RecordError, RecordKind, Removals, Scope, Surplus, Surp
 use super::rows::Rows;
 use super::server::{Batch, BatchClient, ServerError, progress_bar};
 
-/// The most bytes of a file. It is kept in memory, so both readings see the same.
+/// The whole file is held in memory, so that both passes see the same contents.
 const FILE_BYTES_MAX: u64 = 1 << 30;
 
-/// `--replace` may remove so many records even if they are more than a tenth.
+/// By default, `--replace` may remove this many records even if that exceeds a tenth, but no more
+/// than half.
 const REMOVALS_ALWAYS_ALLOWED: usize = 10;
 
-/// The text of a report shows its first counts even if they are zero.
+/// The summary shows this many leading counts even if they are 0.
 const COUNTS_ALWAYS_SHOWN: usize = 4;
 
-/// Why an import has stopped.
 #[derive(Debug, thiserror::Error)]
 enum ImportError {
     #[error("cannot read {file}: {error}")]
@@ -51,7 +50,6 @@ enum ImportError {
          file is complete, allow more with --max-removals"
     )]
     TooManyRemovals { removals: usize, all: usize, what: String, allowed: usize },
-    /// The server has given this reason.
     #[error("{0}")]
     NoCapacity(String),
     #[error(transparent)]
@@ -92,22 +90,22 @@ pub(in crate::cli) struct ImportArgs {
     node: AdminClient,
 }
 
-/// How far an import has come.
+/// How far an import got, which is reported even if the import fails.
 #[derive(Default)]
 struct ImportProgress<'c> {
     plan: Plan<'c>,
     surplus: Surplus,
-    /// Whether the counts of the plan are complete.
+    /// Whether `plan` and `surplus` are complete.
     is_planned: bool,
-    /// Rows and removals that the server has confirmed.
+    /// The number of changes, including removals, that the server has acknowledged.
     applied: usize,
-    /// Those of a batch that failed.
+    /// The number of changes that were sent but not acknowledged.
     in_doubt: usize,
-    /// The line of the last row that the server has confirmed.
+    /// All rows up to and including this line have been applied.
     applied_to_line: Option<u64>,
 }
 
-/// The text of a file, or of standard input. Messages call it `name`.
+/// Reads and decodes a file or standard input. `name` is used in warnings.
 pub(super) fn read_text(path: &Path, name: &str) -> io::Result<String> {
     let source: Box<dyn Read> = if path.as_os_str() != STDIO_PATH {
         Box::new(File::open(path)?)
@@ -159,7 +157,6 @@ impl ImportArgs {
         self.report(&import, result)
     }
 
-    /// Reads the file, and asks the server about its policy.
     fn prepare<K: RecordKind>(
         &self,
         author: &str,
@@ -198,7 +195,7 @@ impl ImportArgs {
         }
 
         if plan.to_send.is_empty() {
-            // An export of nothing in JSON lines is empty. It stands for all records.
+            // An empty export in JSON lines has no header, so assume all exported columns.
             let header = Rows::header_columns(text, columns);
             plan.columns.extend(if header.is_empty() { K::EXPORTED } else { &header });
             if plan.empty == 0 {
@@ -228,7 +225,8 @@ impl ImportArgs {
         if must_remove_first { Ok(()) } else { import.send_removals(server, &bar) }
     }
 
-    /// An empty or cut file must not wipe the server.
+    /// Rejects a `--replace` that removes too many records, so that an empty or truncated file
+    /// cannot wipe the server.
     fn check_removals(
         &self,
         surplus: &Removals,
@@ -311,7 +309,6 @@ impl ImportArgs {
     }
 }
 
-/// One number of the report.
 struct Count {
     json_name: &'static str,
     label: &'static str,
@@ -345,13 +342,12 @@ impl ImportProgress<'_> {
         ]
     }
 
-    /// How many rows and removals there are to send.
     fn change_count(&self) -> usize {
         let rows = self.plan.to_send.iter().filter(|is_sent| **is_sent).count();
         rows + self.surplus.records.rows.len() + self.surplus.tiers.rows.len()
     }
 
-    /// Reads the file again, and sends the rows that change something.
+    /// Parses the file a second time, and sends the records that the plan selected.
     fn send_rows<K: RecordKind>(
         &mut self,
         mut rows: Rows<'_, '_>,
@@ -389,7 +385,7 @@ impl ImportProgress<'_> {
         bar: &ProgressBar,
     ) -> Result<(), ImportError> {
         let Surplus { records, tiers } = &mut self.surplus;
-        // The lists keep their lengths, for the report.
+        // Take the strings but keep the vectors, whose lengths are needed for the report.
         let rows: Vec<_> =
             records.rows.iter_mut().chain(&mut tiers.rows).map(std::mem::take).collect();
         let mut rows = rows.into_iter();
@@ -415,8 +411,11 @@ impl ImportProgress<'_> {
     }
 }
 
-/// Removals come last, so that a customer's new key works before the old one stops. They come first
-/// only if the server has no room otherwise.
+/// Returns whether the new records fit only after the removals, or an error if they do not fit at
+/// all.
+///
+/// Removals normally come last, so that a customer's new key works before the old key stops
+/// working.
 fn must_remove_first(
     growth: BatchGrowth,
     surplus: &Surplus,
@@ -433,8 +432,8 @@ fn must_remove_first(
     }
 }
 
-/// What an import adds if its removals come first. A removed record is taken to be as large as a
-/// new one.
+/// Estimates the growth that remains after removing `surplus`, assuming that removed records are as
+/// large as new ones.
 fn net_growth(growth: BatchGrowth, surplus: &Surplus) -> BatchGrowth {
     let removed_records = surplus.records.rows.len() as u32;
     let removed_tiers = surplus.tiers.rows.len() as u32;

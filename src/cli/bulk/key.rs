@@ -1,11 +1,12 @@
-//! The key of an override in one cell: `*`, or `team=t9 route="POST /v1/images"`.
+//! The text form of a key in one cell: `*` for all keys, or pairs such as
+//! `team=t9 route="GET /v1/a"`.
 
 use serde_json::{Map, Value};
 
-/// As a key: everybody.
 pub(super) const ALL_KEYS: &str = "*";
 
-/// The text of a JSON value. `None` for fractions, which may be long numbers that were rounded.
+/// Returns a string or an integer as text, and `None` for any other value. Floats are rejected
+/// because they may be long ids that were rounded.
 pub(super) fn scalar(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
@@ -14,7 +15,8 @@ pub(super) fn scalar(value: &Value) -> Option<String> {
     }
 }
 
-/// Writes a key, which is an object or `"*"`. A value with spaces or quotes becomes a JSON string.
+/// Formats an object as `name=value` pairs, or a scalar as itself. Returns `None` for any other
+/// value. Values with whitespace or quotes are written as JSON strings.
 pub(super) fn format_key(key: &Value) -> Option<String> {
     let Value::Object(pairs) = key else { return scalar(key) };
 
@@ -29,7 +31,7 @@ pub(super) fn format_key(key: &Value) -> Option<String> {
     Some(words.join(" "))
 }
 
-/// Reads the pairs of a key. `None` if the text has another form, or a name twice.
+/// Parses `name=value` pairs. Returns `None` if the text is malformed or repeats a name.
 pub(super) fn parse_key(text: &str) -> Option<Map<String, Value>> {
     let mut pairs = Map::new();
     let mut rest = text.trim_start();

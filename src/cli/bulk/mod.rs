@@ -1,15 +1,21 @@
-//! `identity import` and `export`, and the same for overrides and credits.
+//! Bulk import and export of identities, overrides and credit grants, as CSV or JSON lines.
 //!
-//! An import reads its file twice. The first time, the server only checks each row, and says what
-//! it would do. If all is well, the second time sends the rows that change something.
+//! The files come from spreadsheets and databases, which often mangle values, and a wrong record
+//! changes a customer's limits. An import therefore makes two passes. The first validates every row
+//! with dry runs on the server and builds a *plan*. The second runs only if there were no errors,
+//! and sends the changes in batches. An import is not atomic, but it is idempotent, so an
+//! interrupted import can be run again.
 //!
-//! | files | what they do |
+//! A *row* is an entry in the file, and yields zero or more *records* for the server. The *surplus*
+//! is the set of records that the server has and the file lacks, which `--replace` removes.
+//!
+//! | Modules | Purpose |
 //! | --- | --- |
-//! | `encoding`, `csv`, `cell`, `key`, `columns`, `rows` | from bytes to rows with named cells |
-//! | `values`, `identities`, `overrides`, `grants` | what the columns mean, for import and export |
-//! | `server` | batches and pages |
-//! | `plan`, `import`, `export` | the commands |
-//! | `offline` | the same files for `replay` |
+//! | `encoding`, `csv`, `cell`, `key`, `columns`, `rows` | Parse bytes into rows of named cells |
+//! | `values`, `identities`, `overrides`, `grants` | Convert between rows and records |
+//! | `server` | Sends batches and fetches pages |
+//! | `plan`, `import`, `export` | Implement the commands |
+//! | `offline` | Reads the same files for `replay` |
 
 mod encoding;
 
@@ -54,5 +60,4 @@ pub(super) use offline::{RecordsError, read_identities, read_overrides};
 pub(super) use overrides::Overrides;
 pub(super) use server::progress_bar;
 
-/// As a file: standard input or output.
 pub(super) const STDIO_PATH: &str = "-";

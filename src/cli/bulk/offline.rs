@@ -1,4 +1,4 @@
-//! Reads a file of identities or overrides without a server, for `replay`.
+//! Reads files of identities and overrides without a server, for `tollkeeper replay`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,7 +19,6 @@ use super::record_kind::{RecordError, RecordKind, Scope};
 use super::rows::Rows;
 use super::{Identities, Overrides};
 
-/// Why a file of records cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::cli) enum RecordsError {
     #[error("cannot read {0}: {1}")]
@@ -30,12 +29,12 @@ pub(in crate::cli) enum RecordsError {
 
 enum RecordOrigin {
     SameCluster,
-    /// Its hash was made with another seed, so no request can match it.
+    /// The record's hash was made with another seed, so no request can match it.
     OtherCluster,
 }
 
-/// Gives `take` each record of a file. Returns how many it has left out because their hashes are of
-/// another cluster.
+/// Passes each record in the file to `on_record`, and returns how many were skipped because their
+/// hashes are from another cluster.
 fn read_records<K: RecordKind, R: DeserializeOwned>(
     path: &Path,
     scope: &Scope,
@@ -47,13 +46,13 @@ fn read_records<K: RecordKind, R: DeserializeOwned>(
 
     let attributes =
         scope.attribute_names().into_iter().filter(|name| !K::COLUMNS.contains(&name.as_str()));
-    // A file of identities may be for another policy, with more attributes.
     let columns = Columns {
         fixed: K::COLUMNS,
         exported: K::EXPORTED,
         opt_in: Vec::new(),
         attributes: attributes.cloned().collect(),
         ignored: Vec::new(),
+        // A file of identities may be meant for another policy, which has more attributes.
         ignores_others: scope.skips_incomplete,
         mappings: Vec::new(),
     };
@@ -101,7 +100,8 @@ fn scope(policy: &Policy, attributes: fn(&Handle) -> BTreeSet<String>) -> Scope 
     }
 }
 
-/// Adds the identities of one API. Returns how many have a hash of another cluster.
+/// Adds the file's identities for `api` to `all`. Returns how many were skipped because their
+/// hashes are from another cluster.
 pub(in crate::cli) fn read_identities(
     path: &Path,
     policy: &Policy,
@@ -144,7 +144,8 @@ pub(in crate::cli) fn read_identities(
     })
 }
 
-/// Adds overrides. Returns how many have a hash of another cluster.
+/// Adds the file's overrides to `all`. Returns how many were skipped because their hashes are from
+/// another cluster.
 pub(in crate::cli) fn read_overrides(
     path: &Path,
     policy: &Policy,
@@ -154,7 +155,8 @@ pub(in crate::cli) fn read_overrides(
         path,
         &scope(policy, batches::key_attributes),
         |row: OverrideRow| {
-            // An override that has ended by today may have been in force when the log was written.
+            // Parse as of the epoch, because an override that has since expired may have been in
+            // force when the access log was written.
             let mut record = row.into_record(UtcTime::default())?;
             record.key =
                 record.key.map(|key| policy.canonical_key(&record.api, &record.limit, &key));

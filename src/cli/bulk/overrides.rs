@@ -1,4 +1,4 @@
-//! The columns of a file of overrides.
+//! Import and export of overrides.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,6 @@ use super::rows::Row;
 use super::server::{Batch, BatchClient, ServerError, progress_bar};
 use super::values::ExpiryCell;
 
-/// Overrides.
 pub(in crate::cli) struct Overrides;
 
 impl RecordKind for Overrides {
@@ -38,16 +37,18 @@ impl RecordKind for Overrides {
         let layer = row.take("layer").map(|layer| layer.parse()).transpose();
         let layer = layer.map_err(|_| RecordError::Layer)?;
 
-        // As in `override set`, a mode may stand in the place of the quota.
+        // As in `override set`, a mode can be given in place of the quota.
         let is_mode =
             |text: &mut String| Mode::ALL.iter().any(|mode| mode.name().eq_ignore_ascii_case(text));
         let mode = mode.or_else(|| quota.take_if(is_mode)).map(|mode| mode.to_lowercase());
-        // Spreadsheets begin words with a capital.
+        // Spreadsheets capitalize words automatically.
         if let Some(word) = quota.as_mut().filter(|quota| quota.chars().all(char::is_alphabetic)) {
             word.make_ascii_lowercase();
         }
 
         let mut key = row_key(key, row)?;
+        // An export appends the seed's fingerprint to a hash, which is meaningless under another
+        // seed.
         if let Some(Value::String(text)) = key.get_mut(HASH)
             && let Some((hash, origin)) = text.split_once('-')
         {
@@ -85,14 +86,14 @@ impl RecordKind for Overrides {
         list(server, scope, |record| {
             let mut key = key_value(record.key);
             if let Some(Value::String(hash)) = key.get_mut(HASH) {
-                // The hash of a subject means nothing to another cluster.
                 hash.extend(["-", &scope.seed_fingerprint]);
             }
 
             let [quota, mode, until] = [record.quota, record.mode, record.until].map(Value::from);
             let [api, limit, author, reason] =
                 [record.api, record.limit, record.who, record.reason].map(Value::from);
-            // Of two overrides for one counter the later wins, so the file keeps their order.
+            // If two overrides match a counter, the later one wins, so the export preserves their
+            // order.
             write(
                 record.order,
                 &[api, limit, key, quota, mode, until, author, reason, record.layer.into()],
@@ -123,7 +124,8 @@ impl RecordKind for Overrides {
             }
         })?;
 
-        // A removal takes all spellings of an address with it, and the file may have one of them.
+        // A removal deletes every spelling of an address, and the file may use another spelling. A
+        // dry run finds those removals, which are dropped.
         let mut rows = std::mem::take(&mut surplus.records.rows).into_iter().peekable();
         while rows.peek().is_some() {
             let batch = Batch::fill(&mut rows);
@@ -136,7 +138,8 @@ impl RecordKind for Overrides {
     }
 }
 
-/// The API and the limit of a row. Without a cell for the API, the limit is `API.LIMIT`.
+/// Returns the API and the limit of a row. Without an `api` cell, the limit may be written as
+/// `API.LIMIT`.
 pub(super) fn api_and_limit(
     api: Option<String>,
     limit: Option<String>,
@@ -152,13 +155,13 @@ pub(super) fn api_and_limit(
     Ok((scope.resolve_api(api)?.ok_or(RecordError::NoApi)?, limit))
 }
 
-/// The key of a row, from the column `key` and from those with the names of attributes.
+/// Builds a key from the `key` cell and the remaining cells of `row`, which must all be attributes.
 pub(super) fn row_key(key: Option<String>, row: Row<'_>) -> Result<Value, RecordError> {
     let mut filled = row.cells.into_iter().filter(|(_, value)| !value.is_empty()).peekable();
     let mut pairs = match key.as_deref() {
         Some(ALL_KEYS) if filled.peek().is_none() => return Ok(ALL_KEYS.into()),
         Some(ALL_KEYS) => return Err(RecordError::WildcardWithSubject),
-        // A secret that ends in `=` looks like a name.
+        // A secret with trailing `=` padding would parse as a name, which errors could then quote.
         Some(text) => key::parse_key(text)
             .filter(|pairs| pairs.iter().all(|(name, value)| value != "=" || redact(name) == name))
             .ok_or(RecordError::Key)?,

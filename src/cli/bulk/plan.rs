@@ -1,5 +1,5 @@
-//! The first reading of an import: what each row would do, and which rows are wrong or contradict
-//! each other. It changes nothing.
+//! The first pass of an import, which validates every row with dry runs and finds what would
+//! change.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
@@ -12,7 +12,7 @@ use super::record_kind::{Record, RecordKind, Scope, digest};
 use super::rows::Rows;
 use super::server::{Batch, BatchClient, ROW_BYTES_MAX, ServerError, progress_bar};
 
-/// How a row contradicts the one in the line `first`.
+/// A contradiction between a row and the earlier row on line `first`.
 #[derive(Debug, thiserror::Error)]
 enum RowConflict {
     #[error("line {first} has the same {noun}, but says something else about it")]
@@ -21,47 +21,42 @@ enum RowConflict {
     Tier { first: u32 },
 }
 
-/// What a file would do to the server.
+/// The result of validating a file.
 #[derive(Default)]
 pub(super) struct Plan<'c> {
     pub(super) problems: Problems,
     pub(super) warnings: Problems,
-    /// Rows that have nothing to record.
+    /// The number of rows that yield no record.
     pub(super) empty: usize,
     pub(super) added: usize,
     pub(super) changed: usize,
     pub(super) unchanged: usize,
-    /// Records that an earlier row has too.
+    /// The number of records that repeat an earlier row.
     pub(super) duplicates: usize,
-    /// Overrides whose end has passed.
+    /// The number of overrides that have already expired.
     pub(super) expired: usize,
-    /// The line of the first of them.
     pub(super) first_expired_line: Option<u64>,
-    /// For each record of the file, whether it must be sent.
+    /// Whether each record, in file order, changes anything on the server.
     pub(super) to_send: Vec<bool>,
-    /// The columns that any row has.
+    /// The columns that occur in the rows.
     pub(super) columns: BTreeSet<&'c str>,
     growth: BatchGrowth,
-    /// The account of each identity, or the content of each override.
     records: SeenRecords,
-    /// The tier of each account.
     tiers: SeenRecords,
 }
 
-/// What the file has said so far, by the digest of each `id`.
+/// The records seen so far, keyed by a digest of their id, for detecting duplicates and conflicts.
 #[derive(Default)]
 struct SeenRecords(HashMap<u64, FirstOccurrence>);
 
-/// The first line that says something about an `id`, and a digest of what it says.
 struct FirstOccurrence {
     line: u32,
     digest: u32,
 }
 
-/// A row contradicts the one in this line.
+/// The earlier line that has the same id but different content.
 struct ConflictingLine(u32);
 
-/// Whether an earlier row has said the same.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Occurrence {
     First,
@@ -69,7 +64,7 @@ enum Occurrence {
 }
 
 impl SeenRecords {
-    /// Notes what the row in this line says about an `id`. `content` is a digest of that.
+    /// Records that `line` describes `id`. `content` is a digest of the description.
     fn insert(&mut self, id: &str, line: u64, content: u64) -> Result<Occurrence, ConflictingLine> {
         match self.0.entry(digest(id)) {
             Entry::Vacant(entry) => {
@@ -85,7 +80,7 @@ impl SeenRecords {
 }
 
 impl<'c> Plan<'c> {
-    /// Reads a text, and has the server check its rows.
+    /// Validates `text` without changing the server. Invalid rows are collected in `problems`.
     pub(super) fn build<K: RecordKind>(
         text: &str,
         columns: &'c Columns,
@@ -148,7 +143,7 @@ impl<'c> Plan<'c> {
     }
 
     /// Warns if no row has a field that `--column` names. JSON lines have no header that would
-    /// reveal a misspelt name, and a field may be optional, so this is not an error.
+    /// reveal a typo. The field may be optional, so this is not an error.
     fn warn_of_absent_fields(&mut self, columns: &Columns) {
         for ColumnMapping { column, in_file } in &columns.mappings {
             if !self.columns.is_empty() && !self.columns.contains(column.as_str()) {
@@ -158,13 +153,14 @@ impl<'c> Plan<'c> {
         }
     }
 
-    /// Whether the file has the record with this `id`.
+    /// Whether the file has the record or account tier with this server-assigned id.
     pub(super) fn contains(&self, id: &str) -> bool {
         let id = digest(id);
         self.records.0.contains_key(&id) || self.tiers.0.contains_key(&id)
     }
 
-    /// What the file adds. The batches may count a record several times, which this corrects.
+    /// Returns an upper bound on what the import adds. Each batch is checked separately, so the raw
+    /// sum counts duplicates more than once.
     pub(super) fn growth(&self) -> BatchGrowth {
         let BatchGrowth { identities, accounts, overrides, bytes } = self.growth;
         BatchGrowth {
@@ -175,6 +171,8 @@ impl<'c> Plan<'c> {
         }
     }
 
+    /// Dry-runs `batch` and drains `waiting`, which has the line and record for each row of the
+    /// batch.
     fn check_batch<K: RecordKind>(
         &mut self,
         server: &mut BatchClient<'_>,

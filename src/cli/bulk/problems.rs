@@ -1,19 +1,20 @@
-//! Collects what is wrong with a file, so that one run shows many mistakes.
+//! Collects errors and warnings by line, so that one run reports many of them. Also redacts text
+//! that could be a secret, such as an API key in the wrong column.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-/// The most problems that are shown. The others are only counted.
+/// Further problems are only counted.
 const SHOWN_MAX: usize = 50;
 
-/// A longer text of a file may be a secret key in the wrong column, so no message repeats it.
+/// Longer text may be a secret, and is quoted only if it consists of lowercase words.
 const ECHO_CHARS_MAX: usize = 15;
 
-/// The problems of one file.
+/// The messages for the lowest line numbers, and a count of all messages.
 #[derive(Default)]
 pub(super) struct Problems {
-    /// The first of them, by line and in the order in which they were found.
+    /// Keyed by line, then by insertion order.
     first: BTreeMap<(u64, u64), String>,
     count: u64,
 }
@@ -31,7 +32,7 @@ impl Problems {
         self.count
     }
 
-    /// A line for each, in the form that editors can jump to.
+    /// Formats each message as `file:line: message`, which editors can jump to.
     pub(super) fn lines(&self, file: &str) -> Vec<String> {
         let mut lines = Vec::new();
         for ((line, _), message) in &self.first {
@@ -53,9 +54,10 @@ impl Problems {
     }
 }
 
-/// A text of the file as a message may repeat it: if it only has words in lower case, or is short
-/// and does not mix letters and digits. So `customer_name` and `5000` are repeated, but `sk_4f9a`
-/// becomes `…`.
+/// Returns `text`, or an ellipsis if `text` could be a secret.
+///
+/// Lowercase words are kept, as is short text that does not mix letters and digits. For example,
+/// `customer_name` and `5000` are kept, but `sk_4f9a` is not.
 pub(super) fn redact(text: &str) -> &str {
     let is_words = text.len() <= 2 * ECHO_CHARS_MAX
         && text.chars().all(|c| c.is_lowercase() || "_. ".contains(c));
@@ -64,7 +66,7 @@ pub(super) fn redact(text: &str) -> &str {
     if is_words || (is_short && !is_mixed) { text } else { "…" }
 }
 
-/// The server's error about a row, without what it quotes of the row and may be a secret.
+/// Redacts the parts of a server error that are in backticks and quote `row`.
 pub(super) fn redact_error(error: &str, row: &str) -> String {
     let parts = error.split('`').enumerate().map(|(at, part)| {
         let start = &part[..part.floor_char_boundary(ECHO_CHARS_MAX)];

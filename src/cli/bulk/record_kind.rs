@@ -1,5 +1,4 @@
-//! What identities, overrides and grants have in common, so that one import and one export serve
-//! all.
+//! The interface that lets one import and one export handle identities, overrides and grants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, Hash, RandomState};
@@ -14,7 +13,6 @@ use super::rows::Row;
 use super::server::{Batch, BatchClient, ServerError};
 use super::values::Ambiguity;
 
-/// Why the cells of a row are no record.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::cli) enum RecordError {
     #[error("`{0}` is missing")]
@@ -52,7 +50,6 @@ pub(in crate::cli) enum RecordError {
     Revoked,
 }
 
-/// Why `--replace` cannot find what to remove.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::cli) enum SurplusError {
     #[error(transparent)]
@@ -61,35 +58,36 @@ pub(in crate::cli) enum SurplusError {
     Credits,
 }
 
-/// A kind of record.
+/// A kind of record that can be imported and exported.
 pub(in crate::cli) trait RecordKind {
-    /// The route that lists the records.
+    /// The collection's path in the admin API.
     const PATH: &str;
-    /// What one record is called.
+    /// The name of one record in messages.
     const NOUN: &str;
-    /// The columns of a file, beside attributes.
+    /// The columns that an import accepts, besides attributes.
     const COLUMNS: &[&str];
-    /// The columns of an export.
+    /// The columns that every export has.
     const EXPORTED: &[&str];
-    /// Optional columns after [`Self::EXPORTED`], such as the `layer` of overrides. An export has
-    /// them up to the last one in which some row has a value.
+    /// The columns that can follow `EXPORTED`. An export includes them up to the last one that any
+    /// row uses.
     const OPTIONAL: &[&str];
-    /// Columns whose names often mean something else in other systems' files. `--ignore-others`
-    /// skips them, and a policy attribute of the same name takes precedence, except in an export.
+    /// Columns whose names often mean something else in other systems' files. Except in an export,
+    /// `--ignore-others` skips them, and a policy attribute of the same name takes precedence.
     const AMBIGUOUS: &[&str] = &[];
 
-    /// The records in a row of a file.
+    /// Converts a row to records. An empty result means that the row is skipped.
     fn parse_row(row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, RecordError>;
 
-    /// Gives `write` each record of the server: the key by which the file is sorted, and a value
-    /// for each column.
+    /// Calls `write` for each record with a sort key and the cells of `EXPORTED`, followed by those
+    /// of `OPTIONAL`.
     fn export(
         server: &mut BatchClient<'_>,
         scope: &Scope,
         write: &mut dyn FnMut(u64, &[Value]),
     ) -> Result<(), ServerError>;
 
-    /// Finds the records of the server that a file with these columns could have, but lacks.
+    /// Finds the server's records that a file with these `columns` could contain but does not.
+    /// `is_in_file` takes a record's id.
     fn find_surplus(
         server: &mut BatchClient<'_>,
         scope: &Scope,
@@ -98,53 +96,50 @@ pub(in crate::cli) trait RecordKind {
     ) -> Result<Surplus, SurplusError>;
 }
 
-/// One record of a file.
+/// A record parsed from a row.
 pub(in crate::cli) struct Record {
-    /// Its row in a batch.
+    /// The record as a row of a batch request.
     pub(super) json: String,
-    /// A digest of what it says. Two rows for one record must agree in it.
+    /// Rows with the same id conflict if this digest differs.
     pub(super) content_digest: u64,
-    /// A digest of the tier that it gives its account.
+    /// A digest of the account's tier, if the row sets one.
     pub(super) tier_digest: Option<u64>,
     pub(super) ambiguity: Option<Ambiguity>,
 }
 
-/// What a command is about.
+/// The context for interpreting rows, from the policy and the command line.
 pub(in crate::cli) struct Scope {
-    /// The API that `--api` names. `None`: the command is about all APIs.
+    /// The API named by `--api`, or `None` for all APIs.
     pub(super) api: Option<String>,
-    /// By API, the attributes that a row may name.
+    /// The attributes that a row may name, by API.
     pub(super) attributes: BTreeMap<String, BTreeSet<String>>,
-    /// Those of them that accounts have.
+    /// The attributes that belong to accounts.
     pub(super) account_attributes: BTreeSet<String>,
-    /// Whether a row without an account or an identity is no error.
+    /// Whether a row without an account or identity is skipped instead of rejected.
     pub(super) skips_incomplete: bool,
-    /// Equal for servers that hash subjects alike.
+    /// Identifies the cluster's hash seed.
     pub(super) seed_fingerprint: String,
-    /// Who makes the changes.
+    /// The default for the `who` column.
     pub(super) author: String,
 }
 
-/// What the server has and the file lacks.
+/// The records and account tiers that the server has and the file lacks.
 #[derive(Default)]
 pub(in crate::cli) struct Surplus {
-    /// Identities or overrides.
     pub(super) records: Removals,
-    /// Tiers of accounts.
     pub(super) tiers: Removals,
 }
 
-/// Records to remove.
 #[derive(Default)]
 pub(super) struct Removals {
-    /// Their rows in a batch.
+    /// The batch rows that perform the removals, as JSON.
     pub(super) rows: Vec<String>,
-    /// How many records were compared with the file.
+    /// How many of the server's records were compared with the file.
     pub(super) compared: usize,
 }
 
 impl Scope {
-    /// Asks the server about its policy.
+    /// Queries the server with an empty dry run. Fails if `api` is unknown.
     pub(super) fn fetch(
         server: &mut BatchClient<'_>,
         api: Option<&str>,
@@ -168,7 +163,7 @@ impl Scope {
         })
     }
 
-    /// The attributes of all APIs that the command is about.
+    /// Returns the attributes of the selected APIs.
     pub(super) fn attribute_names(&self) -> BTreeSet<&String> {
         let is_selected = |api: &String| self.api.as_ref().is_none_or(|only| only == api);
         self.attributes
@@ -178,14 +173,12 @@ impl Scope {
             .collect()
     }
 
-    /// Whether [`Self::attribute_names`] contains `name`.
     pub(super) fn has_attribute(&self, name: &str) -> bool {
         let is_selected = |api: &String| self.api.as_ref().is_none_or(|only| only == api);
         self.attributes.iter().any(|(api, all)| is_selected(api) && all.contains(name))
     }
 
-    /// The API of a row: the one that it has `named`, or else that of `--api`. They must not
-    /// differ.
+    /// Returns the API of a row, which defaults to `--api` and must not contradict it.
     pub(super) fn resolve_api(&self, named: Option<String>) -> Result<Option<String>, RecordError> {
         match (named, &self.api) {
             (Some(named), Some(only)) if named != *only => {
@@ -196,14 +189,13 @@ impl Scope {
     }
 }
 
-/// Stands for a value in a map, so that a million of them take little memory. Each run has another
-/// key, so no file can be made to collide.
+/// Hashes `value`, so that millions of records can be tracked in little memory. The key is random
+/// per process, so a file cannot be crafted to collide.
 pub(super) fn digest(value: impl Hash) -> u64 {
     static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
     KEY.hash_one(value)
 }
 
-/// A row of a batch as JSON.
 pub(super) fn json(row: &impl serde::Serialize) -> String {
     serde_json::to_string(row).expect("the keys of all maps in a row are text")
 }

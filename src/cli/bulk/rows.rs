@@ -1,4 +1,4 @@
-//! Reads the rows of a file, in CSV or in JSON lines, as cells with the names of their columns.
+//! Reads CSV or JSON lines as rows of named cells.
 
 use std::fmt;
 
@@ -12,10 +12,10 @@ use super::csv::{CsvError, CsvRecord, CsvRecords, LINE_BYTES_MAX};
 use super::problems::Problems;
 use super::{cell, key};
 
-/// Columns with prose or quantities. Any other cell is a name, a key or a time.
+/// Columns of prose or quantities, which are not checked for placeholders or spreadsheet damage.
+/// All other columns hold names, keys or times.
 const FREE_TEXT: [&str; 3] = ["quota", "who", "reason"];
 
-/// Why a line does not give a text for each of its columns.
 #[derive(Debug, thiserror::Error)]
 enum CellError {
     #[error(transparent)]
@@ -49,24 +49,22 @@ enum CellError {
     UnnamedColumn(usize),
 }
 
-/// One row of a file.
 pub(in crate::cli) struct Row<'c> {
     pub(super) line: u64,
-    /// A text for each column of the row, also for the empty ones.
+    /// The name and text of each column, including empty cells.
     pub(super) cells: Vec<(&'c str, String)>,
-    /// The row's [skipped](Column::Skipped) columns.
+    /// The opt-in columns that were skipped.
     pub(super) skipped: Vec<&'c str>,
 }
 
 impl Row<'_> {
-    /// Takes a cell out of the row. `None` if it is absent or empty.
+    /// Removes a cell and returns its text, or `None` if the cell is missing or empty.
     pub(super) fn take(&mut self, column: &str) -> Option<String> {
         let at = self.cells.iter().position(|(name, _)| *name == column)?;
         Some(self.cells.remove(at).1).filter(|text| !text.is_empty())
     }
 }
 
-/// The rows of a file.
 pub(super) struct Rows<'t, 'c> {
     columns: &'c Columns,
     source: Source<'t, 'c>,
@@ -78,7 +76,7 @@ enum Source<'t, 'c> {
 }
 
 impl<'t, 'c> Rows<'t, 'c> {
-    /// The first character tells the format, so that the name of the file does not matter.
+    /// Detects the format from the first visible character, regardless of the file name.
     pub(super) fn new(text: &'t str, columns: &'c Columns) -> Self {
         let source = if cell::trim(text).starts_with(['{', '[']) {
             Source::JsonLines { rest: text, line: 0 }
@@ -88,7 +86,7 @@ impl<'t, 'c> Rows<'t, 'c> {
         Self { columns, source }
     }
 
-    /// The columns that the header of a text names.
+    /// Returns the known columns in the CSV header, or nothing if there is no valid header.
     pub(super) fn header_columns(text: &'t str, columns: &'c Columns) -> Vec<&'c str> {
         let first = CsvRecords::new(text).next();
         let header = first.and_then(|first| columns.parse_header(first, &mut Problems::default()));
@@ -96,7 +94,6 @@ impl<'t, 'c> Rows<'t, 'c> {
         header.into_iter().flatten().filter_map(name).collect()
     }
 
-    /// Bytes of the text that are still to be read.
     pub(super) fn bytes_left(&self) -> usize {
         match &self.source {
             Source::Csv { records, .. } => records.bytes_left(),
@@ -104,7 +101,8 @@ impl<'t, 'c> Rows<'t, 'c> {
         }
     }
 
-    /// The next row that can be read. Those that cannot become problems.
+    /// Returns the next valid row, and adds invalid rows to `problems`. An invalid header ends the
+    /// file.
     pub(super) fn next_row(&mut self, problems: &mut Problems) -> Option<Row<'c>> {
         loop {
             let (line, row) = match &mut self.source {
@@ -171,7 +169,8 @@ impl Columns {
         header.ok()
     }
 
-    /// Measures the values of ignored fields without storing them. Stops at a syntax error.
+    /// Returns the total size of the ignored fields' values in a JSON object, without storing them.
+    /// Stops at a syntax error.
     fn ignored_json_bytes(&self, mut rest: &str) -> usize {
         let mut bytes = 0;
         while let Some(field) = rest.trim_start().strip_prefix(['{', ','])
@@ -196,7 +195,7 @@ impl Columns {
         let mut parser = serde_json::Deserializer::from_str(text);
         let visitor = FieldsVisitor { discards: |name: &str| is_long && self.is_ignored(name) };
         let fields = parser.deserialize_map(visitor).and_then(|all| parser.end().map(|()| all));
-        // serde's own message may repeat a value.
+        // Discard serde's message, which could quote a secret.
         let fields = fields.map_err(|error| {
             if error.is_eof() {
                 CellError::TruncatedObject
@@ -232,7 +231,7 @@ impl Columns {
     }
 }
 
-/// Parses the JSON value at the start of `text`, and returns it with the remaining text.
+/// Parses one JSON value from the start of `text`, and returns it with the remaining text.
 fn split_json<T: DeserializeOwned>(text: &str) -> Option<(T, &str)> {
     let mut values = serde_json::Deserializer::from_str(text).into_iter();
     let value = values.next()?.ok()?;
@@ -243,7 +242,7 @@ fn ignored_columns(header: &[Column<'_>]) -> Vec<bool> {
     header.iter().map(|column| matches!(column, Column::Ignored | Column::Skipped(_))).collect()
 }
 
-/// Whether a line is one that psql adds to a table: the rule below the header, or `(3 rows)`.
+/// Whether `record` is the rule under the header or the row count that `psql` prints.
 fn is_psql_decoration(record: &CsvRecord) -> bool {
     let Ok([line]) = record.cells.as_deref() else { return false };
     let is_rule = line.contains("-+-") && line.bytes().all(|byte| b"-+".contains(&byte));
@@ -253,7 +252,8 @@ fn is_psql_decoration(record: &CsvRecord) -> bool {
 
 fn csv_row<'c>(record: CsvRecord, header: &[Column<'c>]) -> Result<Row<'c>, CellError> {
     let found = record.cells?;
-    // Spreadsheets may leave out empty cells at the end of a row, but they end its line.
+    // Spreadsheets may omit trailing empty cells, so a short row is truncated only if its line
+    // ending is missing too.
     let named = header.iter().rposition(|column| *column != Column::Unnamed).map_or(0, |at| at + 1);
     if record.is_unterminated && found.len() < named {
         return Err(CellError::TruncatedRow);
@@ -274,7 +274,7 @@ fn csv_row<'c>(record: CsvRecord, header: &[Column<'c>]) -> Result<Row<'c>, Cell
     Ok(row)
 }
 
-/// The text of a cell in the column `name`, unless some program has spoilt it.
+/// Unescapes a cell of the column `name`, and rejects a cell that another program has mangled.
 fn csv_cell(name: &str, raw: &str) -> Result<String, CellError> {
     let trimmed = cell::trim(raw);
     if is_null(trimmed) {
@@ -295,9 +295,9 @@ fn csv_cell(name: &str, raw: &str) -> Result<String, CellError> {
     Ok(cell::read(raw).into_owned())
 }
 
-/// Reads the fields of an object. A map would hide that one appears twice.
+/// A visitor that collects an object's fields in order. A map would hide duplicate fields.
 struct FieldsVisitor<F> {
-    /// Whether a field's value is replaced by `null` instead of being stored.
+    /// Selects the fields whose values are replaced by null without being built.
     discards: F,
 }
 

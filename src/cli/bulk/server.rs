@@ -1,4 +1,4 @@
-//! What an import or an export asks of the server: batches of rows, and the pages of a list.
+//! A client for the admin API's batch and list endpoints.
 
 use std::io;
 
@@ -10,13 +10,13 @@ use crate::admin::bodies::{BATCH_BYTES_MAX, BatchGrowth, BatchReport};
 use crate::cli::http::retrying::RetryingClient;
 use crate::cli::http::{AdminClient, AdminError};
 
-/// The most rows that one request sends or lists.
+/// The maximum number of rows in a batch or page.
 const ROWS_MAX: usize = 5_000;
 
-/// The most bytes of one row, and those at which a batch is full. So the last row always fits.
+/// The maximum size of a row, and the size at which a batch is full. A batch can overshoot by one
+/// row, so this is less than half of the server's limit.
 pub(super) const ROW_BYTES_MAX: usize = BATCH_BYTES_MAX / 2 - 1024;
 
-/// Why the server at the address `admin` has given no usable answer.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::cli) enum ServerError {
     #[error("cannot reach {admin}; is `tollkeeper serve` running?")]
@@ -33,14 +33,13 @@ pub(in crate::cli) enum ServerError {
     UnknownApi { api: String, help: String },
 }
 
-/// The server, and the route of one kind of record.
 pub(in crate::cli) struct BatchClient<'n> {
     node: &'n AdminClient,
     client: RetryingClient<'n>,
     path: &'static str,
 }
 
-/// Rows that wait to be sent, as JSON.
+/// The rows of one request, each as JSON.
 #[derive(Default)]
 pub(super) struct Batch {
     rows: Vec<String>,
@@ -48,7 +47,7 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    /// Takes as many rows as fit.
+    /// Takes rows until the batch is full.
     pub(super) fn fill(rows: &mut impl Iterator<Item = String>) -> Self {
         let mut batch = Self::default();
         while !batch.is_full()
@@ -79,7 +78,6 @@ impl<'n> BatchClient<'n> {
         Ok(Self { node, client, path })
     }
 
-    /// Asks what rows would do.
     pub(super) fn dry_run(&mut self, batch: &Batch) -> Result<BatchReport, ServerError> {
         self.send(batch, r#""dry_run":true"#)
     }
@@ -88,12 +86,12 @@ impl<'n> BatchClient<'n> {
         self.send(batch, r#""dry_run":false"#)
     }
 
-    /// Why the server has no capacity for more records.
+    /// Returns the reason why the server has no capacity for `growth`, or `None` if it fits.
     pub(super) fn check_capacity(
         &mut self,
         growth: BatchGrowth,
     ) -> Result<Option<String>, ServerError> {
-        // A server that is full still takes what adds nothing.
+        // Even a full server accepts changes that add nothing.
         if growth == BatchGrowth::default() {
             return Ok(None);
         }
@@ -101,6 +99,7 @@ impl<'n> BatchClient<'n> {
         Ok(self.send(&Batch::default(), &fields)?.no_room)
     }
 
+    /// Posts `batch`. `fields` holds the other members of the request object, as JSON.
     fn send(&mut self, batch: &Batch, fields: &str) -> Result<BatchReport, ServerError> {
         let body = format!(r#"{{{fields},"rows":[{}]}}"#, batch.rows.join(","));
         let report = self.client.request(&format!("{}/batch", self.path), Some(&body));
@@ -111,8 +110,9 @@ impl<'n> BatchClient<'n> {
         Ok(report)
     }
 
-    /// Reads a whole list. `visit` takes a page, and returns the cursor of the next. The values of
-    /// `filters` must be names of the policy, which need no escapes.
+    /// Calls `visit` for each page. `visit` returns the cursor of the next page, or `None` to stop.
+    ///
+    /// Filter values are not URL-encoded, so they must be names from the policy.
     pub(super) fn list<T: DeserializeOwned>(
         &mut self,
         filters: &[(&str, Option<&str>)],
@@ -152,7 +152,7 @@ fn classify_error(node: &AdminClient, error: AdminError) -> ServerError {
     }
 }
 
-/// A bar that only a terminal shows, and that is cleared when it is dropped.
+/// Returns a progress bar that is shown only on a terminal, and cleared when dropped.
 pub(in crate::cli) fn progress_bar(doing: &'static str, length: usize) -> ProgressBar {
     let style = ProgressStyle::with_template("{bar:40} {percent}% · {msg}");
     let style = style.unwrap_or(ProgressStyle::default_bar());

@@ -1,11 +1,10 @@
-//! Truth values and times, as people and databases write them.
+//! Parses times and booleans in the forms that people and databases write.
 
 use crate::policy::parse_time;
 
-/// Stands for `-infinity`.
 const DISTANT_PAST: &str = "1970-01-01T00:00:01Z";
 
-/// A cell that may mean something else than it is taken for. A file gets one warning of each kind.
+/// A value that is accepted but may be misread. Each kind is reported once per file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub(super) enum Ambiguity {
     #[error(
@@ -20,15 +19,17 @@ pub(super) enum Ambiguity {
     ShortBoolean,
 }
 
-/// When an override or a grant ends.
+/// The expiry of an override or grant.
 #[derive(Debug, Default)]
 pub(super) struct ExpiryCell {
-    /// As the server reads it, which also refuses what is no time. `None`: never.
+    /// `None` if the record never expires. An invalid time is passed on for the server to reject.
     pub(super) time: Option<String>,
     pub(super) ambiguity: Option<Ambiguity>,
 }
 
 impl ExpiryCell {
+    /// Parses an expiry, accepting PostgreSQL's `infinity` and `-infinity`. A time without a zone
+    /// is read as UTC.
     pub(super) fn parse(cell: Option<String>) -> Self {
         let Some(text) = cell else { return Self::default() };
         match text.to_ascii_lowercase().as_str() {
@@ -49,7 +50,6 @@ impl ExpiryCell {
     }
 }
 
-/// `None` if the text is no truth value.
 pub(super) fn parse_bool(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "yes" | "y" | "true" | "t" | "on" | "1" => Some(true),

@@ -1,7 +1,8 @@
-//! `tollkeeper chart members`: the job that runs beside the pods of each revision, until each is a
-//! voter. Only the job of the install may create a cluster, because lost volumes look like a first
-//! start. If it finds a cluster on the volumes instead, it puts the install's policy in force
-//! there.
+//! `chart members`, the job that runs alongside each revision's pods until all are voters, and
+//! `chart restore`.
+//!
+//! Only the install's job may create a cluster, because lost volumes look like a first start. If
+//! that job finds an existing cluster on the volumes, it applies the install's policy instead.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -21,10 +22,11 @@ use super::{ChartError, policy, retry_for};
 /// How long the pods have to start and catch up.
 const JOB_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// The same for a hook. Kubernetes ends it after 280 s, and deletes its log.
+/// The timeout when run as a hook. It must expire before Kubernetes kills the hook, after 280
+/// seconds, and deletes its log.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// How long a cluster whose pods are all ready may refuse the policy.
+/// How long to retry the policy when all pods are ready.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
@@ -61,11 +63,13 @@ enum PolicyMode {
     Only,
 }
 
-/// What a job may still do, and what it has still to do.
+/// The state that a job keeps between attempts.
 struct JobState {
+    /// Cleared once a cluster has been seen. Pods that are empty after that have lost their
+    /// volumes.
     may_create: bool,
     is_policy_pending: bool,
-    /// Whether a policy of `policy apply` stays.
+    /// Whether a policy from `policy apply` stays in force.
     keeps_applied_policy: bool,
 }
 
@@ -93,7 +97,8 @@ impl RestoreStandalone {
 impl Members {
     pub(super) fn run(self) -> Result<(), ChartError> {
         let is_install = !self.unless.as_deref().is_some_and(Path::exists);
-        // An install starts the pods together with this job. So if one is ready, it ran before.
+        // An install starts the pods together with this job, so a pod that is already ready was
+        // running before.
         let keeps_applied_policy = self.policy == Some(PolicyMode::UnlessApplied)
             && self.release.read_revision(&self.installed)?.pods.iter().any(Pod::is_ready);
         let mut tasks = JobState {
@@ -110,6 +115,7 @@ impl Members {
         self.policy == Some(PolicyMode::Only)
     }
 
+    /// Makes one attempt to bring the cluster in line with the ConfigMap.
     fn reconcile(&self, tasks: &mut JobState) -> Result<(), ChartError> {
         let revision = self.release.read_revision(&self.installed)?;
         if revision.pods.is_empty() {
@@ -119,14 +125,13 @@ impl Members {
         let added = match revision.leader() {
             Ok(_) if self.is_hook() => Ok(()),
             Ok((leader, status)) => add_missing_voters(&revision, leader, &status),
-            // With principals, this job may not be allowed to ask for the leader.
+            // With principals, this job may lack permission to read the status.
             Err(_) if revision.pods.iter().all(|pod| pod.status().is_err() && pod.is_ready()) => {
                 Ok(())
             }
             Err(error) => return self.reconcile_without_leader(&revision, tasks, &error),
         };
 
-        // There is a cluster. If its pods are empty later, they have lost their volumes.
         tasks.may_create = false;
         if tasks.is_policy_pending {
             reconcile_policy(&revision, tasks.keeps_applied_policy)?;
@@ -143,7 +148,7 @@ impl Members {
     ) -> Result<(), ChartError> {
         let is_blank = revision.all_volumes_empty();
         if is_blank {
-            // A new cluster begins with the pods' file.
+            // A new cluster starts with the pods' policy file.
             tasks.is_policy_pending = false;
         }
 
@@ -162,10 +167,12 @@ impl Members {
         Err(ChartError::Retryable(format!("{cause}. {}", self.release.recovery_hint(revision))))
     }
 
+    /// Creates the cluster, unless a pod already belongs to one. Even on success, returns a
+    /// retryable error so that the job waits for a leader.
     fn create_cluster(&self, revision: &Revision) -> Result<(), ChartError> {
         for (index, pod) in revision.pods.iter().enumerate() {
             let status = pod.status()?;
-            // An earlier try may have invited some pods. They have no log yet.
+            // An earlier attempt may have invited some pods, which have no log yet.
             let is_invited = index > 0 && status.state != WAITING_STATE && status.nodes.is_empty();
             let is_free = status.state == WAITING_STATE && status.problem.is_none();
             if !is_invited && !is_free {
@@ -192,7 +199,8 @@ impl Members {
     }
 }
 
-/// Puts the policy in force. While a pod is missing that may be the cause, so no failure is final.
+/// Applies the policy from Helm's values. A failure is permanent only if all pods are ready,
+/// because a missing pod could be the cause.
 fn reconcile_policy(revision: &Revision, keeps_applied: bool) -> Result<(), ChartError> {
     let replace = || policy::replace(revision, keeps_applied);
     if !revision.pods.iter().all(Pod::is_ready) {
@@ -214,7 +222,7 @@ fn restore(backup: &Path, data: &Path, restore_target: &RestoreTarget) -> Result
     Ok(())
 }
 
-/// Does the next step for each pod whose seat has no voter.
+/// Adds and tries to promote each pod whose stable node id has no voter.
 fn add_missing_voters(
     revision: &Revision,
     leader: &Pod,
@@ -228,13 +236,13 @@ fn add_missing_voters(
         .iter()
         .filter(|pod| pod.stable_node_id.is_some_and(|at| !used_ids.contains(&at)));
 
-    // Every pod gets its step, also after an error of another.
+    // Try every pod before reporting the first error.
     let results: Vec<_> = missing.map(|pod| add_voter(leader, pod)).collect();
     results.into_iter().collect()
 }
 
 fn add_voter(leader: &Pod, pod: &Pod) -> Result<(), ChartError> {
-    // The leader would wait ten seconds for a pod that has not started.
+    // Fail early, because the leader would wait ten seconds for a pod that has not started.
     pod.status()?;
 
     let added =

@@ -1,9 +1,10 @@
-//! `tollkeeper chart`: what the jobs of the Helm chart do. The image has no shell, so their steps
-//! are here. They read the chart's ConfigMap from a directory, and ask the pods at their admin
-//! ports.
+//! `tollkeeper chart`: the hidden command that the Helm chart's jobs run.
 //!
-//! The chart must run older images too, which refuse unknown arguments. So it passes newer options
-//! as variables.
+//! The image has no shell, so the jobs' steps are implemented here. Each step is idempotent. It
+//! reads the chart's ConfigMap from a directory, and calls the pods' admin ports.
+//!
+//! The chart must also work with older images, which reject unknown arguments, so it passes newer
+//! options as environment variables.
 
 mod members;
 mod pods;
@@ -21,7 +22,6 @@ use crate::node::StartError;
 
 use super::{fail, succeed, warn};
 
-/// How long to wait between two tries.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Does the steps of the Helm chart's jobs. Each can be repeated. Exits 0, or 2 on an error.
@@ -43,16 +43,16 @@ enum Step {
     Restore(members::RestoreStandalone),
 }
 
-/// Why a step has not succeeded.
 #[derive(Debug, thiserror::Error)]
 enum ChartError {
     #[error("cannot read {}: {source}", path.display())]
     Unreadable { path: PathBuf, source: io::Error },
     #[error("cannot restore the backup: {0}")]
     Restore(#[from] StartError),
-    /// It may go away, so the step is tried again.
+    /// A condition that may clear, so `retry_for` tries again.
     #[error("{0}")]
     Retryable(String),
+    /// A permanent failure.
     #[error("{0}")]
     Refused(String),
 }
@@ -68,7 +68,8 @@ impl ChartCommand {
     }
 }
 
-/// Repeats a step until it succeeds, fails for good, or the time is over. Says what it waits for.
+/// Repeats `step` for up to `time` while it returns a retryable error. Prints the reason whenever
+/// it changes.
 fn retry_for<T>(
     time: Duration,
     mut step: impl FnMut() -> Result<T, ChartError>,

@@ -1,4 +1,4 @@
-//! One revision of the chart as its ConfigMap has it, and how to ask its pods.
+//! Reads a Helm release's pods from its ConfigMap, and calls their admin APIs.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,10 +15,9 @@ use crate::config::{ADMIN, PEER_LISTEN, RawSettings};
 
 use super::ChartError;
 
-/// The state of a node whose volume is empty.
+/// The state of an empty node that has not joined a cluster.
 pub(super) const WAITING_STATE: &str = "waiting";
 
-/// The way out when no majority comes back.
 pub(super) const QUORUM_LOSS_HINT: &str =
     "If most volumes are lost, restore a backup or recover the cluster";
 
@@ -47,23 +46,25 @@ pub(super) struct HelmRelease {
     token: TokenArgs,
 }
 
-/// The files of a ConfigMap.
+/// One revision of the release, as described by its ConfigMap.
 pub(super) struct Revision {
+    /// Where the ConfigMap is mounted.
     pub(super) directory: PathBuf,
-    /// In the order of their names. Empty if there is no ConfigMap.
+    /// In ordinal order. Empty if there is no ConfigMap.
     pub(super) pods: Vec<Pod>,
 }
 
 pub(super) struct Pod {
     pub(super) name: String,
-    /// `None`: it runs alone.
+    /// `None` for a standalone node.
     pub(super) stable_node_id: Option<u64>,
-    /// Its address for other nodes.
+    /// The address at which other nodes reach this pod.
     pub(super) peer: String,
     admin: AdminClient,
 }
 
 impl HelmRelease {
+    /// Reads the ConfigMap mounted at `directory`, which has one settings file per pod.
     pub(super) fn read_revision(&self, directory: &Path) -> Result<Revision, ChartError> {
         let mut revision = Revision { directory: directory.into(), pods: Vec::new() };
         loop {
@@ -85,8 +86,8 @@ impl HelmRelease {
         }
     }
 
-    /// What a person can do when no pod is known to have a cluster. The command that deletes
-    /// volumes is named only if each pod has said that its volume is empty.
+    /// Returns instructions for an operator when no pod is known to have a cluster. Suggests
+    /// deleting the volumes only if every pod has reported that it is empty.
     pub(super) fn recovery_hint(&self, revision: &Revision) -> String {
         let namespace = self.service.split('.').nth(1).unwrap_or("default");
         let release = self.helm_name.as_ref().unwrap_or(&self.name);
@@ -111,7 +112,7 @@ impl HelmRelease {
         )
     }
 
-    /// The message for pods that all have empty volumes, when this is not the time to create a
+    /// Returns the error message for when all volumes are empty but the job may not create a
     /// cluster.
     pub(super) fn empty_volumes_message(&self, revision: &Revision) -> String {
         format!(
@@ -123,7 +124,7 @@ impl HelmRelease {
 }
 
 impl Revision {
-    /// The text of a key, if the ConfigMap has it.
+    /// Reads an entry of the ConfigMap, or returns `None` if it is missing.
     pub(super) fn read_key(&self, key: &str) -> Result<Option<String>, ChartError> {
         let path = self.directory.join(key);
         match fs::read_to_string(&path) {
@@ -132,26 +133,25 @@ impl Revision {
         }
     }
 
-    /// The address of each seat.
+    /// Returns the peer address for each stable node id.
     pub(super) fn members(&self) -> BTreeMap<u64, &str> {
         self.pods.iter().filter_map(|pod| Some((pod.stable_node_id?, pod.peer.as_str()))).collect()
     }
 
-    /// Whether each pod answers, and has an empty volume.
+    /// Whether every pod responds and is waiting to join a cluster.
     pub(super) fn all_volumes_empty(&self) -> bool {
         self.pods.iter().all(|pod| pod.status().is_ok_and(|status| status.state == WAITING_STATE))
     }
 
-    /// Whether some pod answers as a member of a cluster.
+    /// Whether any pod is known to belong to a cluster.
     pub(super) fn has_member(&self) -> bool {
         self.pods.iter().any(|pod| match pod.status() {
             Ok(status) => status.state != WAITING_STATE,
-            // With principals, a job may not be allowed to ask.
+            // With principals, a job may lack permission to read the status.
             Err(_) => pod.is_ready(),
         })
     }
 
-    /// The pod that leads, and what it says of the cluster.
     pub(super) fn leader(&self) -> Result<(&Pod, ClusterStatus), ChartError> {
         let mut reason = String::new();
         for pod in &self.pods {
@@ -166,7 +166,7 @@ impl Revision {
 }
 
 impl Pod {
-    /// Whether it gets exact decisions. This needs no rights.
+    /// Whether the pod can make exact decisions. This probe needs no permissions.
     pub(super) fn is_ready(&self) -> bool {
         self.admin.get_text("/readyz").is_ok()
     }
@@ -178,7 +178,6 @@ impl Pod {
             .map_err(|error| self.to_chart_error(error))
     }
 
-    /// The policy in force.
     pub(super) fn policy(&self) -> Result<PolicyFiles, ChartError> {
         self.admin
             .get("/v1/policy")

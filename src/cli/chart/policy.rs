@@ -1,4 +1,4 @@
-//! The value `policy` of the chart: how the jobs check it, and put it in force.
+//! Validates and applies the policy in Helm's values.
 
 use serde_json::json;
 
@@ -8,23 +8,23 @@ use crate::cli::{succeed, warn};
 use super::ChartError;
 use super::pods::{Pod, Revision};
 
-/// The key under which the chart's ConfigMap has the policy.
+/// The ConfigMap key that holds the policy.
 const POLICY_FILE: &str = "policy.toml";
 
-/// The origin of a policy that a job has applied.
+/// The origin recorded for a policy that a job applies.
 const ORIGIN: &str = "Helm's values";
 
-/// How the origin of any policy begins that came from the values. The first policy of a cluster is
-/// the pods' file, or the example.
+/// Prefixes of the origins of policies that came from the chart. A cluster's first policy is either
+/// the pods' file or the built-in example.
 const VALUES_ORIGIN_PREFIXES: [&str; 3] =
     [ORIGIN, "/etc/tollkeeper/policy.toml", "built-in example"];
 
-/// The text of a revision's policy, unless it is empty.
+/// Returns the revision's policy, or `None` if the values have none.
 pub(super) fn read_text(revision: &Revision) -> Result<Option<String>, ChartError> {
     Ok(revision.read_key(POLICY_FILE)?.filter(|text| !text.is_empty()))
 }
 
-/// Checks that a revision's policy loads, and passes its tests.
+/// Compiles the revision's policy and runs its tests.
 pub(super) fn check(revision: &Revision) -> Result<(), ChartError> {
     let refused = |reason: &str| ChartError::Refused(format!("the value `policy` {reason}"));
     let path = revision.directory.join(POLICY_FILE);
@@ -38,7 +38,6 @@ pub(super) fn check(revision: &Revision) -> Result<(), ChartError> {
     Ok(())
 }
 
-/// Puts a policy in force at the pods of this revision.
 pub(super) fn apply(revision: &Revision, text: &str) -> Result<(), ChartError> {
     let body = json!({ "origin": ORIGIN, "files": [{ "name": POLICY_FILE, "text": text }] });
     ready_pod(revision)?.post("/v1/policy", &body)?;
@@ -46,7 +45,7 @@ pub(super) fn apply(revision: &Revision, text: &str) -> Result<(), ChartError> {
     Ok(())
 }
 
-/// Puts a revision's policy in force in the cluster that its volumes have. With `keeps_applied`, a
+/// Applies the revision's policy unless it is already in force. With `keeps_applied`, the current
 /// policy stays if it may have come from `policy apply`.
 pub(super) fn replace(revision: &Revision, keeps_applied: bool) -> Result<(), ChartError> {
     let Some(text) = read_text(revision)? else { return Ok(()) };

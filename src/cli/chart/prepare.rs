@@ -1,5 +1,8 @@
-//! `tollkeeper chart prepare`: the hook that runs before Helm changes anything. It compares the
-//! ConfigMap that is installed with the next one, so it works alike for upgrades and rollbacks.
+//! `chart prepare`: the hook that runs before Helm changes anything.
+//!
+//! The hook refuses changes that would lose quorum, applies a changed policy, and removes departing
+//! nodes from the cluster before their pods are deleted. It compares the installed ConfigMap with
+//! the next one, so upgrades and rollbacks are handled alike.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,13 +17,13 @@ use crate::node::stable_node_id;
 use super::pods::{HelmRelease, Pod, Revision};
 use super::{ChartError, policy, retry_for};
 
-/// The key of a hash of the pods' template. Pods restart when it changes.
+/// The ConfigMap entry with a hash of the pod template. If it changes, the pods restart.
 const TEMPLATE_HASH_KEY: &str = "template";
 
-/// How long pods have to become ready, as after an election.
+/// How long pods have to become ready, for example after an election.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the cluster has for a change.
+/// How long to retry a policy or membership change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[derive(Args)]
@@ -75,8 +78,7 @@ impl Prepare {
         !self.unless.as_deref().is_some_and(Path::exists)
     }
 
-    /// Nothing is installed. After an upgrade, the pods would wait for a cluster that nobody
-    /// creates.
+    /// Refuses an upgrade when nothing is installed, because the pods would never form a cluster.
     fn require_install(&self, new: &Revision) -> Result<(), ChartError> {
         let needs_cluster = self.release.chart_creates && new.pods.len() > 1;
         if self.is_install() || !needs_cluster || new.has_member() {
@@ -88,8 +90,8 @@ impl Prepare {
         )))
     }
 
-    /// Something is installed. The job that follows must neither wait in vain, nor create a second
-    /// cluster. It could if it is that of an install, as in a rollback to the first revision.
+    /// Checks that the next job will neither wait for a cluster that does not exist nor create a
+    /// second one. A rollback to the first revision reruns the install's job, which can create one.
     fn require_cluster(&self, old: &Revision) -> Result<(), ChartError> {
         if !self.release.chart_creates || old.has_member() {
             return Ok(());
@@ -108,7 +110,8 @@ impl Prepare {
     }
 }
 
-/// Makes the running pods ready for the next revision. `policy` is its policy, if that is another.
+/// Prepares the running nodes for the change from `old` to `new`. `policy` is the new policy, if it
+/// changed.
 fn prepare_revision(
     old: &Revision,
     new: &Revision,
@@ -125,7 +128,7 @@ fn prepare_revision(
         retry_for(READY_TIMEOUT, || check_quorum(old, new, restarts))?;
     }
 
-    // A single node that restarts reads its file.
+    // A standalone node reads the new policy file when it restarts.
     let reads_file = is_standalone && restarts;
     if let Some(text) = policy
         && !reads_file
@@ -159,9 +162,11 @@ fn check_quorum(old: &Revision, new: &Revision, restarts: bool) -> Result<(), Ch
     )))
 }
 
-/// Whether the `staying` members have a majority, also while the `ready` pods restart. A
-/// StatefulSet begins with the last pod, and goes on only once that is ready. So pods after the one
-/// that restarts count as ready, whatever they are now.
+/// Whether a quorum survives the removals and, with `restarts`, a rolling restart.
+///
+/// `ready` says for each new pod whether it is already a ready member, and `staying` counts the
+/// members that remain. Pods restart from the highest ordinal down, so all pods above the
+/// restarting one are ready.
 fn keeps_quorum(ready: &[bool], staying: usize, restarts: bool) -> bool {
     let count = |pods: &[bool]| pods.iter().filter(|is_ready| **is_ready).count();
     let others = |pod: usize| count(&ready[..pod]) + ready.len() - pod - 1;
@@ -169,7 +174,8 @@ fn keeps_quorum(ready: &[bool], staying: usize, restarts: bool) -> bool {
     count(ready) > staying / 2 && restarted.all(|pod| others(pod) > ready.len() / 2)
 }
 
-/// Removes the nodes on one of the `vacated` seats.
+/// Removes the members with `stable_id`, after any unreachable members in `vacated`. If the leader
+/// is itself leaving, transfers leadership and returns a retryable error.
 fn retire_node_id(old: &Revision, stable_id: u64, vacated: &[u64]) -> Result<(), ChartError> {
     let (leader, status) = old.leader()?;
     let must_leave = |node: u64| vacated.contains(&stable_node_id(node));
@@ -180,7 +186,7 @@ fn retire_node_id(old: &Revision, stable_id: u64, vacated: &[u64]) -> Result<(),
         return Err(ChartError::Retryable(format!("{} hands over the leadership", leader.name)));
     }
 
-    // Those that are down go first. Otherwise they could be half of the voters that remain.
+    // Remove unreachable members first, or they could make up half of the remaining voters.
     let mut leaving: Vec<_> =
         status.nodes.iter().filter(|member| must_leave(member.node)).collect();
     leaving.retain(|member| !member.reachable || stable_node_id(member.node) == stable_id);

@@ -1,15 +1,14 @@
-//! Runs many checks at once and yields their results in order.
+//! Runs many checks concurrently, and yields their results in order.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
 
-/// A queue of futures. It starts them in the order in which they were pushed, and yields their
-/// outputs in the same order.
+/// A queue of futures that are started, and yield their outputs, in the order they were pushed.
 ///
-/// The client sends a request when its future is first polled. Each poll goes from the oldest
-/// future to the newest, so requests are sent, and decided, in order.
+/// The client sends a request when its future is first polled. Polling from oldest to newest
+/// ensures that requests are sent, and therefore decided, in order.
 pub(super) struct OrderedFutures<F: Future> {
     states: VecDeque<FutureState<F>>,
 }
@@ -34,7 +33,7 @@ impl<F: Future> OrderedFutures<F> {
         self.states.push_back(FutureState::Pending(Box::pin(future)));
     }
 
-    /// The output of the oldest future; `None` if the queue is empty.
+    /// Returns the output of the oldest future, or `None` if the queue is empty.
     pub(super) async fn next(&mut self) -> Option<F::Output> {
         poll_fn(|context| {
             for state in &mut self.states {

@@ -1,4 +1,5 @@
-//! Converts answers of the binary protocol to the JSON report that the HTTP frontend uses too.
+//! Converts binary protocol responses to the report that the HTTP frontend returns, so that both
+//! have the same JSON.
 
 use tollkeeper_protocol::client::{Answer, Description, ServerError};
 use tollkeeper_protocol::response::{LimitNumbers, NO_TIME};
@@ -9,7 +10,6 @@ use crate::engine::kinds::finite;
 use crate::frontends::http::report::{Binding, CheckReport, ErrorReport, LimitReport};
 use crate::policy::{ACCOUNT, version_text};
 
-/// The report of an answer.
 pub(super) fn report(answer: &Answer, description: &Description) -> CheckReport {
     let limit_at = |index: u16| description.limits.get(usize::from(index));
     let numbers = answer.numbers.iter().flat_map(|numbers| &numbers.limits);
@@ -77,8 +77,8 @@ fn limit_report(numbers: &LimitNumbers, description: &Description) -> Option<Lim
     })
 }
 
-/// The report if the server sent an error instead of a decision. The request passes or is denied,
-/// as at a gateway.
+/// Builds the report for a check that the server could not decide. The request fails open or
+/// closed, as it would at a gateway.
 pub(super) fn undecided_report(error: &ServerError, description: &Description) -> CheckReport {
     let (decision, status) = description.without_decision(Some(error.code));
     let mut message = error.message.clone();
