@@ -8,7 +8,7 @@
 //! evaluated but not yet applied.
 //!
 //! 1. In each iteration, the leader's batcher issues an [`EarlyReplyPermit`]. The permit holds the
-//!    evaluator, the current time, and the end of the leader lease.
+//!    evaluator, the current time, and when the last quorum acknowledgement expires.
 //! 2. A worker evaluates a request, buffers its effects in the backlog, and replies.
 //! 3. After `LINGER_TIME`, the batcher proposes the buffered effects, merged into shared records.
 //! 4. The state machine reports which records are applied. If an entry of a later term comes first,
@@ -85,7 +85,8 @@ pub(crate) struct EarlyReplyPermit {
     /// The leader's time at the raw clock reading `raw`.
     pub(crate) now: Now,
     pub(crate) raw: u64,
-    /// The end of the leader lease, in nanoseconds since boot. No other node can lead before then.
+    /// One minimum election timeout after the last quorum acknowledgement, in nanoseconds since
+    /// boot. This is within the leader lease, so no other node can lead before then.
     pub(crate) valid_until: u64,
 }
 

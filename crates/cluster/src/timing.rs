@@ -72,7 +72,7 @@ impl Timing {
     /// Returns the time without contact after which a leader stops proposing and a follower stops
     /// forwarding. A proposal that is held back for this reason is known not to be charged.
     ///
-    /// For a leader, contact is a reply from a quorum. For a follower, it is a message from the
+    /// For a leader, contact is a reply from a quorum. For a follower, it is a heartbeat from the
     /// leader.
     pub const fn contact_timeout(self) -> Duration {
         self.leader_wait()

@@ -1,4 +1,4 @@
-//! The [`Storage`] implementation for a real file system. No other module creates memory mappings.
+//! The [`Storage`] implementation for a real file system. No other module memory-maps files.
 
 use std::fs::{self, OpenOptions, TryLockError};
 use std::io::{self, Write};

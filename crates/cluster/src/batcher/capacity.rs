@@ -27,7 +27,7 @@ use super::UNAPPLIED_MAX;
 const UNCOUNTED_KEYS_MAX: u64 = (UNAPPLIED_MAX * COMMANDS_PER_ENTRY) as u64;
 
 /// With `DEMAND_PER_COMMAND`, estimates a batch's memory demand in bytes without decoding the
-/// batch. The encoded size alone is not enough, because identical commands are encoded once.
+/// batch. A run of identical checks is encoded as one record, and counts as one command.
 const DEMAND_PER_BYTE: usize = 32;
 const DEMAND_PER_COMMAND: usize = 1024;
 

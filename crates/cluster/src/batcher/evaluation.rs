@@ -223,8 +223,8 @@ fn evaluate(
     let mut batch = CommandBatch::default();
     let bytes_max = match (decode_batch(proposed.body.clone(), &mut batch), &batch.commands[..]) {
         (Ok(()), [Command::Evaluate { bytes_max, .. }]) => *bytes_max,
-        // No node sends anything else with `ANY_POLICY`. Make all nodes skip the batch, which would
-        // otherwise be applied under any policy.
+        // The only other batch that nodes send with `ANY_POLICY` is the empty probe. Make all nodes
+        // skip the batch, which would otherwise be applied under any policy.
         _ => {
             proposed.policy = TOO_NEW;
             return Some(0);

@@ -54,7 +54,8 @@ impl ClusterNode {
         leader.ok_or(TransferError::TimedOut { to, within: self.timing.transfer() })
     }
 
-    /// Stops early replies for the rest of this term, and waits for the outstanding ones to commit.
+    /// Stops early replies for the rest of this term, and waits a bounded time for the outstanding
+    /// ones to commit.
     ///
     /// Early replies cannot resume after a failed transfer. The successor does not wait for this
     /// leader's lease, and may take over even after the transfer has timed out.

@@ -8,7 +8,8 @@ use tollkeeper_engine::state::State;
 
 use super::ClusterNode;
 
-/// The minimum number of monitor rounds between checksums. A round takes about a second.
+/// The minimum number of monitor rounds between periodic checksums. Rounds are about a second
+/// apart.
 pub(super) const ROUNDS_PER_CHECKSUM: u64 = 30;
 
 /// Between two checksums, the leader skips one for each multiple of this many keys, up to

@@ -10,7 +10,7 @@ use crate::host::ChangeRefusal;
 
 use super::callers::Callers;
 
-/// The prefix of an empty encoded batch. The encoding starts with the number of commands.
+/// The prefix of an empty encoded batch. The encoding starts with the number of records.
 const NO_COMMANDS: [u8; 4] = 0_u32.to_le_bytes();
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -36,7 +36,7 @@ pub(crate) fn encode_cluster_section(
     window_offset: WindowOffset,
     records: &[u8],
 ) -> Vec<u8> {
-    // Cannot fail, because the size limit on proposals also bounds the size of a membership.
+    // Cannot fail, because a membership in the log has at most `MEMBERSHIP_BYTES_MAX` bytes.
     let meta = wire::encode_snapshot_meta(meta).unwrap_or_default();
 
     let mut out = Vec::with_capacity(4 + meta.len() + records.len());

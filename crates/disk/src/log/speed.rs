@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-/// A disk is fast if the average batch takes less than this.
+/// A disk is fast if the average batch takes less than this, and the disk is not stalling.
 const FAST_NANOS_MAX: u64 = 1_000_000;
 
 /// A batch that takes at least this long is a stall.

@@ -160,7 +160,8 @@ impl Reservations {
     }
 
     /// Returns the units that the last step or expiry charged (positive) or refunded (negative) on
-    /// calendar and prepaid limits, for the usage totals.
+    /// calendar limits, for the usage totals. Split chains and prepaid balances are included only
+    /// for a new reservation under the rules in `legacy.rs`.
     pub fn drain_changes(&mut self) -> impl Iterator<Item = (Charge, i64)> {
         self.changes.drain(..)
     }

@@ -190,8 +190,8 @@ impl PendingUnits {
         flush
     }
 
-    /// Frees drained units. Call it only after their flush has been applied or the holder has been
-    /// written off.
+    /// Frees drained units. Call it only after their flush has been applied, or the share holder
+    /// has left or been written off.
     pub fn release(&self, pending_charges: &PendingCharges) {
         #[cfg(not(table_model))]
         debug_assert!(

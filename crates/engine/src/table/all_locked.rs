@@ -90,7 +90,7 @@ impl Pinned<'_> {
     ///
     /// A counter that occurs several times is amended once, and [`Amend::AddCost`] adds the sum of
     /// the costs. Caps have no counter and are skipped. A concurrency counter can only be set to
-    /// zero, which releases all its permits; adjustments leave it unchanged.
+    /// zero, which releases all its permits; amendments other than `Set` leave it unchanged.
     ///
     /// # Errors
     ///
@@ -217,7 +217,7 @@ impl Pinned<'_> {
     /// unlocks the counters.
     ///
     /// `inserts` decides whether to insert a missing counter, given the counter's first charge and
-    /// total cost. `work` must not change a counter that was not inserted.
+    /// total cost. `work` must not change a counter that is still missing.
     fn with_all_locked<const N: usize, F: FnMut() -> Now, R>(
         &self,
         charges: &[Charge],

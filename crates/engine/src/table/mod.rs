@@ -21,9 +21,9 @@
 //! # Progress guarantees
 //!
 //! - A check of one narrow counter, the common case, is lock-free unless another operation has
-//!   locked that counter. A failed CAS means that another thread made progress. A thread that
-//!   stalls during an insert or a move blocks no other thread, because the next one finishes the
-//!   work or uses another slot.
+//!   locked that counter, or a slot that the check helps to move during a resize. A failed CAS
+//!   means that another thread made progress. A thread that stalls during an insert or a move
+//!   blocks no other thread, because the next one finishes the work or uses another slot.
 //! - A check of several counters, or of a wide one, does not wait either, unless another thread
 //!   changes one of the counters at the same time.
 //! - All other operations lock their words in key order, which prevents deadlock. A thread that

@@ -1,4 +1,4 @@
-//! Rebuilds the table when an operator sets wall time back.
+//! Rebuilds the table when windows are set back, by a clock repair or by cluster recovery.
 //!
 //! Counters of `fixed` and `calendar` limits may then belong to windows in the future. They are
 //! moved to the current window and keep their usage. If the clock is corrected from Friday to

@@ -198,7 +198,8 @@ impl<'g> Search<'g> {
         }
     }
 
-    /// Returns the key's slot, which may be dead or moved, without writing to the array.
+    /// Returns the key's slot, which may be dead or moved. Unlike `locate`, this seals no slot and
+    /// starts no resize, although it may cancel a stalled insert.
     pub(super) fn find(&mut self) -> Option<&'g Slot> {
         loop {
             if let ProbeResult::Found(slot) = self.array.locate(self.id, self.layout.shard_bits) {

@@ -3,10 +3,10 @@
 //! Limits refill as time passes, so a clock that jumps grants quota that was not earned. The system
 //! clock can be stepped in either direction, and NTP slews even `CLOCK_MONOTONIC` by up to 8%, so
 //! neither can be used directly. A node instead derives two times from the *raw clock*,
-//! `CLOCK_MONOTONIC_RAW`:
+//! `CLOCK_MONOTONIC_RAW` (`CLOCK_UPTIME_RAW` on macOS):
 //!
 //! - *Cluster time* counts from the creation of the instance, even a standalone one, and drives
-//!   almost every decision. Changes to the system clock do not affect it.
+//!   almost every decision. Steps of the system clock do not affect it while the node is running.
 //! - *Wall time* estimates UTC, for clock-aligned windows, calendar windows and display. It also
 //!   advances with the raw clock, but is slewed towards the system clock by at most 0.1%.
 //!
@@ -73,7 +73,7 @@ pub struct LocalClock {
 }
 
 impl Clock {
-    /// Starts a clock for a node with no saved state.
+    /// Starts a clock whose cluster time begins now.
     pub fn start() -> Arc<Self> {
         Self::start_at(Timestamp::from_nanos(1))
     }
@@ -85,8 +85,8 @@ impl Clock {
 
     /// Starts a clock that continues from `saved`, as of the given reading.
     ///
-    /// Cluster time does not count the downtime. If the system clock is behind the saved time,
-    /// windows stay ahead of it.
+    /// The caller must already have added any downtime to `saved.time`. If the system clock is
+    /// behind the saved time, windows stay ahead of it.
     pub fn resume(saved: Now, ClockReading { raw, wall }: ClockReading) -> Arc<Self> {
         let base =
             Mutex::new(TimeBase::from_now(with_wall_time(saved, UtcTime::from_nanos(wall)), raw));
