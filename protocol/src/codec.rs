@@ -303,7 +303,10 @@ pub struct List<'a, T>(Repr<'a, T>);
 enum Repr<'a, T> {
     Values(&'a [T]),
     /// `reader` is positioned at the first of `count` validated elements.
-    Wire { count: usize, reader: Reader<'a> },
+    Wire {
+        count: usize,
+        reader: Reader<'a>,
+    },
 }
 
 impl<'a, T: Element<'a>> List<'a, T> {

@@ -30,14 +30,9 @@ pub struct DecodeError {
 
 /// The interpretation of a [`DecodeError`]'s `min` and `max`.
 enum AllowedValues {
-    Flags {
-        mask: u64,
-    },
+    Flags { mask: u64 },
     Exactly(u64),
-    Range {
-        min: u64,
-        max: u64,
-    },
+    Range { min: u64, max: u64 },
     Unstated,
 }
 

@@ -98,9 +98,7 @@ pub enum ReadError {
     #[error(
         "it unpacks to more than {ratio_max} times its size; if that is right, unpack it into a pipe"
     )]
-    DecompressionBomb {
-        ratio_max: u64,
-    },
+    DecompressionBomb { ratio_max: u64 },
     /// An error in the line with this number means that the rest of the log cannot be read either.
     #[error("line {0} cannot be read, and neither can the others: {1}")]
     Line(u64, LineError),

@@ -45,10 +45,7 @@ pub enum MembershipError {
     #[error("node {0} is not a member of the cluster; add it first")]
     NotAdded(NodeId),
     #[error("node {node} is not a member; the voters are {voters:?}")]
-    NotMember {
-        node: NodeId,
-        voters: Vec<NodeId>,
-    },
+    NotMember { node: NodeId, voters: Vec<NodeId> },
     #[error("node {0} is the only voter, so it cannot be removed")]
     OnlyVoter(NodeId),
     /// Raft rejected the change, or has stopped.

@@ -13,42 +13,27 @@ use super::layout::Damage;
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
     #[error("another process uses {path}; each instance needs its own directory")]
-    Locked {
-        path: String,
-    },
+    Locked { path: String },
     /// The directory has files, but no instance file.
     #[error(
         "{path} is not a data directory, but is not empty: it has `{found}` and no file \
          `{FILE_NAME}`; point --data at an empty directory, or restore that file from a copy"
     )]
-    Foreign {
-        path: String,
-        found: String,
-    },
+    Foreign { path: String, found: String },
     #[error("{path} must be empty, but has `{found}`; point --data at an empty directory")]
-    NotEmpty {
-        path: String,
-        found: String,
-    },
+    NotEmpty { path: String, found: String },
     /// The instance file is damaged.
     #[error(
         "{path} is damaged: {reason}; restore it from a copy. It has the seed of all keys, \
          so no snapshot in the directory can be used without it"
     )]
-    Identity {
-        path: String,
-        reason: IdentityError,
-    },
+    Identity { path: String, reason: IdentityError },
     /// A snapshot belongs to another instance.
     #[error(
         "{path} belongs to instance {}, but the directory belongs to {}; move the file away",
         format_id(*.found), format_id(*.expected)
     )]
-    InstanceMismatch {
-        path: String,
-        found: [u8; 16],
-        expected: [u8; 16],
-    },
+    InstanceMismatch { path: String, found: [u8; 16], expected: [u8; 16] },
     #[error("{path} is damaged: {damage}; nothing was loaded. {}", remedy(.previous.as_deref()))]
     SnapshotDamaged {
         path: String,
@@ -61,24 +46,15 @@ pub enum DiskError {
          it away to start without overrides, without identities, and without the counters \
          that operators have set since the snapshot"
     )]
-    ChangeFileDamaged {
-        path: String,
-        damage: ChangeFileDamage,
-    },
+    ChangeFileDamaged { path: String, damage: ChangeFileDamage },
     #[error("{path} has no snapshot before the last one; start without `--restore previous`")]
-    NoPreviousSnapshot {
-        path: String,
-    },
+    NoPreviousSnapshot { path: String },
     /// The log is corrupt in a part that had been synced.
     #[error(
         "{path} is damaged at offset {offset}: {detail}. {DATA_LOSS_REMEDY}; {}",
         replacement_remedy("OLD")
     )]
-    LogDamaged {
-        path: String,
-        offset: u64,
-        detail: String,
-    },
+    LogDamaged { path: String, offset: u64, detail: String },
     #[error("{path} is missing: {detail}. {DATA_LOSS_REMEDY}; {}", replacement_remedy("OLD"))]
     LogFileMissing {
         path: String,
@@ -98,17 +74,9 @@ pub enum DiskError {
         "{path} has format version {found}, but this program reads {supported}; start the \
          program that wrote it"
     )]
-    UnsupportedVersion {
-        path: String,
-        found: u32,
-        supported: u32,
-    },
+    UnsupportedVersion { path: String, found: u32, supported: u32 },
     #[error("cannot {operation} {path}: {source}")]
-    Io {
-        operation: &'static str,
-        path: String,
-        source: io::Error,
-    },
+    Io { operation: &'static str, path: String, source: io::Error },
 }
 
 const DATA_LOSS_REMEDY: &str = "The log has lost records that this node had acknowledged, so the node must not \

@@ -30,17 +30,11 @@ pub enum Fault {
     None,
     /// Power fails during operation `at`, and all later operations fail too. A write is half
     /// completed.
-    Crash {
-        at: usize,
-    },
+    Crash { at: usize },
     /// Operation `at` fails with `EIO`. A failed sync loses the unsynced data.
-    Fail {
-        at: usize,
-    },
+    Fail { at: usize },
     /// The disk is full once `bytes` have been written in total.
-    Full {
-        bytes: usize,
-    },
+    Full { bytes: usize },
 }
 
 #[derive(Default)]

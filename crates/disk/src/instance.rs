@@ -44,10 +44,7 @@ pub enum IdentityError {
     #[error("format version is {0}, but this program reads {VERSION_MAX}")]
     Version(u32),
     #[error("{}", checksum_mismatch(*.expected, *.found))]
-    Checksum {
-        expected: u32,
-        found: u32,
-    },
+    Checksum { expected: u32, found: u32 },
 }
 
 /// Omits the seed, which is secret.

@@ -300,16 +300,12 @@ pub enum Refusal {
         keys_max: u64,
     },
     #[error("a check may have at most {} charges, but has {found}", super::charge::CHARGES_MAX)]
-    TooManyCharges {
-        found: usize,
-    },
+    TooManyCharges { found: usize },
     #[error("two charges on one counter have different quotas")]
     ConflictingQuotas,
     /// Any value but 0 would have to revoke or create some caller's permit.
     #[error("permits can only be set to 0, which releases them, but not to {used}")]
-    PermitsCannotBeSet {
-        used: u64,
-    },
+    PermitsCannotBeSet { used: u64 },
     #[error(
         "a prepaid balance cannot be reset or set; use `tollkeeper credits grant` or \
          `tollkeeper credits revoke`"
@@ -335,9 +331,7 @@ pub enum Refusal {
     #[error("the reservation has no such meter; name only those that were granted")]
     UnknownMeter,
     #[error("the lease must be between 1 ms and 12 hours, but is {found}")]
-    BadLease {
-        found: Nanos,
-    },
+    BadLease { found: Nanos },
 }
 
 fn table_full_message(limit: Option<LimitId>, keys_max: u64) -> impl fmt::Display {

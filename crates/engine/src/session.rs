@@ -91,9 +91,7 @@ pub enum SessionError {
     #[error("the session does not exist, or was idle for too long")]
     Unknown,
     #[error("the sequence number is too old; the lowest that is remembered is {lowest}")]
-    Stale {
-        lowest: u64,
-    },
+    Stale { lowest: u64 },
     #[error("this request id was used for another request; nothing was charged")]
     Reused,
     #[error("there is no memory for the id of another adjustment; nothing was changed")]

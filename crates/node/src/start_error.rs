@@ -11,34 +11,18 @@ use tollkeeper_frontends::SocketFileError;
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error("cannot listen on {address} for {frontend}: {source}")]
-    Listen {
-        frontend: &'static str,
-        address: SocketAddr,
-        source: io::Error,
-    },
+    Listen { frontend: &'static str, address: SocketAddr, source: io::Error },
     #[error("cannot listen on unix:{}: {source}", path.display())]
-    Socket {
-        path: PathBuf,
-        source: SocketFileError,
-    },
+    Socket { path: PathBuf, source: SocketFileError },
     #[error("cannot read policy {}: {source}", path.display())]
-    ReadPolicy {
-        path: PathBuf,
-        source: io::Error,
-    },
+    ReadPolicy { path: PathBuf, source: io::Error },
     #[error("cannot use the token in --admin-token-file {}: {reason}", path.display())]
-    Token {
-        path: PathBuf,
-        reason: String,
-    },
+    Token { path: PathBuf, reason: String },
     /// The TLS certificates are unusable.
     #[error("{0}")]
     Certificates(io::Error),
     #[error("cannot use the password in --resp-password-file {}: {reason}", path.display())]
-    Password {
-        path: PathBuf,
-        reason: String,
-    },
+    Password { path: PathBuf, reason: String },
     /// A setting of the HTTP frontends is invalid.
     #[error("{0}")]
     Http(String),
@@ -53,8 +37,5 @@ pub enum StartError {
     Refused(String),
     /// The operating system refused a resource that the node needs.
     #[error("{resource}: {source}")]
-    System {
-        resource: &'static str,
-        source: io::Error,
-    },
+    System { resource: &'static str, source: io::Error },
 }

@@ -65,10 +65,7 @@ pub enum IdAllocationError {
         "this cluster's policies have used more than {max} names of {what}: upgrade all nodes to \
          version 0.5.0, which forgets old names"
     )]
-    NeedsUpgrade {
-        what: &'static str,
-        max: usize,
-    },
+    NeedsUpgrade { what: &'static str, max: usize },
     /// Too many of the limits that the policy removes can still be charged.
     #[error(
         "this policy's limits and the old ones that are still in use are more than {LIMITS_MAX}: \

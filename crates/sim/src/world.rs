@@ -197,7 +197,6 @@ impl World {
         }
     }
 
-
     /// Returns the true time.
     pub(super) fn nanos(&self) -> u64 {
         self.tick * TICK_NANOS
@@ -256,7 +255,6 @@ impl World {
             }
         }
     }
-
 
     fn record_event(&self, words: &[u64], describe: impl FnOnce() -> String) {
         self.oracle.lock().unwrap().record_event(describe, words);

@@ -22,7 +22,9 @@ pub(super) struct Key<'a> {
 }
 
 pub(super) enum Outcome {
-    Copied { has_replaced: bool },
+    Copied {
+        has_replaced: bool,
+    },
     SkippedExisting,
     /// The key expired or was deleted after the scan.
     NotFound,

@@ -102,9 +102,7 @@ pub(super) struct SlotClaim {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum ClaimBasis {
     Owner,
-    Migration {
-        partner: String,
-    },
+    Migration { partner: String },
 }
 
 pub(super) struct Topology {

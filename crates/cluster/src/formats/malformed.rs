@@ -13,10 +13,7 @@ pub enum Malformed {
         "it has format {format} and needs rules {apply_version}, but this version knows only format \
          {FORMAT} and rules 1 to {APPLY_VERSION_MAX}; start the version that wrote it"
     )]
-    UnsupportedVersion {
-        format: u8,
-        apply_version: u8,
-    },
+    UnsupportedVersion { format: u8, apply_version: u8 },
     #[error("the entry ends too early")]
     Truncated,
     #[error("the entry has {0} bytes too many")]

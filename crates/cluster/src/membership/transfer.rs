@@ -20,10 +20,7 @@ pub enum TransferError {
     NoSuccessor,
     /// No other node is the leader yet. The successor may still take over.
     #[error("node {to} has not taken over within {} ms", within.as_millis())]
-    TimedOut {
-        to: NodeId,
-        within: Duration,
-    },
+    TimedOut { to: NodeId, within: Duration },
     #[error(transparent)]
     Stopped(#[from] Box<Fatal<TypeConfig>>),
 }

@@ -48,9 +48,7 @@ pub enum WriteError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error("more than {changes_max} counters changed while the snapshot was written")]
-    TooManyChanges {
-        changes_max: u64,
-    },
+    TooManyChanges { changes_max: u64 },
     #[error("the snapshot is damaged right after it was written: {0}")]
     VerificationFailed(Damage),
 }

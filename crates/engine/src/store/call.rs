@@ -270,7 +270,5 @@ pub enum StoreError {
     /// Caller: a script was passed an invalid window, rate or cost.
     OutOfRange,
     /// Operator: the store has reached its size limit.
-    Full {
-        bytes_max: u64,
-    },
+    Full { bytes_max: u64 },
 }

@@ -41,12 +41,28 @@ pub const SERIAL_MAX: u64 = u64::MAX / 2;
 /// One write to the store. The `value` fields have no items.
 pub(super) enum StoreEffect<'a> {
     /// Sets a key to `value` with the `packed` items.
-    Put { database: u8, name: &'a [u8], value: Value, packed: &'a [u8] },
+    Put {
+        database: u8,
+        name: &'a [u8],
+        value: Value,
+        packed: &'a [u8],
+    },
     /// Applies `splices` to a key's items, and takes everything else from `value`.
-    Splice { database: u8, name: &'a [u8], value: Value, splices: &'a [u8] },
-    Delete { database: u8, name: &'a [u8] },
+    Splice {
+        database: u8,
+        name: &'a [u8],
+        value: Value,
+        splices: &'a [u8],
+    },
+    Delete {
+        database: u8,
+        name: &'a [u8],
+    },
     /// Deletes the keys in a database that start with `prefix`.
-    Clear { database: u8, prefix: &'a [u8] },
+    Clear {
+        database: u8,
+        prefix: &'a [u8],
+    },
 }
 
 /// The effects of one request's commands, and their position in the chain of records.

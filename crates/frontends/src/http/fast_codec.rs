@@ -22,7 +22,11 @@ pub(super) const HEADERS_MAX: usize = 100;
 /// The result of parsing the start of a connection's input.
 pub(super) enum ParseOutcome {
     /// A whole request, which occupies the first `bytes` of the input.
-    Complete { head: Box<Head>, body: Bytes, bytes: usize },
+    Complete {
+        head: Box<Head>,
+        body: Bytes,
+        bytes: usize,
+    },
     PartialHead,
     /// A complete, supported head, whose body has not fully arrived.
     PartialBody(Box<Head>),

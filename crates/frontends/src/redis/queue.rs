@@ -54,9 +54,14 @@ pub(super) enum QueuedReply {
     /// A reservation's state, with the meters to list.
     Receipt(usize, Box<[Box<str>]>, Version),
     /// The reply to `DEL`, which needs two batch items per key and the store's next reply.
-    Deleted { first: usize, keys: usize },
+    Deleted {
+        first: usize,
+        keys: usize,
+    },
     /// Marks the preceding reply as belonging to one part of a long `DEL`.
-    EndOfPart { is_last: bool },
+    EndOfPart {
+        is_last: bool,
+    },
     /// The next reply in the store's response.
     StoreReply,
     /// The reply to `TOLL.REPORT`, `TOLL.RELEASE` or `TOLL.RENEW`.

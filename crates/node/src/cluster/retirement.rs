@@ -40,7 +40,9 @@ const FIRST_ENTRY_TIME_MAX: Duration = Duration::from_secs(600);
 /// The reason that a node retires.
 pub(super) enum Retirement {
     /// The leader `by` reported that this node was removed.
-    Removed { by: u64 },
+    Removed {
+        by: u64,
+    },
     /// The node was given a new Raft node id, but no leader sent it the log.
     NeverSynced,
     Damaged(DiskError),

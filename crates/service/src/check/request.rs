@@ -217,10 +217,18 @@ pub(super) struct Item {
 pub(super) enum Operation {
     /// The most common check: the handle has one limit, keyed by one attribute with this value. It
     /// is resolved when it is added.
-    CheckOne { handle: u32, limit: u16, value: ValueRange },
+    CheckOne {
+        handle: u32,
+        limit: u16,
+        value: ValueRange,
+    },
     /// A check or reservation, all or nothing across `parts`. The parts are a range of
     /// `Inputs::parts`, and have the same handle.
-    Check { parts: Range<usize>, resolved: Option<Resolved>, intent: Intent },
+    Check {
+        parts: Range<usize>,
+        resolved: Option<Resolved>,
+        intent: Intent,
+    },
     /// A check of limits that the client supplies.
     CheckInline(Intent),
     /// A report, adjustment, or set of the counters that a request resolves to.
@@ -241,7 +249,9 @@ pub(super) enum Operation {
     Release(PermitId),
     /// A renewal for the given lease, or else for the permit's original lease.
     Renew(PermitId, Option<Nanos>),
-    OpenSession { owner: u64 },
+    OpenSession {
+        owner: u64,
+    },
 }
 
 /// An item's progress.

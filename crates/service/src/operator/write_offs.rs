@@ -20,10 +20,7 @@ const NAME_CHARS_MAX: usize = 128;
 #[derive(Debug, thiserror::Error)]
 pub enum ForgiveError {
     #[error("there is no limit `{name}`: {help}")]
-    NoLimit {
-        name: String,
-        help: String,
-    },
+    NoLimit { name: String, help: String },
     /// The cluster did not confirm the command, or a member does not support it.
     #[error("{}", .0.describe())]
     Undecided(SubmitError),

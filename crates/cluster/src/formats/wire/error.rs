@@ -12,19 +12,12 @@ pub enum WireError {
     #[error("a frame of kind {0} is not expected here")]
     Kind(u8),
     #[error("{what} must have at most {max} bytes, but has {found}")]
-    Length {
-        what: &'static str,
-        found: usize,
-        max: usize,
-    },
+    Length { what: &'static str, found: usize, max: usize },
     #[error("the frame's checksum does not match its bytes")]
     Checksum,
     /// The frame is intact, but its content is invalid.
     #[error("{what}: {reason}")]
-    Body {
-        what: &'static str,
-        reason: String,
-    },
+    Body { what: &'static str, reason: String },
 }
 
 impl From<WireError> for std::io::Error {

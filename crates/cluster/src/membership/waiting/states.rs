@@ -66,14 +66,9 @@ pub enum Refusal {
          that cluster is gone for good, stop all its nodes, and start this node again",
         format_id(*.cluster)
     )]
-    AlreadyMember {
-        cluster: [u8; 16],
-        by: NodeId,
-    },
+    AlreadyMember { cluster: [u8; 16], by: NodeId },
     #[error("node {by} has just invited it to another cluster")]
-    Invited {
-        by: NodeId,
-    },
+    Invited { by: NodeId },
     #[error("`cluster init` is running there; run it at only one node")]
     Bootstrapping,
     #[error("it has just joined another cluster, or it is stopping")]

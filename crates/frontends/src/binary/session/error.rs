@@ -23,9 +23,18 @@ pub(super) enum RequestError {
     /// A policy change altered the handle's layout.
     StaleHandle(u32),
     /// The presence bitmap names a slot that the handle does not have.
-    UnknownSlot { presence: u64, slots: usize },
-    TooManyCosts { found: usize, max: usize },
-    TooManyMinimums { found: usize, max: usize },
+    UnknownSlot {
+        presence: u64,
+        slots: usize,
+    },
+    TooManyCosts {
+        found: usize,
+        max: usize,
+    },
+    TooManyMinimums {
+        found: usize,
+        max: usize,
+    },
     /// The handle's number, and the service's error.
     Check(u32, CheckError),
     /// The engine rejects a quota or a lease. The codec should have caught an invalid inline limit,

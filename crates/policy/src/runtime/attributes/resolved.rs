@@ -100,9 +100,7 @@ pub enum ResolveError {
     },
     /// More limits apply to the request than the engine can decide atomically. The operator must
     /// fix the policy.
-    TooManyLimits {
-        found: usize,
-    },
+    TooManyLimits { found: usize },
     /// The caller's adjustment names no limit, and more than one limit in a fallback chain may have
     /// been charged.
     UnknownPayer {

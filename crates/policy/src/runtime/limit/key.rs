@@ -26,9 +26,14 @@ pub(crate) enum KeyPart {
     /// The `ip` attribute, in canonical form if it is an address.
     Ip(u16),
     /// The network prefix of an address.
-    Address { slot: u16, bits: KeyBits },
+    Address {
+        slot: u16,
+        bits: KeyBits,
+    },
     /// The name of the customer's tier. `slot` is that of the attribute `tier`.
-    Tier { slot: u16 },
+    Tier {
+        slot: u16,
+    },
     /// The name of the quota table entry that the request selects.
     Entry(Box<Entries>),
     Method,
