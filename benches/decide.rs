@@ -47,19 +47,19 @@ fn main() {
     for keys in [1_000_000_u64, 10_000_000] {
         for (name, quota, cost) in kinds() {
             if is_selected(name) {
-                print_row(name, keys, of_kind(keys, quota, cost));
+                print_row(name, keys, measure_kind(keys, quota, cost));
             }
         }
     }
     for limits in [1, 2, 3, 4, 8] {
         let name = format!("{limits} buckets at once");
         if is_selected(&name) {
-            print_row(&name, 1_000_000, of_several(1_000_000, limits));
+            print_row(&name, 1_000_000, measure_several_limits(1_000_000, limits));
         }
     }
     for example in EXAMPLES {
         if is_selected(example.name) {
-            print_row(example.name, 1_000_000, of_example(1_000_000, &example));
+            print_row(example.name, 1_000_000, measure_example(1_000_000, &example));
         }
     }
     if is_selected("permits") {
@@ -68,7 +68,7 @@ fn main() {
             "held", "acquire ns", "newest back", "oldest back"
         );
         for held in [10, 100, 1_000, 10_000, 100_000] {
-            let [acquire, newest, oldest] = of_permits(held);
+            let [acquire, newest, oldest] = measure_permits(held);
             println!("{held:>10} {acquire:>14.1} {newest:>14.1} {oldest:>14.1}");
         }
     }
@@ -97,7 +97,7 @@ fn kinds() -> [(&'static str, Quota, u64); 9] {
     .map(|(name, quota, cost)| (name, quota.expect("a quota"), cost))
 }
 
-fn of_kind(keys: u64, quota: Quota, cost: u64) -> f64 {
+fn measure_kind(keys: u64, quota: Quota, cost: u64) -> f64 {
     let table = Table::new(1 << 24, &SEED);
     let space = KeySpace::derive(&SEED, [&b"bench"[..]]);
     let charge =
@@ -112,14 +112,14 @@ fn of_kind(keys: u64, quota: Quota, cost: u64) -> f64 {
             *place = charge(*number);
             pinned.prefetch(place.key);
         }
-        let mut decision_clock = DecisionClock::new(moment);
+        let mut clock = DecisionClock::new(moment);
         for charge in &batch {
-            black_box(pinned.check_one(charge, &mut decision_clock).is_ok());
+            black_box(pinned.check_one(charge, &mut clock).is_ok());
         }
     })
 }
 
-fn of_several(keys: u64, limits: u64) -> f64 {
+fn measure_several_limits(keys: u64, limits: u64) -> f64 {
     let table = Table::new(1 << 24, &SEED);
     let space = KeySpace::derive(&SEED, [&b"bench"[..]]);
     let quota = Quota::bucket(1_000_000, Nanos::from_secs(3600), 1_000_000).expect("a quota");
@@ -203,7 +203,7 @@ const EXAMPLES: [Example; 3] = [
     },
 ];
 
-fn of_example(keys: u64, example: &Example) -> f64 {
+fn measure_example(keys: u64, example: &Example) -> f64 {
     let table = Table::new(1 << 24, &SEED);
     let source = Source { name: example.api, text: example.file };
     let policy = Policy::compile(&[source], &SEED).expect("an example");
@@ -254,7 +254,7 @@ fn of_example(keys: u64, example: &Example) -> f64 {
 
 /// Nanoseconds to acquire a permit, to release the newest one, and to release the oldest one, while
 /// one counter holds `held` permits.
-fn of_permits(held: u64) -> [f64; 3] {
+fn measure_permits(held: u64) -> [f64; 3] {
     const TIMES: u64 = 200_000;
     let table = Table::new(1 << 24, &SEED);
     let key = KeySpace::derive(&SEED, [&b"bench"[..]]).key_of_one(b"one");
@@ -264,9 +264,8 @@ fn of_permits(held: u64) -> [f64; 3] {
     let mut nanos = 1;
     let mut acquire = || {
         nanos += 1;
-        let mut decision_clock = DecisionClock::new(|| at(nanos));
-        let decision =
-            table.pin().check(&charge, &mut decision_clock, &mut readings).expect("room");
+        let mut clock = DecisionClock::new(|| at(nanos));
+        let decision = table.pin().check(&charge, &mut clock, &mut readings).expect("room");
         decision.permit.expect("a permit").id
     };
     let release = |id| table.pin().release(id, &mut DecisionClock::new(|| at(1 << 40)));

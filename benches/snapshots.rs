@@ -63,38 +63,40 @@ fn main() {
         "{:>22} {:>17} {:>9} {:>9} {:>9} {:>9}",
         "microseconds", "", "p50", "p99", "p99.9", "max"
     );
-    let (mut quiet, mut busy) = (Waits::empty(), Waits::empty());
+    let (mut quiet, mut busy) = (Latencies::empty(), Latencies::empty());
     let mut written = None;
     let resident_before = resident();
     let mut resident_max = 0;
     for _ in 0..ROUNDS {
-        let (waits, ()) = load.run(|| std::thread::sleep(QUIET));
-        waits.show("without");
-        quiet.add(&waits);
+        let (latencies, ()) = load.run(|| std::thread::sleep(QUIET));
+        latencies.show("without");
+        quiet.add(&latencies);
         let began_at = Instant::now();
-        let (waits, result) = load.run(|| {
-            let stands_back = || {
+        let (latencies, result) = load.run(|| {
+            let save_at_low_priority = || {
                 // As the daemon's thread does.
                 let _ = rustix::process::nice(5);
                 save(&mut data_dir, &load.state, &mut pacer())
             };
-            std::thread::scope(|scope| scope.spawn(stands_back).join().expect("a snapshot"))
+            std::thread::scope(|scope| {
+                scope.spawn(save_at_low_priority).join().expect("a snapshot")
+            })
         });
         written = Some((result, began_at.elapsed()));
         resident_max = resident_max.max(resident());
-        waits.show("while it is taken");
-        busy.add(&waits);
+        latencies.show("while it is taken");
+        busy.add(&latencies);
     }
     quiet.show("all without");
     busy.show("all while it is taken");
-    let ratio = |histogram: fn(&Waits) -> &Histogram<u64>| {
+    let ratio = |histogram: fn(&Latencies) -> &Histogram<u64>| {
         histogram(&busy).value_at_quantile(0.99) as f64
             / histogram(&quiet).value_at_quantile(0.99) as f64
     };
     println!(
         "p99 while it is taken: {:.2} of that without; on the processor {:.2}",
-        ratio(|waits| &waits.due),
-        ratio(|waits| &waits.own)
+        ratio(|latencies| &latencies.due),
+        ratio(|latencies| &latencies.own)
     );
 
     let (result, elapsed) = written.expect("a round");
@@ -125,7 +127,7 @@ fn main() {
                 .status();
             assert!(dropped.is_ok_and(|status| status.success()), "dd drops the cache");
         }
-        let (began_at, process_from) = (Instant::now(), of_process());
+        let (began_at, process_from) = (Instant::now(), process_cpu_nanos());
         let mut data_dir = open(&path);
         let verified =
             data_dir.restore(RestoreFrom::Latest).expect("a whole file").expect("a snapshot");
@@ -136,7 +138,7 @@ fn main() {
         println!(
             "restored {name}: {:.2} s to a table that decides ({:.2} s of processors), of which {:.2} s to verify; {} counters, {:.1} bytes each",
             began_at.elapsed().as_secs_f64(),
-            (of_process() - process_from) as f64 / 1e9,
+            (process_cpu_nanos() - process_from) as f64 / 1e9,
             verified_after.as_secs_f64(),
             loaded.counters,
             table.usage().bytes as f64 / loaded.counters as f64,
@@ -192,11 +194,11 @@ impl Load {
     }
 
     /// Makes decisions at the fixed rate until `work` is done. Returns how long they took.
-    fn run<R>(&self, work: impl FnOnce() -> R) -> (Waits, R) {
+    fn run<R>(&self, work: impl FnOnce() -> R) -> (Latencies, R) {
         let is_over = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let decisions = scope.spawn(|| {
-                let mut waits = Waits::empty();
+                let mut latencies = Latencies::empty();
                 let mut random = 0x9E37_79B9_7F4A_7C15_u64;
                 let began_at = Instant::now();
                 let mut batches = 0_u64;
@@ -210,12 +212,14 @@ impl Load {
                         let number = ((u128::from(random) * u128::from(self.keys)) >> 64) as u64;
                         let own_from = thread_cpu_nanos();
                         self.decide(number);
-                        waits.own.saturating_record(thread_cpu_nanos() - own_from);
-                        waits.due.saturating_record((began_at.elapsed() - due).as_nanos() as u64);
+                        latencies.own.saturating_record(thread_cpu_nanos() - own_from);
+                        latencies
+                            .due
+                            .saturating_record((began_at.elapsed() - due).as_nanos() as u64);
                     }
                     batches += 1;
                 }
-                waits
+                latencies
             });
             let result = work();
             is_over.store(true, Ordering::Relaxed);
@@ -229,14 +233,14 @@ fn now() -> Now {
 }
 
 /// How long decisions took.
-struct Waits {
+struct Latencies {
     /// From when its batch was due.
     due: Histogram<u64>,
     /// CPU time, including the time spent spinning for locked counters.
     own: Histogram<u64>,
 }
 
-impl Waits {
+impl Latencies {
     fn empty() -> Self {
         let empty = || Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("bounds");
         Self { due: empty(), own: empty() }
@@ -267,7 +271,7 @@ fn thread_cpu_nanos() -> u64 {
 }
 
 /// CPU time of all threads of this process, in nanoseconds.
-fn of_process() -> u64 {
+fn process_cpu_nanos() -> u64 {
     nanos(rustix::time::ClockId::ProcessCPUTime)
 }
 

@@ -8,13 +8,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The crates that are not shipped.
-const FREE_CRATES: [&str; 2] = ["sim", "testkit"];
+const EXEMPT_CRATES: [&str; 2] = ["sim", "testkit"];
 
 /// Turns on the lints of `clippy.toml` for the code that a crate ships.
 const LINTS: &str =
     "#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]";
 
-struct Habit {
+struct DiscouragedPattern {
     advice: &'static str,
     /// Returns where each occurrence begins in a text.
     find: fn(&str) -> Vec<usize>,
@@ -22,14 +22,14 @@ struct Habit {
     right: &'static [&'static str],
 }
 
-const HABITS: [Habit; 3] = [
-    Habit {
+const DISCOURAGED_PATTERNS: [DiscouragedPattern; 3] = [
+    DiscouragedPattern {
         advice: "pass parameters one by one, or as a struct",
         find: packed_parameters,
         wrong: &["fn f((a, b): (u8, u8)) {}", "fn f<F: Fn(u8)>(\n&self,\nc: (&A, u8),\n) {}"],
         right: &["fn f(a: u8) -> (u8, u8) {}", "fn f(a: &[(u8, u8)], b: impl Fn(u8, u8)) {}"],
     },
-    Habit {
+    DiscouragedPattern {
         advice: "give the error a type",
         find: text_errors,
         wrong: &[
@@ -39,7 +39,7 @@ const HABITS: [Habit; 3] = [
         ],
         right: &["Result<String, Error>", "Result<Map<u8, String>, Error>", "io::Result<String>"],
     },
-    Habit {
+    DiscouragedPattern {
         advice: "give each binding a `let` of its own",
         find: packed_bindings,
         wrong: &[
@@ -58,10 +58,10 @@ fn the_product_has_none_of_the_habits() {
 
     let mut findings = Vec::new();
     for (path, text) in &sources {
-        for habit in HABITS {
-            for start in (habit.find)(text) {
+        for pattern in DISCOURAGED_PATTERNS {
+            for start in (pattern.find)(text) {
                 let line = text[..=start].lines().count();
-                findings.push(format!("{}:{line}: {}", path.display(), habit.advice));
+                findings.push(format!("{}:{line}: {}", path.display(), pattern.advice));
             }
         }
     }
@@ -81,12 +81,12 @@ fn each_crate_of_the_product_turns_on_the_lints() {
 
 #[test]
 fn each_habit_is_found_and_nothing_else() {
-    for habit in HABITS {
-        for text in habit.wrong {
-            assert_eq!((habit.find)(text).len(), 1, "{text}");
+    for pattern in DISCOURAGED_PATTERNS {
+        for text in pattern.wrong {
+            assert_eq!((pattern.find)(text).len(), 1, "{text}");
         }
-        for text in habit.right {
-            assert_eq!((habit.find)(text), [0; 0], "{text}");
+        for text in pattern.right {
+            assert_eq!((pattern.find)(text), [0; 0], "{text}");
         }
     }
 }
@@ -95,7 +95,7 @@ fn roots() -> Vec<PathBuf> {
     let mut roots = vec![PathBuf::from("src/main.rs"), PathBuf::from("protocol/src/lib.rs")];
     for entry in fs::read_dir("crates").unwrap() {
         let directory = entry.unwrap().path();
-        if !FREE_CRATES.iter().any(|name| directory.ends_with(name)) {
+        if !EXEMPT_CRATES.iter().any(|name| directory.ends_with(name)) {
             roots.push(directory.join("src/lib.rs"));
         }
     }

@@ -32,7 +32,7 @@ const LAYERS: &[&str] = &[
 
 /// Directories with stricter import rules than their crate. If several rows match a file, the
 /// longest path wins. The rules also apply to unit tests.
-const ARROWS: &[(&str, &str)] = &[
+const IMPORT_RULES: &[(&str, &str)] = &[
     // Text, compiler and runtime import each other one way only. Tests may do otherwise.
     (
         "crates/policy/src/text",
@@ -370,7 +370,8 @@ fn repository() -> Files {
 /// Each finding is `file:line: what was found; what to do instead`.
 fn findings(files: &Files) -> Vec<String> {
     let mut findings =
-        [layers(files), unused_dependencies(files), specification(files), circles(files)].concat();
+        [layers(files), unused_dependencies(files), specification(files), import_cycles(files)]
+            .concat();
     let mut named = BTreeSet::new();
     for (path, text) in files.iter().filter(|(path, _)| path.ends_with(".rs")) {
         let mut find = |line: usize, what: &str| findings.push(format!("{path}:{line}: {what}"));
@@ -420,14 +421,14 @@ fn forbidden_import(path: &str, name: &str, files: &Files) -> Option<String> {
         && lies_in(path, FRONTENDS)
         && !lies_in(path, &format!("{directory} {FRONTENDS}/lib.rs {FRONTENDS}/fuzzing.rs"));
 
-    let is_against_arrows = row(ARROWS, path).is_some_and(|may| !begins(crate_path, may));
+    let is_against_arrows = row(IMPORT_RULES, path).is_some_and(|may| !begins(crate_path, may));
     let instead = "take the value as an argument, or a trait that `node` implements";
     (is_neighbour || is_against_arrows)
         .then(|| format!("`{crate_path}` is against ARROWS of tests/tidy.rs; {instead}"))
 }
 
 /// Finds each import that is part of a circle.
-fn circles(files: &Files) -> Vec<String> {
+fn import_cycles(files: &Files) -> Vec<String> {
     let modules = product_modules(files);
     let mut imports = BTreeMap::new();
     for (module, Module { path, names, .. }) in &modules {

@@ -13,7 +13,7 @@ const RATES: [u64; 9] = [1, 5, 10, 20, 40, 80, 160, 320, 640];
 
 pub(crate) const SATURATION: &str = "checks a second at saturation";
 
-const SHARES: [f64; 2] = [0.5, 0.99];
+const QUANTILES: [f64; 2] = [0.5, 0.99];
 
 fn column(rate: u64, share: f64) -> String {
     format!("{rate} {share}")
@@ -30,7 +30,7 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
         let (report, _) = running.send(pool::load(rate, span));
         if !report.has_missed_rate {
             let latency = |share: f64| (column(rate, share), pool::micros_at(&report, share));
-            sample.extend(SHARES.map(latency));
+            sample.extend(QUANTILES.map(latency));
         }
     }
     sample
@@ -39,7 +39,7 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
 /// Each rate that most rounds reached, with its p50 and p99 in microseconds.
 pub(crate) fn points(measured: &Measured<'_>) -> Vec<(u64, [f64; 2])> {
     let point = |rate: u64| {
-        let [p50, p99] = SHARES.map(|share| measured.median(&column(rate, share)));
+        let [p50, p99] = QUANTILES.map(|share| measured.median(&column(rate, share)));
         Some((rate, [p50?, p99?]))
     };
     RATES.into_iter().filter_map(|thousands| point(thousands * 1000)).collect()

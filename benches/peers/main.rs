@@ -70,7 +70,7 @@ fn main() {
     }
     let parts = chosen(&arguments, "--parts", &PARTS);
     let mut ids = chosen(&arguments, "--rows", &[pool::ROWS, pipeline::ROWS].concat());
-    ids.retain(|id| arguments.has("--rows") || !pool::ON_REQUEST.contains(id));
+    ids.retain(|id| arguments.has("--rows") || !pool::OPT_IN_ROWS.contains(id));
     let span = arguments.span().unwrap_or(Duration::from_secs(1));
     let rounds = arguments.number("--rounds").unwrap_or(3).max(1);
     println!("There are {rounds} rounds, and each load takes {span:?}.");

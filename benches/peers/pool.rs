@@ -41,7 +41,7 @@ pub(crate) const ROWS: &[&str] = &[
 ];
 
 /// These run only if `--rows` names them.
-pub(crate) const ON_REQUEST: &[&str] = &["policy", "valkey", "cluster-os", "wait", "wait-fsync"];
+pub(crate) const OPT_IN_ROWS: &[&str] = &["policy", "valkey", "cluster-os", "wait", "wait-fsync"];
 
 /// The rows of the README's table and picture.
 const HEADLINE: &[&str] =

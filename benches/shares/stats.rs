@@ -35,9 +35,9 @@ pub(crate) fn print(both: &[Vec<Outcome>; 2]) {
         });
     }
     for (title, quantile) in TIMES {
-        line(title, &|all| time_at(all, quantile).as_micros().to_string());
+        line(title, &|all| latency_at(all, quantile).as_micros().to_string());
     }
-    let [cluster, single] = both.each_ref().map(|all| time_at(all, 0.5));
+    let [cluster, single] = both.each_ref().map(|all| latency_at(all, 0.5));
     println!("\nThe cluster's median is {:.2} times the node's.", cluster.div_duration_f64(single));
     if let Some(reason) = both.iter().flat_map(|all| reasons(all)).next() {
         println!("Why the first check was not decided: {reason}");
@@ -82,7 +82,7 @@ fn from_memory(outcomes: &[Outcome], start: Duration) -> String {
     }
 }
 
-fn time_at(outcomes: &[Outcome], quantile: f64) -> Duration {
+fn latency_at(outcomes: &[Outcome], quantile: f64) -> Duration {
     let mut times: Vec<_> =
         ordinary(outcomes).map(|outcome| outcome.answered_after - outcome.sent_after).collect();
     times.sort_unstable();

@@ -135,13 +135,13 @@ impl<'a> Reader<'a> {
     #[cold]
     #[inline(never)]
     fn bytes16_error(self, field: &'static str, max: usize) -> DecodeError {
-        let mut walk = self;
-        match walk.u16(field) {
+        let mut cursor = self;
+        match cursor.u16(field) {
             Err(error) => error,
             Ok(length) if usize::from(length) > max => {
                 self.out_of_range(Code::TooLarge, field, u64::from(length), 0, max as u64)
             }
-            Ok(length) => walk.truncated(field, usize::from(length)),
+            Ok(length) => cursor.truncated(field, usize::from(length)),
         }
     }
 
@@ -439,12 +439,12 @@ impl<'a> Sparse<'a> {
         let mut rest = bytes;
         while left != 0 {
             left &= left - 1;
-            let (length, behind) = rest.split_first_chunk()?;
+            let (length, after_length) = rest.split_first_chunk()?;
             let length = usize::from(u16::from_le_bytes(*length));
             if length > max {
                 return None;
             }
-            rest = behind.get(length..)?;
+            rest = after_length.get(length..)?;
         }
         if !rest.is_empty() {
             return None;

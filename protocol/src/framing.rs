@@ -72,8 +72,8 @@ impl<'a> Message<'a> {
     /// The server then sends neither a result nor an error, unless the error closes the connection.
     #[inline]
     pub fn wants_reply(&self) -> bool {
-        let quiet = Flags::NO_REPLY;
-        !(self.flags.contains(quiet) && self.op.flags_allowed().contains(quiet))
+        let no_reply = Flags::NO_REPLY;
+        !(self.flags.contains(no_reply) && self.op.flags_allowed().contains(no_reply))
     }
 
     /// Returns the error for a must-understand flag that is not in `allowed`.
@@ -149,14 +149,14 @@ fn check_length(length: u32, max: usize) -> Result<usize, FrameError> {
 pub struct Assembler {
     bytes: Vec<u8>,
     /// The length of the prefix of `bytes` that has already been returned as frames.
-    taken: usize,
+    consumed: usize,
     frame_bytes_max: usize,
 }
 
 impl Assembler {
     /// Creates an empty assembler that accepts frames of up to `frame_bytes_max` bytes.
     pub fn new(frame_bytes_max: usize) -> Self {
-        Self { bytes: Vec::new(), taken: 0, frame_bytes_max }
+        Self { bytes: Vec::new(), consumed: 0, frame_bytes_max }
     }
 
     /// Changes the maximum frame size, which increases after the handshake.
@@ -166,9 +166,9 @@ impl Assembler {
 
     /// Appends bytes received from the stream.
     pub fn extend(&mut self, bytes: &[u8]) {
-        if self.taken > 0 {
-            self.bytes.drain(..self.taken);
-            self.taken = 0;
+        if self.consumed > 0 {
+            self.bytes.drain(..self.consumed);
+            self.consumed = 0;
         }
         self.bytes.extend_from_slice(bytes);
     }
@@ -180,10 +180,10 @@ impl Assembler {
     /// Fails like [`next_frame`]. Later calls fail too, because the invalid length stays in the
     /// buffer.
     pub fn next_frame(&mut self) -> Result<Option<Frame<'_>>, FrameError> {
-        let rest = self.bytes.get(self.taken..).unwrap_or_default();
+        let rest = self.bytes.get(self.consumed..).unwrap_or_default();
         match next_frame(rest, self.frame_bytes_max)? {
             Some((frame, consumed)) => {
-                self.taken += consumed;
+                self.consumed += consumed;
                 Ok(Some(frame))
             }
             None => Ok(None),
@@ -192,6 +192,6 @@ impl Assembler {
 
     /// Returns the number of buffered bytes that have not been returned as frames.
     pub fn waiting(&self) -> usize {
-        self.bytes.len() - self.taken
+        self.bytes.len() - self.consumed
     }
 }

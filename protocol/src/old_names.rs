@@ -33,7 +33,7 @@ macro_rules! old_names {
         /// [`Self::cost`], these are not remapped when a policy change reorders the meters.
         #[doc(hidden)]
         pub fn costs(mut self, costs: impl Into<Vec<u64>>) -> Self {
-            self.unnamed_costs = costs.into();
+            self.positional_costs = costs.into();
             self
         }
     };

@@ -272,8 +272,10 @@ async fn a_stale_handle_is_prepared_again_and_the_check_repeated() {
 #[tokio::test]
 async fn costs_follow_their_meters_when_the_policy_changes() {
     let (listener, addr) = listen().await;
-    let (client, mut peer) =
-        tokio::join!(Client::connect(addr, patient()), Peer::accept(&listener, 256, 1));
+    let (client, mut peer) = tokio::join!(
+        Client::connect(addr, long_timeout_options()),
+        Peer::accept(&listener, 256, 1)
+    );
     let client = client.unwrap();
     let (handle, ()) =
         tokio::join!(client.prepare("media", None), peer.prepare(1, &[], WhenUnavailable::Allow));
@@ -312,8 +314,10 @@ async fn costs_follow_their_meters_when_the_policy_changes() {
 #[tokio::test]
 async fn the_costs_of_the_first_release_are_sent_in_their_order() {
     let (listener, addr) = listen().await;
-    let (client, mut peer) =
-        tokio::join!(Client::connect(addr, patient()), Peer::accept(&listener, 256, 1));
+    let (client, mut peer) = tokio::join!(
+        Client::connect(addr, long_timeout_options()),
+        Peer::accept(&listener, 256, 1)
+    );
     let client = client.unwrap();
     let (handle, ()) =
         tokio::join!(client.prepare("media", None), peer.prepare(1, &[], WhenUnavailable::Allow));
@@ -723,7 +727,12 @@ enum Node {
 
 /// Runs a node that answers PREPARE, opens sessions with numbers from `session` on, and records the
 /// ids of checks.
-async fn node(listener: TcpListener, acts: Node, session: u64, seen: Arc<Mutex<Vec<RequestId>>>) {
+async fn node(
+    listener: TcpListener,
+    behavior: Node,
+    session: u64,
+    seen: Arc<Mutex<Vec<RequestId>>>,
+) {
     let mut opened = session;
     loop {
         let mut peer = Peer::accept(&listener, 256, 1).await;
@@ -747,8 +756,8 @@ async fn node(listener: TcpListener, acts: Node, session: u64, seen: Arc<Mutex<V
                 Op::CHECK => {
                     let id = id.unwrap();
                     seen.lock().unwrap().push(id);
-                    let forgot = acts == Node::Forgot && id.session == session;
-                    match acts {
+                    let forgot = behavior == Node::Forgot && id.session == session;
+                    match behavior {
                         Node::Closes => break,
                         Node::Hangs => {}
                         Node::Forgot if forgot => {
@@ -770,12 +779,12 @@ struct Nodes {
 }
 
 impl Nodes {
-    async fn start(acts: &[Node]) -> Self {
+    async fn start(behavior: &[Node]) -> Self {
         let mut nodes = Self { addrs: Vec::new(), seen: Vec::new() };
-        for (number, acts) in (1..).zip(acts) {
+        for (number, behavior) in (1..).zip(behavior) {
             let (listener, addr) = listen().await;
             let seen = Arc::new(Mutex::new(Vec::new()));
-            tokio::spawn(node(listener, *acts, number * 100, seen.clone()));
+            tokio::spawn(node(listener, *behavior, number * 100, seen.clone()));
             nodes.addrs.push(addr);
             nodes.seen.push(seen);
         }
@@ -861,7 +870,8 @@ async fn a_session_never_has_more_requests_in_progress_than_the_server_remembers
 async fn cluster_with_peer() -> (Cluster, Handle, Peer) {
     let (listener, addr) = listen().await;
     let accept = Peer::accept(&listener, 256, 1);
-    let (cluster, mut peer) = tokio::join!(Cluster::connect([&addr], patient()), accept);
+    let (cluster, mut peer) =
+        tokio::join!(Cluster::connect([&addr], long_timeout_options()), accept);
     let cluster = cluster.unwrap();
     let prepare = peer.prepare(1, &["team"], WhenUnavailable::Allow);
     let (handle, ()) = tokio::join!(cluster.prepare("media", None), prepare);
@@ -993,7 +1003,7 @@ impl PartitionedNode {
 /// A client of two nodes that begin with `code`.
 async fn two_nodes(code: Option<Code>) -> (Cluster, Handle, [Arc<Mutex<PartitionedNode>>; 2]) {
     let (first, second) = (PartitionedNode::start(code).await, PartitionedNode::start(code).await);
-    let options = Options { deadline: Duration::from_secs(4), ..patient() };
+    let options = Options { deadline: Duration::from_secs(4), ..long_timeout_options() };
     let cluster = Cluster::connect([first.0, second.0], options).await.unwrap();
     let handle = cluster.prepare("media", None).await.unwrap();
     (cluster, handle, [first.1, second.1])
@@ -1043,13 +1053,16 @@ async fn a_last_attempt_keeps_its_id_only_if_an_earlier_attempt_may_have_been_ch
 #[tokio::test]
 async fn the_only_attempt_of_a_check_with_a_deadline_is_its_last() {
     let (listener, addr) = listen().await;
-    let (client, mut peer) =
-        tokio::join!(Client::connect(addr, patient()), Peer::accept(&listener, 256, 1));
+    let (client, mut peer) = tokio::join!(
+        Client::connect(addr, long_timeout_options()),
+        Peer::accept(&listener, 256, 1)
+    );
     let client = client.unwrap();
     let (handle, ()) =
         tokio::join!(client.prepare("media", None), peer.prepare(1, &[], WhenUnavailable::Allow));
     assert_eq!(peer.hello, Flags::default());
-    let (handle, timed) = (handle.unwrap(), CheckArgs::new().deadline(patient().deadline));
+    let (handle, timed) =
+        (handle.unwrap(), CheckArgs::new().deadline(long_timeout_options().deadline));
     let once = timed.clone().once(RequestId { session: 5, sequence: 6 });
     for (args, is_last) in [(CheckArgs::new(), false), (timed, true), (once, false)] {
         let (answer, ()) = tokio::join!(client.check(&handle, &args), async {
@@ -1068,7 +1081,7 @@ fn reserved() -> Response<'static> {
     Response::Check(Answer { receipt, ..ALLOW.into() })
 }
 
-fn patient() -> Options {
+fn long_timeout_options() -> Options {
     let minute = Duration::from_secs(60);
     Options { deadline: minute, connect_within: minute, ..Options::default() }
 }
@@ -1076,8 +1089,10 @@ fn patient() -> Options {
 #[tokio::test]
 async fn a_dropped_reservation_is_settled_or_cancelled_even_if_the_connection_breaks() {
     let (listener, addr) = listen().await;
-    let (client, mut peer) =
-        tokio::join!(Client::connect(addr, patient()), Peer::accept(&listener, 256, 1));
+    let (client, mut peer) = tokio::join!(
+        Client::connect(addr, long_timeout_options()),
+        Peer::accept(&listener, 256, 1)
+    );
     let client = client.unwrap();
     let (handle, ()) =
         tokio::join!(client.prepare("media", None), peer.prepare(1, &[], WhenUnavailable::Allow));
@@ -1119,7 +1134,8 @@ fn a_settlement_is_reported_if_its_time_or_its_runtime_ends() {
         runtime.block_on(async {
             let (listener, addr) = listen().await;
             let backoff_max = Duration::from_secs(600);
-            let options = Options { on_event: Some(on_event), backoff_max, ..patient() };
+            let options =
+                Options { on_event: Some(on_event), backoff_max, ..long_timeout_options() };
             let (client, mut peer) =
                 tokio::join!(Client::connect(addr, options), Peer::accept(&listener, 256, 1));
             let client = client.unwrap();
@@ -1151,7 +1167,7 @@ fn a_settlement_is_reported_if_its_time_or_its_runtime_ends() {
 async fn a_reservation_that_nobody_waits_for_is_cancelled() {
     let (listener, addr) = listen().await;
     let accept = || Peer::accept(&listener, 256, 1);
-    let (client, mut peer) = tokio::join!(Client::connect(&addr, patient()), accept());
+    let (client, mut peer) = tokio::join!(Client::connect(&addr, long_timeout_options()), accept());
     let client = client.unwrap();
     let (handle, ()) =
         tokio::join!(client.prepare("media", None), peer.prepare(1, &[], WhenUnavailable::Allow));
@@ -1163,7 +1179,8 @@ async fn a_reservation_that_nobody_waits_for_is_cancelled() {
     peer.answer(&received, &reserved()).await;
     peer.expect_step(Step::Cancel).await;
 
-    let (cluster, mut peer) = tokio::join!(Cluster::connect([&addr], patient()), accept());
+    let (cluster, mut peer) =
+        tokio::join!(Cluster::connect([&addr], long_timeout_options()), accept());
     let cluster = cluster.unwrap();
     let received = tokio::select! {
         _ = cluster.reserve(&handle, &args) => panic!("the server has not answered"),

@@ -270,8 +270,8 @@ async fn text(reply: JoinHandle<Reply>) -> String {
     text
 }
 
-async fn until(is_so: impl Fn() -> bool) {
-    while !is_so() {
+async fn until(condition: impl Fn() -> bool) {
+    while !condition() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }

@@ -30,17 +30,17 @@ struct Vector {
 }
 
 impl Vector {
-    fn word(&self, word: &str) -> Option<&str> {
+    fn metadata(&self, word: &str) -> Option<&str> {
         let prefix = format!("# {word}: ");
         self.text.lines().find_map(|line| line.strip_prefix(&prefix))
     }
 
     fn is_request(&self) -> bool {
-        self.word("direction") == Some("request")
+        self.metadata("direction") == Some("request")
     }
 
     fn frame_bytes_max(&self) -> usize {
-        match (self.is_request(), self.word("stage")) {
+        match (self.is_request(), self.metadata("stage")) {
             (_, Some("handshake")) => HANDSHAKE_FRAME_BYTES_MAX,
             (true, _) => FRAME_BYTES_MAX,
             (false, _) => ANSWER_BYTES_MAX,
@@ -129,8 +129,8 @@ fn invalid_vectors_fail_with_the_stated_error() {
     for vector in vectors("invalid") {
         let name = &vector.name;
         let error = decode_all(&vector).expect_err(name);
-        assert_eq!(Some(error.code.name()), vector.word("error"), "{name}: {error}");
-        assert_eq!(Some(error.field), vector.word("field"), "{name}: {error}");
+        assert_eq!(Some(error.code.name()), vector.metadata("error"), "{name}: {error}");
+        assert_eq!(Some(error.field), vector.metadata("field"), "{name}: {error}");
         assert!(error.offset as usize <= vector.bytes.len(), "{name}: {error}");
     }
 }

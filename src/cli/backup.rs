@@ -106,13 +106,13 @@ impl Backup {
             self.backup.push(format!("{time}Z.backup"));
         }
 
-        let mut unfinished = self.backup.clone().into_os_string();
-        unfinished.push(".tmp");
-        let unfinished = PathBuf::from(unfinished);
-        let text = match self.save(&unfinished) {
+        let mut temp_path = self.backup.clone().into_os_string();
+        temp_path.push(".tmp");
+        let temp_path = PathBuf::from(temp_path);
+        let text = match self.save(&temp_path) {
             Ok(text) => text,
             Err(code) => {
-                let _ = fs::remove_file(&unfinished);
+                let _ = fs::remove_file(&temp_path);
                 return code;
             }
         };
@@ -143,9 +143,9 @@ impl Backup {
     /// written is kept even if the clock has moved backwards.
     fn delete_old(&self, directory: &Path, keep: NonZeroUsize) -> io::Result<()> {
         let others = list_backups(directory, "")?.into_iter().filter(|path| *path != self.backup);
-        let unfinished =
+        let temp_path =
             list_backups(directory, ".tmp")?.into_iter().filter(|path| *path < self.backup);
-        for path in others.rev().skip(keep.get() - 1).chain(unfinished) {
+        for path in others.rev().skip(keep.get() - 1).chain(temp_path) {
             fs::remove_file(path)?;
         }
         Ok(())
@@ -153,29 +153,29 @@ impl Backup {
 
     /// Downloads the backup to `unfinished`, moves it into place, and returns the summary. On
     /// failure, the error has already been printed.
-    fn save(&self, unfinished: &Path) -> Result<String, ExitCode> {
+    fn save(&self, temp_path: &Path) -> Result<String, ExitCode> {
         let failed =
             |error: io::Error| fail(&format!("cannot write {}: {error}", self.backup.display()));
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);
-        let file = options.open(unfinished).map_err(failed)?;
+        let file = options.open(temp_path).map_err(failed)?;
 
         let downloaded =
             self.node.download("/v1/backup", &file, |file| file.sync_data(), IDLE_TIMEOUT);
         downloaded.map_err(|error| error.print(&self.node))?;
-        self.finish(&file, unfinished).map_err(failed)
+        self.finish(&file, temp_path).map_err(failed)
     }
 
     /// Verifies the download, renames it durably, and returns the summary.
-    fn finish(&self, file: &File, unfinished: &Path) -> io::Result<String> {
+    fn finish(&self, file: &File, temp_path: &Path) -> io::Result<String> {
         file.sync_all()?;
-        let verified = VerifiedSnapshot::verify(map_file(unfinished)?);
+        let verified = VerifiedSnapshot::verify(map_file(temp_path)?);
         let damaged = |damage| io::Error::other(format!("it arrived damaged: {damage}"));
         let verified = verified.map_err(damaged)?;
         let limits = verified.limits().map_err(damaged)?;
         let counts = verified.outline().counts;
 
-        fs::rename(unfinished, &self.backup)?;
+        fs::rename(temp_path, &self.backup)?;
         let parent = self.backup.parent().filter(|parent| !parent.as_os_str().is_empty());
         File::open(parent.unwrap_or(Path::new(".")))?.sync_all()?;
 
@@ -191,12 +191,12 @@ impl Backup {
 }
 
 /// Returns the files named by a timestamp followed by `ending`, oldest first.
-fn list_backups(directory: &Path, ending: &str) -> io::Result<Vec<PathBuf>> {
+fn list_backups(directory: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for entry in fs::read_dir(directory)? {
         let name = entry?.file_name();
         let form = name.to_string_lossy().replace(|digit: char| digit.is_ascii_digit(), "0");
-        if form.strip_suffix(ending) == Some(FILE_NAME_PATTERN) {
+        if form.strip_suffix(suffix) == Some(FILE_NAME_PATTERN) {
             paths.push(directory.join(name));
         }
     }

@@ -16,7 +16,7 @@ use tollkeeper_protocol::client::text_file;
 use crate::clock::wall_now;
 use crate::config::{LISTEN, PEER_LISTEN};
 use crate::tls::issue::{self, CertificateSubject, IssuedCertificate, Validity};
-use crate::tls::{CA, CERTIFICATE, Credentials, KEY, peer_name};
+use crate::tls::{CA, CERTIFICATE, Credentials, KEY, peer_dns_name};
 
 use super::{fail, succeed};
 
@@ -212,11 +212,11 @@ impl NodeArgs {
     /// Checks all servers up front, so that a bad argument leaves no partial output.
     fn validate(&self) -> Result<(), CertError> {
         for (index, server) in self.servers.iter().enumerate() {
-            let is_twice = self.servers[..index].iter().any(|other| other.node == server.node);
+            let is_duplicate = self.servers[..index].iter().any(|other| other.node == server.node);
             let reason = match server.node {
                 node if node.is_some() != self.cluster.is_some() => CertError::IncompleteCluster,
-                Some(node) if is_twice => CertError::DuplicateNode(node),
-                None if is_twice => CertError::MultipleServers,
+                Some(node) if is_duplicate => CertError::DuplicateNode(node),
+                None if is_duplicate => CertError::MultipleServers,
                 _ if Path::new(&server.directory()).exists() => {
                     CertError::Exists(server.directory().into())
                 }
@@ -248,7 +248,7 @@ impl NodeArgs {
             if let Some(node) = node
                 && let Some(cluster) = &self.cluster
             {
-                names.extend(authority.ca.iter().map(|ca| peer_name(ca, cluster, *node)));
+                names.extend(authority.ca.iter().map(|ca| peer_dns_name(ca, cluster, *node)));
                 flags = format!(
                     "--cluster {cluster} --node-id {node} --data DIR {flags} --peer-listen {}",
                     SocketAddr::new(address, PEER_LISTEN.port())

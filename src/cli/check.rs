@@ -124,15 +124,15 @@ impl CheckSender {
         let mut tally = CheckTally::default();
         let mut last = None;
 
-        let mut waiting = OrderedFutures::default();
+        let mut in_flight = OrderedFutures::default();
         let mut left = count;
         let ended = loop {
-            while left > 0 && waiting.len() < IN_FLIGHT_MAX {
-                waiting.push(self.client.check(&self.handle, &self.args));
+            while left > 0 && in_flight.len() < IN_FLIGHT_MAX {
+                in_flight.push(self.client.check(&self.handle, &self.args));
                 left -= 1;
             }
 
-            let Some(outcome) = waiting.next().await else { break Ok(()) };
+            let Some(outcome) = in_flight.next().await else { break Ok(()) };
             let report = match self.report(outcome) {
                 Ok(report) => report,
                 Err(error) => break Err(error),

@@ -77,8 +77,8 @@ impl TokenArgs {
     /// Reads the token, or returns `None` if no file is configured.
     pub(super) fn read(&self) -> Result<Option<String>, CredentialsError> {
         // The variable's former name is still accepted.
-        let old = || std::env::var_os("TOLLKEEPER_ADMIN_TOKEN_FILE").map(PathBuf::from);
-        let Some(file) = self.file.clone().or_else(old) else { return Ok(None) };
+        let legacy_path = || std::env::var_os("TOLLKEEPER_ADMIN_TOKEN_FILE").map(PathBuf::from);
+        let Some(file) = self.file.clone().or_else(legacy_path) else { return Ok(None) };
         let token = text_file::read(&file).map_err(|error| CredentialsError::Token(file, error))?;
         Ok(Some(token.trim().to_owned()))
     }

@@ -129,13 +129,13 @@ impl AdminClient {
         path: &str,
         mut out: W,
         sync: impl Fn(&mut W) -> io::Result<()>,
-        time_max: Duration,
+        timeout: Duration,
     ) -> Result<(), AdminError> {
-        let request = self.agent(time_max)?.get(self.url(path));
+        let request = self.agent(timeout)?.get(self.url(path));
         let answer = self.authorize(request)?.call();
-        let mut answer = answer.map_err(|error| request_error(error, time_max))?;
+        let mut answer = answer.map_err(|error| request_error(error, timeout))?;
         if !answer.status().is_success() {
-            return read_body(Ok(answer), time_max).map(drop);
+            return read_body(Ok(answer), timeout).map(drop);
         }
 
         copy_with_syncs(answer.body_mut().as_reader(), &mut out, sync)
@@ -156,11 +156,11 @@ impl AdminClient {
         &self,
         path: &str,
         body: &impl Serialize,
-        time_max: Duration,
+        timeout: Duration,
     ) -> AdminResult<T> {
-        let request = self.agent(time_max)?.post(self.url(path));
+        let request = self.agent(timeout)?.post(self.url(path));
         let request = request.header("content-type", "application/json");
-        parse(read_body(self.authorize(request)?.send(json!(body).to_string()), time_max)?)
+        parse(read_body(self.authorize(request)?.send(json!(body).to_string()), timeout)?)
     }
 
     fn authorize<B>(
@@ -180,17 +180,17 @@ impl AdminClient {
 
     /// Builds an HTTP agent. It ignores proxy variables, because requests must reach the server
     /// directly.
-    fn agent(&self, time_max: Duration) -> Result<ureq::Agent, AdminError> {
+    fn agent(&self, timeout: Duration) -> Result<ureq::Agent, AdminError> {
         let config = ureq::Agent::config_builder()
-            .timeout_connect(Some(time_max))
-            .timeout_send_request(Some(time_max))
-            .timeout_send_body(Some(time_max))
+            .timeout_connect(Some(timeout))
+            .timeout_send_request(Some(timeout))
+            .timeout_send_body(Some(timeout))
             .proxy(None)
             .max_redirects(0)
             .http_status_as_error(false)
             .user_agent(concat!("tollkeeper/", env!("CARGO_PKG_VERSION")));
 
-        let agent = |config| liveness::agent(config, self.url("/livez"), time_max);
+        let agent = |config| liveness::agent(config, self.url("/livez"), timeout);
         let Some(directory) = &self.tls.directory else { return Ok(agent(config.build())) };
         let tls = tls_config(directory).map_err(|error| {
             AdminError::Refused(format!("--tls {}: {error}", directory.display()))
@@ -229,8 +229,8 @@ fn tls_config(directory: &Path) -> Result<TlsConfig, Box<dyn Error>> {
 
 type Response = Result<ureq::http::Response<ureq::Body>, ureq::Error>;
 
-fn read_body(answer: Response, time_max: Duration) -> Result<String, AdminError> {
-    let request_error = |error| request_error(error, time_max);
+fn read_body(answer: Response, timeout: Duration) -> Result<String, AdminError> {
+    let request_error = |error| request_error(error, timeout);
     let mut answer = answer.map_err(request_error)?;
     let status = answer.status();
     let body = answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX);
@@ -251,7 +251,7 @@ fn read_body(answer: Response, time_max: Duration) -> Result<String, AdminError>
     }))
 }
 
-fn request_error(error: ureq::Error, time_max: Duration) -> AdminError {
+fn request_error(error: ureq::Error, timeout: Duration) -> AdminError {
     match error {
         ureq::Error::Io(error) => AdminError::Unreachable(explain(error)),
         ureq::Error::Rustls(error) => AdminError::Unreachable(explain(io::Error::other(error))),
@@ -260,7 +260,7 @@ fn request_error(error: ureq::Error, time_max: Duration) -> AdminError {
         }
         ureq::Error::Timeout(_) => AdminError::Refused(format!(
             "no answer within {}; if you asked for a change, it may still be made",
-            duration(time_max.as_nanos() as u64)
+            duration(timeout.as_nanos() as u64)
         )),
         // Match on the message, because ureq does not export this error's type.
         ureq::Error::Protocol(cause) if cause.to_string().starts_with("http parse fail") => {

@@ -59,9 +59,9 @@ impl ImportEnvoy {
         // Warnings are printed last, so that they stay on the screen.
         let (warnings, infos): (Vec<_>, Vec<_>) =
             imported.diagnostics.iter().partition(|diagnostic| diagnostic.changes_rule);
-        for (sort, diagnostics) in [("note", &infos), ("warning", &warnings)] {
+        for (severity, diagnostics) in [("note", &infos), ("warning", &warnings)] {
             for diagnostic in diagnostics.iter() {
-                print_diagnostic(&format!("{sort}: {}", files.describe(diagnostic)));
+                print_diagnostic(&format!("{severity}: {}", files.describe(diagnostic)));
             }
         }
 

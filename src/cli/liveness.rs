@@ -35,8 +35,8 @@ struct LivenessProbe {
 }
 
 impl LivenessProbe {
-    fn is_alive(&self, time_max: Duration) -> bool {
-        let probe = self.prober.get(&self.probe_url).config().timeout_global(Some(time_max));
+    fn is_alive(&self, timeout: Duration) -> bool {
+        let probe = self.prober.get(&self.probe_url).config().timeout_global(Some(timeout));
         probe.build().call().is_ok_and(|answer| answer.status().is_success())
     }
 }

@@ -66,11 +66,11 @@ struct ReplacementNode {
 
 /// Parses `N=HOST:PORT` into a node id and a peer address.
 pub(super) fn parse_member(text: &str) -> Result<(u64, String), MemberError> {
-    let wrong = || MemberError(text.to_owned());
-    let (node, peer) = text.split_once('=').ok_or_else(wrong)?;
-    let node = node.parse().map_err(|_| wrong())?;
+    let invalid = || MemberError(text.to_owned());
+    let (node, peer) = text.split_once('=').ok_or_else(invalid)?;
+    let node = node.parse().map_err(|_| invalid())?;
     if peer.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
-        return Err(wrong());
+        return Err(invalid());
     }
     Ok((node, peer.to_owned()))
 }
@@ -138,14 +138,14 @@ impl ReplaceNodeArgs {
         let status =
             client.get::<ClusterStatus>("/v1/cluster").map_err(|error| error.print(client))?.0;
         let find = |node: &u64| status.nodes.iter().find(|member| member.node == *node);
-        let votes = find(new).is_some_and(|member| member.role == "voter");
+        let is_voter = find(new).is_some_and(|member| member.role == "voter");
         let Some(leaving) = find(old) else {
             let reason =
                 format!("node {old} is not a member; `tollkeeper cluster add` adds a node");
-            return if votes { Ok(()) } else { Err(fail(&reason)) };
+            return if is_voter { Ok(()) } else { Err(fail(&reason)) };
         };
 
-        if !votes {
+        if !is_voter {
             add(client, *new, peer.as_ref().unwrap_or(&leaving.peer).clone(), *timeout)?;
         }
         let removed = client.post_with_timeout::<Value>(

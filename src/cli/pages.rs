@@ -84,12 +84,12 @@ impl Paging {
     pub(super) fn read<T: Page>(
         &self,
         node: &AdminClient,
-        select: &[(&str, Option<&str>)],
+        filters: &[(&str, Option<&str>)],
     ) -> AdminResult<T> {
-        let (mut list, mut json) = self.read_page::<T>(node, select, 0, self.after.as_deref())?;
+        let (mut list, mut json) = self.read_page::<T>(node, filters, 0, self.after.as_deref())?;
         while list.next().is_some() && self.limit.is_none_or(|limit| (list.count() as u64) < limit)
         {
-            let (page, _) = self.read_page(node, select, list.count(), list.next())?;
+            let (page, _) = self.read_page(node, filters, list.count(), list.next())?;
             list.append(page);
             // The raw JSON covers only the first page, so the whole list is serialized below.
             json.clear();
@@ -106,13 +106,13 @@ impl Paging {
     fn read_page<T: Page>(
         &self,
         node: &AdminClient,
-        select: &[(&str, Option<&str>)],
+        filters: &[(&str, Option<&str>)],
         count: usize,
         after: Option<&str>,
     ) -> AdminResult<T> {
         let left = self.limit.map_or(PAGE_MAX, |limit| limit - count as u64);
         let mut path = format!("{}?limit={}", T::PATH, left.min(PAGE_MAX));
-        for (name, value) in select.iter().chain(&[("after", after)]) {
+        for (name, value) in filters.iter().chain(&[("after", after)]) {
             if let Some(value) = value {
                 path += &format!("&{name}={}", percent_encode(value));
             }

@@ -294,12 +294,12 @@ impl Show {
     fn load_policy(&self) -> Result<Policy, ExitCode> {
         // `--admin` implies `--running`. `TOLLKEEPER_ADMIN` does not, because a user who has set it
         // may still want the built-in example.
-        let names_server =
+        let has_admin_flag =
             std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--admin"));
 
         let policy = match &self.path {
             Some(path) => load(path),
-            None if self.running || names_server => {
+            None if self.running || has_admin_flag => {
                 let answer = self.node.get::<PolicyFiles>("/v1/policy");
                 let files = answer.map_err(|error| error.print(&self.node))?.0.files;
                 let sources = files.iter().map(|PolicyFile { name, text }| Source { name, text });
@@ -342,8 +342,8 @@ fn apply(path: &Path, is_strict: bool, node: &AdminClient) -> ExitCode {
     };
 
     match apply_warning(&policy) {
-        Some(doubt) if is_strict => return fail(&format!("nothing was applied: {doubt}")),
-        Some(doubt) => _ = writeln!(io::stderr().lock(), "warning: {doubt}"),
+        Some(problem) if is_strict => return fail(&format!("nothing was applied: {problem}")),
+        Some(problem) => _ = writeln!(io::stderr().lock(), "warning: {problem}"),
         None => {}
     }
     drop(policy);

@@ -168,7 +168,7 @@ fn unknown_setting(word: &str) -> Option<String> {
 }
 
 fn invalid_address(command: &Command, flag: &str, value: &str) -> Option<String> {
-    let usual_port = match flag {
+    let default_port = match flag {
         "--listen" | "--server" => LISTEN.port(),
         "--peer-listen" => PEER_LISTEN.port(),
         "--admin" => ADMIN.port(),
@@ -178,7 +178,8 @@ fn invalid_address(command: &Command, flag: &str, value: &str) -> Option<String>
         _ => return None,
     };
 
-    let intended = suggest_address(if value.is_empty() { "127.0.0.1" } else { value }, usual_port)?;
+    let intended =
+        suggest_address(if value.is_empty() { "127.0.0.1" } else { value }, default_port)?;
     if command.get_name() != "serve" || intended.parse::<SocketAddr>().is_ok() {
         return Some(format!("write `{flag} {intended}`"));
     }

@@ -79,7 +79,7 @@ pub(super) fn unreachable_server(server: &str, error: &io::Error) -> ExitCode {
 
 /// Returns the `HOST:PORT` that `text` probably means, given a URL, a bare host or a bare port.
 /// Returns `None` for a Unix socket or an invalid address.
-pub(super) fn suggest_address(text: &str, usual_port: u16) -> Option<String> {
+pub(super) fn suggest_address(text: &str, default_port: u16) -> Option<String> {
     if text.starts_with("unix:") || text.starts_with(['/', '.']) || text.ends_with(".sock") {
         return None;
     }
@@ -89,13 +89,13 @@ pub(super) fn suggest_address(text: &str, usual_port: u16) -> Option<String> {
         return Some(text.to_owned());
     }
     if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
-        return Some(SocketAddr::new(ip, usual_port).to_string());
+        return Some(SocketAddr::new(ip, default_port).to_string());
     }
 
     let (host, port) = match text.split_once(':') {
         Some((host, port)) => (host, port.parse().ok()?),
         None if text.bytes().all(|byte| byte.is_ascii_digit()) => ("", text.parse().ok()?),
-        None => (text, usual_port),
+        None => (text, default_port),
     };
     let host = if host.is_empty() { "127.0.0.1" } else { host };
     is_valid_host(host).then(|| format!("{host}:{port}"))

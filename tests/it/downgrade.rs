@@ -84,7 +84,7 @@ fn stop(daemon: Daemon) {
 }
 
 /// Asserts that a node has what [`store`] stores in every case: an identity, its override and its counter.
-fn assert_whole(daemon: Daemon) {
+fn assert_fully_loaded(daemon: Daemon) {
     let peeked =
         daemon.client_command(&["peek", "shop", "GET /", "key=k1", "--json"]).assert_success();
     assert_eq!(peeked.json()[0]["limits"][0]["remaining"], 43, "{peeked:?}");
@@ -146,7 +146,9 @@ fn the_version_rises_only_with_what_406ee3e_cannot_read() {
         let restored = directory.0.join("restored").display().to_string();
         run(&mut command_for(binary(), ["restore", &backup, "--data", &restored])).assert_success();
         for data in [data, restored.clone()] {
-            assert_whole(serve(binary(), &data, &format!("{restored}/policy"), &[]).unwrap());
+            assert_fully_loaded(
+                serve(binary(), &data, &format!("{restored}/policy"), &[]).unwrap(),
+            );
         }
     }
 }
@@ -166,7 +168,7 @@ fn format_3_takes_backups_and_opens_all_or_refuses_by_the_version() {
         assert!(is_new || has_long_periods(case) || restore.code == 0, "{case}: {restore:?}");
         let (policy, before) = (directory.write("old.toml", POLICY), files(&data));
         if format == 3 {
-            assert_whole(serve(&old, &data, &policy, &[]).unwrap());
+            assert_fully_loaded(serve(&old, &data, &policy, &[]).unwrap());
         } else {
             for more in [&[][..], &["--restore", "previous"]] {
                 let log = serve(&old, &data, &policy, more).err().expect(case);
@@ -209,7 +211,7 @@ fn assert_opens_all(format: u8) {
         let restored = directory.0.join("restored").display().to_string();
         run(&mut command_for(&old, ["restore", &backup, "--data", &restored])).assert_success();
         for data in [data, restored.clone()] {
-            assert_whole(serve(&old, &data, &format!("{restored}/policy"), &[]).unwrap());
+            assert_fully_loaded(serve(&old, &data, &format!("{restored}/policy"), &[]).unwrap());
         }
     }
 }
@@ -257,7 +259,7 @@ fn format_7_opens_holds_and_grants_and_restores_them() {
         let show = ["credits", "show", "sold.credits", "user=ann", "--json"];
         let statement = daemon.admin_command(&show).assert_success().json().remove(0);
         assert_eq!([&statement["reserved"], &statement["balance"]], [2, 3], "{statement}");
-        assert_whole(daemon);
+        assert_fully_loaded(daemon);
     }
 }
 

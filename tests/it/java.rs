@@ -30,7 +30,7 @@ impl Drop for Application {
 }
 
 /// Starts a node that is not ready. It denies the first request that insists with 418, and then ends.
-fn sick_node() -> SocketAddr {
+fn unhealthy_node() -> SocketAddr {
     // No other test listens on this address, so none takes the port afterwards.
     let listener = TcpListener::bind("127.0.0.78:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -80,7 +80,7 @@ fn the_java_example_checks_renews_reports_and_releases() {
     // No test listens on this address, so the first node is down.
     let dead = TcpListener::bind("127.0.0.77:0").unwrap().local_addr().unwrap();
     let nodes =
-        [dead, sick_node(), daemon.address_for("http")].map(|node| format!("http://{node}"));
+        [dead, unhealthy_node(), daemon.address_for("http")].map(|node| format!("http://{node}"));
     let mut java = Command::new("java");
     java.args(["-Dtollkeeper.ms=60000", "-cp", &path, "Shop", "0"])
         .args(nodes)

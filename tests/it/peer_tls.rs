@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tollkeeper::tls::peer_name;
+use tollkeeper::tls::peer_dns_name;
 use tollkeeper_protocol::client::tls::{self, Credentials};
 use tollkeeper_testkit::http::read_to_end;
 use tollkeeper_testkit::{Fleet, WAIT_TIMEOUT, lock_exclusive};
@@ -74,7 +74,7 @@ fn unauthenticated_clients_at_a_peer_port_learn_nothing_and_change_nothing() {
     // Peers address node 1 by this name. An unauthenticated client does not know the name, and uses
     // the address.
     let credentials = Credentials::read(certs.path("node").as_ref()).unwrap();
-    let node_1 = peer_name(&credentials.ca[0], CLUSTER, 1);
+    let node_1 = peer_dns_name(&credentials.ca[0], CLUSTER, 1);
     let handshake = |certificates: &str, name: &str| {
         block_on(greet(port, &certs.path(certificates), name, &hello(CLUSTER, 2, 1)))
     };

@@ -225,7 +225,7 @@ impl Stored {
             }
         }
         if self.format > 5 {
-            format_6::assert_debt_is_paid(&fleet);
+            format_6::assert_deferred_writes_flushed(&fleet);
         }
         if self.format > 6 {
             format_7::assert_deferred_writes(&fleet);

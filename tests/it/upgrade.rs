@@ -19,31 +19,31 @@ use load::{Load, RedisPorts};
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_of_format_3_is_upgraded_node_by_node_and_back() {
-    upgrade_and_go_back(3);
+    upgrade_and_downgrade(3);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_of_format_4_is_upgraded_node_by_node_and_back() {
-    upgrade_and_go_back(4);
+    upgrade_and_downgrade(4);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_of_format_5_is_upgraded_node_by_node_and_back() {
-    upgrade_and_go_back(5);
+    upgrade_and_downgrade(5);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_of_format_6_is_upgraded_node_by_node_and_back() {
-    upgrade_and_go_back(6);
+    upgrade_and_downgrade(6);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
 fn a_cluster_of_format_7_is_upgraded_node_by_node_and_back() {
-    upgrade_and_go_back(7);
+    upgrade_and_downgrade(7);
 }
 
 /// Under load, two nodes are upgraded and go back, and then all three are upgraded. Both builds lead,
@@ -51,7 +51,7 @@ fn a_cluster_of_format_7_is_upgraded_node_by_node_and_back() {
 /// 3, all nodes convert them by the old rule. From format 5 on, the traffic is billed by [`plans`], and
 /// operators change them at each step. From format 6 on, a [`Customer`] buys and uses credits. From
 /// format 7 on, its reservations are holds.
-fn upgrade_and_go_back(format: u8) {
+fn upgrade_and_downgrade(format: u8) {
     let Some(old) = binary_of_format(format) else { return };
     let plans = if format > 4 { plans::POLICY } else { "" };
     let policy = format!("{POLICY}{plans}{BUCKETS}{}", load::policy(format));

@@ -20,7 +20,7 @@ pub(crate) const SECRET: [u8; 32] = [7; 32];
 
 /// Waits for a notice, and answers with a status.
 pub(crate) fn receive(listener: &TcpListener, status: u16) -> Value {
-    let (stream, body) = read_notice(listener);
+    let (stream, body) = read_event(listener);
     answer(&stream, status);
     body
 }
@@ -32,7 +32,7 @@ fn answer(mut stream: &TcpStream, status: u16) {
 }
 
 /// Waits for a notice, and checks its signature.
-fn read_notice(listener: &TcpListener) -> (TcpStream, Value) {
+fn read_event(listener: &TcpListener) -> (TcpStream, Value) {
     let (stream, _) = eventually(|| listener.accept());
     let mut reader = BufReader::new(&stream);
     let head =
@@ -114,7 +114,7 @@ fn a_new_notice_is_delivered_although_the_outbox_is_full_of_notices_that_hang() 
         .assert_success();
     let mut hanging = Vec::new();
     eventually(|| {
-        let (stream, body) = read_notice(&listener);
+        let (stream, body) = read_event(&listener);
         if body["data"]["percent"] == 80 {
             answer(&stream, 200);
             return Ok(());

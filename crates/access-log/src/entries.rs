@@ -24,7 +24,7 @@ const RUNS_MAX: usize = 16_384;
 const BUFFER_BYTES: usize = 16 << 10;
 
 const LENGTH_BYTES: usize = 4;
-const NUMBERS_BYTES: usize = 32;
+const HEADER_BYTES: usize = 32;
 const HAS_TEXT_ADDRESS: u64 = 1 << 8;
 const HAS_INVALID_STATUS: u64 = 1 << 9;
 const SOURCE_SHIFT: u32 = 32;
@@ -82,7 +82,7 @@ impl Sorter {
 
     /// Writes the buffered records in sorted order, and clears the buffer.
     fn write_run(&mut self, out: &mut impl Write) -> io::Result<()> {
-        self.index.sort_by_key(|place| place.start);
+        self.index.sort_by_key(|location| location.start);
         for RecordLocation { span, .. } in self.index.drain(..) {
             out.write_all(&self.records[span.start as usize..span.end as usize])?;
         }
@@ -291,7 +291,7 @@ impl<'a> Entry<'a> {
 
     /// Decodes a record without its length prefix.
     pub(super) fn decode(record: &'a [u8]) -> Option<Self> {
-        let (numbers, values) = record.split_at_checked(NUMBERS_BYTES)?;
+        let (numbers, values) = record.split_at_checked(HEADER_BYTES)?;
         let (numbers, _) = numbers.as_chunks();
         let numbers: [[u8; 8]; 4] = numbers.try_into().ok()?;
         let [start, duration, line, packed] = numbers.map(u64::from_le_bytes);

@@ -229,11 +229,11 @@ impl<'r> FileReader<'r> {
         // Users choose the field names in these formats, so a missing value may be under another
         // name.
         let format = parsed_line.format;
-        let has_own_names = format.gateway == Gateway::Other && format.syntax != Syntax::W3c;
-        let may_hide_address = has_own_names && fields.get(IP).is_none();
+        let has_custom_names = format.gateway == Gateway::Other && format.syntax != Syntax::W3c;
+        let may_hide_address = has_custom_names && fields.get(IP).is_none();
         if entry.has_text_address || may_hide_address {
             self.find_hint(line, "ip");
-        } else if has_own_names && fields.get(PATH).is_none() {
+        } else if has_custom_names && fields.get(PATH).is_none() {
             self.find_hint(line, "path");
         }
         Ok(())

@@ -34,7 +34,7 @@ const ERROR_BYTES_MAX: usize = 512;
 const CONTAINERS_MAX: usize = 2 * ROWS_MAX + 3;
 
 /// The cap on the bytes in `room_for`, which keeps later sums from overflowing.
-pub(super) const RESERVED_BYTES_MAX: u64 = u64::MAX / 4;
+pub(super) const GROWTH_BYTES_MAX: u64 = u64::MAX / 4;
 
 /// The request body of a batch endpoint.
 #[derive(Deserialize)]
@@ -98,9 +98,9 @@ async fn run_batch<T: DeserializeOwned + 'static>(
     let batch = run_blocking(move || parse_rows(&body, convert, &loaded, now)).await??;
 
     let mut rows = Vec::new();
-    let mut settled = Vec::new();
+    let mut resolved_outcomes = Vec::new();
     for row in batch.rows {
-        settled.push(match row {
+        resolved_outcomes.push(match row {
             ParsedRow::Pending(row) => {
                 rows.push(row);
                 None
@@ -109,8 +109,8 @@ async fn run_batch<T: DeserializeOwned + 'static>(
         });
     }
 
-    let is_readable = settled.iter().flatten().all(|row| row.error.is_none());
-    let applies = !batch.dry_run && is_readable && !rows.is_empty();
+    let all_parsed = resolved_outcomes.iter().flatten().all(|row| row.error.is_none());
+    let applies = !batch.dry_run && all_parsed && !rows.is_empty();
     let report = if applies {
         port.service.bulk_rows().apply(request.author(), rows).await?
     } else {
@@ -118,8 +118,10 @@ async fn run_batch<T: DeserializeOwned + 'static>(
     };
 
     let mut reported = report.rows.into_iter().map(RowOutcome::from);
-    let rows: Vec<_> =
-        settled.into_iter().filter_map(|outcome| outcome.or_else(|| reported.next())).collect();
+    let rows: Vec<_> = resolved_outcomes
+        .into_iter()
+        .filter_map(|outcome| outcome.or_else(|| reported.next()))
+        .collect();
     if !batch.dry_run {
         reject_invalid_rows(&rows)?;
     }
@@ -128,14 +130,14 @@ async fn run_batch<T: DeserializeOwned + 'static>(
         .room_for
         .and_then(|growth| port.service.submitter().admit_records(growth.into()).err());
     let loaded = port.service.loaded_arc();
-    let of_api =
+    let api_attributes =
         |api: &str| Some((api.to_owned(), attributes(loaded.policy.find_handle(api, None)?)));
     let report = BatchReport {
         rows,
         growth: report.growth.into(),
         no_room: capacity_error.map(|error| HttpError::from(error).report.message),
         origin: seed_fingerprint(&loaded.policy),
-        attributes: loaded.policy.apis().filter_map(of_api).collect(),
+        attributes: loaded.policy.apis().filter_map(api_attributes).collect(),
         account_attributes: loaded
             .policy
             .handles()
@@ -357,7 +359,7 @@ impl From<BatchGrowth> for Growth {
             identities: identities.into(),
             accounts: accounts.into(),
             overrides: overrides.into(),
-            bytes: bytes.min(RESERVED_BYTES_MAX),
+            bytes: bytes.min(GROWTH_BYTES_MAX),
         }
     }
 }

@@ -155,7 +155,7 @@ pub(super) async fn set_outage_override(port: &AdminPort, request: HttpRequest) 
     port.service.cluster_control()?;
     let SetOutageOverride { api, answer, span } = deserialize(&request)?;
     let known = [WhenUnavailable::Allow, WhenUnavailable::Deny];
-    let emergency = match (known.into_iter().find(|known| known.name() == answer), span) {
+    let outage_override = match (known.into_iter().find(|known| known.name() == answer), span) {
         (Some(answer), Some(span)) => {
             Some((answer, parse_duration(&span).map_err(invalid_request)?))
         }
@@ -174,10 +174,10 @@ pub(super) async fn set_outage_override(port: &AdminPort, request: HttpRequest) 
     let before = port.service.outage_overrides().get(&api).map_or("off", WhenUnavailable::name);
     port.service
         .outage_overrides()
-        .set(&port.service.loaded(), &api, emergency)
+        .set(&port.service.loaded(), &api, outage_override)
         .map_err(invalid_request)?;
 
-    let after = match emergency {
+    let after = match outage_override {
         Some((_, span)) => format!("{answer} for {}", format_duration(span)),
         None => answer,
     };

@@ -49,31 +49,34 @@ pub(super) fn explain_check(
 ) -> Result<ExplainReport, HttpError> {
     let original = explain_with_given_costs(port, request, check)?;
     let meters = original.limits.iter().filter_map(|limit| limit.meter.clone());
-    let mut unnamed: BTreeSet<String> = meters.filter(|meter| meter != REQUESTS).collect();
+    let mut meters_without_cost: BTreeSet<String> =
+        meters.filter(|meter| meter != REQUESTS).collect();
     for (meter, _) in &check.costs {
-        unnamed.remove(meter);
+        meters_without_cost.remove(meter);
     }
     // A weighted meter derives its cost from other meters.
     for limit in original.limits.iter().filter(|limit| limit.cost > Some(0)) {
         if let Some(meter) = &limit.meter {
-            unnamed.remove(meter);
+            meters_without_cost.remove(meter);
         }
     }
-    if unnamed.is_empty() || original.decision.as_deref() != Some("allow") {
+    if meters_without_cost.is_empty() || original.decision.as_deref() != Some("allow") {
         return Ok(original);
     }
 
     let mut costly = check.clone();
-    costly.costs.extend(unnamed.iter().map(|meter| (meter.clone(), 1)));
+    costly.costs.extend(meters_without_cost.iter().map(|meter| (meter.clone(), 1)));
     let mut report = explain_with_given_costs(port, request, &costly)?;
-    let mut is_any_spent = false;
+    let mut is_any_exhausted = false;
     for limit in report.limits.iter_mut().filter(|limit| limit.applies && limit.cost > Some(0)) {
-        if let Some(meter) = limit.meter.as_ref().filter(|meter| unnamed.contains(*meter)) {
+        if let Some(meter) =
+            limit.meter.as_ref().filter(|meter| meters_without_cost.contains(*meter))
+        {
             limit.why.push_str(&format!(" (no cost was given, so this is for {meter}=1)"));
-            is_any_spent |= limit.fits == Some(false);
+            is_any_exhausted |= limit.fits == Some(false);
         }
     }
-    Ok(if is_any_spent { report } else { original })
+    Ok(if is_any_exhausted { report } else { original })
 }
 
 fn explain_with_given_costs(

@@ -10,7 +10,7 @@ use tollkeeper_frontends::http::request::RequestBody;
 use tollkeeper_frontends::http::router::handle_request;
 use tollkeeper_frontends::{Client, ConnectionSlot, PortAccess};
 use tollkeeper_policy::{Permissions, Principals};
-use tollkeeper_service::fuzz::{Kind, block_on, service};
+use tollkeeper_service::fuzz::{ServiceKind, block_on, service};
 
 use super::{AdminPort, NodeMonitor};
 
@@ -42,7 +42,7 @@ const REQUESTS_MAX: usize = 12;
 ///
 /// Changes made by one input persist for later inputs.
 pub(crate) fn admin(input: &[u8]) {
-    let service = service(Kind::default(), 100);
+    let service = service(ServiceKind::default(), 100);
     let port_access = PortAccess::new(None, true, Permissions::ALL, Principals::default());
     let node_stats = Arc::new(NodeMonitor::start(&service, Arc::new(port_access)));
     let port = AdminPort::new(service, node_stats, AllowedHosts::default());

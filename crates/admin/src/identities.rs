@@ -25,9 +25,9 @@ pub(super) async fn find_identity(port: &AdminPort, request: HttpRequest) -> Htt
         _ => None,
     };
 
-    let HashedIdentity { api, attribute, canonical, as_sent } =
+    let HashedIdentity { api, attribute, canonical, verbatim } =
         name.hashed(&loaded.policy).map_err(invalid_request)?;
-    let mut hashes = [canonical].into_iter().chain(as_sent);
+    let mut hashes = [canonical].into_iter().chain(verbatim);
     let found = hashes.find_map(|hash| IdentityReport::find(&loaded, &api, &attribute, &hash));
 
     let account = named.or_else(|| Some(found.as_ref()?.account.clone()));
@@ -86,18 +86,18 @@ impl IdentityReport {
         let hasher = loaded.policy.identity_hasher(api, attribute);
         let accounts = loaded.policy.identity_hasher(api, ACCOUNT);
         move |hash, recorded| {
-            let of_account = loaded.identities.find(&accounts, recorded.account);
-            let Account { account, tier } = of_account.unwrap_or(recorded).into();
+            let account_record = loaded.identities.find(&accounts, recorded.account);
+            let Account { account, tier } = account_record.unwrap_or(recorded).into();
             let tier = tier.map(String::from);
             let name = account_attribute(attribute);
-            let tier = tier.filter(|_| name.is_none() || of_account.is_some());
+            let tier = tier.filter(|_| name.is_none() || account_record.is_some());
             Self {
                 api: api.to_owned(),
                 attribute: name.unwrap_or(attribute).to_owned(),
                 value: name.and(Account::from(recorded).tier).map(String::from),
                 hash: short_hash(hash),
                 account: account.into(),
-                key_tier: tier.clone().filter(|_| of_account.is_none()),
+                key_tier: tier.clone().filter(|_| account_record.is_none()),
                 tier,
                 id: hasher.format_id(hash),
             }

@@ -116,8 +116,8 @@ async fn status(port: &JoiningPort, _: HttpRequest) -> HttpResult {
 
 async fn init(port: &JoiningPort, request: HttpRequest) -> HttpResult {
     let InitRequest { members } = deserialize(&request)?;
-    let begun = (port.initialize)(request.author(), members)
+    let new_cluster = (port.initialize)(request.author(), members)
         .await
         .map_err(|error| cluster::refusal_error(error.to_string()))?;
-    Ok(respond_json(&begun))
+    Ok(respond_json(&new_cluster))
 }

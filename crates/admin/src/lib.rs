@@ -288,12 +288,12 @@ pub fn open(
     endpoints: Endpoints,
     port_access: Arc<PortAccess>,
     service: Arc<Service>,
-    node_stats: Arc<NodeMonitor>,
+    monitor: Arc<NodeMonitor>,
     hosts: AllowedHosts,
 ) -> io::Result<Listener> {
     let connections = Arc::clone(service.connections(Protocol::Admin));
     connections.set_max(CONNECTIONS_MAX.min(port_access.file_descriptors.max()));
-    listen(endpoints, port_access, AdminPort::new(service, node_stats, hosts), connections)
+    listen(endpoints, port_access, AdminPort::new(service, monitor, hosts), connections)
 }
 
 /// Starts the admin port's thread for a node that has not joined a cluster yet.
@@ -348,15 +348,15 @@ async fn leader_probe(port: &AdminPort, request: HttpRequest) -> HttpResult {
 
 async fn metrics(port: &AdminPort, _: HttpRequest) -> HttpResult {
     let service = Arc::clone(&port.service);
-    let node_stats = Arc::clone(&port.monitor);
-    let page = port.report_queue.run(move || stats::render(&service, &node_stats)).await?;
+    let monitor = Arc::clone(&port.monitor);
+    let page = port.report_queue.run(move || stats::render(&service, &monitor)).await?;
     Ok(respond(StatusCode::OK, export::CONTENT_TYPE, page))
 }
 
 async fn status(port: &AdminPort, _: HttpRequest) -> HttpResult {
     let service = Arc::clone(&port.service);
-    let node_stats = Arc::clone(&port.monitor);
-    port.report_queue.run(move || respond_json(&Status::new(&service, &node_stats))).await
+    let monitor = Arc::clone(&port.monitor);
+    port.report_queue.run(move || respond_json(&Status::new(&service, &monitor))).await
 }
 
 async fn snapshot(port: &AdminPort, _: HttpRequest) -> HttpResult {

@@ -97,12 +97,12 @@ async fn respond_with_page<T: serde::Serialize>(
 /// Lists unexpired overrides. `?api=` filters a page after it is cut, so an empty page may have a
 /// `next`.
 pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let space = PageBudget::from_request(&request)?;
+    let budget = PageBudget::from_request(&request)?;
     let ([], from) = parse_cursor(&request)?;
     let api = query_param(&request, "api");
     let now = port.service.now().utc;
     respond_with_page(port, move |loaded| {
-        page_of_overrides(loaded, api.as_deref(), from, space, now)
+        page_of_overrides(loaded, api.as_deref(), from, budget, now)
     })
     .await
 }
@@ -111,14 +111,14 @@ fn page_of_overrides(
     loaded: &LoadedPolicy,
     api: Option<&str>,
     from: u128,
-    mut space: PageBudget,
+    mut budget: PageBudget,
     now: UtcTime,
 ) -> OverrideList {
     let records = loaded.overrides().records();
     let mut list =
         OverrideList { overrides: Vec::new(), all: records.active_count(now), next: None };
     for (id, stored) in records.iter_from(from) {
-        if !space.try_consume(stored.record.text_bytes()) {
+        if !budget.try_consume(stored.record.text_bytes()) {
             list.next = Some(format!("{id:032x}"));
             break;
         }
@@ -134,7 +134,7 @@ fn page_of_overrides(
 /// Lists identities, filtered by `?api=` and `?attribute=`. `?attribute=account` lists the tiers of
 /// accounts instead, and `?attribute=account.*` their other attributes.
 pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let space = PageBudget::from_request(&request)?;
+    let budget = PageBudget::from_request(&request)?;
     let ([api, attribute], id) = parse_cursor(&request)?;
     let start = IdentityCursor { api, attribute, id };
 
@@ -146,7 +146,7 @@ pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpRe
         indexes.retain(|index| is_selected(index, api.as_deref(), attribute.as_deref()));
         match value {
             Some(value) => legacy::identities_with_value(loaded, &indexes, &value),
-            None => page_of_identities(loaded, &indexes, &start, space),
+            None => page_of_identities(loaded, &indexes, &start, budget),
         }
     })
     .await
@@ -173,7 +173,7 @@ fn page_of_identities(
     loaded: &LoadedPolicy,
     indexes: &[&IdentityIndex],
     start: &IdentityCursor,
-    mut space: PageBudget,
+    mut budget: PageBudget,
 ) -> IdentityList {
     let all = indexes.iter().map(|index| index.count()).sum();
     let mut list = IdentityList { identities: Vec::new(), all, next: None };
@@ -187,7 +187,7 @@ fn page_of_identities(
         let report = IdentityReport::factory(loaded, api, attribute);
         for (hash @ [_, id @ ..], account) in index.iter_from(from) {
             let account_bytes = account.account.len() + account.tier.map_or(0, <[u8]>::len);
-            if !space.try_consume(api.len() + attribute.len() + account_bytes) {
+            if !budget.try_consume(api.len() + attribute.len() + account_bytes) {
                 list.next = Some(format!("{api}.{attribute}.{:032x}", u128::from_be_bytes(id)));
                 return list;
             }

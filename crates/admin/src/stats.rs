@@ -22,15 +22,15 @@ pub(super) fn render(service: &Service, node_monitor: &NodeMonitor) -> String {
     let loaded = service.loaded();
     let mut page = MetricsPage::default();
     write_apis(&mut page, service, &loaded);
-    write_local_answers(&mut page, &service.local_fallback().stats());
+    write_local_fallback(&mut page, &service.local_fallback().stats());
     write_limits(&mut page, service, &loaded);
     write_stores(&mut page, service);
     write_ports(&mut page, service, node_monitor);
-    write_notices(&mut page, service);
+    write_webhook_events(&mut page, service);
     write_reservations(&mut page, service);
     write_durations(&mut page, service.cells());
     write_policy(&mut page, service, &loaded);
-    write_program(&mut page, service, node_monitor);
+    write_build_and_uptime(&mut page, service, node_monitor);
     service.peers().write_metrics(&mut page);
     // A cluster node reports its snapshots with the cluster's metrics.
     if service.snapshots().are_enabled() && !service.is_in_cluster() {
@@ -72,7 +72,7 @@ fn write_apis(page: &mut MetricsPage, service: &Service, loaded: &LoadedPolicy) 
     page.write_rows(&catalog::API_ALARM, alarms);
 }
 
-fn write_local_answers(page: &mut MetricsPage, local: &LocalStats) {
+fn write_local_fallback(page: &mut MetricsPage, local: &LocalStats) {
     page.write_rows(
         &catalog::FALLBACK_DECISIONS,
         [(["allow"], local.allowed), (["deny"], local.denied)],
@@ -192,7 +192,7 @@ fn write_ports(page: &mut MetricsPage, service: &Service, node_monitor: &NodeMon
     page.write_single(&catalog::CONNECTIONS_DROPPED, cells.sum(|w| &w.connections_dropped));
 }
 
-fn write_notices(page: &mut MetricsPage, service: &Service) {
+fn write_webhook_events(page: &mut MetricsPage, service: &Service) {
     let counts = service.webhook_events().counts();
     let outcomes = [
         (["delivered"], counts.delivered),
@@ -218,8 +218,9 @@ fn write_reservations(page: &mut MetricsPage, service: &Service) {
 }
 
 fn write_durations(page: &mut MetricsPage, cells: &Cells) {
-    let durations =
-        per_protocol(|p| (cells.durations(p), cells.sum_for_protocol(p, |w| &w.duration_sum)));
+    let durations = per_protocol(|p| {
+        (cells.durations(p), cells.sum_for_protocol(p, |w| &w.duration_sum_nanos))
+    });
     page.write_histogram(&catalog::DURATION, durations);
 }
 
@@ -232,7 +233,7 @@ fn write_policy(page: &mut MetricsPage, service: &Service, loaded: &LoadedPolicy
     page.write_single(&catalog::POLICY_LOADED, loaded.loaded_at.as_nanos() as f64 / 1e9);
 }
 
-fn write_program(page: &mut MetricsPage, service: &Service, node_monitor: &NodeMonitor) {
+fn write_build_and_uptime(page: &mut MetricsPage, service: &Service, node_monitor: &NodeMonitor) {
     page.write_rows(&catalog::BUILD_INFO, [([env!("CARGO_PKG_VERSION"), build::KIND], 1)]);
     page.write_single(&catalog::UPTIME, service.uptime().get() as f64 / 1e9);
     page.write_single(&catalog::WALL_OFFSET, node_monitor.wall_offset_nanos() as f64 / 1e9);
@@ -247,7 +248,7 @@ fn write_snapshots(page: &mut MetricsPage, service: &Service) {
         let age = service.now().utc - UtcTime::from_nanos(taken_at);
         page.write_single(&catalog::SNAPSHOT_AGE, age.get() as f64 / 1e9);
     }
-    page.write_single(&catalog::SNAPSHOT_DURATION, load(&cells.duration) as f64 / 1e9);
+    page.write_single(&catalog::SNAPSHOT_DURATION, load(&cells.duration_nanos) as f64 / 1e9);
     page.write_single(&catalog::SNAPSHOT_BYTES, load(&cells.bytes));
     page.write_single(&catalog::SNAPSHOT_PRE_IMAGES, load(&cells.pre_images));
 }
@@ -336,14 +337,14 @@ mod tests {
 
     use tollkeeper_frontends::PortAccess;
     use tollkeeper_policy::{Permissions, Principals};
-    use tollkeeper_service::fuzz::{Kind, service};
+    use tollkeeper_service::fuzz::{ServiceKind, service};
 
     use super::*;
 
     /// Renders the page of a single node, and appends the snapshot metrics, which need a data
     /// directory otherwise.
     fn single_node_page() -> String {
-        let service = service(Kind::default(), 100);
+        let service = service(ServiceKind::default(), 100);
         let port_access = PortAccess::new(None, true, Permissions::ALL, Principals::default());
         let node_monitor = NodeMonitor::start(&service, Arc::new(port_access));
         let taken_at = service.now().utc.as_nanos();

@@ -17,13 +17,13 @@ use super::monitor::{CheckRates, CheckSample, NodeMonitor};
 use super::stats::{distinct_rules, missing_attributes};
 
 impl Status {
-    pub(super) fn new(service: &Service, node_stats: &NodeMonitor) -> Self {
+    pub(super) fn new(service: &Service, monitor: &NodeMonitor) -> Self {
         let loaded = service.loaded();
         let usage = service.state().table().usage();
         let reloads = service.reloads();
         let now = service.now();
         let default_keys_max = default_limit_keys_max(usage.keys_max);
-        let CheckRates { checks, denials } = node_stats.rates(CheckSample::capture(service));
+        let CheckRates { checks, denials } = monitor.rates(CheckSample::capture(service));
 
         let coverage = service.sampler().coverage();
         let missing =
@@ -43,7 +43,7 @@ impl Status {
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_seconds: service.uptime().get() as f64 / 1e9,
-            starting: !node_stats.is_serving.load(Ordering::Relaxed),
+            starting: !monitor.is_serving.load(Ordering::Relaxed),
             draining: service.is_draining(),
             policy: PolicyStatus {
                 origin: service.policy_origin(),
@@ -87,7 +87,7 @@ impl Status {
             never_applied: coverage.into_iter().flat_map(|api| api.never_applied).collect(),
             wrong_tokens: service.cells().sum(|worker| &worker.auth_failures),
             connections: Utilization { now: binary.open(), max: binary.max() },
-            certificates: certificates(node_stats, now.utc),
+            certificates: certificates(monitor, now.utc),
         }
     }
 }
@@ -114,11 +114,11 @@ const IDLE_SECS_MIN: u64 = 45;
 /// Returns a warning if some APIs get checks and others do not, or if a standalone node gets none.
 /// The gateway may name the wrong API, or send no checks at all.
 fn idle_apis_warning(service: &Service, loaded: &LoadedPolicy) -> Option<String> {
-    let mut unasked = Vec::new();
+    let mut idle_apis = Vec::new();
     for (name, number) in loaded.apis() {
         if OutcomeLabel::ALL.into_iter().all(|outcome| service.cells().checks(number, outcome) == 0)
         {
-            unasked.push(name);
+            idle_apis.push(name);
         }
     }
 
@@ -130,9 +130,9 @@ fn idle_apis_warning(service: &Service, loaded: &LoadedPolicy) -> Option<String>
         return Some(format!("this node has had no check for any API: {advice}"));
     }
 
-    let is_odd = !unasked.is_empty() && unasked.len() < loaded.apis().count();
-    is_odd.then(|| {
-        format!("this node has had no check for `{}`, but for other APIs", unasked.join("` or `"))
+    let only_some_idle = !idle_apis.is_empty() && idle_apis.len() < loaded.apis().count();
+    only_some_idle.then(|| {
+        format!("this node has had no check for `{}`, but for other APIs", idle_apis.join("` or `"))
     })
 }
 
@@ -147,11 +147,10 @@ fn rules(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleStatus> {
     rules.collect()
 }
 
-fn certificates(node_stats: &NodeMonitor, now: UtcTime) -> Vec<CertificateStatus> {
-    let statuses =
-        node_stats.certificates().into_iter().map(|(file, expires_at)| CertificateStatus {
-            file: file.to_owned(),
-            expires_seconds: (expires_at.as_nanos() as f64 - now.as_nanos() as f64) / 1e9,
-        });
+fn certificates(monitor: &NodeMonitor, now: UtcTime) -> Vec<CertificateStatus> {
+    let statuses = monitor.certificates().into_iter().map(|(file, expires_at)| CertificateStatus {
+        file: file.to_owned(),
+        expires_seconds: (expires_at.as_nanos() as f64 - now.as_nanos() as f64) / 1e9,
+    });
     statuses.collect()
 }

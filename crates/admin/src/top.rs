@@ -73,7 +73,7 @@ impl TopReport {
         let denied = top_selection.offender_rows(&denied.value, |offender| offender.score);
         let nearest = top_selection.offender_rows(&nearest, |offender| offender.percent().into());
 
-        let ClusterTotals { rates, history, loads: limit_traffics } = aggregate(&reports.value);
+        let ClusterTraffic { rates, history, loads: limit_traffics } = aggregate(&reports.value);
         let mut listed = top_selection.project_rows(&limit_traffics);
         if query.limit.is_empty() {
             listed.retain(|row| row.keys > 0 || row.load != LimitTraffic::default());
@@ -223,13 +223,13 @@ async fn query_offenders(
     all
 }
 
-struct ClusterTotals {
+struct ClusterTraffic {
     rates: Rates,
     history: Vec<Rates>,
     loads: BTreeMap<LimitId, LimitTraffic>,
 }
 
-fn aggregate(reports: &BTreeMap<u64, NodeReport>) -> ClusterTotals {
+fn aggregate(reports: &BTreeMap<u64, NodeReport>) -> ClusterTraffic {
     let mut rates = Rates::default();
     let mut history = vec![Rates::default(); HISTORY_SECONDS];
     let mut limit_traffics: BTreeMap<LimitId, LimitTraffic> = BTreeMap::new();
@@ -247,7 +247,7 @@ fn aggregate(reports: &BTreeMap<u64, NodeReport>) -> ClusterTotals {
     }
 
     let known = reports.values().map(|report| report.history.len()).max().unwrap_or_default();
-    ClusterTotals {
+    ClusterTraffic {
         rates,
         history: history.split_off(HISTORY_SECONDS.saturating_sub(known)),
         loads: limit_traffics,

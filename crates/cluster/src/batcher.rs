@@ -178,15 +178,15 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let mut gather_timer = pin!(sleep(Duration::ZERO));
 
         let mut is_idle = false;
-        let mut gathers_until = None;
+        let mut linger_timer = None;
 
         loop {
             let is_timer_due = select! {
                 () = poll_fn(|context| self.poll_in_flight(context)) => false,
                 () = proposals.wake.notified() => false,
                 () = &mut check_timer => true,
-                () = &mut gather_timer, if gathers_until.is_some() => {
-                    gathers_until = None;
+                () = &mut gather_timer, if linger_timer.is_some() => {
+                    linger_timer = None;
                     false
                 }
             };
@@ -234,7 +234,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             self.renew_early_permit(|| matches!(role, Role::Leader(_)) && log.has_capacity_for(0));
 
             let until = self.batch_delay_until(raw, role);
-            if core::mem::replace(&mut gathers_until, until) != until
+            if core::mem::replace(&mut linger_timer, until) != until
                 && let Some(until) = until
             {
                 gather_timer.as_mut().reset(after(Duration::from_nanos(until - raw)));
@@ -359,12 +359,13 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let timing = self.proposals.timing();
         let first_time = self.clocks.initial_time();
         let since = self.last_election.ready_at;
-        let stamper = clock::start(&applied, &self.stats, reading, first_time, since, timing);
+        let timestamper = clock::start(&applied, &self.stats, reading, first_time, since, timing);
 
         self.forwarding = None;
         let tuning = self.proposals.tuning();
-        self.leader_state = stamper
-            .map(|stamper| LeaderState::new(leader, stamper, tuning, self.early_replies.clone()));
+        self.leader_state = timestamper.map(|timestamper| {
+            LeaderState::new(leader, timestamper, tuning, self.early_replies.clone())
+        });
         if let Some(early_replies) = &self.early_replies
             && self.leader_state.is_some()
         {
@@ -385,8 +386,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     /// Requests a fence once the last member is upgraded. The fence carries the new apply version,
     /// which activates that version on all nodes.
     fn request_version_activation(&self) {
-        let common = VersionGate::new(&self.raft, &*self.links, &*self.host);
-        if common.min_for_entry() > active_version(&*self.host) {
+        let version_gate = VersionGate::new(&self.raft, &*self.links, &*self.host);
+        if version_gate.min_for_entry() > active_version(&*self.host) {
             self.stats.due.fence.store(true, Ordering::Relaxed);
         }
     }
@@ -400,8 +401,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         }
 
         let now = self.proposals.applied().now.advanced_to(leader_state.stamper.now(raw));
-        let common = VersionGate::new(&self.raft, &*self.links, &*self.host);
-        let are_all_upgraded = common.require(UNITS_APPLY_VERSION).is_ok()
+        let version_gate = VersionGate::new(&self.raft, &*self.links, &*self.host);
+        let are_all_upgraded = version_gate.require(UNITS_APPLY_VERSION).is_ok()
             || self.host.state().store().serials().applied > 0;
 
         let clocks = Arc::clone(&self.clocks);
@@ -434,14 +435,14 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
         let applied = self.proposals.applied().now;
         let raw = self.clocks.raw();
-        let common = VersionGate::new(&self.raft, &*self.links, &*self.host);
+        let version_gate = VersionGate::new(&self.raft, &*self.links, &*self.host);
         // Every version can apply a fence, but the other clock entries need `CLOCK_APPLY_VERSION`.
         // A nonzero window offset proves that an entry of that version was applied, so all members
         // support it.
         if let Some(entry) = clock::correct(&mut leader_state.stamper, applied, &self.stats, raw)
             && (matches!(entry, Action::Fence)
                 || applied.window_offset.seconds > 0
-                || common.require(CLOCK_APPLY_VERSION).is_ok())
+                || version_gate.require(CLOCK_APPLY_VERSION).is_ok())
         {
             leader_state.clock_entry = Some(entry);
         }
@@ -532,7 +533,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     ///
     /// Effects records stay in the queue while there is a backlog of early replies.
     fn return_unproposed(&mut self) {
-        let keeps_records = self.has_backlog();
+        let has_backlog = self.has_backlog();
         let Some(leader_state) = &mut self.leader_state else { return };
         leader_state.requeue_rejected();
 
@@ -540,7 +541,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let (mut returned, forwarded) = core::mem::take(&mut leader_state.queue)
             .into_iter()
             .partition::<VecDeque<Proposal>, _>(|proposal| {
-            let must_stay = || keeps_records && proposal.is_for_redis();
+            let must_stay = || has_backlog && proposal.is_for_redis();
             proposal.id().node == node && !must_stay()
         });
         leader_state.queue = forwarded;
@@ -625,10 +626,10 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             let Some((mut action, now)) = self.next_entry(log, proposed_at) else { return Ok(()) };
             let Some(leader_state) = &mut self.leader_state else { return Ok(()) };
 
-            let common = VersionGate::new(&self.raft, &*self.links, &*self.host);
-            let needed = required_apply_version(&mut action, &common, &*self.host);
+            let version_gate = VersionGate::new(&self.raft, &*self.links, &*self.host);
+            let needed = required_apply_version(&mut action, &version_gate, &*self.host);
             let apply_version =
-                leader_state.advance_apply_version(needed.max(common.min_for_entry()));
+                leader_state.advance_apply_version(needed.max(version_gate.min_for_entry()));
             let data = EntryData { now, apply_version, action };
             let bytes = data.encode();
             self.stats.counts.record_proposed(&data, bytes.len());
@@ -678,7 +679,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 /// as `TOO_NEW`, so that all nodes skip them.
 fn required_apply_version<SM: RaftStateMachine<TypeConfig>>(
     action: &mut Action,
-    common: &VersionGate<'_, SM>,
+    version_gate: &VersionGate<'_, SM>,
     host: &dyn Host,
 ) -> u8 {
     match action {
@@ -686,9 +687,9 @@ fn required_apply_version<SM: RaftStateMachine<TypeConfig>>(
             let needed = host.required_apply_version(change);
             // If some member is too old, label the entry with a lower version than the change
             // needs. All nodes then refuse the change.
-            common.require(needed).map_or(FIRST_APPLY_VERSION, |()| needed)
+            version_gate.require(needed).map_or(FIRST_APPLY_VERSION, |()| needed)
         }
-        Action::Batches(batches) => common.for_batches(batches),
+        Action::Batches(batches) => version_gate.for_batches(batches),
         Action::Fence | Action::Checksum => FIRST_APPLY_VERSION,
         Action::WindowOffset(_) | Action::SetClock(_) => CLOCK_APPLY_VERSION,
     }

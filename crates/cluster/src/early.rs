@@ -43,7 +43,9 @@ use tollkeeper_engine::store::effects::EffectsRecord;
 use tollkeeper_engine::store::millis;
 use tollkeeper_engine::time::{Nanos, Now, Timestamp};
 use tollkeeper_platform::logging;
-use tollkeeper_redis::early::{CommitStatus, CommitTicket, ConfirmFuture, EarlyStore, ReplyTiming};
+use tollkeeper_redis::early::{
+    CommitStatus, CommitTicket, ConfirmFuture, EarlyReplyStore, ReplyTiming,
+};
 use tollkeeper_redis::evaluator::{EvaluationMode, Evaluator};
 
 use crate::host::{Clocks, Host};
@@ -137,12 +139,12 @@ pub struct EarlyReplies {
     progress: Notify,
 }
 
-impl EarlyStore for EarlyReplies {
+impl EarlyReplyStore for EarlyReplies {
     fn evaluate(
         &self,
         units: &[u8],
         bytes_max: &dyn Fn() -> u64,
-        answer: &mut Vec<u8>,
+        reply: &mut Vec<u8>,
     ) -> Option<ReplyTiming> {
         let (term, permit) = {
             let state = self.lock();
@@ -166,7 +168,7 @@ impl EarlyStore for EarlyReplies {
                 bytes_max,
                 &clock,
                 EvaluationMode::Early,
-                answer,
+                reply,
             )
         });
         // Keep the evaluator locked, so that records are buffered in serial number order.
@@ -313,7 +315,7 @@ impl EarlyReplies {
             term.permit = None;
         });
         let drained = self.wait_for(|| (!self.has_backlog()).then_some(()));
-        if timeout(self.proposals.timing().transfer(), drained).await.is_err() {
+        if timeout(self.proposals.timing().transfer_timeout(), drained).await.is_err() {
             logging::warn!("the log has not committed early replies in time: they may be lost");
         }
     }

@@ -113,7 +113,7 @@ fn data(bytes: Bytes) {
 /// Checks only that a change survives a round trip. The `changes` target applies operator changes,
 /// and the `policy` target compiles policies.
 fn change(bytes: &[u8]) {
-    let rules = apply_version_for_change(bytes);
+    let apply_version = apply_version_for_change(bytes);
     let Ok(change) = Change::decode(bytes) else { return };
     let encoded = match &change {
         Change::Policy(policy) => policy.encode(),
@@ -121,7 +121,7 @@ fn change(bytes: &[u8]) {
     };
     let again = Change::decode(&encoded).expect("an encoded change decodes");
     assert_eq!(format!("{again:?}"), format!("{change:?}"));
-    assert_eq!(apply_version_for_change(&encoded), rules);
+    assert_eq!(apply_version_for_change(&encoded), apply_version);
 }
 
 fn batch(bytes: Bytes, refused: &[(u32, Refusal)]) {

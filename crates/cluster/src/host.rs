@@ -197,6 +197,6 @@ impl Clocks for SystemClocks {
     }
 
     fn since_boot(&self) -> u64 {
-        SystemClock::since_boot()
+        SystemClock::since_boot_nanos()
     }
 }

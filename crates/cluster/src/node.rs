@@ -148,9 +148,9 @@ impl ClusterNode {
         self.require_apply_version(self.host.required_apply_version(change))
     }
 
-    /// Fails if some member may not support the apply version `rules`.
-    pub fn require_apply_version(&self, rules: u8) -> Result<(), OutdatedMember> {
-        VersionGate::new(&self.raft, &*self.links, &*self.host).require(rules)
+    /// Fails if some member may not support the apply version `apply_version`.
+    pub fn require_apply_version(&self, apply_version: u8) -> Result<(), OutdatedMember> {
+        VersionGate::new(&self.raft, &*self.links, &*self.host).require(apply_version)
     }
 
     /// Returns whether the log has established that all members can apply deferred charges from

@@ -541,7 +541,7 @@ impl Proposals {
         state.last_applied = id.sequence;
         self.publish_wait(&mut state);
 
-        state.completed.count += pending.reply.callers();
+        state.completed.count += pending.reply.caller_count();
         state.completed.submitted_at.get_or_insert(pending.submitted_at);
         state.completed.forwarded_at = pending.forwarded.map(|forwarded| forwarded.first_at);
         Some(pending)

@@ -375,8 +375,8 @@ impl LocalShareHolder {
     /// [`Self::record_applied`] before it applies the next entry.
     pub(crate) fn try_record_applied(&self, applied: Now) -> bool {
         let seems_contended = (self.proposals.tuning().simulate_contention)(applied);
-        let may_collect = |pending: &PendingUnits| !seems_contended && pending.is_uncontended();
-        self.state.try_lock().is_ok_and(|mut state| self.catch_up(&mut state, applied, may_collect))
+        let may_drain = |pending: &PendingUnits| !seems_contended && pending.is_uncontended();
+        self.state.try_lock().is_ok_and(|mut state| self.catch_up(&mut state, applied, may_drain))
     }
 
     /// The blocking version of [`Self::try_record_applied`].
@@ -386,13 +386,13 @@ impl LocalShareHolder {
 
     /// Updates the shares, the terms and the waiting batches for the entry that was just applied.
     ///
-    /// Returns `false` if the journals must be drained and `may_collect` forbids that. A second
+    /// Returns `false` if the journals must be drained and `may_drain` forbids that. A second
     /// call finishes the work.
     fn catch_up(
         &self,
         state: &mut ShareHolderState,
         applied: Now,
-        may_collect: impl Fn(&PendingUnits) -> bool,
+        may_drain: impl Fn(&PendingUnits) -> bool,
     ) -> bool {
         let submitter = self.submitter();
         let is_bounded = self.host.state().outstanding_shares().bound().is_some();
@@ -412,7 +412,7 @@ impl LocalShareHolder {
         let had_lease_period = state.lease_period.is_some();
         let is_done = match self.pending_units.get() {
             Some(pending) => {
-                self.sync_with_registry(state, pending, applied, submitter, || may_collect(pending))
+                self.sync_with_registry(state, pending, applied, submitter, || may_drain(pending))
             }
             None => true,
         };
@@ -435,7 +435,7 @@ impl LocalShareHolder {
         pending: &PendingUnits,
         applied_at: Now,
         submitter: Submitter<'_>,
-        may_collect: impl Fn() -> bool,
+        may_drain: impl Fn() -> bool,
     ) -> bool {
         let Some(lease_period) = &mut state.lease_period else { return true };
 
@@ -465,7 +465,7 @@ impl LocalShareHolder {
         if is_unlisted || must_leave {
             // Revoke the terms first, so that nothing is admitted after the journals are drained.
             self.terms.store(None);
-            if !may_collect() {
+            if !may_drain() {
                 return false;
             }
             if last_sequence.is_some() {
@@ -490,7 +490,7 @@ impl LocalShareHolder {
         self.terms.store((!lease_period.is_leaving()).then(|| Arc::new(leased)));
 
         if lease_period.must_confirm(last_suspension) {
-            if !may_collect() {
+            if !may_drain() {
                 return false;
             }
             lease_period.confirm(last_suspension, pending, submitter);

@@ -90,7 +90,7 @@ pub struct StateMachine {
     /// The share bound that was last set on the state.
     bound: Option<ShareBound>,
     now: Now,
-    /// The table copy that `run_slow_part` has prepared for the upcoming `SetClock` entry.
+    /// The table copy that `prepare_entry` has prepared for the upcoming `SetClock` entry.
     next_table: Option<Box<Table>>,
     hashing: Option<HashTask>,
     /// The bytes applied since this task last yielded.
@@ -453,7 +453,7 @@ impl StateMachine {
     }
 
     /// Does the expensive preparation for an entry on another thread, so that Raft keeps running.
-    async fn run_slow_part(&mut self, index: u64, data: EntryData) -> io::Result<()> {
+    async fn prepare_entry(&mut self, index: u64, data: EntryData) -> io::Result<()> {
         match data.action {
             Action::Change { change, .. } => {
                 if let Some(slow_part) = self.host.prepare(&change) {
@@ -518,7 +518,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 && let Ok(data) = EntryData::decode(bytes.clone())
             {
                 self.yield_if_due(bytes.len()).await;
-                self.run_slow_part(entry.log_id.index, data).await?;
+                self.prepare_entry(entry.log_id.index, data).await?;
             }
 
             self.apply_entry(entry).await?;

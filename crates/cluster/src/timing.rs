@@ -60,7 +60,7 @@ impl Timing {
     /// Returns how long a leader stays silent after its lease has passed without a reply from a
     /// quorum, so that the other nodes can elect a new leader. The leader then retries for the same
     /// time.
-    pub const fn quorum_loss(self) -> Duration {
+    pub const fn quorum_loss_probe_interval(self) -> Duration {
         self.scale(Duration::from_secs(1))
     }
 
@@ -101,7 +101,7 @@ impl Timing {
 
     /// Returns how long the target of a leadership transfer may take to become the leader. If the
     /// target fails to, the other nodes hold an election.
-    pub const fn transfer(self) -> Duration {
+    pub const fn transfer_timeout(self) -> Duration {
         self.election_max().saturating_mul(3)
     }
 
@@ -143,10 +143,10 @@ mod tests {
             let waits = [
                 timing.election_max(),
                 timing.heartbeat(),
-                timing.quorum_loss(),
+                timing.quorum_loss_probe_interval(),
                 timing.leader_wait(),
                 timing.proposal_timeout(),
-                timing.transfer(),
+                timing.transfer_timeout(),
                 timing.request_timeout(),
                 timing.handshake_timeout(),
             ];

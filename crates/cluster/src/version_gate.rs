@@ -131,8 +131,9 @@ impl<'a, SM: RaftStateMachine<TypeConfig>> VersionGate<'a, SM> {
         &self,
         predicate: impl Fn(Option<u8>) -> bool,
     ) -> Option<NodeId> {
-        let rules_of = |node| self.links.last_apply_version(node).map(|last| last.max(self.active));
-        self.find_member(|node| predicate(rules_of(node)))
+        let apply_version =
+            |node| self.links.last_apply_version(node).map(|last| last.max(self.active));
+        self.find_member(|node| predicate(apply_version(node)))
     }
 
     /// Returns the apply version that `node` is guaranteed to support, regardless of the active

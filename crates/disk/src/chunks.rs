@@ -69,7 +69,7 @@ impl LazyChunks {
     #[cfg(any(test, feature = "testing"))]
     pub fn to_vec(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        self.write_to(&mut |piece| io::Write::write_all(&mut bytes, piece))
+        self.write_to(&mut |chunk| io::Write::write_all(&mut bytes, chunk))
             .expect("a `Vec` has room");
         bytes
     }

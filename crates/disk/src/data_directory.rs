@@ -124,9 +124,10 @@ impl DataDirectory {
         let mut snapshot_numbers: Vec<u64> =
             names.iter().filter_map(|name| parse_file_number(name, SNAPSHOT_SUFFIX)).collect();
         snapshot_numbers.cold_sort();
-        let set_aside = names.iter().filter_map(|name| parse_file_number(name, QUARANTINE_SUFFIX));
+        let quarantined =
+            names.iter().filter_map(|name| parse_file_number(name, QUARANTINE_SUFFIX));
         let last_number =
-            snapshot_numbers.iter().copied().chain(set_aside).max().unwrap_or_default();
+            snapshot_numbers.iter().copied().chain(quarantined).max().unwrap_or_default();
 
         let storage: Arc<dyn Storage> = Arc::new(storage);
         let instance = Arc::new(InstanceFile::new(Arc::clone(&storage), identity));
@@ -201,7 +202,7 @@ impl DataDirectory {
     /// Renames a snapshot so that it is never used again, either by the next start or as the
     /// previous snapshot.
     pub fn quarantine(&mut self, number: u64) -> Result<(), DiskError> {
-        self.snapshot_numbers.retain(|kept| *kept != number);
+        self.snapshot_numbers.retain(|committed| *committed != number);
         let renamed = self
             .storage
             .rename(&snapshot_name(number), &format!("{number:012}{QUARANTINE_SUFFIX}"));
@@ -213,7 +214,7 @@ impl DataDirectory {
     /// Deletes a snapshot, unless it is the latest.
     pub fn remove(&mut self, number: u64) {
         if self.latest_number() != Some(number) {
-            self.snapshot_numbers.retain(|kept| *kept != number);
+            self.snapshot_numbers.retain(|committed| *committed != number);
             // A leftover snapshot is harmless, so errors are ignored.
             let _ = self.storage.remove(&snapshot_name(number));
         }
@@ -272,16 +273,16 @@ impl DataDirectory {
     ) -> Result<u64, WriteError> {
         let unfinished = temp_name(number);
         let verified = self.read_file(number, &unfinished).map_err(invalid_data);
-        let kept =
+        let committed =
             verified.and_then(|verified| check(&verified).map_err(invalid_data)).and_then(|()| {
                 let storage = Arc::clone(&self.storage);
                 let instance = Arc::clone(&self.instance);
                 self.commit_snapshot(&StagedSnapshot { storage, instance, number }, index)
             });
-        if kept.is_err() {
+        if committed.is_err() {
             self.discard_temp(number);
         }
-        kept
+        committed
     }
 
     /// Deletes a snapshot's temporary file. If that fails, the next start deletes it.

@@ -43,7 +43,7 @@ const _: () = assert!(
     Format::for_language(LANGUAGE_MAX).number() <= Format::LATEST.number(),
     "a new policy language needs a new data format"
 );
-const _: () = assert!(LANGUAGE_MAX <= 8, "`Format::of_language` lacks a language");
+const _: () = assert!(LANGUAGE_MAX <= 8, "`Format::for_language` lacks a language");
 
 impl Format {
     pub const LATEST: Self = Self::Seven;

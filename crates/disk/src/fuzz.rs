@@ -64,8 +64,8 @@ pub(crate) fn snapshot(input: &[u8]) {
     }
     for (key, balance) in credits.iter().take(USED_RECORDS_MAX) {
         state.statement(balance.series, key, now);
-        for credit_change in follow_up_credit_changes(key, balance) {
-            let _ = state.credits().apply(&credit_change, to_epoch_secs(now.calendar()));
+        for change in follow_up_credit_changes(key, balance) {
+            let _ = state.credits().apply(&change, to_epoch_secs(now.calendar()));
         }
     }
 
@@ -273,11 +273,11 @@ fn apply_credit_changes(changes: &[CreditChanges]) {
         let mut now = time(0);
         for CreditChanges { at, changes: credit_changes } in changes {
             now = Now::new(now.time, from_epoch_secs(*at));
-            for credit_change in credit_changes {
+            for change in credit_changes {
                 if is_replay {
-                    state.credits().replay(credit_change, *at);
+                    state.credits().replay(change, *at);
                 } else {
-                    let _ = state.credits().apply(credit_change, *at);
+                    let _ = state.credits().apply(change, *at);
                 }
             }
             state.expire(&mut DecisionClock::at(now));

@@ -95,8 +95,8 @@ impl InstanceFile {
     /// read them.
     pub(super) fn run_deferred_init(&self) -> io::Result<()> {
         let mut deferred_init = self.deferred_init.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(prepare) = &*deferred_init {
-            prepare()?;
+        if let Some(init) = &*deferred_init {
+            init()?;
             *deferred_init = None;
         }
         Ok(())
@@ -129,8 +129,8 @@ impl InstanceFile {
         let mut synced_format = self.synced_format.lock().unwrap_or_else(PoisonError::into_inner);
         if *synced_format < format {
             let found = self.storage.read(FILE_NAME)?;
-            let is_whole = InstanceIdentity::decode(&found) == Ok(self.identity);
-            let is_high_enough = is_whole && u32_at(&found, 8) >= format.number();
+            let is_intact = InstanceIdentity::decode(&found) == Ok(self.identity);
+            let is_high_enough = is_intact && u32_at(&found, 8) >= format.number();
             if is_high_enough {
                 // An earlier attempt may have stopped between the rename and the directory sync.
                 self.storage.sync_directory()?;

@@ -223,7 +223,7 @@ pub struct SnapshotCounts {
     pub permit_entries: u64,
     /// Keys stored by Redis clients. This count comes from the section headers, because the end
     /// section lacks it.
-    pub stored: u64,
+    pub redis_keys: u64,
     pub sessions: u64,
     /// Counters and permit entries that changed while the snapshot was written, and are stored with
     /// their earlier values. The counts above include them.
@@ -237,7 +237,7 @@ pub struct SnapshotCounts {
 impl SnapshotCounts {
     /// Returns a lower bound on the bytes of memory that the counters and Redis keys need when
     /// loaded.
-    pub const fn memory_min(&self) -> u64 {
+    pub const fn min_memory_bytes(&self) -> u64 {
         // Every record needs a slot, and all except narrow counters need extra storage.
         const SLOT: u64 = 40;
         const CELL: u64 = 32;
@@ -249,12 +249,12 @@ impl SnapshotCounts {
             + self.cells * CELL
             + self.rings * RING
             + self.permit_entries * PERMIT_ENTRY
-            + self.stored * REDIS_KEY
+            + self.redis_keys * REDIS_KEY
     }
 
     /// Returns the number of counters, including permit entries and Redis keys.
     pub const fn counters(&self) -> u64 {
-        self.narrow + self.cells + self.rings + self.permit_entries + self.stored
+        self.narrow + self.cells + self.rings + self.permit_entries + self.redis_keys
     }
 
     fn add_section(&mut self, kind: SectionKind, is_before_image: bool, records: u64) {
@@ -263,7 +263,7 @@ impl SnapshotCounts {
             SectionKind::Cells => self.cells += records,
             SectionKind::Rings => self.rings += records,
             SectionKind::PermitEntries => self.permit_entries += records,
-            SectionKind::RedisKeys => self.stored += records,
+            SectionKind::RedisKeys => self.redis_keys += records,
             SectionKind::Sessions => self.sessions += records,
             _ => {}
         }

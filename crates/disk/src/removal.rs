@@ -53,11 +53,11 @@ pub(super) fn remove_file(directory: &Path, name: &str) -> io::Result<()> {
     // A file that is small or could not be opened is freed immediately.
     let Some(Ok(file)) = opened else { return Ok(()) };
     if file.metadata().is_ok_and(|metadata| metadata.nlink() == 0) && may_truncate(&file) {
-        let mut waiting = lock_pending();
+        let mut pending = lock_pending();
         // The thread exits when the queue is empty, so the first file needs a new thread.
-        let has_thread = !waiting.is_empty() || start_thread().is_ok();
-        if has_thread && waiting.len() < FILES_MAX {
-            waiting.push_back(Arc::new(RemovedFile { file, directory: directory.to_owned() }));
+        let has_thread = !pending.is_empty() || start_thread().is_ok();
+        if has_thread && pending.len() < FILES_MAX {
+            pending.push_back(Arc::new(RemovedFile { file, directory: directory.to_owned() }));
         }
     }
     Ok(())
@@ -70,8 +70,8 @@ fn start_thread() -> io::Result<()> {
 
 /// Returns the bytes on `device` that are about to be freed.
 pub(super) fn pending_bytes(device: u64) -> u64 {
-    let waiting = lock_pending();
-    let files = waiting.iter().filter_map(|removed| removed.file.metadata().ok());
+    let pending = lock_pending();
+    let files = pending.iter().filter_map(|removed| removed.file.metadata().ok());
     files.filter(|metadata| metadata.dev() == device).map(|metadata| metadata.len()).sum()
 }
 
@@ -80,9 +80,9 @@ fn free_all() {
     while let Some(removed) = first {
         // On an error, closing the file frees the rest.
         let _ = truncate_step(&removed);
-        let mut waiting = lock_pending();
-        waiting.pop_front();
-        first = waiting.front().cloned();
+        let mut pending = lock_pending();
+        pending.pop_front();
+        first = pending.front().cloned();
     }
 }
 
@@ -100,10 +100,10 @@ fn truncate_step(removed: &RemovedFile) -> io::Result<()> {
 }
 
 fn may_truncate(file: &File) -> bool {
-    has_capacity(file) && is_exclusively_open(file)
+    has_free_space(file) && is_exclusively_open(file)
 }
 
-fn has_capacity(file: &File) -> bool {
+fn has_free_space(file: &File) -> bool {
     let Ok(metadata) = file.metadata() else { return false };
     let Ok(disk) = rustix::fs::fstatvfs(file) else { return false };
 

@@ -77,23 +77,23 @@ pub trait File: Write + Send + Sync {
     }
 }
 
-/// Replaces the file `name` atomically and durably, through the temporary file `unfinished`.
+/// Replaces the file `name` atomically and durably, through the temporary file `temp_name`.
 pub(super) fn replace_file(
     storage: &dyn Storage,
-    unfinished: &str,
+    temp_name: &str,
     name: &str,
     bytes: &[u8],
 ) -> io::Result<()> {
-    let mut file = storage.create(unfinished)?;
+    let mut file = storage.create(temp_name)?;
     file.write_all(bytes)?;
     file.sync()?;
-    storage.rename(unfinished, name)?;
+    storage.rename(temp_name, name)?;
     storage.sync_directory()
 }
 
-/// Parses a name that consists of 12 digits and `ending`.
-pub(super) fn parse_file_number(name: &str, ending: &str) -> Option<u64> {
-    let digits = name.strip_suffix(ending)?;
+/// Parses a name that consists of 12 digits and `suffix`.
+pub(super) fn parse_file_number(name: &str, suffix: &str) -> Option<u64> {
+    let digits = name.strip_suffix(suffix)?;
     let is_number = digits.len() == 12 && digits.bytes().all(|byte| byte.is_ascii_digit());
     if is_number { digits.parse().ok() } else { None }
 }

@@ -169,9 +169,9 @@ fn a_restart_restores_counters_of_every_kind() {
     assert_eq!(after.usage().keys, before.table().usage().keys);
     assert_eq!(after.keys_of(LimitId(3)), 50);
     // A permit from before the restart can be released.
-    let mut decision_clock = DecisionClock::new(|| time(3000));
-    assert_eq!(after.pin().release(permits[8], &mut decision_clock), 2);
-    assert_eq!(after.pin().release(permits[8], &mut decision_clock), 0);
+    let mut clock = DecisionClock::new(|| time(3000));
+    assert_eq!(after.pin().release(permits[8], &mut clock), 2);
+    assert_eq!(after.pin().release(permits[8], &mut clock), 0);
     // Other permits expire at their original time.
     assert_eq!(remaining(&after, 50, time(3661))[7], 1000);
 }
@@ -187,8 +187,8 @@ fn a_restart_keeps_the_counters_of_quarters_and_years_to_their_end() {
                 Quota::calendar(units, period, Boundaries { opens_at, ends_at, next_ends_at });
             let charges = [Charge { quota: quota.unwrap(), ..charge(4, 0, units) }];
             let check = |table: &Table, seconds: u32| {
-                let mut decision_clock = DecisionClock::new(|| time(seconds.into()));
-                table.pin().check(&charges, &mut decision_clock, &mut Vec::new()).unwrap().verdict
+                let mut clock = DecisionClock::new(|| time(seconds.into()));
+                table.pin().check(&charges, &mut clock, &mut Vec::new()).unwrap().verdict
             };
             let (disk, before) = (FaultyDisk::default(), state());
             assert_eq!(check(&before.table(), 1), Verdict::Allow);
@@ -351,8 +351,8 @@ fn write_three(disk: &FaultyDisk) -> u64 {
     for _ in 1..=3 {
         for number in 0..LEVELS {
             let level = charge(8, number, 1);
-            let mut decision_clock = DecisionClock::new(|| time(1));
-            assert!(state.table().pin().check_one(&level, &mut decision_clock).unwrap().fits);
+            let mut clock = DecisionClock::new(|| time(1));
+            assert!(state.table().pin().check_one(&level, &mut clock).unwrap().fits);
         }
         if save(&mut directory, &state, time(2)).is_err() {
             break;

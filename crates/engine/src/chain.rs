@@ -62,7 +62,7 @@ fn update_and_rank(
     charges: &[Charge],
     readings: &mut [Reading],
 ) -> Option<DenialSeverity> {
-    let mut hardest = None;
+    let mut most_severe = None;
     for index in link_charge_indexes(charges, position) {
         add_costs_of_earlier_chains(charges, readings, index);
 
@@ -70,9 +70,9 @@ fn update_and_rank(
         // passes even if the cost does not fit.
         let reading = Reading { effect: charges[index].effect, ..readings[index] };
         let severity = Reading { fits: reading.passes(), ..reading }.severity();
-        hardest = hardest.max(Some(severity));
+        most_severe = most_severe.max(Some(severity));
     }
-    hardest
+    most_severe
 }
 
 const RANK_BITS: u32 = 2;

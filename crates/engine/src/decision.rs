@@ -256,18 +256,18 @@ pub fn binding_index(verdict: Verdict, readings: &[Reading]) -> Option<usize> {
 }
 
 fn first_most_severe(readings: &[Reading]) -> Option<usize> {
-    let mut hardest: Option<(usize, DenialSeverity)> = None;
+    let mut most_severe: Option<(usize, DenialSeverity)> = None;
     for (index, reading) in readings.iter().enumerate() {
         if reading.effect != Effect::Enforce {
             continue;
         }
 
         let severity = reading.severity();
-        if hardest.is_none_or(|(_, severity_max)| severity > severity_max) {
-            hardest = Some((index, severity));
+        if most_severe.is_none_or(|(_, severity_max)| severity > severity_max) {
+            most_severe = Some((index, severity));
         }
     }
-    hardest.map(|(index, _)| index)
+    most_severe.map(|(index, _)| index)
 }
 
 fn first_with_min_remaining(readings: &[Reading]) -> Option<usize> {

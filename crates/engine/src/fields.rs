@@ -57,7 +57,7 @@ pub(crate) fn read_key(bytes: &mut &[u8]) -> Option<Key> {
 /// Reads a `u32` count, and then that many items.
 pub(crate) fn read_list<T>(
     bytes: &mut &[u8],
-    take_item: impl Fn(&mut &[u8]) -> Option<T>,
+    read_item: impl Fn(&mut &[u8]) -> Option<T>,
 ) -> Option<Vec<T>> {
-    (0..read_u32(bytes)?).map(|_| take_item(bytes)).collect()
+    (0..read_u32(bytes)?).map(|_| read_item(bytes)).collect()
 }

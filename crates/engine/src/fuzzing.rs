@@ -108,9 +108,9 @@ pub fn missing_credit_change_tags<'a>(
     };
     let mut missing: BTreeSet<u8> = (0..=u8::MAX).filter(is_known).collect();
     assert!(!missing.is_empty(), "the probe finds no tag");
-    for credit_change in credit_changes {
+    for change in credit_changes {
         let mut bytes = Vec::new();
-        credit_change.encode(&mut bytes);
+        change.encode(&mut bytes);
         missing.remove(&bytes[TAG_OFFSET]);
     }
     missing

@@ -77,9 +77,10 @@ impl BufferMemoryGuard {
         let after = before - from + to;
         account.buffer_bytes.store(after, Ordering::Relaxed);
 
-        let had = before.saturating_sub(BASE_BYTES);
-        let needs = after.saturating_sub(BASE_BYTES);
-        had == needs || account.connections.try_resize_buffer(had, needs, to)
+        let borrowed_before = before.saturating_sub(BASE_BYTES);
+        let borrowed_after = after.saturating_sub(BASE_BYTES);
+        borrowed_before == borrowed_after
+            || account.connections.try_resize_buffer(borrowed_before, borrowed_after, to)
     }
 }
 

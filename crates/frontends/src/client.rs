@@ -108,7 +108,7 @@ impl Client {
     /// Returns the client's access, and looks it up again if the principals have changed.
     #[inline]
     pub(super) fn access(&mut self, principals: &Arc<Principals>) -> &Arc<Access> {
-        let is_same = |found_by: &Arc<Principals>| Arc::ptr_eq(found_by, principals);
+        let is_same = |cached: &Arc<Principals>| Arc::ptr_eq(cached, principals);
         if !self.cached_principals.as_ref().is_some_and(is_same) {
             self.refresh_access(principals);
         }
@@ -128,8 +128,8 @@ impl Client {
                 .find_by_token(token)
                 .or_else(|| self.port_access.local_principals.find_by_token(token)),
             (None, Some(presented)) => {
-                let is_for = name_matcher(presented);
-                principals.iter().find(|principal| is_for(&principal.name))
+                let matches_name = name_matcher(presented);
+                principals.iter().find(|principal| matches_name(&principal.name))
             }
             (None, None) => None,
         };
@@ -166,14 +166,14 @@ impl Client {
             self.cached_principals = None;
         }
 
-        let is_right = self.access(principals).is_known();
-        if is_right {
+        let is_valid = self.access(principals).is_known();
+        if is_valid {
             self.unauthenticated_slot = None;
         } else {
             self.token = before;
             self.cached_principals = None;
         }
-        is_right
+        is_valid
     }
 
     pub(super) fn clear_token(&mut self) {
@@ -193,9 +193,9 @@ pub(super) async fn authenticate(
     principals: &Arc<Principals>,
     pause: impl FnOnce(IpAddr, TokenValidity) -> Duration,
 ) -> Option<Arc<Access>> {
-    let (address, is_right, token, access) = {
+    let (address, is_valid, token, access) = {
         let client = &mut *client.borrow_mut();
-        let is_right = match token {
+        let is_valid = match token {
             Some(token) => client.authenticate_token(token, principals),
             None => {
                 client.clear_token();
@@ -204,19 +204,19 @@ pub(super) async fn authenticate(
         };
 
         let access = Arc::clone(client.access(principals));
-        if is_right && (client.token.is_none() || client.token == client.verified_token) {
+        if is_valid && (client.token.is_none() || client.token == client.verified_token) {
             return Some(access);
         }
-        (client.address.ip(), is_right, client.token, access)
+        (client.address.ip(), is_valid, client.token, access)
     };
 
-    let validity = if is_right { TokenValidity::Valid } else { TokenValidity::Invalid };
+    let validity = if is_valid { TokenValidity::Valid } else { TokenValidity::Invalid };
     let pause = pause(address, validity);
     if !pause.is_zero() {
         sleep(pause).await;
     }
 
-    if !is_right {
+    if !is_valid {
         return None;
     }
     client.borrow_mut().verified_token = token;

@@ -198,13 +198,13 @@ impl Listener {
         let mut stop = pin!(stop);
         let mut next_balancing = pin!(sleep(INTERVAL));
         let waits_for_capacity = (self.acceptor.encode_refusal)(ConnectionRefusal::Full).is_none();
-        let entering =
+        let pending_permits =
             Arc::new(Semaphore::new(self.acceptor.port_access.file_descriptors.pending_max));
 
-        let mut lane_index = 0;
+        let mut group_index = 0;
         loop {
             let accept = async {
-                let file_descriptor = Arc::clone(&entering).acquire_owned().await;
+                let file_descriptor = Arc::clone(&pending_permits).acquire_owned().await;
                 if waits_for_capacity {
                     self.acceptor.connections.wait_for_capacity().await;
                 }
@@ -214,8 +214,8 @@ impl Listener {
             tokio::select! {
                 accepted = accept => match accepted {
                     Ok((socket, peer, file_descriptor)) => {
-                        lane_index = (lane_index + 1) % self.balancer.groups().len();
-                        self.dispatch(lane_index, socket, peer, file_descriptor).await;
+                        group_index = (group_index + 1) % self.balancer.groups().len();
+                        self.dispatch(group_index, socket, peer, file_descriptor).await;
                     }
                     Err(error) => self.back_off(error).await,
                 },
@@ -238,22 +238,22 @@ impl Listener {
         let _ = tokio::task::spawn_blocking(join).await;
     }
 
-    /// Adds a new connection to the group `lane_index`, and sends the connection to a worker.
+    /// Adds a new connection to the group `group_index`, and sends the connection to a worker.
     async fn dispatch(
         &self,
-        lane_index: usize,
+        group_index: usize,
         socket: OwnedFd,
         peer: Peer,
         file_descriptor: OwnedSemaphorePermit,
     ) {
-        let group = Arc::clone(&self.balancer.groups()[lane_index]);
+        let group = Arc::clone(&self.balancer.groups()[group_index]);
         let connection = NewConnection { socket, peer, file_descriptor, group };
 
         // Each worker has only its share of the slots for handshakes and unauthenticated clients.
         // Connections that may hold a slot for long are therefore spread over all workers, and
         // migrate to their group's worker later. There are as many workers as groups, so the same
         // index cycles through both.
-        let round_robin_worker = lane_index;
+        let round_robin_worker = group_index;
         let worker = if self.can_accept_immediately(&connection) {
             connection.group.worker()
         } else {
@@ -269,9 +269,9 @@ impl Listener {
     fn can_accept_immediately(&self, connection: &NewConnection) -> bool {
         let access = &self.acceptor.port_access;
         let free_descriptors = connection.file_descriptor.semaphore().available_permits();
-        let entering_connections = access.file_descriptors.pending_max - free_descriptors;
+        let pending_connections = access.file_descriptors.pending_max - free_descriptors;
 
-        entering_connections == 1 && access.tls.is_none() && access.trusts(connection.peer)
+        pending_connections == 1 && access.tls.is_none() && access.trusts(connection.peer)
     }
 
     /// Reports a failed accept and pauses, unless the client merely aborted its connection.

@@ -198,10 +198,10 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
 
     /// Delays a 431 response until the rest of the request head has been discarded. See
     /// [`HeadScanner`] for why.
-    fn poll_head_end(&mut self, answer: &[u8], context: &mut Context<'_>) -> Poll<()> {
+    fn poll_head_end(&mut self, response: &[u8], context: &mut Context<'_>) -> Poll<()> {
         let Self { stream, linger, head_scanner, .. } = self;
         let Some(linger) = linger else { return Poll::Ready(()) };
-        if head_scanner.is_complete() || !answer.starts_with(HEAD_REFUSAL) {
+        if head_scanner.is_complete() || !response.starts_with(HEAD_REFUSAL) {
             return Poll::Ready(());
         }
 

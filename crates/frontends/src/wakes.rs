@@ -65,8 +65,10 @@ impl FlagWaker {
 pub(super) async fn poll_when_woken<F: Future>(future: F) -> F::Output {
     let waker = FlagWaker::new().await;
     let mut future = pin!(future);
-    poll_fn(|_| waker.take_woken().map_or(Poll::Pending, |mut due| future.as_mut().poll(&mut due)))
-        .await
+    poll_fn(|_| {
+        waker.take_woken().map_or(Poll::Pending, |mut context| future.as_mut().poll(&mut context))
+    })
+    .await
 }
 
 /// Works like `timeout`, but creates no timer if `future` is ready at once.

@@ -100,8 +100,8 @@ impl Importer {
         self.warn(key.line, text);
     }
 
-    /// Reads a list of sibling entries and their descendants. `above` holds their ancestors.
-    fn read_descriptors(&mut self, list: &YamlNode, above: &[Level]) -> Result<(), Diagnostic> {
+    /// Reads a list of sibling entries and their descendants. `ancestors` holds their ancestors.
+    fn read_descriptors(&mut self, list: &YamlNode, ancestors: &[Level]) -> Result<(), Diagnostic> {
         let YamlValue::List(list) = &list.value else {
             return Err(Diagnostic::warning(list.line, "`descriptors` is not a list"));
         };
@@ -129,9 +129,9 @@ impl Importer {
                     format!("key `{key}` comes twice with one value"),
                 ));
             }
-            let beside = by_key.entry(key.clone()).or_default();
-            sibling_matchers.push((node.line, key, beside.len(), fields));
-            beside.push(matcher);
+            let matchers_for_key = by_key.entry(key.clone()).or_default();
+            sibling_matchers.push((node.line, key, matchers_for_key.len(), fields));
+            matchers_for_key.push(matcher);
         }
 
         let by_key: HashMap<String, Arc<[Matcher]>> = by_key
@@ -141,7 +141,7 @@ impl Importer {
         for (line, key, position, fields) in sibling_matchers {
             let sibling_matchers = Arc::clone(&by_key[&key]);
             let level = Level { key, sibling_matchers, position, shares_counter: false };
-            self.read_descriptor(line, above, level, fields)?;
+            self.read_descriptor(line, ancestors, level, fields)?;
         }
         Ok(())
     }
@@ -149,7 +149,7 @@ impl Importer {
     fn read_descriptor(
         &mut self,
         line: usize,
-        above: &[Level],
+        ancestors: &[Level],
         mut level: Level,
         mut fields: Fields<'_>,
     ) -> Result<(), Diagnostic> {
@@ -175,7 +175,7 @@ impl Importer {
             self.warn_unknown_key(key);
         }
 
-        let levels: Vec<Level> = above.iter().cloned().chain([level]).collect();
+        let levels: Vec<Level> = ancestors.iter().cloned().chain([level]).collect();
         if let Some(rate) = rate {
             self.read_rule(rate, &levels, RuleModes { shadow, quota_mode })?;
         } else if shadow {
@@ -259,14 +259,14 @@ impl Importer {
 
     /// Fails if the API has no capacity for another rule with this `rate`.
     fn check_rule_count(&self, rate: &ImportedRate, line: usize) -> Result<(), Diagnostic> {
-        let similar_rules =
+        let same_kind_count =
             self.rules.iter().filter(|rule| rule.rate.denies_all() == rate.denies_all()).count();
         let too_many = match rate.denies_all() {
-            true if similar_rules >= RULES_MAX => format!(
+            true if same_kind_count >= RULES_MAX => format!(
                 "more than {RULES_MAX} rules with a rate of 0, but an API may have at most so many \
                  in `deny`; one of those can name many values: `when = {{ user = [\"a\", \"b\"] }}`"
             ),
-            false if similar_rules >= HANDLE_LIMITS_MAX => format!(
+            false if same_kind_count >= HANDLE_LIMITS_MAX => format!(
                 "more than {HANDLE_LIMITS_MAX} rules with a rate, but an API may have at most so \
                  many limits; where only a value differs, write one limit with a table: \
                  `fixed.attr.user = {{ a = \"5/s\", b = \"9/s\", \"*\" = \"1/s\" }}`"

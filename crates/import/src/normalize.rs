@@ -136,23 +136,23 @@ impl Normalizer<'_> {
             pairs.extend(value.map(|value| (key, value)));
         }
 
-        let checked = YamlNode::new(node.line, YamlValue::Table(pairs));
+        let normalized = YamlNode::new(node.line, YamlValue::Table(pairs));
         if table == TableKind::Rate {
-            self.warn_suspicious_rate(&checked);
+            self.warn_suspicious_rate(&normalized);
         }
-        Ok(checked)
+        Ok(normalized)
     }
 
-    fn warn_suspicious_rate(&mut self, checked: &YamlNode) {
-        let has = |key| checked.find(key).is_some();
-        let unlimited = checked.find("unlimited").and_then(YamlNode::text) == Some("true");
+    fn warn_suspicious_rate(&mut self, normalized: &YamlNode) {
+        let has = |key| normalized.find(key).is_some();
+        let unlimited = normalized.find("unlimited").and_then(YamlNode::text) == Some("true");
         if unlimited && has("unit") {
             let text = "`unlimited` holds, and `unit` is left out; envoyproxy/ratelimit \
                             refuses a rule with both";
-            self.diagnostics.push(Diagnostic::warning(checked.line, text));
+            self.diagnostics.push(Diagnostic::warning(normalized.line, text));
         } else if !unlimited && !has("requests_per_unit") {
             let text = "without `requests_per_unit` the rate is 0, which denies every request";
-            self.diagnostics.push(Diagnostic::warning(checked.line, text));
+            self.diagnostics.push(Diagnostic::warning(normalized.line, text));
         }
     }
 

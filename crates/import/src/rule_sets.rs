@@ -65,8 +65,9 @@ impl RuleSetFinder {
 
         // If nothing else was found, assume that the document is itself a rule set, perhaps with a
         // typo.
-        let names = |key| document.entries().iter().any(|entry| resembles(entry.name, key));
-        if self.sets.len() == sets_before && (names("domain") || names("descriptors")) {
+        let has_key_like = |key| document.entries().iter().any(|entry| resembles(entry.name, key));
+        if self.sets.len() == sets_before && (has_key_like("domain") || has_key_like("descriptors"))
+        {
             self.diagnostics.truncate(diagnostics_before);
             self.add(document, RuleSetOrigin::File, None)?;
         }
@@ -192,8 +193,8 @@ impl RuleSetFinder {
         let root = normalize_rule_set(node, origin, &mut self.diagnostics)?;
         let domain = match (root.find("domain"), name) {
             (Some(domain), _) => {
-                let wrong = || Diagnostic::warning(domain.line, "`domain` is not a string");
-                Some(domain.text().ok_or_else(wrong)?)
+                let type_error = || Diagnostic::warning(domain.line, "`domain` is not a string");
+                Some(domain.text().ok_or_else(type_error)?)
             }
             (None, Some(name)) => {
                 let text = format!("`{name}` is taken as the domain; check that Envoy sends it");
@@ -231,8 +232,8 @@ fn is_rule_set(node: &YamlNode) -> bool {
 /// Envoy's own configuration, and do not count.
 fn has_descriptors(list: &YamlNode) -> bool {
     let keys = ["key", "rate_limit", "rateLimit"];
-    let is_one = |item: &YamlNode| keys.iter().any(|key| item.find(key).is_some());
-    list.items().iter().any(|item| is_one(item) && item.find("entries").is_none())
+    let is_descriptor = |item: &YamlNode| keys.iter().any(|key| item.find(key).is_some());
+    list.items().iter().any(|item| is_descriptor(item) && item.find("entries").is_none())
 }
 
 /// Whether `descriptors` is a table with one list per domain, as in some charts.

@@ -118,11 +118,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
         let mut bytes_read = 0;
         let idle_before = self.free_call_ids.len();
 
-        while let Some((answer, bytes)) =
+        while let Some((response, bytes)) =
             self.protocol.next_response(&self.input[bytes_read..], &mut self.output)?
         {
             bytes_read += bytes;
-            let (call, count) = match answer {
+            let (call, count) = match response {
                 LoadResponse::Allowed(call) => (call, &mut report.allowed),
                 LoadResponse::Denied(call) => (call, &mut report.denied),
                 LoadResponse::Error(call) => (call, &mut report.errors),

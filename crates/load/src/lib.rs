@@ -219,15 +219,15 @@ async fn drive<S: AsyncRead + AsyncWrite + Unpin + 'static, P: LoadProtocol + 's
 ) -> io::Result<LoadReport> {
     let report = RefCell::new(LoadReport::empty());
     let schedule = load.rate.map(|rate| Schedule::new(rate, load.stop_condition));
-    let began_at = Instant::now();
-    let pacer = Pacer::new(began_at, load.stop_condition, schedule);
+    let started_at = Instant::now();
+    let pacer = Pacer::new(started_at, load.stop_condition, schedule);
     let run = Rc::new(LoadRun { pacer, report, progress: Arc::clone(progress) });
 
     let mut tasks = JoinSet::new();
     for connection in connections {
         tasks.spawn_local(connection.run(Rc::clone(&run)));
     }
-    let mut answered = pin!(async {
+    let mut all_finished = pin!(async {
         while let Some(ended) = tasks.join_next().await {
             ended.map_err(io::Error::other)??;
         }
@@ -235,18 +235,18 @@ async fn drive<S: AsyncRead + AsyncWrite + Unpin + 'static, P: LoadProtocol + 's
     });
 
     let Some(schedule) = schedule else {
-        answered.await?;
-        return Ok(LoadReport { elapsed: began_at.elapsed(), ..run.report.borrow().clone() });
+        all_finished.await?;
+        return Ok(LoadReport { elapsed: started_at.elapsed(), ..run.report.borrow().clone() });
     };
     tokio::select! {
-        ended = &mut answered => ended?,
+        ended = &mut all_finished => ended?,
         paced = run.pacer.run(schedule, sleep) => {
             paced?;
-            drain_responses(answered, &run).await?;
+            drain_responses(all_finished, &run).await?;
         }
     }
 
-    let mut report = LoadReport { elapsed: began_at.elapsed(), ..run.report.borrow().clone() };
+    let mut report = LoadReport { elapsed: started_at.elapsed(), ..run.report.borrow().clone() };
     report.unsent = schedule.checks() - run.pacer.sent();
     for (due_after, checks) in schedule.groups_from(run.pacer.sent()) {
         let waited = report.elapsed.saturating_sub(due_after);
@@ -258,18 +258,18 @@ async fn drive<S: AsyncRead + AsyncWrite + Unpin + 'static, P: LoadProtocol + 's
 
 /// Waits for the outstanding responses. Fails if none arrives for `IDLE_TIME_MAX`.
 async fn drain_responses(
-    mut answered: impl Future<Output = io::Result<()>> + Unpin,
+    mut all_finished: impl Future<Output = io::Result<()>> + Unpin,
     run: &LoadRun,
 ) -> io::Result<()> {
     loop {
-        let answers = run.report.borrow().responses();
-        if let Ok(ended) = timeout(IDLE_TIME_MAX, &mut answered).await {
+        let responses = run.report.borrow().responses();
+        if let Ok(ended) = timeout(IDLE_TIME_MAX, &mut all_finished).await {
             return ended;
         }
-        if run.report.borrow().responses() == answers {
+        if run.report.borrow().responses() == responses {
             let sent = run.pacer.sent();
             return Err(io::Error::other(format!(
-                "no answer for {IDLE_TIME_MAX:?}; {sent} checks were sent, and {answers} answered"
+                "no answer for {IDLE_TIME_MAX:?}; {sent} checks were sent, and {responses} answered"
             )));
         }
     }

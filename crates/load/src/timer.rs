@@ -20,13 +20,13 @@ impl PreciseTimer {
         tokio::net::unix::pipe::Receiver::from_owned_fd_unchecked(timer).map(Self)
     }
 
-    pub(super) async fn sleep(&mut self, span: Duration) -> io::Result<()> {
+    pub(super) async fn sleep(&mut self, duration: Duration) -> io::Result<()> {
         use rustix::time::{Itimerspec, TimerfdTimerFlags, Timespec, timerfd_settime};
         use tokio::io::AsyncReadExt;
 
         // A zero value would disarm the timer.
-        let span = span.max(Duration::from_nanos(1));
-        let it_value = Timespec::try_from(span).map_err(io::Error::other)?;
+        let duration = duration.max(Duration::from_nanos(1));
+        let it_value = Timespec::try_from(duration).map_err(io::Error::other)?;
         let once = Itimerspec { it_interval: Timespec::default(), it_value };
         timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &once)?;
         // The timer yields 8 bytes. With a larger buffer, the short read tells Tokio not to attempt

@@ -90,7 +90,7 @@ unsafe impl GlobalAlloc for Allocator {
 /// was freed in another.
 pub(super) fn constrain_to_limit(limit: u64) -> u64 {
     // Allow one extra arena per GiB.
-    let more_arenas = limit.min(LIMIT_BYTES_MIN) >> 30;
+    let extra_arenas = limit.min(LIMIT_BYTES_MIN) >> 30;
     #[cfg(target_env = "gnu")]
     if !*USES_MIMALLOC {
         use std::ffi::c_int;
@@ -102,14 +102,14 @@ pub(super) fn constrain_to_limit(limit: u64) -> u64 {
         const M_MMAP_THRESHOLD: c_int = -3;
         const M_ARENA_MAX: c_int = -8;
 
-        mallopt(M_ARENA_MAX, 1 + more_arenas as c_int);
+        mallopt(M_ARENA_MAX, 1 + extra_arenas as c_int);
         // By default, both thresholds grow with the largest freed block, so that freed memory is
         // not returned.
         mallopt(M_MMAP_THRESHOLD, 1 << 20);
         mallopt(M_TRIM_THRESHOLD, 2 << 20);
     }
 
-    if *USES_MIMALLOC { MIMALLOC_WASTE_BYTES } else { more_arenas * ARENA_BYTES }
+    if *USES_MIMALLOC { MIMALLOC_WASTE_BYTES } else { extra_arenas * ARENA_BYTES }
 }
 
 /// Returns pages that have been free for a second to the operating system, whichever thread freed

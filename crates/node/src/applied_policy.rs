@@ -16,7 +16,7 @@ use tollkeeper_engine::key::Seed;
 use tollkeeper_platform::clock;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::{ChangeResult, IdAllocationError, LoadErrors, Policy};
-use tollkeeper_service::{NoCapacity, NodeReason, ReplaceError, Service, check_balances, lock};
+use tollkeeper_service::{NoCapacity, NodeError, ReplaceError, Service, check_balances, lock};
 
 use super::StartError;
 use super::config::Config;
@@ -158,7 +158,7 @@ impl AppliedPolicy {
                 tokio::task::spawn_blocking(move || Some(applied.apply(&*service?, origin, files)));
             Box::pin(async {
                 let result = work.await.ok().flatten().ok_or(SubmitError::Stopping)?;
-                Ok(result.map(ChangeResult::Policy).map_err(NodeReason::new))
+                Ok(result.map(ChangeResult::Policy).map_err(NodeError::new))
             })
         }));
     }

@@ -23,7 +23,7 @@ use tollkeeper_service::{ChangeBatch, NotSaved, OperatorState, Service, Snapshot
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// A snapshot is requested once the retained changes affect this many counters.
-const SNAPSHOT_COUNTERS: usize = 50_000;
+const SNAPSHOT_COUNTER_THRESHOLD: usize = 50_000;
 
 /// New counter changes are refused once the retained changes affect this many counters.
 const COUNTERS_MAX: usize = 200_000;
@@ -49,7 +49,7 @@ impl ChangeWriter {
     ) -> std::io::Result<Self> {
         service.change_queue().start_saving(last);
         let service = Arc::clone(service);
-        let mut writer = ChangeSaver {
+        let mut writer = WriterThread {
             file,
             service: Arc::clone(&service),
             counter_changes: VecDeque::new(),
@@ -91,7 +91,7 @@ impl ChangeWriter {
 }
 
 /// The state of the writer thread.
-struct ChangeSaver {
+struct WriterThread {
     file: ChangeFile,
     service: Arc<Service>,
     /// The counter changes that a rewrite must preserve, oldest first.
@@ -104,7 +104,7 @@ struct ChangeSaver {
     snapshot: Option<SnapshotReply>,
 }
 
-impl ChangeSaver {
+impl WriterThread {
     fn run(mut self) {
         loop {
             let batch = self.service.change_queue().drain_timeout(RETRY_AFTER);
@@ -224,7 +224,7 @@ impl ChangeSaver {
         let is_requested = self.snapshot.as_mut().is_some_and(|report| {
             matches!(report.try_recv(), Err(oneshot::error::TryRecvError::Empty))
         });
-        if self.counters >= SNAPSHOT_COUNTERS && !is_requested {
+        if self.counters >= SNAPSHOT_COUNTER_THRESHOLD && !is_requested {
             self.snapshot = self.service.snapshots().request();
         }
     }

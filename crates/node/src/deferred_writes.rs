@@ -117,11 +117,11 @@ impl DeferredWriteTasks {
     /// frontends must have stopped.
     pub(super) async fn stop(self) {
         self.announce_task.abort();
-        let paid = async {
+        let flush = async {
             self.service.deferred_writes().wait_until_flushed().await;
             self.service.member_sync().announce_stop().await;
         };
-        let _ = timeout(FLUSH_TIME_MAX, paid).await;
+        let _ = timeout(FLUSH_TIME_MAX, flush).await;
 
         self.flush_task.abort();
         let _ = self.flush_task.await;
@@ -150,8 +150,9 @@ impl DeferredWritesFile {
 
         let at_risk = self.service.deferred_writes().totals_at_risk();
         // If the gaps cannot be written, remove the file, which works even on a full disk.
-        let are_off_disk = self.write_gaps(at_risk.clone()).await || self.write(Vec::new()).await;
-        if !are_off_disk {
+        let writes_are_off_disk =
+            self.write_gaps(at_risk.clone()).await || self.write(Vec::new()).await;
+        if !writes_are_off_disk {
             // The next start may find the same writes, so this incarnation must replicate only
             // their gaps.
             self.service.deferred_writes().drain();
@@ -198,13 +199,13 @@ impl DeferredWritesFile {
 
         loop {
             let at_risk = self.service.deferred_writes().totals_at_risk();
-            let is_clear = at_risk.is_empty();
+            let has_no_totals_at_risk = at_risk.is_empty();
             if !self.covers(&at_risk) {
                 self.write_gaps(at_risk).await;
             }
             let change = async {
                 sleep(if self.is_failing { RETRY_AFTER } else { CHECK_INTERVAL }).await;
-                if is_clear && self.written_gaps.is_empty() {
+                if has_no_totals_at_risk && self.written_gaps.is_empty() {
                     self.service.deferred_writes().wait_for_writes().await;
                 }
             };

@@ -111,16 +111,16 @@ impl HistoryThread {
 }
 
 impl HistoryWorker {
-    fn run(mut self, queries: &Receiver<PendingQuery>, stops: &AtomicBool) {
+    fn run(mut self, queries: &Receiver<PendingQuery>, stop_requested: &AtomicBool) {
         let mut write_at = 0;
-        let mut may_rest = false;
+        let mut may_sleep = false;
         // Pairs with the `Release` store in `HistoryThread::stop`.
-        while !stops.load(Ordering::Acquire) {
-            if may_rest {
+        while !stop_requested.load(Ordering::Acquire) {
+            if may_sleep {
                 self.sleep_until(write_at);
             }
             let received = queries.recv_timeout(CHECK_INTERVAL).ok();
-            may_rest = received.is_none();
+            may_sleep = received.is_none();
 
             // Write before every query, so that the result includes the latest denials.
             let is_due = received.is_some() || SystemClock::raw() >= write_at;
@@ -188,8 +188,8 @@ impl HistoryWorker {
     }
 
     fn handle_query(&mut self, query: &StoreQuery) -> HistoryResponse {
-        let has_to_erase = matches!(query, StoreQuery::Erase(..)) && self.path.exists();
-        if self.retention.days == 0 && !has_to_erase {
+        let must_erase = matches!(query, StoreQuery::Erase(..)) && self.path.exists();
+        if self.retention.days == 0 && !must_erase {
             return HistoryResponse::Off;
         }
         let answer = self.with_store(|store| match query {
@@ -210,7 +210,7 @@ impl HistoryWorker {
     ) -> Result<T, StoreError> {
         let mut result = self.with_open_store(&work);
         if let Err(error) = &result
-            && error.is_damage()
+            && error.is_corruption()
         {
             logging::error!(%error, "replacing {} by an empty store: its denials are lost", self.path.display());
             let _ = fs::remove_file(self.path.with_extension("sqlite-journal"));

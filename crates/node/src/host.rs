@@ -140,7 +140,7 @@ impl ServiceHost {
                 return;
             }
             let policy = match take_precompiled(&mut compiled, &sources) {
-                Some(ahead) => ahead.and_then(|policy| {
+                Some(precompiled) => precompiled.and_then(|policy| {
                     Ok(service.policies().prepare_again(policy, id_registry)?)
                 }),
                 None => prepare_policy(&sources, &service, id_registry),
@@ -161,8 +161,8 @@ impl ServiceHost {
     }
 
     fn get_or_compile(&self, sources: &PolicySources) -> Result<PreparedPolicy, HostError> {
-        let ahead = take_precompiled(&mut lock(&self.precompiled), sources);
-        ahead.unwrap_or_else(|| prepare_policy(sources, &self.service, self.ids()))
+        let precompiled = take_precompiled(&mut lock(&self.precompiled), sources);
+        precompiled.unwrap_or_else(|| prepare_policy(sources, &self.service, self.ids()))
     }
 
     fn activate_policy(
@@ -422,8 +422,9 @@ mod tests {
             let changes = [PolicyStep::Announce, PolicyStep::Activate]
                 .map(|step| sources.to_change(step, language).unwrap());
             assert_eq!(changes.clone().map(|change| change[0]), kinds);
-            let [ahead, change] = changes.map(|change| decode_logged_change(&change).unwrap());
-            assert!(matches!(ahead, LoggedChange::Announcement(it) if it == sources));
+            let [precompiled, change] =
+                changes.map(|change| decode_logged_change(&change).unwrap());
+            assert!(matches!(precompiled, LoggedChange::Announcement(it) if it == sources));
             assert!(matches!(change, LoggedChange::Policy(it) if it == sources));
         }
     }

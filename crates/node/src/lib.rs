@@ -98,7 +98,7 @@ use restore::RestoreOutcome;
 use setup::{Setup, warn_if_exposed};
 use signals::{ShutdownSignals, listen_for};
 
-const SLEW_INTERVAL: Duration = Duration::from_secs(1);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 // The default must equal the number that the protocol promises to clients.
 const _: () =
@@ -275,7 +275,7 @@ async fn serve(
     let admin = AdminPort::start(setup, &service)?;
     let cluster = tokio::select! {
         biased;
-        started = await_replay(cluster, &admin.vitals) => started?,
+        started = await_replay(cluster, &admin.monitor) => started?,
         () = shutdown.next() => return Ok(()),
     };
 
@@ -301,8 +301,8 @@ async fn serve(
     };
 
     let mut frontends = RunningFrontends::start(listeners);
-    admin.vitals.is_serving.store(true, Ordering::Relaxed);
-    let background_tasks = start_background_tasks(setup, &service, admin.vitals, applied)?;
+    admin.monitor.is_serving.store(true, Ordering::Relaxed);
+    let background_tasks = start_background_tasks(setup, &service, admin.monitor, applied)?;
     let line = ready_line(setup, &service, &addresses);
     let runs_built_in_policy = service.loaded().origin == policy_files::built_in_origin();
     ready(&ReadyNode { line, binary, admin: admin.port, runs_built_in_policy });
@@ -401,7 +401,7 @@ async fn drain_and_leave(
         }
     };
     match cluster {
-        Some(cluster) => _ = tokio::join!(drained, cluster.leave()),
+        Some(cluster) => _ = tokio::join!(drained, cluster.prepare_shutdown()),
         None => drained.await,
     }
 }
@@ -427,11 +427,11 @@ fn exit_immediately() -> ! {
 /// Runs housekeeping once per second: slews wall time, samples statistics, logs warnings, expires
 /// overrides and releases free memory.
 async fn run_maintenance(service: Arc<Service>, monitor: Arc<admin::NodeMonitor>) {
-    let mut slews = ticks::aligned_interval(SLEW_INTERVAL);
+    let mut interval = ticks::aligned_interval(MAINTENANCE_INTERVAL);
     // Samples must be a second apart, even if that breaks the alignment with other tasks' ticks.
-    slews.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        slews.tick().await;
+        interval.tick().await;
         clock_steps::sync_clock(&service);
         let ahead_nanos = service.clock().slew();
         monitor.observe(&service, ahead_nanos);

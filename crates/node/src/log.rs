@@ -35,12 +35,12 @@ const INLINE: &str = "inline";
 /// Logs events until the task is aborted. Call `log_changes` afterwards to log the remaining
 /// changes.
 pub(super) async fn run(service: Arc<Service>) {
-    let mut minutes = tokio::time::interval(SUMMARY_INTERVAL);
+    let mut summary_interval = tokio::time::interval(SUMMARY_INTERVAL);
     let changes = async {
         loop {
             tokio::select! {
                 () = service.audit().not_empty.notified() => write_changes(&service),
-                _ = minutes.tick() => log_changes(&service),
+                _ = summary_interval.tick() => log_changes(&service),
             }
         }
     };
@@ -49,10 +49,10 @@ pub(super) async fn run(service: Arc<Service>) {
 
 /// Logs an alarm when a limit runs out of capacity, and repeats it every minute while that lasts.
 async fn log_full_limits(service: &Service) {
-    let mut seconds = ticks::aligned_interval(CHECK_INTERVAL);
+    let mut interval = ticks::aligned_interval(CHECK_INTERVAL);
     let mut logged_at = HashMap::new();
     loop {
-        let now = seconds.tick().await;
+        let now = interval.tick().await;
         for (limit, alarm) in service.capacity().full_limits() {
             let repeat_after = Duration::from_nanos(FULL_FOR.get());
             let is_due = logged_at.get(&limit).is_none_or(|at| now - *at > repeat_after);
@@ -193,8 +193,8 @@ fn log_policy(service: &Service, old: &Policy, new: &Policy) {
     logging::info!(from, before, version, limits, changes, "policy reloaded");
 
     let loaded = service.loaded_arc();
-    let (all, unfit) = loaded.overrides().incompatible();
-    for set in unfit.take(CHANGES_MAX) {
+    let (all, incompatible) = loaded.overrides().incompatible();
+    for set in incompatible.take(CHANGES_MAX) {
         let problem = loaded.overrides().inactive_reason(&set, &loaded.policy).unwrap_or_default();
         let api = &set.record.api;
         let limit = &set.record.limit;
@@ -234,8 +234,8 @@ fn log_denial(service: &Service, denial: &Denial, logged: &mut HashMap<Cause, u6
 
     let mut text = String::new();
     for (name, value) in attributes {
-        let gap = if text.is_empty() { "" } else { " " };
-        let _ = write!(text, "{gap}{name}={}", printable_quoted(value));
+        let separator = if text.is_empty() { "" } else { " " };
+        let _ = write!(text, "{separator}{name}={}", printable_quoted(value));
     }
     let attributes = text;
     let policy = version_text(*version);

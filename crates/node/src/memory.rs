@@ -105,17 +105,17 @@ impl NodeBudget {
         let describe =
             |limit: &MemoryLimit| format!("{} of {}", limit.name, format_megabytes(limit.bytes));
         let ceiling = limits.iter().min_by_key(|limit| limit.bytes);
-        let safest = limits.iter().min_by_key(|limit| limit.safe_bytes);
-        let safest_own =
+        let tightest = limits.iter().min_by_key(|limit| limit.safe_bytes);
+        let tightest_hard =
             limits.iter().filter(|limit| limit.is_hard).min_by_key(|limit| limit.safe_bytes);
         let is_lowered = setting.zip(ceiling).is_some_and(|(bytes, limit)| bytes >= limit.bytes);
-        let (total, source) = match (setting, safest) {
+        let (total, source) = match (setting, tightest) {
             (Some(bytes), _) if !is_lowered => (bytes, "--max-memory".to_owned()),
             (_, Some(limit)) => (limit.safe_bytes, describe(limit)),
             (_, None) => (BUDGET_BYTES_MAX, "no limit that the node could find".to_owned()),
         };
 
-        let warning = match (ceiling, safest_own) {
+        let warning = match (ceiling, tightest_hard) {
             _ if total < min_bytes => Some(format!(
                 "{source} is too low for this node, which needs {} and may run out of memory: raise \
                  the limit, or lower --workers",
@@ -170,7 +170,7 @@ impl NodeBudget {
         let verified = (bytes > limit.bytes / LOAD_FACTOR_MAX)
             .then(|| data_directory.read(number).ok())
             .flatten();
-        let min_bytes = verified.map_or(0, |verified| verified.outline().counts.memory_min());
+        let min_bytes = verified.map_or(0, |verified| verified.outline().counts.min_memory_bytes());
         if min_bytes < limit.bytes {
             return Ok(());
         }
@@ -226,13 +226,13 @@ fn read_budgets(path: &Path) -> BTreeMap<u64, u64> {
 }
 
 fn write_budgets(path: &Path, members: &BTreeMap<u64, u64>) -> io::Result<()> {
-    let unfinished = path.with_extension("new");
-    let mut file = std::fs::File::create(&unfinished)?;
+    let temp_path = path.with_extension("new");
+    let mut file = std::fs::File::create(&temp_path)?;
     for (node, bytes) in members {
         writeln!(file, "{node} {bytes}")?;
     }
     file.sync_all()?;
-    std::fs::rename(unfinished, path)
+    std::fs::rename(temp_path, path)
 }
 
 /// Monitors memory until the task is aborted. `budgets` is the result of `budgets_file`.
@@ -248,7 +248,7 @@ pub(super) async fn run(service: Arc<Service>, budgets: Option<PathBuf>) {
 
 /// Reports the process's actual memory use to the service, more often under memory pressure.
 async fn watch_process(service: &Service) {
-    let mut seconds = ticks::aligned_interval(CHECK_INTERVAL);
+    let mut interval = ticks::aligned_interval(CHECK_INTERVAL);
     loop {
         let sample = || {
             service
@@ -265,16 +265,16 @@ async fn watch_process(service: &Service) {
         if is_tight {
             sleep(PRESSURE_CHECK_INTERVAL).await;
         } else {
-            seconds.tick().await;
+            interval.tick().await;
         }
     }
 }
 
 async fn log_alarms(alarms: impl Fn() -> Vec<String>) {
-    let mut seconds = ticks::aligned_interval(CHECK_INTERVAL);
+    let mut interval = ticks::aligned_interval(CHECK_INTERVAL);
     let mut quiet_for = 0_u32;
     loop {
-        seconds.tick().await;
+        interval.tick().await;
         quiet_for = quiet_for.saturating_sub(1);
         if quiet_for == 0 {
             for alarm in alarms() {
@@ -288,10 +288,10 @@ async fn log_alarms(alarms: impl Fn() -> Vec<String>) {
 /// Logs once per policy if the budget is too small for the counters that are reserved for each
 /// limit.
 async fn log_insufficient_reserves(service: &Service) {
-    let mut seconds = ticks::aligned_interval(CHECK_INTERVAL);
+    let mut interval = ticks::aligned_interval(CHECK_INTERVAL);
     let mut logged_for = None;
     loop {
-        seconds.tick().await;
+        interval.tick().await;
         let version = Some(service.loaded().policy.version());
         if version == logged_for {
             continue;
@@ -312,9 +312,9 @@ async fn log_insufficient_reserves(service: &Service) {
 async fn watch_members(service: &Service, path: Option<PathBuf>) {
     let Some(path) = path else { return };
     let mut saved = read_budgets(&path);
-    let mut seconds = ticks::aligned_interval(CHECK_INTERVAL);
+    let mut interval = ticks::aligned_interval(CHECK_INTERVAL);
     loop {
-        seconds.tick().await;
+        interval.tick().await;
         if let Some(members) =
             service.memory().fetch_member_budgets().await.filter(|members| *members != saved)
         {

@@ -14,7 +14,7 @@ use super::allocator;
 const STACK_BYTES: u64 = 2 << 20;
 
 /// How many threads a node runs besides the frontend threads, including short-lived ones.
-const OTHER_THREADS: u64 = 12;
+const BACKGROUND_THREADS: u64 = 12;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct MemoryLimit {
@@ -30,9 +30,9 @@ pub(super) struct MemoryLimit {
 
 impl MemoryLimit {
     /// Creates a hard limit whose safe budget is `percent` of what is left after subtracting
-    /// `aside`.
-    fn hard(name: &str, bytes: u64, aside: u64, percent: u64) -> Self {
-        let safe_bytes = bytes.saturating_sub(aside) / 100 * percent;
+    /// `reserved`.
+    fn hard(name: &str, bytes: u64, reserved: u64, percent: u64) -> Self {
+        let safe_bytes = bytes.saturating_sub(reserved) / 100 * percent;
         Self { name: name.to_owned(), bytes, safe_bytes, is_hard: true }
     }
 }
@@ -44,9 +44,9 @@ pub(super) fn limits(threads: u64) -> Vec<MemoryLimit> {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
     let data = getrlimit(Resource::Data).current;
     let address_space = getrlimit(Resource::As).current;
-    let waste =
+    let allocator_overhead =
         data.into_iter().chain(address_space).min().map_or(0, allocator::constrain_to_limit);
-    let stacks = (threads + OTHER_THREADS) * STACK_BYTES;
+    let stacks = (threads + BACKGROUND_THREADS) * STACK_BYTES;
     let mapped = process_status_bytes(&["VmSize"]).unwrap_or_default();
 
     // A cgroup is also charged for socket buffers and dirty file pages.
@@ -60,14 +60,14 @@ pub(super) fn limits(threads: u64) -> Vec<MemoryLimit> {
     all.extend(
         data.map(|bytes| MemoryLimit::hard("the limit of data (ulimit -d)", bytes, stacks, 80)),
     );
-    let aside = stacks + mapped + waste;
+    let reserved = stacks + mapped + allocator_overhead;
     let name = "the limit of address space (ulimit -v)";
-    all.extend(address_space.map(|bytes| MemoryLimit::hard(name, bytes, aside, 60)));
+    all.extend(address_space.map(|bytes| MemoryLimit::hard(name, bytes, reserved, 60)));
 
-    let machine = read("/proc/meminfo".as_ref()).and_then(|text| field_bytes(&text, "MemTotal"));
-    let machine = machine.or_else(|| tollkeeper_platform::macos::sysctl_u64("hw.memsize"));
-    let machine = machine.map(|bytes| MemoryLimit::hard("the machine's memory", bytes, 0, 50));
-    all.extend(machine.map(|limit| MemoryLimit { is_hard: false, ..limit }));
+    let physical = read("/proc/meminfo".as_ref()).and_then(|text| field_bytes(&text, "MemTotal"));
+    let physical = physical.or_else(|| tollkeeper_platform::macos::sysctl_u64("hw.memsize"));
+    let physical = physical.map(|bytes| MemoryLimit::hard("the machine's memory", bytes, 0, 50));
+    all.extend(physical.map(|limit| MemoryLimit { is_hard: false, ..limit }));
     all
 }
 
@@ -94,8 +94,10 @@ fn cgroup_limits(read: &dyn Fn(&Path) -> Option<String>) -> Vec<(&'static str, u
     let mounts = read(Path::new("/proc/self/mountinfo")).unwrap_or_default();
 
     let mut limits = Vec::new();
-    for (top, directory) in mounts.lines().filter_map(|mount| find_cgroup(mount, &groups)) {
-        for directory in directory.ancestors().take_while(|ancestor| ancestor.starts_with(&top)) {
+    for (mount_point, directory) in mounts.lines().filter_map(|mount| find_cgroup(mount, &groups)) {
+        for directory in
+            directory.ancestors().take_while(|ancestor| ancestor.starts_with(&mount_point))
+        {
             for file in ["memory.max", "memory.high", "memory.limit_in_bytes"] {
                 // "max" means unlimited. It fails to parse and is skipped.
                 let bytes = read(&directory.join(file)).and_then(|text| text.trim().parse().ok());
@@ -117,11 +119,11 @@ fn cgroup_limits(read: &dyn Fn(&Path) -> Option<String>) -> Vec<(&'static str, u
 /// `mount` is one line of `/proc/self/mountinfo`. `groups` is all of `/proc/self/cgroup`. See
 /// proc_pid_mountinfo(5) and cgroups(7).
 fn find_cgroup(mount: &str, groups: &str) -> Option<(PathBuf, PathBuf)> {
-    let (location, system) = mount.split_once(" - ")?;
+    let (location, filesystem) = mount.split_once(" - ")?;
     let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
-    let is_version_2 = system.starts_with("cgroup2 ");
+    let is_version_2 = filesystem.starts_with("cgroup2 ");
     let controls_memory =
-        is_version_2 || has_memory(system.strip_prefix("cgroup ")?.rsplit(' ').next()?);
+        is_version_2 || has_memory(filesystem.strip_prefix("cgroup ")?.rsplit(' ').next()?);
     if !controls_memory {
         return None;
     }
@@ -134,11 +136,11 @@ fn find_cgroup(mount: &str, groups: &str) -> Option<(PathBuf, PathBuf)> {
 
     let mut fields = location.split(' ').skip(3);
     let root = fields.next()?;
-    let top = PathBuf::from(fields.next()?);
+    let mount_point = PathBuf::from(fields.next()?);
     // A container may see its own cgroup as the root, under a different path. If the prefix does
     // not match, use the mount point itself.
-    let directory = top.join(Path::new(group).strip_prefix(root).unwrap_or("".as_ref()));
-    Some((top, directory))
+    let directory = mount_point.join(Path::new(group).strip_prefix(root).unwrap_or("".as_ref()));
+    Some((mount_point, directory))
 }
 
 #[cfg(test)]

@@ -75,12 +75,12 @@ impl OpenFiles {
         let fd_requirements = FdRequirements::from_config(config);
         let FdAllocation { admin, admin_pending, pending, reserved, shared } =
             fd_requirements.allocate(limit);
-        let together = fd_requirements.ports * reserved + shared;
+        let client_connections = fd_requirements.ports * reserved + shared;
         let setting = config.capacity.connections_max;
         let connections_max = setting.min((reserved + shared) as u64);
-        if (together as u64) < fd_requirements.ports as u64 * setting {
+        if (client_connections as u64) < fd_requirements.ports as u64 * setting {
             logging::warn!(
-                "the limit of {limit} open files leaves room for {together} connections of clients \
+                "the limit of {limit} open files leaves room for {client_connections} connections of clients \
                  at all ports together, although --max-connections allows {setting} at each: raise \
                  the hard limit (`LimitNOFILE` in systemd, `--ulimit nofile` in Docker, `ulimit \
                  -Hn`), or lower --max-connections"
@@ -118,7 +118,7 @@ fn raise_limit() -> usize {
 
 impl FdRequirements {
     fn from_config(config: &Config) -> Self {
-        let of_cluster = config.cluster.as_ref().map_or(0, |cluster| {
+        let cluster_files = config.cluster.as_ref().map_or(0, |cluster| {
             // Every log segment stays open. A small log has smaller segments, so it needs as many
             // as a log of the default size. Allow twice as many, because the log can exceed its
             // budget.
@@ -127,9 +127,9 @@ impl FdRequirements {
         });
         let ports = config.ports().count() - 1;
         let threads = config.capacity.workers.get();
-        let of_webhook =
+        let webhook_files =
             config.settings.webhook.as_ref().map_or(0, |_| super::webhook::ATTEMPTS_MAX);
-        Self { ports, threads, files: NODE_FILES + of_cluster + of_webhook }
+        Self { ports, threads, files: NODE_FILES + cluster_files + webhook_files }
     }
 
     fn allocate(self, limit: usize) -> FdAllocation {

@@ -23,17 +23,17 @@ impl Setup<'_> {
     /// Fails if the token file or the password file is unusable.
     pub(super) fn port_access(&self, port: &str) -> Result<Arc<PortAccess>, StartError> {
         let config = self.config;
-        let is_open = config.is_trusted(port);
+        let is_trusted = config.is_trusted(port);
 
         let mut local_principals = Principals::default();
         if let Some(path) = &config.settings.admin_token_file {
-            let wrong = |reason: String| StartError::Token { path: path.clone(), reason };
-            let text = text_file::read(path).map_err(|error| wrong(error.to_string()))?;
-            let token = parse_token(&text).map_err(|error| wrong(error.to_string()))?;
+            let to_error = |reason: String| StartError::Token { path: path.clone(), reason };
+            let text = text_file::read(path).map_err(|error| to_error(error.to_string()))?;
+            let token = parse_token(&text).map_err(|error| to_error(error.to_string()))?;
             local_principals.put(principal("admin", token, Permissions::ALL));
         }
 
-        let is_admin_exposed = is_open && !config.settings.admin.ip().is_loopback();
+        let is_admin_exposed = is_trusted && !config.settings.admin.ip().is_loopback();
         let permissions = match (port, &config.settings.resp_password_file) {
             // Unauthenticated clients are read-only if there is an admin token, or if anyone on the
             // network can connect.
@@ -50,7 +50,7 @@ impl Setup<'_> {
         };
 
         let mut port_access =
-            PortAccess::new(self.tls.clone(), is_open, permissions, local_principals);
+            PortAccess::new(self.tls.clone(), is_trusted, permissions, local_principals);
         port_access.file_descriptors = self.open_files.for_port(port);
         Ok(Arc::new(port_access))
     }
@@ -64,10 +64,10 @@ fn principal(name: &str, token: &str, permissions: Permissions) -> Principal {
 /// Reads the password for Redis clients. It may be shorter than a token, so that clients can keep
 /// the password that they used with Redis.
 fn read_password(path: &Path) -> Result<String, StartError> {
-    let wrong = |reason: String| StartError::Password { path: path.to_owned(), reason };
-    let text = text_file::read(path).map_err(|error| wrong(error.to_string()))?;
+    let to_error = |reason: String| StartError::Password { path: path.to_owned(), reason };
+    let text = text_file::read(path).map_err(|error| to_error(error.to_string()))?;
     match text.trim_end() {
-        "" => Err(wrong("the file is empty".to_owned())),
+        "" => Err(to_error("the file is empty".to_owned())),
         password => Ok(password.to_owned()),
     }
 }

@@ -13,7 +13,7 @@ use tollkeeper_frontends::http::{AllowedHosts, api};
 use tollkeeper_frontends::{Endpoints, Listener, SocketFile, binary, envoy, redis};
 use tollkeeper_service::Service;
 
-use crate::config::{Config, PortAddress};
+use crate::config::{Config, ListenAddress};
 use crate::ready::BoundPort;
 use crate::setup::Setup;
 use crate::{StartError, log, redis_nodes};
@@ -53,7 +53,7 @@ impl RunningFrontends {
 /// log.
 pub(crate) struct AdminPort {
     pub(crate) frontend: RunningFrontends,
-    pub(crate) vitals: Arc<admin::NodeMonitor>,
+    pub(crate) monitor: Arc<admin::NodeMonitor>,
     pub(crate) port: BoundPort,
 }
 
@@ -77,7 +77,7 @@ impl AdminPort {
                 )
             })?;
         let frontend = RunningFrontends::start(vec![listener]);
-        Ok(Self { frontend, vitals: monitor, port: BoundPort { address, needs_tls } })
+        Ok(Self { frontend, monitor, port: BoundPort { address, needs_tls } })
     }
 }
 
@@ -130,7 +130,7 @@ pub(crate) fn open_frontends(
 fn open_redis(
     setup: &Setup<'_>,
     service: &Arc<Service>,
-) -> Result<Option<(Listener, PortAddress)>, StartError> {
+) -> Result<Option<(Listener, ListenAddress)>, StartError> {
     let config = setup.config;
     let Some(address) = &config.settings.resp else { return Ok(None) };
     let threads = config.capacity.workers;
@@ -145,7 +145,7 @@ fn open_redis(
 fn open_http(
     setup: &Setup<'_>,
     service: &Arc<Service>,
-) -> Result<Option<(Listener, PortAddress)>, StartError> {
+) -> Result<Option<(Listener, ListenAddress)>, StartError> {
     let config = setup.config;
     let forwarded =
         api::ForwardedConfig::parse(&config.settings.http_trusted, &config.settings.http_headers);
@@ -172,7 +172,7 @@ fn open_http(
 fn open_envoy(
     setup: &Setup<'_>,
     service: &Arc<Service>,
-) -> Result<Option<(Listener, PortAddress)>, StartError> {
+) -> Result<Option<(Listener, ListenAddress)>, StartError> {
     let config = setup.config;
     let Some(address) = &config.settings.rls else { return Ok(None) };
     let threads = config.capacity.workers;
@@ -187,9 +187,9 @@ fn open_envoy(
 pub(crate) fn open_port(
     config: &Config,
     frontend: &'static str,
-    address: &PortAddress,
+    address: &ListenAddress,
     open: impl FnOnce(Endpoints) -> io::Result<Listener>,
-) -> Result<(Listener, PortAddress), StartError> {
+) -> Result<(Listener, ListenAddress), StartError> {
     let mut endpoints = Endpoints::default();
     let mut bound_address = address.clone();
     if let Some(address) = address.tcp {

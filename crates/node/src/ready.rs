@@ -1,6 +1,6 @@
 //! What a node reports to its caller once it is serving.
 
-use crate::config::PortAddress;
+use crate::config::ListenAddress;
 
 /// A description of a node that has started serving.
 pub struct ReadyNode {
@@ -17,7 +17,7 @@ pub struct ReadyNode {
 #[derive(Clone)]
 pub struct BoundPort {
     /// The bound address, so the port number is never 0.
-    pub address: PortAddress,
+    pub address: ListenAddress,
     /// Whether TCP clients must use TLS.
     pub needs_tls: bool,
 }

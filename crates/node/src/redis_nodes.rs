@@ -19,11 +19,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// if it advertises an address.
 pub(super) fn start(config: &Config, address: Option<SocketAddr>, service: Arc<Service>) {
     let specific = address.filter(|address| !address.ip().is_unspecified());
-    let listened = specific.map(|address| (address.ip().to_string(), address.port()));
+    let bound = specific.map(|address| (address.ip().to_string(), address.port()));
     let standalone =
         address.filter(|_| config.cluster.is_none()).map(|address| (String::new(), address.port()));
     let number = service.peers().node();
-    if let Some((host, port)) = config.resp.advertise.clone().or(listened).or(standalone) {
+    if let Some((host, port)) = config.resp.advertise.clone().or(bound).or(standalone) {
         let _ = service.redis().local_node.set(RedisNode { number, host, port });
     }
 

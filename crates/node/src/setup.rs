@@ -89,8 +89,8 @@ fn needs_certificates(config: &Config, port: &str) -> bool {
 /// because containers often mount secrets that way.
 pub(super) fn warn_if_exposed(path: &Path) {
     let mode = std::fs::metadata(path).map_or(0, |metadata| metadata.permissions().mode());
-    let rights_of_others = mode & 0o007;
-    if rights_of_others != 0 {
+    let other_permissions = mode & 0o007;
+    if other_permissions != 0 {
         let path = path.display();
         logging::warn!(
             target: LOG_TARGET,

@@ -8,13 +8,13 @@ use std::path::Path;
 /// Replaces the file at `path` with one that only its owner can access. Until `sync_parent`
 /// returns, a power failure may bring back the old file.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let unfinished = path.with_extension("tmp");
+    let temp_path = path.with_extension("tmp");
     let mut file =
-        File::options().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
+        File::options().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
     let written = file.write_all(bytes).and_then(|()| file.sync_all());
     // A partial file must not hold on to the last free space of a full disk.
-    written.inspect_err(|_| _ = fs::remove_file(&unfinished))?;
-    fs::rename(unfinished, path)
+    written.inspect_err(|_| _ = fs::remove_file(&temp_path))?;
+    fs::rename(temp_path, path)
 }
 
 /// Makes the replacement or removal of `path` durable.

@@ -24,7 +24,7 @@ use tollkeeper_platform::clock::{self, SystemClock};
 use tollkeeper_platform::logging;
 use tollkeeper_platform::priority::Priority;
 use tollkeeper_service::{
-    ChangeLock, NodeReason, Service, SnapshotFailure, SnapshotReport, TakenSnapshot,
+    ChangeLock, NodeError, Service, SnapshotFailure, SnapshotReport, TakenSnapshot,
 };
 
 use super::host::ServiceHost;
@@ -136,7 +136,7 @@ fn activity(service: &Service) -> u64 {
 }
 
 fn write_failure(error: impl core::fmt::Display) -> SnapshotFailure {
-    SnapshotFailure::NotWritten(NodeReason::new(error))
+    SnapshotFailure::NotWritten(NodeError::new(error))
 }
 
 impl SnapshotSaver {
@@ -192,7 +192,7 @@ impl SnapshotSaver {
             .read_unverified(self.data_directory.latest_number().unwrap_or_default());
         let bytes = bytes.map_err(|error| SnapshotFailure::Unreadable {
             file: report.file.clone(),
-            reason: NodeReason::new(error),
+            reason: NodeError::new(error),
         })?;
         Ok(TakenSnapshot { report, bytes: Box::new(bytes) })
     }
@@ -216,7 +216,7 @@ impl SnapshotSaver {
                 self.saved_activity = saved_activity;
                 cells.written.fetch_add(1, Ordering::Relaxed);
                 cells.taken_at.store(now.utc.as_nanos(), Ordering::Relaxed);
-                cells.duration.store(duration, Ordering::Relaxed);
+                cells.duration_nanos.store(duration, Ordering::Relaxed);
                 cells.bytes.store(report.bytes, Ordering::Relaxed);
                 cells.pre_images.store(pre_images, Ordering::Relaxed);
                 let seconds = duration as f64 / 1e9;

@@ -62,7 +62,7 @@ impl Activity {
 }
 
 pub(super) async fn run(service: Arc<Service>) {
-    let mut usual = ticks::aligned_interval(STEP_INTERVAL);
+    let mut normal = ticks::aligned_interval(STEP_INTERVAL);
     let mut small = ticks::aligned_interval(SMALL_STEP_INTERVAL);
     let mut idle = ticks::aligned_interval(IDLE_STEP_INTERVAL);
 
@@ -100,13 +100,13 @@ pub(super) async fn run(service: Arc<Service>) {
         let is_small = activity.size <= keys && keys <= SMALL_KEYS_MAX;
 
         let ticks = if is_urgent {
-            &mut usual
+            &mut normal
         } else if is_idle {
             &mut idle
         } else if is_small {
             &mut small
         } else {
-            &mut usual
+            &mut normal
         };
         ticks.tick().await;
     }

@@ -19,7 +19,7 @@ pub(super) struct Watcher<T> {
     current: T,
     /// New contents that have been read once, and await confirmation.
     candidate: Option<T>,
-    hang_up: Signal,
+    sighup: Signal,
     ticks: Interval,
 }
 
@@ -28,19 +28,19 @@ impl<T: PartialEq + Send + 'static> Watcher<T> {
     /// already loaded. `read` may block.
     pub(super) fn new(
         current: T,
-        hang_up: Signal,
+        sighup: Signal,
         read: impl Fn() -> T + Send + Sync + 'static,
     ) -> Self {
         let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { read: Arc::new(read), current, candidate: None, hang_up, ticks }
+        Self { read: Arc::new(read), current, candidate: None, sighup, ticks }
     }
 
     /// Waits for a change or SIGHUP, and returns the contents.
     pub(super) async fn changed(&mut self) -> &T {
         loop {
             let is_signalled = tokio::select! {
-                signalled = self.hang_up.recv() => signalled.is_some(),
+                signalled = self.sighup.recv() => signalled.is_some(),
                 _ = self.ticks.tick() => false,
             };
             let read = Arc::clone(&self.read);

@@ -35,7 +35,7 @@ pub(super) use outbox::ATTEMPTS_MAX;
 use outbox::{EVENTS_MAX, Message, Outbox, SLOW_NANOS};
 
 /// The saved outbox, with one JSON body per line.
-const OUTBOX: &str = "notices.jsonl";
+const OUTBOX_FILE: &str = "notices.jsonl";
 
 /// At most this much of the file is read.
 const OUTBOX_BYTES_MAX: u64 = 32 << 20;
@@ -73,7 +73,7 @@ pub(super) fn start(config: &Config, service: &Arc<Service>) -> Result<(), Start
 
     let webhook_events = service.webhook_events().subscribe();
     let service = Arc::clone(service);
-    let file = config.settings.data.as_ref().map(|data| data.join(OUTBOX));
+    let file = config.settings.data.as_ref().map(|data| data.join(OUTBOX_FILE));
     let run = move || match webhook {
         Some(webhook) => {
             WebhookSender::load(service, file).run(&webhook_events, &Arc::new(webhook))
@@ -92,7 +92,7 @@ fn drop_all(service: &Service, webhook_events: &Receiver<WebhookEvent>) {
         let reached = u64::from(webhook_events.recv_timeout(IDLE_POLL_INTERVAL).is_ok());
         let events = service.low_balances().drain(usize::MAX);
         for (key, count) in
-            [("notify", reached), ("low", events.events.len() as u64 + events.dropped)]
+            [("notify", reached), ("low", events.queue.len() as u64 + events.dropped)]
         {
             if count > 0 {
                 service.webhook_events().dropped.fetch_add(count, Ordering::Relaxed);
@@ -133,7 +133,7 @@ struct WebhookSender {
     log_at: u64,
     /// The ids of events that were evicted from the outbox, but that the service still treats as
     /// queued.
-    evicted: Vec<u128>,
+    evicted_ids: Vec<u128>,
     /// When the service may raise the evicted events again.
     release_at: u64,
 }
@@ -150,7 +150,7 @@ impl WebhookSender {
         let read = |file| io::read_to_string(std::fs::File::open(file)?.take(OUTBOX_BYTES_MAX));
         let text = file.as_deref().filter(|file| file.exists()).map(read);
         let text = text.transpose().unwrap_or_else(|error| {
-            logging::warn!(%error, "cannot read {OUTBOX}, so its notices are lost");
+            logging::warn!(%error, "cannot read {OUTBOX_FILE}, so its notices are lost");
             None
         });
 
@@ -163,7 +163,7 @@ impl WebhookSender {
             save_at: 0,
             unlogged_drops: BTreeMap::new(),
             log_at: 0,
-            evicted: Vec::new(),
+            evicted_ids: Vec::new(),
             release_at: 0,
         };
         for line in text.iter().flat_map(|text| text.lines()) {
@@ -179,11 +179,11 @@ impl WebhookSender {
 
     fn run(mut self, webhook_events: &Receiver<WebhookEvent>, webhook: &Arc<Webhook>) {
         // The channel is unbounded, but holds at most one outcome per attempt.
-        let (ended, outcomes) = mpsc::channel();
+        let (outcome_sender, outcomes) = mpsc::channel();
         loop {
             let first = if self.outbox.is_sending() {
-                if let Ok((number, outcome)) = outcomes.recv_timeout(BUSY_POLL_INTERVAL) {
-                    self.finish_attempt(number, outcome);
+                if let Ok((attempt_id, outcome)) = outcomes.recv_timeout(BUSY_POLL_INTERVAL) {
+                    self.finish_attempt(attempt_id, outcome);
                 }
                 None
             } else if self.has_pending_work() {
@@ -200,15 +200,15 @@ impl WebhookSender {
             self.enqueue_low_balances();
             self.run_maintenance();
 
-            let Some((number, message)) = self.outbox.begin_attempt(SystemClock::raw()) else {
+            let Some((attempt_id, message)) = self.outbox.begin_attempt(SystemClock::raw()) else {
                 continue;
             };
             let webhook = Arc::clone(webhook);
-            let ended = ended.clone();
+            let outcome_sender = outcome_sender.clone();
             let thread = std::thread::Builder::new().name("notice".to_owned());
-            let send = move || drop(ended.send((number, webhook.send(&message))));
+            let send = move || drop(outcome_sender.send((attempt_id, webhook.send(&message))));
             if let Err(error) = thread.stack_size(STACK_BYTES).spawn(send) {
-                self.finish_attempt(number, Err(DeliveryError::Thread(error)));
+                self.finish_attempt(attempt_id, Err(DeliveryError::Thread(error)));
             }
         }
     }
@@ -232,11 +232,11 @@ impl WebhookSender {
     /// evict them. Unlike a quota event, a low-balance event is not raised again by a later
     /// request.
     fn enqueue_low_balances(&mut self) {
-        let events = self.service.low_balances().drain(self.outbox.backlog_capacity());
+        let events = self.service.low_balances().drain(self.outbox.spare_capacity());
         if events.dropped > 0 {
             self.record_dropped("too many balances were low at once", events.dropped, None);
         }
-        for event in &events.events {
+        for event in &events.queue {
             match low_balance::body(&self.service, event).and_then(message_from_body) {
                 Some(message) => self.enqueue(message),
                 None => self.record_dropped("their balances were given up", 1, None),
@@ -249,27 +249,27 @@ impl WebhookSender {
         self.is_saved = false;
         let Some(Message { id, .. }) = self.outbox.enqueue(message, now) else { return };
         self.record_dropped("the outbox is full", 1, Some(id));
-        if self.evicted.len() >= EVICTED_MAX {
+        if self.evicted_ids.len() >= EVICTED_MAX {
             self.release_evicted();
         }
-        if self.evicted.is_empty() {
+        if self.evicted_ids.is_empty() {
             self.release_at = now + REQUEUE_DELAY_NANOS;
         }
-        self.evicted.push(id);
+        self.evicted_ids.push(id);
     }
 
     /// Lets the next request of each affected customer raise the evicted event again.
     fn release_evicted(&mut self) {
-        for id in self.evicted.drain(..) {
+        for id in self.evicted_ids.drain(..) {
             self.service.webhook_events().forget(id);
         }
     }
 
-    fn finish_attempt(&mut self, number: u64, outcome: Result<(), DeliveryError>) {
+    fn finish_attempt(&mut self, attempt_id: u64, outcome: Result<(), DeliveryError>) {
         let utc = self.service.now().utc;
-        let stays =
+        let should_retry =
             |message: &Message| outcome.is_err() && message.created_at.after(AGE_MAX) >= utc;
-        let removed = self.outbox.finish_attempt(number, SystemClock::raw(), stays);
+        let removed = self.outbox.finish_attempt(attempt_id, SystemClock::raw(), should_retry);
         self.is_saved &= removed.is_none();
 
         let webhook_events = self.service.webhook_events();
@@ -317,16 +317,17 @@ impl WebhookSender {
     /// Saves the outbox. After a failure the outbox stays marked as unsaved, so the save is
     /// retried.
     fn save_and_report(&mut self) {
-        let failure = self.save().err().map(|error| format!("cannot write {OUTBOX}: {error}"));
+        let failure = self.save().err().map(|error| format!("cannot write {OUTBOX_FILE}: {error}"));
         let pause = if failure.is_some() { SECOND } else { SAVE_INTERVAL_NANOS };
         self.save_at = SystemClock::raw() + pause;
         self.is_saved = failure.is_none();
 
         // The console shows one failure, of either saving or delivery. A successful save must not
         // clear a delivery failure.
-        let is_over = self.is_saved && self.service.webhook_events().failure() == self.save_failure;
+        let has_recovered =
+            self.is_saved && self.service.webhook_events().failure() == self.save_failure;
         let is_new = !self.is_saved && self.save_failure.is_none();
-        if is_new || is_over {
+        if is_new || has_recovered {
             report_delivery_status(&self.service, failure.clone());
         }
         if is_new || self.is_saved {

@@ -44,9 +44,9 @@ impl CpuTicks {
 
             let times: Vec<u64> = times.split(' ').map_while(|time| time.parse().ok()).collect();
             let times = times.first_chunk()?;
-            let [_user, nice, _system, idle, waits_for_disk, _irq, _soft_irq, _stolen] = *times;
+            let [_user, nice, _system, idle, iowait, _irq, _soft_irq, _stolen] = *times;
             ticks.cores += 1;
-            ticks.idle += nice + idle + waits_for_disk;
+            ticks.idle += nice + idle + iowait;
             ticks.total += times.iter().sum::<u64>();
         }
         Some(ticks)

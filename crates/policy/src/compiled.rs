@@ -174,8 +174,11 @@ impl Policy {
         let is_address = self.is_address(api, attribute);
         let normal = self.normalize_value(api, attribute, value);
 
-        let usual = if is_address { address::canonicalize(value, &mut text) } else { &normal };
-        IdentityHashes { canonical: hasher.hash(usual).into(), verbatim: hasher.hash(value).into() }
+        let canonical = if is_address { address::canonicalize(value, &mut text) } else { &normal };
+        IdentityHashes {
+            canonical: hasher.hash(canonical).into(),
+            verbatim: hasher.hash(value).into(),
+        }
     }
 
     /// Returns the canonical form of an override's key: sorted by attribute, with normalized

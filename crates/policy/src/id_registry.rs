@@ -103,8 +103,8 @@ impl IdRegistry {
         }
 
         self.epoch = LimitIdEpoch(self.epoch.0.checked_add(1).ok_or(IdAllocationError::Exhausted)?);
-        let in_force: HashSet<LimitId> = before.limits.iter().map(|limit| limit.id).collect();
-        for number in self.limits.values_mut().filter(|number| in_force.contains(&number.id)) {
+        let active: HashSet<LimitId> = before.limits.iter().map(|limit| limit.id).collect();
+        for number in self.limits.values_mut().filter(|number| active.contains(&number.id)) {
             number.last_seen_in = self.epoch;
         }
 

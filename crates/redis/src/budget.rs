@@ -134,15 +134,15 @@ impl WorkBudget {
         }
     }
 
-    /// Advances the elapsed time to `now`. `worked` returns the thread's CPU time. That takes a
-    /// system call, so `worked` is called only once the limit appears to be exceeded.
-    fn update_elapsed(&mut self, now: u64, worked: impl FnOnce() -> u64) {
+    /// Advances the elapsed time to `now`. `thread_cpu_nanos` returns the thread's CPU time. That takes a
+    /// system call, so `thread_cpu_nanos` is called only once the limit appears to be exceeded.
+    fn update_elapsed(&mut self, now: u64, thread_cpu_nanos: impl FnOnce() -> u64) {
         let last_reading = self.last_checked_at.replace(now).unwrap_or(now);
         self.elapsed_nanos += now.saturating_sub(last_reading);
 
         // Time during which the thread was descheduled does not count against the slow budget.
         if let Some(from) = self.cpu_start_nanos.filter(|_| self.elapsed_nanos > self.nanos_max) {
-            self.elapsed_nanos = worked().saturating_sub(from);
+            self.elapsed_nanos = thread_cpu_nanos().saturating_sub(from);
             self.next_yield = self.elapsed_nanos;
         }
         if self.elapsed_nanos > self.nanos_max {

@@ -7,8 +7,8 @@ pub type ConfirmFuture<'a> = Pin<Box<dyn Future<Output = CommitStatus> + Send + 
 
 /// A cluster node that, while it leads, evaluates requests on the calling thread and replicates the
 /// effects afterwards.
-pub trait EarlyStore: Send + Sync {
-    /// Evaluates a prefix of the encoded `units`, and appends the response to `answer`.
+pub trait EarlyReplyStore: Send + Sync {
+    /// Evaluates a prefix of the encoded `units`, and appends the response to `response`.
     ///
     /// Returns `None` if the request had no effect and must go through the log instead. The caller
     /// must then discard whatever was appended.
@@ -16,7 +16,7 @@ pub trait EarlyStore: Send + Sync {
         &self,
         units: &[u8],
         bytes_max: &dyn Fn() -> u64,
-        answer: &mut Vec<u8>,
+        response: &mut Vec<u8>,
     ) -> Option<ReplyTiming>;
 
     /// Returns `None` while the outcome is pending.

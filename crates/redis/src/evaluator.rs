@@ -182,14 +182,14 @@ impl Evaluator {
             return self.evaluate_units(state, request, bytes_max, clock, evaluation_mode, out);
         }
 
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         let (steps, record) =
-            self.next_record(state, request, bytes_max, clock, evaluation_mode, &mut answer)?;
-        EffectsRecord { reply: &answer, ..record }.encode(out);
+            self.next_record(state, request, bytes_max, clock, evaluation_mode, &mut response)?;
+        EffectsRecord { reply: &response, ..record }.encode(out);
         Some(steps)
     }
 
-    /// Evaluates like [`Self::evaluate`], but appends the response to `answer` and returns a record
+    /// Evaluates like [`Self::evaluate`], but appends the response to `response` and returns a record
     /// without it. Always returns `None` on a standalone node.
     pub fn next_record(
         &mut self,
@@ -198,7 +198,7 @@ impl Evaluator {
         bytes_max: &dyn Fn() -> u64,
         clock: &dyn Fn() -> Now,
         evaluation_mode: EvaluationMode,
-        answer: &mut Vec<u8>,
+        response: &mut Vec<u8>,
     ) -> Option<(u64, EffectsRecord<'_>)> {
         let sequence = self.sequence.as_mut()?;
         sequence.has_replied_early |= evaluation_mode == EvaluationMode::Early;
@@ -225,7 +225,7 @@ impl Evaluator {
         // that record is applied.
         if applied > 0 {
             steps =
-                self.evaluate_units(state, request, bytes_max, clock, evaluation_mode, answer)?;
+                self.evaluate_units(state, request, bytes_max, clock, evaluation_mode, response)?;
         }
 
         let sequence = self.sequence.as_mut()?;
@@ -253,9 +253,9 @@ impl Evaluator {
         bytes_max: &dyn Fn() -> u64,
         clock: &dyn Fn() -> Now,
         evaluation_mode: EvaluationMode,
-        answer: &mut Vec<u8>,
+        response: &mut Vec<u8>,
     ) -> Option<u64> {
-        let answer_start = answer.len();
+        let response_start = response.len();
         let mut steps = 0;
         for unit in AtomicUnit::decode_all(request) {
             // The clocks of different threads may disagree slightly.
@@ -273,16 +273,16 @@ impl Evaluator {
             staged.store_bytes_max = bytes_max;
             staged.thresholds = self.thresholds;
 
-            let from = answer.len();
-            unit::run(&unit, &mut staged, &mut self.watches, answer);
+            let from = response.len();
+            unit::run(&unit, &mut staged, &mut self.watches, response);
             steps += staged.budget.spent();
             let largest = staged.largest.take();
-            let is_too_long =
+            let needs_slow_budget =
                 evaluation_mode != EvaluationMode::Slow && staged.budget.exceeded().is_some();
             let needs_log = evaluation_mode == EvaluationMode::Early && !staged.clears.is_empty();
-            if is_too_long || needs_log {
-                answer.truncate(from);
-                return (from > answer_start).then_some(steps);
+            if needs_slow_budget || needs_log {
+                response.truncate(from);
+                return (from > response_start).then_some(steps);
             }
 
             let result = match staged.budget.exceeded() {
@@ -292,7 +292,7 @@ impl Evaluator {
                 None => {
                     let has_existing_key = staged.finish(&mut self.changes);
                     let clears = staged.clears;
-                    let written = answer.len() - from;
+                    let written = response.len() - from;
                     let result = self.commit(state, &clears, has_existing_key, bytes_max, written);
                     self.changes.clear();
                     // A clear ends the response, because a node can only look up the deletion count
@@ -302,12 +302,12 @@ impl Evaluator {
                 }
             };
             if let Err(error) = result {
-                answer.truncate(from);
-                unit::fail(&unit, &error.message(), error.script_problem(), largest, answer);
+                response.truncate(from);
+                unit::fail(&unit, &error.message(), error.script_problem(), largest, response);
             }
 
             let effects = self.sequence.as_ref().map_or(0, |sequence| sequence.effects.len());
-            let is_long = answer.len() - answer_start + effects >= RESPONSE_BYTES;
+            let is_long = response.len() - response_start + effects >= RESPONSE_BYTES;
             if is_long || steps >= RESPONSE_STEPS || evaluation_mode == EvaluationMode::Slow {
                 break;
             }
@@ -323,7 +323,7 @@ impl Evaluator {
         clears: &[Clear],
         has_existing_key: bool,
         bytes_max: &dyn Fn() -> u64,
-        answer_bytes: usize,
+        response_bytes: usize,
     ) -> Result<(), CommitError> {
         let is_leader = self.sequence.is_some();
         let mut unused = Vec::new();
@@ -336,7 +336,7 @@ impl Evaluator {
             encode_effects(clears, &self.changes, effects);
         }
         let output_max = if is_leader { OUTPUT_BYTES_MAX } else { BYTES_MAX };
-        if answer_bytes + effects.len() - from > output_max {
+        if response_bytes + effects.len() - from > output_max {
             effects.truncate(from);
             return Err(CommitError::OutputTooLarge(output_max));
         }

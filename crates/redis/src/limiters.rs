@@ -58,11 +58,11 @@ impl RedisLimiter {
     }
 
     pub fn for_package(package: &str) -> Option<Self> {
-        Self::all().find(|project| LIMITERS[usize::from(project.0)].packages.contains(&package))
+        Self::all().find(|limiter| LIMITERS[usize::from(limiter.0)].packages.contains(&package))
     }
 
     pub fn from_limit(limit: LimitId) -> Option<Self> {
-        Self::all().find(|project| project.limit() == limit)
+        Self::all().find(|limiter| limiter.limit() == limit)
     }
 
     /// Returns the number that identifies this limiter in the store.

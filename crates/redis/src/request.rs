@@ -177,17 +177,17 @@ impl<'a> ResponsePart<'a> {
     }
 
     /// Decodes the parts of a response, stopping at the first malformed one.
-    pub fn decode_all(mut answer: &'a [u8]) -> impl Iterator<Item = Self> {
-        core::iter::from_fn(move || Self::decode(&mut answer))
+    pub fn decode_all(mut response: &'a [u8]) -> impl Iterator<Item = Self> {
+        core::iter::from_fn(move || Self::decode(&mut response))
     }
 
     #[inline]
-    fn decode(answer: &mut &'a [u8]) -> Option<Self> {
+    fn decode(response: &mut &'a [u8]) -> Option<Self> {
         use ProblemKind::{FailedCommand, RefusedScript, UnknownCommand};
 
-        let [code, first, second] = read_array(answer)?;
-        let bytes = read_bytes(answer)?;
-        let mut number = || read_array(answer).map(i64::from_le_bytes);
+        let [code, first, second] = read_array(response)?;
+        let bytes = read_bytes(response)?;
+        let mut number = || read_array(response).map(i64::from_le_bytes);
 
         Some(match code {
             REPLY => Self::Reply(bytes),

@@ -129,10 +129,10 @@ impl<'a> EvalRequest<'a> {
         let script = Script { hash, text };
         let database = staged.database;
         staged.limiter = RedisLimiter::SCRIPTS.number();
-        let mut world = StoreHost { unit, staged, response, is_read_only: self.is_read_only };
-        let ran = lua::run(script, self.inputs, &mut world);
+        let mut store_host = StoreHost { unit, staged, response, is_read_only: self.is_read_only };
+        let result = lua::run(script, self.inputs, &mut store_host);
         staged.database = database;
-        let reply = match ran {
+        let reply = match result {
             Ok(reply) => reply,
             Err(error) => return report_refusal(hash, error.to_string(), response),
         };
@@ -208,9 +208,11 @@ fn store_text(
     retention: ScriptRetention,
     staged: &mut StagedWrites<'_>,
 ) -> bool {
-    let span = retention.ttl_millis();
+    let ttl_millis = retention.ttl_millis();
     match stored {
-        Some(stored) if stored.expires_at() > millis(staged.now.time) + span / 2 => return true,
+        Some(stored) if stored.expires_at() > millis(staged.now.time) + ttl_millis / 2 => {
+            return true;
+        }
         None if staged.database_bytes(SCRIPTS_DATABASE) + script.text.len() as u64
             > retention.capacity(staged) =>
         {
@@ -224,7 +226,7 @@ fn store_text(
         staged.create(key, ValueKind::String);
         staged.splice(key, 0..0, &[script.text]);
     }
-    staged.set_expiry(key, Some(staged.millis() + span));
+    staged.set_expiry(key, Some(staged.millis() + ttl_millis));
     true
 }
 
@@ -313,7 +315,7 @@ impl ScriptHost for StoreHost<'_, '_> {
             _ if !command.accepts_arity(words.len()) => {
                 "ERR Wrong number of args calling Redis command from script"
             }
-            KeyAccess::Write | KeyAccess::Count | KeyAccess::Delete | KeyAccess::Clear
+            KeyAccess::Write | KeyAccess::CountRequest | KeyAccess::Delete | KeyAccess::Clear
                 if self.is_read_only =>
             {
                 READ_ONLY

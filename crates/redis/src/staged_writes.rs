@@ -199,14 +199,14 @@ impl<'a> StagedWrites<'a> {
             .map(|entry| PreviousState { bytes: entry.bytes(), expires_at: entry.expires_at() });
         let mut value = None;
         let mut splices = None;
-        let mut of_format_3 = None;
+        let mut legacy_value = None;
         if let Some(entry) = entry {
             match entry.value() {
                 Ok(found) => {
                     value = Some(found);
                     splices = (!entry.is_short()).then(Vec::new);
                 }
-                Err(old) => of_format_3 = Some((old.clone(), entry.clone())),
+                Err(old) => legacy_value = Some((old.clone(), entry.clone())),
             }
         }
         drop(store);
@@ -230,7 +230,7 @@ impl<'a> StagedWrites<'a> {
             self.record_large_key(key, name);
         }
 
-        if let Some((old, entry)) = of_format_3 {
+        if let Some((old, entry)) = legacy_value {
             legacy::convert_key(self, key, &entry, &old);
         } else if previous.is_none() {
             legacy::convert_if_timestamp(self, database, name);
@@ -447,9 +447,9 @@ impl<'a> StagedWrites<'a> {
         }
     }
 
-    /// Calls `show` with the name of each key of the selected database in one of the store's
+    /// Calls `visit` with the name of each key of the selected database in one of the store's
     /// [`PAGES`](tollkeeper_engine::store::PAGES).
-    pub fn for_each_name(&mut self, page: usize, mut show: impl FnMut(&[u8])) {
+    pub fn for_each_name(&mut self, page: usize, mut visit: impl FnMut(&[u8])) {
         let StagingBuffers { keys, names, .. } = &*self.buffers;
         let mut steps = 2;
         let is_visible =
@@ -473,13 +473,13 @@ impl<'a> StagedWrites<'a> {
             let location = || self.state.store().location(entry.database(), entry.name());
             let is_overridden = || !newer.is_empty() && newer.contains_key(&location());
             if is_visible(&entry) && !self.pending.will_clear(entry) && !is_overridden() {
-                show(entry.name());
+                visit(entry.name());
             }
         }
 
         steps += newer.len() * NAME_STEPS + keys.len() / 8;
         for name in newer.into_values().flatten() {
-            show(name);
+            visit(name);
         }
         self.spend(steps);
     }
@@ -524,8 +524,8 @@ impl<'a> StagedWrites<'a> {
             // Splices cannot be applied once the previous value has expired. Prefer the whole value
             // if that is imminent, or if the splices are no smaller.
             let soon = millis(self.now.time) + self.thresholds.expiring_millis;
-            let ends_soon = previous.is_some_and(|previous| previous.expires_at < soon);
-            let whole_max = if ends_soon { EXPIRING_BYTES_MAX } else { 0 };
+            let expires_soon = previous.is_some_and(|previous| previous.expires_at < soon);
+            let whole_max = if expires_soon { EXPIRING_BYTES_MAX } else { 0 };
             let splices =
                 splices.filter(|splices| value.items.size() > splices.len().max(whole_max));
 

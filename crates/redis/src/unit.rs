@@ -113,7 +113,7 @@ fn run_on_keys(
 ) -> Reply {
     let replied = (command.run)(staged, words);
     match (command.access, &replied) {
-        (KeyAccess::Count, _) => ResponsePart::Counted {
+        (KeyAccess::CountRequest, _) => ResponsePart::Counted {
             limiter: RedisLimiter::COUNTERS.number(),
             is_ok: replied.is_ok(),
         }
@@ -146,10 +146,10 @@ pub fn refuse(unit: &AtomicUnit<'_>, message: &str, may_be_applied: bool, respon
             Some(Ok(eval_request)) => match KnownScript::from_hash(eval_request.hash) {
                 Some(known) if known.program == Program::Clear => (KeyAccess::Clear, counters),
                 Some(known) if known.program.counts_request() => {
-                    (KeyAccess::Count, known.limiter())
+                    (KeyAccess::CountRequest, known.limiter())
                 }
                 Some(_) => continue,
-                None => (KeyAccess::Count, RedisLimiter::SCRIPTS.number()),
+                None => (KeyAccess::CountRequest, RedisLimiter::SCRIPTS.number()),
             },
             _ => (
                 commands::find(words[0]).map_or(KeyAccess::None, |command| command.access),
@@ -158,7 +158,9 @@ pub fn refuse(unit: &AtomicUnit<'_>, message: &str, may_be_applied: bool, respon
         };
 
         match access {
-            KeyAccess::Count => ResponsePart::Counted { limiter, is_ok: false }.encode(response),
+            KeyAccess::CountRequest => {
+                ResponsePart::Counted { limiter, is_ok: false }.encode(response)
+            }
             KeyAccess::Delete | KeyAccess::Clear if may_be_applied => {
                 ResponsePart::Deleted { is_clear: access == KeyAccess::Clear, is_certain: false }
                     .encode(response);

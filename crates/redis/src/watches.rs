@@ -100,9 +100,9 @@ impl Watches {
 
     /// Invalidates the watches on all existing keys in the database `cleared`.
     pub(super) fn record_clear(&mut self, cleared: u8) {
-        let stays = |database| cleared != database && cleared != ALL_DATABASES;
+        let is_unaffected = |database| cleared != database && cleared != ALL_DATABASES;
         for generation in [&mut self.current, &mut self.previous] {
-            generation.retain(|_, watch| watch.database.is_none_or(stays));
+            generation.retain(|_, watch| watch.database.is_none_or(is_unaffected));
         }
     }
 }

@@ -33,9 +33,9 @@ use connections::ConnectionMemory;
 pub use sizing::memory_for_customers;
 
 /// The memory of a process with a policy, metrics and an empty table.
-const PROGRAM_BYTES: u64 = 12_000_000;
+const PROCESS_BYTES: u64 = 12_000_000;
 
-/// The part of [`PROGRAM_BYTES`] for the policy. A policy of this size is accepted even if the
+/// The part of [`PROCESS_BYTES`] for the policy. A policy of this size is accepted even if the
 /// state is full.
 const POLICY_BYTES: u64 = 6_000_000;
 
@@ -86,7 +86,7 @@ impl MemoryPlan {
         let log_cache = if is_cluster { fraction(32, 64) } else { 0 };
         let raft = if is_cluster { RAFT_BYTES + fraction(16, 256) } else { 0 };
         let fallback_counters = fraction(128, 64);
-        let fixed = PROGRAM_BYTES + threads * THREAD_BYTES + fallback_counters + log_cache + raft;
+        let fixed = PROCESS_BYTES + threads * THREAD_BYTES + fallback_counters + log_cache + raft;
         let connections = total / 8;
         let buffers = fraction(24, 1024);
 

@@ -26,7 +26,7 @@ use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 use tollkeeper_platform::metrics::export::MetricsPage;
 use tollkeeper_policy::{ChangeResult, OperatorChange};
-use tollkeeper_redis::early::EarlyStore;
+use tollkeeper_redis::early::EarlyReplyStore;
 
 use super::observe::activity::{DiskReport, PeerRequest, PeerResponse};
 use super::{Author, ClusterStatus, Core};
@@ -95,7 +95,7 @@ impl Core {
     }
 
     #[inline]
-    pub(super) fn early_store(&self) -> Option<&dyn EarlyStore> {
+    pub(super) fn early_store(&self) -> Option<&dyn EarlyReplyStore> {
         self.log()?.early_store()
     }
 
@@ -117,9 +117,9 @@ pub enum ClusterError {
 /// cluster crates, which the service does not depend on.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct NodeReason(String);
+pub struct NodeError(String);
 
-impl NodeReason {
+impl NodeError {
     pub fn new(error: impl Display) -> Self {
         Self(error.to_string())
     }
@@ -130,7 +130,7 @@ impl NodeReason {
 pub enum ReadinessError {
     /// The node cannot use the cluster's log.
     #[error(transparent)]
-    Cluster(NodeReason),
+    Cluster(NodeError),
     /// The cluster is new.
     #[error("the log does not contain a policy yet")]
     NoPolicy,
@@ -142,7 +142,7 @@ pub type ClusterFuture<T, E = ClusterError> = Pin<Box<dyn Future<Output = Result
 ///
 /// The outer error means that the cluster did not decide. The inner error says why the change is
 /// invalid.
-pub type ChangeReply = ClusterFuture<Result<ChangeResult, NodeReason>, SubmitError>;
+pub type ChangeReply = ClusterFuture<Result<ChangeResult, NodeError>, SubmitError>;
 
 /// The outcomes of a command batch, once this node has applied it. If the sender is dropped, the
 /// outcome is unknown.
@@ -292,7 +292,7 @@ pub trait Consensus: Peers {
     fn prefetch(&self, _: &[Charge], _: &Pinned<'_>) {}
 
     /// Returns `None` unless early replies are enabled.
-    fn early_store(&self) -> Option<&dyn EarlyStore> {
+    fn early_store(&self) -> Option<&dyn EarlyReplyStore> {
         None
     }
 
@@ -316,7 +316,7 @@ pub trait Consensus: Peers {
 
     /// Returns the time on this machine's system clock. The node's own time lags behind it after
     /// starting without its peers.
-    fn wall_clock(&self) -> UtcTime {
+    fn system_clock(&self) -> UtcTime {
         UtcTime::default()
     }
 
@@ -378,7 +378,7 @@ pub trait ClusterControl: Peers {
 /// A function that initializes a cluster, given the members' node ids and peer addresses, and logs
 /// who asked for it.
 pub type InitCluster = Box<
-    dyn Fn(Author, BTreeMap<u64, String>) -> ClusterFuture<NewCluster, NodeReason> + Send + Sync,
+    dyn Fn(Author, BTreeMap<u64, String>) -> ClusterFuture<NewCluster, NodeError> + Send + Sync,
 >;
 
 /// A cluster that has just been initialized.

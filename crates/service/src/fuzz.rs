@@ -42,16 +42,16 @@ const USES_MAX: u32 = 1000;
 
 /// The configuration of a fuzzed service.
 #[derive(Clone, Copy, Default)]
-pub struct Kind {
+pub struct ServiceKind {
     pub is_clustered: bool,
     pub is_overridden: bool,
 }
 
 /// Returns a service with empty state and capacity for `keys_max` counters.
 ///
-/// Building a service is slow, so each thread caches one per [`Kind`] and resets it between inputs.
-pub fn service(kind: Kind, keys_max: u64) -> Arc<Service> {
-    /// For each `Kind`, the number of uses and the service.
+/// Building a service is slow, so each thread caches one per [`ServiceKind`] and resets it between inputs.
+pub fn service(kind: ServiceKind, keys_max: u64) -> Arc<Service> {
+    /// For each `ServiceKind`, the number of uses and the service.
     type Cache = [Option<(u32, Arc<Service>)>; 4];
     thread_local!(static CACHE: RefCell<Cache> = const { RefCell::new([const { None }; 4]) });
     let index = usize::from(kind.is_clustered) + 2 * usize::from(kind.is_overridden);
@@ -73,7 +73,7 @@ pub fn service(kind: Kind, keys_max: u64) -> Arc<Service> {
     service
 }
 
-fn build_service(kind: Kind) -> Arc<Service> {
+fn build_service(kind: ServiceKind) -> Arc<Service> {
     let sources: Vec<Source<'_>> = EXAMPLES.into_iter().chain([SMALL]).collect();
     let policy = Policy::compile(&sources, &SEED).unwrap_or_else(|errors| panic!("{errors}"));
     let loaded = LoadedPolicy::new(policy, "fuzz".to_owned(), UtcTime::default());

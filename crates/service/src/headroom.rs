@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tollkeeper_engine::billing::totals::{
-    Customer, RetainedLimit, Series, SeriesRecord, to_epoch_secs,
+    Customer, RetainedLimit, Series, SeriesExtensions, to_epoch_secs,
 };
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::growth_budget::TotalsHeadroom;
@@ -103,9 +103,9 @@ pub(crate) fn configure_totals(
             limit: limit.qualified_name(),
             meter: api.meters().get(usize::from(limit.pricing.meter))?.to_string(),
             keep: seconds(limit.retention.keep?),
-            record: SeriesRecord {
+            record: SeriesExtensions {
                 final_after: limit.retention.final_after.map(seconds),
-                ..SeriesRecord::default()
+                ..SeriesExtensions::default()
             },
             ..Series::default()
         };
@@ -203,7 +203,7 @@ impl Capacity<'_> {
 
         let mut all = Vec::new();
         for api in self.core.loaded().policy.apis() {
-            let fullness = match capacities.get(api) {
+            let utilization = match capacities.get(api) {
                 None => 0.0,
                 Some(_) if totals.has_legacy_rules() => {
                     f64::from(growth_budget.totals != TotalsHeadroom::Any)
@@ -213,7 +213,7 @@ impl Capacity<'_> {
                         / headroom.unknown_customer_threshold(growth_budget.totals).max(1) as f64
                 }
             };
-            all.push((api.to_owned(), fullness));
+            all.push((api.to_owned(), utilization));
         }
         all
     }
@@ -221,18 +221,18 @@ impl Capacity<'_> {
     /// Returns an alarm for each API whose memory for totals is full or nearly full.
     pub fn totals_alarms(self) -> Vec<String> {
         let loaded = self.core.loaded();
-        let outgrowing = self.apis_near_capacity();
+        let near_capacity = self.apis_near_capacity();
 
         let mut alarms = Vec::new();
-        for (api, fullness) in self.totals_utilization() {
-            let description = match fullness {
+        for (api, utilization) in self.totals_utilization() {
+            let description = match utilization {
                 1.0.. => "there is no memory for the totals of new customers",
-                _ if outgrowing.contains(&api) => "there is little memory left for the totals",
+                _ if near_capacity.contains(&api) => "there is little memory left for the totals",
                 NEARLY_FULL.. => "there is little memory left for the totals of new customers",
                 _ => continue,
             };
             let mut alarm = format!("{description} of `{api}`");
-            if outgrowing.contains(&api) {
+            if near_capacity.contains(&api) {
                 alarm += ", and those of the next window may not fit";
             }
             let handle = loaded.policy.find_handle(&api, None);

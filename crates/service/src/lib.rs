@@ -87,7 +87,7 @@ pub use check::request::{
 pub use check::request_batch::{RequestBatch, SharedDecider};
 pub use cluster::{
     BatchReply, ChangeReply, ClusterControl, ClusterError, ClusterFuture, Consensus, GatedChange,
-    InitCluster, NewCluster, NodeReason, Peers, Promotion, ReadinessError,
+    InitCluster, NewCluster, NodeError, Peers, Promotion, ReadinessError,
 };
 pub use headroom::{Capacity, FULL_FOR, LIMIT_KEYS_PERCENT, default_limit_keys_max};
 pub use loaded_policy::LoadedPolicy;
@@ -123,7 +123,7 @@ pub use operator::submit::{AppliedRow, RowsError};
 pub use operator::write_offs::ForgiveError;
 pub use outcome_counts::OutcomeCounts;
 pub use redis_state::{RedisNode, RedisState};
-pub use tollkeeper_redis::early::EarlyStore;
+pub use tollkeeper_redis::early::EarlyReplyStore;
 pub use tollkeeper_redis::limiters::RedisLimiter;
 
 /// One node's rate limiter, shared by all frontends. Dereferences to [`Core`].
@@ -323,7 +323,7 @@ impl Core {
     pub fn execute_without_reply<F: FnMut() -> Now>(
         &self,
         commands: Vec<Command>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) {
         if let Some(consensus) = self.log() {
             let batch = CommandBatch { commands, ..CommandBatch::default() };
@@ -333,7 +333,7 @@ impl Core {
         let table = self.state.table();
         let details = &mut CommandDetails::default();
         for command in commands {
-            self.state.apply(command, Operands::default(), &table.pin(), decision_clock, details);
+            self.state.apply(command, Operands::default(), &table.pin(), clock, details);
         }
     }
 }

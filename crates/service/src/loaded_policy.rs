@@ -46,9 +46,9 @@ impl LoadedPolicy {
         self.overridden.clear();
         if !overrides.is_empty() {
             let handles = self.policy.handles();
-            let places =
+            let table_len =
                 handles.iter().map(|handle| Handle::table_index(handle.number()) + 1).max();
-            self.overridden.resize(places.unwrap_or_default(), false);
+            self.overridden.resize(table_len.unwrap_or_default(), false);
             for handle in handles {
                 let touched = handle.limits().iter().any(|limit| overrides.has_override(limit.id));
                 self.overridden[Handle::table_index(handle.number())] = touched;

@@ -62,14 +62,14 @@ impl RedisState {
     }
 
     #[inline]
-    pub(super) fn cells(&self, project: RedisLimiter) -> &RequestCells {
-        &self.requests[usize::from(project.number())]
+    pub(super) fn cells(&self, limiter: RedisLimiter) -> &RequestCells {
+        &self.requests[usize::from(limiter.number())]
     }
 
     /// Returns this node's request counts for one rate-limiting library. Requests that only record
     /// usage count as allowed.
-    pub fn requests(&self, project: RedisLimiter) -> OutcomeCounts {
-        let cells = self.cells(project);
+    pub fn requests(&self, limiter: RedisLimiter) -> OutcomeCounts {
+        let cells = self.cells(limiter);
         OutcomeCounts {
             allowed: cells.allowed.load(Ordering::Relaxed),
             denied: cells.denied.load(Ordering::Relaxed),

@@ -141,9 +141,9 @@ impl Client {
             redis.step(world, may_send);
         }
         if let Some(mut pending) = self.pending.take() {
-            let is_removed = world.boot(pending.node) != pending.boot;
+            let has_restarted = world.boot(pending.node) != pending.boot;
             match pending.reply.try_recv() {
-                Err(TryRecvError::Empty) if !is_removed => {
+                Err(TryRecvError::Empty) if !has_restarted => {
                     self.pending = Some(pending);
                     return;
                 }

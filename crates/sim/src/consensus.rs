@@ -12,7 +12,9 @@ use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Decision, Reading};
 use tollkeeper_engine::shares::FlushWait;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
-use tollkeeper_redis::early::{CommitStatus, CommitTicket, ConfirmFuture, EarlyStore, ReplyTiming};
+use tollkeeper_redis::early::{
+    CommitStatus, CommitTicket, ConfirmFuture, EarlyReplyStore, ReplyTiming,
+};
 use tollkeeper_service::{BatchReply, Consensus, Peers};
 
 use super::history::SharedOracle;
@@ -30,7 +32,7 @@ pub(super) struct SimConsensus {
 /// A weak reference, so that the service does not keep its node alive.
 pub(super) struct WeakEarlyReplies(pub(super) Weak<EarlyReplies>);
 
-impl EarlyStore for WeakEarlyReplies {
+impl EarlyReplyStore for WeakEarlyReplies {
     fn evaluate(
         &self,
         units: &[u8],
@@ -140,7 +142,7 @@ impl Consensus for SimConsensus {
         self.cluster_node().proposals.submit_without_reply(batch, self.policy_number(policy));
     }
 
-    fn early_store(&self) -> Option<&dyn EarlyStore> {
+    fn early_store(&self) -> Option<&dyn EarlyReplyStore> {
         Some(self.early_replies.as_ref()?)
     }
 
@@ -154,7 +156,7 @@ impl Consensus for SimConsensus {
         self.cluster_node().proposal_timeout()
     }
 
-    fn wall_clock(&self) -> UtcTime {
+    fn system_clock(&self) -> UtcTime {
         self.cluster_node().proposals.wall_clock()
     }
 

@@ -99,9 +99,9 @@ impl FallbackClients {
                 .into_iter()
                 .for_each(|(route, user)| self.start_request(route, user));
         }
-        let mut pending_request = core::mem::take(&mut self.pending);
-        pending_request.retain_mut(|request| self.advance(world, request));
-        self.pending = pending_request;
+        let mut pending_requests = core::mem::take(&mut self.pending);
+        pending_requests.retain_mut(|request| self.advance(world, request));
+        self.pending = pending_requests;
     }
 
     /// Picks a running node. Returns `None` if that node would not have opened its ports yet.

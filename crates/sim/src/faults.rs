@@ -151,11 +151,11 @@ pub(super) fn outage_plan(random: &mut Random, from: u64, to: u64) -> Vec<Planne
     // With the full plan, few incarnations would live to reconcile their local decisions.
     let kept = random.between(100, 1000);
     plan.retain(|_| random.chance_per_mille(kept));
-    let sure = random.pick(&OUTAGE_FAULTS);
+    let guaranteed = random.pick(&OUTAGE_FAULTS);
     for fault in OUTAGE_FAULTS {
         let at = random.between(from, to / 2);
         plan.extend(
-            (Some(fault) == sure || random.chance_per_mille(300))
+            (Some(fault) == guaranteed || random.chance_per_mille(300))
                 .then_some(PlannedFault::new(at, fault)),
         );
     }
@@ -163,7 +163,7 @@ pub(super) fn outage_plan(random: &mut Random, from: u64, to: u64) -> Vec<Planne
 }
 
 /// The faults of the basic scenario, from which [`plan`] chooses.
-pub(super) const ALL: [Fault; 22] = [
+pub(super) const BASIC_FAULTS: [Fault; 22] = [
     Fault::Latency,
     Fault::PacketLoss,
     Fault::Partition,
@@ -205,10 +205,10 @@ impl PlannedFault {
     }
 }
 
-/// Returns a non-empty plan with a random subset of [`ALL`], sorted by tick.
+/// Returns a non-empty plan with a random subset of [`BASIC_FAULTS`], sorted by tick.
 pub(super) fn plan(random: &mut Random, from: u64, to: u64) -> Vec<PlannedFault> {
     let mut plan = Vec::new();
-    for fault in ALL {
+    for fault in BASIC_FAULTS {
         if !random.chance_per_mille(400) {
             continue;
         }

@@ -37,9 +37,9 @@ const KEYS_MAX: u64 = 2000;
 /// From this policy version on, the low byte is the apply version that the policy requires.
 const VERSIONED_POLICIES_FROM: u64 = 1 << 32;
 
-/// Returns a policy version that requires apply version `rules`. Versions increase with `serial`.
-pub(super) fn policy_requiring(rules: u8, serial: u64) -> u64 {
-    VERSIONED_POLICIES_FROM + (serial << 8) + u64::from(rules)
+/// Returns a policy version that requires apply version `apply_version`. Versions increase with `serial`.
+pub(super) fn policy_requiring(apply_version: u8, serial: u64) -> u64 {
+    VERSIONED_POLICIES_FROM + (serial << 8) + u64::from(apply_version)
 }
 
 pub(super) struct SimHost {
@@ -47,7 +47,7 @@ pub(super) struct SimHost {
     /// Whether the node stands for an old release, which supports only apply version 1.
     is_legacy: bool,
     /// Whether clients use a real policy, as in every scenario with a local fallback budget.
-    has_fallback_clients: bool,
+    has_real_policy: bool,
     has_totals_clients: bool,
     has_ledger_clients: bool,
     has_subscribers: bool,
@@ -61,10 +61,10 @@ pub(super) struct SimHost {
 impl SimHost {
     pub(super) fn new(node: usize, is_legacy: bool, oracle: SharedOracle) -> Self {
         let fallback_bytes = oracle.lock().unwrap().fallback_bytes;
-        let (has_fallback_clients, has_totals_clients) =
+        let (has_real_policy, has_totals_clients) =
             (fallback_bytes.is_some(), oracle.lock().unwrap().has_totals_clients);
         let inner =
-            ServiceHost::empty(IDENTITY, if has_fallback_clients { 100_000 } else { KEYS_MAX }, 1)
+            ServiceHost::empty(IDENTITY, if has_real_policy { 100_000 } else { KEYS_MAX }, 1)
                 .unwrap();
         inner.state().table().set_limit_cap(ShareLimit::Flooded.id(), FLOODED_KEYS_MAX);
         fallback_bytes
@@ -78,7 +78,7 @@ impl SimHost {
             has_subscribers,
             node,
             is_legacy,
-            has_fallback_clients,
+            has_real_policy,
             has_totals_clients,
             inner,
             records_hash,
@@ -98,7 +98,7 @@ impl SimHost {
         let text = format!(
             "schema = 1\n[api.sim]\nsubject.account = ['key']\n\
              limit.of_{number} = {{ per = ['account'], level = 1 }}\n{}",
-            match self.has_fallback_clients {
+            match self.has_real_policy {
                 true if self.has_subscribers => super::pricing::policy(number),
                 true if self.has_ledger_clients => super::ledger_clients::POLICY.to_owned(),
                 true if self.has_totals_clients => totals_clients::policy(number),
@@ -216,7 +216,7 @@ impl Host for SimHost {
     }
 
     fn save_records(&self) -> SavedRecords {
-        if self.has_fallback_clients {
+        if self.has_real_policy {
             return self.inner.save_records();
         }
         SavedRecords {

@@ -79,9 +79,9 @@ impl LedgerClients {
         if may_send && world.tick > 500 && self.random.chance_per_mille(100) {
             self.start_request(world.wall_time());
         }
-        let mut pending_request = core::mem::take(&mut self.pending);
-        pending_request.retain_mut(|request| self.advance(world, request));
-        self.pending = pending_request;
+        let mut pending_requests = core::mem::take(&mut self.pending);
+        pending_requests.retain_mut(|request| self.advance(world, request));
+        self.pending = pending_requests;
     }
 
     fn start_request(&mut self, now: UtcTime) {

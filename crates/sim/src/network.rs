@@ -160,8 +160,8 @@ impl Network {
         self.lock().latency = (min_latency, max_latency);
     }
 
-    pub(super) fn set_loss(&self, in_thousand: u64) {
-        self.lock().loss_per_mille = in_thousand;
+    pub(super) fn set_loss(&self, per_mille: u64) {
+        self.lock().loss_per_mille = per_mille;
     }
 
     /// Blocks traffic in one direction.
@@ -374,12 +374,12 @@ impl AsyncRead for Endpoint {
         if pipe.is_broken {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
-        let is_cut = blocked.blocks(pipe);
+        let is_blocked = blocked.blocks(pipe);
         let is_due = pipe.queue.front().is_some_and(|(at, _)| at <= now);
-        if is_due && is_cut {
+        if is_due && is_blocked {
             traffic.delayed += 1;
         }
-        if is_due && !is_cut {
+        if is_due && !is_blocked {
             if let Some((_, bytes)) = pipe.queue.front_mut() {
                 let count = bytes.len().min(buffer.remaining());
                 buffer.put_slice(&bytes[..count]);
@@ -394,7 +394,7 @@ impl AsyncRead for Endpoint {
             writer.into_iter().for_each(Waker::wake);
             return Poll::Ready(Ok(()));
         }
-        if pipe.queue.is_empty() && !is_cut && pipe.closes_at.is_some_and(|at| at <= *now) {
+        if pipe.queue.is_empty() && !is_blocked && pipe.closes_at.is_some_and(|at| at <= *now) {
             return Poll::Ready(Ok(()));
         }
         pipe.reader = Some(cx.waker().clone());

@@ -319,10 +319,10 @@ impl RunningNode {
         self.cluster_node.proposals.applied().now_at(self.clocks.read().raw)
     }
 
-    /// Calls `question` inside the node's runtime. Outside it, Raft would read the real clock.
-    pub(super) fn in_runtime<T>(&self, question: impl FnOnce(&ClusterNode) -> T) -> T {
+    /// Calls `f` inside the node's runtime. Outside it, Raft would read the real clock.
+    pub(super) fn in_runtime<T>(&self, f: impl FnOnce(&ClusterNode) -> T) -> T {
         let _inside = self.runtime.enter();
-        question(&self.cluster_node)
+        f(&self.cluster_node)
     }
 
     /// Polls `work` once, as a worker thread would while the Raft thread is not running.

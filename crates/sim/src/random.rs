@@ -51,8 +51,8 @@ impl Random {
         min + self.below(max - min + 1)
     }
 
-    pub(super) fn chance_per_mille(&mut self, times: u64) -> bool {
-        self.below(1000) < times
+    pub(super) fn chance_per_mille(&mut self, per_mille: u64) -> bool {
+        self.below(1000) < per_mille
     }
 
     pub(super) fn pick<T: Copy>(&mut self, from: &[T]) -> Option<T> {

@@ -32,7 +32,7 @@ pub(super) struct RedisClient {
     /// The watch token, and the sum that was read with it.
     watched: Option<(Vec<u8>, i64)>,
     /// Whether a reply has shown that the cluster has the script.
-    has_sent_script: bool,
+    is_script_loaded: bool,
     /// The node, its boot count, the call time and the reply.
     pending: Option<(usize, u64, u64, ReplyReceiver)>,
     /// Whether the pending request increments the sum.
@@ -43,8 +43,8 @@ pub(super) struct RedisClient {
 impl RedisClient {
     pub(super) fn new(mut random: Random) -> Self {
         let (upgrades_at, next_at) = (random.between(300, 4000), 100);
-        let (watched, has_sent_script, pending, adds) = Default::default();
-        Self { random, upgrades_at, watched, has_sent_script, pending, adds, next_at }
+        let (watched, is_script_loaded, pending, adds) = Default::default();
+        Self { random, upgrades_at, watched, is_script_loaded, pending, adds, next_at }
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -135,7 +135,7 @@ impl RedisClient {
                 (sha1_hex(SCRIPT.as_bytes()), self.random.between(1, 80).to_string());
             // 30,000 iterations exceed the budget of the first attempt.
             let rounds: &[u8] = if choice == 3 { b"30000" } else { b"0" };
-            match self.has_sent_script {
+            match self.is_script_loaded {
                 true => push(0, b"", &[&[b"evalsha", &hash, b"0", millis.as_bytes(), rounds]]),
                 false => {
                     push(
@@ -164,7 +164,7 @@ impl RedisClient {
                 ResponsePart::Watched(watched) => {
                     self.watched = sum.map(|sum| (watched.to_vec(), sum))
                 }
-                ResponsePart::Counted { limiter: 1.., .. } => self.has_sent_script = true,
+                ResponsePart::Counted { limiter: 1.., .. } => self.is_script_loaded = true,
                 ResponsePart::Reply(b"*-1\r\n" | b"+OK\r\n") => {}
                 ResponsePart::Reply(reply) => {
                     let reply = String::from_utf8_lossy(reply);

@@ -52,11 +52,11 @@ pub(super) struct TestCluster {
 
 impl TestCluster {
     fn start(seed: u64) -> Self {
-        Self::start_with(seed, &[false; ROGUE_NODE])
+        Self::start_with_legacy(seed, &[false; ROGUE_NODE])
     }
 
     /// Starts one node for each element of `old`, which says whether that node runs an old release.
-    pub(super) fn start_with(seed: u64, old: &[bool]) -> Self {
+    pub(super) fn start_with_legacy(seed: u64, old: &[bool]) -> Self {
         Self::start_configured(seed, old.len(), |node| node.is_legacy = old[node.number])
     }
 
@@ -404,7 +404,7 @@ impl MessageFuzzer {
 /// Regression test: a vote for the highest possible term stopped every node that received it, and
 /// other messages made nodes wait for entries that did not exist.
 #[test]
-fn no_message_of_a_peer_ends_a_node() {
+fn no_peer_message_stops_a_node() {
     for seed in 1..=test_effort(12, 1000) {
         let mut cluster = TestCluster::start(seed);
         let mut random = Random::new(seed);

@@ -79,7 +79,7 @@ struct ReplacementSim {
 
 impl ReplacementSim {
     fn start(seed: u64) -> Self {
-        Self::from_cluster(TestCluster::start_with(seed, &[false; 3]), seed)
+        Self::from_cluster(TestCluster::start_with_legacy(seed, &[false; 3]), seed)
     }
 
     fn from_cluster(cluster: TestCluster, seed: u64) -> Self {
@@ -361,7 +361,7 @@ fn a_stable_node_id_can_be_reused_right_after_it_was_closed() {
     // Wait until just after a round of status requests.
     let requested_at = |sim: &ReplacementSim| {
         let statuses = sim.cluster.running_node(leader).cluster_node.peer_statuses();
-        statuses[&id(lost)].clock.map(|clock| clock.raw)
+        statuses[&id(lost)].clock.map(|clock| clock.received_at_raw)
     };
     let before = requested_at(&sim);
     sim.run_until("a status", |sim| requested_at(sim) != before);
@@ -377,7 +377,7 @@ fn a_stable_node_id_can_be_reused_right_after_it_was_closed() {
 }
 
 #[test]
-fn without_a_majority_no_empty_node_gets_a_number() {
+fn without_a_quorum_no_empty_node_gets_an_id() {
     let mut sim = ReplacementSim::start(1);
     let leader = sim.leader().unwrap();
     (0..3).filter(|node| *node != leader).for_each(|node| sim.lose_disk(node));
@@ -390,7 +390,7 @@ fn without_a_majority_no_empty_node_gets_a_number() {
 
 /// A volume that failed to mount is back before the node has saved its new id.
 #[test]
-fn a_node_whose_old_disk_is_back_keeps_its_number() {
+fn a_node_whose_old_disk_is_back_keeps_its_id() {
     let mut sim = ReplacementSim::start(2);
     sim.crash(2);
     sim.start_waiting(2);
@@ -404,7 +404,7 @@ fn a_node_whose_old_disk_is_back_keeps_its_number() {
 
 /// An older member would reject the node's certificate under the new Raft node id.
 #[test]
-fn no_number_is_given_while_a_member_knows_no_stable_node_ids() {
+fn no_id_is_issued_while_a_member_lacks_stable_node_ids() {
     let old = 2;
     let mut sim = ReplacementSim::from_cluster(TestCluster::start_mixed_protocol(3, old, 7), 3);
     let leader = sim.leader().unwrap();

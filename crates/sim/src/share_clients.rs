@@ -171,9 +171,11 @@ impl ShareClients {
     fn visit(&mut self, world: &mut World, customer: &mut Customer) {
         let (from, to) = customer.visit;
         if world.tick >= to {
-            let closed = world.lease().suspension_duration().get() / 1_000_000;
-            let pauses =
-                [self.random.between(closed - 40, closed + 10), self.random.between(50, 900)];
+            let suspension_ticks = world.lease().suspension_duration().get() / 1_000_000;
+            let pauses = [
+                self.random.between(suspension_ticks - 40, suspension_ticks + 10),
+                self.random.between(50, 900),
+            ];
             let from = to + self.random.pick(&pauses).unwrap();
             customer.visit = (from, from + 40);
             customer.visits_left -= u64::from(customer.key != self.written_off_key);

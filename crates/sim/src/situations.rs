@@ -99,7 +99,7 @@ impl TestCluster {
 /// emptied the new window, which admitted twice its limit.
 #[test]
 fn a_refund_stays_in_its_window_however_long_all_nodes_were_down() {
-    let mut cluster = TestCluster::start_with(1, &[false; 3]);
+    let mut cluster = TestCluster::start_with_legacy(1, &[false; 3]);
     let (first_at, _) = cluster.apply_to_window(CHECK, 1000);
     cluster.restart_after(WINDOW_SECONDS / 10, 3);
     assert_eq!(cluster.refund(100, first_at), 900);
@@ -134,7 +134,7 @@ fn wall_time_steps_are_kept_only_once_all_members_know_their_rules() {
 /// The size omitted refusals, which can be far larger than a batch of identical checks.
 #[test]
 fn no_entry_is_larger_than_a_segment() {
-    let mut cluster = TestCluster::start_with(1, &[false; 3]);
+    let mut cluster = TestCluster::start_with_legacy(1, &[false; 3]);
     let long = batch(CHECK, (0..200).map(|key| charge(ShareLimit::Subtracted, key, 1)).collect());
     for outcomes in cluster.submit_all(&vec![long; 20]) {
         assert!(matches!(outcomes.list[199], Outcome::Decided(_)));
@@ -152,7 +152,7 @@ fn no_entry_is_larger_than_a_segment() {
 /// in between twice.
 #[test]
 fn an_earlier_snapshot_does_not_rename_a_later_one() {
-    let mut cluster = TestCluster::start_with(1, &[false; 3]);
+    let mut cluster = TestCluster::start_with_legacy(1, &[false; 3]);
     let [earlier, later] = [(); 2].map(|()| cluster.snapshot_to_send(0));
     assert!(earlier.0.last_log_id < later.0.last_log_id);
     let data_directory = Arc::new(Mutex::new(cluster.nodes[1].open_data_directory().unwrap()));
@@ -171,7 +171,7 @@ fn an_earlier_snapshot_does_not_rename_a_later_one() {
 /// snapshot, openraft's own purge rule then requested a shorter purge, and failed an assertion.
 #[test]
 fn a_snapshot_does_not_shorten_a_purge_that_waits() {
-    let mut cluster = TestCluster::start_with(1, &[false; 3]);
+    let mut cluster = TestCluster::start_with_legacy(1, &[false; 3]);
     let leader =
         (0..3).find(|node| cluster.running_node(*node).cluster_node.raft.is_leader()).unwrap();
     let (cluster_node, follower) =
@@ -220,15 +220,15 @@ fn a_node_that_keeps_its_log_purges_nothing_after_a_snapshot() {
 #[test]
 fn a_leader_changes_the_members_right_after_its_election() {
     for seed in 1..=3 {
-        let mut cluster = TestCluster::start_with(seed, &[false; 3]);
+        let mut cluster = TestCluster::start_with_legacy(seed, &[false; 3]);
         let leader =
             (0..3).find(|node| cluster.running_node(*node).cluster_node.raft.is_leader()).unwrap();
-        let heir = (leader + 1) % 3;
+        let successor = (leader + 1) % 3;
         let old = Arc::clone(&cluster.running_node(leader).cluster_node);
-        let new = Arc::clone(&cluster.running_node(heir).cluster_node);
+        let new = Arc::clone(&cluster.running_node(successor).cluster_node);
         let old_id = old.proposals.node();
         let new_id = new.proposals.node();
-        cluster.running_node(heir).spawn(async move {
+        cluster.running_node(successor).spawn(async move {
             new.raft.wait(None).current_leader(new_id, "it leads").await.unwrap();
             new.add_learner(old_id, super::node::member(leader)).await.unwrap();
             new.remove(old_id).await.unwrap();
@@ -237,7 +237,7 @@ fn a_leader_changes_the_members_right_after_its_election() {
             .running_node(leader)
             .spawn(async move { _ = old.transfer(Some(new_id)).await.unwrap() });
         cluster.run(3 * WORK_TICKS);
-        assert!(!cluster.running_node(heir).cluster_node.is_voter(old_id), "seed {seed}");
+        assert!(!cluster.running_node(successor).cluster_node.is_voter(old_id), "seed {seed}");
     }
 }
 
@@ -246,7 +246,7 @@ fn a_leader_changes_the_members_right_after_its_election() {
 #[test]
 fn other_tasks_run_while_a_large_entry_is_applied() {
     const BATCHES: u64 = 16;
-    let mut cluster = TestCluster::start_with(1, &[false; 3]);
+    let mut cluster = TestCluster::start_with_legacy(1, &[false; 3]);
     // Smaller batches would be merged into one proposal.
     let checks = |first| (first..first + 33).map(|key| charge(ShareLimit::Fixed, key, 1)).collect();
     let submit = |number| {
@@ -273,7 +273,7 @@ fn other_tasks_run_while_a_large_entry_is_applied() {
 /// the leader waited ten seconds for the acknowledgement before sending anything.
 #[test]
 fn a_follower_that_starts_again_during_a_snapshot_soon_gets_entries() {
-    let mut cluster = TestCluster::start_with(1, &[false; 3]);
+    let mut cluster = TestCluster::start_with_legacy(1, &[false; 3]);
     let leader =
         (0..3).find(|node| cluster.running_node(*node).cluster_node.raft.is_leader()).unwrap();
     let (cluster_node, follower) =
@@ -312,7 +312,7 @@ fn a_follower_that_starts_again_during_a_snapshot_soon_gets_entries() {
 /// The others write off an unreachable share holder, so it must have stopped deciding by then.
 #[test]
 fn a_share_holder_that_is_partitioned_decides_from_its_share_only_during_its_lease() {
-    let mut cluster = TestCluster::start_with(1, &[false; 3]);
+    let mut cluster = TestCluster::start_with_legacy(1, &[false; 3]);
     cluster.oracle.lock().unwrap().has_shares = true;
     cluster.restart_after(0, 3);
     let answers_after = |cluster: &mut TestCluster, ticks| {

@@ -268,38 +268,38 @@ impl Subscriber {
                 batch.commands.push(Command::Reservation { charges: 0, id: None });
                 batch.steps.push(final_step(id, used));
             }
-            Request::Grant(order) => {
+            Request::Grant(grant_number) => {
                 let grant = NewGrant {
                     series,
                     key: links[1].key,
                     name: Box::default(),
-                    id: self.grant_id(order),
-                    amount: grant_amount(order),
+                    id: self.grant_id(grant_number),
+                    amount: grant_amount(grant_number),
                     used: 0,
                     debt: 0,
-                    expires_at: self.grant_expiry(order),
+                    expires_at: self.grant_expiry(grant_number),
                     reason: Box::default(),
                 };
                 return submit_credit_change(world, node, CreditChange::Grant(grant));
             }
-            Request::Revoke(order) => {
+            Request::Revoke(grant_number) => {
                 return submit_credit_change(
                     world,
                     node,
-                    CreditChange::Revoke(series, self.grant_id(order)),
+                    CreditChange::Revoke(series, self.grant_id(grant_number)),
                 );
             }
         }
         Reply::Batch(world.submit(node, &batch, world.policy_at(node)))
     }
 
-    fn grant_id(&self, order: u64) -> Box<str> {
-        format!("{}-{order}", self.number).into()
+    fn grant_id(&self, grant_number: u64) -> Box<str> {
+        format!("{}-{grant_number}", self.number).into()
     }
 
     /// Returns when a grant expires. Odd grants expire around midnight, during the run.
-    fn grant_expiry(&self, order: u64) -> Option<u32> {
-        (order % 2 == 1).then_some(self.midnight - 1 + order as u32 / 2)
+    fn grant_expiry(&self, grant_number: u64) -> Option<u32> {
+        (grant_number % 2 == 1).then_some(self.midnight - 1 + grant_number as u32 / 2)
     }
 
     fn poll(&mut self, world: &mut World, mut attempt: Attempt) {
@@ -312,7 +312,7 @@ impl Subscriber {
             }),
             Reply::CreditChange(change, answer) => answer.try_recv().map(|answer| {
                 if let Ok(Ok(result)) = answer {
-                    self.handle_receipt(change, &result, world);
+                    self.handle_credit_result(change, &result, world);
                 }
             }),
         };
@@ -386,14 +386,16 @@ impl Subscriber {
         }
     }
 
-    fn handle_receipt(&mut self, change: &[u8], result: &ChangeResult, world: &World) {
+    fn handle_credit_result(&mut self, change: &[u8], result: &ChangeResult, world: &World) {
         let ChangeResult::Credits(outcomes) = result else { panic!("an order got {result:?}") };
         let checked = match (self.outstanding.take(), outcomes[0]) {
-            (Some(Request::Grant(order)), Ok(ordered)) => {
+            (Some(Request::Grant(grant_number)), Ok(ordered)) => {
                 let second = world.oracle.lock().unwrap().log_times.credit_changes[change];
-                self.model.grant(order, ordered, self.grant_expiry(order), second)
+                self.model.grant(grant_number, ordered, self.grant_expiry(grant_number), second)
             }
-            (Some(Request::Revoke(order)), Ok(ordered)) => self.model.revoke(order, ordered),
+            (Some(Request::Revoke(grant_number)), Ok(ordered)) => {
+                self.model.revoke(grant_number, ordered)
+            }
             (request, outcome) => panic!("{request:?} was answered {outcome:?}"),
         };
         world.oracle.lock().unwrap().require(checked.map_err(|wrong| wrong.0));

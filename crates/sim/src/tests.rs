@@ -14,7 +14,7 @@ use tollkeeper_engine::test_effort::tiered;
 
 use super::clock::TrueTime;
 use super::faults::{
-    ALL, EARLY_REPLY_FAULTS, Fault, OUTAGE_FAULTS, PlannedFault, SHARE_HOLDER_FAULTS,
+    BASIC_FAULTS, EARLY_REPLY_FAULTS, Fault, OUTAGE_FAULTS, PlannedFault, SHARE_HOLDER_FAULTS,
 };
 use super::history::{Oracle, SharedOracle};
 use super::invariants::bills::HOLD_INVARIANT_VIOLATED;
@@ -30,7 +30,7 @@ const CAMPAIGN_SEEDS: u64 = 1000;
 /// At most one in this many runs may be void.
 const RUNS_PER_VOID: u64 = 5;
 
-fn number(variable: &str) -> Option<u64> {
+fn env_number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
@@ -53,17 +53,17 @@ fn summary(report: &Report) -> String {
 struct Campaign {
     passed: u64,
     void: BTreeMap<String, u64>,
-    broken: Vec<String>,
+    violations: Vec<String>,
     fired: BTreeMap<Fault, u64>,
     restores: u64,
     /// For each run, how many milliseconds after the last fault every node decided again.
     recovered_after: Vec<u64>,
-    repeated: u64,
+    replayed: u64,
     delayed: u64,
     unknown: u64,
     stale: u64,
     allowed: u64,
-    from_memory: u64,
+    from_share: u64,
     waited: u64,
     written_off: u64,
     shortages: u64,
@@ -109,17 +109,17 @@ impl Campaign {
             Verdict::Void(why) => *self.void.entry(why.clone()).or_default() += 1,
             Verdict::Violated(_) => {
                 println!("{}", summary(report));
-                self.broken.push(summary(report));
+                self.violations.push(summary(report));
             }
         }
         self.restores += report.restores;
         self.recovered_after.extend(report.recovered_after);
-        self.repeated += report.tally.replayed;
+        self.replayed += report.tally.replayed;
         self.delayed += report.tally.delayed;
         self.unknown += report.tally.unknown;
         self.stale += report.tally.stale;
         self.allowed += report.tally.allowed;
-        self.from_memory += report.tally.from_share;
+        self.from_share += report.tally.from_share;
         self.waited += report.tally.flush_waits;
         self.written_off += report.tally.written_off;
         self.shortages += u64::from(report.tally.had_shortage);
@@ -141,26 +141,26 @@ impl Campaign {
 
     /// Requires that no invariant was violated, that few runs are void, and that every kind of
     /// fault happened.
-    fn judge(&self, scenario: &Scenario, count: u64) {
+    fn assert_passed(&self, scenario: &Scenario, count: u64) {
         let has_shares = matches!(scenario, Scenario::Shares);
-        let Self { passed, void, broken, fired, restores, repeated, unknown, stale, .. } = self;
+        let Self { passed, void, violations, fired, restores, replayed, unknown, stale, .. } = self;
         let recovered = &self.recovered_after;
         println!(
             "{passed} passed, {} broken, void: {void:?}; {restores} snapshots taken over; requests: \
-             {repeated} repeated, {unknown} with unknown outcome, {stale} of another policy; every \
+             {replayed} repeated, {unknown} with unknown outcome, {stale} of another policy; every \
              node decided {:?} ms after the faults ended in half of the runs, {:?} at the latest; \
              faults: {fired:?}",
-            broken.len(),
+            violations.len(),
             recovered.get(recovered.len() / 2),
             recovered.last()
         );
-        let Self { allowed, from_memory, waited, written_off, shortages, .. } = self;
+        let Self { allowed, from_share, waited, written_off, shortages, .. } = self;
         if has_shares {
             println!(
-                "{from_memory} of {allowed} allowed from memory, {waited} waits for shareholders, {written_off} write-offs, {shortages} runs at their bound"
+                "{from_share} of {allowed} allowed from memory, {waited} waits for shareholders, {written_off} write-offs, {shortages} runs at their bound"
             );
         }
-        if let Some(first) = broken.first() {
+        if let Some(first) = violations.first() {
             let test = match scenario {
                 Scenario::Shares => "shares_seeds",
                 Scenario::Outages => "outages_seeds",
@@ -177,7 +177,7 @@ impl Campaign {
                 "{} of {count} broke, the first one found: {first}\n\
                  TOLLKEEPER_SIM_SEED={seed} cargo test --profile campaign -p tollkeeper-sim -- \
                  --exact tests::{test} --nocapture",
-                broken.len()
+                violations.len()
             );
         }
         let void: u64 = void.values().sum();
@@ -187,15 +187,14 @@ impl Campaign {
             return assert!(*passed > 0, "all runs are void");
         }
         assert!(void * RUNS_PER_VOID <= count, "{void} of {count} runs are void");
-        self.expect_variety(scenario);
+        self.assert_coverage(scenario);
     }
 
     /// Asserts that the runs exercised everything that the scenario is meant to test.
-    fn expect_variety(&self, scenario: &Scenario) {
-        let Self { fired, restores, repeated, unknown, stale, .. } = self;
-        let Self {
-            allowed, from_memory, waited, written_off, local, charged_late, dropped, ..
-        } = self;
+    fn assert_coverage(&self, scenario: &Scenario) {
+        let Self { fired, restores, replayed, unknown, stale, .. } = self;
+        let Self { allowed, from_share, waited, written_off, local, charged_late, dropped, .. } =
+            self;
         if matches!(scenario, Scenario::EarlyReplies) {
             println!("{} early replies, {} lost writes", self.early, self.lost);
             return assert!(
@@ -241,23 +240,21 @@ impl Campaign {
             println!(
                 "{local} local answers, {charged_late} of their units charged, {dropped} counters dropped"
             );
-            assert!(*local > allowed / 10 && *charged_late > 0 && *dropped > 0 && *from_memory > 0);
+            assert!(*local > allowed / 10 && *charged_late > 0 && *dropped > 0 && *from_share > 0);
             assert!(OUTAGE_FAULTS.iter().all(|fault| fired.contains_key(fault)));
             return;
         }
         if matches!(scenario, Scenario::Shares) {
-            assert!(
-                *from_memory > allowed / 10 && *waited > 0 && *written_off > 0 && *restores > 0
-            );
+            assert!(*from_share > allowed / 10 && *waited > 0 && *written_off > 0 && *restores > 0);
             assert!(SHARE_HOLDER_FAULTS.iter().all(|fault| fired.contains_key(fault)));
             return;
         }
-        for fault in ALL {
+        for fault in BASIC_FAULTS {
             assert!(fired.contains_key(&fault), "{fault:?} never happened");
         }
         for (what, times) in [
             ("snapshot taken over", restores),
-            ("request repeated", repeated),
+            ("request repeated", replayed),
             ("request delayed", &self.delayed),
             ("outcome unknown", unknown),
             ("group of another policy", stale),
@@ -270,7 +267,7 @@ impl Campaign {
 /// Runs the first `count` seeds. If `TOLLKEEPER_SIM_SEED` is set, runs only that seed and prints
 /// its trace.
 fn run_seeds(scenario: Scenario, count: u64) {
-    if let Some(seed) = number("TOLLKEEPER_SIM_SEED") {
+    if let Some(seed) = env_number("TOLLKEEPER_SIM_SEED") {
         let report = run_on_own_thread(seed, scenario, true);
         println!("{}\n{:?}", summary(&report), report.fired);
         assert!(!matches!(report.verdict, Verdict::Violated(_)), "{}", summary(&report));
@@ -280,16 +277,16 @@ fn run_seeds(scenario: Scenario, count: u64) {
     if count == 1 && !campaign.void.is_empty() {
         // A void run proves nothing. Falling back to seed 2 lets the quick tier pass whenever the
         // tier with two seeds does.
-        return Campaign::run(&scenario, 2, 1, 1).judge(&scenario, 1);
+        return Campaign::run(&scenario, 2, 1, 1).assert_passed(&scenario, 1);
     }
-    campaign.judge(&scenario, count);
+    campaign.assert_passed(&scenario, count);
 }
 
 fn run_campaign(scenario: Scenario) {
-    let count = number("TOLLKEEPER_SIM_SEEDS").unwrap_or(CAMPAIGN_SEEDS);
-    let from = number("TOLLKEEPER_SIM_FROM").unwrap_or(1);
+    let count = env_number("TOLLKEEPER_SIM_SEEDS").unwrap_or(CAMPAIGN_SEEDS);
+    let from = env_number("TOLLKEEPER_SIM_FROM").unwrap_or(1);
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    Campaign::run(&scenario, from, count, cpus).judge(&scenario, count);
+    Campaign::run(&scenario, from, count, cpus).assert_passed(&scenario, count);
 }
 
 /// Whatever goes wrong, the invariants hold, and all nodes decide again afterwards.
@@ -421,9 +418,9 @@ fn shares_campaign() {
 #[test]
 #[ignore = "takes long; .ci/long runs it"]
 fn self_replacement_campaign() {
-    let from = number("TOLLKEEPER_SIM_FROM").unwrap_or(1);
+    let from = env_number("TOLLKEEPER_SIM_FROM").unwrap_or(1);
     super::self_replacement::run_seeds(
-        from..from + number("TOLLKEEPER_SIM_SEEDS").unwrap_or(CAMPAIGN_SEEDS),
+        from..from + env_number("TOLLKEEPER_SIM_SEEDS").unwrap_or(CAMPAIGN_SEEDS),
     );
 }
 

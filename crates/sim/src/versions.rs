@@ -20,7 +20,7 @@ const RESPONSE_TICKS: u64 = 400;
 fn an_old_node_never_gets_a_change_that_it_does_not_know() {
     for seed in 1..=tiered(1, 4, 200) {
         let mut random = Random::new(seed);
-        let mut cluster = TestCluster::start_with(seed, &[true; 3]);
+        let mut cluster = TestCluster::start_with_legacy(seed, &[true; 3]);
         let mut versions = (0..).map(|serial| policy_requiring(APPLY_VERSION_MAX, serial));
         let mut offer = |cluster: &mut TestCluster, node: usize| {
             let cluster_node = &cluster.running_node(node).cluster_node;
@@ -73,7 +73,7 @@ fn an_old_node_never_gets_a_reservation() {
         cluster.run(RESPONSE_TICKS);
         answer.try_recv().unwrap().map(drop)
     };
-    let mut cluster = TestCluster::start_with(1, &[false, true, true]);
+    let mut cluster = TestCluster::start_with_legacy(1, &[false, true, true]);
     assert_eq!(send(&mut cluster), Err(SubmitError::UnsupportedByMember));
     for node in [1, 2] {
         cluster.nodes[node].crash(&cluster.network);
@@ -98,19 +98,19 @@ const PROTOCOLS: [u16; 5] = [5, 7, 8, PROTOCOL_BEFORE_HOLDS, PROTOCOL_MAX];
 /// accepts. Asserts that nodes 0 and 1 predict each result.
 fn highest_accepted_version(cluster: &mut TestCluster, serials: &mut RangeFrom<u64>) -> u8 {
     let mut accepted = Vec::new();
-    for rules in 1..=APPLY_VERSION_MAX {
-        let change = policy_change(policy_requiring(rules, serials.next().unwrap()));
-        let foreseen = [0, 1]
+    for apply_version in 1..=APPLY_VERSION_MAX {
+        let change = policy_change(policy_requiring(apply_version, serials.next().unwrap()));
+        let predicted = [0, 1]
             .map(|node| cluster.running_node(node).cluster_node.check_change_supported(&change));
         let mut answer = cluster
-            .running_node(usize::from(rules % 2))
+            .running_node(usize::from(apply_version % 2))
             .cluster_node
             .proposals
             .submit_change(change);
         cluster.run(RESPONSE_TICKS / 4);
         let is_applied = answer.try_recv().unwrap().unwrap().is_ok();
-        for known in foreseen {
-            assert_eq!(known.is_ok(), is_applied, "rules {rules}");
+        for known in predicted {
+            assert_eq!(known.is_ok(), is_applied, "rules {apply_version}");
             assert!(known.err().is_none_or(|older| older.to_string().starts_with("node 3 ")));
         }
         accepted.push(is_applied);
@@ -155,7 +155,7 @@ fn a_node_that_is_down_counts_with_the_rules_that_it_knows() {
 /// The last node is upgraded, and then downgraded before it learns that the new version is active.
 /// The cluster keeps the new version.
 #[test]
-fn a_node_that_goes_back_too_late_is_kept_out() {
+fn a_node_that_downgrades_too_late_is_kept_out() {
     for [older, newer] in PROTOCOLS.array_windows() {
         let mut cluster = TestCluster::start_mixed_protocol(1, OUTDATED_NODE, *older);
         let restart = |cluster: &mut TestCluster, protocol: u16| {
@@ -163,12 +163,12 @@ fn a_node_that_goes_back_too_late_is_kept_out() {
             cluster.nodes[OUTDATED_NODE].protocol = Some(protocol);
             cluster.start_node(OUTDATED_NODE);
         };
-        let begun =
+        let active =
             |cluster: &TestCluster, node: usize| active_version(&*cluster.running_node(node).host);
-        let rules = apply_version_for_protocol(*newer);
+        let apply_version = apply_version_for_protocol(*newer);
         restart(&mut cluster, *newer);
         for _ in 0..10 * RESPONSE_TICKS {
-            if begun(&cluster, 0).max(begun(&cluster, 1)) < rules {
+            if active(&cluster, 0).max(active(&cluster, 1)) < apply_version {
                 cluster.run(1);
             }
         }
@@ -176,8 +176,8 @@ fn a_node_that_goes_back_too_late_is_kept_out() {
         cluster.run(3 * RESPONSE_TICKS);
         let before = cluster.running_node(OUTDATED_NODE).host.policy_version();
 
-        assert_eq!(highest_accepted_version(&mut cluster, &mut (0..)), rules);
-        assert_eq!([begun(&cluster, 0), begun(&cluster, 1)], [rules; 2]);
+        assert_eq!(highest_accepted_version(&mut cluster, &mut (0..)), apply_version);
+        assert_eq!([active(&cluster, 0), active(&cluster, 1)], [apply_version; 2]);
         assert_eq!(cluster.running_node(OUTDATED_NODE).host.policy_version(), before);
         assert!(cluster.running_node(OUTDATED_NODE).cluster_node.readiness().is_err());
 

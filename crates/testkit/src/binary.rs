@@ -13,8 +13,8 @@ use crate::directory::profile_directory;
 pub fn binary() -> &'static str {
     static PATH: LazyLock<String> = LazyLock::new(|| {
         let named = std::env::var("TOLLKEEPER_TEST_BINARY");
-        let of_cargo = named.or_else(|_| std::env::var("CARGO_BIN_EXE_tollkeeper"));
-        of_cargo.unwrap_or_else(|_| profile_directory().join("tollkeeper").display().to_string())
+        let from_env = named.or_else(|_| std::env::var("CARGO_BIN_EXE_tollkeeper"));
+        from_env.unwrap_or_else(|_| profile_directory().join("tollkeeper").display().to_string())
     });
     &PATH
 }

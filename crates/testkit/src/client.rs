@@ -34,12 +34,12 @@ pub(crate) fn options(deadline: Duration) -> Options {
 /// On a slow machine, load can delay heartbeats and cause `NO_QUORUM`. That error charges nothing,
 /// so retrying keeps counts exact.
 pub async fn check_under_load(client: &Client, handle: &Handle, args: &CheckArgs) -> Answer {
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         match client.check(handle, args).await {
             Err(error)
-                if error_code(&error) == Some(Code::NoQuorum) && began.elapsed() < WAIT_TIMEOUT => {
-            }
+                if error_code(&error) == Some(Code::NoQuorum)
+                    && started_at.elapsed() < WAIT_TIMEOUT => {}
             answer => return answer.unwrap(),
         }
     }

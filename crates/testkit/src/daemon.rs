@@ -124,15 +124,15 @@ impl Daemon {
         self.log.as_ref().unwrap().text_so_far()
     }
 
-    /// Returns the next log line that contains `words`. Later calls do not see that line or earlier
+    /// Returns the next log line that contains `needle`. Later calls do not see that line or earlier
     /// lines.
-    pub fn wait_for_log(&self, words: &str) -> String {
+    pub fn wait_for_log(&self, needle: &str) -> String {
         while let Ok(line) = self.log_lines.recv_timeout(WAIT_TIMEOUT) {
-            if line.contains(words) {
+            if line.contains(needle) {
                 return line;
             }
         }
-        panic!("{words:?} never appeared in the log");
+        panic!("{needle:?} never appeared in the log");
     }
 
     pub fn terminate(&self) {
@@ -215,7 +215,7 @@ impl StartingDaemon {
             .unwrap();
         let stdout = BufReader::new(child.stdout.take().unwrap());
         let stderr = BufReader::new(child.stderr.take().unwrap());
-        let (log, logged) = mpsc::channel();
+        let (log, log_lines) = mpsc::channel();
         let text: Arc<Mutex<String>> = Arc::default();
         let all = Arc::clone(&text);
         let reader = std::thread::spawn(move || {
@@ -226,7 +226,7 @@ impl StartingDaemon {
             }
         });
         let (child, stdout) = (Some(child), Some(stdout));
-        Self { child, stdout, log: Some(Log { text, reader }), log_lines: Some(logged) }
+        Self { child, stdout, log: Some(Log { text, reader }), log_lines: Some(log_lines) }
     }
 
     /// Sends `SIGTERM`, and waits for the process to exit.

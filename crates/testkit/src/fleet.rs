@@ -149,9 +149,9 @@ impl Fleet {
         self.start_as(node, node as u64 + 1)
     }
 
-    /// Spawns a node with the addresses and data of `node`, but with `number` as its `--node-id`.
-    pub fn start_as(&self, node: usize, number: u64) -> StartingDaemon {
-        let mut serve = self.serve_command(node, number);
+    /// Spawns a node with the addresses and data of `node`, but with `node_id` as its `--node-id`.
+    pub fn start_as(&self, node: usize, node_id: u64) -> StartingDaemon {
+        let mut serve = self.serve_command(node, node_id);
         if let Some(namespace) = &self.namespaces[node] {
             return StartingDaemon::spawn(&mut namespace.wrap_command(&serve));
         }
@@ -161,12 +161,12 @@ impl Fleet {
         StartingDaemon::spawn(&mut serve)
     }
 
-    fn serve_command(&self, node: usize, number: u64) -> Command {
+    fn serve_command(&self, node: usize, node_id: u64) -> Command {
         let node_addresses = self.node_addresses[node];
         let mut serve = command_for(&self.binaries[node], ["serve", "--cluster", "test"]);
         serve
             .current_dir(&self.directory.0)
-            .args(["--node-id", &number.to_string(), "--data", &self.data_directory(node)])
+            .args(["--node-id", &node_id.to_string(), "--data", &self.data_directory(node)])
             // A variable rather than a flag, so that `environment` can add a Unix socket.
             .env("TOLLKEEPER_LISTEN", node_addresses.clients.to_string())
             .args(["--admin", &node_addresses.admin.to_string()])
@@ -319,11 +319,11 @@ impl Fleet {
     /// Transfers leadership to `node`, and waits until all running nodes are ready. Retries,
     /// because a slow node can lose the election.
     pub fn make_leader(&self, node: usize) {
-        let number = (node + 1).to_string();
+        let node_id = (node + 1).to_string();
         self.wait_for("the node takes over", |fleet| {
-            let output = fleet.leader_command(&["cluster", "transfer", &number]);
+            let output = fleet.leader_command(&["cluster", "transfer", &node_id]);
             assert!(output.code == 0 || output.stderr.contains("has not taken over"), "{output:?}");
-            (output.stdout == format!("the leader is node {number}\n")).then_some(())
+            (output.stdout == format!("the leader is node {node_id}\n")).then_some(())
         });
         self.await_ready();
     }
@@ -338,7 +338,7 @@ impl Fleet {
     /// node.
     #[track_caller]
     pub fn wait_for<T>(&self, description: &str, mut poll: impl FnMut(&Self) -> Option<T>) -> T {
-        eventually(|| poll(self).ok_or(WaitDiagnostics { what: description, fleet: self }))
+        eventually(|| poll(self).ok_or(WaitDiagnostics { description, fleet: self }))
     }
 
     pub fn await_ready(&self) {
@@ -353,11 +353,11 @@ impl Fleet {
         }
     }
 
-    /// Waits until `node` has applied every entry that `with` has applied now. Until then, `node`
+    /// Waits until `node` has applied every entry that `source_node` has applied now. Until then, `node`
     /// may deny a check from its stale table although units were refunded.
-    pub fn await_caught_up(&self, node: usize, with: usize) {
+    pub fn await_caught_up(&self, node: usize, source_node: usize) {
         let applied = |node| self.status(node)?["applied"].as_u64();
-        let min_index = applied(with).unwrap();
+        let min_index = applied(source_node).unwrap();
         self.wait_for("the node catches up", |_| applied(node).filter(|index| *index >= min_index));
     }
 
@@ -422,13 +422,13 @@ impl Fleet {
 
 /// A timeout message that queries the nodes only when it is formatted.
 struct WaitDiagnostics<'a> {
-    what: &'a str,
+    description: &'a str,
     fleet: &'a Fleet,
 }
 
 impl fmt::Debug for WaitDiagnostics<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let statuses = self.fleet.running().into_iter().map(|node| self.fleet.status(node));
-        write!(f, "{}; {:?}", self.what, statuses.collect::<Vec<_>>())
+        write!(f, "{}; {:?}", self.description, statuses.collect::<Vec<_>>())
     }
 }

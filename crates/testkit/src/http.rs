@@ -50,16 +50,16 @@ impl Response {
 }
 
 fn decode_chunked(mut body: &str) -> String {
-    let mut whole = String::new();
+    let mut decoded = String::new();
     while let Some((length, rest)) = body.split_once("\r\n") {
         let length = usize::from_str_radix(length.trim(), 16).unwrap_or(0);
         if length == 0 {
             break;
         }
-        whole.push_str(&rest[..length]);
+        decoded.push_str(&rest[..length]);
         body = rest[length..].trim_start_matches("\r\n");
     }
-    whole
+    decoded
 }
 
 /// Sends raw bytes, and returns everything received until the connection closes or times out.

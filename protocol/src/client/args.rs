@@ -42,7 +42,7 @@ pub struct CheckArgs {
     values: Vec<(SlotRef, Vec<u8>)>,
     costs: Amounts,
     /// Costs in the handle's meter order. Used only if `costs` is empty.
-    unnamed_costs: Vec<u64>,
+    positional_costs: Vec<u64>,
     form: Form,
     tied: bool,
     no_forward: bool,
@@ -196,8 +196,8 @@ impl CheckArgs {
     /// If a check has a deadline and neither the client nor the caller can retry it, its only
     /// attempt is marked as the last.
     pub(super) fn hints_for(&self, hello: Flags) -> Flags {
-        let is_only = !hello.contains(Flags::RETRIES) && self.id.is_none();
-        self.hints.union(Flags::LAST_TRY.only_if(is_only && self.deadline.is_some()))
+        let is_only_attempt = !hello.contains(Flags::RETRIES) && self.id.is_none();
+        self.hints.union(Flags::LAST_TRY.only_if(is_only_attempt && self.deadline.is_some()))
     }
 
     /// Returns the values in the slot order of `description`.
@@ -257,7 +257,7 @@ impl CheckArgs {
 
     pub(super) fn costs_for(&self, description: &Description) -> Vec<u64> {
         if self.costs.is_empty() {
-            return self.unnamed_costs.clone();
+            return self.positional_costs.clone();
         }
         order_by_meter(&self.costs, description, |meter| u64::from(meter == "requests"))
     }

@@ -148,17 +148,17 @@ impl Cluster {
 
         let mut nodes = Vec::with_capacity(connecting.len());
         let mut preferred = None;
-        let mut refused = ClientError::Closed;
+        let mut last_error = ClientError::Closed;
         for task in connecting {
             let (node, outcome) = task.await.map_err(|_| ClientError::Closed)?;
             match outcome {
                 Ok(()) => preferred = preferred.or(Some(nodes.len())),
-                Err(error) => refused = error,
+                Err(error) => last_error = error,
             }
             nodes.push(node);
         }
 
-        let Some(preferred) = preferred else { return Err(refused) };
+        let Some(preferred) = preferred else { return Err(last_error) };
         Ok(Self::new(nodes, preferred, None))
     }
 
@@ -441,7 +441,7 @@ impl Cluster {
     async fn acquire_id(
         &self,
         until: Instant,
-        last_within: Option<Duration>,
+        last_attempt_budget: Option<Duration>,
     ) -> Result<IdGuard<'_>, ClientError> {
         loop {
             let freed = self.0.ids.freed();
@@ -462,7 +462,7 @@ impl Cluster {
                         }
                     }
 
-                    let mut attempts = self.attempts(until).with_last_attempt(last_within);
+                    let mut attempts = self.attempts(until).with_last_attempt(last_attempt_budget);
                     if attempts.last_attempt_node().is_some() {
                         return Err(ClientError::Busy);
                     }

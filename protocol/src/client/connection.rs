@@ -225,7 +225,7 @@ impl<'s> Driver<'s> {
             let has_capacity = !self.going_away && self.has_capacity();
             let has_output = !self.output.is_empty() || self.is_unflushed;
             self.input.reserve(READ_BYTES);
-            let wake_at = self.keep_alive_at();
+            let wake_at = self.next_timer_at();
 
             tokio::select! {
                 command = queue.recv(), if has_capacity => {
@@ -394,7 +394,7 @@ impl<'s> Driver<'s> {
     }
 
     /// Returns when to ping an idle connection, or to give up on a stalled one.
-    fn keep_alive_at(&self) -> Instant {
+    fn next_timer_at(&self) -> Instant {
         let options = &self.state.options;
         if self.pending.is_empty() {
             self.last_write_at.max(self.last_read_at) + options.keep_alive
@@ -404,7 +404,7 @@ impl<'s> Driver<'s> {
     }
 
     fn on_keep_alive_timer(&mut self) -> Option<CloseReason> {
-        if Instant::now() < self.keep_alive_at() {
+        if Instant::now() < self.next_timer_at() {
             return None;
         }
         if !self.pending.is_empty() {

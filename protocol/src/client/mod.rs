@@ -448,7 +448,7 @@ impl Client {
         let after = deadline.unwrap_or(self.state.options.deadline);
         let until = Instant::now() + after;
         let frame = Bytes::from(frame);
-        let mut may_repeat = true;
+        let mut may_retry = true;
 
         loop {
             let (reply, answered) = oneshot::channel();
@@ -464,8 +464,8 @@ impl Client {
             };
 
             match decode_response(&bytes) {
-                Ok(Response::Error(error)) if error.code == Code::ShuttingDown && may_repeat => {
-                    may_repeat = false;
+                Ok(Response::Error(error)) if error.code == Code::ShuttingDown && may_retry => {
+                    may_retry = false;
                 }
                 Ok(Response::Error(error)) => return Err(ClientError::refused(&error)),
                 Err(error) if usage::usage_message(&bytes).is_none() => return Err(error),

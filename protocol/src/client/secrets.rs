@@ -51,10 +51,11 @@ impl SecretFiles {
 }
 
 fn read_token(file: &Path) -> Result<String> {
-    let wrong = |reason: &str| Error::other(format!("cannot use {}: {reason}", file.display()));
-    let text = text_file::read(file).map_err(|reason| wrong(&reason.to_string()))?;
+    let file_error =
+        |reason: &str| Error::other(format!("cannot use {}: {reason}", file.display()));
+    let text = text_file::read(file).map_err(|reason| file_error(&reason.to_string()))?;
     if !(1..=CREDENTIAL_BYTES_MAX).contains(&text.trim().len()) {
-        return Err(wrong(&format!("a token has 1 to {CREDENTIAL_BYTES_MAX} bytes")));
+        return Err(file_error(&format!("a token has 1 to {CREDENTIAL_BYTES_MAX} bytes")));
     }
     Ok(String::from(text.trim()))
 }

@@ -21,15 +21,15 @@ impl Client {
     /// Returns a [`ClientError`]. The server responds with `FORBIDDEN` if the principal lacks the
     /// `check` permission.
     pub async fn usage(&self, handle: &Handle, args: &CheckArgs) -> Result<String, ClientError> {
-        let known = handle.description();
-        let outcome = self.try_usage(&known, &known, args).await;
+        let cached = handle.description();
+        let outcome = self.try_usage(&cached, &cached, args).await;
         let Err(ClientError::Refused(error)) = &outcome else { return outcome };
         if !error.is_stale_handle() {
             return outcome;
         }
 
-        let fresh = self.refresh(handle, &known, error).await?;
-        self.try_usage(&known, &fresh, args).await
+        let fresh = self.refresh(handle, &cached, error).await?;
+        self.try_usage(&cached, &fresh, args).await
     }
 
     /// Makes one attempt using `description`. Slot indexes in `args` refer to `written_for`.

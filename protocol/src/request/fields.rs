@@ -150,9 +150,9 @@ pub(super) fn read_costs<'a>(
         let max = METERS_MAX as u64;
         return Err(reader.out_of_range(Code::BadCost, "count of costs", count as u64, 0, max));
     }
-    let mut walk = *reader;
+    let mut cursor = *reader;
     for _ in 0..count {
-        read_cost(&mut walk, field)?;
+        read_cost(&mut cursor, field)?;
     }
     reader.list(count)
 }

@@ -79,7 +79,7 @@ impl<'b> BatchResponse<'b> {
     pub fn answer(&mut self, request: Op, answer: &Answer<'_>) {
         let before = self.out.len();
         if answer.encode(request, Envelope::Item, self.out).is_err()
-            || !self.has_capacity_for_rest()
+            || !self.has_capacity_for_remaining_items()
         {
             self.out.truncate(before);
             // Space for the summary and the permit was reserved, so this cannot fail.
@@ -109,7 +109,9 @@ impl<'b> BatchResponse<'b> {
     /// Appends an error, without its message and detail if they do not fit.
     pub fn error(&mut self, error: &ErrorAnswer<'_>) {
         let before = self.out.len();
-        if error.encode(Envelope::Item, self.out).is_err() || !self.has_capacity_for_rest() {
+        if error.encode(Envelope::Item, self.out).is_err()
+            || !self.has_capacity_for_remaining_items()
+        {
             self.out.truncate(before);
             let bare = ErrorAnswer { message: "", detail: Detail::None, ..*error };
             // A bare error is shorter than a decision summary, so this cannot fail.
@@ -121,7 +123,7 @@ impl<'b> BatchResponse<'b> {
     /// Returns whether each remaining item still has space for a decision summary and a permit. No
     /// item needs more once its optional parts are dropped.
     #[inline]
-    fn has_capacity_for_rest(&self) -> bool {
+    fn has_capacity_for_remaining_items(&self) -> bool {
         let left = self.expected.saturating_sub(self.items + 1);
         let used = self.out.len() - self.start;
         used + left * (ITEM_HEADER_BYTES + TERSE_BYTES + PERMIT_BYTES) <= ANSWER_BYTES_MAX

@@ -143,8 +143,8 @@ impl<'a> Detail<'a> {
                 writer.name("attribute", attribute);
                 writer.u8(u8::from(found.is_some()));
                 let found = found.unwrap_or_default();
-                let cut = found.get(..FOUND_BYTES_MAX).unwrap_or(found);
-                writer.bytes16("found", cut, FOUND_BYTES_MAX);
+                let truncated = found.get(..FOUND_BYTES_MAX).unwrap_or(found);
+                writer.bytes16("found", truncated, FOUND_BYTES_MAX);
             }
             Self::Layout(body) => writer.raw(body),
             Self::Capability(capability) => writer.u32(capability.0),

@@ -37,9 +37,10 @@ pub(super) struct MangledCell;
 /// Appends `text` to `line` as one cell, escaped and quoted as needed.
 pub(in crate::cli) fn write(text: &str, line: &mut String) {
     let is_short_number = is_digits(text) && text.len() <= DIGITS_MAX && !text.starts_with('0');
-    let is_odd = trim(text) != text || printable(text) != text || text.contains(REPLACEMENT_CHAR);
+    let has_invisible_chars =
+        trim(text) != text || printable(text) != text || text.contains(REPLACEMENT_CHAR);
 
-    let cell = if is_odd || hides_formula(text) {
+    let cell = if has_invisible_chars || hides_formula(text) {
         let string = serde_json::Value::from(text).to_string();
         let escaped =
             printable(&string).replace(';', "\\u003b").replace(REPLACEMENT_CHAR, "\\ufffd");
@@ -83,10 +84,10 @@ pub(super) fn read(cell: &str) -> Cow<'_, str> {
 /// error passes.
 pub(super) fn check(cell: &str) -> Result<(), MangledCell> {
     let cell = trim(cell);
-    let is_ruined = is_formatted_number(cell)
+    let is_mangled = is_formatted_number(cell)
         || FORMULA_ERRORS.contains(&cell)
         || cell.contains(REPLACEMENT_CHAR);
-    if is_ruined { Err(MangledCell) } else { Ok(()) }
+    if is_mangled { Err(MangledCell) } else { Ok(()) }
 }
 
 /// Trims whitespace, byte order marks and zero-width spaces.

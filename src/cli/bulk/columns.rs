@@ -190,17 +190,17 @@ impl Columns {
             return Err(vec![HeaderError::NoHeader { known: self.listed_names() }]);
         }
 
-        let mut wrong = Vec::new();
+        let mut errors = Vec::new();
         for (at, (name, column)) in names.zip(&found).enumerate() {
             match column {
                 Some(Column::Known(name)) if found[..at].contains(column) => {
-                    wrong.push(HeaderError::Duplicate((*name).to_owned()));
+                    errors.push(HeaderError::Duplicate((*name).to_owned()));
                 }
                 Some(_) => {}
-                None => wrong.push(self.unknown_column_error(at + 1, cell::trim(name))),
+                None => errors.push(self.unknown_column_error(at + 1, cell::trim(name))),
             }
         }
-        if wrong.is_empty() { Ok(found.into_iter().flatten().collect()) } else { Err(wrong) }
+        if errors.is_empty() { Ok(found.into_iter().flatten().collect()) } else { Err(errors) }
     }
 
     fn unknown_column_error(&self, number: usize, name: &str) -> HeaderError {

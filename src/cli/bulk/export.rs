@@ -83,9 +83,9 @@ impl ExportArgs {
     }
 
     fn format(&self) -> Format {
-        let ending = self.path.extension().unwrap_or_default();
+        let extension = self.path.extension().unwrap_or_default();
         let is_json =
-            ["jsonl", "ndjson", "json"].iter().any(|known| ending.eq_ignore_ascii_case(known))
+            ["jsonl", "ndjson", "json"].iter().any(|known| extension.eq_ignore_ascii_case(known))
                 || (self.node.json && self.path.as_os_str() == STDIO_PATH);
         self.format.unwrap_or(if is_json { Format::Jsonl } else { Format::Csv })
     }
@@ -131,7 +131,7 @@ fn json_line<'n>(names: impl Iterator<Item = &'n str>, values: &[Value]) -> Stri
 /// Writes the lines. In CSV, each line is padded to the last optional column that any line uses.
 fn write<K: RecordKind>(lines: &[Line], format: Format, out: &mut dyn Write) -> io::Result<()> {
     let mut out = BufWriter::with_capacity(64 << 10, out);
-    let rare_cells = match format {
+    let optional_columns = match format {
         Format::Csv => lines.iter().map(|line| line.optional_cells).max().unwrap_or(0),
         Format::Jsonl => 0,
     };
@@ -141,7 +141,7 @@ fn write<K: RecordKind>(lines: &[Line], format: Format, out: &mut dyn Write) -> 
         // written only if necessary.
         let bom = if lines.iter().all(|line| line.text.is_ascii()) { "" } else { "\u{feff}" };
         let names: Vec<_> =
-            K::EXPORTED.iter().chain(&K::OPTIONAL[..rare_cells.into()]).copied().collect();
+            K::EXPORTED.iter().chain(&K::OPTIONAL[..optional_columns.into()]).copied().collect();
         writeln!(out, "{bom}{}", names.join(","))?;
     }
 
@@ -150,7 +150,7 @@ fn write<K: RecordKind>(lines: &[Line], format: Format, out: &mut dyn Write) -> 
             out,
             "{}{}",
             line.text,
-            ",".repeat(rare_cells.saturating_sub(line.optional_cells).into())
+            ",".repeat(optional_columns.saturating_sub(line.optional_cells).into())
         )?;
     }
     out.flush()
@@ -166,13 +166,13 @@ fn replace_file(path: &Path, write: impl Fn(&mut dyn Write) -> io::Result<()>) -
     }
 
     let path = if old.is_some() { fs::canonicalize(path)? } else { std::path::absolute(path)? };
-    let unfinished = path.with_added_extension(format!("{}.tmp", std::process::id()));
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&unfinished)?;
+    let temp_path = path.with_added_extension(format!("{}.tmp", std::process::id()));
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
 
     let renamed =
-        write_and_sync(&mut file, old, write).and_then(|()| fs::rename(&unfinished, &path));
+        write_and_sync(&mut file, old, write).and_then(|()| fs::rename(&temp_path, &path));
     if let Err(error) = renamed {
-        let _ = fs::remove_file(&unfinished);
+        let _ = fs::remove_file(&temp_path);
         return Err(error);
     }
     File::open(path.parent().unwrap_or(&path))?.sync_all()

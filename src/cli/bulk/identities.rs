@@ -169,9 +169,9 @@ fn missing_identity<'c>(row: &Row<'c>, scope: &Scope) -> Option<&'c str> {
 }
 
 fn to_record(row: IdentityRow, scope: &Scope) -> Record {
-    let is_of_account =
+    let is_account_attribute =
         row.attribute.as_ref().is_some_and(|name| scope.account_attributes.contains(name));
-    let account_value = row.value.as_deref().filter(|_| is_of_account);
+    let account_value = row.value.as_deref().filter(|_| is_account_attribute);
 
     let content_digest = digest((&row.account, &row.key_tier, account_value));
     let ambiguity = matches!(account_value, Some("t" | "f")).then_some(Ambiguity::ShortBoolean);

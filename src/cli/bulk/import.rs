@@ -131,7 +131,7 @@ pub(super) fn read_text(path: &Path, name: &str) -> io::Result<String> {
 impl ImportArgs {
     pub(in crate::cli) fn run<K: RecordKind>(self, author: &str) -> ExitCode {
         let (text, mut server, scope) = match self.prepare::<K>(author) {
-            Ok(begun) => begun,
+            Ok(prepared) => prepared,
             Err(cause) => return self.report(&ImportProgress::default(), Err(cause)),
         };
 
@@ -235,13 +235,13 @@ impl ImportArgs {
     ) -> Result<(), ImportError> {
         let removals = surplus.rows.len();
         let all = surplus.compared;
-        let usual = if plan.to_send.is_empty() {
+        let default_max = if plan.to_send.is_empty() {
             0
         } else {
             (all / 10).max(REMOVALS_ALWAYS_ALLOWED.min(all.div_ceil(2)))
         };
 
-        let allowed = self.max_removals.unwrap_or(usual);
+        let allowed = self.max_removals.unwrap_or(default_max);
         if removals > allowed {
             return Err(ImportError::TooManyRemovals {
                 removals,
@@ -357,25 +357,25 @@ impl ImportProgress<'_> {
     ) -> Result<(), ImportError> {
         let mut batch = Batch::default();
         let mut index = 0;
-        let mut whole_line = None;
+        let mut last_complete_line = None;
 
         while let Some(row) = rows.next_row(&mut Problems::default()) {
             let line = row.line;
             for record in K::parse_row(row, scope)? {
                 if batch.is_full() {
                     self.send(std::mem::take(&mut batch), server, bar)?;
-                    self.applied_to_line = whole_line;
+                    self.applied_to_line = last_complete_line;
                 }
                 if self.plan.to_send.get(index) == Some(&true) {
                     batch.push(record.json);
                 }
                 index += 1;
             }
-            whole_line = Some(line);
+            last_complete_line = Some(line);
         }
 
         self.send(batch, server, bar)?;
-        self.applied_to_line = whole_line;
+        self.applied_to_line = last_complete_line;
         Ok(())
     }
 

@@ -60,7 +60,7 @@ fn read_records<K: RecordKind, R: DeserializeOwned>(
     let mut rows = Rows::new(&text, &columns);
     let mut problems = Problems::default();
     let mut foreign = 0;
-    let mut doubts = BTreeSet::new();
+    let mut reported_ambiguities = BTreeSet::new();
     while let Some(row) = rows.next_row(&mut problems) {
         let line = row.line;
         let records = K::parse_row(row, scope).unwrap_or_else(|error| {
@@ -72,7 +72,7 @@ fn read_records<K: RecordKind, R: DeserializeOwned>(
         });
 
         for ambiguity in records.iter().filter_map(|record| record.ambiguity) {
-            if doubts.insert(ambiguity) {
+            if reported_ambiguities.insert(ambiguity) {
                 warn(&format!("{}:{line}: {ambiguity}", policy::printable(&name)));
             }
         }

@@ -91,7 +91,7 @@ impl<'c> Plan<'c> {
         let mut rows = Rows::new(text, columns);
         let mut batch = Batch::default();
         let mut waiting = Vec::new();
-        let mut doubts = BTreeSet::new();
+        let mut reported_ambiguities = BTreeSet::new();
         let mut skipped = BTreeSet::new();
         let bar = progress_bar("checking", text.len());
 
@@ -123,7 +123,7 @@ impl<'c> Plan<'c> {
                     continue;
                 }
                 if let Some(ambiguity) = record.ambiguity
-                    && doubts.insert(ambiguity)
+                    && reported_ambiguities.insert(ambiguity)
                 {
                     plan.warnings.add(line, ambiguity);
                 }
@@ -216,21 +216,23 @@ impl<'c> Plan<'c> {
             return Ok(());
         };
 
-        let of_record = self
+        let record_occurrence = self
             .records
             .insert(id, line, record.content_digest)
             .map_err(|ConflictingLine(first)| RowConflict::Record { first, noun })?;
 
         let account = outcome.account_id.as_ref().unwrap_or(id);
-        let of_tier =
+        let tier_occurrence =
             record.tier_digest.map(|tier_digest| self.tiers.insert(account, line, tier_digest));
-        let of_tier =
-            of_tier.transpose().map_err(|ConflictingLine(first)| RowConflict::Tier { first })?;
+        let tier_occurrence = tier_occurrence
+            .transpose()
+            .map_err(|ConflictingLine(first)| RowConflict::Tier { first })?;
 
-        let is_first_mention = of_record == Occurrence::First || of_tier == Some(Occurrence::First);
+        let is_first_mention =
+            record_occurrence == Occurrence::First || tier_occurrence == Some(Occurrence::First);
         match outcome.effect {
             Effect::Changed if is_first_mention => self.changed += 1,
-            _ if of_record == Occurrence::Duplicate => self.duplicates += 1,
+            _ if record_occurrence == Occurrence::Duplicate => self.duplicates += 1,
             Effect::Added => self.added += 1,
             _ => self.unchanged += 1,
         }

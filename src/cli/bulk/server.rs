@@ -153,10 +153,10 @@ fn classify_error(node: &AdminClient, error: AdminError) -> ServerError {
 }
 
 /// Returns a progress bar that is shown only on a terminal, and cleared when dropped.
-pub(in crate::cli) fn progress_bar(doing: &'static str, length: usize) -> ProgressBar {
+pub(in crate::cli) fn progress_bar(message: &'static str, length: usize) -> ProgressBar {
     let style = ProgressStyle::with_template("{bar:40} {percent}% · {msg}");
     let style = style.unwrap_or(ProgressStyle::default_bar());
-    let bar = ProgressBar::new(length as u64).with_style(style).with_message(doing);
+    let bar = ProgressBar::new(length as u64).with_style(style).with_message(message);
     let bar = bar.with_finish(ProgressFinish::AndClear);
     bar.tick();
     bar

@@ -101,14 +101,14 @@ impl Members {
         // running before.
         let keeps_applied_policy = self.policy == Some(PolicyMode::UnlessApplied)
             && self.release.read_revision(&self.installed)?.pods.iter().any(Pod::is_ready);
-        let mut tasks = JobState {
+        let mut job = JobState {
             may_create: is_install && self.create,
             is_policy_pending: is_install && self.policy.is_some(),
             keeps_applied_policy,
         };
 
-        let time_max = if self.is_hook() { HOOK_TIMEOUT } else { JOB_TIMEOUT };
-        retry_for(time_max, || self.reconcile(&mut tasks))
+        let timeout = if self.is_hook() { HOOK_TIMEOUT } else { JOB_TIMEOUT };
+        retry_for(timeout, || self.reconcile(&mut job))
     }
 
     fn is_hook(&self) -> bool {
@@ -116,7 +116,7 @@ impl Members {
     }
 
     /// Makes one attempt to bring the cluster in line with the ConfigMap.
-    fn reconcile(&self, tasks: &mut JobState) -> Result<(), ChartError> {
+    fn reconcile(&self, job: &mut JobState) -> Result<(), ChartError> {
         let revision = self.release.read_revision(&self.installed)?;
         if revision.pods.is_empty() {
             return Err(ChartError::Refused("the ConfigMap names no pods".to_owned()));
@@ -129,13 +129,13 @@ impl Members {
             Err(_) if revision.pods.iter().all(|pod| pod.status().is_err() && pod.is_ready()) => {
                 Ok(())
             }
-            Err(error) => return self.reconcile_without_leader(&revision, tasks, &error),
+            Err(error) => return self.reconcile_without_leader(&revision, job, &error),
         };
 
-        tasks.may_create = false;
-        if tasks.is_policy_pending {
-            reconcile_policy(&revision, tasks.keeps_applied_policy)?;
-            tasks.is_policy_pending = false;
+        job.may_create = false;
+        if job.is_policy_pending {
+            reconcile_policy(&revision, job.keeps_applied_policy)?;
+            job.is_policy_pending = false;
         }
         added
     }
@@ -143,16 +143,16 @@ impl Members {
     fn reconcile_without_leader(
         &self,
         revision: &Revision,
-        tasks: &mut JobState,
+        job: &mut JobState,
         cause: &ChartError,
     ) -> Result<(), ChartError> {
         let is_blank = revision.all_volumes_empty();
         if is_blank {
             // A new cluster starts with the pods' policy file.
-            tasks.is_policy_pending = false;
+            job.is_policy_pending = false;
         }
 
-        if tasks.may_create {
+        if job.may_create {
             return self.create_cluster(revision);
         }
         if is_blank && self.release.chart_creates {

@@ -122,9 +122,9 @@ fn prepare_revision(
     let must_leave = |stable_node_id: &u64| {
         new.pods.iter().all(|pod| pod.stable_node_id != Some(*stable_node_id))
     };
-    let vacated: Vec<u64> =
+    let retired_ids: Vec<u64> =
         old.pods.iter().filter_map(|pod| pod.stable_node_id).filter(must_leave).collect();
-    if !is_standalone && (restarts || !vacated.is_empty()) {
+    if !is_standalone && (restarts || !retired_ids.is_empty()) {
         retry_for(READY_TIMEOUT, || check_quorum(old, new, restarts))?;
     }
 
@@ -136,8 +136,8 @@ fn prepare_revision(
         retry_for(CHANGE_TIMEOUT, || policy::apply(old, &text))?;
     }
 
-    for stable_node_id in &vacated {
-        retry_for(CHANGE_TIMEOUT, || retire_node_id(old, *stable_node_id, &vacated))?;
+    for stable_node_id in &retired_ids {
+        retry_for(CHANGE_TIMEOUT, || retire_node_id(old, *stable_node_id, &retired_ids))?;
     }
     Ok(())
 }
@@ -176,13 +176,16 @@ fn keeps_quorum(ready: &[bool], staying: usize, restarts: bool) -> bool {
 
 /// Removes the members with `stable_id`, after any unreachable members in `vacated`. If the leader
 /// is itself leaving, transfers leadership and returns a retryable error.
-fn retire_node_id(old: &Revision, stable_id: u64, vacated: &[u64]) -> Result<(), ChartError> {
+fn retire_node_id(old: &Revision, stable_id: u64, retired_ids: &[u64]) -> Result<(), ChartError> {
     let (leader, status) = old.leader()?;
-    let must_leave = |node: u64| vacated.contains(&stable_node_id(node));
+    let must_leave = |node: u64| retired_ids.contains(&stable_node_id(node));
     if must_leave(status.node) {
         let mut others = status.nodes.iter().filter(|member| !must_leave(member.node));
-        let heir = others.find(|member| member.reachable && member.role == "voter");
-        leader.post("/v1/cluster/transfer", &json!({ "node": heir.map(|member| member.node) }))?;
+        let successor = others.find(|member| member.reachable && member.role == "voter");
+        leader.post(
+            "/v1/cluster/transfer",
+            &json!({ "node": successor.map(|member| member.node) }),
+        )?;
         return Err(ChartError::Retryable(format!("{} hands over the leadership", leader.name)));
     }
 

@@ -12,11 +12,11 @@ use super::error::CallError;
 pub(super) struct HttpClient(ureq::Agent);
 
 impl HttpClient {
-    pub(super) fn new(time_max: Duration) -> Self {
+    pub(super) fn new(timeout: Duration) -> Self {
         let config = ureq::Agent::config_builder()
-            .timeout_connect(Some(time_max))
-            .timeout_recv_response(Some(time_max))
-            .timeout_recv_body(Some(time_max))
+            .timeout_connect(Some(timeout))
+            .timeout_recv_response(Some(timeout))
+            .timeout_recv_body(Some(timeout))
             .proxy(None)
             .http_status_as_error(false);
         Self(config.build().into())

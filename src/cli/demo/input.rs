@@ -46,14 +46,14 @@ impl Keyboard {
         Ok(keyboard)
     }
 
-    /// Waits up to `time_max` for a signal or a piped key, then polls the terminal.
-    pub(super) fn next_event(&mut self, time_max: Duration) -> Option<InputEvent> {
+    /// Waits up to `timeout` for a signal or a piped key, then polls the terminal.
+    pub(super) fn next_event(&mut self, timeout: Duration) -> Option<InputEvent> {
         if self.launcher_pid.is_some_and(|pid| pid != std::os::unix::process::parent_id()) {
             return Some(InputEvent::Quit);
         }
 
         // An error means that the terminal was closed, and has no more keys.
-        self.events.recv_timeout(time_max).ok().or_else(|| self.poll_terminal().ok()?)
+        self.events.recv_timeout(timeout).ok().or_else(|| self.poll_terminal().ok()?)
     }
 
     /// Reads pending keys from the terminal.
@@ -75,8 +75,8 @@ impl Keyboard {
         for _ in 0..rustix::io::ioctl_fionread(&stdin)? {
             let mut key = [0];
             rustix::io::read(&stdin, &mut key)?;
-            if let Some(action) = event_for_key(key[0]) {
-                return Ok(Some(action));
+            if let Some(event) = event_for_key(key[0]) {
+                return Ok(Some(event));
             }
         }
         Ok(None)
@@ -119,15 +119,15 @@ fn event_for_key(key: u8) -> Option<InputEvent> {
 }
 
 /// Forwards keys from standard input. EOF does not end the demo, because the input may be empty.
-fn forward_piped_keys(actions: &SyncSender<InputEvent>) {
-    for action in io::stdin().lock().bytes().map_while(Result::ok).filter_map(event_for_key) {
-        let _ = actions.send(action);
+fn forward_piped_keys(events: &SyncSender<InputEvent>) {
+    for event in io::stdin().lock().bytes().map_while(Result::ok).filter_map(event_for_key) {
+        let _ = events.send(event);
     }
 }
 
 /// Spawns a thread that sends `Quit` on SIGINT or SIGTERM. Other fatal signals end the demo at
 /// once, and leave the cleanup to `orphans`.
-fn forward_signals(actions: SyncSender<InputEvent>) -> io::Result<()> {
+fn forward_signals(events: SyncSender<InputEvent>) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let context = runtime.enter();
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -141,7 +141,7 @@ fn forward_signals(actions: SyncSender<InputEvent>) -> io::Result<()> {
                 _ = terminate.recv() => {}
             }
         });
-        let _ = actions.send(InputEvent::Quit);
+        let _ = events.send(InputEvent::Quit);
     });
     Ok(())
 }

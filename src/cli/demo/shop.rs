@@ -3,7 +3,7 @@
 use crate::cli::text::pluralize;
 use crate::policy::{ExampleRequest, Policy, Source};
 
-use super::tally::{LimitNumbers, SPAN, Tally};
+use super::tally::{LimitNumbers, PEAK_WINDOW, Tally};
 
 pub(super) const POLICY: Source<'static> =
     Source { name: "shop.toml", text: include_str!("shop.toml") };
@@ -15,7 +15,7 @@ pub(super) const SEARCH: &str = "/search";
 pub(super) const ORDERS: &str = "/orders";
 
 /// The quota of the limit `rate`. Must match `shop.toml`.
-const SEARCHES_PER_SPAN: u64 = 50;
+const SEARCH_QUOTA: u64 = 50;
 
 pub(super) const PASTE_HINT: &str =
     "You may order twice a minute. Paste these into another terminal to use that up:";
@@ -28,8 +28,8 @@ pub(super) fn request(policy: &Policy, path: &str) -> Option<ExampleRequest> {
 /// counts for `plan`.
 pub(super) fn verdict(tallies: &[Tally]) -> String {
     let peak_allowed = tallies.iter().map(|tally| tally.peak_allowed).max().unwrap_or(0);
-    let state = if peak_allowed <= SEARCHES_PER_SPAN { "holds" } else { "WAS EXCEEDED" };
-    let limit = format!("The limit of {SEARCHES_PER_SPAN} in {} s {state}.", SPAN.as_secs());
+    let state = if peak_allowed <= SEARCH_QUOTA { "holds" } else { "WAS EXCEEDED" };
+    let limit = format!("The limit of {SEARCH_QUOTA} in {} s {state}.", PEAK_WINDOW.as_secs());
 
     let requests = pluralize(tallies.iter().map(|tally| tally.allowed).sum(), "request");
     match tallies.iter().find(|tally| counted_units(tally) != tally.allowed) {
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn the_verdict_shows_one_request_too_many_and_one_lost_or_double_charge() {
-        assert!(POLICY.text.contains(&format!("\"{SEARCHES_PER_SPAN}/{}s\"", SPAN.as_secs())));
+        assert!(POLICY.text.contains(&format!("\"{SEARCH_QUOTA}/{}s\"", PEAK_WINDOW.as_secs())));
         assert!(
             verdict_after(50, 50).ends_with("holds. Callers and cluster both count 50 requests.")
         );

@@ -3,7 +3,7 @@
 use crate::cli::text::{or_dash, pluralize, table};
 
 use super::nodes::{DemoNode, NodeState};
-use super::tally::{SPAN, Tally};
+use super::tally::{PEAK_WINDOW, Tally};
 
 const LIMITS_SHOWN_MAX: usize = 2;
 
@@ -40,7 +40,7 @@ pub(super) fn nodes(nodes: &[DemoNode]) -> String {
 pub(super) fn customers(tallies: &[Tally]) -> String {
     const NUMBER_COLUMNS: [usize; 3] = [1, 2, 3];
 
-    let busiest = format!("MOST IN {} S", SPAN.as_secs());
+    let busiest = format!("MOST IN {} S", PEAK_WINDOW.as_secs());
     let mut rows =
         vec![["CUSTOMER", "ALLOWED", "DENIED", &busiest, "THE CLUSTER'S COUNT"].map(String::from)];
     for tally in tallies {

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 /// The window over which `Tally::peak_allowed` is measured. Must match `rate` in `shop.toml`.
-pub(super) const SPAN: Duration = Duration::from_secs(10);
+pub(super) const PEAK_WINDOW: Duration = Duration::from_secs(10);
 
 /// The fields of a `/v1/check` response that the demo uses.
 #[derive(Default, Deserialize)]
@@ -42,11 +42,11 @@ pub(super) struct Tally {
     pub(super) inexact: u64,
     /// Requests that timed out without a decision. The cluster may have charged them.
     pub(super) unanswered: u64,
-    /// The maximum number of requests allowed within one `SPAN`.
+    /// The maximum number of requests allowed within one `PEAK_WINDOW`.
     pub(super) peak_allowed: u64,
     /// The usage in the last exact allow.
     pub(super) limits: Vec<LimitNumbers>,
-    /// When each allowed request of the last `SPAN` was first sent.
+    /// When each allowed request of the last `PEAK_WINDOW` was first sent.
     recent: VecDeque<Instant>,
 }
 
@@ -99,7 +99,7 @@ impl Tally {
         // for windows that contain both.
         let answered_at = sent_at + waited;
         self.recent.push_back(sent_at);
-        self.recent.retain(|sent_at| answered_at - *sent_at < SPAN);
+        self.recent.retain(|sent_at| answered_at - *sent_at < PEAK_WINDOW);
         self.peak_allowed = self.peak_allowed.max(self.recent.len() as u64);
     }
 }
@@ -126,7 +126,7 @@ mod tests {
                 allowed.extend(allows.then_some(sent_at..now));
             }
 
-            let within = |from| allowed.iter().filter(|call| call.start >= from && call.end < from + SPAN).count();
+            let within = |from| allowed.iter().filter(|call| call.start >= from && call.end < from + PEAK_WINDOW).count();
             let busiest = allowed.iter().map(|call| within(call.start)).max().unwrap_or(0);
             prop_assert_eq!((tally.allowed, tally.peak_allowed), (allowed.len() as u64, busiest as u64));
         }

@@ -193,10 +193,10 @@ impl<'a, const N: usize> Printer<'a, N> {
         notable.map(|(column, text)| format!("\n  {column}: {text}")).collect()
     }
 
-    /// Prints the message `nothing` if the output is a table without rows.
-    pub(super) fn finish(&self, nothing: &str) {
+    /// Prints the message `empty_message` if the output is a table without rows.
+    pub(super) fn finish(&self, empty_message: &str) {
         if self.rows == 0 && !self.args.csv && !self.args.customer.node.json {
-            print_note(nothing);
+            print_note(empty_message);
         }
     }
 }

@@ -72,7 +72,7 @@ fn attribute_as_json(handle: &Handle, slot: &AttributeSlot) -> Value {
 
 fn limit_as_json(limit: &Limit) -> Value {
     let answer = limit.share.map_or(AnswerFrom::Log, |_| AnswerFrom::Memory);
-    let left = limit
+    let unmet_reason = limit
         .unmet_share_request()
         .map(|reason| json!({ "why": reason.reason, "help": reason.help }));
     json!({
@@ -82,7 +82,7 @@ fn limit_as_json(limit: &Limit) -> Value {
         "mode": limit.mode.name(),
         "answer": answer.name(),
         "share": limit.share.map(|share| share.units),
-        "left_on_log": left,
+        "left_on_log": unmet_reason,
         "customer": limit.keys.customer_names().collect::<Vec<_>>(),
     })
 }

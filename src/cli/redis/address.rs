@@ -358,15 +358,15 @@ fn decode_text(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
-/// Sets `place`, or fails if it already holds a different value.
+/// Sets `field`, or fails if it already holds a different value.
 fn set_once<T: PartialEq>(
-    place: &mut Option<T>,
+    field: &mut Option<T>,
     value: T,
     setting: &'static str,
 ) -> Result<(), AddressError> {
-    if place.as_ref().is_some_and(|earlier| *earlier != value) {
+    if field.as_ref().is_some_and(|earlier| *earlier != value) {
         return Err(AddressError::Conflict(setting));
     }
-    *place = Some(value);
+    *field = Some(value);
     Ok(())
 }

@@ -86,17 +86,17 @@ impl Copier {
         }
 
         let mut databases = listed.unwrap_or_default();
-        let mut left_out = BTreeMap::new();
+        let mut excluded = BTreeMap::new();
         if let Some(only) = self.options.database {
             let keys = databases.remove(&only).unwrap_or(0);
-            left_out = std::mem::replace(&mut databases, BTreeMap::from([(only, keys)]));
-            left_out.retain(|_, keys| *keys > 0);
+            excluded = std::mem::replace(&mut databases, BTreeMap::from([(only, keys)]));
+            excluded.retain(|_, keys| *keys > 0);
         }
         // A server that is still loading lists no keys. Scan anyway, to get its error.
         if databases.is_empty() {
             databases.insert(0, 0);
         }
-        self.tally.servers.insert(endpoint, left_out);
+        self.tally.servers.insert(endpoint, excluded);
 
         for (database, keys) in databases {
             self.bar.set_position(0);
@@ -160,13 +160,13 @@ impl Copier {
     fn copy_keys(&mut self, sources: &mut Sources<'_>, keys: &[Key<'_>]) -> Result<(), Error> {
         let selected = self.select_keys(keys)?;
         let names: Vec<&[u8]> = selected.iter().map(|selected| selected.key.name).collect();
-        let readings = read_keys(sources.scanned, &names, SlotRole::Owner)?;
-        assert_eq!(readings.len(), selected.len(), "each key has a reading");
+        let results = read_keys(sources.scanned, &names, SlotRole::Owner)?;
+        assert_eq!(results.len(), selected.len(), "each key has a reading");
 
         let mut values = Vec::new();
         let mut misses = Vec::new();
-        for (selected, reading) in selected.into_iter().zip(readings) {
-            match reading {
+        for (selected, result) in selected.into_iter().zip(results) {
+            match result {
                 Ok(value) => values.push((selected, value)),
                 Err(read_failure) => misses.push((selected, read_failure)),
             }
@@ -237,7 +237,7 @@ impl Copier {
             {
                 thread::sleep(RETRY_DELAY);
             }
-            let reading = match (&read_failure, sources.topology) {
+            let result = match (&read_failure, sources.topology) {
                 (ReadFailure::Temporary(_), _) => {
                     read_keys(sources.scanned, &[key.name], SlotRole::Owner)?.remove(0)
                 }
@@ -255,7 +255,7 @@ impl Copier {
                 }
                 _ => break,
             };
-            read_failure = match reading {
+            read_failure = match result {
                 Ok(value) => return Ok(Ok(value)),
                 Err(read_failure) => read_failure,
             };
@@ -275,13 +275,13 @@ impl Copier {
 
     fn follow_redirection(
         &mut self,
-        others: &mut HashMap<(String, u16), Server>,
+        redirect_targets: &mut HashMap<(String, u16), Server>,
         topology: &Topology,
         key: Key<'_>,
         redirection: &Redirection,
     ) -> Result<ReadResult, Error> {
         let Redirection { host, port, role, .. } = redirection;
-        let server = match others.entry((host.clone(), *port)) {
+        let server = match redirect_targets.entry((host.clone(), *port)) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
                 let routes = topology.routes_to(host, *port, &self.dialer);

@@ -163,22 +163,22 @@ pub(super) fn read_keys(
     let mut replies = server.client.pipeline(&commands)?.into_iter();
     let read_at = Instant::now();
 
-    let mut readings = Vec::new();
+    let mut results = Vec::new();
     for (name, key_type) in names.iter().zip(types) {
-        let mut reading = key_type.and_then(|key_type| {
+        let mut result = key_type.and_then(|key_type| {
             match last_reply(replies.by_ref().take(asking.len() + TRANSACTION_COMMANDS))? {
                 Reply::TooLarge => Err(too_large(names.len())),
                 reply => parse_value(key_type, reply, read_at),
             }
         });
-        if let Ok(value) = &reading
+        if let Ok(value) = &result
             && let Some(read_failure) = check_field_expiry(server, name, value, asking)?
         {
-            reading = Err(read_failure);
+            result = Err(read_failure);
         }
-        readings.push(reading);
+        results.push(result);
     }
-    Ok(readings)
+    Ok(results)
 }
 
 /// Consumes `replies`, and returns the first error or else the last reply.
@@ -207,20 +207,20 @@ fn too_large(keys_read: usize) -> ReadFailure {
 }
 
 fn parse_value(key_type: &'static KeyType, reply: Reply, read_at: Instant) -> ReadResult {
-    let unclear =
+    let malformed =
         || ReadFailure::Failed("the reply to its transaction cannot be understood".to_owned());
     let mut texts = reply.into_texts().into_iter();
     let millis = texts.next().and_then(|text| String::from_utf8(text).ok()?.parse::<i64>().ok());
     let mut words: Vec<Vec<u8>> = texts.collect();
 
-    let time_to_live = match millis.ok_or_else(unclear)? {
+    let time_to_live = match millis.ok_or_else(malformed)? {
         _ if words.is_empty() => return Err(ReadFailure::NotFound),
         PTTL_NO_KEY => return Err(ReadFailure::NotFound),
         PTTL_NO_EXPIRY => None,
-        millis => Some(Duration::from_millis(millis.try_into().map_err(|_| unclear())?)),
+        millis => Some(Duration::from_millis(millis.try_into().map_err(|_| malformed())?)),
     };
     if !words.len().is_multiple_of(key_type.words_per_element) {
-        return Err(unclear());
+        return Err(malformed());
     }
 
     // `ZRANGE` returns the member first, but `ZADD` takes the score first.

@@ -19,13 +19,13 @@ pub(super) fn text(tally: &KeyTally, mode: CopyMode) -> String {
     };
     let mut text = format!("{verb} {}", pluralize(tally.copied, "key"));
 
-    let further_counts = [
+    let optional_counts = [
         (tally.replaced, "in place of the server's"),
         (tally.skipped_existing, "kept"),
         (tally.not_found, "expired meanwhile"),
         (failures.len() as u64, "not copied"),
     ];
-    for (keys, label) in further_counts.into_iter().filter(|(keys, _)| *keys > 0) {
+    for (keys, label) in optional_counts.into_iter().filter(|(keys, _)| *keys > 0) {
         text.push_str(&format!(" · {keys} {label}"));
     }
 

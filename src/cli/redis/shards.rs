@@ -48,8 +48,8 @@ pub(super) fn copy_cluster(copier: &mut Copier, mut topology: Topology) -> Resul
         pending.retain_mut(|PendingSlot { slot, stable_passes }| {
             let claims = &topology.claims[*slot];
             let is_scanned = claims.iter().all(|claim| !failed_masters.contains_key(&claim.node));
-            let is_still = is_scanned && *claims == after.claims[*slot];
-            *stable_passes = if is_still { *stable_passes + 1 } else { 0 };
+            let is_stable = is_scanned && *claims == after.claims[*slot];
+            *stable_passes = if is_stable { *stable_passes + 1 } else { 0 };
 
             let is_reachable = topology.covers_slot(*slot);
             let passes_needed = if is_reachable && claims.len() == 1 { 1 } else { 2 };

@@ -90,8 +90,8 @@ impl Target {
 
         let mut replies = self.pipeline_and_wait(&commands)?.into_iter();
         let refusals = lengths.into_iter().map(|length| {
-            let of_key: Vec<Reply> = replies.by_ref().take(length).collect();
-            find_refusal(&of_key)
+            let key_replies: Vec<Reply> = replies.by_ref().take(length).collect();
+            find_refusal(&key_replies)
         });
         Ok(refusals.collect())
     }
@@ -128,9 +128,9 @@ impl Target {
     /// Sends the commands, and returns their replies once no failover can undo them. The server
     /// closes the connection if a failover may have done so.
     fn pipeline_and_wait(&mut self, commands: &[Command<'_>]) -> Result<Vec<Reply>, Error> {
-        let of_target = |error: Error| Error::Target(error.into());
-        let replies = self.0.pipeline(commands).map_err(of_target)?;
-        self.0.call(&[b"WAIT", b"1", b"0"]).map_err(of_target)?;
+        let target_error = |error: Error| Error::Target(error.into());
+        let replies = self.0.pipeline(commands).map_err(target_error)?;
+        self.0.call(&[b"WAIT", b"1", b"0"]).map_err(target_error)?;
         Ok(replies)
     }
 }

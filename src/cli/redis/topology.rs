@@ -234,10 +234,10 @@ fn query_node(
 /// Returns the server's own entry in `CLUSTER NODES`, and the other entries.
 fn read_nodes(client: &mut Client) -> Result<(Node, Vec<Node>), Error> {
     let text = client.call(&[b"CLUSTER", b"NODES"])?.into_strings().concat();
-    let unclear = || client.unsuitable_error("its reply to CLUSTER NODES cannot be understood");
+    let malformed = || client.unsuitable_error("its reply to CLUSTER NODES cannot be understood");
     let lines = text.lines().filter(|line| !line.is_empty());
-    let mut nodes = lines.map(Node::parse).collect::<Option<Vec<_>>>().ok_or_else(unclear)?;
-    let myself = nodes.iter().position(|node| node.is_myself).ok_or_else(unclear)?;
+    let mut nodes = lines.map(Node::parse).collect::<Option<Vec<_>>>().ok_or_else(malformed)?;
+    let myself = nodes.iter().position(|node| node.is_myself).ok_or_else(malformed)?;
     Ok((nodes.remove(myself), nodes))
 }
 

@@ -68,9 +68,9 @@ fn customer_assumptions(policy_run: &PolicyRun<'_>) -> Vec<String> {
         ));
     }
 
-    let (_, unfit) = policy_run.customers.overrides.incompatible();
-    let unfit = unfit.filter(|stored| stored.record.api == policy_run.handle.api());
-    for limit in BTreeSet::from_iter(unfit.map(|stored| stored.record.limit)) {
+    let (_, incompatible) = policy_run.customers.overrides.incompatible();
+    let incompatible = incompatible.filter(|stored| stored.record.api == policy_run.handle.api());
+    for limit in BTreeSet::from_iter(incompatible.map(|stored| stored.record.limit)) {
         notes.push(format!("Some overrides of `{limit}` do not fit the policy, and are left out."));
     }
     notes

@@ -30,7 +30,7 @@ const SWEEP_CHECKS: u64 = 4096;
 
 /// A logged request, resolved to charges.
 #[derive(Clone, Copy)]
-pub(super) struct Call<'c> {
+pub(super) struct ResolvedRequest<'c> {
     pub(super) charges: &'c [Charge],
     /// In nanoseconds.
     pub(super) duration: u64,
@@ -92,14 +92,9 @@ impl Counters {
 
     fn apply(&mut self, command: Command, charges: &[Charge]) -> Result<Outcome, ReplayError> {
         let operands = Operands { charges, ..Operands::default() };
-        let mut decision_clock = DecisionClock::at(self.now());
-        match self.state.apply(
-            command,
-            operands,
-            &self.table.pin(),
-            &mut decision_clock,
-            &mut self.details,
-        ) {
+        let mut clock = DecisionClock::at(self.now());
+        match self.state.apply(command, operands, &self.table.pin(), &mut clock, &mut self.details)
+        {
             Outcome::Refused(refusal) => Err(ReplayError::Refused(refusal)),
             outcome => Ok(outcome),
         }
@@ -112,8 +107,12 @@ impl Counters {
         }
     }
 
-    /// Completes the requests that have ended by `time`, then decides `call`.
-    pub(super) fn check(&mut self, time: u64, call: &Call<'_>) -> Result<Decision, ReplayError> {
+    /// Completes the requests that have ended by `time`, then decides `resolved_request`.
+    pub(super) fn check(
+        &mut self,
+        time: u64,
+        resolved_request: &ResolvedRequest<'_>,
+    ) -> Result<Decision, ReplayError> {
         self.complete_requests(time)?;
         self.advance_to(time);
 
@@ -123,19 +122,19 @@ impl Counters {
             self.state.sweep(&mut self.cursor, || now);
         }
 
-        let check = Command::Check { charges: call.charges.len() as u16, id: None };
-        let decision = match self.apply(check, call.charges)? {
+        let check = Command::Check { charges: resolved_request.charges.len() as u16, id: None };
+        let decision = match self.apply(check, resolved_request.charges)? {
             Outcome::Decided(decision) => decision,
             _ => Decision::plain(Verdict::Deny, None, self.now()),
         };
 
         let permit = decision.permit.map(|permit| permit.id);
-        let has_work_at_end = permit.is_some() || !call.report.is_empty();
+        let has_work_at_end = permit.is_some() || !resolved_request.report.is_empty();
         if decision.verdict == Verdict::Allow && has_work_at_end {
-            let end = self.time + decision.delay.get() + call.duration;
+            let end = self.time + decision.delay.get() + resolved_request.duration;
             self.in_flight.insert(
                 (end, self.checks),
-                InFlightRequest { permit, report: call.report.to_vec() },
+                InFlightRequest { permit, report: resolved_request.report.to_vec() },
             );
         }
         Ok(decision)

@@ -130,7 +130,7 @@ fn values(log: &Log, handle: &Handle, entry: &Entry<'_>) -> Map<String, Value> {
     fields.insert("start".to_owned(), format_time(UtcTime::from_nanos(entry.start)).into());
     fields.insert("duration_ms".to_owned(), entry.duration.map(|nanos| nanos as f64 / 1e6).into());
 
-    for (wanted_value, value) in log.wanted.iter().zip(entry.values()) {
+    for (wanted_value, value) in log.extracted_fields.iter().zip(entry.values()) {
         let text = value.filter(|value| !value.is_empty()).map(String::from_utf8_lossy);
         if text.is_none() && wanted_value.name == REQUESTS {
             continue;

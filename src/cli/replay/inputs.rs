@@ -61,8 +61,8 @@ pub(super) fn read(
     }
 
     let has_trusted_proxies = !arguments.trusted.is_empty();
-    let Options { wanted, headers, .. } = options;
-    let log = Log { files, wanted, headers, sorted, stats, has_trusted_proxies };
+    let Options { wanted: extracted_fields, headers, .. } = options;
+    let log = Log { files, extracted_fields, headers, sorted, stats, has_trusted_proxies };
     for line in input_summary::formats(&log) {
         warn(&line);
     }

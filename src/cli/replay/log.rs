@@ -5,7 +5,7 @@ use crate::access_log::{Entry, ReadStats, SortedEntries, WantedValue};
 /// The name that stands for a request's duration in lists of attribute names.
 pub(super) const DURATION: &str = "duration";
 
-// The field indexes of `access_log::BASE_VALUES`, which come first in `Log::wanted`.
+// The field indexes of `access_log::BASE_VALUES`, which come first in `Log::extracted_fields`.
 pub(super) const METHOD: usize = 0;
 pub(super) const PATH: usize = 1;
 pub(super) const STATUS: usize = 2;
@@ -16,7 +16,7 @@ pub(super) struct Log {
     /// Display names, indexed by `Entry::source`.
     pub(super) files: Vec<String>,
     /// The values extracted from each line. A *field index* is a position in this list.
-    pub(super) wanted: Vec<WantedValue>,
+    pub(super) extracted_fields: Vec<WantedValue>,
     /// The attributes that come from headers, as `(attribute, header)`.
     pub(super) headers: Vec<(String, String)>,
     pub(super) sorted: SortedEntries,
@@ -42,12 +42,12 @@ pub(super) struct EstimatedStarts {
 
 impl Log {
     pub(super) fn attribute_indexes(&self, name: &str) -> impl Iterator<Item = usize> {
-        self.indexes(name).filter(|index| !self.wanted[*index].is_amount)
+        self.indexes(name).filter(|index| !self.extracted_fields[*index].is_amount)
     }
 
     /// Returns the indexes of the fields that add up to a meter, as in `tokens=input+output`.
     pub(super) fn meter_indexes(&self, name: &str) -> impl Iterator<Item = usize> {
-        self.indexes(name).filter(|index| self.wanted[*index].is_amount)
+        self.indexes(name).filter(|index| self.extracted_fields[*index].is_amount)
     }
 
     /// Returns whether any request has the attribute.
@@ -61,7 +61,8 @@ impl Log {
     }
 
     fn indexes(&self, name: &str) -> impl Iterator<Item = usize> {
-        (0..self.wanted.len()).filter(move |index| self.wanted[*index].name == name)
+        (0..self.extracted_fields.len())
+            .filter(move |index| self.extracted_fields[*index].name == name)
     }
 
     fn has_all(&self, indexes: impl Iterator<Item = usize>) -> bool {
@@ -72,7 +73,7 @@ impl Log {
 
 impl<'l> LoggedRequest<'l> {
     pub(super) fn new(log: &Log, entry: Entry<'l>, estimated_starts: EstimatedStarts) -> Self {
-        let mut fields = Vec::with_capacity(log.wanted.len());
+        let mut fields = Vec::with_capacity(log.extracted_fields.len());
         fields.extend(entry.values());
         Self { entry, fields, estimated_starts }
     }

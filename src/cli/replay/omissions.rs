@@ -34,7 +34,7 @@ impl Omission {
 }
 
 /// Returns whether the attribute comes from identity records rather than from the request.
-fn is_recorded(handle: &Handle, name: &str) -> bool {
+fn comes_from_identities(handle: &Handle, name: &str) -> bool {
     let has_identities = handle.identities().next().is_some();
     let follows_from_key = has_identities && ["account", "tier"].contains(&name);
     follows_from_key || handle.account_attributes().any(|known| known == name)
@@ -48,7 +48,7 @@ fn is_keyed_by(limit: &Limit, name: &str) -> bool {
 
 pub(super) fn find(policy_run: &PolicyRun<'_>, log: &Log) -> Vec<Omission> {
     let handle = policy_run.handle;
-    let reached = ReachedLimits::from_trial(policy_run);
+    let reached = ReachedLimits::from_run(policy_run);
 
     let mut omissions: Vec<Omission> = policy_run
         .missing_attributes()
@@ -93,7 +93,7 @@ pub(super) fn find(policy_run: &PolicyRun<'_>, log: &Log) -> Vec<Omission> {
 struct ReachedLimits(BTreeSet<String>);
 
 impl ReachedLimits {
-    fn from_trial(policy_run: &PolicyRun<'_>) -> Self {
+    fn from_run(policy_run: &PolicyRun<'_>) -> Self {
         let counts = policy_run.tally.customers.iter().flat_map(|customer| &customer.causes);
         let causes: BTreeSet<DenialCause> = counts.map(|counts| counts.cause).collect();
         Self(causes.into_iter().map(|cause| policy_run.cause_name(cause)).collect())
@@ -107,7 +107,7 @@ impl ReachedLimits {
 }
 
 fn omitted_attribute(policy_run: &PolicyRun<'_>, reached: &ReachedLimits, name: &str) -> Omission {
-    let effect = if is_recorded(policy_run.handle, name) {
+    let effect = if comes_from_identities(policy_run.handle, name) {
         "It has its default, if there is one. --identities or --backup give each key its own."
     } else {
         "Conditions and rules see requests without it."
@@ -128,10 +128,10 @@ fn needs_attribute(
     limit: &Limit,
     name: &str,
 ) -> bool {
-    let is_missed = reached.is_unreached(limit);
-    let for_key = is_keyed_by(limit, name) && is_missed;
-    let for_condition =
-        policy_run.handle.slots().is_in_condition(limit, name) && (name == "status" || is_missed);
+    let is_unreached = reached.is_unreached(limit);
+    let for_key = is_keyed_by(limit, name) && is_unreached;
+    let for_condition = policy_run.handle.slots().is_in_condition(limit, name)
+        && (name == "status" || is_unreached);
 
     // If the limit's key does not explain why it was skipped, any missing attribute may be the
     // cause.
@@ -163,7 +163,7 @@ fn field_for(handle: &Handle, missing: &str) -> Option<String> {
     match handle.slot(missing).and_then(|slot| handle.slots().origin(slot)) {
         Some(Origin::Query(_)) => None,
         Some(origin) => Some(origin.carrier().unwrap_or(missing).to_owned()),
-        None if is_recorded(handle, missing) => None,
+        None if comes_from_identities(handle, missing) => None,
         None => Some(missing.to_owned()),
     }
 }

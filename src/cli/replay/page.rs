@@ -97,22 +97,23 @@ fn timeline_bar(TimelineStep { from, allowed, denied }: &TimelineStep) -> Bar {
 
 /// Renders a histogram of the customers' peaks, with the current quota marked. Heights are
 /// logarithmic, so that the few heaviest customers stay visible.
-fn distribution(found: &Suggestion) -> Markup {
-    let height =
-        |customers: usize| (customers as f64).ln_1p() * 100.0 / (found.customers as f64).ln_1p();
-    let last = found.distribution.len() - 1;
+fn distribution(suggestion: &Suggestion) -> Markup {
+    let height = |customers: usize| {
+        (customers as f64).ln_1p() * 100.0 / (suggestion.customers as f64).ln_1p()
+    };
+    let last = suggestion.distribution.len() - 1;
     html! {
         section .card {
             div .heading {
-                h2 { (found.limit) @if let Some(tier) = &found.tier { " " span .tag { (tier) } } }
-                span .muted { "Peaks of " (pluralize(found.customers as u64, "customer")) }
+                h2 { (suggestion.limit) @if let Some(tier) = &suggestion.tier { " " span .tag { (tier) } } }
+                span .muted { "Peaks of " (pluralize(suggestion.customers as u64, "customer")) }
             }
             ol .distribution {
-                @for (index, range) in found.distribution.iter().enumerate() {
+                @for (index, range) in suggestion.distribution.iter().enumerate() {
                     @let PeakRange { end, customers } = range;
-                    @let is_limit = *end == found.units;
-                    li .(if *end > found.units { "bad" } else { "good" }) .limit[is_limit] {
-                        @if is_limit { em .left[index * 2 > last] { (found.quota) } }
+                    @let is_limit = *end == suggestion.units;
+                    li .(if *end > suggestion.units { "bad" } else { "good" }) .limit[is_limit] {
+                        @if is_limit { em .left[index * 2 > last] { (suggestion.quota) } }
                         span { @if *customers > 0 { (thousands(*customers as u64)) } }
                         div style=(format!("height: {:.0}px", height(*customers))) {}
                         small { @if *customers > 0 || index < last { "≤" (format_compact(*end)) } }
@@ -121,7 +122,7 @@ fn distribution(found: &Suggestion) -> Markup {
             }
             p .muted.caption {
                 "The most that each has needed, on logarithmic scales. "
-                strong { (found.nobody.quota) } " denies nobody."
+                strong { (suggestion.nobody.quota) } " denies nobody."
             }
         }
     }

@@ -14,7 +14,7 @@ use crate::engine::time::Nanos;
 use crate::policy::{Handle, Limit};
 
 use super::ReplayError;
-use super::counters::{Call, Counters};
+use super::counters::{Counters, ResolvedRequest};
 
 /// The capacity of the cache of widened quotas.
 const WIDENED_MAX: usize = 64;
@@ -147,55 +147,60 @@ impl Peaks {
         widest
     }
 
-    /// Charges `call` to the widened counters and updates the peaks. `owners` is parallel to
+    /// Charges `resolved_request` to the widened counters and updates the peaks. `owners` is parallel to
     /// `call.charges`.
     pub(super) fn record(
         &mut self,
         handle: &Handle,
         time: u64,
-        call: &Call<'_>,
+        resolved_request: &ResolvedRequest<'_>,
         owners: &[ChargeOwner<'_>],
     ) -> Result<(), ReplayError> {
-        self.widen_call(call);
-        let widened = Call { charges: &self.charges, report: &self.report, ..*call };
+        self.widen_call(resolved_request);
+        let widened =
+            ResolvedRequest { charges: &self.charges, report: &self.report, ..*resolved_request };
         self.counters.check(time, &widened)?;
 
         for index in 0..self.charges.len() {
-            let needed = self.required_quota(index, call)?;
+            let needed = self.required_quota(index, resolved_request)?;
             let position = self.positions[index];
             let owner = &owners[position];
             let Some(customer) = owner.customer else { continue };
 
             let limit = &handle.limits()[usize::from(owner.limit)];
-            let cohort = self.cohort_mut(limit, owner, &call.charges[position].quota);
+            let cohort = self.cohort_mut(limit, owner, &resolved_request.charges[position].quota);
             let peak = cohort.peaks.entry(customer).or_default();
             *peak = needed.max(*peak);
         }
         Ok(())
     }
 
-    fn widen_call(&mut self, call: &Call<'_>) {
+    fn widen_call(&mut self, resolved_request: &ResolvedRequest<'_>) {
         self.charges.clear();
         self.positions.clear();
         self.report.clear();
 
-        for (position, charge) in call.charges.iter().enumerate() {
+        for (position, charge) in resolved_request.charges.iter().enumerate() {
             if let Some(widest) = self.widen(charge) {
                 self.charges.push(widest);
                 self.positions.push(position);
             }
         }
-        for charge in call.report {
+        for charge in resolved_request.report {
             let widest = self.widen(charge);
             self.report.extend(widest);
         }
     }
 
     /// Returns the smallest quota under which the widened charge at `index` would have passed.
-    fn required_quota(&mut self, index: usize, call: &Call<'_>) -> Result<u64, ReplayError> {
-        let charge = &call.charges[self.positions[index]];
-        let read_result = self.counters.readings()[index];
-        let used = UNITS_MAX - read_result.remaining();
+    fn required_quota(
+        &mut self,
+        index: usize,
+        resolved_request: &ResolvedRequest<'_>,
+    ) -> Result<u64, ReplayError> {
+        let charge = &resolved_request.charges[self.positions[index]];
+        let reading = self.counters.readings()[index];
+        let used = UNITS_MAX - reading.remaining();
 
         // Taking the last unit starts a lockout, so such a limit needs one spare unit.
         let is_lockout =
@@ -203,8 +208,8 @@ impl Peaks {
         let spare = u64::from(is_lockout);
 
         Ok(match charge.on {
-            _ if read_result.cost == 0 => 0,
-            ChargeOn::Report => used + read_result.cost,
+            _ if reading.cost == 0 => 0,
+            ChargeOn::Report => used + reading.cost,
             ChargeOn::Retroactive => used.saturating_sub(charge.cost) + 1,
             ChargeOn::Delay(max_delay) => self
                 .counters
@@ -276,10 +281,10 @@ impl Cohort {
         }
     }
 
-    /// Returns the smallest quota that at most `touched_max` customers exceed. `peaks` must be
-    /// sorted and longer than `touched_max`.
-    fn smallest_quota(&self, limit: &Limit, peaks: &[u64], touched_max: usize) -> SuggestedQuota {
-        let units = peaks[peaks.len() - 1 - touched_max].clamp(1, UNITS_MAX);
+    /// Returns the smallest quota that at most `affected_max` customers exceed. `peaks` must be
+    /// sorted and longer than `affected_max`.
+    fn smallest_quota(&self, limit: &Limit, peaks: &[u64], affected_max: usize) -> SuggestedQuota {
+        let units = peaks[peaks.len() - 1 - affected_max].clamp(1, UNITS_MAX);
         let text = match self.quota {
             // Keep the rate as the policy spells it.
             Quota::Bucket(_) => {

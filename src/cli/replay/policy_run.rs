@@ -15,7 +15,7 @@ use crate::policy::{
 };
 
 use super::ReplayError;
-use super::counters::{Call, Counters};
+use super::counters::{Counters, ResolvedRequest};
 use super::customers::Customers;
 use super::incomplete::IncompleteRequests;
 use super::log::{IP, Log, LoggedRequest, METHOD, PATH};
@@ -156,13 +156,13 @@ impl<'p> PolicyRun<'p> {
         }
 
         let request = Request { values: &values, costs: &costs };
-        let denial = self.handle.slots().with_attributes(&request, |answered| {
-            let resolved = self.resolve(answered, logged);
-            if let Some(missing) = self.missing_field(&resolved, answered, logged) {
+        let denial = self.handle.slots().with_attributes(&request, |finished_request| {
+            let resolved = self.resolve(finished_request, logged);
+            if let Some(missing) = self.missing_field(&resolved, finished_request, logged) {
                 self.incomplete.record(missing);
             }
-            self.record_coverage(&resolved, answered, logged);
-            self.count(resolved, answered, logged)
+            self.record_coverage(&resolved, finished_request, logged);
+            self.count(resolved, finished_request, logged)
         })?;
 
         self.buffers.costs = costs;
@@ -217,16 +217,16 @@ impl<'p> PolicyRun<'p> {
     /// Resolves the request's check, and its report if the API counts reports, into `buffers`.
     fn resolve(
         &mut self,
-        answered: &Request<'_>,
+        finished_request: &Request<'_>,
         logged: &LoggedRequest<'_>,
     ) -> Result<Resolved, ResolveError> {
         let handle = self.handle;
         let start = logged.entry.start;
         let has_reports = handle.counts_reports();
         let resolved = if has_reports {
-            self.resolve_before_response(answered, start)?
+            self.resolve_before_response(finished_request, start)?
         } else {
-            self.resolve_check(answered, start)?
+            self.resolve_check(finished_request, start)?
         };
 
         let Buffers { scratch, charges, limits, report_charges, report_limits, .. } =
@@ -241,7 +241,7 @@ impl<'p> PolicyRun<'p> {
             // charges nothing.
             let _ = handle.resolve_report(
                 None,
-                answered,
+                finished_request,
                 &context,
                 scratch,
                 report_charges,
@@ -254,15 +254,15 @@ impl<'p> PolicyRun<'p> {
     /// Resolves the check without the status and the costs that only the response reveals.
     fn resolve_before_response(
         &mut self,
-        answered: &Request<'_>,
+        finished_request: &Request<'_>,
         start: u64,
     ) -> Result<Resolved, ResolveError> {
-        let mut values = answered.values.to_vec();
+        let mut values = finished_request.values.to_vec();
         if let Some(slot) = self.handle.slot("status") {
             values[slot] = None;
         }
 
-        let mut costs = answered.costs.to_vec();
+        let mut costs = finished_request.costs.to_vec();
         for &meter in &self.sources.reported_meters {
             costs[meter] = default_cost(&self.handle.meters()[meter]);
         }
@@ -364,14 +364,15 @@ impl<'p> PolicyRun<'p> {
 
         let Buffers { charges, limits, report_charges, customers, .. } = &self.buffers;
         let start = logged.entry.start;
-        let call = Call { charges, duration: logged.duration(), report: report_charges };
-        let mut decision = self.counters.check(start, &call)?;
-        let read_results = self.counters.readings();
+        let resolved_request =
+            ResolvedRequest { charges, duration: logged.duration(), report: report_charges };
+        let mut decision = self.counters.check(start, &resolved_request)?;
+        let readings = self.counters.readings();
         if let Some(range) = &mut self.range {
-            range.check(logged.estimated_starts, &call, decision.verdict)?;
+            range.check(logged.estimated_starts, &resolved_request, decision.verdict)?;
         }
         if resolved.has_zero_cost {
-            self.handle.limits().mark_zero_cost_allowed(limits, &mut decision, read_results);
+            self.handle.limits().mark_zero_cost_allowed(limits, &mut decision, readings);
         }
 
         if decision.verdict == Verdict::Allow && decision.delay.get() > 0 {
@@ -379,10 +380,10 @@ impl<'p> PolicyRun<'p> {
         }
 
         let denying = decision.binding.filter(|_| decision.verdict == Verdict::Deny);
-        for (index, read_result) in read_results.iter().enumerate() {
-            let request_outcome = match read_result.effect {
+        for (index, reading) in readings.iter().enumerate() {
+            let request_outcome = match reading.effect {
                 _ if denying == Some(index) => RequestOutcome::Denied,
-                Effect::Shadow if !read_result.fits => RequestOutcome::WouldBeDenied,
+                Effect::Shadow if !reading.fits => RequestOutcome::WouldBeDenied,
                 Effect::Standby => continue,
                 _ => RequestOutcome::Counted,
             };
@@ -444,18 +445,20 @@ impl<'p> PolicyRun<'p> {
         let mut owners = Vec::with_capacity(charges.len());
         for (index, charge) in charges.iter().enumerate() {
             let limit = &self.handle.limits()[usize::from(limits[index])];
-            let has_usual_quota = !self.handle.is_overridden(limit, charge.key, request, &context);
+            let has_default_quota =
+                !self.handle.is_overridden(limit, charge.key, request, &context);
             // A limit that is not per customer has one shared counter, and so one peak.
             let customer = if limit.keys.is_per_customer() { customers[index] } else { 0 };
             owners.push(ChargeOwner {
                 limit: limits[index],
                 tier: self.handle.tier_name(resolved),
-                customer: has_usual_quota.then_some(customer),
+                customer: has_default_quota.then_some(customer),
             });
         }
 
-        let call = Call { charges, duration: logged.duration(), report: report_charges };
-        peaks.record(self.handle, logged.entry.start, &call, &owners)
+        let resolved_request =
+            ResolvedRequest { charges, duration: logged.duration(), report: report_charges };
+        peaks.record(self.handle, logged.entry.start, &resolved_request, &owners)
     }
 }
 

@@ -10,7 +10,7 @@ use crate::engine::decision::Verdict;
 use crate::engine::time::SECOND;
 
 use super::ReplayError;
-use super::counters::{Call, Counters};
+use super::counters::{Counters, ResolvedRequest};
 use super::log::{EstimatedStarts, Log};
 
 pub(super) struct DenialRange {
@@ -27,8 +27,12 @@ struct Estimate {
 }
 
 impl Estimate {
-    fn check(&mut self, start: u64, call: &Call<'_>) -> Result<(), ReplayError> {
-        if self.counters.check(start, call)?.verdict == Verdict::Deny {
+    fn check(
+        &mut self,
+        start: u64,
+        resolved_request: &ResolvedRequest<'_>,
+    ) -> Result<(), ReplayError> {
+        if self.counters.check(start, resolved_request)?.verdict == Verdict::Deny {
             self.denied += 1;
         }
         Ok(())
@@ -49,16 +53,16 @@ impl DenialRange {
         self.clustered.counters.prefetch(charges);
     }
 
-    /// Decides `call` at both estimated starts. `verdict` is the result at the logged start.
+    /// Decides `resolved_request` at both estimated starts. `verdict` is the result at the logged start.
     pub(super) fn check(
         &mut self,
         starts: EstimatedStarts,
-        call: &Call<'_>,
+        resolved_request: &ResolvedRequest<'_>,
         verdict: Verdict,
     ) -> Result<(), ReplayError> {
         self.denied += u64::from(verdict == Verdict::Deny);
-        self.spread.check(starts.spread, call)?;
-        self.clustered.check(starts.clustered, call)
+        self.spread.check(starts.spread, resolved_request)?;
+        self.clustered.check(starts.clustered, resolved_request)
     }
 
     /// Returns the lowest and highest total of denials, or `None` if they are equal. `all_denied`
@@ -101,8 +105,7 @@ impl<'s> StartEstimator<'s> {
         self.index += 1;
 
         // Requests in an even second move to its end, next to those of the following second.
-        let is_even =
-            entry.start.checked_div(resolution_secs).is_some_and(|grains| grains % 2 == 0);
+        let is_even = entry.start.checked_div(resolution_secs).is_some_and(|ticks| ticks % 2 == 0);
         Ok(EstimatedStarts {
             spread: entry.start + offset as u64,
             clustered: if is_even { entry.start + resolution_secs - 1 } else { entry.start },

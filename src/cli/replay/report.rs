@@ -140,7 +140,7 @@ impl Report {
         shows_suggestions: bool,
     ) -> Self {
         let policy_run = &policy_runs[0];
-        let old_trial = policy_runs.get(1);
+        let old_run = policy_runs.get(1);
         let tally = &policy_run.tally;
         let stats = &log.stats;
         let (omissions, advice) = omissions_and_advice(log, policy_runs);
@@ -163,16 +163,16 @@ impl Report {
             api: policy_run.handle.api().to_owned(),
             from: time(first),
             to: time(last),
-            against: old_trial.map(|old| BaselineComparison {
+            against: old_run.map(|old| BaselineComparison {
                 allowed: stats.requests - old.tally.denied,
                 denied: old.tally.denied,
                 newly_denied: decision_diff.newly_denied,
                 newly_allowed: decision_diff.newly_allowed,
             }),
-            limits: rows::causes(policy_run, old_trial),
+            limits: rows::causes(policy_run, old_run),
             never_applied: never_applied(policy_runs),
-            denied_customers: rows::customers(policy_run, old_trial),
-            uncovered_endpoints: rows::endpoints(policy_run, old_trial),
+            denied_customers: rows::customers(policy_run, old_run),
+            uncovered_endpoints: rows::endpoints(policy_run, old_run),
             step_seconds: tally.step / SECOND,
             timeline: timeline(tally),
             suggestions: policy_run.suggestions(),

@@ -57,14 +57,11 @@ pub(super) struct EndpointRow {
 }
 
 /// Returns a row for each limit and each other cause of a denial, sorted by name.
-pub(super) fn causes(
-    policy_run: &PolicyRun<'_>,
-    old_trial: Option<&PolicyRun<'_>>,
-) -> Vec<CauseRow> {
+pub(super) fn causes(policy_run: &PolicyRun<'_>, old_run: Option<&PolicyRun<'_>>) -> Vec<CauseRow> {
     let rows = causes_by_name(policy_run);
-    let Some(old_trial) = old_trial else { return rows.into_values().collect() };
+    let Some(old_run) = old_run else { return rows.into_values().collect() };
 
-    let mut old_rows = causes_by_name(old_trial);
+    let mut old_rows = causes_by_name(old_run);
     let mut changed = BTreeMap::new();
     for (name, row) in rows {
         let old = old_rows.remove(&name).unwrap_or_default();
@@ -84,10 +81,10 @@ pub(super) fn causes(
 /// Returns the affected customers, with the most denials or the largest change first.
 pub(super) fn customers(
     policy_run: &PolicyRun<'_>,
-    old_trial: Option<&PolicyRun<'_>>,
+    old_run: Option<&PolicyRun<'_>>,
 ) -> Vec<CustomerRow> {
-    let mut rows = match old_trial {
-        Some(old_trial) => changed_customers(policy_run, old_trial),
+    let mut rows = match old_run {
+        Some(old_run) => changed_customers(policy_run, old_run),
         None => affected_customers(policy_run).into_values().collect(),
     };
     rows.sort_by_key(|row| {
@@ -101,9 +98,9 @@ pub(super) fn customers(
 /// requests uncovered.
 pub(super) fn endpoints(
     policy_run: &PolicyRun<'_>,
-    old_trial: Option<&PolicyRun<'_>>,
+    old_run: Option<&PolicyRun<'_>>,
 ) -> Vec<EndpointRow> {
-    if old_trial.is_some_and(|old| old.tally.uncovered == policy_run.tally.uncovered) {
+    if old_run.is_some_and(|old| old.tally.uncovered == policy_run.tally.uncovered) {
         return Vec::new();
     }
 
@@ -144,8 +141,8 @@ fn causes_by_name(policy_run: &PolicyRun<'_>) -> BTreeMap<String, CauseRow> {
     by_name
 }
 
-fn changed_customers(policy_run: &PolicyRun<'_>, old_trial: &PolicyRun<'_>) -> Vec<CustomerRow> {
-    let mut old_rows = affected_customers(old_trial);
+fn changed_customers(policy_run: &PolicyRun<'_>, old_run: &PolicyRun<'_>) -> Vec<CustomerRow> {
+    let mut old_rows = affected_customers(old_run);
     let mut changed = BTreeMap::new();
     for (name, row) in affected_customers(policy_run) {
         let old = old_rows.remove(name).unwrap_or_default();

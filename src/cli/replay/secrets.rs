@@ -3,7 +3,7 @@
 use crate::policy::{Handle, Origin};
 
 /// Values of up to this many characters are shown in full.
-const SECRET_CHARS_MAX: usize = 15;
+const UNREDACTED_CHARS_MAX: usize = 15;
 
 /// An attribute is treated as secret if its name contains one of these.
 const SECRET_WORDS: [&str; 7] =
@@ -15,13 +15,13 @@ const END_CHARS: usize = 4;
 
 /// Shortens a long secret to its first and last characters, which are enough to recognize it.
 pub(super) fn redact(handle: &Handle, attribute: &str, value: String) -> String {
-    let letters: Vec<char> = value.chars().collect();
-    if letters.len() <= SECRET_CHARS_MAX || !is_secret(handle, attribute) {
+    let chars: Vec<char> = value.chars().collect();
+    if chars.len() <= UNREDACTED_CHARS_MAX || !is_secret(handle, attribute) {
         return value;
     }
 
-    let start = &letters[..START_CHARS];
-    let end = &letters[letters.len() - END_CHARS..];
+    let start = &chars[..START_CHARS];
+    let end = &chars[chars.len() - END_CHARS..];
     start.iter().chain(&['…']).chain(end).collect()
 }
 

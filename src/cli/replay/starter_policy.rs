@@ -51,9 +51,10 @@ pub(super) fn generate(
     let suggestions = policy_runs[0].suggestions();
 
     let mut candidates = RATES.iter().zip(&suggestions);
-    let lowest =
-        candidates.clone().find(|(rate, found)| found.nobody.units <= *rate * REFILL_SECONDS_MAX);
-    let Some((rate, found)) = lowest.or(candidates.next_back()) else {
+    let lowest = candidates
+        .clone()
+        .find(|(rate, suggestion)| suggestion.nobody.units <= *rate * REFILL_SECONDS_MAX);
+    let Some((rate, suggestion)) = lowest.or(candidates.next_back()) else {
         let missing: Vec<String> = policy_runs[0].missing_attributes().map(str::to_owned).collect();
         let mut lines = advice::config_lines(log, &missing);
         lines.extend(warnings::hints(&log.files, stats));
@@ -61,10 +62,10 @@ pub(super) fn generate(
         return Err(ReplayError::NoCustomers { attributes: per.join("` and `"), advice });
     };
 
-    Ok(policy_text(api, per, *rate, found, log))
+    Ok(policy_text(api, per, *rate, suggestion, log))
 }
 
-fn policy_text(api: &str, per: &[String], rate: u64, found: &Suggestion, log: &Log) -> String {
+fn policy_text(api: &str, per: &[String], rate: u64, suggestion: &Suggestion, log: &Log) -> String {
     let stats = &log.stats;
     let (first, last) = stats.time_range.unwrap_or_default();
     let first = format_time(UtcTime::from_nanos(first));
@@ -72,11 +73,11 @@ fn policy_text(api: &str, per: &[String], rate: u64, found: &Suggestion, log: &L
     let mut text = format!(
         "# From {} of {}, {first} to {last}.\n{}# This would have denied nobody.\n",
         pluralize(stats.requests, "request"),
-        pluralize(found.customers as u64, "customer"),
+        pluralize(suggestion.customers as u64, "customer"),
         policy_header(api)
     );
 
-    let smaller_bursts = [&found.one_in_1000, &found.one_in_100];
+    let smaller_bursts = [&suggestion.one_in_1000, &suggestion.one_in_100];
     for choice in smaller_bursts.into_iter().filter(|choice| choice.customers > 0) {
         text += &format!(
             "# A burst of {} would have touched {}.\n",
@@ -86,7 +87,7 @@ fn policy_text(api: &str, per: &[String], rate: u64, found: &Suggestion, log: &L
     }
 
     let per = serde_json::json!(per);
-    let burst = found.nobody.units;
+    let burst = suggestion.nobody.units;
     text += &format!(
         "requests = {{ per = {per}, bucket = \"{rate}/s burst {burst}\", missing = \"skip\" }}\n"
     );

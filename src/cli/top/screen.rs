@@ -77,8 +77,8 @@ pub(super) struct Screen {
 impl Screen {
     /// Renders all tabs as plain text, for output that is not a terminal.
     pub(super) fn as_text(&self) -> String {
-        let rates = CHART_SERIES.map(|ChartSeries { name, rate: rate_in, .. }| {
-            format!("{} {name}/s", rate(rate_in(&self.report.rates)))
+        let rates = CHART_SERIES.map(|ChartSeries { name, rate: rate_of, .. }| {
+            format!("{} {name}/s", rate(rate_of(&self.report.rates)))
         });
         let head = [self.title(), rates.join(" · ")].into_iter().chain(self.shares_line());
         let head = head.chain(self.decision_lines()).chain(self.report.trouble.clone());
@@ -167,12 +167,12 @@ impl Screen {
 
     /// Draws one column per second, scaled to the highest visible rate.
     fn chart(&self, chart_series: ChartSeries, width: usize) -> [String; CHART_LINES] {
-        let ChartSeries { name, colour, rate: rate_in } = chart_series;
-        let now = format!("{}/s", rate(rate_in(&self.report.rates)));
+        let ChartSeries { name, colour, rate: rate_of } = chart_series;
+        let now = format!("{}/s", rate(rate_of(&self.report.rates)));
         let label = format!("{} {}", style(name).fg(colour), style(now).bold());
 
         let history = &self.report.history;
-        let seconds = history[history.len().saturating_sub(width)..].iter().map(rate_in);
+        let seconds = history[history.len().saturating_sub(width)..].iter().map(rate_of);
         let max_rate = seconds.clone().fold(1.0, f32::max);
 
         // The bars are two cells high, which is 16 eighths.

@@ -40,7 +40,7 @@ pub(super) fn assert_rounds(daemon: &Daemon, heading: &str, recorded: &Value) {
 
 /// Kills two nodes. The first node then admits a request locally, serves `more_requests`, and stops with
 /// its file `debts`.
-pub(super) fn stop_in_debt(fleet: &mut Fleet, more_requests: impl FnOnce(&Daemon)) {
+pub(super) fn stop_with_deferred_writes(fleet: &mut Fleet, more_requests: impl FnOnce(&Daemon)) {
     fleet.kill(1);
     fleet.kill(2);
     fleet.wait_for("the node knows that it is alone", |fleet| {
@@ -63,8 +63,8 @@ pub(super) fn stop_in_debt(fleet: &mut Fleet, more_requests: impl FnOnce(&Daemon
     assert!(Path::new(&fleet.data_directory(0)).join("debts").exists());
 }
 
-/// Waits until another node has the units of [`stop_in_debt`].
-pub(super) fn assert_debt_is_paid(fleet: &Fleet) {
+/// Waits until another node has the units of [`stop_with_deferred_writes`].
+pub(super) fn assert_deferred_writes_flushed(fleet: &Fleet) {
     let row = fleet.wait_for("the debt is in the log", |fleet| {
         fleet
             .admin_command(1, &["history", "totals", "sold", "account=owed", "--json"])

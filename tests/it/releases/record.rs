@@ -65,30 +65,30 @@ fn what_a_release_stores_today_opens_whole() {
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_single_node_goes_back_to_format_4_with_every_kind_of_state() {
-    go_back(4);
+    downgrade_to(4);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_single_node_goes_back_to_format_5_with_every_kind_of_state() {
-    go_back(5);
+    downgrade_to(5);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_single_node_goes_back_to_format_6_with_all_but_grants_and_holds() {
-    go_back(6);
+    downgrade_to(6);
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
 fn a_single_node_goes_back_to_format_7_with_every_kind_of_state() {
-    go_back(7);
+    downgrade_to(7);
 }
 
 /// This build stores all that it can in a release's format. The release opens the directory, and restores
 /// the backup.
-fn go_back(format: u8) {
+fn downgrade_to(format: u8) {
     let Some(old) = binary_of_format(format) else { return };
     let release = Release { binary: binary().to_owned(), format };
     let recording = Recording::new(release, &format!("going-back-{format}"));
@@ -328,8 +328,8 @@ impl Recording {
         recorded["members"] = members(&fleet);
         match release.format {
             ..=5 => (0..3).for_each(|node| fleet.kill(node)),
-            6 => format_6::stop_in_debt(&mut fleet, |_| {}),
-            _ => format_6::stop_in_debt(&mut fleet, |node| {
+            6 => format_6::stop_with_deferred_writes(&mut fleet, |_| {}),
+            _ => format_6::stop_with_deferred_writes(&mut fleet, |node| {
                 format_7::run(&release.binary, node, "store deferred");
             }),
         }

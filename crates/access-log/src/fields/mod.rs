@@ -147,13 +147,13 @@ impl Fields {
                 continue;
             }
 
-            let is_odd_status = index == STATUS && !is_status(value);
+            let is_invalid_status = index == STATUS && !is_status(value);
             // `response` is the status in Logstash, but the response body elsewhere.
-            if is_odd_status && &*field_mapping.field == "response" {
+            if is_invalid_status && &*field_mapping.field == "response" {
                 continue;
             }
 
-            let rank = if is_odd_status { rank + INVALID_STATUS_PENALTY } else { rank };
+            let rank = if is_invalid_status { rank + INVALID_STATUS_PENALTY } else { rank };
             if rank <= column.rank {
                 column.rank = rank;
                 column.field.clone_from(&field_mapping.field);
@@ -252,15 +252,15 @@ impl Fields {
     fn parse_timing(&mut self, format: &Format) -> Result<Timing, LineError> {
         // `request_time` is a duration in nginx, but the start time in AWS logs.
         let has_misnamed_time = self.get(SECONDS).is_some_and(has_date_and_time);
-        let stated = self.logged_duration()?;
+        let logged_duration = self.logged_duration()?;
 
         let columns = [START, END, TIME, DATE];
         let column = columns.into_iter().find(|column| self.get(*column).is_some());
         let column = column.or(has_misnamed_time.then_some(SECONDS)).ok_or(LineError::NoTime)?;
         let time = self.parse_time(column, format)?;
 
-        let timing = Timing { start: time, duration: stated, column };
-        let needs_end = stated.is_none() || time.resolution_secs > 0;
+        let timing = Timing { start: time, duration: logged_duration, column };
+        let needs_end = logged_duration.is_none() || time.resolution_secs > 0;
         let end = match column {
             END => time,
             START if needs_end && self.get(END).is_some() => self.parse_time(END, format)?,
@@ -269,7 +269,7 @@ impl Fields {
 
         // Compute the start from the end and the duration if the logged start is missing or
         // coarser. Compute a missing duration only if the end is at least as precise as the start.
-        match stated {
+        match logged_duration {
             Some(duration) if column == END || end.resolution_secs < time.resolution_secs => {
                 let start = LogTime { nanos: end.nanos.saturating_sub(duration), ..end };
                 Ok(Timing { start, column: END, ..timing })

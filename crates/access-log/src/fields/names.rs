@@ -126,29 +126,29 @@ impl FieldNames {
         let custom_field = |column: usize| options.field(BUILT_IN_FIELDS.get(column)?);
 
         let mut columns = Vec::new();
-        for (column, usual) in BUILT_IN_NAMES.into_iter().enumerate() {
+        for (column, default_name) in BUILT_IN_NAMES.into_iter().enumerate() {
             // If the user names a time or duration field, no default field may compete with it.
             let alternatives: &[usize] = match column {
                 START..=TIME => &[START, END, TIME],
                 SECONDS..=NANOS | TIME_TAKEN => &[SECONDS, MILLIS, MICROS, NANOS],
                 _ => &[],
             };
-            let usual = match column {
+            let default_name = match column {
                 _ if alternatives
                     .iter()
                     .any(|alternative| custom_field(*alternative).is_some()) =>
                 {
                     String::new()
                 }
-                FORWARDED => usual.split_whitespace().map(header_aliases).collect(),
-                _ => usual.to_owned(),
+                FORWARDED => default_name.split_whitespace().map(header_aliases).collect(),
+                _ => default_name.to_owned(),
             };
-            columns.push(ColumnNames::new(custom_field(column), &usual));
+            columns.push(ColumnNames::new(custom_field(column), &default_name));
         }
 
         for WantedValue { name, field, .. } in &options.wanted {
-            let usual = default_names(name, options);
-            columns.push(ColumnNames::new(field.as_deref(), &usual));
+            let default_name = default_names(name, options);
+            columns.push(ColumnNames::new(field.as_deref(), &default_name));
         }
         Self(columns)
     }
@@ -159,13 +159,16 @@ impl FieldNames {
             .aliases
             .iter()
             .find(|(alias_name, _)| alias_name.as_bytes().eq_ignore_ascii_case(field));
-        let usual = alias.map_or(name.clone(), |(_, usual)| normalize(usual.as_bytes()));
+        let default_name =
+            alias.map_or(name.clone(), |(_, default_name)| normalize(default_name.as_bytes()));
 
         let mut columns = Vec::new();
         for (column, names) in self.0.iter().enumerate() {
             let rank = match names {
                 ColumnNames::Custom(custom) => (*custom == name).then_some(0),
-                ColumnNames::Default(names) => names.iter().position(|known| *known == usual),
+                ColumnNames::Default(names) => {
+                    names.iter().position(|known| *known == default_name)
+                }
             };
             if let Some(rank) = rank {
                 columns.push(RankedColumn { index: column, rank });
@@ -176,12 +179,12 @@ impl FieldNames {
 }
 
 impl ColumnNames {
-    fn new(custom: Option<&str>, usual: &str) -> Self {
+    fn new(custom: Option<&str>, default_name: &str) -> Self {
         match custom {
             Some(name) => Self::Custom(normalize(name.as_bytes())),
-            None => {
-                Self::Default(usual.split_whitespace().map(str::as_bytes).map(normalize).collect())
-            }
+            None => Self::Default(
+                default_name.split_whitespace().map(str::as_bytes).map(normalize).collect(),
+            ),
         }
     }
 }
@@ -213,15 +216,15 @@ impl MappingCache {
 fn default_names(name: &str, options: &Options) -> String {
     let known = ATTRIBUTE_ALIASES.iter().find(|(known, _)| *known == name);
     let known = known.map_or("", |(_, names)| names);
-    let mut usual = format!("{name} {known} {}", header_aliases(name));
+    let mut default_name = format!("{name} {known} {}", header_aliases(name));
 
     if let Some((_, header)) = options.headers.iter().find(|(attribute, _)| attribute == name) {
-        usual = format!("{} {name}", exact_header_aliases(header));
+        default_name = format!("{} {name}", exact_header_aliases(header));
     }
     if ["@host", "host"].contains(&name) {
-        usual += &format!("vhost {}", PREFIX_HOST.replace(' ', "_"));
+        default_name += &format!("vhost {}", PREFIX_HOST.replace(' ', "_"));
     }
-    usual
+    default_name
 }
 
 /// Returns the names under which logs record the header `name` or `x-name`.

@@ -23,14 +23,14 @@ struct Variable {
     name: String,
     /// The literal text between this variable and the next.
     delimiter: Vec<u8>,
-    end: Terminator,
+    terminator: Terminator,
 }
 
 /// The rule that finds the end of a variable's value.
 #[derive(Clone, Copy, Debug)]
 enum Terminator {
-    /// At the delimiter, after skipping the `own_spaces` spaces that belong to the value.
-    Text { own_spaces: usize },
+    /// At the delimiter, after skipping the `inner_spaces` spaces that belong to the value.
+    Text { inner_spaces: usize },
     /// At the last colon of the word, because an IPv6 address has colons of its own.
     Port,
     /// At the first slash, as in `$host$request_uri`.
@@ -95,11 +95,7 @@ impl FromStr for Pattern {
                 None => part.split_at(part.find(ends_name).unwrap_or(part.len())),
             };
             let terminator = Terminator::for_variable(name, after, parts.peek().copied())?;
-            variables.push(Variable {
-                name: name.to_owned(),
-                delimiter: after.into(),
-                end: terminator,
-            });
+            variables.push(Variable { name: name.to_owned(), delimiter: after.into(), terminator });
         }
 
         if variables.is_empty() {
@@ -126,7 +122,8 @@ impl Pattern {
     /// Limits a variable at the very end of the pattern to one word, unless that variable takes the
     /// rest of the line.
     pub(crate) fn end_with_word(&mut self) {
-        if let Some(Variable { end: terminator @ Terminator::Line, .. }) = self.variables.last_mut()
+        if let Some(Variable { terminator: terminator @ Terminator::Line, .. }) =
+            self.variables.last_mut()
         {
             *terminator = Terminator::Word;
         }
@@ -146,7 +143,7 @@ impl Pattern {
             let start = line.len() - rest.len();
             spans.push(start..start + length);
 
-            rest = match variable.end {
+            rest = match variable.terminator {
                 Terminator::Padding => rest[length..].trim_ascii_start(),
                 _ => &rest[length + variable.delimiter.len()..],
             };
@@ -158,7 +155,7 @@ impl Pattern {
 impl Variable {
     #[inline]
     fn value_length(&self, rest: &[u8], escapes: Escapes) -> Option<usize> {
-        let Self { delimiter, end: terminator, .. } = self;
+        let Self { delimiter, terminator, .. } = self;
         let length = match *terminator {
             Terminator::Line => {
                 let more = memchr::memchr2(b'=', b'"', rest);
@@ -170,9 +167,9 @@ impl Variable {
                 .or_else(|| find_delimiter(rest, b" ", Escapes::None))?,
             Terminator::Path => memchr::memchr(b'/', rest)?,
             Terminator::Port => memchr::memrchr(b':', rest.split(|byte| *byte == b' ').next()?)?,
-            Terminator::Text { own_spaces: 0 } => find_delimiter(rest, delimiter, escapes)?,
-            Terminator::Text { own_spaces } => {
-                let inner_length = memchr::memchr_iter(b' ', rest).nth(own_spaces - 1)? + 1;
+            Terminator::Text { inner_spaces: 0 } => find_delimiter(rest, delimiter, escapes)?,
+            Terminator::Text { inner_spaces } => {
+                let inner_length = memchr::memchr_iter(b' ', rest).nth(inner_spaces - 1)? + 1;
                 inner_length + find_delimiter(&rest[inner_length..], delimiter, escapes)?
             }
         };
@@ -186,7 +183,7 @@ impl Terminator {
     fn for_variable(name: &str, after: &str, next: Option<&str>) -> Result<Self, PatternError> {
         let next_name = next.and_then(|next| next.split(ends_name).next());
         // Spaces within values such as `27/Dec/2026:08:00:00 +0000` and `GET / HTTP/1.1`.
-        let own_spaces = match name {
+        let inner_spaces = match name {
             "time_local" => 1,
             "request" => 2,
             _ => 0,
@@ -200,9 +197,9 @@ impl Terminator {
             }
             ("", Some(_)) => return Err(PatternError::NoDelimiter(name.to_owned())),
             (":", Some(next)) if next.ends_with("port") => Self::Port,
-            ("  ", _) if own_spaces == 0 => Self::Padding,
-            _ if after.starts_with(' ') => Self::Text { own_spaces },
-            _ => Self::Text { own_spaces: 0 },
+            ("  ", _) if inner_spaces == 0 => Self::Padding,
+            _ if after.starts_with(' ') => Self::Text { inner_spaces },
+            _ => Self::Text { inner_spaces: 0 },
         })
     }
 }

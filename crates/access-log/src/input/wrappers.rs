@@ -70,7 +70,7 @@ struct StreamKey {
 pub(crate) struct Wrappers {
     /// Whether any Docker record has ended in a newline. Docker marks a line's last part that way,
     /// but some collectors strip all the newlines.
-    has_line_ends: bool,
+    has_newlines: bool,
     /// Each stream's partial line, numbered by its first part.
     unfinished: BTreeMap<StreamKey, NumberedLine>,
     /// The names of the wrappers seen so far.
@@ -90,7 +90,7 @@ impl Wrappers {
             marker_finders.push(memmem::Finder::new(&format!("\"{name}\"")).into_owned());
         }
         let mut wrappers = Self {
-            has_line_ends: false,
+            has_newlines: false,
             unfinished: BTreeMap::new(),
             found: Vec::new(),
             stream_finder: memmem::Finder::new(" std"),
@@ -203,8 +203,8 @@ impl Wrappers {
 
         let string = |name: &str| object.get(name).and_then(Value::as_str);
         let is_last_part = if wrapper.name == DOCKER {
-            self.has_line_ends |= has_line_end;
-            has_line_end || !self.has_line_ends
+            self.has_newlines |= has_line_end;
+            has_line_end || !self.has_newlines
         } else {
             string("CONTAINER_PARTIAL_MESSAGE") != Some("true")
         };

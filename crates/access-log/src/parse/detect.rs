@@ -337,16 +337,16 @@ impl<'n> FormatDetector<'n> {
 
     /// Tries every layout, and caches the one with the best score. The earliest layout wins a tie.
     fn read_in_best_layout(&mut self, line: &[u8]) -> Result<ParsedLine, LineError> {
-        let mut cuts: Vec<PrefixSplit<'_>> = prefix_splits(line).collect();
+        let mut splits: Vec<PrefixSplit<'_>> = prefix_splits(line).collect();
         // An address and a dash are followed by the user name, which the client controls. The
         // prefix must end before that.
-        if let Some(dash) = cuts
+        if let Some(dash) = splits
             .iter()
             .position(|split| split.rest.starts_with(b"- ") && is_bare_address(split.last_word))
         {
-            cuts.truncate(dash);
+            splits.truncate(dash);
         }
-        if cuts.iter().any(|split| split.rest.starts_with(RSYSLOG_REPEAT_MARKER)) {
+        if splits.iter().any(|split| split.rest.starts_with(RSYSLOG_REPEAT_MARKER)) {
             return Err(LineError::MultipleRequests);
         }
 
@@ -356,7 +356,7 @@ impl<'n> FormatDetector<'n> {
             if matches!(&self.readers[reader], LineReader::Text(_, text) if !text.may_match(line)) {
                 continue;
             }
-            for &split in &cuts {
+            for &split in &splits {
                 match self.read_as(reader, split) {
                     Ok(ParsedLine { score, .. }) if best.is_none_or(|best| score > best.score) => {
                         best = Some(Candidate { score, reader, split });
@@ -396,8 +396,8 @@ impl<'n> FormatDetector<'n> {
             LineReader::Text(format, text) => {
                 (*format, text.read(prefix_split.rest, self.names, fields)?)
             }
-            LineReader::KeyValue(named) => {
-                (named.read(prefix_split.rest, self.names, fields)?, MatchQuality::Exact)
+            LineReader::KeyValue(key_value_reader) => {
+                (key_value_reader.read(prefix_split.rest, self.names, fields)?, MatchQuality::Exact)
             }
         };
         let score = Score { address: fields.address_kind(), quality };
@@ -448,13 +448,13 @@ impl<'n> FormatDetector<'n> {
             return false;
         }
 
-        let is_refused =
+        let is_rejected =
             fields.has_request_fields() && matches!(fields.get(STATUS), Some(b"400" | b"408"));
         let has_only_time = fields.values().flatten().all(<[u8]>::is_empty);
         let is_message =
             has_level_and_text(line) && (has_only_time || memmem::find(line, b"\"msg\"").is_some());
-        let is_answered = fields.get(IP).is_some() && fields.get(STATUS).is_some_and(is_status);
-        is_refused || (is_message && !is_answered) || (has_only_time && self.has_paths)
+        let has_response = fields.get(IP).is_some() && fields.get(STATUS).is_some_and(is_status);
+        is_rejected || (is_message && !has_response) || (has_only_time && self.has_paths)
     }
 }
 

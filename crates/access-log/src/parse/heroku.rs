@@ -96,8 +96,8 @@ impl<'l> HerokuLine<'l> {
             None => (false, rest.strip_prefix(b"app")?),
         };
         let (separator, rest) = rest.split_first()?;
-        let is_of_name = |byte: &&u8| byte.is_ascii_alphanumeric() || b"._-".contains(byte);
-        let (process, rest) = rest.split_at(rest.iter().take_while(is_of_name).count());
+        let is_name_byte = |byte: &&u8| byte.is_ascii_alphanumeric() || b"._-".contains(byte);
+        let (process, rest) = rest.split_at(rest.iter().take_while(is_name_byte).count());
 
         // Heroku names the process, as in `app[web.1]`. A number, as in `app[412]`, is plain
         // syslog.

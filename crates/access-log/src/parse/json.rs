@@ -20,16 +20,16 @@ pub(super) fn split(
     let line = str::from_utf8(line).map_or_else(|_| String::from_utf8_lossy(line), Into::into);
     let mut parser = serde_json::Deserializer::from_str(&line);
     let mut visitor =
-        FieldVisitor { name: Vec::with_capacity(64), on_field, long_arrays: Vec::new() };
+        FieldVisitor { name: Vec::with_capacity(64), on_field, truncated_arrays: Vec::new() };
     parser
         .deserialize_map(&mut visitor)
         .and_then(|()| parser.end())
         .map_err(|_| LineError::Json)?;
-    Ok(visitor.long_arrays)
+    Ok(visitor.truncated_arrays)
 }
 
 struct FieldVisitor<'t> {
-    long_arrays: Vec<Vec<u8>>,
+    truncated_arrays: Vec<Vec<u8>>,
     /// The dotted name of the current value.
     name: Vec<u8>,
     on_field: &'t mut dyn FnMut(&[u8], &[u8]),
@@ -116,7 +116,7 @@ impl<'de> Visitor<'de> for &mut FieldVisitor<'_> {
         let has_more = has_first && values.next_element::<IgnoredAny>()?.is_some();
         if has_more {
             if self.name.len() <= NAME_BYTES_MAX {
-                self.long_arrays.push(self.name.clone());
+                self.truncated_arrays.push(self.name.clone());
             }
             while values.next_element::<IgnoredAny>()?.is_some() {}
         }

@@ -59,7 +59,7 @@ impl KeyValueReader {
         if format.gateway == Gateway::Caddy {
             fields.mark_headers_complete();
         }
-        let long_arrays = split(self.syntax, line, &mut |name, value| {
+        let truncated_arrays = split(self.syntax, line, &mut |name, value| {
             cache.with_mapping(names, name, format, |field_mapping| {
                 fields.set(field_mapping, value)
             });
@@ -67,7 +67,7 @@ impl KeyValueReader {
 
         let time_field = [START, END, TIME].into_iter().find_map(|column| fields.field(column));
         let time_field = time_field.map_or("", |name| name).as_bytes();
-        let has_several_times = long_arrays.iter().any(|array| is_within(time_field, array));
+        let has_several_times = truncated_arrays.iter().any(|array| is_within(time_field, array));
         if has_several_times {
             return Err(LineError::MultipleRequests);
         }

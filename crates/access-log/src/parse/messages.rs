@@ -104,21 +104,21 @@ fn contains(line: &[u8], text: &str) -> bool {
     memmem::find(line, text.as_bytes()).is_some()
 }
 
-fn matches_any_pattern(line: &[u8], shapes: &[&str]) -> bool {
+fn matches_any_pattern(line: &[u8], patterns: &[&str]) -> bool {
     prefix_splits(line).any(|prefix_split| {
         let start = &prefix_split.rest[..prefix_split.rest.len().min(COMPARED_BYTES_MAX)];
-        shapes.iter().any(|shape| matches_pattern(start, shape.as_bytes()))
+        patterns.iter().any(|pattern| matches_pattern(start, pattern.as_bytes()))
     })
 }
 
-/// Returns whether `text` starts with `shape`, in which `9` matches any digit and `*` matches the
-/// shortest possible text. `shape` must start with something other than `*`.
-fn matches_pattern(mut text: &[u8], shape: &[u8]) -> bool {
-    if !matches_piece(text, &shape[..1]) {
+/// Returns whether `text` starts with `pattern`, in which `9` matches any digit and `*` matches the
+/// shortest possible text. `pattern` must start with something other than `*`.
+fn matches_pattern(mut text: &[u8], pattern: &[u8]) -> bool {
+    if !matches_piece(text, &pattern[..1]) {
         return false;
     }
 
-    for (index, piece) in shape.split(|byte| *byte == b'*').enumerate() {
+    for (index, piece) in pattern.split(|byte| *byte == b'*').enumerate() {
         let skipped_max = if index == 0 { 0 } else { text.len() };
         match (0..=skipped_max).find(|skipped| matches_piece(&text[*skipped..], piece)) {
             Some(skipped) => text = &text[skipped + piece.len()..],

@@ -172,7 +172,10 @@ fn best_field(fields: &[NamedValue], kind: ValueKind) -> Option<String> {
     let fitting = fields.iter().filter(|field| ValueKind::classify(&field.value) == Some(kind));
     let best = fitting.min_by_key(|field| {
         let name = field.name.to_lowercase();
-        kind.name_hints().iter().position(|clue| name.contains(clue)).unwrap_or(usize::MAX)
+        kind.name_hints()
+            .iter()
+            .position(|name_hint| name.contains(name_hint))
+            .unwrap_or(usize::MAX)
     })?;
 
     // Punctuation is ignored when names are matched, so replacing it is safe.
@@ -215,7 +218,7 @@ fn variables_for(tokens: &[Token<'_>]) -> Vec<&'static str> {
     let mut index = 0;
     while index < tokens.len() {
         if !variables.contains(&"time")
-            && let Some(parts) = time_in_words(&tokens[index..])
+            && let Some(parts) = multi_token_time(&tokens[index..])
         {
             variables[index..index + parts.len()].copy_from_slice(parts);
             index += parts.len();
@@ -235,7 +238,7 @@ fn variables_for(tokens: &[Token<'_>]) -> Vec<&'static str> {
 }
 
 /// Returns the variable names for a timestamp that spans the first two or three tokens.
-fn time_in_words(tokens: &[Token<'_>]) -> Option<&'static [&'static str]> {
+fn multi_token_time(tokens: &[Token<'_>]) -> Option<&'static [&'static str]> {
     let shapes: [&[&str]; 3] =
         [&["date", "time", "zone_of_time"], &["date", "time"], &["time", "zone_of_time"]];
     shapes.into_iter().find(|shape| begins_with_time(tokens, shape))

@@ -141,8 +141,8 @@ impl TimeReader {
             return Ok(*log_time);
         }
 
-        let log_time = if let Some(spelled) = expand_compact_time(text) {
-            self.read_date_and_time(&mut Scanner::new(spelled.as_bytes()))?
+        let log_time = if let Some(expanded) = expand_compact_time(text) {
+            self.read_date_and_time(&mut Scanner::new(expanded.as_bytes()))?
         } else if let Some(log_time) = parse_unix_time(text) {
             log_time
         } else {
@@ -150,9 +150,9 @@ impl TimeReader {
         };
 
         self.recent.swap(0, 1);
-        let (last_text, last_moment) = &mut self.recent[0];
+        let (last_text, last_time) = &mut self.recent[0];
         text.clone_into(last_text);
-        *last_moment = Some(log_time);
+        *last_time = Some(log_time);
         Ok(log_time)
     }
 
@@ -190,9 +190,9 @@ impl TimeReader {
             [b'+' | b'-', ..] if !name.contains(&b'/') => {
                 let zone = read_offset(scanner).and_then(Zone::fixed);
                 // Go, Java and JavaScript append a zone name to the offset.
-                let is_over = matches!(scanner.rest, [] | [b' ' | b'[' | b']', ..])
+                let is_at_end = matches!(scanner.rest, [] | [b' ' | b'[' | b']', ..])
                     && !scanner.rest.contains(&b':');
-                zone.filter(|_| is_over).map(Some).ok_or(LineError::Time)
+                zone.filter(|_| is_at_end).map(Some).ok_or(LineError::Time)
             }
             b"" | b"]" if name.is_empty() => Ok(self.zone.clone()),
             b"" | b"]" | b"[UTC]" | b"[GMT]" | b"[Etc/UTC]" => {
@@ -218,8 +218,8 @@ impl TimeReader {
         for index in 0..parts.len() {
             let separator = scanner.take_while(|byte| b" ,./-".contains(byte));
             has_dots |= separator == b".";
-            let is_at_clock = separator == b" " && starts_with_time_of_day(scanner.rest);
-            if index == 2 && is_at_clock {
+            let is_at_time_of_day = separator == b" " && starts_with_time_of_day(scanner.rest);
+            if index == 2 && is_at_time_of_day {
                 let date = Date { year: None, month: parts[0], day: parts[1] };
                 return if month_name_index == Some(0) { Ok(date) } else { Err(LineError::Time) };
             }

@@ -39,12 +39,12 @@ pub(super) fn identity_indexes<'l>(loaded: &'l LoadedPolicy, api: &str) -> Vec<&
 
 /// Renders the card. As in the CLI, seeing or changing identities requires `admin`.
 pub(super) async fn card(
-    page_request: &PageRequest<'_>,
+    request: &PageRequest<'_>,
     loaded: &LoadedPolicy,
     api: &Handle,
     account: &str,
 ) -> PageResult {
-    if !page_request.has_permissions(Permissions::ADMIN) {
+    if !request.has_permissions(Permissions::ADMIN) {
         let text =
             "With the right `admin`, you see the keys of this account, and can change its tier.";
         return Ok(html! { p .muted { (render_message(text)) } });
@@ -55,7 +55,7 @@ pub(super) async fn card(
         .map(|identity_index| identity_index.count())
         .sum();
     let keys = match identities {
-        ..=AUTO_SCAN_MAX => Some(render_keys(page_request, api.api(), account).await?),
+        ..=AUTO_SCAN_MAX => Some(render_keys(request, api.api(), account).await?),
         _ => None,
     };
     let tier = tier(loaded, api, account);
@@ -115,26 +115,26 @@ pub(super) async fn card(
 }
 
 /// Handles the "Show keys" button.
-pub(super) async fn show_keys(page_request: &PageRequest<'_>) -> PageResult {
-    let loaded = page_request.port.service.loaded_arc();
-    let name = &page_request.query.api;
+pub(super) async fn show_keys(request: &PageRequest<'_>) -> PageResult {
+    let loaded = request.port.service.loaded_arc();
+    let name = &request.query.api;
     let api = loaded.policy.handles().iter().find(|api| api.api() == name);
     let api = api.ok_or_else(|| invalid_request(format!("there is no API `{}`", excerpt(name))))?;
-    page_request.request.authorize(Permissions::ADMIN, api)?;
-    render_keys(page_request, name, &page_request.query.who).await
+    request.http.authorize(Permissions::ADMIN, api)?;
+    render_keys(request, name, &request.query.who).await
 }
 
 /// Scans a snapshot of the identities on another thread, so it delays neither checks nor changes.
 async fn render_keys(
-    page_request: &PageRequest<'_>,
+    request: &PageRequest<'_>,
     api: &str,
     account: &str,
 ) -> Result<Markup, HttpError> {
-    let loaded: Arc<LoadedPolicy> = page_request.port.service.loaded_arc();
+    let loaded: Arc<LoadedPolicy> = request.port.service.loaded_arc();
     let api = api.to_owned();
     let account = account.to_owned();
     let (keys, count) =
-        page_request.port.search_queue.run(move || find_keys(&loaded, &api, &account)).await?;
+        request.port.search_queue.run(move || find_keys(&loaded, &api, &account)).await?;
 
     Ok(html! {
         ul .keys hidden[keys.is_empty()] {

@@ -9,8 +9,8 @@ use crate::humanize::{bytes, thousands};
 use super::PageRequest;
 use super::components::{gauge, problem_list, render_message, share_stats, stat_tile, time};
 
-pub(super) fn page(page_request: &PageRequest<'_>, top: &TopReport) -> Markup {
-    let service = &page_request.port.service;
+pub(super) fn page(request: &PageRequest<'_>, top: &TopReport) -> Markup {
+    let service = &request.port.service;
     let leader = top.nodes.iter().find(|node| node.state == "leader");
     let leader = leader.map_or("none".to_owned(), |leader| format!("node {}", leader.node));
     let answering = top.nodes.iter().filter(|node| node.state != "unreachable").count();

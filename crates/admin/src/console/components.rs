@@ -124,8 +124,8 @@ pub(super) fn offender(row: &OffenderRow, score: &str, bar: &Markup) -> Markup {
 }
 
 /// Renders the two offender rankings, with at most `count` rows each.
-pub(super) fn offenders(page_request: &PageRequest<'_>, top: &TopReport, count: usize) -> Markup {
-    let span = page_request.query.span;
+pub(super) fn offenders(request: &PageRequest<'_>, top: &TopReport, count: usize) -> Markup {
+    let span = request.query.span;
     let max_score = top.denied.first().map_or(1, |row| row.score.max(1));
     let has_hashes = top.denied.iter().chain(&top.nearest).any(|row| row.name.is_empty());
 
@@ -174,21 +174,21 @@ pub(super) fn offenders(page_request: &PageRequest<'_>, top: &TopReport, count: 
 
 /// Renders the newest unexpired overrides that `is_selected` accepts. Only admins see any.
 ///
-/// The scan is bounded, so the ids in `likely` are also looked up directly.
+/// The scan is bounded, so the ids in `extra_ids` are also looked up directly.
 pub(super) fn overrides(
-    page_request: &PageRequest<'_>,
-    likely: &[OverrideId],
+    request: &PageRequest<'_>,
+    extra_ids: &[OverrideId],
     is_selected: &dyn Fn(&OverrideRecord) -> bool,
 ) -> Markup {
-    let loaded = page_request.port.service.loaded();
-    let now = page_request.port.service.now().utc;
+    let loaded = request.port.service.loaded();
+    let now = request.port.service.now().utc;
     let records = loaded.overrides().records();
-    let likely = likely.iter().flat_map(|id| records.layers(*id));
+    let extra_ids = extra_ids.iter().flat_map(|id| records.layers(*id));
 
     let mut all: Vec<_> =
-        records.newest_first().take(OVERRIDES_SEARCHED_MAX).chain(likely).collect();
+        records.newest_first().take(OVERRIDES_SEARCHED_MAX).chain(extra_ids).collect();
     all.retain(|set| {
-        page_request.has_permissions(Permissions::ADMIN)
+        request.has_permissions(Permissions::ADMIN)
             && !set.record.is_expired(now)
             && is_selected(&set.record)
     });
@@ -200,7 +200,7 @@ pub(super) fn overrides(
         section .card.overrides hidden[all.is_empty()] {
             h3 { "Overrides" }
             @for set in all.iter().rev().take(OVERRIDES_MAX) {
-                (override_form(page_request, &loaded, set))
+                (override_form(request, &loaded, set))
             }
             @if may_have_more {
                 p .muted {
@@ -212,26 +212,20 @@ pub(super) fn overrides(
     }
 }
 
-fn override_form(
-    page_request: &PageRequest<'_>,
-    loaded: &LoadedPolicy,
-    set: &StoredOverride,
-) -> Markup {
+fn override_form(request: &PageRequest<'_>, loaded: &LoadedPolicy, set: &StoredOverride) -> Markup {
     let OverrideReport { api, limit, key, quota, mode, who: author, reason, problem, .. } =
         OverrideReport::new(loaded, set.clone());
     let layer = set.record.layer;
     let meter = find_meter(&loaded.policy, &format!("{api}.{limit}"));
     let quota = quota.map(|written| format_quota(&written, meter));
     let key_label = key.as_ref().map_or("everybody".to_owned(), key_text);
-    let named = OverrideSelector {
-        layer: Some(layer),
-        ..override_selector(page_request, &api, &limit, key)
-    };
+    let selector =
+        OverrideSelector { layer: Some(layer), ..override_selector(request, &api, &limit, key) };
 
     html! {
         // The id keeps a refresh from reusing the focused button for another override.
         form .heading id={ (api) "." (limit) "/" (key_label) @if layer > 0 { "/" (layer) } }
-            data-post="v1/overrides/remove" data-with=(json!(named))
+            data-post="v1/overrides/remove" data-with=(json!(selector))
             data-done="The override is removed." {
             div {
                 code { (api) "." (limit) } " for " code { (key_label) } ": "
@@ -250,13 +244,13 @@ fn override_form(
 
 /// Returns a selector with the caller as its author. A `key` of `None` means all keys.
 pub(super) fn override_selector(
-    page_request: &PageRequest<'_>,
+    request: &PageRequest<'_>,
     api: &str,
     limit: &str,
     key: Option<Map<String, Value>>,
 ) -> OverrideSelector {
     let [api, limit, author] =
-        [api, limit, &page_request.request.access.name].map(|name| Some(name.to_owned()));
+        [api, limit, &request.http.access.name].map(|name| Some(name.to_owned()));
     let key = Some(key.map_or("*".into(), Value::Object));
     OverrideSelector { api, limit, key, who: author, on_top: false, layer: None }
 }

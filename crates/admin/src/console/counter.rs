@@ -15,7 +15,7 @@ use super::verdict::time_after;
 
 /// Renders the counter's usage. `denials` covers the last hour.
 pub(super) fn stats(
-    page_request: &PageRequest<'_>,
+    request: &PageRequest<'_>,
     api: &Handle,
     counter: &LimitState,
     denials: u64,
@@ -69,7 +69,7 @@ pub(super) fn stats(
                 dt { "Resets" }
                 dd {
                     @match counter.full_ns.filter(|_| used > 0) {
-                        Some(nanos) => (time_after(page_request, nanos)),
+                        Some(nanos) => (time_after(request, nanos)),
                         None => "–",
                     }
                 }
@@ -92,7 +92,7 @@ pub(super) fn stats(
 /// Renders the override and reset forms that the caller may use. A prepaid balance can only be
 /// blocked.
 pub(super) fn forms(
-    page_request: &PageRequest<'_>,
+    request: &PageRequest<'_>,
     api: &Handle,
     subject: &Map<String, Value>,
     counter: &LimitState,
@@ -100,7 +100,7 @@ pub(super) fn forms(
     let key = Some(counter.key.clone()).filter(|key| !key.is_empty());
     let set = json!(OverrideSelector {
         on_top: true,
-        ..override_selector(page_request, api.api(), &counter.limit, key)
+        ..override_selector(request, api.api(), &counter.limit, key)
     });
     let is_balance = counter.kind == "prepaid";
     let mut reset = json!(subject);
@@ -110,7 +110,7 @@ pub(super) fn forms(
 
     html! {
         div .actions {
-            @if page_request.has_permissions(Permissions::ADMIN) {
+            @if request.has_permissions(Permissions::ADMIN) {
                 details {
                     summary { @if is_balance { "Block" } @else { "Override" } }
                     @if let Some(next) = counter.otherwise.as_ref().filter(|_| !is_balance) {
@@ -136,7 +136,7 @@ pub(super) fn forms(
                     }
                 }
             }
-            @if page_request.has_permissions(Permissions::ADJUST) && !is_balance {
+            @if request.has_permissions(Permissions::ADJUST) && !is_balance {
                 details {
                     summary { "Reset" }
                     form .row data-post="v1/reset" data-with=(reset)

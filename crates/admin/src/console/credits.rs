@@ -22,21 +22,19 @@ const GRANTS_MAX: usize = 20;
 /// Renders a statement for each prepaid balance of the subject, if the caller has the `credits`
 /// permission.
 pub(super) async fn statements(
-    page_request: &PageRequest<'_>,
+    request: &PageRequest<'_>,
     loaded: &LoadedPolicy,
     api: &Handle,
     subject: &Map<String, Value>,
 ) -> PageResult {
-    if !page_request.request.access.has_permission(Permissions::CREDITS)
+    if !request.http.access.has_permission(Permissions::CREDITS)
         || !api.limits().iter().any(Limit::is_prepaid)
     {
         return Ok(Markup::default());
     }
 
     let usage =
-        find_counters(page_request.port, page_request.request, loaded, Fields(subject.clone()))
-            .await?
-            .usage;
+        find_counters(request.port, request.http, loaded, Fields(subject.clone())).await?.usage;
     let mut keys = Vec::new();
     for counter in &usage.counters {
         let limit = &api.limits()[usize::from(counter.limit)];
@@ -47,8 +45,8 @@ pub(super) async fn statements(
         }
     }
 
-    let service = Arc::clone(&page_request.port.service);
-    page_request.port.search_queue.run(move || cards(&service, &keys)).await
+    let service = Arc::clone(&request.port.service);
+    request.port.search_queue.run(move || cards(&service, &keys)).await
 }
 
 fn cards(service: &Service, keys: &[(SeriesId, Key)]) -> Markup {

@@ -173,7 +173,7 @@ struct SpanResults {
 
 impl SpanResults {
     async fn query(
-        page_request: &PageRequest<'_>,
+        request: &PageRequest<'_>,
         scope: &QueryScope,
         kind: DenialKind,
     ) -> Result<Self, HttpError> {
@@ -181,8 +181,7 @@ impl SpanResults {
         let mut start = None;
         for _ in 0..PAGES_MAX {
             let (page, missing) =
-                find_denial_spans(page_request.port.service.cluster_query(), scope, kind, start)
-                    .await?;
+                find_denial_spans(request.port.service.cluster_query(), scope, kind, start).await?;
             found.denial_spans.extend(page.denial_spans);
             found.missing = missing;
             found.has_more = page.next.is_some();
@@ -261,8 +260,8 @@ fn cause(denier: DenierKind, name: &str) -> Markup {
 }
 
 /// Returns the first hour of a chart whose last bar contains the current time.
-fn first_hour(page_request: &PageRequest<'_>, Period { bars, hours_per_bar, .. }: Period) -> u32 {
-    let hour = to_epoch_secs(page_request.port.service.now().utc) / HOUR;
+fn first_hour(request: &PageRequest<'_>, Period { bars, hours_per_bar, .. }: Period) -> u32 {
+    let hour = to_epoch_secs(request.port.service.now().utc) / HOUR;
     let end_of_last_bar = hour - hour % hours_per_bar + hours_per_bar;
     end_of_last_bar.saturating_sub(bars * hours_per_bar)
 }
@@ -270,21 +269,21 @@ fn first_hour(page_request: &PageRequest<'_>, Period { bars, hours_per_bar, .. }
 /// Renders a customer's totals and recent denials. Returns an empty history if the attributes are
 /// not a valid query.
 pub(super) async fn customer_history(
-    page_request: &PageRequest<'_>,
+    request: &PageRequest<'_>,
     api: &Handle,
     attributes: Map<String, Value>,
 ) -> Result<CustomerHistory, HttpError> {
     let query = HistoryQuery { api: api.api().to_owned(), attributes, ..HistoryQuery::default() };
-    let Ok(scope) = QueryScope::new(page_request.port, page_request.request, &query) else {
+    let Ok(scope) = QueryScope::new(request.port, request.http, &query) else {
         return Ok(CustomerHistory::default());
     };
 
-    let service = Arc::clone(&page_request.port.service);
-    let of_totals = scope.clone();
-    let totals = page_request
+    let service = Arc::clone(&request.port.service);
+    let totals_scope = scope.clone();
+    let totals = request
         .port
         .search_queue
-        .run(move || find_totals(&service, &of_totals, None))
+        .run(move || find_totals(&service, &totals_scope, None))
         .await??
         .totals;
     let mut keys: Vec<_> = totals
@@ -292,9 +291,9 @@ pub(super) async fn customer_history(
         .collect();
     keys.cold_sort_by_key(|rows| (&rows[0].limit, &rows[0].hash));
 
-    let first = first_hour(page_request, TWO_WEEKS);
+    let first = first_hour(request, TWO_WEEKS);
     let found = SpanResults::query(
-        page_request,
+        request,
         &QueryScope { from: first * HOUR, ..scope },
         DenialKind::Enforced,
     )
@@ -335,17 +334,16 @@ pub(super) struct CustomerHistory {
 }
 
 /// Renders the denials in `period`, for all APIs that the caller may see.
-pub(super) async fn denial_history(page_request: &PageRequest<'_>, period: Period) -> PageResult {
-    let first = first_hour(page_request, period);
-    let loaded = page_request.port.service.loaded_arc();
+pub(super) async fn denial_history(request: &PageRequest<'_>, period: Period) -> PageResult {
+    let first = first_hour(request, period);
+    let loaded = request.port.service.loaded_arc();
     let (mut sums, nodes) =
-        find_hourly_sums(page_request.port.service.cluster_query(), first, period.hours_per_bar)
-            .await;
+        find_hourly_sums(request.port.service.cluster_query(), first, period.hours_per_bar).await;
     sums.retain(|sum| {
         loaded
             .policy
             .find_handle(&sum.api, None)
-            .is_some_and(|api| page_request.request.access.allows_api(api))
+            .is_some_and(|api| request.http.access.allows_api(api))
     });
 
     let mut total = DenialCounts::default();
@@ -362,9 +360,9 @@ pub(super) async fn denial_history(page_request: &PageRequest<'_>, period: Perio
     for ((api, denier, _), _) in &causes {
         if *denier == DenierKind::Shadow && !shadows.contains_key(api.as_str()) {
             let query = HistoryQuery { api: (*api).clone(), ..HistoryQuery::default() };
-            let scope = QueryScope::new(page_request.port, page_request.request, &query)?;
+            let scope = QueryScope::new(request.port, request.http, &query)?;
             let found = SpanResults::query(
-                page_request,
+                request,
                 &QueryScope { from: first * HOUR, ..scope },
                 DenialKind::Shadow,
             )

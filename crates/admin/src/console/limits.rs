@@ -16,24 +16,24 @@ use super::{PageRequest, PageResult, redis};
 /// The maximum number of values shown for one setting.
 const VALUES_MAX: usize = 12;
 
-pub(super) async fn page(page_request: &PageRequest<'_>, top: &TopReport) -> PageResult {
-    let page = match top.limits.first().filter(|_| !page_request.query.limit.is_empty()) {
+pub(super) async fn page(request: &PageRequest<'_>, top: &TopReport) -> PageResult {
+    let page = match top.limits.first().filter(|_| !request.query.limit.is_empty()) {
         Some(limit) if limit.quota == QUOTA_PLACEHOLDER => {
-            return redis::project_page(page_request, top, limit).await;
+            return redis::project_page(request, top, limit).await;
         }
-        Some(limit) => detail_page(page_request, top, limit),
-        None => list(page_request, top),
+        Some(limit) => detail_page(request, top, limit),
+        None => list(request, top),
     };
-    let never_applied = CoverageWarnings::collect(page_request).await.for_limits(page_request);
+    let never_applied = CoverageWarnings::collect(request).await.for_limits(request);
     Ok(html! { (page) (never_applied) })
 }
 
-fn list(page_request: &PageRequest<'_>, top: &TopReport) -> Markup {
-    let policy = &page_request.port.service.loaded().policy;
+fn list(request: &PageRequest<'_>, top: &TopReport) -> Markup {
+    let policy = &request.port.service.loaded().policy;
     html! {
         div .heading {
             h1 { "Limits" }
-            input #filter type="search" name="filter" value=(page_request.query.filter)
+            input #filter type="search" name="filter" value=(request.query.filter)
                 placeholder="Filter by name" aria-label="Filter by name" autocapitalize="off";
         }
         section .card {
@@ -72,18 +72,18 @@ fn row(limit: &LimitLoad, policy: &Policy) -> Markup {
     }
 }
 
-fn detail_page(page_request: &PageRequest<'_>, top: &TopReport, limit_load: &LimitLoad) -> Markup {
-    let policy = &page_request.port.service.loaded().policy;
+fn detail_page(request: &PageRequest<'_>, top: &TopReport, limit_load: &LimitLoad) -> Markup {
+    let policy = &request.port.service.loaded().policy;
     let Some((api, limit)) = policy
         .api_limits()
         .find(|(api, limit)| qualified_limit_name(api, limit) == limit_load.name)
     else {
-        return list(page_request, top);
+        return list(request, top);
     };
 
     let names = ["*", &limit.name, &limit.qualified_name()];
     // Settings may name customers, so other callers see only the quota range.
-    let settings = match page_request.has_permissions(Permissions::ADMIN) {
+    let settings = match request.has_permissions(Permissions::ADMIN) {
         true => policy.settings_of(api, &limit.name),
         false => vec![(limit.kind().name(), vec![limit.quota_range()])],
     };
@@ -121,7 +121,7 @@ fn detail_page(page_request: &PageRequest<'_>, top: &TopReport, limit_load: &Lim
                 }
             }
         }
-        (offenders(page_request, top, usize::MAX))
-        (overrides(page_request, &for_all, &|set| set.api == api.api() && names.contains(&&*set.limit)))
+        (offenders(request, top, usize::MAX))
+        (overrides(request, &for_all, &|set| set.api == api.api() && names.contains(&&*set.limit)))
     }
 }

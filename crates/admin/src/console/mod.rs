@@ -88,7 +88,7 @@ struct Query {
 
 struct PageRequest<'a> {
     port: &'a AdminPort,
-    request: &'a HttpRequest,
+    http: &'a HttpRequest,
     query: Query,
 }
 
@@ -98,17 +98,17 @@ impl PageRequest<'_> {
     async fn top(&self) -> Result<TopReport, HttpError> {
         let Query { span, limit, filter, .. } = &self.query;
         let query = TopQuery { span: *span, limit: limit.clone(), filter: filter.clone() };
-        TopReport::new(self.port, self.request, &query).await
+        TopReport::new(self.port, self.http, &query).await
     }
 
     fn has_permissions(&self, permissions: Permissions) -> bool {
-        self.request.access.has_permission(permissions)
+        self.http.access.has_permission(permissions)
     }
 }
 
 /// Renders the HTML fragment that the query names.
 pub(super) async fn page(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let page_request = PageRequest { port, request: &request, query: deserialize(&request)? };
+    let page_request = PageRequest { port, http: &request, query: deserialize(&request)? };
     let page = match &*page_request.query.page {
         "overview" => overview::page(&page_request, &page_request.top().await?).await?,
         "limits" => limits::page(&page_request, &page_request.top().await?).await?,

@@ -17,15 +17,15 @@ const OFFENDERS_MAX: usize = 6;
 /// The chart's time axis grows in steps of this size while history accumulates.
 const STEP_SECONDS: usize = 30;
 
-pub(super) async fn page(page_request: &PageRequest<'_>, top: &TopReport) -> PageResult {
-    let period = PERIODS.into_iter().find(|period| period.name == page_request.query.period);
+pub(super) async fn page(request: &PageRequest<'_>, top: &TopReport) -> PageResult {
+    let period = PERIODS.into_iter().find(|period| period.name == request.query.period);
     Ok(html! {
         div .heading {
             h1 { "Overview" }
             div .choice role="group" aria-label="Period" {
                 button name="period" value="now" aria-pressed=(period.is_none()) { "Now" }
                 @for Period { name, label: words, .. } in PERIODS {
-                    button name="period" value=(name) aria-pressed=(name == page_request.query.period) {
+                    button name="period" value=(name) aria-pressed=(name == request.query.period) {
                         (words)
                     }
                 }
@@ -33,14 +33,14 @@ pub(super) async fn page(page_request: &PageRequest<'_>, top: &TopReport) -> Pag
         }
         (problem_list(top))
         @match period {
-            Some(period) => (history::denial_history(page_request, period).await?),
-            None => (current_activity(page_request, top, &CoverageWarnings::collect(page_request).await)),
+            Some(period) => (history::denial_history(request, period).await?),
+            None => (current_activity(request, top, &CoverageWarnings::collect(request).await)),
         }
     })
 }
 
 fn current_activity(
-    page_request: &PageRequest<'_>,
+    request: &PageRequest<'_>,
     top: &TopReport,
     warnings: &CoverageWarnings,
 ) -> Markup {
@@ -55,8 +55,8 @@ fn current_activity(
         }
         @if let Some(report) = &top.answers { (decisions::cards(report)) }
         (share_stats(top))
-        (offenders(page_request, top, OFFENDERS_MAX))
-        (overrides(page_request, &[], &|_| true))
+        (offenders(request, top, OFFENDERS_MAX))
+        (overrides(request, &[], &|_| true))
         (warnings.for_overview())
     }
 }

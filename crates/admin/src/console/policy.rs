@@ -26,10 +26,10 @@ use super::{PageRequest, PageResult, respond_html};
 /// do.
 const DUMMY_SEED: Seed = Seed::new([0; 16]);
 
-pub(super) async fn page(page_request: &PageRequest<'_>) -> HttpResult {
-    let loaded = page_request.port.service.loaded_arc();
-    let access = Arc::clone(&page_request.request.access);
-    let worker = &page_request.port.report_queue;
+pub(super) async fn page(request: &PageRequest<'_>) -> HttpResult {
+    let loaded = request.port.service.loaded_arc();
+    let access = Arc::clone(&request.http.access);
+    let worker = &request.port.report_queue;
     worker.run(move || respond_html(content(&loaded, &access))).await
 }
 
@@ -100,8 +100,8 @@ fn content(loaded: &LoadedPolicy, access: &Access) -> Markup {
 }
 
 /// Handles the "Try a request" form.
-pub(super) fn explain(page_request: &PageRequest<'_>) -> PageResult {
-    let query = &page_request.query;
+pub(super) fn explain(request: &PageRequest<'_>) -> PageResult {
+    let query = &request.query;
     let target = match query.request.trim().split_once(' ') {
         Some((method, path)) => vec![("method", method), ("path", path.trim())],
         None if query.request.contains('/') => {
@@ -115,11 +115,8 @@ pub(super) fn explain(page_request: &PageRequest<'_>) -> PageResult {
         pairs.map(|(name, value)| (name.into(), value.into())).collect();
     body.insert("attributes".to_owned(), parse_attributes(&query.who).into());
 
-    let report = explain_check(
-        page_request.port,
-        page_request.request,
-        &CheckRequest::from_fields(Fields(body))?,
-    )?;
+    let report =
+        explain_check(request.port, request.http, &CheckRequest::from_fields(Fields(body))?)?;
     let is_allowed = report.decision.as_deref() == Some("allow");
     let binding_limit = report.limits.iter().find(|limit| limit.binds);
     // There may be no decision, for example if the engine refuses the charges.
@@ -133,7 +130,7 @@ pub(super) fn explain(page_request: &PageRequest<'_>) -> PageResult {
                 strong { "It would pass." } " Nothing was charged."
             } @else if let Some(limit) = deciding_limit {
                 strong { "Denied by " (limit.limit) "." }
-                " " (retry_hint(page_request, limit)) (chain_summary(&report.limits, limit))
+                " " (retry_hint(request, limit)) (chain_summary(&report.limits, limit))
             } @else {
                 strong { "It would get no decision." }
             }

@@ -18,8 +18,8 @@ pub(super) struct CoverageWarnings {
 
 impl CoverageWarnings {
     /// Collects the warnings from all nodes, for the APIs that the caller may see.
-    pub(super) async fn collect(page_request: &PageRequest<'_>) -> Self {
-        let service = &page_request.port.service;
+    pub(super) async fn collect(request: &PageRequest<'_>) -> Self {
+        let service = &request.port.service;
         let ClusterResult { value, unresponsive } = service.cluster_query().coverage().await;
         let policy = &service.loaded().policy;
 
@@ -28,7 +28,7 @@ impl CoverageWarnings {
         for seen in value {
             if policy
                 .find_handle(&seen.api, None)
-                .is_some_and(|api| page_request.request.access.allows_api(api))
+                .is_some_and(|api| request.http.access.allows_api(api))
             {
                 warnings.never_applied.extend(seen.never_applied);
                 warnings.messages.extend(seen.notes);
@@ -47,8 +47,8 @@ impl CoverageWarnings {
     }
 
     /// Renders the warnings that match the limits page's selection.
-    pub(super) fn for_limits(mut self, page_request: &PageRequest<'_>) -> Markup {
-        let query = &page_request.query;
+    pub(super) fn for_limits(mut self, request: &PageRequest<'_>) -> Markup {
+        let query = &request.query;
         self.never_applied.retain(|UnmatchedTarget { api, kind, name, .. }| match &*query.limit {
             "" => format!("{api}.{name}").contains(query.filter.trim()),
             limit => kind == "limit" && limit.split('.').take(2).eq([api.as_str(), name.as_str()]),
@@ -62,7 +62,7 @@ impl CoverageWarnings {
             @if !self.never_applied.is_empty() {
                 section #never-applied .card.stack {
                     h3 { "Never applied" }
-                    @for idle in self.never_applied.iter().take(rows_max) { (row(idle)) }
+                    @for unmatched in self.never_applied.iter().take(rows_max) { (row(unmatched)) }
                     p .muted {
                         "This covers the checks of all nodes under the policy in force."
                         @for node in &self.unresponsive {
@@ -76,13 +76,13 @@ impl CoverageWarnings {
     }
 }
 
-fn row(idle: &UnmatchedTarget) -> Markup {
+fn row(unmatched: &UnmatchedTarget) -> Markup {
     html! {
         div {
-            code { (idle.api) "." (idle.name) }
-            @if idle.kind != "limit" { " " span .tag { (idle.kind) " rule" } }
-            @if idle.skipped > 0 { " " span .tag.warn { (thousands(idle.skipped)) " skipped" } }
-            p .muted { "Likely cause: " (render_message(&idle.cause)) "." }
+            code { (unmatched.api) "." (unmatched.name) }
+            @if unmatched.kind != "limit" { " " span .tag { (unmatched.kind) " rule" } }
+            @if unmatched.skipped > 0 { " " span .tag.warn { (thousands(unmatched.skipped)) " skipped" } }
+            p .muted { "Likely cause: " (render_message(&unmatched.cause)) "." }
         }
     }
 }

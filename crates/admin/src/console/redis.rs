@@ -11,13 +11,12 @@ use super::{PageRequest, PageResult};
 
 /// Renders the traffic and fullest keys of one Redis limiter.
 pub(super) async fn project_page(
-    page_request: &PageRequest<'_>,
+    request: &PageRequest<'_>,
     top: &TopReport,
     limit_load: &LimitLoad,
 ) -> PageResult {
     let keys =
-        render_keys(page_request, &limit_load.name.replacen(&format!("{API}."), "project=", 1))
-            .await?;
+        render_keys(request, &limit_load.name.replacen(&format!("{API}."), "project=", 1)).await?;
     Ok(html! {
         h1 { (limit_load.name) }
         section .card {
@@ -31,23 +30,22 @@ pub(super) async fn project_page(
             }
         }
         (keys)
-        (offenders(page_request, top, usize::MAX))
+        (offenders(request, top, usize::MAX))
     })
 }
 
-pub(super) async fn subject_page(page_request: &PageRequest<'_>) -> PageResult {
-    let search_text = page_request.query.who.trim();
+pub(super) async fn subject_page(request: &PageRequest<'_>) -> PageResult {
+    let search_text = request.query.who.trim();
     let keys = render_keys(
-        page_request,
+        request,
         &format!("{}{search_text}", if search_text.contains('=') { "" } else { "key=" }),
     )
     .await?;
     Ok(html! { h1 { (search_text) } (keys) })
 }
 
-async fn render_keys(page_request: &PageRequest<'_>, typed: &str) -> PageResult {
-    let keys =
-        usage(page_request.port, page_request.request, &parse_attributes(typed)).await?.limits;
+async fn render_keys(request: &PageRequest<'_>, typed: &str) -> PageResult {
+    let keys = usage(request.port, request.http, &parse_attributes(typed)).await?.limits;
     Ok(html! {
         section #keys .card {
             table {
@@ -61,7 +59,7 @@ async fn render_keys(page_request: &PageRequest<'_>, typed: &str) -> PageResult 
                                         (name.as_str().unwrap_or_default())
                                     }
                                 }
-                                @if page_request.query.limit.is_empty() { p .muted { (key.limit) } }
+                                @if request.query.limit.is_empty() { p .muted { (key.limit) } }
                             }
                             td data-label="Used" { (thousands(key.used.unwrap_or_default())) }
                             td data-label="Quota" { (key.of.map_or("unknown".to_owned(), thousands)) }

@@ -98,12 +98,12 @@ pub(super) fn interpret_query(api: &Handle, search_text: &str) -> Vec<Map<String
 
 /// Returns the candidates in `apis`, most active first.
 pub(super) async fn search<'a>(
-    page_request: &PageRequest<'_>,
+    request: &PageRequest<'_>,
     loaded: &LoadedPolicy,
     apis: &[&'a Handle],
     search_text: &str,
 ) -> Result<Vec<Candidate<'a>>, HttpError> {
-    let service = &page_request.port.service;
+    let service = &request.port.service;
     let denied = |span| service.cluster_query().offenders(span, Ranking::Denied, None);
     let (minute, hour) = tokio::join!(denied(Lookback::Minute), denied(Lookback::Hour));
 
@@ -128,7 +128,7 @@ pub(super) async fn search<'a>(
             hour.value.iter().any(|offender| api.limit(offender.subject.limit()).is_some());
         let is_idle =
             api.limits().iter().all(|limit| service.state().table().keys_of(limit.id) == 0);
-        (api.api() != page_request.query.api, !denies, is_idle)
+        (api.api() != request.query.api, !denies, is_idle)
     });
 
     let all = apis.iter().flat_map(|api| {
@@ -138,40 +138,40 @@ pub(super) async fn search<'a>(
         .filter(|(api, attributes)| attributes.keys().all(|name| identifies_customer(api, name)));
 
     let mut search = Search {
-        visit: page_request,
+        page_request: request,
         loaded,
         minute_offenders: minute.value,
         hour_offenders: hour.value,
         counters_read: 0,
     };
-    let mut guesses = Vec::new();
+    let mut candidates = Vec::new();
     for (api, attributes) in fitting.take(CANDIDATES_MAX) {
         let (activity, offenders) = search.evaluate(api, &attributes).unwrap_or_default();
-        guesses.push(Candidate { api, attributes, activity, offenders });
+        candidates.push(Candidate { api, attributes, activity, offenders });
     }
-    find_accounts(page_request, &mut guesses).await?;
-    guesses.cold_sort_by_key(|candidate| core::cmp::Reverse(candidate.activity));
-    Ok(guesses)
+    find_accounts(request, &mut candidates).await?;
+    candidates.cold_sort_by_key(|candidate| core::cmp::Reverse(candidate.activity));
+    Ok(candidates)
 }
 
 /// Scans the identities for accounts of the given name, unless a candidate is already known to
 /// exist.
 async fn find_accounts(
-    page_request: &PageRequest<'_>,
-    guesses: &mut [Candidate<'_>],
+    request: &PageRequest<'_>,
+    candidates: &mut [Candidate<'_>],
 ) -> Result<(), HttpError> {
-    if guesses.iter().any(|candidate| candidate.activity.presence() == Presence::Found) {
+    if candidates.iter().any(|candidate| candidate.activity.presence() == Presence::Found) {
         return Ok(());
     }
 
     let mut left = RECORDS_MAX;
-    for candidate in guesses.iter_mut().filter(|candidate| has_accounts(candidate.api)) {
+    for candidate in candidates.iter_mut().filter(|candidate| has_accounts(candidate.api)) {
         let Some(Value::String(account)) = candidate.attributes.get(ACCOUNT).cloned() else {
             continue;
         };
-        let loaded = page_request.port.service.loaded_arc();
+        let loaded = request.port.service.loaded_arc();
         let api = candidate.api.api().to_owned();
-        let search = page_request
+        let search = request
             .port
             .search_queue
             .run(move || (find_account_key(&loaded, &api, &account, &mut left), left));
@@ -189,7 +189,7 @@ pub(super) fn has_accounts(api: &Handle) -> bool {
 }
 
 struct Search<'a> {
-    visit: &'a PageRequest<'a>,
+    page_request: &'a PageRequest<'a>,
     loaded: &'a LoadedPolicy,
     minute_offenders: Vec<Offender>,
     hour_offenders: Vec<Offender>,
@@ -204,7 +204,7 @@ impl Search<'_> {
         api: &Handle,
         attributes: &Map<String, Value>,
     ) -> Option<(Activity, Vec<Offender>)> {
-        let now = self.visit.port.service.now();
+        let now = self.page_request.port.service.now();
         let subject = Fields(subject_fields(api, attributes.clone()));
         let mut check = CheckRequest::from_subject_fields(subject).ok()?;
         let named = check.take_hash().ok()?;
@@ -234,12 +234,12 @@ impl Search<'_> {
         }
 
         let customer = CustomerMatcher { api, attributes, hashes, keys };
-        let of_minute = customer.filter_offenders(&self.minute_offenders, self.visit);
-        let of_hour = customer.filter_offenders(&self.hour_offenders, self.visit);
-        activity.denials_last_minute = denials_in_mode(api, &of_minute, Mode::Enforce);
-        activity.denials_last_hour = denials_in_mode(api, &of_hour, Mode::Enforce);
-        activity.would_deny = denials_in_mode(api, &of_hour, Mode::Shadow);
-        Some((activity, of_hour))
+        let minute_offenders = customer.filter_offenders(&self.minute_offenders, self.page_request);
+        let hour_offenders = customer.filter_offenders(&self.hour_offenders, self.page_request);
+        activity.denials_last_minute = denials_in_mode(api, &minute_offenders, Mode::Enforce);
+        activity.denials_last_hour = denials_in_mode(api, &hour_offenders, Mode::Enforce);
+        activity.would_deny = denials_in_mode(api, &hour_offenders, Mode::Shadow);
+        Some((activity, hour_offenders))
     }
 
     /// Adds the state of per-customer counters to `activity`, and their keys to `keys`.
@@ -251,7 +251,7 @@ impl Search<'_> {
         activity: &mut Activity,
         keys: &mut BTreeSet<u64>,
     ) -> Option<()> {
-        let service = &self.visit.port.service;
+        let service = &self.page_request.port.service;
         let mut readings = Vec::new();
         for found in &uses {
             let charge = found.charge.as_ref().ok().map(|charge| Charge { cost: 1, ..*charge });
@@ -298,17 +298,13 @@ struct CustomerMatcher<'a> {
 }
 
 impl CustomerMatcher<'_> {
-    fn filter_offenders(
-        &self,
-        offenders: &[Offender],
-        page_request: &PageRequest<'_>,
-    ) -> Vec<Offender> {
-        offenders.iter().filter(|offender| self.matches(offender, page_request)).copied().collect()
+    fn filter_offenders(&self, offenders: &[Offender], request: &PageRequest<'_>) -> Vec<Offender> {
+        offenders.iter().filter(|offender| self.matches(offender, request)).copied().collect()
     }
 
-    fn matches(&self, offender: &Offender, page_request: &PageRequest<'_>) -> bool {
+    fn matches(&self, offender: &Offender, request: &PageRequest<'_>) -> bool {
         let Some(limit) = self.api.limit(offender.subject.limit()) else { return false };
-        let subject = redact_subject(offender.subject, page_request.request);
+        let subject = redact_subject(offender.subject, request.http);
         if self.hashes.contains(&subject.hash()) || self.keys.contains(&offender.key) {
             return true;
         }

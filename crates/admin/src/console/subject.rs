@@ -34,23 +34,21 @@ const HASHES_MAX: usize = 4;
 
 const COUNTERS_MAX: usize = 50;
 
-pub(super) async fn page(page_request: &PageRequest<'_>) -> PageResult {
-    if page_request.query.api == redis::API
-        && redis::is_visible(page_request.port, page_request.request)
-    {
-        return super::redis::subject_page(page_request).await;
+pub(super) async fn page(request: &PageRequest<'_>) -> PageResult {
+    if request.query.api == redis::API && redis::is_visible(request.port, request.http) {
+        return super::redis::subject_page(request).await;
     }
 
-    let loaded = page_request.port.service.loaded_arc();
+    let loaded = request.port.service.loaded_arc();
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
-    let apis: Vec<_> = apis.filter(|api| page_request.request.access.allows_api(api)).collect();
-    let search_text = page_request.query.who.trim();
-    let named = apis.iter().copied().find(|api| api.api() == page_request.query.api);
+    let apis: Vec<_> = apis.filter(|api| request.http.access.allows_api(api)).collect();
+    let search_text = request.query.who.trim();
+    let named = apis.iter().copied().find(|api| api.api() == request.query.api);
     let Some(first) = apis.first().copied().filter(|_| !search_text.is_empty()) else {
         return Ok(help(&apis));
     };
 
-    let mut others = search(page_request, &loaded, &apis, search_text).await?;
+    let mut others = search(request, &loaded, &apis, search_text).await?;
     let best = others
         .iter()
         .position(|candidate| named.is_none_or(|api| api.api() == candidate.api.api()));
@@ -72,7 +70,7 @@ pub(super) async fn page(page_request: &PageRequest<'_>) -> PageResult {
         }
     };
 
-    match candidate_page(page_request, &loaded, candidate, &others, &choice).await {
+    match candidate_page(request, &loaded, candidate, &others, &choice).await {
         // The operator may have meant another API, so keep offering the alternatives.
         Err(error) if error.report.code == "BAD_ATTRIBUTE" => Ok(html! {
             div .heading { h1 { (search_text) } (choice) }
@@ -174,8 +172,8 @@ fn likely_overrides(
         let without_window = counter.limit.split('.').next().unwrap_or_default();
         for limit in [without_window, &counter.limit] {
             for key in &keys {
-                let usual = loaded.policy.canonical_key(api.api(), limit, key);
-                ids.push(override_id(api.api(), limit, Some(&usual)));
+                let canonical = loaded.policy.canonical_key(api.api(), limit, key);
+                ids.push(override_id(api.api(), limit, Some(&canonical)));
             }
             ids.push(override_id(api.api(), limit, None));
         }
@@ -221,7 +219,7 @@ fn is_for_subject(
 }
 
 async fn candidate_page(
-    page_request: &PageRequest<'_>,
+    request: &PageRequest<'_>,
     loaded: &LoadedPolicy,
     Candidate { api, attributes, offenders, activity }: Candidate<'_>,
     others: &[Candidate<'_>],
@@ -232,34 +230,34 @@ async fn candidate_page(
     let named_account =
         attributes.get(ACCOUNT).and_then(Value::as_str).filter(|_| has_accounts(api));
     if let Some(account) = named_account.filter(|_| !api.reads_account()) {
-        let card = account::card(page_request, loaded, api, account).await?;
+        let card = account::card(request, loaded, api, account).await?;
         return Ok(account_without_counters(&title, choice, &card));
     }
 
     let needs_tier = !is_hashed && !attributes.contains_key("tier") && api.slot("tier").is_some();
     let mut subject = subject_fields(api, attributes.clone());
     let OffenderMatches { hashes, mut subjects, mut denials } =
-        OffenderMatches::find(&page_request.port.service, loaded, &subject).await?;
+        OffenderMatches::find(&request.port.service, loaded, &subject).await?;
     denials.retain(|offender| api.limit(offender.subject.limit()).is_some());
     // These keys have more attributes than were typed, such as a route or an address.
-    let mut wider = offenders;
-    wider.retain(|offender| denials.iter().all(|known| known.key != offender.key));
-    subjects.extend(wider.iter().map(|offender| offender.subject));
+    let mut compound_key_offenders = offenders;
+    compound_key_offenders.retain(|offender| denials.iter().all(|known| known.key != offender.key));
+    subjects.extend(compound_key_offenders.iter().map(|offender| offender.subject));
     let (usage, account) =
-        usage_in_tier(page_request, loaded, api, &mut subject, &subjects, needs_tier).await?;
+        usage_in_tier(request, loaded, api, &mut subject, &subjects, needs_tier).await?;
 
     let counters = sorted_counters(api, &usage, &denials);
     if let Some(first) = counters.iter().find(|counter| is_hashed && !counter.key.is_empty()) {
         title = key_text(&first.key);
     }
-    let all_denials = enforced_denials(api, &usage, denials.iter().chain(&wider));
+    let all_denials = enforced_denials(api, &usage, denials.iter().chain(&compound_key_offenders));
     let unchecked = unchecked_limits(&usage, |counter| {
         unspecified_attribute(api, counter, &attributes, account.as_deref())
     });
     let applies =
         |set: &OverrideRecord| set.api == api.api() && is_for_subject(set, loaded, &usage, &hashes);
 
-    let history = history::customer_history(page_request, api, attributes.clone()).await?;
+    let history = history::customer_history(request, api, attributes.clone()).await?;
     let likely = likely_overrides(loaded, api, &usage.limits, &hashes);
     let presence = if history.has_entries || !subjects.is_empty() {
         Presence::Found
@@ -275,15 +273,15 @@ async fn candidate_page(
             h1 { (title) }
             div .row { (tiers(api, &usage, needs_tier)) (choice) }
         }
-        (verdict(page_request, &usage, all_denials, &unchecked, presence))
-        @if presence != Presence::Found { (suggestions::similar(page_request).await?) }
+        (verdict(request, &usage, all_denials, &unchecked, presence))
+        @if presence != Presence::Found { (suggestions::similar(request).await?) }
         (other_matches(others))
-        @if let Some(account) = &account { (account::card(page_request, loaded, api, account).await?) }
-        (compound_keys_card(page_request, api, &wider))
-        (counter_cards(page_request, api, &subject, &counters, &denials))
-        (credits::statements(page_request, loaded, api, &subject).await?)
+        @if let Some(account) = &account { (account::card(request, loaded, api, account).await?) }
+        (compound_keys_card(request, api, &compound_key_offenders))
+        (counter_cards(request, api, &subject, &counters, &denials))
+        (credits::statements(request, loaded, api, &subject).await?)
         (history.cards)
-        (overrides(page_request, &likely, &applies))
+        (overrides(request, &likely, &applies))
         (unchecked_limits_card(&unchecked))
         @if counters.len().max(unchecked.len()) > COUNTERS_MAX {
             p .muted { code { "tollkeeper usage" } " shows more." }
@@ -304,27 +302,25 @@ fn account_without_counters(title: &str, choice: &Markup, card: &Markup) -> Mark
 /// If `needs_tier` is set, adds to `subject` the tier that the operator chose, or else the tier
 /// seen in its requests unless the account records one.
 async fn usage_in_tier(
-    page_request: &PageRequest<'_>,
+    request: &PageRequest<'_>,
     loaded: &LoadedPolicy,
     api: &Handle,
     subject: &mut Map<String, Value>,
     seen: &[Subject],
     needs_tier: bool,
 ) -> Result<(UsageReport, Option<String>), HttpError> {
-    let mut usage =
-        usage_report(page_request.port, page_request.request, Fields(subject.clone())).await?;
+    let mut usage = usage_report(request.port, request.http, Fields(subject.clone())).await?;
     let account = usage.account.clone().filter(|_| has_accounts(api));
 
     // Operators rarely know the tier, and the wrong one would falsify every figure. A recorded tier
     // beats an observed one, because the offender rankings may predate it.
     let is_recorded =
         account.as_ref().is_some_and(|name| account::tier(loaded, api, name).is_some());
-    let chosen = api.tiers().find(|tier| *tier == page_request.query.tier);
+    let chosen = api.tiers().find(|tier| *tier == request.query.tier);
     let tier = chosen.or(api.observed_tier(seen).filter(|_| !is_recorded));
     if let Some(tier) = tier.filter(|tier| needs_tier && usage.tier.as_deref() != Some(tier)) {
         subject["attributes"]["tier"] = tier.into();
-        usage =
-            usage_report(page_request.port, page_request.request, Fields(subject.clone())).await?;
+        usage = usage_report(request.port, request.http, Fields(subject.clone())).await?;
     }
     Ok((usage, account))
 }
@@ -349,8 +345,12 @@ fn sorted_counters<'a>(
 }
 
 fn counter_denials(api: &Handle, denials: &[Offender], counter: &LimitState) -> u64 {
-    let is_its = |id| api.limit(id).is_some_and(|limit| limit.qualified_name() == counter.limit);
-    denials.iter().find(|offender| is_its(offender.subject.limit())).map_or(0, min_denials)
+    let is_counter_limit =
+        |id| api.limit(id).is_some_and(|limit| limit.qualified_name() == counter.limit);
+    denials
+        .iter()
+        .find(|offender| is_counter_limit(offender.subject.limit()))
+        .map_or(0, min_denials)
 }
 
 fn enforced_denials<'a>(
@@ -385,16 +385,20 @@ fn unspecified_attribute<'a>(
     })
 }
 
-fn compound_keys_card(page_request: &PageRequest<'_>, api: &Handle, wider: &[Offender]) -> Markup {
+fn compound_keys_card(
+    request: &PageRequest<'_>,
+    api: &Handle,
+    compound_key_offenders: &[Offender],
+) -> Markup {
     html! {
-        section #wider .card hidden[wider.is_empty()] {
+        section #compound_key_offenders .card hidden[compound_key_offenders.is_empty()] {
             h3 { "Denied in the last hour, by keys with more parts" }
             ol .ranking {
-                @for denied in wider.iter().take(APIS_MAX) {
+                @for denied in compound_key_offenders.iter().take(APIS_MAX) {
                     @if let Some(limit) = api.limit(denied.subject.limit()) {
-                        @let subject = redact_subject(denied.subject, page_request.request);
+                        @let subject = redact_subject(denied.subject, request.http);
                         @let row = OffenderRow::new(
-                            api, limit, &subject, denied.score, denied.error, &page_request.port.service,
+                            api, limit, &subject, denied.score, denied.error, &request.port.service,
                         );
                         (offender(&row, &row.denials_text(), &Markup::default()))
                     }
@@ -405,7 +409,7 @@ fn compound_keys_card(page_request: &PageRequest<'_>, api: &Handle, wider: &[Off
 }
 
 fn counter_cards(
-    page_request: &PageRequest<'_>,
+    request: &PageRequest<'_>,
     api: &Handle,
     subject: &Map<String, Value>,
     counters: &[&LimitState],
@@ -416,8 +420,8 @@ fn counter_cards(
             @for counter in counters.iter().take(COUNTERS_MAX) {
                 section .card.counter
                     id={ (counter.limit) "/" (counter.place.as_deref().unwrap_or_default()) } {
-                    (stats(page_request, api, counter, counter_denials(api, denials, counter)))
-                    (forms(page_request, api, subject, counter))
+                    (stats(request, api, counter, counter_denials(api, denials, counter)))
+                    (forms(request, api, subject, counter))
                 }
             }
         }

@@ -43,8 +43,8 @@ const SECRET_WORDS: [&str; 9] = [
 ];
 
 /// Renders completions for the search box.
-pub(super) async fn list(page_request: &PageRequest<'_>) -> PageResult {
-    let found = NameSearch::new(&page_request.query.who).run(page_request).await?;
+pub(super) async fn list(request: &PageRequest<'_>) -> PageResult {
+    let found = NameSearch::new(&request.query.who).run(request).await?;
     Ok(html! {
         @for suggestion in &found.best { (suggestion.link()) }
         @if found.is_partial {
@@ -54,12 +54,12 @@ pub(super) async fn list(page_request: &PageRequest<'_>) -> PageResult {
 }
 
 /// Renders alternatives to a name that was not found.
-pub(super) async fn similar(page_request: &PageRequest<'_>) -> PageResult {
-    let mut search = NameSearch::new(&page_request.query.who);
+pub(super) async fn similar(request: &PageRequest<'_>) -> PageResult {
+    let mut search = NameSearch::new(&request.query.who);
     let typed = search.prefix.len();
     search.prefix_len_min = typed.saturating_sub(TYPO_CHARS_MAX).max(PREFIX_CHARS_MIN).min(typed);
 
-    let found = search.run(page_request).await?;
+    let found = search.run(request).await?;
     Ok(html! {
         @if !found.best.is_empty() {
             p #similar .card.row {
@@ -108,15 +108,15 @@ impl NameSearch {
         Self { attribute, prefix_len_min: prefix.len(), prefix, ..Self::default() }
     }
 
-    async fn run(mut self, page_request: &PageRequest<'_>) -> Result<Self, HttpError> {
-        if !page_request.has_permissions(Permissions::ADMIN) || self.prefix.is_empty() {
+    async fn run(mut self, request: &PageRequest<'_>) -> Result<Self, HttpError> {
+        if !request.has_permissions(Permissions::ADMIN) || self.prefix.is_empty() {
             return Ok(self);
         }
 
-        let service = Arc::clone(&page_request.port.service);
+        let service = Arc::clone(&request.port.service);
         let loaded = service.loaded_arc();
         let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
-        for api in apis.filter(|api| page_request.request.access.allows_api(api)) {
+        for api in apis.filter(|api| request.http.access.allows_api(api)) {
             self.public_attributes.insert(api.api().to_owned(), public_attributes(api));
         }
 
@@ -129,7 +129,7 @@ impl NameSearch {
             self.scan_offenders(&loaded, &[denied.value, nearest.value].concat());
         }
 
-        let search = page_request.port.search_queue.run(move || {
+        let search = request.port.search_queue.run(move || {
             self.scan_overrides(&loaded);
             self.scan_accounts(&loaded);
             self.scan_totals(&service);

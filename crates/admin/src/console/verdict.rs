@@ -59,7 +59,7 @@ pub(super) fn unchecked_limits<'a>(
 
 /// Renders the verdict. `denials` counts the enforced denials of the last hour.
 pub(super) fn verdict(
-    page_request: &PageRequest<'_>,
+    request: &PageRequest<'_>,
     usage: &UsageReport,
     denials: u64,
     unchecked: &[UncheckedLimit],
@@ -83,7 +83,7 @@ pub(super) fn verdict(
         } @else if let Some(limit) = denying {
             p #verdict .notice.bad {
                 strong { "Denied by " (limit.limit) "." }
-                " " (retry_hint(page_request, limit)) (chain_summary(&usage.limits, limit))
+                " " (retry_hint(request, limit)) (chain_summary(&usage.limits, limit))
                 @if presence == Presence::Absent { " " (NO_RECORDS) }
             }
         } @else if denials > 0 {
@@ -203,14 +203,14 @@ fn active_fallback(usage: &UsageReport) -> Option<(&LimitState, &LimitState)> {
     None
 }
 
-pub(super) fn retry_hint(page_request: &PageRequest<'_>, limit: &LimitState) -> Markup {
+pub(super) fn retry_hint(request: &PageRequest<'_>, limit: &LimitState) -> Markup {
     // A balance has a quota only if it is blocked.
     let needs_grant = limit.kind == "prepaid" && limit.quota.is_none();
     html! {
         @match (limit.retry.as_deref(), limit.retry_after_ns) {
             (Some("after"), Some(nanos)) => {
                 "It allows " (format_counter_quota(limit)) ". The next request passes in "
-                (duration(nanos)) ", at " (time_after(page_request, nanos)) "."
+                (duration(nanos)) ", at " (time_after(request, nanos)) "."
             },
             _ if needs_grant => "Requests pass again after a grant of credits.",
             (Some("on_others"), _) => "Requests pass again when some units are given back.",
@@ -220,6 +220,6 @@ pub(super) fn retry_hint(page_request: &PageRequest<'_>, limit: &LimitState) -> 
 }
 
 /// Renders the time that is `nanos` from now.
-pub(super) fn time_after(page_request: &PageRequest<'_>, nanos: u64) -> Markup {
-    time(page_request.port.service.now().utc.after(Nanos::new(nanos)))
+pub(super) fn time_after(request: &PageRequest<'_>, nanos: u64) -> Markup {
+    time(request.port.service.now().utc.after(Nanos::new(nanos)))
 }

@@ -12,7 +12,7 @@ use tollkeeper_service::{CreditDryRun, LoadedPolicy, NotSaved, Service};
 
 use crate::AdminPort;
 use crate::batches::{
-    Batch, RESERVED_BYTES_MAX, key_attributes, parse_batch, reject_invalid_rows, run_blocking,
+    Batch, GROWTH_BYTES_MAX, key_attributes, parse_batch, reject_invalid_rows, run_blocking,
     seed_fingerprint, truncate_message,
 };
 use crate::bodies::{BatchGrowth, BatchReport, CreditRow, Effect, RowOutcome};
@@ -55,7 +55,7 @@ pub(crate) async fn batch(port: &AdminPort, request: HttpRequest) -> HttpResult 
     }
 
     let capacity_error = room_for.and_then(|growth| {
-        port.service.credit_submitter().admit(growth.bytes.min(RESERVED_BYTES_MAX)).err()
+        port.service.credit_submitter().admit(growth.bytes.min(GROWTH_BYTES_MAX)).err()
     });
     report.no_room = capacity_error.map(|error| HttpError::from(error).report.message);
     run_blocking(move || respond_json(&report)).await
@@ -147,12 +147,12 @@ fn row_outcome(
         outcome.effect = Effect::Changed;
     }
 
-    for (credit_change, ordered) in
+    for (change, change_outcome) in
         credit_changes[range.clone()].iter().zip(&simulation.outcomes[range])
     {
-        let ordered = (*ordered)?;
-        if let CreditChange::Grant(grant) = credit_change {
-            outcome.warning = grant_warning(grant, ordered, now).map(str::to_owned);
+        let change_outcome = (*change_outcome)?;
+        if let CreditChange::Grant(grant) = change {
+            outcome.warning = grant_warning(grant, change_outcome, now).map(str::to_owned);
         }
     }
     Ok(outcome)

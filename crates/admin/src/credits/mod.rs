@@ -49,11 +49,12 @@ pub(super) async fn grant(port: &AdminPort, request: HttpRequest) -> HttpResult 
     let loaded = port.service.loaded_arc();
     let prepaid = find_limit(&loaded.policy, &request.access, &row)?;
     let new = new_grant(&port.service, &loaded, prepaid, &row)?;
-    let ordered = submit_credit_change(port, &request, CreditChange::Grant(new.clone())).await?;
+    let change_outcome =
+        submit_credit_change(port, &request, CreditChange::Grant(new.clone())).await?;
 
     let mut receipt = build_receipt(port, new.series, new.id.to_string()).await?;
     let balance = receipt.balance.unwrap_or_default();
-    let (outcome, message) = match ordered {
+    let (outcome, message) = match change_outcome {
         CreditChangeOutcome::Applied => {
             ("granted", format!("granted {}; the balance is {balance}", new.amount))
         }
@@ -63,7 +64,7 @@ pub(super) async fn grant(port: &AdminPort, request: HttpRequest) -> HttpResult 
             format!("this grant was made before, so nothing has changed; the balance is {balance}"),
         ),
     };
-    if let Some(warning) = grant_warning(&new, ordered, port.service.credits_time()) {
+    if let Some(warning) = grant_warning(&new, change_outcome, port.service.credits_time()) {
         receipt.warning = Some(warning.to_owned());
     }
     Ok(respond_json(&CreditReceipt { outcome: outcome.to_owned(), message, ..receipt }))
@@ -74,11 +75,11 @@ pub(super) async fn revoke(port: &AdminPort, request: HttpRequest) -> HttpResult
     port.service.credit_submitter().read_barrier().await?;
     let series = find_limit(&port.service.loaded().policy, &request.access, &row)?.limit.series();
     let id = required("id", row.id)?;
-    let credit_change = match row.refunded {
+    let change = match row.refunded {
         Some(refunded) => CreditChange::RevokePart { series, id: id.as_str().into(), refunded },
         None => CreditChange::Revoke(series, id.as_str().into()),
     };
-    let ordered = submit_credit_change(port, &request, credit_change).await?;
+    let change_outcome = submit_credit_change(port, &request, change).await?;
 
     let mut receipt = build_receipt(port, series, id).await?;
     let balance = receipt.balance.unwrap_or_default();
@@ -92,7 +93,7 @@ pub(super) async fn revoke(port: &AdminPort, request: HttpRequest) -> HttpResult
         receipt.warning = Some(LARGE_REFUND_WARNING.to_owned());
     }
 
-    let (outcome, message) = match ordered {
+    let (outcome, message) = match change_outcome {
         CreditChangeOutcome::Applied => ("revoked", format!("revoked: {stats}")),
         CreditChangeOutcome::Replayed if row.refunded.is_some() => {
             ("repeated", format!("so much was revoked before, so nothing has changed: {stats}"))
@@ -120,12 +121,10 @@ pub(super) async fn delete_balances(port: &AdminPort, request: HttpRequest) -> H
 
     let service = Arc::clone(&port.service);
     let mut pause = Duration::ZERO;
-    for credit_change in
-        run_blocking(move || service.credit_submitter().deletion_changes(series)).await?
-    {
+    for change in run_blocking(move || service.credit_submitter().deletion_changes(series)).await? {
         sleep(pause).await;
         let began = port.service.uptime();
-        submit_credit_change(port, &request, credit_change).await?;
+        submit_credit_change(port, &request, change).await?;
         let step = Duration::from_nanos(port.service.uptime().get().saturating_sub(began.get()));
         pause = (step * STEP_PAUSE_FACTOR).min(PAUSE_MAX);
     }
@@ -136,9 +135,9 @@ pub(super) async fn delete_balances(port: &AdminPort, request: HttpRequest) -> H
 async fn submit_credit_change(
     port: &AdminPort,
     request: &HttpRequest,
-    credit_change: CreditChange,
+    change: CreditChange,
 ) -> Result<CreditChangeOutcome, HttpError> {
-    let credit_changes = vec![credit_change];
+    let credit_changes = vec![change];
     port.service.credit_submitter().check_members_support(&credit_changes)?;
     let simulation = port.service.credit_submitter().dry_run(&credit_changes);
     for outcome in simulation.outcomes {

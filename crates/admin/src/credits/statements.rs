@@ -213,7 +213,7 @@ fn fill_page(
     builder: &StatementBuilder<'_>,
     limits: &BTreeMap<SeriesId, PrepaidLimit<'_>>,
     start: u128,
-    mut space: PageBudget,
+    mut budget: PageBudget,
 ) -> CreditList {
     // Keys are secret, so customers are ordered by a hash of the key.
     let ids = KeySpace::derive(builder.core.state().seed(), [&b"statement"[..]]);
@@ -237,7 +237,7 @@ fn fill_page(
             let texts: usize =
                 statement.grants.iter().map(|grant| grant.id.len() + grant.reason.len()).sum();
             let entries = 1 + statement.grants.len() + statement.gaps.len();
-            if !space.try_consume(balance.name.len() + texts + entries * ENTRY_BYTES) {
+            if !budget.try_consume(balance.name.len() + texts + entries * ENTRY_BYTES) {
                 return CreditList { next: Some(format!("{position:032x}")), ..list };
             }
             if balance.is_tombstone() {

@@ -93,8 +93,8 @@ impl BillingClose {
     pub(super) fn new(service: &Service, scope: &QueryScope, first_through: Option<u32>) -> Self {
         let finality = service.finality();
         let now = finality.head.last_applied_second;
-        let waiting = pending_totals(service, &finality, scope);
-        let final_through = final_through(&finality, scope, &waiting);
+        let pending = pending_totals(service, &finality, scope);
+        let final_through = final_through(&finality, scope, &pending);
 
         let loaded = service.loaded();
         let mut last_seconds = BTreeMap::new();
@@ -116,7 +116,7 @@ impl BillingClose {
             }
             match scope.end_filter {
                 WindowEndFilter::InMonth(_) => {
-                    final_at = final_at.max(selection.final_at(*id, &waiting, now))
+                    final_at = final_at.max(selection.final_at(*id, &pending, now))
                 }
                 WindowEndFilter::FinalAfter(_) => {
                     expired_before = expired_before.max(selection.expired_before(now))
@@ -161,20 +161,21 @@ impl<'a> SeriesSelection<'a> {
 
     /// Returns the start of retention, if a selected window has expired.
     fn expired_before(&self, now: u32) -> Option<u32> {
-        let kept_from = self.series.retained_from(now);
-        (self.first.ends_at < kept_from && self.first.ends_at <= self.last_end).then_some(kept_from)
+        let retained_from = self.series.retained_from(now);
+        (self.first.ends_at < retained_from && self.first.ends_at <= self.last_end)
+            .then_some(retained_from)
     }
 
     /// Returns a gap for the part of the period whose totals have expired.
     fn retention_gap(&self, filter: WindowEndFilter, now: u32) -> Option<Gap> {
         let requested = self.last_seconds;
-        let kept_from = self.expired_before(now)?;
+        let retained_from = self.expired_before(now)?;
         let span = match filter {
             WindowEndFilter::InMonth(_) => {
-                Span { from: requested.opens_at, to: kept_from }.clamp_to(requested)
+                Span { from: requested.opens_at, to: retained_from }.clamp_to(requested)
             }
             // These totals expired while the poll waited for a slower limit to become final.
-            WindowEndFilter::FinalAfter(_) if requested.ends_at < kept_from => {
+            WindowEndFilter::FinalAfter(_) if requested.ends_at < retained_from => {
                 Span::from_window(requested)
             }
             _ => return None,
@@ -183,11 +184,11 @@ impl<'a> SeriesSelection<'a> {
     }
 
     /// Returns when the last selected total becomes final, or `None` if all are final.
-    fn final_at(&self, id: SeriesId, waiting: &[PendingTotal], now: u32) -> Option<u32> {
+    fn final_at(&self, id: SeriesId, pending: &[PendingTotal], now: u32) -> Option<u32> {
         let is_open =
             self.last_end > self.series.closed_through(now) && !has_ended(self.series, now);
         let closes_at = is_open.then(|| self.last_end.saturating_add(self.series.final_after()));
-        let customer_totals = waiting
+        let customer_totals = pending
             .iter()
             .filter(|total| total.series == id && self.last_seconds.contains(total.last_second));
         customer_totals.map(|total| total.until).chain(closes_at).max()
@@ -195,7 +196,7 @@ impl<'a> SeriesSelection<'a> {
 }
 
 /// Returns the latest window end up to which all selected totals are final.
-fn final_through(finality: &Finality, scope: &QueryScope, waiting: &[PendingTotal]) -> u32 {
+fn final_through(finality: &Finality, scope: &QueryScope, pending: &[PendingTotal]) -> u32 {
     let now = finality.head.last_applied_second;
     let running = finality
         .head
@@ -203,7 +204,7 @@ fn final_through(finality: &Finality, scope: &QueryScope, waiting: &[PendingTota
         .values()
         .filter(|series| scope.includes_series(series) && !has_ended(series, now));
     let closed = running.map(|series| series.closed_through(now));
-    closed.chain(waiting.iter().map(|total| total.last_second)).min().unwrap_or(now)
+    closed.chain(pending.iter().map(|total| total.last_second)).min().unwrap_or(now)
 }
 
 /// Returns whether the series has stopped and all of its windows have closed. Such a series gets no
@@ -250,18 +251,18 @@ fn pending_totals(core: &Core, finality: &Finality, scope: &QueryScope) -> Vec<P
         });
     }
 
-    let mut waiting = Vec::new();
+    let mut pending = Vec::new();
     for (ReservedTotal { key, window, series }, until) in finality.reserved() {
         if let Some(series) = totals.with_customer(key, |customer| customer.series).or(series)
             && finality.head.series.get(&series).is_some_and(|series| scope.includes_series(series))
             && selected_by_hash.get(&series.subject_hash(key)) != Some(&false)
         {
-            waiting.push(PendingTotal {
+            pending.push(PendingTotal {
                 series,
                 last_second: window.ends_at.saturating_sub(1),
                 until,
             });
         }
     }
-    waiting
+    pending
 }

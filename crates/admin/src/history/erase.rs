@@ -35,10 +35,11 @@ pub(crate) async fn erase(port: &AdminPort, request: HttpRequest) -> HttpResult 
     let account = selector.account(&loaded, handle);
     let mut filter = selector.into_exact_filter(handle);
     if let Some(account) = &account {
-        let of_account = CustomerSelector::Attributes(vec![(ACCOUNT.to_owned(), account.clone())])
-            .into_exact_filter(handle);
-        filter.hashes.extend(of_account.hashes);
-        filter.attributes.extend(of_account.attributes);
+        let account_filter =
+            CustomerSelector::Attributes(vec![(ACCOUNT.to_owned(), account.clone())])
+                .into_exact_filter(handle);
+        filter.hashes.extend(account_filter.hashes);
+        filter.attributes.extend(account_filter.attributes);
     }
 
     let found = port.service.eraser().erase_totals(&query.api, &filter, query.only_if_final).await;

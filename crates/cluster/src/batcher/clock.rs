@@ -50,8 +50,8 @@ pub(super) fn start(
     // No entry has a timestamp yet, so this leader chooses the first one.
     let local_now = Now::new(first_time, UtcTime::from_nanos(reading.wall));
     let correction = majority.correction(local_now, raw);
-    let is_certain = correction.is_some_and(|correction| correction.is_certain);
-    if !is_certain && waited < FIRST_LEADER_TIMEOUTS_MAX * timing.request_timeout() {
+    let clocks_agree = correction.is_some_and(|correction| correction.clocks_agree);
+    if !clocks_agree && waited < FIRST_LEADER_TIMEOUTS_MAX * timing.request_timeout() {
         return None;
     }
 
@@ -70,7 +70,7 @@ pub(super) fn correct(
     let now = applied.advanced_to(stamper.now(raw));
     let correction = stats.majority_clock().correction(now, raw)?;
 
-    if correction.is_certain && stats.due.clock_repair.swap(false, Ordering::Relaxed) {
+    if correction.clocks_agree && stats.due.clock_repair.swap(false, Ordering::Relaxed) {
         return Some(Action::SetClock(UtcTime::from_nanos(correction.target)));
     }
 
@@ -96,18 +96,18 @@ mod tests {
     /// later.
     #[test]
     fn a_restarted_leader_stamps_nothing_before_it_knows_how_much_time_it_has_missed() {
-        let (stopped_at, raw) = (1_000 * SECOND, 20 * SECOND);
+        let (stopped_at, received_at_raw) = (1_000 * SECOND, 20 * SECOND);
         let now = Now::new(Timestamp::from_nanos(1), UtcTime::from_nanos(stopped_at));
         let applied = AppliedState { now, raw: SECOND, log_id: None };
         let (stats, wall) = (NodeStats::default(), stopped_at + 100 * SECOND);
-        let reading = ClockReading { raw, wall };
+        let reading = ClockReading { raw: received_at_raw, wall };
         let begin =
             || start(&applied, &stats, reading, Timestamp::default(), SECOND, Timing::DEFAULT);
         assert!(begin().is_none());
-        let report = ClockReport { system: wall, extrapolated: None, raw };
+        let report = ClockReport { system: wall, extrapolated: None, received_at_raw };
         stats.majority_clock().set_reports(vec![report; 2], 3);
         let mut stamper = begin().unwrap();
-        assert!(matches!(correct(&mut stamper, now, &stats, raw), Some(Action::Fence)));
-        assert_eq!(stamper.now(raw).utc.as_nanos(), wall);
+        assert!(matches!(correct(&mut stamper, now, &stats, received_at_raw), Some(Action::Fence)));
+        assert_eq!(stamper.now(received_at_raw).utc.as_nanos(), wall);
     }
 }

@@ -129,11 +129,11 @@ impl LeaderState {
     /// An activated version stays active, even if a member goes down while the first entry of that
     /// version is in flight.
     pub(super) fn advance_apply_version(&mut self, needed: u8) -> u8 {
-        let rules = needed.max(self.active_version);
-        if rules >= UNITS_APPLY_VERSION {
-            self.active_version = rules;
+        let apply_version = needed.max(self.active_version);
+        if apply_version >= UNITS_APPLY_VERSION {
+            self.active_version = apply_version;
         }
-        rules
+        apply_version
     }
 
     pub(super) fn queued_callers(&self) -> usize {
@@ -143,21 +143,21 @@ impl LeaderState {
     /// Queues one of this node's proposals, and returns how many callers that added to `queue`.
     pub(super) fn push_local(&mut self, proposal: Proposal) -> usize {
         let queued = self.queue.len();
-        let before = core::mem::replace(&mut self.own_sequence, proposal.id().sequence);
-        self.push(proposal, before);
+        let prev_sequence = core::mem::replace(&mut self.own_sequence, proposal.id().sequence);
+        self.push(proposal, prev_sequence);
         self.queue.get(queued).map_or(0, Proposal::callers)
     }
 
-    /// Queues a new proposal. `before` is the previous sequence number from the same node, or 0.
+    /// Queues a new proposal. `prev_sequence` is the previous sequence number from the same node, or 0.
     #[inline]
-    fn push(&mut self, proposal: Proposal, before: u64) {
+    fn push(&mut self, proposal: Proposal, prev_sequence: u64) {
         match proposal {
             Proposal::Batch(batch) if batch.policy == ANY_POLICY => self.evaluation.push(batch),
-            Proposal::Batch(mut batch) if before > 0 => {
+            Proposal::Batch(mut batch) if prev_sequence > 0 => {
                 // Each caller in a coalesced batch consumes a sequence number (see
                 // `proposals/coalescing.rs`). If proposal 15 follows proposal 12, it has three
                 // callers.
-                let numbers = batch.id.sequence.saturating_sub(before);
+                let numbers = batch.id.sequence.saturating_sub(prev_sequence);
                 batch.callers = numbers.clamp(1, COALESCED_PARTS_MAX as u64) as usize;
                 self.queue.push_back(Proposal::Batch(batch));
             }
@@ -205,10 +205,10 @@ impl LeaderState {
             if sequence <= last.sequence {
                 continue;
             }
-            let before = core::mem::replace(&mut last.sequence, sequence);
+            let prev_sequence = core::mem::replace(&mut last.sequence, sequence);
 
             match validate(&proposal, host, &mut self.scratch_batch) {
-                Ok(()) => self.push(proposal, before),
+                Ok(()) => self.push(proposal, prev_sequence),
                 Err(invalid) if stats.malformed_log_throttle.try_acquire() => {
                     logging::warn!(
                         peer = node,
@@ -231,12 +231,12 @@ impl LeaderState {
         raw: u64,
     ) -> bool {
         let mut bytes = 0;
-        let is_short = self.queue.iter().all(|proposal| {
+        let is_small = self.queue.iter().all(|proposal| {
             bytes += proposal.bytes();
             batch_delay.should_delay(bytes)
         });
         if unapplied > 0 {
-            return is_short && batch_delay.should_delay(0);
+            return is_small && batch_delay.should_delay(0);
         }
 
         let waiting = self.queued_callers();
@@ -244,7 +244,7 @@ impl LeaderState {
             self.linger.begin(waiting, self.last_callers, raw);
         }
         self.last_callers = 0;
-        self.linger.should_wait(waiting, is_short, raw)
+        self.linger.should_wait(waiting, is_small, raw)
     }
 
     /// Returns whether the queue holds only flushes that should wait for those of other share
@@ -259,7 +259,7 @@ impl LeaderState {
             Proposal::Batch(batch) => is_from_share_holder(&batch.body),
             Proposal::Change(..) => false,
         };
-        let gathers = state.has_outstanding_shares()
+        let should_linger = state.has_outstanding_shares()
             && batch_delay.should_delay(0)
             && !self.queue.is_empty()
             && {
@@ -270,7 +270,7 @@ impl LeaderState {
             };
 
         self.flush_linger_until =
-            gathers.then(|| self.flush_linger_until.unwrap_or(raw + LINGER_NANOS_MAX));
+            should_linger.then(|| self.flush_linger_until.unwrap_or(raw + LINGER_NANOS_MAX));
         self.flush_linger_until.is_some_and(|until| raw < until)
     }
 

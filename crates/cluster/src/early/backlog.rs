@@ -20,12 +20,12 @@ const REQUEST_BYTES: usize = 16;
 
 /// The approximate maximum size of a merged record. Workers wait for the store's lock while a
 /// record is applied.
-const SHARED_BYTES_MAX: usize = 16 << 10;
+const MERGED_RECORD_BYTES_MAX: usize = 16 << 10;
 
 /// The merged effects of consecutive requests that workers evaluated. It carries no reply.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct BufferedRecord {
-    after: u64,
+    previous_serial: u64,
     serial: u64,
     valid_until: i64,
     effects: Vec<u8>,
@@ -33,7 +33,7 @@ pub(crate) struct BufferedRecord {
 
 impl BufferedRecord {
     pub(crate) fn record(&self) -> EffectsRecord<'_> {
-        let Self { after: previous_serial, serial, valid_until, ref effects } = *self;
+        let Self { previous_serial, serial, valid_until, ref effects } = *self;
         EffectsRecord { previous_serial, serial, valid_until, effects, reply: &[] }
     }
 }
@@ -118,7 +118,8 @@ impl Backlog {
         let bytes = REQUEST_BYTES + effects.len();
         match (self.buffered.last_mut(), self.unapplied.back_mut()) {
             (Some(shared), Some(last))
-                if shared.serial == previous_serial && last.bytes + bytes <= SHARED_BYTES_MAX =>
+                if shared.serial == previous_serial
+                    && last.bytes + bytes <= MERGED_RECORD_BYTES_MAX =>
             {
                 shared.serial = serial;
                 shared.valid_until = shared.valid_until.min(valid_until);
@@ -149,7 +150,7 @@ impl Backlog {
         }
         let EffectsRecord { previous_serial, serial, valid_until, effects, .. } = *record;
         self.buffered.push(BufferedRecord {
-            after: previous_serial,
+            previous_serial,
             serial,
             valid_until,
             effects: effects.to_vec(),

@@ -64,7 +64,7 @@ const OP_EFFECTS: u8 = 18;
 pub(crate) const WITH_ID: u8 = 0x80;
 
 /// Set in an op if an idempotency key chosen by the caller follows.
-const WITH_TEXT_ID: u8 = 0x40;
+const WITH_IDEMPOTENCY_KEY: u8 = 0x40;
 
 /// Appends `batch` to `out`. Consecutive identical checks without an id, as for a hot key, fold
 /// into one record.
@@ -158,7 +158,7 @@ fn encode_command(
             out.put_u64_le(sequence);
         }
         Some(RequestId::Key(id)) => {
-            out.extend_from_slice(&[op | WITH_TEXT_ID, charges.len() as u8, 1, 0]);
+            out.extend_from_slice(&[op | WITH_IDEMPOTENCY_KEY, charges.len() as u8, 1, 0]);
             id.encode(out);
         }
     }
@@ -212,13 +212,13 @@ fn encode_charge(charge: &Charge, templates: &mut Vec<[u8; TEMPLATE_BYTES]>, out
 
 /// Reads the request id, if the flags in `op` say that one follows.
 fn decode_id(op: u8, bytes: &mut &[u8]) -> Result<Option<RequestId>, Malformed> {
-    match op & (WITH_ID | WITH_TEXT_ID) {
+    match op & (WITH_ID | WITH_IDEMPOTENCY_KEY) {
         0 => Ok(None),
         WITH_ID => {
             let mut id = split_slice(bytes, NUMBERED_ID_BYTES)?;
             Ok(Some(RequestId::Numbered { session: id.get_u64_le(), sequence: id.get_u64_le() }))
         }
-        WITH_TEXT_ID if let Some(id) = IdempotencyKey::decode(bytes) => {
+        WITH_IDEMPOTENCY_KEY if let Some(id) = IdempotencyKey::decode(bytes) => {
             Ok(Some(RequestId::Key(id)))
         }
         _ => Err(malformed("the op of a command", op)),
@@ -306,7 +306,7 @@ fn decode_command(
     }
 
     let charges = u16::from(charges);
-    let command = match op & !(WITH_ID | WITH_TEXT_ID) {
+    let command = match op & !(WITH_ID | WITH_IDEMPOTENCY_KEY) {
         OP_CHECK => Command::Check { charges, id },
         OP_AMEND => Command::Amend { charges, amend: decode_amendment(bytes)?, id },
         OP_REVOKE if let Some(RequestId::Key(id)) = id => {

@@ -263,7 +263,7 @@ mod tests {
 
     use super::*;
 
-    fn rules(change: OperatorChange) -> u8 {
+    fn apply_version(change: OperatorChange) -> u8 {
         apply_version_for_change(&Change::encode_operator(&change))
     }
 
@@ -292,7 +292,7 @@ mod tests {
             let (name, permissions) = ("a".into(), Permissions::parse(permissions).unwrap());
             let principal =
                 Principal { name, token: Some([0xFF; 32]), permissions, apis: [].into() };
-            rules(OperatorChange::PutPrincipal(principal))
+            apply_version(OperatorChange::PutPrincipal(principal))
         };
         let permissions =
             ["all", "admin,scripts", "check,inline", "scripts", "check,inline,scripts"];
@@ -319,7 +319,7 @@ mod tests {
             let counters = vec![SetCounter { key, quota, api, limit, window }];
             let now = Now::new(Timestamp::from_nanos(1), set_at);
             let set = SetCounters { now, used: 1, id: None, counters };
-            assert_eq!(rules(OperatorChange::SetCounters(set)), needed, "{name}");
+            assert_eq!(apply_version(OperatorChange::SetCounters(set)), needed, "{name}");
             let [api, limit, author, reason] = ["a", "l", "me", "a year"].map(String::from);
             let (key, quota, mode, until) = (None, Some(format!("5/{name}")), None, None);
             let record = OverrideRecord {
@@ -334,7 +334,7 @@ mod tests {
                 reason,
                 layer: 0,
             };
-            assert_eq!(rules(OperatorChange::SetOverride(record)), needed, "{name}");
+            assert_eq!(apply_version(OperatorChange::SetOverride(record)), needed, "{name}");
         }
     }
 
@@ -357,7 +357,7 @@ mod tests {
             OperatorChange::SetOverride(OverrideRecord { layer: 1, ..OverrideRecord::default() }),
             OperatorChange::Credits(CreditChanges { at: 0, changes: Vec::new() }),
         ];
-        assert_eq!(changes.map(rules), [1, 6, 7, 8]);
+        assert_eq!(changes.map(apply_version), [1, 6, 7, 8]);
         assert_eq!([0, 1, 2, 3].map(apply_version_for_tag), [1, 4, 5, 6]);
         let tag = |command| {
             version_tag(&CommandBatch { commands: vec![command], ..CommandBatch::default() })

@@ -68,10 +68,10 @@ impl ClusterNode {
         let _changing = self.membership_lock.lock().await;
         let replacer =
             Replacer::if_stable(self, identity).ok_or(ReplacementError::MembershipUnstable)?;
-        let is_older = |rules: Option<u8>| {
-            rules.map_or_else(
+        let is_older = |apply_version: Option<u8>| {
+            apply_version.map_or_else(
                 || !self.supports_deferred_charges(),
-                |rules| rules < WALL_TIME_STEPS_APPLY_VERSION,
+                |apply_version| apply_version < WALL_TIME_STEPS_APPLY_VERSION,
             )
         };
         if let Some(node) = self.find_member_by_version(is_older) {
@@ -137,12 +137,12 @@ impl<'a> Replacer<'a> {
             return if is_left_over { self.change_membership(second_entry).await } else { Ok(()) };
         }
 
-        let numbers = || self.members.nodes().map(|(node, _)| *node);
+        let node_ids = || self.members.nodes().map(|(node, _)| *node);
         let is_newest = |node: &NodeId| {
-            !numbers().any(|other| other > *node && stable_node_id(other) == stable_node_id(*node))
+            !node_ids().any(|other| other > *node && stable_node_id(other) == stable_node_id(*node))
         };
         let mut result = Ok(());
-        for node in numbers().filter(is_newest).collect::<Vec<_>>() {
+        for node in node_ids().filter(is_newest).collect::<Vec<_>>() {
             result = result.and(self.reconcile_node(node).await);
         }
         result

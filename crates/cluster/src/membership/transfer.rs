@@ -42,13 +42,13 @@ impl ClusterNode {
 
         self.drain_early_replies().await;
         self.raft.trigger().transfer_leader(to).await.map_err(Box::new)?;
-        let wait = self.raft.wait(Some(self.timing.transfer()));
+        let wait = self.raft.wait(Some(self.timing.transfer_timeout()));
         let is_transferred = |metrics: &RaftMetrics<TypeConfig>| {
             metrics.current_leader.is_some_and(|leader| leader != this_node)
         };
         let transferred = wait.metrics(is_transferred, "another node leads").await;
         let leader = transferred.ok().and_then(|metrics| metrics.current_leader);
-        leader.ok_or(TransferError::TimedOut { to, within: self.timing.transfer() })
+        leader.ok_or(TransferError::TimedOut { to, within: self.timing.transfer_timeout() })
     }
 
     /// Stops early replies for the rest of this term, and waits a bounded time for the outstanding

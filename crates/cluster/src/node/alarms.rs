@@ -62,7 +62,7 @@ impl ClusterNode {
             ("slow_commits", slow_commits),
             ("write_offs", write_off_alarm(&*self.host, self.proposals.applied().now)),
             ("damaged_file", self.stats.files.damage_alarm(&*self.clocks)),
-            ("replace_node", self.faulty_members().find_map(|flawed| self.data_loss_alarm(flawed))),
+            ("replace_node", self.faulty_members().find_map(|faulty| self.data_loss_alarm(faulty))),
             ("cloned_node", self.faulty_members().find_map(duplicate_alarm)),
         ]
     }
@@ -134,9 +134,9 @@ impl ClusterNode {
     /// Returns the current members that have lost data or have a duplicate process.
     fn faulty_members(&self) -> impl Iterator<Item = FaultyMember> {
         let members = self.raft_status().members;
-        let flawed =
+        let faulty =
             self.peers.faults().into_iter().map(|(node, fault)| FaultyMember { node, fault });
-        flawed.filter(move |flawed| members.iter().any(|member| member.node == flawed.node))
+        faulty.filter(move |faulty| members.iter().any(|member| member.node == faulty.node))
     }
 
     fn data_loss_alarm(&self, FaultyMember { node, fault }: FaultyMember) -> Option<String> {

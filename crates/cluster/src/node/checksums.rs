@@ -34,7 +34,7 @@ pub struct TooLargeToHash(u64);
 impl ClusterNode {
     /// Requests a checksum. If this node is the leader, its next entry makes every node hash its
     /// state.
-    pub fn request_hash(&self) -> Result<(), TooLargeToHash> {
+    pub fn request_checksum(&self) -> Result<(), TooLargeToHash> {
         let size = self.host.state().size();
         if size > CHECKSUM_KEYS_MAX && !self.host.state().are_holds_enabled() {
             return Err(TooLargeToHash(size));

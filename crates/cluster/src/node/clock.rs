@@ -59,7 +59,7 @@ impl ClusterNode {
     /// Windows that would then be in the future become the current windows, and keep their usage.
     pub async fn repair_clock(&self) -> Result<(), ClockRepairError> {
         self.ensure_leader()?;
-        let Some((now, _)) = self.clock().filter(|(_, correction)| correction.is_certain) else {
+        let Some((now, _)) = self.clock().filter(|(_, correction)| correction.clocks_agree) else {
             return Err(ClockRepairError::NoAgreement);
         };
         if self.is_clock_in_sync() {

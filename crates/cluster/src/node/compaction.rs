@@ -116,8 +116,8 @@ pub(super) async fn run_compaction(node: Weak<ClusterNode>, storage: SharedStora
         let Some(node) = node.upgrade() else { return };
         if written.has_changed().unwrap_or_default() {
             match &*written.borrow_and_update() {
-                Some(Ok(LocalSnapshot { totals, .. })) => {
-                    other_bytes = totals.bytes.saturating_sub(totals.counters() * COUNTER_BYTES);
+                Some(Ok(LocalSnapshot { counts, .. })) => {
+                    other_bytes = counts.bytes.saturating_sub(counts.counters() * COUNTER_BYTES);
                 }
                 _ => pause = FAILURE_BACKOFF,
             }

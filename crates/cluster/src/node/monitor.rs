@@ -79,11 +79,11 @@ pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
     };
     let mut round_at = tick.next(STATUS_INTERVAL);
     let mut monitor = Monitor::default();
-    let mut is_calm = false;
+    let mut is_stable = false;
 
     loop {
         select! {
-            () = sleep_until(if is_calm { tick.slow() } else { tick.fast() }) => {}
+            () = sleep_until(if is_stable { tick.slow() } else { tick.fast() }) => {}
             Ok(()) = changes.changed() => {}
         }
         let Some(running) = running.upgrade() else { return };
@@ -95,7 +95,7 @@ pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
             .store(queue_bytes_max(&*running.host), Ordering::Relaxed);
 
         let readiness = running.readiness();
-        is_calm = readiness.is_ok() && running.stats.majority_clock().has_caught_up();
+        is_stable = readiness.is_ok() && running.stats.majority_clock().has_caught_up();
         monitor.logger.record_leader(running.proposals.node(), running.leader_and_term());
         monitor.logger.record_readiness(running.clocks.raw(), readiness);
 
@@ -119,7 +119,7 @@ pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
         }
 
         let applied = running.proposals.applied().log_id;
-        let is_idle = is_calm && monitor.healthy_at == applied;
+        let is_idle = is_stable && monitor.healthy_at == applied;
         monitor.healthy_at = None;
         // Clock reports expire after three seconds, so a round may be skipped only if the next one
         // will finish quickly.
@@ -195,7 +195,7 @@ impl Monitor {
             // expired counters. If there is no checksum entry, propose a fence, which carries only
             // a timestamp.
             let is_due = self.rounds.is_multiple_of(rounds_per_checksum(running.host.state()));
-            if !is_due || running.request_hash().is_err() {
+            if !is_due || running.request_checksum().is_err() {
                 running.stats.due.fence.store(true, Ordering::Relaxed);
                 running.proposals.wake.notify_one();
             }
@@ -210,8 +210,9 @@ fn better_leader(
     mut others: BTreeMap<NodeId, NodeStatus>,
 ) -> Option<(&'static str, NodeId)> {
     others.retain(|node, _| voters.contains(node));
-    let is_cut_off = others.values().filter(|peer| peer.cannot_forward).count() > voters.len() / 2;
-    if !is_cut_off {
+    let is_partitioned =
+        others.values().filter(|peer| peer.cannot_forward).count() > voters.len() / 2;
+    if !is_partitioned {
         return None;
     }
     Some(("most nodes cannot send it requests", successor(&others)?))
@@ -319,19 +320,19 @@ async fn check_fast_clock_reports(
         return;
     }
 
-    let complaints = {
+    let fast_clock_reports = {
         let statuses = running.peer_statuses.lock().unwrap_or_else(PoisonError::into_inner);
         let complains = |node: &&NodeId| {
             statuses.get(node).is_some_and(|peer| peer.fast_clock_term == metrics.current_term)
         };
         voters.iter().filter(complains).count()
     };
-    if complaints <= voters.len() / 2 {
+    if fast_clock_reports <= voters.len() / 2 {
         return;
     }
 
     logging::error!(
-        complaints,
+        complaints = fast_clock_reports,
         "most nodes find that this node's clock runs fast: it transfers the leadership; check \
          the clock of this machine"
     );

@@ -56,8 +56,8 @@ impl ClusterNode {
 
         // A rolling restart must not proceed while a replacement node cannot vote.
         let this_node = self.proposals.node();
-        let has_new_number = this_node != stable_node_id(this_node);
-        if has_new_number && !self.is_voter(this_node) {
+        let is_replacement = this_node != stable_node_id(this_node);
+        if is_replacement && !self.is_voter(this_node) {
             return Err(NotReady::NotVoter);
         }
         Ok(())

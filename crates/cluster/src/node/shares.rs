@@ -38,7 +38,7 @@ const LEAVE_INTERVAL: Duration = Duration::from_millis(2);
 struct ShareManager {
     /// The random id of this process, from which its share holder ids are derived.
     incarnation: u64,
-    silence: BTreeMap<ShareHolderId, IdleTime>,
+    idle_times: BTreeMap<ShareHolderId, IdleTime>,
     /// When the registry was last checked, in nanoseconds since boot.
     checked_at: u64,
     /// The registry's count of write-offs at the last check.
@@ -57,15 +57,15 @@ struct IdleTime {
 
 /// Manages this node's quota shares until the node is dropped.
 pub(super) async fn run_share_manager(node: Weak<ClusterNode>, incarnation: u64) {
-    let mut keeper = ShareManager { incarnation, ..ShareManager::default() };
+    let mut manager = ShareManager { incarnation, ..ShareManager::default() };
     while let Some(node) = node.upgrade() {
         let share_holder = Arc::clone(&node.share_holder);
-        let tick = move || (keeper.tick(&node), keeper);
+        let tick = move || (manager.tick(&node), manager);
         let ticked =
             if share_holder.is_uncontended() { Ok(tick()) } else { run_blocking(tick).await };
         // `run_blocking` fails only during shutdown.
         let Ok((next, returned)) = ticked else { return };
-        keeper = returned;
+        manager = returned;
         select! {
             () = share_holder.wake.notified() => {}
             () = sleep_until(after(next.unwrap_or_default())), if next.is_some() => {}
@@ -110,7 +110,8 @@ impl ShareManager {
         let mut idle_time = BTreeMap::new();
         let mut steps = Vec::new();
         for share_holder @ QuotaShareHolder { id, node, last_sequence, .. } in registry.holders() {
-            let known = self.silence.get(id).filter(|known| known.last_sequence == *last_sequence);
+            let known =
+                self.idle_times.get(id).filter(|known| known.last_sequence == *last_sequence);
             let silent_for = known.map_or(0, |known| known.nanos + passed.as_nanos() as u64);
             idle_time.insert(*id, IdleTime { last_sequence: *last_sequence, nanos: silent_for });
 
@@ -128,7 +129,7 @@ impl ShareManager {
             }
         }
 
-        self.silence = idle_time;
+        self.idle_times = idle_time;
         log_write_offs(&registry, &mut self.written_off);
         drop(registry);
 

@@ -213,7 +213,7 @@ fn config(timing: Timing) -> Result<Config, openraft::ConfigError> {
         // A restarted leader would otherwise campaign immediately, without a pre-vote, and its
         // higher term could depose its successor.
         enable_leader_restore: Some(false),
-        quorum_loss_probe_interval: Some(millis(timing.quorum_loss())),
+        quorum_loss_probe_interval: Some(millis(timing.quorum_loss_probe_interval())),
         ..Config::default()
     };
     config.validate()

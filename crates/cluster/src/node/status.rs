@@ -79,7 +79,11 @@ impl NodeStatus {
             hash,
             keys: host.state().table().keys(),
             fast_clock_term: stats.report.fast_clock_term(),
-            clock: Some(ClockReport { system: reading.wall, extrapolated, raw: reading.raw }),
+            clock: Some(ClockReport {
+                system: reading.wall,
+                extrapolated,
+                received_at_raw: reading.raw,
+            }),
             can_lead: stats.report.can_lead.load(Ordering::Relaxed),
             cannot_forward: stats.report.cannot_forward.load(Ordering::Relaxed),
             replies_early: stats.report.replies_early.load(Ordering::Relaxed),
@@ -109,9 +113,9 @@ impl NodeStatus {
         out.freeze()
     }
 
-    /// Decodes a status that was received at `raw` on this node's raw clock. Trailing bytes are
+    /// Decodes a status that was received at `received_at_raw` on this node's raw clock. Trailing bytes are
     /// ignored, so that later releases can add fields.
-    pub(super) fn decode(mut bytes: Bytes, raw: u64) -> Option<Self> {
+    pub(super) fn decode(mut bytes: Bytes, received_at_raw: u64) -> Option<Self> {
         let mut next_word = || bytes.try_get_u64_le().ok();
         let mut status = Self {
             ahead_nanos: next_word()?,
@@ -126,7 +130,7 @@ impl NodeStatus {
         // Older releases omit some or all of the remaining words.
         let system = next_word();
         let extrapolated = next_word().filter(|at| *at > 0);
-        status.clock = system.map(|system| ClockReport { system, extrapolated, raw });
+        status.clock = system.map(|system| ClockReport { system, extrapolated, received_at_raw });
 
         let flags = next_word().unwrap_or_default();
         status.can_lead = flags & CAN_LEAD != 0;
@@ -140,7 +144,8 @@ impl NodeStatus {
 
     /// Returns how far this node's system clock is ahead of `other`'s, or 0 if either is unknown.
     pub fn seconds_ahead_of(&self, other: &Self) -> f64 {
-        let offset = |clock: ClockReport| i128::from(clock.system) - i128::from(clock.raw);
+        let offset =
+            |clock: ClockReport| i128::from(clock.system) - i128::from(clock.received_at_raw);
         let nanos = self
             .clock
             .zip(other.clock)

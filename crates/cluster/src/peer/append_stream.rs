@@ -211,7 +211,7 @@ where
             let envelope = Envelope { vote: request.vote, commit: request.leader_commit };
             let prev = request.prev_log_id;
             let entries = &request.entries;
-            let (count, bytes) = connection.put(|out| {
+            let (count, bytes) = connection.encode_frame(|out| {
                 let before = out.len();
                 let count = wire::put_append(sequence, &envelope, prev, entries, out)?;
                 Ok((count, out.len() - before))

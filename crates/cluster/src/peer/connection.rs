@@ -99,7 +99,7 @@ impl PeerConnection {
     }
 
     /// Encodes one frame into the output buffer, without writing it.
-    pub(super) fn put<T>(
+    pub(super) fn encode_frame<T>(
         &mut self,
         put: impl FnOnce(&mut BytesMut) -> Result<T, WireError>,
     ) -> Result<T, WireError> {
@@ -277,7 +277,7 @@ impl KeepAlive {
         self.ping_at = self.tick.next(self.ping_interval);
         // Do not accumulate pings while the peer is not reading.
         if connection.is_flushed() {
-            connection.put(|out| wire::put_empty(FrameKind::Ping, out))?;
+            connection.encode_frame(|out| wire::put_empty(FrameKind::Ping, out))?;
         }
         Ok(())
     }

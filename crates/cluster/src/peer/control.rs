@@ -144,7 +144,7 @@ async fn drive_connection(
 
     loop {
         if let Some(PendingCall { call, response }) = next.take() {
-            match connection.put(|out| call.put(number, out)) {
+            match connection.encode_frame(|out| call.put(number, out)) {
                 Ok(()) => _ = in_flight.insert(number, response),
                 Err(error) => _ = response.send(Err(error.into())),
             }

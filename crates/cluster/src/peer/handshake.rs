@@ -131,7 +131,7 @@ async fn dial_or_dial_back(
 
     // Dialing and dial-back are tried in sequence, never concurrently. If both succeeded, the
     // second connection would replace the first at the peer.
-    if peer.is_blocked.load(Relaxed)
+    if peer.needs_dial_back.load(Relaxed)
         && let Ok(connection) = dial_backs.request_connection(&link, peer.node, purpose, time).await
     {
         return Ok(connection);
@@ -144,7 +144,7 @@ async fn dial_or_dial_back(
         Err(_) => dial_backs.request_connection(&link, peer.node, purpose, time).await.ok(),
     };
 
-    let was_blocked = peer.is_blocked.swap(called.is_some(), Relaxed);
+    let was_blocked = peer.needs_dial_back.swap(called.is_some(), Relaxed);
     if let Err(error) = &dialed
         && called.is_some()
         && !was_blocked
@@ -219,7 +219,7 @@ async fn client_handshake(
     let expected = &[FrameKind::Welcome, FrameKind::Refusal];
     let mut connection = PeerConnection::new(stream, expected, Arc::clone(counts));
 
-    connection.put(|out| wire::put_hello(hello, out))?;
+    connection.encode_frame(|out| wire::put_hello(hello, out))?;
     let answer = connection.expect_frame().await?;
     if answer.kind == FrameKind::Refusal {
         let refusal = wire::read_refusal(&answer.body)?;
@@ -232,7 +232,7 @@ async fn client_handshake(
     let welcome = wire::read_welcome(&answer.body)?;
     connection.version = check_welcome(&welcome, hello, address)?;
     connection.cluster = hello.cluster;
-    check_release(environment, node, connection.version).map_err(io::Error::other)?;
+    check_apply_version(environment, node, connection.version).map_err(io::Error::other)?;
 
     if connection.version >= INTRODUCTION_PROTOCOL {
         let peer_intro = read_introduction(&mut connection).await?;
@@ -273,7 +273,7 @@ async fn send_introduction(
     let incarnation = environment.local.incarnation;
     let last_index = environment.handler.last_index();
     let local_intro = Introduction { incarnation, last_index, ..about };
-    connection.put(|out| wire::put_introduction(&local_intro, out))?;
+    connection.encode_frame(|out| wire::put_introduction(&local_intro, out))?;
     connection.flush().await?;
     Ok(local_intro)
 }
@@ -323,7 +323,7 @@ pub(super) async fn accept(
 
     let checked = check_hello(&hello, local);
     let is_of_cluster = checked.is_ok();
-    let checked = checked.and_then(|version| check_release(environment, hello.from, version));
+    let checked = checked.and_then(|version| check_apply_version(environment, hello.from, version));
     if hello.used_by == UsedBy::Acceptor
         && !environment.dial_backs.is_awaited(hello.from, hello.purpose)
     {
@@ -333,7 +333,7 @@ pub(super) async fn accept(
     match checked {
         Ok(version) => {
             let welcome = Welcome { version, cluster: hello.cluster, from: hello.to };
-            connection.put(|out| wire::put_welcome(&welcome, out))?;
+            connection.encode_frame(|out| wire::put_welcome(&welcome, out))?;
             connection.version = version;
             connection.cluster = hello.cluster;
             if version >= INTRODUCTION_PROTOCOL {
@@ -359,7 +359,7 @@ pub(super) async fn accept(
                 _ => UNAUTHENTICATED_DETAIL.to_owned(),
             };
             let public_refusal = HandshakeRefusal { reason: refusal.reason.redacted(), detail };
-            connection.put(|out| wire::put_refusal(&public_refusal, out))?;
+            connection.encode_frame(|out| wire::put_refusal(&public_refusal, out))?;
             connection.flush().await?;
             Err(io::Error::new(io::ErrorKind::PermissionDenied, refusal))
         }
@@ -438,7 +438,7 @@ fn removed_refusal(node: NodeId, local: &LocalNode) -> HandshakeRefusal {
 }
 
 /// Returns `version`, or refuses a peer that is too old for the log's active apply version.
-fn check_release(
+fn check_apply_version(
     environment: &Environment,
     node: NodeId,
     version: u16,

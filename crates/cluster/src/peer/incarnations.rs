@@ -245,9 +245,9 @@ impl PeerRecord {
         }
 
         let duplicate = self.duplicate.as_ref()?;
-        let is_recent_clone =
+        let is_recent_duplicate =
             duplicate.is_confirmed() && duplicate.confirmations < DUPLICATE_EXPIRY_RESPONSES;
-        is_recent_clone.then(|| MemberFault::Duplicate(duplicate.address.clone()))
+        is_recent_duplicate.then(|| MemberFault::Duplicate(duplicate.address.clone()))
     }
 }
 

@@ -107,7 +107,7 @@ impl LinkQueue {
                 !queue.frames.is_empty() || queue.bytes == 0,
                 "an empty queue has no bytes"
             );
-            connection.put(|out| wire::put_link(&frame, out))?;
+            connection.encode_frame(|out| wire::put_link(&frame, out))?;
         }
         Ok(!queue.frames.is_empty())
     }

@@ -191,7 +191,7 @@ struct Peer {
     /// Why the last dial failed, if the cause needs an operator's attention.
     last_error: Mutex<Option<String>>,
     /// True if the last direct dial failed although the peer is up and could dial back.
-    is_blocked: AtomicBool,
+    needs_dial_back: AtomicBool,
     control: CallSender,
     link: LinkQueue,
 }
@@ -410,7 +410,7 @@ impl Peers {
                     address: RwLock::new(member.peer.clone()),
                     version: AtomicU16::new(NO_VERSION),
                     last_error: Mutex::default(),
-                    is_blocked: AtomicBool::new(false),
+                    needs_dial_back: AtomicBool::new(false),
                     control,
                     link: LinkQueue::default(),
                 });

@@ -358,7 +358,7 @@ where
         let install = self.raft()?.install_full_snapshot(begin.vote, snapshot);
         let answer =
             snapshots::with_progress(connection, install).await?.map_err(io::Error::other)?;
-        connection.put(|out| wire::put_snapshot_done(answer.vote, out))?;
+        connection.encode_frame(|out| wire::put_snapshot_done(answer.vote, out))?;
         with_timeout(snapshots::CHUNK_TIME_MAX, connection.flush()).await
     }
 
@@ -400,7 +400,7 @@ where
                 }
                 () = wait => handler_ready = None,
                 Some(purpose) = async { connect_requests.as_mut()?.recv().await } => {
-                    connection.put(|out| wire::put_dial_back(purpose, out))?;
+                    connection.encode_frame(|out| wire::put_dial_back(purpose, out))?;
                 }
                 // Nothing is read while the handler is busy, so silence does not mean that the peer
                 // is down.

@@ -89,7 +89,8 @@ pub(super) async fn send(
     let mut reading = run_blocking(move || snapshots.read(file)).await??;
     let length = reading.length();
 
-    connection.put(|out| wire::put_snapshot_begin(&SnapshotBegin { vote, length, meta }, out))?;
+    connection
+        .encode_frame(|out| wire::put_snapshot_begin(&SnapshotBegin { vote, length, meta }, out))?;
     let frame = read_response(connection).await?;
     if frame.kind != FrameKind::SnapshotReady {
         return parse_outcome(&frame);
@@ -116,7 +117,9 @@ pub(super) async fn send(
         }
 
         checksum = crc32c::crc32c_append(checksum, &chunk);
-        connection.put(|out| wire::put_numbered(FrameKind::SnapshotChunk, offset, &chunk, out))?;
+        connection.encode_frame(|out| {
+            wire::put_numbered(FrameKind::SnapshotChunk, offset, &chunk, out)
+        })?;
         offset += chunk.len() as u64;
 
         // Wait for the chunk to be flushed. The receiver sends a frame here only to abort.
@@ -127,7 +130,7 @@ pub(super) async fn send(
     }
 
     debug_assert_eq!(offset, length, "the chunks add up to the announced length");
-    connection.put(|out| wire::put_snapshot_end(checksum, out))?;
+    connection.encode_frame(|out| wire::put_snapshot_end(checksum, out))?;
     loop {
         let frame = read_response(connection).await?;
         if frame.kind != FrameKind::SnapshotWorking {
@@ -162,7 +165,7 @@ pub(super) async fn receive(
     let meta = begin.meta.clone();
     let length = begin.length;
     let mut receiving = run_blocking(move || snapshots.receive(&meta, length)).await??;
-    connection.put(|out| wire::put_empty(FrameKind::SnapshotReady, out))?;
+    connection.encode_frame(|out| wire::put_empty(FrameKind::SnapshotReady, out))?;
 
     let mut received = 0;
     let mut checksum = 0;
@@ -223,7 +226,7 @@ pub(super) async fn with_progress<T>(
             biased;
             done = &mut work => return Ok(done),
             _ = sign.tick() => {
-                connection.put(|out| wire::put_empty(FrameKind::SnapshotWorking, out))?;
+                connection.encode_frame(|out| wire::put_empty(FrameKind::SnapshotWorking, out))?;
                 if timeout(CHUNK_TIME_MAX, connection.flush()).await.is_err() {
                     return Err(timed_out(CHUNK_TIME_MAX));
                 }
@@ -238,6 +241,6 @@ pub(super) async fn send_failure(
     error: &io::Error,
 ) -> io::Result<()> {
     let text = error.to_string();
-    connection.put(|out| wire::put_snapshot_failed(&text, out))?;
+    connection.encode_frame(|out| wire::put_snapshot_failed(&text, out))?;
     with_timeout(CHUNK_TIME_MAX, connection.flush()).await
 }

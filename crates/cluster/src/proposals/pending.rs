@@ -63,7 +63,7 @@ impl Responder {
     }
 
     /// Returns how many submissions the proposal represents.
-    pub(super) fn callers(&self) -> usize {
+    pub(super) fn caller_count(&self) -> usize {
         match self {
             Self::Batch(callers) | Self::LateOutcome(callers) => callers.0.len(),
             Self::Change(_) | Self::None => 1,

@@ -181,7 +181,7 @@ impl ProposalsState {
 
     /// Queues a new proposal, and consumes one sequence number for each of its callers.
     pub(super) fn push(&mut self, pending: PendingProposal) {
-        self.next_sequence += pending.reply.callers() as u64;
+        self.next_sequence += pending.reply.caller_count() as u64;
         let sequence = self.next_sequence - 1;
         self.insert(sequence, pending);
         self.unsent.push_back(sequence);
@@ -189,7 +189,7 @@ impl ProposalsState {
 
     fn insert(&mut self, sequence: u64, pending: PendingProposal) {
         self.pending_bytes += pending.payload.bytes();
-        self.pending_callers += pending.reply.callers();
+        self.pending_callers += pending.reply.caller_count();
         self.pending.insert(sequence, pending);
     }
 
@@ -203,7 +203,7 @@ impl ProposalsState {
     pub(super) fn remove(&mut self, sequence: u64) -> Option<PendingProposal> {
         let pending = self.pending.remove(&sequence)?;
         self.pending_bytes -= pending.payload.bytes();
-        self.pending_callers -= pending.reply.callers();
+        self.pending_callers -= pending.reply.caller_count();
         debug_assert!(
             !self.pending.is_empty() || self.pending_bytes == 0,
             "bytes are counted for no proposal"

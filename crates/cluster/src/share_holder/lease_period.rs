@@ -206,14 +206,14 @@ impl LeasePeriod {
         if !self.may_flush() {
             return false;
         }
-        let pending_charges = pending.drain();
-        if pending_charges.is_empty() {
+        let charges = pending.drain();
+        if charges.is_empty() {
             return false;
         }
 
         self.send(
             &[],
-            pending_charges,
+            charges,
             ShareHolderStep::Flush { confirmed_suspension: self.confirmed_suspension },
             submitter,
         );

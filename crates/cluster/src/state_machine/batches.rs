@@ -26,13 +26,13 @@ impl StateMachine {
         let version = host.policy_version();
 
         let mut position = 0;
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         let mut unanswered_bytes = 0;
         for proposed in batches {
             unanswered_bytes += proposed.bytes();
             let is_current = proposed.policy == version || proposed.policy == ANY_POLICY;
             if unanswered_bytes > RESPOND_AFTER_BYTES || self.is_slice_over() || !is_current {
-                self.complete_all(&mut answers);
+                self.complete_all(&mut replies);
                 unanswered_bytes = 0;
             }
 
@@ -47,7 +47,7 @@ impl StateMachine {
             }
             if let Err(malformed) = decode_batch(proposed.body, &mut self.scratch.batch) {
                 self.log_skipped(log_id, malformed);
-                answers.push((proposed.id, Err(SubmitError::Overloaded)));
+                replies.push((proposed.id, Err(SubmitError::Overloaded)));
                 continue;
             }
 
@@ -73,17 +73,17 @@ impl StateMachine {
                 if let Some(audit) = audit {
                     audit.on_batch_applied(&proposed.id, &self.scratch.batch, &applied);
                 }
-                answers.push((proposed.id, Ok(applied)));
+                replies.push((proposed.id, Ok(applied)));
             }
             position += self.scratch.batch.commands.len() as u32;
         }
-        self.complete_all(&mut answers);
+        self.complete_all(&mut replies);
         self.stats.counts.record_applied_commands(position.into());
     }
 
     /// Delivers the replies that were held back, in log order.
-    fn complete_all(&self, answers: &mut Vec<(ProposalId, Result<AppliedBatch, SubmitError>)>) {
-        for (id, answer) in answers.drain(..) {
+    fn complete_all(&self, replies: &mut Vec<(ProposalId, Result<AppliedBatch, SubmitError>)>) {
+        for (id, answer) in replies.drain(..) {
             self.proposals.complete_batch(&id, answer);
         }
     }

@@ -30,11 +30,11 @@ impl HashTask {
         let keep_running = Arc::new(AtomicBool::new(true));
         let (table_in_use, table_released) = oneshot::channel();
         let hash_task = Self { keep_running: Arc::clone(&keep_running), table_released };
-        let goes_on = move || {
+        let should_continue = move || {
             std::thread::yield_now();
             keep_running.load(Ordering::Relaxed) && !table_in_use.is_closed()
         };
-        spawn_blocking(move || on_hash(at_low_priority("hash", || hash.finish(goes_on))));
+        spawn_blocking(move || on_hash(at_low_priority("hash", || hash.finish(should_continue))));
         hash_task
     }
 

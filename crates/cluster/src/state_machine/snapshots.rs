@@ -68,7 +68,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotWriter {
         let index = self.meta.last_log_id.map_or(0, |log_id| log_id.index);
         self.stats.files.local_snapshot.send_replace(Some(match &written {
             Ok((number, snapshot_counts)) => {
-                Ok(LocalSnapshot { number: *number, index, totals: *snapshot_counts })
+                Ok(LocalSnapshot { number: *number, index, counts: *snapshot_counts })
             }
             Err(error) => Err(Arc::clone(error)),
         }));

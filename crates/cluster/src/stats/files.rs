@@ -16,7 +16,7 @@ const ALARM_NANOS: u64 = 3600 * SECOND;
 
 /// How long a leader retries reading a damaged entry. After that, Raft gets the error and the node
 /// exits.
-const DAMAGE_NANOS_MAX: u64 = 60 * SECOND;
+const RETRY_NANOS_MAX: u64 = 60 * SECOND;
 
 /// Watch channels for events that concern this node's files.
 #[derive(Default)]
@@ -65,7 +65,7 @@ pub struct LocalSnapshot {
     /// The index of the last log entry that the snapshot covers.
     pub index: u64,
     /// The size of the snapshot's contents.
-    pub totals: SnapshotCounts,
+    pub counts: SnapshotCounts,
 }
 
 /// A reporter for damaged entries that a leader finds while it reads the log for a follower.
@@ -101,6 +101,6 @@ impl DamageReporter {
         }));
         self.failing.take_if(|failing| failing.index != index);
         let since = self.failing.get_or_insert(FailingRead { index, since: found_at }).since;
-        found_at.saturating_sub(since) < DAMAGE_NANOS_MAX
+        found_at.saturating_sub(since) < RETRY_NANOS_MAX
     }
 }

@@ -103,7 +103,7 @@ enum UnusableSnapshot {
 impl IncomingFile {
     /// Checks that this node could install the snapshot.
     fn check(&self, verified: &VerifiedSnapshot) -> Result<(), UnusableSnapshot> {
-        let bytes_min = verified.outline().counts.memory_min();
+        let bytes_min = verified.outline().counts.min_memory_bytes();
         if self.host.state().budget().replica_max().is_some_and(|max| bytes_min > max) {
             return Err(UnusableSnapshot::TooLarge { bytes_min });
         }

@@ -148,14 +148,14 @@ impl AdaptiveLinger {
         }
     }
 
-    /// Returns whether the `waiting` proposals should keep waiting for more. `is_short` says that
+    /// Returns whether the `waiting` proposals should keep waiting for more. `is_small` says that
     /// their total size is small.
-    pub(crate) fn should_wait(&mut self, waiting: usize, is_short: bool, raw: u64) -> bool {
+    pub(crate) fn should_wait(&mut self, waiting: usize, is_small: bool, raw: u64) -> bool {
         let Some(wait) = self.wait else { return false };
         if waiting >= wait.wanted {
             self.wait = None;
             self.callers_returned = true;
-        } else if raw >= wait.until || !is_short {
+        } else if raw >= wait.until || !is_small {
             self.wait = None;
         }
         self.wait.is_some()

@@ -54,32 +54,32 @@ pub fn encode_records(records: OperatorRecords) -> LazyChunks {
 }
 
 fn write_records(records: &OperatorRecords, sink: Sink<'_>) -> io::Result<()> {
-    let mut piece = Vec::new();
+    let mut chunk = Vec::new();
     for stored in records.overrides.oldest_first() {
-        put_framed_change(&mut piece, &OperatorChange::SetOverride(stored.record));
-        flush_if_full(&mut piece, sink)?;
+        put_framed_change(&mut chunk, &OperatorChange::SetOverride(stored.record));
+        flush_if_full(&mut chunk, sink)?;
     }
 
     for index in records.identities.identity_indexes() {
         for (hash, account) in index.iter_from(0) {
-            put_frame(&mut piece, |out| {
+            put_frame(&mut chunk, |out| {
                 put_identity(out, &index.api, &index.attribute, &hash, account)
             });
-            flush_if_full(&mut piece, sink)?;
+            flush_if_full(&mut chunk, sink)?;
         }
     }
 
     for principal in records.principals.iter() {
-        put_framed_change(&mut piece, &OperatorChange::PutPrincipal(principal.clone()));
-        flush_if_full(&mut piece, sink)?;
+        put_framed_change(&mut chunk, &OperatorChange::PutPrincipal(principal.clone()));
+        flush_if_full(&mut chunk, sink)?;
     }
-    sink(&piece)
+    sink(&chunk)
 }
 
-fn flush_if_full(piece: &mut Vec<u8>, sink: Sink<'_>) -> io::Result<()> {
-    if piece.len() >= CHUNK_BYTES {
-        sink(piece)?;
-        piece.clear();
+fn flush_if_full(chunk: &mut Vec<u8>, sink: Sink<'_>) -> io::Result<()> {
+    if chunk.len() >= CHUNK_BYTES {
+        sink(chunk)?;
+        chunk.clear();
     }
     Ok(())
 }
@@ -159,8 +159,8 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
 fn put_credit_changes(out: &mut Vec<u8>, credits: &CreditChanges) {
     out.extend_from_slice(&credits.at.to_le_bytes());
     out.extend_from_slice(&(credits.changes.len() as u16).to_le_bytes());
-    for order in &credits.changes {
-        order.encode(out);
+    for credit_change in &credits.changes {
+        credit_change.encode(out);
     }
 }
 

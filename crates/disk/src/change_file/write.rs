@@ -102,7 +102,7 @@ impl ChangeFile {
         Ok(())
     }
 
-    /// Atomically replaces the file with one that holds `records`. `stamp` must have the number of
+    /// Atomically replaces the file with one that holds `records`. `meta` must have the number of
     /// the last change and the current time.
     ///
     /// # Errors
@@ -111,7 +111,7 @@ impl ChangeFile {
     /// in place.
     pub fn rewrite(
         &mut self,
-        stamp: ChangeMeta,
+        meta: ChangeMeta,
         records: impl Iterator<Item = ChangeRecord>,
     ) -> io::Result<()> {
         self.open = None;
@@ -123,7 +123,7 @@ impl ChangeFile {
             _ => {}
         }
 
-        let open = self.replace(stamp, records).inspect_err(|_| {
+        let open = self.replace(meta, records).inspect_err(|_| {
             // Free the space, because the disk may be full. If this fails, the next attempt removes
             // the file.
             let _ = self.storage.remove(TEMP_FILE_NAME);
@@ -134,7 +134,7 @@ impl ChangeFile {
 
     fn replace(
         &self,
-        stamp: ChangeMeta,
+        meta: ChangeMeta,
         records: impl Iterator<Item = ChangeRecord>,
     ) -> io::Result<OpenFile> {
         let mut open =
@@ -144,7 +144,7 @@ impl ChangeFile {
             open.put(&record)?;
         }
 
-        open.last = stamp;
+        open.last = meta;
         // The records are not synced yet, but will be before the rename, so the marker can already
         // report them as synced.
         open.synced_bytes = open.bytes;

@@ -157,7 +157,7 @@ pub(crate) fn read_outline(bytes: &[u8]) -> Result<SnapshotOutline, Damage> {
         }
 
         section.verify(bytes)?;
-        let counts = read_counts(&bytes[section.payload.clone()], counted.stored);
+        let counts = read_counts(&bytes[section.payload.clone()], counted.redis_keys);
         counted.bytes = offset as u64;
         if counts != counted {
             let detail = format!("the totals are {counts:?}, but the file has {counted:?}");
@@ -247,7 +247,7 @@ fn read_counts(payload: &[u8], redis_keys: u64) -> SnapshotCounts {
         cells: reader.u64(),
         rings: reader.u64(),
         permit_entries: reader.u64(),
-        stored: redis_keys,
+        redis_keys,
         sessions: reader.u64(),
         before_images: reader.u64(),
         sections: reader.u64(),

@@ -46,8 +46,8 @@ pub struct UpgradedFiles {
     pub changes: usize,
 }
 
-fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DiskError {
-    DiskError::io(doing, path.display())
+fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DiskError {
+    DiskError::io(operation, path.display())
 }
 
 impl Upgrade {

@@ -54,8 +54,8 @@ pub fn copy(
         let manifest = files::read_manifest(&storage, &[MANIFEST_NAME.to_owned()], &path, id)?;
         if let Some(manifest) = manifest {
             let manifest = LogManifest { may_have_lost_acks: true, ..manifest };
-            let unfinished = format!("{MANIFEST_NAME}{TEMP_SUFFIX}");
-            replace_file(&storage, &unfinished, MANIFEST_NAME, &manifest.encode())
+            let temp_name = format!("{MANIFEST_NAME}{TEMP_SUFFIX}");
+            replace_file(&storage, &temp_name, MANIFEST_NAME, &manifest.encode())
                 .map_err(failed)?;
         }
     }

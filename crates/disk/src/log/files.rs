@@ -89,14 +89,14 @@ pub(super) fn create_segment(
     header: &SegmentHeader,
 ) -> io::Result<Arc<Segment>> {
     let name = segment_name(header.number);
-    let unfinished = format!("{name}{TEMP_SUFFIX}");
-    let file = storage.create(&unfinished)?;
+    let temp_name = format!("{name}{TEMP_SUFFIX}");
+    let file = storage.create(&temp_name)?;
     file.allocate(header.bytes)?;
     let bytes = header.encode();
     file.write_all_at(&bytes, 0)?;
     file.sync()?;
 
-    storage.rename(&unfinished, &name)?;
+    storage.rename(&temp_name, &name)?;
     storage.sync_directory()?;
 
     let (_, header_checksum) = SegmentHeader::decode(&bytes).expect("it was just encoded");

@@ -103,8 +103,12 @@ pub(super) fn recover(
     Ok((writer, recovery_report))
 }
 
-fn io_error(doing: &'static str, path: &str, name: &str) -> impl FnOnce(io::Error) -> DiskError {
-    DiskError::io(doing, format!("{path}/{name}"))
+fn io_error(
+    operation: &'static str,
+    path: &str,
+    name: &str,
+) -> impl FnOnce(io::Error) -> DiskError {
+    DiskError::io(operation, format!("{path}/{name}"))
 }
 
 fn create_first_segment(storage: &dyn Storage, settings: &Settings) -> Result<(), DiskError> {

@@ -82,14 +82,14 @@ pub(super) fn replay<B: Deref<Target = [u8]>>(
     mut each: impl FnMut(RecordLocation, &Record, &LogState),
 ) -> Result<ReplayedLog, DiskError> {
     let headers = read_headers(path, id, segments)?;
-    let marked_segment = manifest.map_or(1, |manifest| manifest.segment);
+    let manifest_segment = manifest.map_or(1, |manifest| manifest.segment);
     let ends = headers.first().zip(headers.last());
     let Some((&(first, _), &(last, _))) =
-        ends.filter(|(_, (last, _))| last.number >= marked_segment)
+        ends.filter(|(_, (last, _))| last.number >= manifest_segment)
     else {
         return Err(missing_segment_error(
             path,
-            marked_segment,
+            manifest_segment,
             "it was the last segment of the log".to_owned(),
         ));
     };

@@ -371,8 +371,8 @@ impl Writer {
     pub(super) fn write_manifest(&mut self) -> io::Result<()> {
         self.manifest.segment = self.active.number;
         self.manifest.last_synced = self.last_synced;
-        let unfinished = format!("{MANIFEST_NAME}{TEMP_SUFFIX}");
-        replace_file(&*self.storage, &unfinished, MANIFEST_NAME, &self.manifest.encode())
+        let temp_name = format!("{MANIFEST_NAME}{TEMP_SUFFIX}");
+        replace_file(&*self.storage, &temp_name, MANIFEST_NAME, &self.manifest.encode())
     }
 
     /// Deletes the oldest sealed segments, as long as all their entries are purged. The purge must

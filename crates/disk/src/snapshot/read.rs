@@ -202,11 +202,11 @@ impl VerifiedSnapshot {
         saved.sessions_opened = sessions_opened;
         saved.sessions = self.sessions()?;
 
-        let number_of =
+        let current_id =
             |old: LimitId| limits.get(usize::from(old.0)).copied().unwrap_or(LimitId::INLINE);
         self.read_each(SectionKind::ShareHolders, BadRecord::ShareHolders, |reader| {
             saved.registry = ShareRegistry::read(&mut || reader.try_u64())?;
-            saved.registry.renumber(number_of);
+            saved.registry.renumber(current_id);
             Some(())
         })?;
         self.read_each(SectionKind::WallTimeSteps, BadRecord::WallTimeSteps, |reader| {
@@ -216,7 +216,7 @@ impl VerifiedSnapshot {
             Some(())
         })?;
 
-        self.load_reservations(saved, number_of)?;
+        self.load_reservations(saved, current_id)?;
         self.load_totals(&mut saved.totals)?;
         self.read_each(SectionKind::Balances, BadRecord::Balances, |reader| {
             let (key, balance) = Balance::decode(&mut reader.0)?;
@@ -236,7 +236,7 @@ impl VerifiedSnapshot {
     fn load_reservations(
         &self,
         saved: &mut SavedParts,
-        number_of: impl Fn(LimitId) -> LimitId,
+        current_id: impl Fn(LimitId) -> LimitId,
     ) -> Result<(), Damage> {
         let mut records = 0;
         for kind in [SectionKind::Reservations, SectionKind::HoldReservations] {
@@ -245,12 +245,12 @@ impl VerifiedSnapshot {
                     SectionKind::Reservations => Reservation::read(&mut || reader.try_u64())?,
                     _ => Reservation::read_with_holds(&mut || reader.try_u64())?,
                 };
-                reservation.renumber(&number_of);
+                reservation.renumber(&current_id);
                 records += reservation.records();
                 if records > RECORDS_MAX {
                     return None;
                 }
-                saved.reservations.push(Arc::new(reservation));
+                saved.reservations.insert(Arc::new(reservation));
                 Some(())
             })?;
         }
@@ -311,7 +311,7 @@ impl VerifiedSnapshot {
             Some(())
         })?;
         self.read_each(SectionKind::RedisKeys, BadRecord::RedisKeys, |reader| {
-            store.load(StoreEntry::decode(&mut reader.0)?);
+            store.insert(StoreEntry::decode(&mut reader.0)?);
             Some(())
         })
     }
@@ -329,7 +329,7 @@ impl VerifiedSnapshot {
             .flat_map(|section| section.windows(&self.bytes))
             .collect();
         let snapshot_counts = self.outline.counts;
-        table.reserve(snapshot_counts.counters() - snapshot_counts.stored);
+        table.reserve(snapshot_counts.counters() - snapshot_counts.redis_keys);
         let table = &*table;
 
         let sections: Vec<Section> = self
@@ -340,7 +340,7 @@ impl VerifiedSnapshot {
             .cloned()
             .collect();
 
-        let sums = Mutex::new(LoadCounts { counters: snapshot_counts.stored, orphaned: 0 });
+        let sums = Mutex::new(LoadCounts { counters: snapshot_counts.redis_keys, orphaned: 0 });
         for_each_parallel(&sections, |section| {
             let loader = Loader::new(table, limits, &windows);
             let mut loader = loader.map_err(|invalid| section.damage(0, invalid.to_string()))?;

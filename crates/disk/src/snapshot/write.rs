@@ -174,12 +174,12 @@ impl SectionWriter {
             out.extend(session.payers.iter().flat_map(|payers| payers.0.to_le_bytes()));
         })?;
 
-        let past_uses = sessions
+        let retroactive_charged = sessions
             .iter()
             .filter_map(|session| Some((session.id, session.retroactive_charged.as_deref()?)));
         self.put_each(
             SectionKind::SessionRetroactive,
-            past_uses,
+            retroactive_charged,
             pace,
             |out, (name, charged_past_uses)| {
                 format = Format::Seven;

@@ -151,15 +151,14 @@ impl Billing {
         &self,
         charges: &[Charge],
         pinned: &Pinned<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
         growth_budget: &GrowthBudget,
     ) -> Result<Decision, Refusal> {
         let mut payments = self.payments(pinned, growth_budget);
         payments.lock_payers(charges);
         // Read the clock under the lock, so that no previous holder of the lock saw a later time.
-        let checked =
-            payments.decide(charges, AllocationPurpose::Check, decision_clock.refresh(), readings);
+        let checked = payments.decide(charges, AllocationPurpose::Check, clock.refresh(), readings);
         if let Ok(decision) = &checked {
             self.totals.post_check(charges, readings, decision, growth_budget);
         }
@@ -297,19 +296,19 @@ pub(crate) struct AmendContext<'a> {
 
 /// Reports, adjustments, refunds and late charges.
 impl Billing {
-    /// Adds the amendment of a plain charge to its total. For a refund, `skipped` returns how far
+    /// Adds the amendment of a plain charge to its total. For a refund, `wall_time_stepped` returns how far
     /// wall time has stepped forward since the charge.
     #[inline]
     pub(crate) fn record_amendment(
         &self,
         charge: &Charge,
         amend: Amend,
-        skipped: impl FnOnce() -> Nanos,
+        wall_time_stepped: impl FnOnce() -> Nanos,
         now: Now,
         growth_budget: &GrowthBudget,
     ) -> Option<TotalsPosting> {
         let total = if self.totals.is_in_use() {
-            self.totals.post_amendment(charge, amend, skipped(), now, growth_budget)
+            self.totals.post_amendment(charge, amend, wall_time_stepped(), now, growth_budget)
         } else {
             None
         };
@@ -335,7 +334,7 @@ impl Billing {
     /// Applies a report, adjustment or refund that has payments. Returns the number of limits
     /// changed.
     ///
-    /// For a refund, `skipped` returns how far wall time has stepped forward since the charge.
+    /// For a refund, `wall_time_stepped` returns how far wall time has stepped forward since the charge.
     /// `amend_plain` amends the charges that are not payments, and runs with the customers locked.
     #[inline(never)]
     pub(crate) fn amend_payments(
@@ -344,7 +343,7 @@ impl Billing {
         amend: Amend,
         now: Now,
         context: &mut AmendContext<'_>,
-        skipped: impl Fn() -> Nanos,
+        wall_time_stepped: impl Fn() -> Nanos,
         amend_plain: impl FnOnce(&[Charge], &mut AmendContext<'_>) -> Result<usize, Refusal>,
     ) -> Result<usize, Refusal> {
         if charges.len() > CHARGES_MAX {
@@ -371,7 +370,8 @@ impl Billing {
         let mut changed = amend_plain(&others, context)?;
 
         for links in chains {
-            let limit_adjustment = self.amend_chain(links, amend, skipped(), now, &mut payments);
+            let limit_adjustment =
+                self.amend_chain(links, amend, wall_time_stepped(), now, &mut payments);
             changed += limit_adjustment.len();
             if amend.is_adjustment() {
                 context.adjusted.extend(limit_adjustment);
@@ -403,12 +403,13 @@ impl Billing {
         &self,
         links: Vec<Charge>,
         amend: Amend,
-        skipped: Nanos,
+        wall_time_stepped: Nanos,
         now: Now,
         payments: &mut Payments<'_>,
     ) -> Vec<LimitAdjustment> {
-        let by_link =
-            links.iter().filter_map(|link| self.totals.amendment_delta(link, amend, skipped, now));
+        let by_link = links
+            .iter()
+            .filter_map(|link| self.totals.amendment_delta(link, amend, wall_time_stepped, now));
         // All links are amended in one window: the latest that any link finds. `None` sorts first.
         let Some(added) = by_link.max_by_key(|added| added.window) else { return Vec::new() };
         let before: Vec<_> = links.iter().map(|link| payments.read(link, now)).collect();
@@ -813,7 +814,7 @@ impl MemorySize for Credits {
 
 /// Returns whether a reset or SET of `charges` can only refer to a balance. If there are counters
 /// too, the command applies to those and skips the balance.
-pub(crate) fn are_balances(charges: &[Charge]) -> bool {
+pub(crate) fn targets_only_balances(charges: &[Charge]) -> bool {
     charges.iter().any(|charge| charge.quota.kind() == Kind::Prepaid)
         && charges.iter().all(|charge| charge.quota.storage() == CounterStorage::None)
 }

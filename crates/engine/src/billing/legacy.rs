@@ -57,7 +57,7 @@ impl CreditLedger {
 impl Billing {
     /// Returns whether totals still follow the rules of release 0.3.0.
     #[inline]
-    pub(crate) fn has_old_rules(&self) -> bool {
+    pub(crate) fn has_legacy_totals_rules(&self) -> bool {
         self.totals().has_legacy_rules()
     }
 

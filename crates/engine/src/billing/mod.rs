@@ -50,4 +50,4 @@ mod tests;
 #[cfg(not(table_model))]
 pub use interface::Billing;
 #[cfg(not(table_model))]
-pub(crate) use interface::{AmendContext, RestoredBalances, SavedBilling, are_balances};
+pub(crate) use interface::{AmendContext, RestoredBalances, SavedBilling, targets_only_balances};

@@ -132,7 +132,7 @@ fn a_refund_of_a_charge_just_after_a_wall_time_step_goes_to_the_new_day() {
     node.pass(1);
     node.now.utc = node.now.utc.after(Nanos::from_secs(DAY.into()));
     let (at, size) = (node.now.time.after(Nanos::from_secs(1)), Nanos::from_secs(DAY.into()));
-    node.state.push_skip(crate::state::WallTimeStep { at, size });
+    node.state.push_wall_time_step(crate::state::WallTimeStep { at, size });
     node.check(0, 9);
     let amend = Amend::refund(5, node.now.time);
     node.apply(Command::Amend { charges: 1, amend, id: None }, node.charge(0, 0), None);

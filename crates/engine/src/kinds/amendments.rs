@@ -9,19 +9,21 @@ use super::{DEBT_FACTOR, Fill, USED_MAX};
 impl Quota {
     /// Applies `amend` to `fill`. An addition builds at most one extra quota of debt, and a
     /// subtraction stops at a fresh counter. `cost` is the charge's cost. See `refunded` for
-    /// `skipped`.
+    /// `wall_time_step`.
     pub(crate) fn amended(
         &self,
         fill: Fill,
         amend: Amend,
         cost: u64,
-        skipped: Nanos,
+        wall_time_step: Nanos,
         now: Now,
     ) -> Fill {
         let limit = self.limit();
-        let deepest = limit.saturating_mul(DEBT_FACTOR);
+        let used_max = limit.saturating_mul(DEBT_FACTOR);
         match (self, fill, amend) {
-            (_, _, Amend::AddCost) => self.amended(fill, Amend::Add(cost), cost, skipped, now),
+            (_, _, Amend::AddCost) => {
+                self.amended(fill, Amend::Add(cost), cost, wall_time_step, now)
+            }
             (_, _, Amend::Late(at)) => {
                 let window = self.window_at(at);
                 let is_current = window.is_some() && window == self.window_at(now.into());
@@ -35,9 +37,13 @@ impl Quota {
                 let counted = if opened <= second.get().into() { units } else { 0 };
                 self.map_used(fill, |used| used.saturating_sub(counted))
             }
-            (_, _, Amend::Refund { units, charged_at: at, .. }) => {
-                self.refunded(fill, units, PastCharge { units, at, window: None }, skipped, now)
-            }
+            (_, _, Amend::Refund { units, charged_at: at, .. }) => self.refunded(
+                fill,
+                units,
+                PastCharge { units, at, window: None },
+                wall_time_step,
+                now,
+            ),
             (Self::Bucket(bucket), Fill::Bucket { backlog }, Amend::Add(units)) => {
                 Fill::Bucket { backlog: bucket.with_debt(backlog, units) }
             }
@@ -48,7 +54,7 @@ impl Quota {
                 Fill::Bucket { backlog: bucket.ticks(units.min(limit)) }
             }
             (_, _, Amend::Add(units)) => {
-                self.map_used(fill, |used| used.max(used.saturating_add(units).min(deepest)))
+                self.map_used(fill, |used| used.max(used.saturating_add(units).min(used_max)))
             }
             (_, _, Amend::Subtract(units)) => {
                 self.map_used(fill, |used| used.saturating_sub(units))
@@ -89,20 +95,20 @@ impl Quota {
     /// Refunds up to `units` of the charge `past`.
     ///
     /// Only units that still count against the limit are returned, because other requests may have
-    /// used the rest. `skipped` is how far wall time has stepped forward since the charge, and
+    /// used the rest. `wall_time_step` is how far wall time has stepped forward since the charge, and
     /// matters only if `past` does not name its window.
     pub(crate) fn refunded(
         &self,
         fill: Fill,
         units: u64,
         past: PastCharge,
-        skipped: Nanos,
+        wall_time_step: Nanos,
         now: Now,
     ) -> Fill {
         let age = now.time.since(past.at);
         // The earliest wall time at which the charge can have been made.
         let earliest = |now: u64| {
-            now.saturating_sub(age.max_wall_elapsed().get()).saturating_sub(skipped.get())
+            now.saturating_sub(age.max_wall_elapsed().get()).saturating_sub(wall_time_step.get())
         };
 
         let still_counts = match (self, fill, past.window) {

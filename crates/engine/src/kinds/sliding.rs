@@ -428,8 +428,8 @@ impl<'w> PackedRing<'w> {
 
     fn empties_after(&self, now: Now) -> Nanos {
         let oldest = self.oldest();
-        let last_holding = (0..SUB_WINDOWS).rfind(|step| self.count(wrapped(oldest + step)) > 0);
-        last_holding.map_or(Nanos::ZERO, |step| self.ends_after(step, now))
+        let last_nonempty = (0..SUB_WINDOWS).rfind(|step| self.count(wrapped(oldest + step)) > 0);
+        last_nonempty.map_or(Nanos::ZERO, |step| self.ends_after(step, now))
     }
 
     /// Returns the time until the sub-window at `step` expires.

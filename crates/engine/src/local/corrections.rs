@@ -91,7 +91,7 @@ impl Correction {
                 (Command::Amend { charges: count, amend: Amend::Late(at.into()), id }, None)
             }
             Self::Refund { charged_at, span, .. } => {
-                let window = if totals.dates_corrections() {
+                let window = if totals.uses_time_of_correction() {
                     charges.iter().find_map(|charge| Window::at(charge, span.to))
                 } else {
                     None
@@ -280,13 +280,13 @@ impl CorrectionQueue {
     }
 
     fn merge_charge(&mut self, admission: LocalAdmission, pending_events: &mut PendingEvents) {
-        for mut sum in admission.into_parts() {
-            let id = MergeKey::for_admission(&sum);
+        for mut merged in admission.into_parts() {
+            let id = MergeKey::for_admission(&merged);
             if let Some(known) = self.remove(&id).and_then(Correction::into_admission) {
-                sum = merge_admissions(known, sum, pending_events);
+                merged = merge_admissions(known, merged, pending_events);
             }
             if let Some(correction) =
-                self.try_reserve(Correction::Charge(sum, None), pending_events)
+                self.try_reserve(Correction::Charge(merged, None), pending_events)
             {
                 self.merged.insert(id, correction);
             }
@@ -316,7 +316,7 @@ impl CorrectionQueue {
     }
 
     fn remove(&mut self, id: &MergeKey) -> Option<Correction> {
-        self.merged.remove(id).map(|sum| self.release(sum))
+        self.merged.remove(id).map(|merged| self.release(merged))
     }
 
     /// Abandons the merged charges on the counter of `charge`, in its current window.
@@ -331,8 +331,8 @@ impl CorrectionQueue {
         let ids: Vec<MergeKey> = ids.take_while(|id| id.counters[0] == counter).cloned().collect();
 
         for id in &ids {
-            if let Some(sum) = self.remove(id) {
-                sum.abandon(UnchargedReason::Reset, pending_events);
+            if let Some(merged) = self.remove(id) {
+                merged.abandon(UnchargedReason::Reset, pending_events);
             }
         }
     }
@@ -348,7 +348,7 @@ impl CorrectionQueue {
                 next = self
                     .with_id
                     .pop_front()
-                    .or_else(|| self.merged.pop_first().map(|(_, sum)| sum));
+                    .or_else(|| self.merged.pop_first().map(|(_, merged)| merged));
             }
             let Some(next) = next else { break };
 

@@ -84,7 +84,7 @@ impl FallbackCounter {
     }
 
     /// Switches to a request's `quota`, keeping the units used.
-    pub(super) fn catch_up(&mut self, quota: Quota, LocalTime { now, is_stale }: LocalTime) {
+    pub(super) fn update_quota(&mut self, quota: Quota, LocalTime { now, is_stale }: LocalTime) {
         let old = core::mem::replace(&mut self.quota, quota);
 
         if let Quota::Bucket(past) = &old

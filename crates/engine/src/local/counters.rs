@@ -74,7 +74,7 @@ impl FallbackCounters {
             return local_charge.replicated.fill;
         };
         counter.uses = counter.uses.saturating_add(1);
-        counter.catch_up(local_charge.charge.quota, time);
+        counter.update_quota(local_charge.charge.quota, time);
         counter.read(local_charge, time.now)
     }
 

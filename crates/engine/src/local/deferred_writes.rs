@@ -63,7 +63,7 @@ impl LocalFallback {
         window_of: impl Fn(LimitId) -> Option<Boundaries>,
     ) -> DeferredBatch {
         let mut deferred_batch = DeferredBatch { epoch: self.epoch, ..DeferredBatch::default() };
-        let window_of = |limit| window_of(limit).filter(|_| totals.dates_corrections());
+        let window_of = |limit| window_of(limit).filter(|_| totals.uses_time_of_correction());
         let current_quota = |charge: &Charge| quota_at(charge, now, window_of);
 
         let second = to_epoch_secs(now.calendar());

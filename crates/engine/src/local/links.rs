@@ -60,8 +60,8 @@ pub(super) fn choose_links(local_charges: &mut [LocalCharge], readings: &mut [Re
     {
         let needs_level = local_charge.charge.is_credit();
         let needs_balance = local_charge.charge.is_prepaid() && chosen.cost > 0;
-        let spends_bought_units = (needs_level || needs_balance) && !chosen.is_on_standby();
-        let fits = local_charge.fails_open || (chosen.fits && !spends_bought_units);
+        let spends_purchased_units = (needs_level || needs_balance) && !chosen.is_on_standby();
+        let fits = local_charge.fails_open || (chosen.fits && !spends_purchased_units);
         *reading = Reading { fill: reading.fill, fits, ..chosen };
     }
 
@@ -69,8 +69,8 @@ pub(super) fn choose_links(local_charges: &mut [LocalCharge], readings: &mut [Re
         let first_link = local_charges[links.first()];
         // Until holds are enabled, `held` is `None` and one link pays the whole cost. After that, a
         // link without holds has `Some(0)`.
-        let holds_have_begun = first_link.held.is_some();
-        if holds_have_begun && !first_link.fails_open {
+        let holds_enabled = first_link.held.is_some();
+        if holds_enabled && !first_link.fails_open {
             allocate(links, local_charges, readings);
         }
         for position in links {

@@ -43,11 +43,11 @@ pub(super) fn fitted_charges<F: FnMut() -> Now>(
     parts: &[&mut ReservedPart],
     amounts: &mut [Amount],
     payments: &mut Payments<'_>,
-    decision_clock: &mut DecisionClock<F>,
+    clock: &mut DecisionClock<F>,
     readings: &mut Vec<Reading>,
 ) -> Result<Vec<Charge>, Refusal> {
     if accepts_less(amounts) {
-        payments.peek(&missing_charges(parts, amounts), decision_clock, readings)?;
+        payments.peek(&missing_charges(parts, amounts), clock, readings)?;
         for (part, reading) in parts.iter().zip(&*readings) {
             if part.is_split() {
                 continue;
@@ -101,13 +101,13 @@ pub(super) fn charge<F: FnMut() -> Now>(
     parts: &mut [&mut ReservedPart],
     charges: &[Charge],
     payments: &mut Payments<'_>,
-    decision_clock: &mut DecisionClock<F>,
+    clock: &mut DecisionClock<F>,
     readings: &mut Vec<Reading>,
 ) -> Result<Decision, Refusal> {
     let decision = if has_payment(charges) && payments.ledger.holds.is_enabled() {
-        payments.decide(charges, AllocationPurpose::Hold, decision_clock.now(), readings)?
+        payments.decide(charges, AllocationPurpose::Hold, clock.now(), readings)?
     } else {
-        payments.check(charges, decision_clock, readings)?
+        payments.check(charges, clock, readings)?
     };
 
     if decision.verdict == Verdict::Allow {

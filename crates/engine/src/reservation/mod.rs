@@ -167,14 +167,14 @@ impl Reservations {
     }
 
     /// Applies `step`. Only [`Step::Reserve`] uses `charges`, `readings` and the request id in
-    /// `once`.
+    /// `idempotency`.
     pub(crate) fn apply<F: FnMut() -> Now>(
         &mut self,
         step: &Step,
         charges: &[Charge],
-        once: Option<(RequestId, &mut Sessions)>,
+        idempotency: Option<(RequestId, &mut Sessions)>,
         payments: &mut Payments<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> StepResult {
         readings.clear();
@@ -190,14 +190,14 @@ impl Reservations {
             // A cluster node handles this case without the log, so it must not consume a serial
             // number.
             Step::Reserve { .. } if charges.is_empty() => {
-                Ok((Outcome::Decided(replayed_decision(decision_clock.now(), None, &[])), None))
+                Ok((Outcome::Decided(replayed_decision(clock.now(), None, &[])), None))
             }
             Step::Reserve { amounts, terms, lease } => {
                 let reservation = Reservation {
                     // The id is assigned once the reservation is allowed.
                     id: ReservationId([0; 16]),
-                    began_at: decision_clock.now().time,
-                    due_at: decision_clock.now().time,
+                    began_at: clock.now().time,
+                    due_at: clock.now().time,
                     lease: lease.unwrap_or(LEASE_DEFAULT),
                     has_expired: false,
                     permit: None,
@@ -207,25 +207,19 @@ impl Reservations {
                     applied_set_serial: 0,
                 };
                 let pending = PendingReservation::lock(reservation, charges, payments);
-                match once {
-                    Some((request, sessions)) => self.reserve_idempotent(
-                        pending,
-                        request,
-                        sessions,
-                        payments,
-                        decision_clock,
-                        readings,
-                    ),
-                    None => self.reserve(pending, None, payments, decision_clock, readings),
+                match idempotency {
+                    Some((request, sessions)) => self
+                        .reserve_idempotent(pending, request, sessions, payments, clock, readings),
+                    None => self.reserve(pending, None, payments, clock, readings),
                 }
             }
             Step::Prolong { id, totals, lease } => {
-                self.prolong(*id, totals, *lease, payments, decision_clock).map(followed_up)
+                self.prolong(*id, totals, *lease, payments, clock).map(followed_up)
             }
             Step::Settle { id, amounts } => {
-                self.close(*id, Some(amounts), payments, decision_clock).map(followed_up)
+                self.close(*id, Some(amounts), payments, clock).map(followed_up)
             }
-            Step::Cancel(id) => self.close(*id, None, payments, decision_clock).map(followed_up),
+            Step::Cancel(id) => self.close(*id, None, payments, clock).map(followed_up),
         };
         answer.unwrap_or_else(|refusal| (Outcome::Refused(refusal), None))
     }
@@ -278,16 +272,15 @@ impl Reservations {
         PendingReservation { reservation: mut new, requested, customers }: PendingReservation<'_>,
         request: Option<RequestId>,
         payments: &mut Payments<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<StepResult, Refusal> {
         let makes_holds = payments.ledger.holds.is_enabled();
         let is_full = self.all.sums.records + new.records() > RECORDS_MAX
             || payments.customers.iter().any(CustomerHolds::is_full);
-        fit_chains(requested, &new.parts, &mut new.amounts, payments, decision_clock.now());
+        fit_chains(requested, &new.parts, &mut new.amounts, payments, clock.now());
         let mut parts: Vec<&mut ReservedPart> = new.parts.iter_mut().collect();
-        let mut charges =
-            fitted_charges(&parts, &mut new.amounts, payments, decision_clock, readings)?;
+        let mut charges = fitted_charges(&parts, &mut new.amounts, payments, clock, readings)?;
         if makes_holds {
             require_one_unit(&mut charges, requested, &parts);
         } else {
@@ -297,14 +290,14 @@ impl Reservations {
         // A denial takes precedence over the capacity error, because a caller may fail open on an
         // error.
         if is_full {
-            let peeked = payments.peek(&charges, decision_clock, readings)?;
+            let peeked = payments.peek(&charges, clock, readings)?;
             if peeked.verdict == Verdict::Deny {
                 return Ok((Outcome::Decided(peeked), None));
             }
             return Err(Refusal::TooManyReservations);
         }
 
-        let decision = charge(&mut parts, &charges, payments, decision_clock, readings)?;
+        let decision = charge(&mut parts, &charges, payments, clock, readings)?;
         for (charge, reading) in charges.iter().zip(&*readings) {
             if is_calendar(charge) && !(makes_holds && charge.is_payment()) {
                 self.record_reserved(charge, reading, decision.verdict);
@@ -319,8 +312,8 @@ impl Reservations {
             let positions = 0..new.parts.len();
             legacy::store_draws(&mut new.parts, positions, payments);
         } else if !customers.is_empty() {
-            new.open_holds(&customers, payments, decision_clock.now());
-            payments.refresh_readings(&charges, decision_clock.now(), readings);
+            new.open_holds(&customers, payments, clock.now());
+            payments.refresh_readings(&charges, clock.now(), readings);
         }
         new.parts.shrink_to_fit();
 
@@ -332,9 +325,9 @@ impl Reservations {
         });
         new.id = self.id_for_request(request, new.began_at);
         new.permit = decision.permit.map(|permit| permit.id);
-        new.renew(None, payments.pinned, decision_clock);
+        new.renew(None, payments.pinned, clock);
 
-        let receipt = new.receipt(ReservationState::Open, decision_clock.now());
+        let receipt = new.receipt(ReservationState::Open, clock.now());
         self.insert(Arc::new(new));
         Ok((Outcome::Decided(Decision { permit: None, ..decision }), Some(receipt)))
     }
@@ -359,7 +352,7 @@ impl Reservations {
         request: RequestId,
         sessions: &mut Sessions,
         payments: &mut Payments<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<StepResult, Refusal> {
         let new = &pending.reservation;
@@ -372,7 +365,7 @@ impl Reservations {
 
                 let charges: Vec<_> =
                     new.parts.iter().map(|part| part.missing_charge(&known.amounts)).collect();
-                let now = payments.peek(&charges, decision_clock, readings)?.now;
+                let now = payments.peek(&charges, clock, readings)?.now;
                 for reading in readings.iter_mut() {
                     reading.fits = true;
                 }
@@ -385,7 +378,7 @@ impl Reservations {
             Ok(None) => {
                 let charges = pending.requested;
                 let (outcome, receipt) =
-                    self.reserve(pending, Some(request), payments, decision_clock, readings)?;
+                    self.reserve(pending, Some(request), payments, clock, readings)?;
                 if receipt.is_some() {
                     sessions.mark_completed(request, None);
                     sessions.record_payers(request, charges, readings);
@@ -401,7 +394,7 @@ impl Reservations {
         totals: &[Amount],
         lease: Option<Nanos>,
         payments: &mut Payments<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) -> Result<Receipt, Refusal> {
         let Some(mut removed) = self.remove(id) else { return Ok(unknown_receipt(id)) };
         let reservation = Arc::make_mut(&mut removed);
@@ -409,16 +402,15 @@ impl Reservations {
         let state = if reservation.has_expired {
             Ok(ReservationState::Expired)
         } else {
-            let raised = reservation.track_changes(&mut self.changes, |open| {
-                open.raise(totals, payments, decision_clock)
-            });
+            let raised = reservation
+                .track_changes(&mut self.changes, |open| open.raise(totals, payments, clock));
             if raised.is_ok() {
-                reservation.renew(lease, payments.pinned, decision_clock);
+                reservation.renew(lease, payments.pinned, clock);
             }
             raised
         };
 
-        let receipt = state.map(|state| reservation.receipt(state, decision_clock.now()));
+        let receipt = state.map(|state| reservation.receipt(state, clock.now()));
         self.insert(removed);
         receipt
     }
@@ -432,7 +424,7 @@ impl Reservations {
         id: ReservationId,
         used: Option<&[Amount]>,
         payments: &mut Payments<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) -> Result<Receipt, Refusal> {
         let Some(mut removed) = self.remove(id) else { return Ok(unknown_receipt(id)) };
         let reservation = Arc::make_mut(&mut removed);
@@ -441,9 +433,8 @@ impl Reservations {
         let mut paid = Vec::new();
         match used {
             Some(used) => {
-                let settle = |reservation: &mut Reservation| {
-                    reservation.settle(used, payments, decision_clock)
-                };
+                let settle =
+                    |reservation: &mut Reservation| reservation.settle(used, payments, clock);
                 match reservation.track_changes(&mut self.changes, settle) {
                     Ok(links) => paid = links,
                     Err(refusal) => {
@@ -456,28 +447,28 @@ impl Reservations {
                 // A limit that charges denied requests also charges cancelled ones.
                 let returns = |part: &ReservedPart| part.charge.on != ChargeOn::Always;
                 reservation.track_changes(&mut self.changes, |reservation| {
-                    reservation.refund_parts(returns, payments, decision_clock)
+                    reservation.refund_parts(returns, payments, clock)
                 });
                 for hold in &reservation.holds {
-                    hold.close(0, payments, decision_clock.now());
+                    hold.close(0, payments, clock.now());
                 }
                 for reserved in &mut reservation.amounts {
                     reserved.amount = 0;
                 }
             }
         }
-        reservation.release_permit(payments.pinned, decision_clock);
+        reservation.release_permit(payments.pinned, clock);
 
         // An expired reservation is already in `counts.expired`.
         if reservation.has_expired {
-            let receipt = reservation.receipt(ReservationState::Expired, decision_clock.now());
+            let receipt = reservation.receipt(ReservationState::Expired, clock.now());
             return Ok(Receipt { paid, ..receipt });
         }
         match used {
             Some(_) => self.counts.settled += 1,
             None => self.counts.cancelled += 1,
         }
-        Ok(Receipt { paid, ..reservation.receipt(ReservationState::Closed, decision_clock.now()) })
+        Ok(Receipt { paid, ..reservation.receipt(ReservationState::Closed, clock.now()) })
     }
 
     /// Returns whether a reservation is due to expire or to be removed.
@@ -490,12 +481,11 @@ impl Reservations {
     pub(crate) fn expire<F: FnMut() -> Now>(
         &mut self,
         payments: &mut Payments<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) {
         self.changes.clear();
         for _ in 0..EXPIRIES_MAX {
-            let first =
-                self.by_time.first().filter(|(due_at, _)| *due_at <= decision_clock.now().time);
+            let first = self.by_time.first().filter(|(due_at, _)| *due_at <= clock.now().time);
             let Some(mut due) = first.map(|(_, id)| *id).and_then(|id| self.remove(id)) else {
                 return;
             };
@@ -503,7 +493,7 @@ impl Reservations {
             if due.has_expired {
                 // No late settlement can arrive any more, so the reservation is not reinserted.
                 if payments.ledger.holds.is_enabled() {
-                    due.end_unsettled(payments, decision_clock.now());
+                    due.end_unsettled(payments, clock.now());
                 }
                 continue;
             }
@@ -511,14 +501,14 @@ impl Reservations {
             let expired = Arc::make_mut(&mut due);
             let returns = |part: &ReservedPart| part.terms.unsettled == UnsettledAction::Returned;
             expired.track_changes(&mut self.changes, |expired| {
-                expired.refund_parts(returns, payments, decision_clock)
+                expired.refund_parts(returns, payments, clock)
             });
             for hold in &expired.holds {
                 if hold.terms.unsettled == UnsettledAction::Returned {
                     hold.resize(0, payments);
                 }
             }
-            expired.release_permit(payments.pinned, decision_clock);
+            expired.release_permit(payments.pinned, clock);
 
             expired.has_expired = true;
             expired.due_at = expired.due_at.after(LATE_SETTLEMENT_MAX);
@@ -609,7 +599,7 @@ impl Reservations {
     fn insert(&mut self, new: Arc<Reservation>) {
         self.remove(new.id);
         self.by_time.insert((new.due_at, new.id));
-        self.all.push(new);
+        self.all.insert(new);
     }
 
     fn remove(&mut self, id: ReservationId) -> Option<Arc<Reservation>> {

@@ -149,10 +149,10 @@ impl ReservedPart {
         &mut self,
         units: u64,
         pinned: &Pinned<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) -> Result<(), Refusal> {
         if units > self.charge.cost {
-            pinned.overrun(&self.charge, units - self.charge.cost, decision_clock)?;
+            pinned.overrun(&self.charge, units - self.charge.cost, clock)?;
         }
 
         // A stream uses units in the order in which they were charged, so the newest are refunded
@@ -161,7 +161,7 @@ impl ReservedPart {
         for past in self.refundable.iter_mut().rev() {
             let units = unused.min(past.units);
             if units > 0 {
-                pinned.refund(&self.charge, units, *past, decision_clock);
+                pinned.refund(&self.charge, units, *past, clock);
             }
             past.units -= units;
             unused -= units;

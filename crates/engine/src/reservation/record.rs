@@ -178,7 +178,7 @@ impl Reservation {
         &mut self,
         requested: &[Amount],
         payments: &mut Payments<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) -> Result<ReservationState, Refusal> {
         let mut amounts = self.amounts_with(requested)?;
         for (new, old) in amounts.iter_mut().zip(&self.amounts) {
@@ -186,7 +186,7 @@ impl Reservation {
             new.at_least = new.at_least.max(old.amount);
         }
 
-        let now = decision_clock.now();
+        let now = clock.now();
         if !legacy::fit(&self.parts, &mut amounts, payments, now)
             || !self.fit_holds(&mut amounts, payments, now)
         {
@@ -198,24 +198,22 @@ impl Reservation {
         };
         let mut parts: Vec<&mut ReservedPart> = self.parts.iter_mut().filter(grows).collect();
         // An outdated charge could reduce a bucket's debt or reopen a window.
-        if parts.iter().any(|part| payments.pinned.is_outdated(&part.charge, decision_clock)) {
+        if parts.iter().any(|part| payments.pinned.is_outdated(&part.charge, clock)) {
             return Ok(ReservationState::Denied);
         }
 
         let readings = &mut Vec::new();
-        let mut charges = fitted_charges(&parts, &mut amounts, payments, decision_clock, readings)?;
+        let mut charges = fitted_charges(&parts, &mut amounts, payments, clock, readings)?;
         // An extension is not a new request, so a denial is never charged.
         for charge in &mut charges {
             charge.on = ChargeOn::Allow;
         }
-        if charge(&mut parts, &charges, payments, decision_clock, readings)?.verdict
-            == Verdict::Deny
-        {
+        if charge(&mut parts, &charges, payments, clock, readings)?.verdict == Verdict::Deny {
             return Ok(ReservationState::Denied);
         }
 
         self.amounts = amounts;
-        legacy::settle(&mut self.parts, &self.amounts, payments, decision_clock.now());
+        legacy::settle(&mut self.parts, &self.amounts, payments, clock.now());
         for hold in &self.holds {
             hold.resize(hold.terms.units(&self.amounts), payments);
         }
@@ -228,7 +226,7 @@ impl Reservation {
         &mut self,
         used: &[Amount],
         payments: &mut Payments<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) -> Result<Vec<PaidLink>, Refusal> {
         let mut amounts = self.amounts_with(used)?;
         let held = self.holds.iter_mut().map(|hold| &mut hold.terms);
@@ -238,10 +236,10 @@ impl Reservation {
         }
 
         for part in self.parts.iter_mut().filter(|part| !part.is_split()) {
-            part.settle(part.units(&amounts), payments.pinned, decision_clock)?;
+            part.settle(part.units(&amounts), payments.pinned, clock)?;
         }
         self.amounts = amounts;
-        let now = decision_clock.now();
+        let now = clock.now();
         legacy::settle(&mut self.parts, &self.amounts, payments, now);
         if payments.ledger.records_uncounted_settlements() {
             self.record_uncounted(payments, now);
@@ -302,14 +300,14 @@ impl Reservation {
         &mut self,
         lease: Option<Nanos>,
         pinned: &Pinned<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) {
         let lease = lease.unwrap_or(self.lease);
         if let Some(permit) = self.permit {
             // Cannot fail: every valid reservation lease is a valid permit lease.
-            let _ = pinned.renew(permit, Some(lease), decision_clock);
+            let _ = pinned.renew(permit, Some(lease), clock);
         }
-        self.due_at = decision_clock.now().time.after(lease).min(self.began_at.after(LIFETIME_MAX));
+        self.due_at = clock.now().time.after(lease).min(self.began_at.after(LIFETIME_MAX));
     }
 
     /// Refunds the parts for which `returns` is true.
@@ -317,26 +315,26 @@ impl Reservation {
         &mut self,
         returns: impl Fn(&ReservedPart) -> bool,
         payments: &mut Payments<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) {
         for chain in ChargedChain::from_parts(&self.parts) {
             if returns(chain.first(&self.parts)) {
-                chain.settle(&mut self.parts, 0, payments, decision_clock.now());
+                chain.settle(&mut self.parts, 0, payments, clock.now());
             }
         }
         for part in self.parts.iter_mut().filter(|part| returns(part) && !part.is_split()) {
             // Cannot fail: settling at 0 only refunds, and the table never refuses a refund.
-            let _ = part.settle(0, payments.pinned, decision_clock);
+            let _ = part.settle(0, payments.pinned, clock);
         }
     }
 
     pub(super) fn release_permit<F: FnMut() -> Now>(
         &mut self,
         pinned: &Pinned<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) {
         if let Some(permit) = self.permit.take() {
-            pinned.release(permit, decision_clock);
+            pinned.release(permit, clock);
         }
     }
 

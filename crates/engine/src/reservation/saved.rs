@@ -85,7 +85,7 @@ pub(super) struct Sums {
 
 impl SavedReservations {
     /// Inserts a reservation. If a corrupt snapshot contains an id twice, the later one wins.
-    pub fn push(&mut self, mut new: Arc<Reservation>) {
+    pub fn insert(&mut self, mut new: Arc<Reservation>) {
         self.remove(new.id);
         Arc::make_mut(&mut new).applied_set_serial = self.set_serial;
 

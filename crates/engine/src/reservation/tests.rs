@@ -162,7 +162,7 @@ impl Node {
         let (Capture { counters, mut saved }, ()) = self.state.capture(|| ()).unwrap();
         drop(counters);
         saved.reservations = SavedReservations::default();
-        read.for_each(|read| saved.reservations.push(read));
+        read.for_each(|read| saved.reservations.insert(read));
         let table = self.state.table_for_clock(self.now(), self.now().utc).unwrap();
         self.state.restore(StateContents { table, saved });
     }

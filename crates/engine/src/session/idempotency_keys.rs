@@ -347,7 +347,7 @@ impl IdempotencyKeys {
         });
     }
 
-    /// Revokes one allowed attempt: a replay if `is_repeat`, and otherwise the first attempt.
+    /// Revokes one allowed attempt: a replay if `is_replay`, and otherwise the first attempt.
     ///
     /// If no allowed attempt remains, forgets the key and returns its result, which the caller must
     /// refund. Otherwise returns `None`, and the charge stays.
@@ -359,16 +359,16 @@ impl IdempotencyKeys {
     pub fn revoke(
         &mut self,
         id: IdempotencyKey,
-        is_repeat: bool,
+        is_replay: bool,
     ) -> Result<Option<CompletedRequest>, SessionError> {
         let completed = self.peek(id)?.ok_or(SessionError::Forgotten)?;
-        let repeats = if is_repeat {
+        let repeats = if is_replay {
             completed.replays.checked_sub(1).ok_or(SessionError::Forgotten)?
         } else {
             completed.replays
         };
         let is_revoked =
-            !is_repeat || self.saved.get(id.hash).is_some_and(|record| record.is_revoked);
+            !is_replay || self.saved.get(id.hash).is_some_and(|record| record.is_revoked);
 
         if repeats > 0 || !is_revoked {
             self.update(id, |record| {

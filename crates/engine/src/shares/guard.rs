@@ -258,13 +258,13 @@ impl GuardOutcome {
     ) -> Result<R, Refusal> {
         debug_assert!(self.flush_wait.is_none(), "a command that must wait is not performed");
 
-        let decision_clock = &mut DecisionClock::at(now);
+        let clock = &mut DecisionClock::at(now);
         let mut added = 0;
         let result = self.withheld.iter().try_for_each(|withheld| {
             // Convert the counter to this quota first. A bucket accepts a refund only under its own
             // quota.
-            pinned.amend(&[withheld.charge], Amend::Add(0), decision_clock, &mut Vec::new())?;
-            pinned.overrun(&withheld.charge, withheld.units(), decision_clock)?;
+            pinned.amend(&[withheld.charge], Amend::Add(0), clock, &mut Vec::new())?;
+            pinned.overrun(&withheld.charge, withheld.units(), clock)?;
             added += 1;
             Ok(())
         });
@@ -273,14 +273,14 @@ impl GuardOutcome {
         // Undo the added units even if a later counter was refused.
         for withheld in &self.withheld[..added] {
             let past = PastCharge { units: withheld.units(), at: now.time, window: None };
-            pinned.refund(&withheld.charge, past.units, past, decision_clock);
+            pinned.refund(&withheld.charge, past.units, past, clock);
         }
         result
     }
 
     /// Caps the retry time of each window that denied only because of unconfirmed holders, which
     /// may flush at any moment.
-    pub(crate) fn shorten_waits(&self, charges: &[Charge], readings: &mut [Reading]) {
+    pub(crate) fn cap_retry_after(&self, charges: &[Charge], readings: &mut [Reading]) {
         for (charge, reading) in charges.iter().zip(readings).filter(|(_, reading)| !reading.fits) {
             let withheld = self.withheld.iter().find(|withheld| withheld.charge.key == charge.key);
             if let Fill::Window { used, ends_after: wait, .. }

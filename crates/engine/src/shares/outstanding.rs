@@ -205,12 +205,12 @@ impl OutstandingSharesMap {
             // Without a bound, an override can be far smaller than a share. A quota change caps
             // debt in the same way.
             let units = written_off.min(charge.quota.limit());
-            let decision_clock = &mut DecisionClock::at(now);
-            pinned.overrun(charge, units, decision_clock)?;
+            let clock = &mut DecisionClock::at(now);
+            pinned.overrun(charge, units, clock)?;
             if !self.mark_paid(charge, pinned, now) {
                 // Undo the charge. Without the flag, the bucket would pay again at its next use.
                 let past = PastCharge { units, at: now.time, window: None };
-                pinned.refund(charge, units, past, decision_clock);
+                pinned.refund(charge, units, past, clock);
             }
         }
         Ok(())

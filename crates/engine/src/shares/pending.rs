@@ -171,9 +171,9 @@ impl PendingUnits {
     pub fn drain(&self) -> PendingCharges {
         let mut flush = PendingCharges::default();
         for journal in &self.journals {
-            let mut pending_charges = journal.lock();
-            flush.charges.append(&mut pending_charges.charges);
-            flush.new_keys += core::mem::take(&mut pending_charges.new_keys);
+            let mut charges = journal.lock();
+            flush.charges.append(&mut charges.charges);
+            flush.new_keys += core::mem::take(&mut charges.new_keys);
         }
 
         flush.unmerged_count = flush.charges.len() as u64;
@@ -192,15 +192,15 @@ impl PendingUnits {
 
     /// Frees drained units. Call it only after their flush has been applied, or the share holder
     /// has left or been written off.
-    pub fn release(&self, pending_charges: &PendingCharges) {
+    pub fn release(&self, charges: &PendingCharges) {
         #[cfg(not(table_model))]
         debug_assert!(
-            pending_charges.charges.iter().all(|charge| self.units(charge.key) >= charge.cost),
+            charges.charges.iter().all(|charge| self.units(charge.key) >= charge.cost),
             "units must stay pending until they are freed"
         );
 
-        self.subtract(&pending_charges.charges, pending_charges.new_keys);
-        self.in_flight.fetch_sub(pending_charges.charges.len() as u64, Ordering::Relaxed);
+        self.subtract(&charges.charges, charges.new_keys);
+        self.in_flight.fetch_sub(charges.charges.len() as u64, Ordering::Relaxed);
     }
 
     /// Halves the backlog limit, because checks that use the log queue up behind late flushes.
@@ -218,17 +218,17 @@ impl PendingUnits {
     /// within `late_after`.
     pub fn record_timely_flush(
         &self,
-        pending_charges: &PendingCharges,
+        charges: &PendingCharges,
         since_last: Nanos,
         late_after: Nanos,
         queue_bytes: u64,
     ) {
         let limit = self.backlog_limit.load(Ordering::Relaxed);
-        let recovered = (limit + pending_charges.unmerged_count).min(BACKLOG_DEFAULT);
+        let recovered = (limit + charges.unmerged_count).min(BACKLOG_DEFAULT);
 
         let above = limit.saturating_sub(BACKLOG_DEFAULT);
         let faded = (above * since_last.min(late_after).get()).div_ceil(late_after.get().max(1));
-        let earned = limit - faded + pending_charges.charges.len() as u64;
+        let earned = limit - faded + charges.charges.len() as u64;
 
         let limit_max = (queue_bytes / BACKLOG_CHARGE_BYTES).clamp(BACKLOG_DEFAULT, BACKLOG_MAX);
         self.backlog_limit.store(earned.clamp(recovered, limit_max), Ordering::Relaxed);
@@ -373,14 +373,9 @@ mod tests {
             for _ in 0..millis / self.report_millis {
                 let checks = 0..self.report_millis * self.per_milli;
                 admit(pending, checks.map(|check| check % self.keys));
-                let pending_charges = pending.drain();
-                pending.release(&pending_charges);
-                pending.record_timely_flush(
-                    &pending_charges,
-                    since_last,
-                    LATE_AFTER,
-                    self.queue_bytes,
-                );
+                let charges = pending.drain();
+                pending.release(&charges);
+                pending.record_timely_flush(&charges, since_last, LATE_AFTER, self.queue_bytes);
             }
             backlog_limit(pending)
         }

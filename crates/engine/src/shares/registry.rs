@@ -199,8 +199,8 @@ impl ShareRegistry {
     }
 
     pub fn outstanding_shares(&self, bound: Option<ShareBound>) -> OutstandingSharesMap {
-        let begun = self.holders.iter().filter(|share_holder| share_holder.has_flushed);
-        let shares = begun.flat_map(|share_holder| &share_holder.shares);
+        let active = self.holders.iter().filter(|share_holder| share_holder.has_flushed);
+        let shares = active.flat_map(|share_holder| &share_holder.shares);
         let last_limit = shares.clone().map(|(limit, _)| limit).chain(self.write_offs.keys()).max();
         let limit_count = last_limit.map_or(0, |last| usize::from(last.0) + 1);
 
@@ -297,12 +297,12 @@ impl ShareRegistry {
         );
     }
 
-    /// Records the flush with sequence `number`, which confirms all suspensions up to `seen`.
+    /// Records the flush with sequence `number`, which confirms all suspensions up to `confirmed_suspension`.
     fn record_flush(
         &mut self,
         index: usize,
         number: u64,
-        seen: u64,
+        confirmed_suspension: u64,
         now: Timestamp,
     ) -> StepOutcome {
         let share_holder = &mut self.holders[index];
@@ -316,8 +316,8 @@ impl ShareRegistry {
         share_holder.last_sequence = number;
         share_holder.flushed_at = now;
 
-        if seen > share_holder.confirmed_suspension {
-            share_holder.confirmed_suspension = seen.min(self.last_suspension);
+        if confirmed_suspension > share_holder.confirmed_suspension {
+            share_holder.confirmed_suspension = confirmed_suspension.min(self.last_suspension);
             self.prune_suspensions(now);
         }
 
@@ -384,8 +384,8 @@ impl ShareRegistry {
         now: Now,
     ) -> Result<ShareSuspension, Refusal> {
         let end = now.time.after(self.lease().suspension_duration());
-        let was_open = outstanding.flags.extend(CounterFlag::Suspended, key, end, pinned, now)?;
-        if was_open {
+        let is_new = outstanding.flags.extend(CounterFlag::Suspended, key, end, pinned, now)?;
+        if is_new {
             self.last_suspension += 1;
             let suspension = ShareSuspension { number: self.last_suspension, at: now.time };
             if self.suspensions.len() < SUSPENSIONS_MAX {
@@ -400,7 +400,7 @@ impl ShareRegistry {
 
     /// Stops tracking suspensions that all holders have confirmed, or that are older than a lease.
     fn prune_suspensions(&mut self, now: Timestamp) {
-        let seen = self
+        let confirmed_suspension = self
             .holders
             .iter()
             .map(|share_holder| share_holder.confirmed_suspension)
@@ -408,7 +408,7 @@ impl ShareRegistry {
             .unwrap_or(u64::MAX);
         let lease = self.lease().0;
         let is_over = |_: &Key, suspension: &mut ShareSuspension| {
-            suspension.number <= seen || now.since(suspension.at) >= lease
+            suspension.number <= confirmed_suspension || now.since(suspension.at) >= lease
         };
         let latest =
             self.suspensions.extract_if(.., is_over).map(|(_, suspension)| suspension).max();

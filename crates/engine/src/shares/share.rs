@@ -73,7 +73,7 @@ impl Share {
     /// Returns the smallest quota of this kind and period that has a share, or `None` if the kind
     /// does not support shares.
     pub fn quota_min(quota: &Quota) -> Option<u64> {
-        refill_time_and_lifetime(quota).map(|(length, _)| share_divisor(length))
+        refill_time_and_lifetime(quota).map(|(refill_time, _)| share_divisor(refill_time))
     }
 
     /// Returns the largest share that applies to `quota`, or 0 if none does.
@@ -88,25 +88,25 @@ impl Share {
     /// too small, or so slow to refill that its units would outlast a write-off.
     #[inline]
     pub(super) fn applies_to(&self, quota: &Quota) -> bool {
-        refill_time_and_lifetime(quota).is_some_and(|(length, lasts)| {
-            lasts <= self.lifetime && self.units * share_divisor(length) <= quota.limit()
+        refill_time_and_lifetime(quota).is_some_and(|(refill_time, lifetime)| {
+            lifetime <= self.lifetime && self.units * share_divisor(refill_time) <= quota.limit()
         })
     }
 }
 
-fn share_divisor(length: Nanos) -> u64 {
-    if length > SHORT_WINDOW_MAX { LONG_WINDOW_DIVISOR } else { SHARE_DIVISOR }
+fn share_divisor(refill_time: Nanos) -> u64 {
+    if refill_time > SHORT_WINDOW_MAX { LONG_WINDOW_DIVISOR } else { SHARE_DIVISOR }
 }
 
 fn unit_lifetime(quota: &Quota) -> Option<Nanos> {
-    refill_time_and_lifetime(quota).map(|(_, lasts)| lasts)
+    refill_time_and_lifetime(quota).map(|(_, lifetime)| lifetime)
 }
 
 /// Returns how long the quota takes to refill and how long a unit counts, or `None` if the quota
 /// does not support shares.
 #[inline]
 fn refill_time_and_lifetime(quota: &Quota) -> Option<(Nanos, Nanos)> {
-    let (length, lasts) = match quota {
+    let (refill_time, lifetime) = match quota {
         Quota::Bucket(bucket) => (bucket.refill_time(), bucket.refill_time()),
         Quota::Sliding(sliding) if sliding.block() == Nanos::ZERO => {
             (sliding.window(), Nanos::new(sliding.sub_window_length().get() * SUB_WINDOWS as u64))
@@ -117,5 +117,6 @@ fn refill_time_and_lifetime(quota: &Quota) -> Option<(Nanos, Nanos)> {
         }
         _ => return None,
     };
-    (length <= WINDOW_MAX || matches!(quota, Quota::Calendar(_))).then_some((length, lasts))
+    (refill_time <= WINDOW_MAX || matches!(quota, Quota::Calendar(_)))
+        .then_some((refill_time, lifetime))
 }

@@ -148,7 +148,7 @@ impl ShareTerms {
         let age = now.time.since(applied_at.time);
 
         let outstanding_units = outstanding.for_charge(charge)?.units;
-        let leaves = |units: u64| quota.fits(fill, units.saturating_add(written_off));
+        let has_capacity_for = |units: u64| quota.fits(fill, units.saturating_add(written_off));
 
         // Nanoseconds left in which a flush would still be applied within the counter's window.
         let flushable_for = match (quota, fill) {
@@ -165,13 +165,13 @@ impl ShareTerms {
             }
             _ => u64::MAX,
         };
-        if !leaves(outstanding_units) || flushable_for == 0 {
+        if !has_capacity_for(outstanding_units) || flushable_for == 0 {
             return None;
         }
 
         let is_short_lived = share.lifetime < LIFETIME_MIN;
         let window_ends_soon = flushable_for <= FLUSH_DELAY_MAX.get();
-        let is_near_outstanding = || !leaves(outstanding_units.saturating_mul(2));
+        let is_near_outstanding = || !has_capacity_for(outstanding_units.saturating_mul(2));
         journal.is_urgent |= is_short_lived || window_ends_soon || is_near_outstanding();
 
         // A fresh counter may not be in the table yet.

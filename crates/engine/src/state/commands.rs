@@ -16,7 +16,7 @@ use crate::billing::adjustment::LimitAdjustment;
 use crate::billing::payment::{Payments, has_payment};
 use crate::billing::totals::to_epoch_secs;
 use crate::billing::totals_store::saturating_signed;
-use crate::billing::{AmendContext, are_balances};
+use crate::billing::{AmendContext, targets_only_balances};
 use crate::charge::{Amend, Charge};
 use crate::command::{Outcome, replayed_decision};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding_index};
@@ -88,26 +88,24 @@ impl State {
         charges: &[Charge],
         id: RequestId,
         pinned: &Pinned<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         details: &mut CommandDetails,
     ) -> Result<Outcome, SessionError> {
         let CommandDetails { readings, growth_budget, .. } = details;
-        let (mut sessions, completed) =
-            self.begin_idempotent(id, decision_clock.now(), growth_budget)?;
+        let (mut sessions, completed) = self.begin_idempotent(id, clock.now(), growth_budget)?;
         let charges = &denied_retroactive::unpaid_charges(charges, id, &sessions);
         let payments = &mut self.billing.payments(pinned, growth_budget);
         if has_payment(charges) {
             payments.lock_payers(charges);
-            decision_clock.refresh();
+            clock.refresh();
         }
-        let outcome =
-            check(payments, &mut sessions, charges, id, completed, decision_clock, readings);
+        let outcome = check(payments, &mut sessions, charges, id, completed, clock, readings);
         match &outcome {
             Outcome::Replayed(_) => sessions.record_replay(id),
             Outcome::Decided(decision) if completed.is_none() => {
-                let remembers_past_use = matches!(id, RequestId::Key(_))
+                let records_retroactive = matches!(id, RequestId::Key(_))
                     || self.billing.records_retroactive_in_sessions();
-                if decision.verdict == Verdict::Deny && remembers_past_use {
+                if decision.verdict == Verdict::Deny && records_retroactive {
                     denied_retroactive::record_denial(charges, id, &mut sessions);
                 }
                 self.billing.record_check(charges, readings, decision, growth_budget);
@@ -138,15 +136,15 @@ impl State {
         amend: Amend,
         id: Option<RequestId>,
         pinned: &Pinned<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         details: &mut CommandDetails,
     ) -> Result<Outcome, SessionError> {
         details.adjustments.clear();
         let Some(id) = id else {
-            return Ok(self.amend(charges, amend, pinned, decision_clock, details));
+            return Ok(self.amend(charges, amend, pinned, clock, details));
         };
 
-        let now = decision_clock.now();
+        let now = clock.now();
         let (mut sessions, completed) = self.begin_idempotent(id, now, &details.growth_budget)?;
         if completed.is_some() {
             sessions.record_replay(id);
@@ -165,7 +163,7 @@ impl State {
         }
 
         let charges = &denied_retroactive::unpaid_charges(charges, id, &sessions);
-        let outcome = self.amend(charges, amend, pinned, decision_clock, details);
+        let outcome = self.amend(charges, amend, pinned, clock, details);
         if let Outcome::Amended(_) = outcome {
             sessions.mark_completed(id, None);
             if let RequestId::Key(id) = id {
@@ -181,31 +179,31 @@ impl State {
         charges: &[Charge],
         amend: Amend,
         pinned: &Pinned<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         details: &mut CommandDetails,
     ) -> Outcome {
         let CommandDetails { readings, adjustments, growth_budget, .. } = details;
         let context = &mut AmendContext { pinned, growth_budget, readings, adjusted: adjustments };
         let amended = match amend {
             Amend::Late(admitted) if self.billing.follows_chains_in_late_charges() => {
-                self.billing.charge_late(charges, admitted, decision_clock.now(), context)
+                self.billing.charge_late(charges, admitted, clock.now(), context)
             }
-            Amend::Set(_) if are_balances(charges) => Err(Refusal::BalanceCannotBeSet),
+            Amend::Set(_) if targets_only_balances(charges) => Err(Refusal::BalanceCannotBeSet),
             _ if has_payment(charges) && !matches!(amend, Amend::Set(_)) => {
-                let now = decision_clock.refresh();
-                let skipped = || self.wall_step_since_charge(amend, now);
+                let now = clock.refresh();
+                let wall_step = || self.wall_step_since_charge(amend, now);
                 self.billing.amend_payments(
                     charges,
                     amend,
                     now,
                     context,
-                    skipped,
+                    wall_step,
                     |plain, context| {
                         self.amend_counters(plain, amend, &mut DecisionClock::at(now), context)
                     },
                 )
             }
-            _ => self.amend_counters(charges, amend, decision_clock, context),
+            _ => self.amend_counters(charges, amend, clock, context),
         };
         amended.map_or_else(Outcome::Refused, Outcome::Amended)
     }
@@ -216,24 +214,18 @@ impl State {
         &self,
         charges: &[Charge],
         amend: Amend,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         context: &mut AmendContext<'_>,
     ) -> Result<usize, Refusal> {
-        let AmendContext { pinned, growth_budget, readings, adjusted: limit_adjustment } = context;
+        let AmendContext { pinned, growth_budget, readings, adjusted: adjustments } = context;
 
         // No reservation may be refunded between setting the counters and recording that they were
         // set.
         let locked_for_set = matches!(amend, Amend::Set(_)).then(|| lock(&self.reservations));
-        let skipped = &|now| self.wall_step_since_charge(amend, now);
+        let wall_step = &|now| self.wall_step_since_charge(amend, now);
         let mut before = Vec::new();
-        let (counters, now) = pinned.amend_with_wall_step(
-            charges,
-            amend,
-            skipped,
-            decision_clock,
-            readings,
-            &mut before,
-        )?;
+        let (counters, now) =
+            pinned.amend_with_wall_step(charges, amend, wall_step, clock, readings, &mut before)?;
         if let Some(mut reservations) = locked_for_set {
             reservations.record_counters_set(charges);
         }
@@ -242,13 +234,13 @@ impl State {
         let mut changes = before.iter().zip(readings.iter());
         for charge in charges {
             let posting =
-                self.billing.record_amendment(charge, amend, || skipped(now), now, growth_budget);
+                self.billing.record_amendment(charge, amend, || wall_step(now), now, growth_budget);
 
             let has_units =
                 matches!(charge.quota.storage(), CounterStorage::Numbers | CounterStorage::Ring);
             let counter = if has_units { changes.next() } else { None };
             if amend.is_adjustment() && (counter.is_some() || posting.is_some()) {
-                limit_adjustment.push(LimitAdjustment {
+                adjustments.push(LimitAdjustment {
                     key: charge.key.short(),
                     used_delta: counter.map_or(0, |(before, after)| {
                         saturating_signed(after.used()) - saturating_signed(before.used())
@@ -274,33 +266,26 @@ impl State {
         &self,
         charges: &[Charge],
         id: IdempotencyKey,
-        is_repeat: bool,
+        is_replay: bool,
         pinned: &Pinned<'_>,
         now: Now,
         details: &mut CommandDetails,
     ) -> Outcome {
         let mut sessions = lock(&self.sessions);
-        let completed = match sessions.idempotency_keys.revoke(id, is_repeat) {
+        let completed = match sessions.idempotency_keys.revoke(id, is_replay) {
             Ok(Some(completed)) => completed,
             Ok(None) => return Outcome::Amended(0),
             Err(error) => return Outcome::BadId(error),
         };
 
-        let decision_clock = &mut DecisionClock::at(now);
+        let clock = &mut DecisionClock::at(now);
         if let Some(issued) = completed.permit {
-            pinned.release(issued.id, decision_clock);
+            pinned.release(issued.id, clock);
         }
         let reservation =
             lock(&self.reservations).id_for_request(RequestId::Key(id), completed.completed_at);
         // The outcome is ignored, because the request may not have made a reservation.
-        self.apply_reservation_step(
-            &Step::Cancel(reservation),
-            &[],
-            None,
-            pinned,
-            decision_clock,
-            details,
-        );
+        self.apply_reservation_step(&Step::Cancel(reservation), &[], None, pinned, clock, details);
         details.receipt = None;
 
         for paid in &self.billing.refunds_for_revocation(charges, completed.payers) {
@@ -310,8 +295,7 @@ impl State {
                 charged_at: completed.completed_at,
                 charged_second,
             };
-            if let refused @ Outcome::Refused(_) =
-                self.amend(paid, refund, pinned, decision_clock, details)
+            if let refused @ Outcome::Refused(_) = self.amend(paid, refund, pinned, clock, details)
             {
                 return refused;
             }
@@ -338,11 +322,11 @@ fn check<F: FnMut() -> Now>(
     charges: &[Charge],
     id: RequestId,
     completed: Option<CompletedRequest>,
-    decision_clock: &mut DecisionClock<F>,
+    clock: &mut DecisionClock<F>,
     readings: &mut Vec<Reading>,
 ) -> Outcome {
     let Some(CompletedRequest { permit: issued, payers, .. }) = completed else {
-        return match payments.check(charges, decision_clock, readings) {
+        return match payments.check(charges, clock, readings) {
             Ok(decision) => {
                 if decision.verdict == Verdict::Allow {
                     mark_allowed(sessions, id, &decision);
@@ -355,11 +339,11 @@ fn check<F: FnMut() -> Now>(
     };
 
     let pinned = payments.pinned;
-    let renewed = issued
-        .and_then(|issued| Some((issued, renew_if_intact(pinned, issued.id, decision_clock)?)));
+    let renewed =
+        issued.and_then(|issued| Some((issued, renew_if_intact(pinned, issued.id, clock)?)));
     // If the permit is gone, another thread may have removed it at a later time than this thread
     // last read.
-    let now = if renewed.is_some() { decision_clock.now() } else { decision_clock.refresh() };
+    let now = if renewed.is_some() { clock.now() } else { clock.refresh() };
     if let Err(refusal) = payments.peek(charges, &mut DecisionClock::at(now), readings) {
         return Outcome::Refused(refusal);
     }
@@ -402,14 +386,14 @@ fn mark_allowed(sessions: &mut Sessions, id: RequestId, decision: &Decision) {
 fn renew_if_intact<F: FnMut() -> Now>(
     pinned: &Pinned<'_>,
     id: PermitId,
-    decision_clock: &mut DecisionClock<F>,
+    clock: &mut DecisionClock<F>,
 ) -> Option<Permit> {
     // The only error is a lease that is out of range, and no lease is passed here.
-    let expires_after = pinned.renew(id, None, decision_clock).ok().flatten()?;
+    let expires_after = pinned.renew(id, None, clock).ok().flatten()?;
     if pinned.has_all_entries(id) {
         return Some(Permit { id, expires_after });
     }
-    pinned.release(id, decision_clock);
+    pinned.release(id, clock);
     None
 }
 
@@ -444,10 +428,10 @@ pub(super) fn release_on_close<F: FnMut() -> Now>(
     sessions: &mut Sessions,
     permit: PermitId,
     id: RequestId,
-    decision_clock: &mut DecisionClock<F>,
+    clock: &mut DecisionClock<F>,
 ) -> u64 {
     // If the id is no longer valid, no other connection is known to hold the permit.
-    let completed = sessions.find(id, decision_clock.now().time).ok().flatten();
+    let completed = sessions.find(id, clock.now().time).ok().flatten();
     let issued =
         completed.and_then(|completed| completed.permit).filter(|issued| issued.id == permit);
     if let Some(issued) = issued
@@ -458,15 +442,12 @@ pub(super) fn release_on_close<F: FnMut() -> Now>(
         return 0;
     }
 
-    let units = pinned.release(permit, decision_clock);
+    let units = pinned.release(permit, clock);
     if let Some(issued) = issued
         && units > 0
     {
         // Mark the permit as expired, so that a retry of the check gets a new one.
-        sessions.mark_completed(
-            id,
-            Some(IssuedPermit { expires_at: decision_clock.now().time, ..issued }),
-        );
+        sessions.mark_completed(id, Some(IssuedPermit { expires_at: clock.now().time, ..issued }));
     }
     units
 }

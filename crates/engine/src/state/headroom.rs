@@ -305,11 +305,11 @@ impl<'s> Headroom<'s> {
     /// Returns `percent` of the budget, minus the memory withheld for reserves and billing.
     pub fn unreserved(&self, percent: u64) -> u64 {
         let unused = self.table_copies * self.state.budget.reserves.unused();
-        let kept_back = unused.saturating_sub(self.percent_of_max(RESERVES_ONLY_PERCENT));
+        let withheld = unused.saturating_sub(self.percent_of_max(RESERVES_ONLY_PERCENT));
         let for_totals =
             HEAP_COPIES * self.state.budget.unused_totals_reserves.load(Ordering::Relaxed);
         self.percent_of_max(percent)
-            .saturating_sub(kept_back.saturating_add(for_totals).max(self.billing_reserve()))
+            .saturating_sub(withheld.saturating_add(for_totals).max(self.billing_reserve()))
     }
 
     /// Returns the usage up to which counters and sessions may draw on their reserves.
@@ -324,7 +324,7 @@ impl<'s> Headroom<'s> {
 
     /// Returns how far usage totals and idempotency keys may grow.
     pub fn growth_budget(&self) -> GrowthBudget {
-        if self.state.billing.has_old_rules() {
+        if self.state.billing.has_legacy_totals_rules() {
             return self.growth_budget_as_format_5();
         }
 
@@ -483,11 +483,11 @@ impl<'s> Headroom<'s> {
     }
 
     fn used_with(&self, more: MemoryDemand) -> u64 {
-        self.bytes_of(self.needed.pooled + more.pooled, self.needed.heap + more.heap)
+        self.usage_for(self.needed.pooled + more.pooled, self.needed.heap + more.heap)
     }
 
     /// Returns what this demand counts against the budget, including copies and free pool space.
-    fn bytes_of(&self, pooled: Footprint, heap: u64) -> u64 {
+    fn usage_for(&self, pooled: Footprint, heap: u64) -> u64 {
         let copies = (self.table_copies - 1) * pooled.total() + HEAP_COPIES * heap;
         pooled.max(self.allocated).total().saturating_add(copies)
     }
@@ -516,7 +516,7 @@ impl<'s> Headroom<'s> {
             return true;
         }
         self.fits(more, self.unreserved(SMALL_GROWTH_PERCENT))
-            && pinned.has_few_permits(charge, now)
+            && pinned.has_precharged_permit_left(charge, now)
     }
 
     /// Returns whether counters of this size stay within [`Self::reserves_threshold`]. The rest of
@@ -526,7 +526,7 @@ impl<'s> Headroom<'s> {
         let needed = self.table_copies * pooled.total() + HEAP_COPIES * self.needed.heap;
         let with_blocks = self.reserves_threshold().saturating_add(LAST_BLOCKS_BYTES);
         let used_max = with_blocks.min(self.max.saturating_sub(self.billing_reserve()));
-        needed <= self.reserves_threshold() && self.bytes_of(pooled, self.needed.heap) <= used_max
+        needed <= self.reserves_threshold() && self.usage_for(pooled, self.needed.heap) <= used_max
     }
 
     /// Draws one counter from the reserve of the charge's limit. Returns false if it does not fit.

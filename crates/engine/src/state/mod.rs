@@ -159,7 +159,7 @@ impl State {
         command: Command,
         operands: Operands<'_>,
         pinned: &Pinned<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         details: &mut CommandDetails,
     ) -> Outcome {
         if self.share_holders.affects(&command, operands.charges) {
@@ -167,12 +167,12 @@ impl State {
                 command,
                 operands,
                 pinned,
-                &mut || decision_clock.refresh(),
+                &mut || clock.refresh(),
                 details,
             );
         }
 
-        self.apply_unguarded(command, operands, pinned, decision_clock, details)
+        self.apply_unguarded(command, operands, pinned, clock, details)
     }
 
     /// Applies a command without regard to quota shares.
@@ -181,7 +181,7 @@ impl State {
         command: Command,
         Operands { charges, step, payload }: Operands<'_>,
         pinned: &Pinned<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         details: &mut CommandDetails,
     ) -> Outcome {
         let CommandDetails { readings, receipt, growth_budget, .. } = details;
@@ -191,64 +191,54 @@ impl State {
         match command {
             Command::Check { id: None, .. } if has_payment(charges) => self
                 .billing
-                .check_payments(charges, pinned, decision_clock, readings, growth_budget)
+                .check_payments(charges, pinned, clock, readings, growth_budget)
                 .map_or_else(Outcome::Refused, Outcome::Decided),
             Command::Check { id: None, .. } => {
-                let checked = pinned.check(charges, decision_clock, readings);
+                let checked = pinned.check(charges, clock, readings);
                 if let Ok(decision) = &checked {
                     self.billing.record_check(charges, readings, decision, growth_budget);
                 }
                 checked.map_or_else(Outcome::Refused, Outcome::Decided)
             }
             Command::Check { id: Some(id), .. } => self
-                .check_idempotent(charges, id, pinned, decision_clock, details)
+                .check_idempotent(charges, id, pinned, clock, details)
                 .unwrap_or_else(Outcome::BadId),
             Command::Amend { amend, id, .. } => self
-                .amend_idempotent(charges, amend, id, pinned, decision_clock, details)
+                .amend_idempotent(charges, amend, id, pinned, clock, details)
                 .unwrap_or_else(Outcome::BadId),
             Command::Revoke { id, is_replay, .. } => {
-                self.revoke(charges, id, is_replay, pinned, decision_clock.now(), details)
+                self.revoke(charges, id, is_replay, pinned, clock.now(), details)
             }
             Command::Reservation { id, .. } => self.apply_reservation_step(
                 step.expect("it has a step"),
                 charges,
                 id,
                 pinned,
-                decision_clock,
+                clock,
                 details,
             ),
-            Command::Release(permit) => Outcome::Released(pinned.release(permit, decision_clock)),
-            Command::ReleaseOnClose { permit, id } => {
-                Outcome::Released(commands::release_on_close(
-                    pinned,
-                    &mut lock(&self.sessions),
-                    permit,
-                    id,
-                    decision_clock,
-                ))
+            Command::Release(permit) => Outcome::Released(pinned.release(permit, clock)),
+            Command::ReleaseOnClose { permit, id } => Outcome::Released(
+                commands::release_on_close(pinned, &mut lock(&self.sessions), permit, id, clock),
+            ),
+            Command::Renew(permit, lease) => {
+                pinned.renew(permit, lease, clock).map_or_else(Outcome::BadLease, Outcome::Renewed)
             }
-            Command::Renew(permit, lease) => pinned
-                .renew(permit, lease, decision_clock)
-                .map_or_else(Outcome::BadLease, Outcome::Renewed),
             Command::Call { .. } | Command::Evaluate { .. } | Command::Effects { .. } => {
-                self.apply_to_store(command, payload, decision_clock.now(), details)
+                self.apply_to_store(command, payload, clock.now(), details)
             }
             Command::ShareHolder { holder, sequence, step, .. } => {
                 let command = ShareHolderCommand { holder, sequence, step };
-                self.with_share_holder_billing(
-                    holder,
-                    charges,
-                    decision_clock.now(),
-                    growth_budget,
-                    || self.share_holders.apply(command, charges, pinned, decision_clock.now()),
-                )
+                self.with_share_holder_billing(holder, charges, clock.now(), growth_budget, || {
+                    self.share_holders.apply(command, charges, pinned, clock.now())
+                })
             }
             Command::TotalsEvents { .. } => {
-                self.billing.apply_events(payload, decision_clock.now(), growth_budget);
+                self.billing.apply_events(payload, clock.now(), growth_budget);
                 Outcome::Accepted
             }
             Command::OpenSession { owner } => {
-                Outcome::SessionOpened(lock(&self.sessions).open(owner, decision_clock.now().time))
+                Outcome::SessionOpened(lock(&self.sessions).open(owner, clock.now().time))
             }
         }
     }
@@ -261,13 +251,13 @@ impl State {
         charges: &[Charge],
         id: Option<RequestId>,
         pinned: &Pinned<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         details: &mut CommandDetails,
     ) -> Outcome {
         let CommandDetails { readings, growth_budget, .. } = details;
         let mut sessions = match id {
             Some(id @ RequestId::Key(_)) => {
-                match self.begin_idempotent(id, decision_clock.now(), growth_budget) {
+                match self.begin_idempotent(id, clock.now(), growth_budget) {
                     Ok((sessions, _)) => Some(sessions),
                     Err(error) => return Outcome::BadId(error),
                 }
@@ -275,24 +265,19 @@ impl State {
             Some(RequestId::Numbered { .. }) => Some(lock(&self.sessions)),
             None => None,
         };
-        let once = id.zip(sessions.as_deref_mut());
+        let idempotency = id.zip(sessions.as_deref_mut());
 
         let mut reservations = lock(&self.reservations);
         let payments = &mut self.billing.payments(pinned, growth_budget);
-        let charges = &self.billing.in_current_windows(charges, decision_clock.now());
+        let charges = &self.billing.in_current_windows(charges, clock.now());
         let (outcome, receipt) =
-            reservations.apply(step, charges, once, payments, decision_clock, readings);
+            reservations.apply(step, charges, idempotency, payments, clock, readings);
 
         let verdict = match outcome {
             Outcome::Decided(Decision { verdict, .. }) => verdict,
             _ => Verdict::Allow,
         };
-        self.billing.settle(
-            reservations.drain_changes(),
-            verdict,
-            decision_clock.now(),
-            growth_budget,
-        );
+        self.billing.settle(reservations.drain_changes(), verdict, clock.now(), growth_budget);
         details.receipt = receipt;
         outcome
     }
@@ -348,7 +333,7 @@ impl State {
         details: &mut CommandDetails,
     ) {
         let table = self.table();
-        let decision_clock = &mut DecisionClock::at(now);
+        let clock = &mut DecisionClock::at(now);
         let pinned = table.pin();
 
         if let Some(outcomes) = &mut outcomes {
@@ -381,7 +366,7 @@ impl State {
                 continue;
             }
 
-            let outcome = self.apply(command, operands, &pinned, decision_clock, details);
+            let outcome = self.apply(command, operands, &pinned, clock, details);
             // A totals event sets this flag, which applies only to the first command after the
             // events.
             details.growth_budget.is_for_account &= matches!(command, Command::TotalsEvents { .. });
@@ -406,25 +391,24 @@ impl State {
     /// Expiry changes later decisions, so all replicas must call this at the same log entry. Some
     /// work may be left for the next call. Returns true if that includes
     /// [grants](crate::billing::credits::Grant), whose webhook events should not be delayed.
-    pub fn expire<F: FnMut() -> Now>(&self, decision_clock: &mut DecisionClock<F>) -> bool {
-        self.table().advance_to(decision_clock.now());
-        self.share_holders.expire(decision_clock.now());
+    pub fn expire<F: FnMut() -> Now>(&self, clock: &mut DecisionClock<F>) -> bool {
+        self.table().advance_to(clock.now());
+        self.share_holders.expire(clock.now());
         if self.sessions.bytes() > 0 {
-            lock(&self.sessions).idempotency_keys.expire(decision_clock.now().time);
+            lock(&self.sessions).idempotency_keys.expire(clock.now().time);
         }
 
         let mut reservations = lock(&self.reservations);
-        if reservations.is_due(decision_clock.now().time) {
+        if reservations.is_due(clock.now().time) {
             let table = self.table();
             let pinned = table.pin();
-            reservations
-                .expire(&mut self.billing.payments(&pinned, &GrowthBudget::NONE), decision_clock);
-            self.billing.settle_expired(reservations.drain_changes(), decision_clock.now());
+            reservations.expire(&mut self.billing.payments(&pinned, &GrowthBudget::NONE), clock);
+            self.billing.settle_expired(reservations.drain_changes(), clock.now());
         }
-        self.billing.maintain_totals(decision_clock.now(), &|key| reservations.is_held(key));
+        self.billing.maintain_totals(clock.now(), &|key| reservations.is_held(key));
         drop(reservations);
 
-        self.billing.maintain_credits(decision_clock.now())
+        self.billing.maintain_credits(clock.now())
     }
 
     /// Frees a bounded number of expired Redis keys, and of counters that equal fresh ones.
@@ -478,7 +462,7 @@ impl State {
 
     /// Records a wall time step without moving a clock.
     #[cfg(test)]
-    pub(crate) fn push_skip(&self, wall_time_step: WallTimeStep) {
+    pub(crate) fn push_wall_time_step(&self, wall_time_step: WallTimeStep) {
         lock(&self.wall_time_steps).push(wall_time_step);
     }
 
@@ -538,9 +522,9 @@ impl State {
     }
 
     /// Sets [`State::are_holds_enabled`]. All replicas must call this at the same log entry.
-    pub fn set_holds_enabled(&self, have_begun: bool) {
-        self.table().set_hashes_limits(!have_begun);
-        self.billing.set_holds_enabled(have_begun);
+    pub fn set_holds_enabled(&self, is_enabled: bool) {
+        self.table().set_hashes_limits(!is_enabled);
+        self.billing.set_holds_enabled(is_enabled);
     }
 
     /// Returns the units of the chain limit `link` that open holds make unavailable to a new

@@ -208,18 +208,18 @@ impl State {
         &self,
         charges: &[Charge],
         pinned: &Pinned<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
         if has_payment(charges) {
-            return self.peek_payments(charges, pinned, decision_clock.now(), readings);
+            return self.peek_payments(charges, pinned, clock.now(), readings);
         }
 
         if self.has_outstanding_shares_for(charges)
             && let outstanding = self.share_holders.outstanding.load()
             && outstanding.has_write_off(charges)
         {
-            let decision = outstanding.peek(charges, pinned, decision_clock.now(), readings)?;
+            let decision = outstanding.peek(charges, pinned, clock.now(), readings)?;
             if decision.verdict == Verdict::Allow {
                 return Ok(decision);
             }
@@ -227,9 +227,9 @@ impl State {
             // A concurrent command may have been withholding the written-off units in the counter,
             // so that they counted twice. Locking the registry excludes such commands.
             let _registry = self.share_registry();
-            return outstanding.peek(charges, pinned, decision_clock.now(), readings);
+            return outstanding.peek(charges, pinned, clock.now(), readings);
         }
-        pinned.peek(charges, decision_clock, readings)
+        pinned.peek(charges, clock, readings)
     }
 
     #[inline(never)]
@@ -307,9 +307,9 @@ impl State {
         let mut registry = lock(&self.share_holders.registry);
         let outstanding = self.share_holders.outstanding.load();
         let now = time();
-        let decision_clock = &mut DecisionClock::at(now);
+        let clock = &mut DecisionClock::at(now);
         let mut apply = |details: &mut CommandDetails| {
-            self.apply_unguarded(command, operands, pinned, decision_clock, details)
+            self.apply_unguarded(command, operands, pinned, clock, details)
         };
 
         let readings = &mut details.readings;
@@ -364,7 +364,7 @@ impl State {
 
         let mut outcome = guard_outcome.with_units_withheld(pinned, now, || apply(details))?;
         if let Outcome::Decided(decision) = &mut outcome {
-            guard_outcome.shorten_waits(charges, &mut details.readings);
+            guard_outcome.cap_retry_after(charges, &mut details.readings);
             decision.binding = binding_index(decision.verdict, &details.readings);
         }
         Ok(outcome)

@@ -211,16 +211,20 @@ impl State {
 }
 
 impl PendingHash {
-    /// Computes the hash. Returns `None` if `goes_on` returns false, or if too many counters
+    /// Computes the hash. Returns `None` if `should_continue` returns false, or if too many counters
     /// changed in the meantime.
     ///
-    /// `goes_on` is polled while the counters are read, and is dropped as soon as a snapshot can
+    /// `should_continue` is polled while the counters are read, and is dropped as soon as a snapshot can
     /// start.
-    pub fn finish(self, mut goes_on: impl FnMut() -> bool) -> Option<u64> {
-        let counters = self.counters.hash(self.now, self.hashes_limits, &mut goes_on)?;
-        drop(goes_on);
+    pub fn finish(self, mut should_continue: impl FnMut() -> bool) -> Option<u64> {
+        let counters = self.counters.hash(self.now, self.hashes_limits, &mut should_continue)?;
+        drop(should_continue);
 
-        let money = self.billing.hash();
-        Some(counters.wrapping_add(self.store.hash(self.now.time)) ^ self.other_hashes ^ money)
+        let billing_hash = self.billing.hash();
+        Some(
+            counters.wrapping_add(self.store.hash(self.now.time))
+                ^ self.other_hashes
+                ^ billing_hash,
+        )
     }
 }

@@ -114,7 +114,7 @@ fn a_mass_expiry_takes_small_steps_and_loses_no_low_balance_event() {
     let steps = (0..).take_while(|_| state.expire(&mut DecisionClock::at(at(10_000)))).count();
     assert!(steps as u64 > CUSTOMERS / 100);
     let events = state.credits().drain_low_balance_events();
-    assert_eq!((events.events.len() as u64, events.dropped), (CUSTOMERS, 0));
+    assert_eq!((events.queue.len() as u64, events.dropped), (CUSTOMERS, 0));
 }
 
 /// Only the counters of the table counted. With few of them and a million keys of Redis clients,
@@ -123,7 +123,7 @@ fn a_mass_expiry_takes_small_steps_and_loses_no_low_balance_event() {
 fn the_size_has_all_that_the_hash_reads() {
     let state = State::new(9, &SEED);
     let mut contents = state.empty_contents();
-    contents.saved.reservations.push(Reservation::read(&mut || Some(0)).unwrap().into());
+    contents.saved.reservations.insert(Reservation::read(&mut || Some(0)).unwrap().into());
     state.restore(contents);
     set_key(&state, b"a");
     set_key(&state, b"b");

@@ -21,10 +21,10 @@ pub(super) const RUN_BYTES_MAX: usize = 512;
 const CHILDREN_MAX: usize = 32;
 
 /// Marks an item whose length is in the next four bytes.
-const LONG: u8 = u8::MAX;
+const LONG_ITEM_TAG: u8 = u8::MAX;
 
 /// Marks a repeated item. A six-byte count follows, and then the item with its length.
-const REPEAT: u8 = LONG - 1;
+const REPEAT_TAG: u8 = LONG_ITEM_TAG - 1;
 
 /// Longer items are never packed with a count, so that the work per item is either small or
 /// proportional to its packed size.
@@ -62,14 +62,14 @@ impl Default for Node {
 /// Appends an item with its count and length.
 pub(super) fn pack(out: &mut Vec<u8>, item: &[u8], times: usize) {
     if times > 1 {
-        out.push(REPEAT);
+        out.push(REPEAT_TAG);
         out.extend_from_slice(&(times as u64).to_le_bytes()[..6]);
     }
 
     match u8::try_from(item.len()) {
-        Ok(length) if length < REPEAT => out.push(length),
+        Ok(length) if length < REPEAT_TAG => out.push(length),
         _ => {
-            out.push(LONG);
+            out.push(LONG_ITEM_TAG);
             out.extend((item.len() as u32).to_le_bytes());
         }
     }
@@ -79,8 +79,8 @@ pub(super) fn pack(out: &mut Vec<u8>, item: &[u8], times: usize) {
 /// Consumes one packed item from the front of `bytes`.
 pub(super) fn unpack<'a>(bytes: &mut &'a [u8]) -> Option<RepeatedItem<'a>> {
     let (length, times) = match *bytes.split_off_first()? {
-        LONG => (u32::from_le_bytes(read_array(bytes)?) as usize, 1),
-        REPEAT => {
+        LONG_ITEM_TAG => (u32::from_le_bytes(read_array(bytes)?) as usize, 1),
+        REPEAT_TAG => {
             let [a, b, c, d, e, f, length] = read_array(bytes)?;
             let times = u64::from_le_bytes([a, b, c, d, e, f, 0, 0]) as usize;
             if times <= 1 || usize::from(length) > REPEATED_BYTES_MAX {
@@ -507,7 +507,7 @@ mod tests {
         assert_eq!(packed(&[(b"a", ITEMS_MAX - 1), (b"b", 1)]), Some(ITEMS_MAX));
         assert_eq!(packed(&[(b"a", ITEMS_MAX), (b"b", 1)]), None);
         assert_eq!(packed(&[(&[0; REPEATED_BYTES_MAX + 1], 2)]), None);
-        assert_eq!(count_packed(&[REPEAT, 0, 0, 0, 0, 0, 0, 0]), None);
+        assert_eq!(count_packed(&[REPEAT_TAG, 0, 0, 0, 0, 0, 0, 0]), None);
     }
 
     #[test]

@@ -309,7 +309,7 @@ impl Store {
         match effect {
             StoreEffect::Put { database, name, mut value, packed } => {
                 value.items = Items::from_packed(packed).unwrap_or_default();
-                self.load(StoreEntry::new(database, name, value, scratch));
+                self.insert(StoreEntry::new(database, name, value, scratch));
             }
             StoreEffect::Splice { database, name, mut value, splices } => {
                 let old = self.remove(self.location(database, name), database, name);
@@ -317,7 +317,7 @@ impl Store {
                     value.items = old.value().map(|old| old.items).unwrap_or_default();
                 }
                 effects::splice_all(&mut value.items, splices);
-                self.load(StoreEntry::new(database, name, value, scratch));
+                self.insert(StoreEntry::new(database, name, value, scratch));
             }
             StoreEffect::Delete { database, name } => {
                 self.remove(self.location(database, name), database, name);
@@ -387,7 +387,7 @@ impl Store {
                 }
             }
             if let Some(LegacyEntry { value, expires_at }) = open.entry {
-                self.load(StoreEntry::from_legacy(name, value, expires_at, label));
+                self.insert(StoreEntry::from_legacy(name, value, expires_at, label));
             }
         }
         CallOutcome { reply, usage }
@@ -400,7 +400,7 @@ impl Store {
     }
 
     /// Inserts or replaces a key.
-    pub fn load(&mut self, entry: StoreEntry) {
+    pub fn insert(&mut self, entry: StoreEntry) {
         self.put(self.location(entry.database(), entry.name()), entry);
     }
 
@@ -600,7 +600,7 @@ impl Store {
         (!self.clears.have_deleted(&entry)).then_some(entry)
     }
 
-    /// Like [`Store::load`], for a caller that already has the key's location.
+    /// Like [`Store::insert`], for a caller that already has the key's location.
     pub fn put(&mut self, location: Location, mut entry: StoreEntry) {
         self.allocate_pages();
         entry.order = location.order();

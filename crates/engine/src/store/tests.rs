@@ -41,7 +41,7 @@ fn reloaded(store: &Store, now: Timestamp) -> Store {
     store.live(now).for_each(|entry| entry.encode(&mut bytes));
     let mut bytes = &bytes[..];
     while !bytes.is_empty() {
-        copy.load(StoreEntry::decode(&mut bytes).unwrap());
+        copy.insert(StoreEntry::decode(&mut bytes).unwrap());
     }
     copy
 }

@@ -12,7 +12,7 @@
 //! | `charged_units` | charged if the check is allowed | 5 | 0 | 0 |
 //! | `retroactive_units` | charged whatever the verdict | 0 | 0 | 5 |
 //!
-//! Fallback chains add a fourth amount, `paid`. It is 5 for the link (a limit in the chain) that
+//! Fallback chains add a fourth amount, `paid_units`. It is 5 for the link (a limit in the chain) that
 //! [`chain::choose_links`] selects, and 0 for the other links.
 //!
 //! Charges and readings are in the caller's order, and are indexed by `charge_index` or `first`.
@@ -59,7 +59,7 @@ impl Pinned<'_> {
     pub(super) fn read_locked<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
         purpose: ReadPurpose,
     ) -> Result<(), Refusal> {
@@ -67,22 +67,17 @@ impl Pinned<'_> {
         readings.extend(charges.iter().map(first_reading));
 
         let never_inserts = |_: &Charge, _| false;
-        self.with_all_locked::<CHARGES_MAX, _, _>(
-            charges,
-            decision_clock,
-            never_inserts,
-            |counters| {
-                if purpose == ReadPurpose::Check {
-                    counters.catch_up();
-                }
-                for index in 0..counters.len() {
-                    let fill = counters.fill(index);
-                    let fits = counters.charge(index).fits(fill, counters.costs[index]);
-                    counters.set_readings(readings, index, fill, fits);
-                }
-                Ok(())
-            },
-        )
+        self.with_all_locked::<CHARGES_MAX, _, _>(charges, clock, never_inserts, |counters| {
+            if purpose == ReadPurpose::Check {
+                counters.catch_up();
+            }
+            for index in 0..counters.len() {
+                let fill = counters.fill(index);
+                let fits = counters.charge(index).fits(fill, counters.costs[index]);
+                counters.set_readings(readings, index, fill, fits);
+            }
+            Ok(())
+        })
     }
 
     /// Applies `amend` to the counters of `charges` atomically. Returns the number of counters and
@@ -99,14 +94,14 @@ impl Pinned<'_> {
         &self,
         charges: &[Charge],
         amend: Amend,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<(usize, Now), Refusal> {
         self.amend_with_wall_step(
             charges,
             amend,
             &|_| Nanos::ZERO,
-            decision_clock,
+            clock,
             readings,
             &mut Vec::new(),
         )
@@ -114,7 +109,7 @@ impl Pinned<'_> {
 
     /// Like [`Pinned::amend`], but accounts for steps of wall time and reports the previous state.
     ///
-    /// For a refund, `skipped` returns how far wall time has stepped forward between the original
+    /// For a refund, `wall_step` returns how far wall time has stepped forward between the original
     /// charge and the given time. It is a callback because the clock is read again once the
     /// counters are locked. For an adjustment, `before` receives the readings from before the
     /// change.
@@ -122,13 +117,13 @@ impl Pinned<'_> {
         &self,
         charges: &[Charge],
         amend: Amend,
-        skipped: &dyn Fn(Now) -> Nanos,
-        decision_clock: &mut DecisionClock<F>,
+        wall_step: &dyn Fn(Now) -> Nanos,
+        clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
         before: &mut Vec<Reading>,
     ) -> Result<(usize, Now), Refusal> {
         readings.clear();
-        self.table.advance_to(decision_clock.now());
+        self.table.advance_to(clock.now());
         check_charge_count(charges)?;
         if let Amend::Set(used @ 1..) = amend
             && charges.iter().any(|charge| charge.quota.storage() == CounterStorage::Permits)
@@ -143,11 +138,11 @@ impl Pinned<'_> {
 
         self.with_all_locked::<CHARGES_MAX, _, _>(
             &charges,
-            decision_clock,
+            clock,
             |charge, _| charge.on != ChargeOn::Clear,
             |counters| {
                 counters.catch_up();
-                let skipped = skipped(counters.now);
+                let wall_step = wall_step(counters.now);
                 // An amendment cannot be denied.
                 let fits = true;
                 if amend.is_adjustment() {
@@ -162,7 +157,7 @@ impl Pinned<'_> {
                     let amend = if clears { Amend::Set(0) } else { amend };
                     let fill = match counters.counters[index] {
                         Some(_) => {
-                            counters.apply_change(index, CounterChange::Amend(amend, skipped))
+                            counters.apply_change(index, CounterChange::Amend(amend, wall_step))
                         }
                         None => counters.fill(index),
                     };
@@ -182,7 +177,7 @@ impl Pinned<'_> {
     pub(super) fn check_locked<const N: usize, F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         readings: &mut [Reading],
     ) -> Result<(Option<Permit>, Nanos), Refusal> {
         debug_assert!(charges.len() <= N, "the stack has space for all counters");
@@ -199,7 +194,7 @@ impl Pinned<'_> {
                 _ => charged_units(charge, cost) > 0 || retroactive_units(charges, charge) > 0,
             };
             let decide = |counters: &mut LockedCounters<N>| counters.check(readings, has_choice);
-            match self.with_all_locked::<N, _, _>(charges, decision_clock, is_charged, decide)? {
+            match self.with_all_locked::<N, _, _>(charges, clock, is_charged, decide)? {
                 LockedCheckOutcome::Decided { permit, delay } => break (permit, delay),
                 LockedCheckOutcome::Absent(links) => payers |= links,
             }
@@ -221,7 +216,7 @@ impl Pinned<'_> {
     fn with_all_locked<const N: usize, F: FnMut() -> Now, R>(
         &self,
         charges: &[Charge],
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         inserts: impl Fn(&Charge, u64) -> bool,
         work: impl FnOnce(&mut LockedCounters<'_, '_, N>) -> Result<R, Refusal>,
     ) -> Result<R, Refusal> {
@@ -255,7 +250,7 @@ impl Pinned<'_> {
         let result = all_locked.and_then(|()| {
             // Read the clock after the last lock. Other threads may have charged these counters
             // while this thread waited, and this check's time must not be earlier than theirs.
-            let now = decision_clock.refresh();
+            let now = clock.refresh();
             // Read the tag once, after the last lock, so that the whole check is either before or
             // after the snapshot (see `before_images`).
             let snapshot = self.active_snapshot();
@@ -456,7 +451,7 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
 
         let mut absent = 0;
         for index in links() {
-            if self.counters[index].is_none() && self.paid(index, readings) > 0 {
+            if self.counters[index].is_none() && self.paid_units(index, readings) > 0 {
                 absent |= 1 << self.order[index];
             }
         }
@@ -464,7 +459,7 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
     }
 
     /// Returns the units that the chosen links pay on one counter.
-    fn paid(&self, index: usize, readings: &[Reading]) -> u64 {
+    fn paid_units(&self, index: usize, readings: &[Reading]) -> u64 {
         let mut units = 0_u64;
         for (charge, reading) in self.charges.iter().zip(readings) {
             if reading.is_payer() && chain::have_same_counter(charge, self.charge(index)) {
@@ -476,7 +471,7 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
 
     #[inline(never)]
     fn charge_link(&mut self, index: usize, readings: &mut [Reading]) {
-        let units = self.paid(index, readings);
+        let units = self.paid_units(index, readings);
         if units == 0 {
             return;
         }
@@ -622,17 +617,17 @@ impl Pinned<'_> {
         charge: &Charge,
         units: u64,
         past: PastCharge,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) {
-        self.table.advance_to(decision_clock.now());
+        self.table.advance_to(clock.now());
         if has_units(charge)
             && let Some(locked) = self.lock_existing(SlotId::for_charge(charge))
         {
-            self.correct(
+            self.settle_and_unlock(
                 locked,
                 charge,
                 CounterChange::Refund(units, past),
-                decision_clock.refresh(),
+                clock.refresh(),
             );
         }
     }
@@ -646,13 +641,13 @@ impl Pinned<'_> {
         &self,
         charge: &Charge,
         units: u64,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) -> Result<(), Refusal> {
-        self.table.advance_to(decision_clock.now());
+        self.table.advance_to(clock.now());
         if has_units(charge) {
             self.help_moves(core::slice::from_ref(charge));
             let locked = self.lock(charge)?;
-            self.correct(locked, charge, CounterChange::Overrun(units), decision_clock.refresh());
+            self.settle_and_unlock(locked, charge, CounterChange::Overrun(units), clock.refresh());
         }
         Ok(())
     }
@@ -666,11 +661,11 @@ impl Pinned<'_> {
         if has_units(charge) {
             self.help_moves(core::slice::from_ref(charge));
             let Ok(locked) = self.lock_counting(charge, |shard| {
-                self.table.counts.restore(charge.limit, 1);
+                self.table.counts.add_unchecked(charge.limit, 1);
                 shard.increment_live();
                 Ok::<_, Infallible>(())
             });
-            self.correct(locked, charge, CounterChange::Overrun(units), now);
+            self.settle_and_unlock(locked, charge, CounterChange::Overrun(units), now);
         }
     }
 
@@ -679,9 +674,9 @@ impl Pinned<'_> {
     pub fn is_outdated<F: FnMut() -> Now>(
         &self,
         charge: &Charge,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) -> bool {
-        let now = decision_clock.now();
+        let now = clock.now();
         let is_bucket = matches!(charge.quota, Quota::Bucket(_));
         !self.is_valid_at(charge, now) || (is_bucket && self.has_other_quota(charge, now))
     }
@@ -702,7 +697,7 @@ impl Pinned<'_> {
 
     /// Applies a refund or overrun, and unlocks the counter. Changes nothing if `charge` is not
     /// valid at `now`.
-    fn correct(
+    fn settle_and_unlock(
         &self,
         mut locked: LockedCounter<'_>,
         charge: &Charge,

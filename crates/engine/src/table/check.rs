@@ -108,15 +108,15 @@ impl Pinned<'_> {
     pub fn check_one<F: FnMut() -> Now>(
         &self,
         charge: &Charge,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) -> Result<Reading, Refusal> {
-        if let Some(reading) = self.try_one_bucket(charge, decision_clock.now()) {
+        if let Some(reading) = self.try_one_bucket(charge, clock.now()) {
             return Ok(reading);
         }
-        if let Some(reading) = self.try_one_other(charge, decision_clock.now()) {
+        if let Some(reading) = self.try_one_other(charge, clock.now()) {
             return Ok(reading);
         }
-        self.check_one_slow(self.table.shard(charge.key), charge, decision_clock)
+        self.check_one_slow(self.table.shard(charge.key), charge, clock)
     }
 
     /// Tries to decide a charge on an existing narrow bucket with one CAS. `None` means that
@@ -231,15 +231,15 @@ impl Pinned<'_> {
         &self,
         shard: &Shard,
         charge: &Charge,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) -> Result<Reading, Refusal> {
         debug_assert!(charge.quota.storage() != CounterStorage::Permits, "a permit would be lost");
-        self.table.advance_to(decision_clock.now());
+        self.table.advance_to(clock.now());
 
         // A limit that is charged after serving only has to be read.
         if charge.on.is_charged_after_serving()
             && !charge.counts_denials()
-            && let Some(fill) = self.fill_unlocked(charge, decision_clock.now())?
+            && let Some(fill) = self.fill_unlocked(charge, clock.now())?
         {
             let cost = required_units(charge, charge.cost);
             let fits = charge.quota.fits(fill, cost);
@@ -250,9 +250,7 @@ impl Pinned<'_> {
             CounterStorage::None => return Ok(first_reading(charge)),
             CounterStorage::Numbers if !charge.on.is_charged_after_serving() => {
                 shard.help_move(self.table.layout, &self.guard);
-                if let SwapOutcome::Decided(reading) =
-                    self.check_one_cas(shard, charge, decision_clock)?
-                {
+                if let SwapOutcome::Decided(reading) = self.check_one_cas(shard, charge, clock)? {
                     return Ok(reading);
                 }
             }
@@ -260,7 +258,7 @@ impl Pinned<'_> {
         }
 
         let mut readings = [first_reading(charge)];
-        self.check_locked::<1, _>(core::slice::from_ref(charge), decision_clock, &mut readings)?;
+        self.check_locked::<1, _>(core::slice::from_ref(charge), clock, &mut readings)?;
         let [read] = readings;
         Ok(read)
     }
@@ -277,45 +275,41 @@ impl Pinned<'_> {
     pub fn check<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
         if let [charge] = charges
             && charge.quota.storage() != CounterStorage::Permits
             && !matches!(charge.on, ChargeOn::Delay(_))
         {
-            return self.check_single(charge, decision_clock, readings);
+            return self.check_single(charge, clock, readings);
         }
 
-        self.table.advance_to(decision_clock.now());
+        self.table.advance_to(clock.now());
         if let Err(refusal) = check_charge_count(charges) {
             readings.clear();
             return Err(refusal);
         }
 
         if !charges.is_empty()
-            && let Some(verdict) = self.try_multi(charges, decision_clock.now(), readings)
+            && let Some(verdict) = self.try_multi(charges, clock.now(), readings)
         {
-            return Ok(Decision::plain(
-                verdict,
-                binding_index(verdict, readings),
-                decision_clock.now(),
-            ));
+            return Ok(Decision::plain(verdict, binding_index(verdict, readings), clock.now()));
         }
 
-        self.check_multi_slow(charges, decision_clock, readings)
+        self.check_multi_slow(charges, clock, readings)
     }
 
     #[inline(never)]
     fn check_single<F: FnMut() -> Now>(
         &self,
         charge: &Charge,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
         readings.clear();
-        readings.push(self.check_one(charge, decision_clock)?);
-        Ok(decision(readings, decision_clock.now()))
+        readings.push(self.check_one(charge, clock)?);
+        Ok(decision(readings, clock.now()))
     }
 
     /// Decides a check after `try_multi` has given up.
@@ -323,18 +317,17 @@ impl Pinned<'_> {
     fn check_multi_slow<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
         readings.clear();
 
         // One denying limit denies the whole check. Most denials therefore need no lock and no
         // write, unless a limit also counts denied requests.
-        let is_denied =
-            charges.iter().any(|charge| self.definitely_denies(charge, decision_clock.now()))
-                && !charges.iter().any(Charge::counts_denials);
+        let is_denied = charges.iter().any(|charge| self.definitely_denies(charge, clock.now()))
+            && !charges.iter().any(Charge::counts_denials);
         if charges.is_empty() || is_denied {
-            let decision = self.read_all(charges, decision_clock, readings, ReadPurpose::Check)?;
+            let decision = self.read_all(charges, clock, readings, ReadPurpose::Check)?;
             if decision.verdict == Verdict::Deny || charges.is_empty() {
                 return Ok(decision);
             }
@@ -346,11 +339,11 @@ impl Pinned<'_> {
         // The const parameter sizes the stack arrays, and most checks have few charges.
         let (permit, delay) = match charges.len() {
             0..=CHARGES_TYPICAL => {
-                self.check_locked::<CHARGES_TYPICAL, _>(charges, decision_clock, readings)?
+                self.check_locked::<CHARGES_TYPICAL, _>(charges, clock, readings)?
             }
-            _ => self.check_locked::<CHARGES_MAX, _>(charges, decision_clock, readings)?,
+            _ => self.check_locked::<CHARGES_MAX, _>(charges, clock, readings)?,
         };
-        Ok(Decision { permit, delay, ..decision(readings, decision_clock.now()) })
+        Ok(Decision { permit, delay, ..decision(readings, clock.now()) })
     }
 
     /// Returns `true` if an unlocked read of an existing narrow counter shows that `charge` denies
@@ -395,7 +388,7 @@ impl Pinned<'_> {
         &self,
         shard: &Shard,
         charge: &Charge,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) -> Result<SwapOutcome, Refusal> {
         let Charge { ref quota, cost, .. } = *charge;
         let mut search = shard.search(SlotId::for_charge(charge), self.table.layout, &self.guard);
@@ -418,7 +411,7 @@ impl Pinned<'_> {
                 // later time than this check's.
                 Some(WordState::Locked) => {
                     backoff.wait();
-                    decision_clock.refresh();
+                    clock.refresh();
                     continue;
                 }
                 // Cannot happen: a search only finds slots that have a key, and a slot never loses
@@ -430,7 +423,7 @@ impl Pinned<'_> {
                 return Ok(SwapOutcome::NeedsLock);
             }
 
-            let now = decision_clock.now();
+            let now = clock.now();
             self.table.check_horizon(now).and(check_window(charge, now))?;
             let fill = quota.fill_narrow(payload.value(), now);
             let fits = quota.fits(fill, cost);

@@ -211,7 +211,7 @@ impl KeyCounts {
     /// reserve.
     pub(super) fn add(&self, limit: LimitId) -> Result<(), Refusal> {
         if self.is_enforced_elsewhere.load(Ordering::Relaxed) {
-            self.restore(limit, 1);
+            self.add_unchecked(limit, 1);
             return Ok(());
         }
 
@@ -231,7 +231,7 @@ impl KeyCounts {
     }
 
     /// Counts `keys` without enforcing the caps, for example when loading a snapshot.
-    pub(super) fn restore(&self, limit: LimitId, keys: u64) {
+    pub(super) fn add_unchecked(&self, limit: LimitId, keys: u64) {
         self.total.keys.fetch_add(keys, Ordering::Relaxed);
         self.limit(limit).keys.fetch_add(keys, Ordering::Relaxed);
     }

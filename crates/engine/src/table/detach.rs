@@ -47,7 +47,7 @@ impl Table {
                 && slot.compare_and_swap(word, Word::locked(payload))
             {
                 self.counts.remove(slot.meta().limit());
-                self.counts.restore(LimitId::INLINE, 1);
+                self.counts.add_unchecked(LimitId::INLINE, 1);
                 slot.set_limit(LimitId::INLINE);
                 slot.unlock(word);
             }

@@ -34,17 +34,17 @@ impl Table {
 impl<T: Deref<Target = Table>> Snapshot<T> {
     /// Like [`Table::hash`], but as of this snapshot's instant.
     ///
-    /// Calls `goes_on` before each step. Returns `None` if `goes_on` returns `false` or the
+    /// Calls `should_continue` before each step. Returns `None` if `should_continue` returns `false` or the
     /// snapshot becomes void.
     pub(crate) fn hash(
         mut self,
         now: Now,
         hashes_limits: bool,
-        goes_on: &mut dyn FnMut() -> bool,
+        should_continue: &mut dyn FnMut() -> bool,
     ) -> Option<u64> {
         let mut backoff = SpinWait::new();
         while !self.can_walk() {
-            goes_on().then_some(())?;
+            should_continue().then_some(())?;
             backoff.wait();
         }
 
@@ -54,7 +54,7 @@ impl<T: Deref<Target = Table>> Snapshot<T> {
         let mut seen_in_shard = BTreeSet::new();
         let mut seen_entries = BTreeSet::new();
         let windows = self.windows();
-        while goes_on() {
+        while should_continue() {
             let shard = self.shard();
             let progress = self.walk(SLOTS_PER_STEP, |_, counter| {
                 let is_new = match counter.state {

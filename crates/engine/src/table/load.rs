@@ -289,7 +289,7 @@ impl Drop for Loader<'_> {
         // permit that was numbered after the next permit number was recorded.
         self.pinned.table.set_next_permit(self.next_permit);
         for (limit, loaded) in self.loaded.iter().enumerate().filter(|(_, loaded)| **loaded > 0) {
-            self.pinned.table.counts.restore(LimitId(limit as u16), *loaded);
+            self.pinned.table.counts.add_unchecked(LimitId(limit as u16), *loaded);
         }
     }
 }

@@ -364,12 +364,12 @@ impl Pinned<'_> {
 
         let total = existing.map_or(0, |id| rings.get(id).total());
         let headroom = |ceiling: u64| ceiling.saturating_sub(total);
-        let deepest = units.saturating_mul(DEBT_FACTOR);
+        let max_debt = units.saturating_mul(DEBT_FACTOR);
         let (added, removed) = match change {
             CounterChange::Charge(cost) | CounterChange::ChargeAfter(cost, _) => (cost, 0),
             CounterChange::Saturate(cost) => (cost.min(headroom(units)), 0),
-            CounterChange::Amend(Amend::Add(units), _) => (units.min(headroom(deepest)), 0),
-            CounterChange::Amend(Amend::AddCost, _) => (cost.min(headroom(deepest)), 0),
+            CounterChange::Amend(Amend::Add(units), _) => (units.min(headroom(max_debt)), 0),
+            CounterChange::Amend(Amend::AddCost, _) => (cost.min(headroom(max_debt)), 0),
             CounterChange::Amend(Amend::Late(_), _) => (0, 0),
             CounterChange::Amend(Amend::Subtract(units), _) => (0, units),
             CounterChange::Overrun(units) => (units.min(headroom(USED_MAX)), 0),

@@ -173,8 +173,8 @@ impl Table {
         let live = if self.is_tight() { live - live / 5 * 2 } else { live };
         // No array is smaller than a segment. Replacing such an array again and again would keep
         // its first counters ahead of the sweep forever.
-        let at_first = shard.initial_slots.max(SEGMENT_SLOTS as u32 / 2);
-        probe::is_sparse(live, array.len(), at_first) || array.slots().should_relocate()
+        let min_slots = shard.initial_slots.max(SEGMENT_SLOTS as u32 / 2);
+        probe::is_sparse(live, array.len(), min_slots) || array.slots().should_relocate()
     }
 
     #[inline]
@@ -287,7 +287,7 @@ impl Table {
 
         // Poisoning can be ignored. The flag is stored only after blocks were closed, so it is
         // valid even after a panic.
-        let mut all_left = self.closing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all_left = self.pending_unmap.lock().unwrap_or_else(PoisonError::into_inner);
         if all_left.take_if(|flag| has_quiesced(flag)).is_some() {
             for pool in self.pools() {
                 // SAFETY: The flag was created after the blocks were closed, so every thread that
@@ -433,9 +433,9 @@ impl Table {
     }
 
     /// Removes refilled buckets and advances the horizon, unless another thread has already moved
-    /// it more than `ahead` beyond `time`.
+    /// it more than `precharged` beyond `time`.
     #[cold]
-    fn move_horizon(&self, time: Timestamp, ahead: Nanos) {
+    fn move_horizon(&self, time: Timestamp, precharged: Nanos) {
         let mut backoff = SpinWait::new();
         // Only one thread may walk at a time, because a second would decode new counters with the
         // old horizon. Acquire pairs with the Release store that clears the flag below.
@@ -443,7 +443,7 @@ impl Table {
             backoff.wait();
         }
 
-        if time.after(ahead) >= self.horizon.get() {
+        if time.after(precharged) >= self.horizon.get() {
             let until = Timestamp::from_nanos(time.as_nanos().saturating_sub(LAG.get()));
             self.for_each_slot(|pinned, slot| pinned.remove_if_refilled(slot, until));
             self.horizon.nanos.store(until.after(NARROW_PAST).as_nanos(), Ordering::Release);
@@ -612,9 +612,9 @@ impl Table {
     /// Records that a limit with a quota of `units` is issuing a permit. See
     /// `PRECHARGED_PERMITS_MAX`.
     pub(super) fn precharge_permits(&self, units: u64) {
-        let ahead = units.min(PRECHARGED_PERMITS_MAX);
-        if !cfg!(table_model) && ahead > self.precharged_permits() {
-            self.counts.precharged_permits.fetch_max(ahead, Ordering::Relaxed);
+        let precharged = units.min(PRECHARGED_PERMITS_MAX);
+        if !cfg!(table_model) && precharged > self.precharged_permits() {
+            self.counts.precharged_permits.fetch_max(precharged, Ordering::Relaxed);
         }
     }
 
@@ -707,9 +707,9 @@ impl Pinned<'_> {
                 wider.map_or_else(Footprint::default, Footprint::for_ring)
             }
             (CounterStorage::Permits, true) => {
-                let ahead = charge.quota.limit().min(PRECHARGED_PERMITS_MAX);
+                let precharged = charge.quota.limit().min(PRECHARGED_PERMITS_MAX);
                 Footprint::COUNTER
-                    + Footprint::for_permit_entries(ahead.max(self.table.precharged_permits()))
+                    + Footprint::for_permit_entries(precharged.max(self.table.precharged_permits()))
             }
             (CounterStorage::Permits, false) if self.table.unused_precharged_permits() == 0 => {
                 Footprint::for_permit_entries(1)
@@ -721,7 +721,7 @@ impl Pinned<'_> {
     }
 
     /// Returns whether the counter of `charge` holds fewer permits than were precharged for it.
-    pub(crate) fn has_few_permits(&self, charge: &Charge, now: Now) -> bool {
+    pub(crate) fn has_precharged_permit_left(&self, charge: &Charge, now: Now) -> bool {
         let used = || self.read(charge, now).ok()?.used();
         charge.quota.storage() == CounterStorage::Permits
             && used().is_some_and(|used| used < self.table.precharged_permits())

@@ -155,7 +155,7 @@ pub struct Table {
     has_loaded_rates: AtomicBool,
     /// `Some` while `shrink` has closed pool blocks that are still mapped. The flag is raised once
     /// every thread that was pinned at the time has unpinned. Checks never take this lock.
-    closing: Mutex<Option<Arc<AtomicU64>>>,
+    pending_unmap: Mutex<Option<Arc<AtomicU64>>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -253,7 +253,7 @@ impl Table {
             keeps_units: AtomicBool::new(true),
             hashes_limits: AtomicBool::new(false),
             has_loaded_rates: AtomicBool::new(false),
-            closing: Mutex::new(None),
+            pending_unmap: Mutex::new(None),
         }
     }
 

@@ -140,7 +140,7 @@ impl PermitEntries {
     /// `publish` must point the entry's slot at the copy. It returns `false` to cancel the move.
     pub(super) fn relocate(
         &self,
-        top: RecordId,
+        root: RecordId,
         record_id: RecordId,
         publish: impl FnOnce(RecordId) -> bool,
     ) -> Option<RecordId> {
@@ -164,7 +164,7 @@ impl PermitEntries {
         if parent != NO_RECORD {
             self.set_children(parent, moved(self.left(parent)), moved(self.right(parent)));
         }
-        Some(moved(top))
+        Some(moved(root))
     }
 
     /// Returns the key of the entry's counter.
@@ -213,14 +213,14 @@ impl PermitEntries {
     }
 
     /// Adds a record to the heap and returns the new root.
-    pub(super) fn push(&self, top: RecordId, record_id: RecordId) -> RecordId {
-        let top = self.merge(top, record_id);
-        self.set_parent(top, NO_RECORD);
-        top
+    pub(super) fn push(&self, root: RecordId, record_id: RecordId) -> RecordId {
+        let root = self.merge(root, record_id);
+        self.set_parent(root, NO_RECORD);
+        root
     }
 
     /// Unlinks a record from the heap, without freeing it, and returns the new root.
-    pub(super) fn remove(&self, top: RecordId, record_id: RecordId) -> RecordId {
+    pub(super) fn remove(&self, root: RecordId, record_id: RecordId) -> RecordId {
         let parent = self.parent(record_id);
         let below = self.merge(self.left(record_id), self.right(record_id));
         if below != NO_RECORD {
@@ -231,7 +231,7 @@ impl PermitEntries {
         self.set_rank(record_id, 1);
         self.set_parent(record_id, NO_RECORD);
         if parent == NO_RECORD {
-            debug_assert_eq!(top, record_id, "only the top has no parent");
+            debug_assert_eq!(root, record_id, "only the top has no parent");
             return below;
         }
 
@@ -246,19 +246,19 @@ impl PermitEntries {
         while node != NO_RECORD && self.rebalance(node) {
             node = self.parent(node);
         }
-        top
+        root
     }
 
     /// Changes a record's expiry and returns the new root.
     pub(super) fn set_expiry(
         &self,
-        top: RecordId,
+        root: RecordId,
         record_id: RecordId,
         expires_at: Timestamp,
     ) -> RecordId {
-        let top = self.remove(top, record_id);
+        let root = self.remove(root, record_id);
         self.store(record_id, EXPIRES_AT, expires_at.as_nanos());
-        self.push(top, record_id)
+        self.push(root, record_id)
     }
 
     /// Merges two heaps along their right spines and returns the root. The caller sets the root's
@@ -270,8 +270,8 @@ impl PermitEntries {
         }
 
         // Descend, interleaving the two spines by expiry.
-        let (top, mut other) = self.earlier_first(a, b);
-        let mut node = top;
+        let (root, mut other) = self.earlier_first(a, b);
+        let mut node = root;
         while other != NO_RECORD {
             let right = self.right(node);
             let (first, rest) = if right == NO_RECORD {
@@ -288,8 +288,8 @@ impl PermitEntries {
         // Ascend, restoring the ranks.
         loop {
             self.rebalance(node);
-            if node == top {
-                return top;
+            if node == root {
+                return root;
             }
             node = self.parent(node);
         }
@@ -389,32 +389,32 @@ mod tests {
         #[test]
         fn a_heap_is_an_ordered_set(steps in prop::collection::vec((0..4_u8, 0..1000_u64), 1..200)) {
             let permit_entries = PermitEntries::new();
-            let (mut top, mut set, mut links) = (0, BTreeSet::new(), Vec::new());
+            let (mut root, mut set, mut links) = (0, BTreeSet::new(), Vec::new());
             for (step, number) in steps {
                 match step {
                     0 | 1 => {
                         let record_id = permit_entries.alloc(&entry(number));
-                        top = permit_entries.push(top, record_id);
+                        root = permit_entries.push(root, record_id);
                         set.insert((number, record_id));
                         links.push(record_id);
                     }
                     2 if !links.is_empty() => {
                         let record_id = links.swap_remove(number as usize % links.len());
                         set.remove(&(permit_entries.expires_at(record_id).as_nanos(), record_id));
-                        top = permit_entries.remove(top, record_id);
+                        root = permit_entries.remove(root, record_id);
                         permit_entries.free(record_id);
                     }
                     3 if !links.is_empty() => {
                         let record_id = links[number as usize % links.len()];
                         set.remove(&(permit_entries.expires_at(record_id).as_nanos(), record_id));
-                        top = permit_entries.set_expiry(top, record_id, Timestamp::from_nanos(number + 500));
+                        root = permit_entries.set_expiry(root, record_id, Timestamp::from_nanos(number + 500));
                         set.insert((number + 500, record_id));
                     }
                     _ => {}
                 }
-                check(&permit_entries, top);
+                check(&permit_entries, root);
                 let first = set.first().map(|(expires_at, _)| *expires_at);
-                prop_assert_eq!((top != 0).then(|| permit_entries.expires_at(top).as_nanos()), first);
+                prop_assert_eq!((root != 0).then(|| permit_entries.expires_at(root).as_nanos()), first);
             }
         }
     }
@@ -422,14 +422,14 @@ mod tests {
     #[test]
     fn a_share_reads_back_as_given_wherever_it_hangs() {
         let entries = PermitEntries::new();
-        let mut top = 0;
+        let mut root = 0;
         let inserted: Vec<_> = (0..100_u64)
             .map(|number| {
                 let units = (1 << 54) + number;
                 let permit_entry =
                     PermitEntry { units, number: number as u8, ..entry(number * 7 % 31) };
                 let record_id = entries.alloc(&permit_entry);
-                top = entries.push(top, record_id);
+                root = entries.push(root, record_id);
                 (record_id, permit_entry)
             })
             .collect();

@@ -45,13 +45,9 @@ impl<'t> Pinned<'t> {
     /// Releases a permit and returns the units freed, summed over its counters.
     ///
     /// This is idempotent. It returns 0 if the permit is unknown, expired or already released.
-    pub fn release<F: FnMut() -> Now>(
-        &self,
-        id: PermitId,
-        decision_clock: &mut DecisionClock<F>,
-    ) -> u64 {
+    pub fn release<F: FnMut() -> Now>(&self, id: PermitId, clock: &mut DecisionClock<F>) -> u64 {
         let mut units = 0;
-        self.for_each_entry(id, decision_clock, |locked, heap, record_id, _| {
+        self.for_each_entry(id, clock, |locked, heap, record_id, _| {
             units += self.table.permit_entries.get(record_id).units;
             self.remove_entry(locked, heap, record_id);
             self.write_heap(locked, *heap);
@@ -71,14 +67,14 @@ impl<'t> Pinned<'t> {
         &self,
         id: PermitId,
         lease: Option<Nanos>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) -> Result<Option<Nanos>, QuotaError> {
         if let Some(lease) = lease {
             check_lease(lease)?;
         }
 
         let mut earliest: Option<Timestamp> = None;
-        self.for_each_entry(id, decision_clock, |locked, heap, record_id, now| {
+        self.for_each_entry(id, clock, |locked, heap, record_id, now| {
             let entries = &self.table.permit_entries;
             let lease = lease.unwrap_or(entries.get(record_id).lease);
             self.save_entry_before_change(locked, record_id);
@@ -87,7 +83,7 @@ impl<'t> Pinned<'t> {
             self.write_heap(locked, *heap);
             earliest = Some(earliest.map_or(expires_at, |earliest| earliest.min(expires_at)));
         });
-        Ok(earliest.map(|earliest| earliest.since(decision_clock.now().time)))
+        Ok(earliest.map(|earliest| earliest.since(clock.now().time)))
     }
 
     /// Returns whether any entry of the permit is unexpired at `now`. Takes no locks, and does not
@@ -137,7 +133,7 @@ impl<'t> Pinned<'t> {
     fn for_each_entry<F: FnMut() -> Now>(
         &self,
         id: PermitId,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         mut each: impl FnMut(&mut LockedCounter<'_>, &mut Heap, RecordId, Now),
     ) {
         let Some(serial) = self.table.permits.serial(id) else { return };
@@ -154,16 +150,16 @@ impl<'t> Pinned<'t> {
                     continue;
                 };
 
-                let now = decision_clock.refresh();
+                let now = clock.refresh();
                 locked.snapshot = self.active_snapshot();
                 let mut heap = self.heap(&locked);
 
                 // The counter's records cannot change now. Check that this record is one of them,
                 // and that the entry's slot still points to it.
-                let is_ours = !heap.is_empty()
+                let is_current = !heap.is_empty()
                     && self.table.permit_entries.counter(record_id) == counter
                     && self.find_entry(entry_key) == Some(record_id);
-                if is_ours {
+                if is_current {
                     if self.remove_expired(&locked, &mut heap, now) {
                         self.write_heap(&mut locked, heap);
                     }
@@ -179,7 +175,7 @@ impl<'t> Pinned<'t> {
                 }
 
                 self.unlock(&locked, counter);
-                if is_ours {
+                if is_current {
                     break;
                 }
                 backoff.wait();

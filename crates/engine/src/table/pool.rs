@@ -36,7 +36,7 @@ const BLOCKS: usize = (SIZES * STEPS) as usize;
 const CLOSED: u32 = u32::MAX;
 
 /// The maximum number of pieces that one call to `choose_blocks` returns to their blocks.
-const RETURNS_MAX: usize = 16_384;
+const PIECES_RETURNED_PER_STEP: usize = 16_384;
 
 /// An item that can be stored in a [`Pool`].
 ///
@@ -315,7 +315,7 @@ impl<T: Piece> Shrinkable for Pool<T> {
         }
 
         if self.is_shrinking() {
-            for _ in 0..RETURNS_MAX {
+            for _ in 0..PIECES_RETURNED_PER_STEP {
                 let Some(piece) = self.pop(&self.free) else { break };
                 self.return_to_block(piece);
             }
@@ -427,22 +427,22 @@ mod memory {
 
     /// The size of a huge page. With small pages, random keys miss the TLB, and the page walk takes
     /// longer than loading the slot.
-    const LARGE_PAGE: usize = 2 << 20;
+    const HUGE_PAGE_BYTES: usize = 2 << 20;
 
     /// The granularity of mappings, a multiple of all common page sizes.
-    const PAGES: usize = 64 << 10;
+    const MAPPING_GRANULARITY: usize = 64 << 10;
 
     /// Returns a block's layout and the length of its mapping.
     fn layout<T>(pieces: usize) -> (Layout, usize) {
         let layout = Layout::array::<T>(pieces).expect("a block fits the address space");
-        (layout, layout.size().next_multiple_of(PAGES))
+        (layout, layout.size().next_multiple_of(MAPPING_GRANULARITY))
     }
 
     /// Maps a zeroed block. Large blocks are aligned for huge pages.
     pub(super) fn allocate_block<T: Piece>(pieces: usize) -> *mut T {
         let (layout, length) = layout::<T>(pieces);
         // Map extra bytes so that the block can be aligned, then trim both ends.
-        let spare = if length >= LARGE_PAGE { LARGE_PAGE } else { 0 };
+        let spare = if length >= HUGE_PAGE_BYTES { HUGE_PAGE_BYTES } else { 0 };
         let access = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: The kernel chooses the address, so no existing mapping is affected.
         let mapped =
@@ -452,7 +452,7 @@ mod memory {
             return mapped.cast();
         }
 
-        let before = mapped.addr().next_multiple_of(LARGE_PAGE) - mapped.addr();
+        let before = mapped.addr().next_multiple_of(HUGE_PAGE_BYTES) - mapped.addr();
         // SAFETY: `before < spare`, so the block and both ends lie within the new mapping, and
         // nothing refers to the ends. The advice does not change the contents. The block is usable
         // even if a call fails, as it does for an empty end or without huge page support.

@@ -23,15 +23,15 @@ pub(super) const fn is_full(claimed: u32, slots: u32) -> bool {
 
 /// Returns the size of a replacement array, which `live` keys fill to at most two thirds.
 ///
-/// Sizes grow from `slots_at_first` in steps of 25%, so growth takes the load factor from 0.8 to
+/// Sizes grow from `initial_slots` in steps of 25%, so growth takes the load factor from 0.8 to
 /// 0.64 if all claimed slots are live. In that range a successful search reads 1.9 to 3 slots on
 /// average (Knuth, The Art of Computer Programming 6.4), and a counter takes 40 to 50 bytes.
 ///
 /// Because the shards' sizes are staggered, the calculated average is 44.6 bytes at any table size.
 /// Whole segments and resizes in progress raise it to 47 bytes at ten million keys
 /// (`cargo bench --bench memory`).
-pub(super) const fn slots_after_move(live: u32, slots_at_first: u32) -> u32 {
-    let mut slots = slots_at_first as u64;
+pub(super) const fn slots_after_move(live: u32, initial_slots: u32) -> u32 {
+    let mut slots = initial_slots as u64;
     while slots * 2 < live as u64 * 3 {
         slots += slots / 4;
     }
@@ -39,8 +39,8 @@ pub(super) const fn slots_after_move(live: u32, slots_at_first: u32) -> u32 {
 }
 
 /// Returns the smallest of the shard's array sizes that holds `keys` without being [full](is_full).
-pub(super) const fn slots_to_load(keys: u32, slots_at_first: u32) -> u32 {
-    let mut slots = slots_at_first as u64;
+pub(super) const fn slots_to_load(keys: u32, initial_slots: u32) -> u32 {
+    let mut slots = initial_slots as u64;
     while slots * 4 <= keys as u64 * 5 {
         slots += slots / 4;
     }
@@ -48,8 +48,8 @@ pub(super) const fn slots_to_load(keys: u32, slots_at_first: u32) -> u32 {
 }
 
 /// Returns whether an array is empty enough to be replaced by a smaller one.
-pub(super) const fn is_sparse(live: u32, slots: u32, slots_at_first: u32) -> bool {
-    slots > slots_at_first * 2 && (live as u64) * 5 < slots as u64
+pub(super) const fn is_sparse(live: u32, slots: u32, initial_slots: u32) -> bool {
+    slots > initial_slots * 2 && (live as u64) * 5 < slots as u64
 }
 
 /// Returns the index at which probing starts, from the hash bits below those that select the shard.

@@ -53,10 +53,10 @@ impl Pinned<'_> {
     pub fn peek<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
-        self.read_all(charges, decision_clock, readings, ReadPurpose::Peek)
+        self.read_all(charges, clock, readings, ReadPurpose::Peek)
     }
 
     /// Returns the charges that may need a new key, with their indices.
@@ -84,21 +84,21 @@ impl Pinned<'_> {
     pub(super) fn read_all<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
         purpose: ReadPurpose,
     ) -> Result<Decision, Refusal> {
-        self.table.check_horizon(decision_clock.now())?;
+        self.table.check_horizon(clock.now())?;
         check_charge_count(charges)?;
 
-        if !self.read_unlocked(charges, decision_clock.now(), readings)? {
-            self.read_locked(charges, decision_clock, readings, purpose)?;
+        if !self.read_unlocked(charges, clock.now(), readings)? {
+            self.read_locked(charges, clock, readings, purpose)?;
         }
         if chain::has_choice(charges) {
             chain::choose_links(charges, readings);
         }
 
-        let decision = decision(readings, decision_clock.now());
+        let decision = decision(readings, clock.now());
         let delay = if decision.verdict == Verdict::Allow {
             readings.iter().map(Reading::delay).max().unwrap_or_default()
         } else {

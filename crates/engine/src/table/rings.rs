@@ -63,8 +63,8 @@ pub(super) struct RingId {
 }
 
 impl RingId {
-    pub(super) const fn new(number: u32, class: u8) -> Self {
-        Self { number, width: CountWidth::from_number(class) }
+    pub(super) const fn new(number: u32, width: u8) -> Self {
+        Self { number, width: CountWidth::from_number(width) }
     }
 
     pub(super) const fn width(self) -> u8 {

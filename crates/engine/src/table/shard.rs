@@ -64,9 +64,9 @@ impl Shard {
     }
 
     /// Creates a shard that can load `keys` keys without growing.
-    pub(super) fn for_keys(keys: u32, slots_at_first: u32, pool: &Arc<Segments>) -> Self {
-        let slots = probe::slots_to_load(keys, slots_at_first);
-        Self::with_sizes(slots, slots_at_first, pool)
+    pub(super) fn for_keys(keys: u32, initial_slots: u32, pool: &Arc<Segments>) -> Self {
+        let slots = probe::slots_to_load(keys, initial_slots);
+        Self::with_sizes(slots, initial_slots, pool)
     }
 
     #[inline]

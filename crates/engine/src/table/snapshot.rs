@@ -375,30 +375,30 @@ fn free_tag(tags_in_use: u64) -> Option<SnapshotTag> {
 
 /// Returns a flag that is set once every thread that is now pinned has unpinned.
 pub(super) fn quiescence_flag() -> Arc<AtomicU64> {
-    let all_left = Arc::new(AtomicU64::new(0));
-    let signal = Arc::clone(&all_left);
+    let quiesced = Arc::new(AtomicU64::new(0));
+    let signal = Arc::clone(&quiesced);
     let guard = epoch::pin();
     // Release pairs with the acquire loads in `has_quiesced`.
     guard.defer(move || signal.store(1, Ordering::Release));
     guard.flush();
-    all_left
+    quiesced
 }
 
-pub(super) fn has_quiesced(all_left: &AtomicU64) -> bool {
-    if all_left.load(Ordering::Acquire) == 0 {
+pub(super) fn has_quiesced(quiesced: &AtomicU64) -> bool {
+    if quiesced.load(Ordering::Acquire) == 0 {
         // The epoch advances only when threads pin and unpin.
         epoch::pin().flush();
     }
-    all_left.load(Ordering::Acquire) == 1
+    quiesced.load(Ordering::Acquire) == 1
 }
 
 impl Table {
     /// Removes all snapshot tags, so that they can be reused. No snapshot may be running.
     fn clear_tags(&self) {
         // A thread that still sees the previous snapshot as active could set its tag again.
-        let all_left = quiescence_flag();
+        let quiesced = quiescence_flag();
         let mut backoff = SpinWait::new();
-        while !has_quiesced(&all_left) {
+        while !has_quiesced(&quiesced) {
             backoff.wait();
         }
 
@@ -560,10 +560,10 @@ impl<'a> Walk<'a, '_> {
         let Some(locked) = pinned.lock_existing(id) else { return false };
 
         // The record was read without the lock, so it may have been reused since.
-        let is_there = !pinned.heap(&locked).is_empty()
+        let is_current = !pinned.heap(&locked).is_empty()
             && entries.counter(record_id) == counter
             && pinned.find_entry(slot.key()) == Some(record_id);
-        if is_there {
+        if is_current {
             let tag = entries.tag(record_id);
             if tag != self.tag || tag == SnapshotTag::NONE {
                 let limit = slot.meta().limit();
@@ -573,7 +573,7 @@ impl<'a> Walk<'a, '_> {
         }
 
         pinned.unlock(&locked, counter);
-        is_there
+        is_current
     }
 
     /// Emits and frees a list of before-images.

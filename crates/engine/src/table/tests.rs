@@ -262,9 +262,8 @@ fn eight_threads_on_three_shared_limits_admit_what_one_would() {
     ];
     let check = |now| {
         let mut readings = Vec::new();
-        let mut decision_clock = DecisionClock::new(|| now);
-        table.pin().check(&charges, &mut decision_clock, &mut readings).unwrap().verdict
-            == Verdict::Allow
+        let mut clock = DecisionClock::new(|| now);
+        table.pin().check(&charges, &mut clock, &mut readings).unwrap().verdict == Verdict::Allow
     };
     let (passed, end) = storm(check);
     // One second at 50,000 a second, and 300 at once, is more than the 40,000 of the third limit.
@@ -287,9 +286,8 @@ fn a_wide_counter_of_a_later_time_makes_the_check_read_the_clock() {
             let table = Table::with_shape(10, &SEED, 1, 4);
             table.pin().check_one(&charge, &mut DecisionClock::at(moment(100 * SECOND))).unwrap();
             let mut seconds = [10, 101].into_iter();
-            let decision_clock =
-                &mut DecisionClock::new(|| moment(seconds.next().unwrap() * SECOND));
-            let decision = table.pin().check(charges, decision_clock, &mut Vec::new()).unwrap();
+            let clock = &mut DecisionClock::new(|| moment(seconds.next().unwrap() * SECOND));
+            let decision = table.pin().check(charges, clock, &mut Vec::new()).unwrap();
             assert_eq!((decision.verdict, decision.now), (Verdict::Allow, moment(101 * SECOND)));
         }
     }

@@ -217,14 +217,14 @@ impl Connection {
     /// Accounts for the buffers that the connection holds while suspended. Fails if they exceed the
     /// budget.
     fn account_memory(&mut self) -> io::Result<()> {
-        let has_whole_frames = self.has_unread_frames || !self.pending_reads.is_empty();
-        let whole_bytes = if has_whole_frames { self.unread.capacity() } else { 0 };
+        let has_complete_frames = self.has_unread_frames || !self.pending_reads.is_empty();
+        let complete_frame_bytes = if has_complete_frames { self.unread.capacity() } else { 0 };
         let waiting_bytes: usize =
             self.pending_reads.iter().map(|read| read.progress.consumed).sum();
-        self.request_memory.resize(whole_bytes + waiting_bytes * WAITING_BYTES_PER_BYTE);
+        self.request_memory.resize(complete_frame_bytes + waiting_bytes * WAITING_BYTES_PER_BYTE);
 
-        let begun_bytes = if has_whole_frames { 0 } else { self.unread.len() };
-        if self.buffer_memory.try_resize_if_long(begun_bytes + self.unsent.capacity()) {
+        let partial_frame_bytes = if has_complete_frames { 0 } else { self.unread.len() };
+        if self.buffer_memory.try_resize_if_long(partial_frame_bytes + self.unsent.capacity()) {
             return Ok(());
         }
 
@@ -445,8 +445,8 @@ impl Connection {
     }
 
     #[inline(always)]
-    fn ordering_for(&self, may_overtake: bool, progress: &ParseProgress) -> ReadOrdering {
-        if may_overtake
+    fn ordering_for(&self, may_reorder: bool, progress: &ParseProgress) -> ReadOrdering {
+        if may_reorder
             && !progress.should_close
             && !self.session.has_auth_delay()
             && !self.deadline.is_lingering()
@@ -497,22 +497,22 @@ impl Connection {
 
         state.out.clear();
         state.workspace.restore_queue(queue);
-        let mut decision_clock = state.clock.decision_clock();
+        let mut clock = state.clock.decision_clock();
         self.session.write_replies(
             &mut state.workspace,
             &pipeline,
             &progress,
-            &mut decision_clock,
+            &mut clock,
             &mut state.out,
         );
         if ordering != ReadOrdering::Concurrent {
-            self.finish_read(&progress, false, decision_clock.now().time);
+            self.finish_read(&progress, false, clock.now().time);
         }
         let sent = self.send(&state.out);
 
         let waited = Nanos::new(SystemClock::raw().saturating_sub(started_at));
         if waited >= LONG_WAIT {
-            self.report_overdue(&state.workspace.queue, pipeline.began_at.after(waited));
+            self.report_overdue(&state.workspace.queue, pipeline.read_at.after(waited));
         }
         Poll::Ready(sent)
     }
@@ -596,7 +596,7 @@ mod tests {
     use tollkeeper_policy::Permissions;
     use tollkeeper_protocol::Envelope;
     use tollkeeper_protocol::request::{Hello, Request};
-    use tollkeeper_service::fuzz::{Kind, service};
+    use tollkeeper_service::fuzz::{ServiceKind, service};
 
     use super::*;
 
@@ -617,7 +617,7 @@ mod tests {
     /// instead of ten minutes.
     #[tokio::test]
     async fn a_client_may_be_idle_after_a_long_reply() {
-        let state = WorkerState::new(service(Kind::default(), 100), Duration::ZERO);
+        let state = WorkerState::new(service(ServiceKind::default(), 100), Duration::ZERO);
         let state = Rc::new(RefCell::new(state));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();

@@ -64,9 +64,9 @@ fn message(message: &Message<'_>) {
         let again = Request::decode(&frame.message()).expect("it decodes again");
         if let (Request::Batch(one), Request::Batch(other)) = (&request, &again) {
             // The items' offsets may differ, so compare only their contents.
-            let words =
+            let describe =
                 |item: Message<'_>| format!("{:?} {:?}", decode_item(&item).ok(), item.body);
-            assert!(one.items.iter().map(words).eq(other.items.iter().map(words)));
+            assert!(one.items.iter().map(describe).eq(other.items.iter().map(describe)));
         } else {
             assert_eq!(again, request);
         }

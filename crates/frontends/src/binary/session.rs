@@ -239,7 +239,7 @@ impl Session {
     pub fn handle_bytes<F: FnMut() -> Now>(
         &mut self,
         workspace: &mut Workspace,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         input: &[u8],
         out: &mut Vec<u8>,
     ) -> ParseProgress {
@@ -250,7 +250,7 @@ impl Session {
         let (queue, mut context) = workspace.split(
             &loaded,
             &pinned,
-            decision_clock,
+            clock,
             input,
             service.state().has_outstanding_shares(),
         );
@@ -285,14 +285,13 @@ impl Session {
     pub fn parse_frames<F: FnMut() -> Now>(
         &mut self,
         workspace: &mut Workspace,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         input: &[u8],
     ) -> (RequestPipeline, ParseProgress) {
-        let pipeline = RequestPipeline::new(&workspace.decider.service, decision_clock.now().time);
+        let pipeline = RequestPipeline::new(&workspace.decider.service, clock.now().time);
         let table = workspace.decider.service.state().table();
         let pinned = table.pin();
-        let (queue, mut context) =
-            workspace.split(&pipeline.loaded, &pinned, decision_clock, input, true);
+        let (queue, mut context) = workspace.split(&pipeline.loaded, &pinned, clock, input, true);
 
         queue.clear();
         let progress = self.parse(queue, &mut context, input, IN_FLIGHT_MAX, BATCH_REQUESTS_MAX);
@@ -306,20 +305,14 @@ impl Session {
         workspace: &mut Workspace,
         pipeline: &RequestPipeline,
         progress: &ParseProgress,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         out: &mut Vec<u8>,
     ) {
         let Workspace { decider, queue, rendered, numbers, .. } = workspace;
-        pipeline.finish(
-            decider,
-            decision_clock,
-            progress.frames,
-            |decider, view, decision_clock| {
-                let mut context =
-                    SessionContext::for_replies(decider, view, decision_clock, rendered, numbers);
-                self.reply(queue, &mut context, out);
-            },
-        );
+        pipeline.finish(decider, clock, progress.frames, |decider, view, clock| {
+            let mut context = SessionContext::for_replies(decider, view, clock, rendered, numbers);
+            self.reply(queue, &mut context, out);
+        });
     }
 
     /// Appends the replies that were decided from quota shares, and so need not wait for the log.
@@ -327,13 +320,12 @@ impl Session {
         &mut self,
         workspace: &mut Workspace,
         pipeline: &mut RequestPipeline,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         out: &mut Vec<u8>,
     ) {
         let Workspace { decider, queue, rendered, numbers, .. } = workspace;
         pipeline.finish_early(decider, |requests, decider, view| {
-            let mut context =
-                SessionContext::for_replies(decider, view, decision_clock, rendered, numbers);
+            let mut context = SessionContext::for_replies(decider, view, clock, rendered, numbers);
             self.reply_from_shares(queue, requests, &mut context, out);
         });
     }
@@ -423,14 +415,14 @@ impl Session {
     }
 
     /// Releases the tied permits. Call this once the connection has closed.
-    pub fn end<F: FnMut() -> Now>(&mut self, core: &Core, decision_clock: &mut DecisionClock<F>) {
+    pub fn end<F: FnMut() -> Now>(&mut self, core: &Core, clock: &mut DecisionClock<F>) {
         if !self.has_tied_permits() {
             return;
         }
         let tied_permits = self.tied_permits.drain(..);
         let commands =
             tied_permits.map(|TiedPermit { permit, id }| Command::release_on_close(permit, id));
-        core.execute_without_reply(commands.collect(), decision_clock);
+        core.execute_without_reply(commands.collect(), clock);
     }
 
     pub(super) fn has_tied_permits(&self) -> bool {
@@ -455,14 +447,14 @@ impl Workspace {
         &'w mut self,
         loaded: &'w LoadedPolicy,
         pinned: &'w Pinned<'w>,
-        decision_clock: &'w mut DecisionClock<F>,
+        clock: &'w mut DecisionClock<F>,
         input: &'w [u8],
         stores_requests: bool,
     ) -> (&'w mut ReplyQueue, SessionContext<'w, F>) {
         let Self { decider, queue, arrived_at, rendered, numbers, .. } = self;
         let view = ServiceView { loaded, pinned };
         let arrived_at = *arrived_at;
-        let base = SessionContext::for_replies(decider, view, decision_clock, rendered, numbers);
+        let base = SessionContext::for_replies(decider, view, clock, rendered, numbers);
         (queue, SessionContext { arrived_at, stores_requests, input, ..base })
     }
 }

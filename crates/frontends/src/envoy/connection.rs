@@ -313,17 +313,17 @@ async fn run_call(
         state.report_error(head.uri.path(), error);
     }
 
-    let is_prompt_decision = answer.as_ref().is_ok_and(|reply| !reply.was_parked);
+    let is_decided_without_delay = answer.as_ref().is_ok_and(|reply| !reply.was_parked);
     let permit = answer.as_ref().ok().and_then(|reply| reply.permit);
-    let is_awaited = match permit {
+    let is_client_waiting = match permit {
         Some(permit) => state.permits.borrow_mut().record_reply(stream, permit),
         None => true,
     };
-    if is_awaited && send(&mut responder, head.headers, answer).is_ok() {
+    if is_client_waiting && send(&mut responder, head.headers, answer).is_ok() {
         return;
     }
 
-    if is_prompt_decision {
+    if is_decided_without_delay {
         state.report_cancelled(head.uri.path());
     }
     if let Some(permit) = permit {
@@ -356,13 +356,13 @@ async fn handle_call(
         Ok(timeout) => timeout,
         Err(error) => return Some(Err(error)),
     };
-    let late_at = timeout.map(|timeout| arrived_at.after(timeout));
+    let deadline = timeout.map(|timeout| arrived_at.after(timeout));
 
     let mut memory = BufferMemoryGuard::new(&state.client.borrow().reporter);
     match read_body_with_timeout(body, &mut memory).await {
         Ok(body) => {
             let from = state.client.borrow().address.ip();
-            Some(session::dispatch(&state.decider, &access, from, path, &body, late_at).await)
+            Some(session::dispatch(&state.decider, &access, from, path, &body, deadline).await)
         }
         // Deny instead of failing. A proxy fails open, and its clients control the length of the
         // values.

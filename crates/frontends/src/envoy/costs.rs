@@ -46,9 +46,9 @@ pub(super) fn record_checks(
 /// Returns whether the limit accumulates the costs of checks, and charges nothing for a cost that
 /// does not fit. False with `charge = "debt"`, and for limits that only reports charge.
 fn may_drop_costs(limit: &Limit, reading: &Reading) -> bool {
-    let adds_up =
+    let is_cumulative =
         !matches!(reading.quota, Quota::Cap(_) | Quota::Blocked(_) | Quota::Concurrent(_));
-    adds_up && !limit.charging.is_retroactive() && !limit.charging.counts_reports()
+    is_cumulative && !limit.charging.is_retroactive() && !limit.charging.counts_reports()
 }
 
 /// Hashes the entries' values, so that the service can pair the calls before and after a response.

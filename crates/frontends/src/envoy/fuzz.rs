@@ -7,7 +7,7 @@ use prost::Message;
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::Permissions;
 use tollkeeper_service::SharedDecider;
-use tollkeeper_service::fuzz::{Kind, block_on, service};
+use tollkeeper_service::fuzz::{ServiceKind, block_on, service};
 
 use crate::access::Access;
 
@@ -21,7 +21,7 @@ const CALLS_MAX: usize = 8;
 pub(crate) fn envoy(input: &[u8]) {
     let Some((&flags, mut rest)) = input.split_first() else { return };
     let _ = grpc::parse_timeout(&rest[..rest.len().min(12)]);
-    let kind = Kind { is_clustered: flags & 0x40 != 0, is_overridden: flags & 0x20 != 0 };
+    let kind = ServiceKind { is_clustered: flags & 0x40 != 0, is_overridden: flags & 0x20 != 0 };
     let decider = SharedDecider::new(Protocol::Envoy, &service(kind, 100));
     let path = &match flags & 0x18 {
         0x18 => format!("{}{}", kuadrant::SERVICE, kuadrant::METHODS[usize::from(flags & 3)]),

@@ -153,13 +153,13 @@ impl KuadrantCall<'_> {
     async fn decide(
         &self,
         request: RequestWithCost<'_>,
-        right: Permissions,
+        required: Permissions,
         add: impl FnOnce(&mut RequestBatch, &Handle, &RequestPart<'_>) -> usize,
     ) -> Result<(RequestBatch, usize), CallError> {
         let mut batch = RequestBatch::new(self.decider);
         let loaded = Arc::clone(batch.loaded());
         let handle = parse::lookup_handle(request.domain, &loaded.policy)?;
-        let allowed = self.access.check(right, handle);
+        let allowed = self.access.check(required, handle);
         allowed.map_err(|error| CallError::new(Code::PermissionDenied, error.to_string()))?;
 
         let context = parse::context(self.decider, &loaded);

@@ -407,9 +407,9 @@ impl SpecialEntries<'_> {
         let amounts = self.0.iter().filter_map(|(key, value)| Some((cost_meter(key)?, *value)));
         let amounts: Vec<(&str, &[u8])> = amounts.collect();
         let meters = handle.meters();
-        let states_nothing = amounts.is_empty() && hits.is_none() && limits.is_none();
+        let has_no_costs = amounts.is_empty() && hits.is_none() && limits.is_none();
         // An API without limits has no meters, and its rules apply regardless of cost.
-        if meters.is_empty() || states_nothing {
+        if meters.is_empty() || has_no_costs {
             return Vec::new();
         }
 

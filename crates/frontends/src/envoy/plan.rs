@@ -91,13 +91,13 @@ impl MatchedNames<'_> {
 }
 
 /// Adds the call's requests to `batch`, and returns where each descriptor's outcome will be.
-/// `late_at` is the deadline for checks.
+/// `deadline` is the deadline for checks.
 pub(super) fn add(
     batch: &mut RequestBatch,
     call: &ParsedCall<'_>,
     access: &Access,
     context: &Context<'_>,
-    late_at: Option<Timestamp>,
+    deadline: Option<Timestamp>,
 ) -> Vec<OutcomeIndex> {
     let handle = call.handle;
     let count = call.descriptors.len();
@@ -151,8 +151,8 @@ pub(super) fn add(
 
     // Adjustments, releases and costs that were already incurred have no deadline, because the
     // proxy would not send them again.
-    let late_at = late_at.filter(|_| !call.may_charge_retroactively());
-    add_checks(batch, handle, &planned, late_at, &mut outcomes);
+    let deadline = deadline.filter(|_| !call.may_charge_retroactively());
+    add_checks(batch, handle, &planned, deadline, &mut outcomes);
     outcomes
 }
 
@@ -165,7 +165,7 @@ fn add_checks(
     batch: &mut RequestBatch,
     handle: &Handle,
     planned: &[PlannedDescriptor<'_>],
-    late_at: Option<Timestamp>,
+    deadline: Option<Timestamp>,
     outcomes: &mut [OutcomeIndex],
 ) {
     let mut rest = planned;
@@ -177,8 +177,8 @@ fn add_checks(
             _ => together.iter().map(|planned| planned.part).collect(),
         };
         let check = batch.check_together(handle, &parts, Intent::Charge);
-        if let Some(late_at) = late_at {
-            batch.item_mut(check).set_deadline(late_at);
+        if let Some(deadline) = deadline {
+            batch.item_mut(check).set_deadline(deadline);
         }
 
         for (part, descriptor) in together.iter().enumerate() {

@@ -82,7 +82,7 @@ pub(super) struct RateLimitResponse {
     pub(super) response_headers_to_add: Vec<HeaderValue>,
     #[prost(bytes = "vec", tag = "5")]
     pub(super) raw_body: Vec<u8>,
-    /// An encoded [`TextStruct`].
+    /// An encoded [`StringStruct`].
     #[prost(bytes = "vec", optional, tag = "6")]
     pub(super) dynamic_metadata: Option<Vec<u8>>,
 }
@@ -157,9 +157,9 @@ pub(super) struct HeaderValue {
 /// Fields are encoded as they are added, because building a map would allocate more often than the
 /// rest of the reply does.
 #[derive(Debug, Default)]
-pub(super) struct TextStruct(Vec<u8>);
+pub(super) struct StringStruct(Vec<u8>);
 
-impl TextStruct {
+impl StringStruct {
     /// The initial capacity, which fits typical metadata in one allocation.
     const TYPICAL_BYTES: usize = 192;
 
@@ -178,16 +178,16 @@ impl TextStruct {
         let value = delimited(text.len());
         self.0.reserve(if self.0.is_empty() { Self::TYPICAL_BYTES } else { 0 });
 
-        self.begin(Self::FIELDS, delimited(name.len()) + delimited(value));
-        self.begin(Self::KEY, name.len());
+        self.write_field_header(Self::FIELDS, delimited(name.len()) + delimited(value));
+        self.write_field_header(Self::KEY, name.len());
         self.0.extend_from_slice(name.as_bytes());
-        self.begin(Self::VALUE, value);
-        self.begin(Self::STRING_VALUE, text.len());
+        self.write_field_header(Self::VALUE, value);
+        self.write_field_header(Self::STRING_VALUE, text.len());
         self.0.extend_from_slice(text.as_bytes());
     }
 
     /// Writes the key and length of a length-delimited field.
-    fn begin(&mut self, tag: u8, length: usize) {
+    fn write_field_header(&mut self, tag: u8, length: usize) {
         let field_key = tag << 3 | Self::DELIMITED;
         if let Ok(short @ ..0x80) = u8::try_from(length) {
             return self.0.extend_from_slice(&[field_key, short]);

@@ -13,7 +13,7 @@ use tollkeeper_service::{CheckError, ItemOutcome, PartOutcome, RequestBatch};
 use super::grpc::{self, CallError};
 use super::proto::{
     DescriptorStatus, Duration, HeaderValue, RateLimit, RateLimitResponse, ResponseCode,
-    TextStruct, UNITS, Unit,
+    StringStruct, UNITS, Unit,
 };
 
 /// The location of a descriptor's outcome in the request batch.
@@ -63,7 +63,7 @@ pub(super) fn build_response(
     }
 
     let mut permit = None;
-    let mut texts = None;
+    let mut metadata_fields = None;
     let mut error = None;
     if let Some(index) = check {
         let (verdict, decision, problem) = match batch.item(index).outcome() {
@@ -90,7 +90,7 @@ pub(super) fn build_response(
         response.raw_body = rendered.body().unwrap_or_default().as_bytes().to_vec();
 
         permit = decision.and_then(|decision| decision.permit).map(|permit| permit.id);
-        texts = Some(metadata(batch, index, handle, verdict, decision, &rendered));
+        metadata_fields = Some(metadata(batch, index, handle, verdict, decision, &rendered));
         error = problem.map(|problem| describe(problem, handle));
         error = error.map(|text| {
             if decision.is_some() { CheckError::to_fallback_message(&text) } else { text }
@@ -98,9 +98,9 @@ pub(super) fn build_response(
     }
 
     if let Some(error) = error.as_ref().or(warning.as_ref()) {
-        texts.get_or_insert_default().put("error", error);
+        metadata_fields.get_or_insert_default().put("error", error);
     }
-    response.dynamic_metadata = texts.map(TextStruct::into_bytes);
+    response.dynamic_metadata = metadata_fields.map(StringStruct::into_bytes);
     Ok((response, permit))
 }
 
@@ -140,13 +140,13 @@ fn describe(error: CheckError, handle: &Handle) -> String {
 
 /// Returns the denial for a call whose message exceeds the maximum size.
 pub(super) fn too_long(error: &CallError) -> RateLimitResponse {
-    let mut texts = TextStruct::default();
-    texts.put("decision", "deny");
-    texts.put("status", "400");
-    texts.put("error", &format!("TOO_LARGE {}", error.message));
+    let mut metadata_fields = StringStruct::default();
+    metadata_fields.put("decision", "deny");
+    metadata_fields.put("status", "400");
+    metadata_fields.put("error", &format!("TOO_LARGE {}", error.message));
     RateLimitResponse {
         overall_code: ResponseCode::OverLimit as i32,
-        dynamic_metadata: Some(texts.into_bytes()),
+        dynamic_metadata: Some(metadata_fields.into_bytes()),
         ..RateLimitResponse::default()
     }
 }
@@ -192,34 +192,34 @@ fn metadata(
     verdict: Verdict,
     decision: Option<&Decision>,
     rendered: &RenderedReply,
-) -> TextStruct {
-    let mut texts = TextStruct::default();
-    texts.put("decision", if verdict == Verdict::Allow { "allow" } else { "deny" });
+) -> StringStruct {
+    let mut metadata_fields = StringStruct::default();
+    metadata_fields.put("decision", if verdict == Verdict::Allow { "allow" } else { "deny" });
     match rendered.status() {
-        200 => texts.put("status", "200"),
-        status => texts.put("status", &status.to_string()),
+        200 => metadata_fields.put("status", "200"),
+        status => metadata_fields.put("status", &status.to_string()),
     }
     if verdict == Verdict::Allow {
-        texts.put("admitted", "true");
+        metadata_fields.put("admitted", "true");
         if handle.counts_reports() {
-            texts.put("report", "true");
+            metadata_fields.put("report", "true");
         }
     }
 
     if let Some(limit) = decision.and_then(|decision| binding_limit(batch, index, handle, decision))
     {
-        texts.put("limit", &limit);
+        metadata_fields.put("limit", &limit);
     }
     if let ItemOutcome::Decided { decision, readings, limits } = batch.item(index).outcome()
         && let payers @ [_, ..] =
             &handle.limits().payers(limits, decision, readings).collect::<Vec<_>>()[..]
     {
-        texts.put("paid_by", &payers.join(","));
+        metadata_fields.put("paid_by", &payers.join(","));
     }
     if let Some(permit) = decision.and_then(|decision| decision.permit) {
-        texts.put("permit", &permit.id.to_string());
+        metadata_fields.put("permit", &permit.id.to_string());
     }
-    texts
+    metadata_fields
 }
 
 fn binding_limit(
@@ -273,18 +273,18 @@ fn binding_among(descriptor_readings: &[Reading], check: ItemOutcome<'_>) -> Opt
     descriptor_readings.element_offset(readings.get(decision.binding?)?)
 }
 
-/// Returns a descriptor's status, which shows its binding limit. `known` is the index of that
+/// Returns a descriptor's status, which shows its binding limit. `known_binding` is the index of that
 /// limit, if the decision names it.
 fn status(
     handle: &Handle,
     limits: &[u16],
     readings: &[Reading],
-    known: Option<usize>,
+    known_binding: Option<usize>,
 ) -> DescriptorStatus {
     let passes = readings.iter().all(Reading::passes);
     let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
     // A limit in shadow mode never binds. If all limits are in shadow mode, show the first.
-    let index = known.or_else(|| binding_index(verdict, readings)).unwrap_or(0);
+    let index = known_binding.or_else(|| binding_index(verdict, readings)).unwrap_or(0);
     let Some(reading) = readings.get(index) else { return ok() };
     let Some(limit) = limits.get(index) else {
         return ok();

@@ -82,7 +82,7 @@ async fn should_rate_limit(
     access: &Access,
     address: IpAddr,
     body: &Bytes,
-    late_at: Option<Timestamp>,
+    deadline: Option<Timestamp>,
 ) -> Result<CallReply, CallError> {
     let message: RateLimitRequest = decode(body.slice_ref(unframe(body)?))?;
     let mut batch = RequestBatch::new(decider);
@@ -93,16 +93,16 @@ async fn should_rate_limit(
         batch.set_author(Author { principal: Arc::clone(&access.name), address });
     }
 
-    let mut outcomes = plan::add(&mut batch, &call, access, &context, late_at);
+    let mut outcomes = plan::add(&mut batch, &call, access, &context, deadline);
     outcomes.resize(message.descriptors.len(), OutcomeIndex::Skipped);
-    if let Some(late_at) = late_at
+    if let Some(deadline) = deadline
         && (0..batch.len()).any(|index| batch.item(index).has_fallback())
     {
-        batch.respond_before(late_at);
+        batch.respond_before(deadline);
     }
 
-    let left = || late_at.map_or(Nanos::ZERO, |at| at.since(decider.cluster_time()));
-    batch.decide_and_park(|| Some(max_delay(left()))).await;
+    let time_left = || deadline.map_or(Nanos::ZERO, |at| at.since(decider.cluster_time()));
+    batch.decide_and_park(|| Some(max_delay(time_left()))).await;
 
     let (response, permit) =
         reply::build_response(&batch, call.handle, &outcomes, &mut call.warning)?;
@@ -125,12 +125,12 @@ fn is_delayed(batch: &RequestBatch, index: usize) -> bool {
     }
 }
 
-/// Returns how long a reply may be held back if `left` remains until the call's deadline.
+/// Returns how long a reply may be held back if `time_left` remains until the call's deadline.
 ///
 /// The margin covers the decision and the return trip. With Envoy's default timeout of 20 ms, the
 /// result is zero.
-fn max_delay(left: Nanos) -> Nanos {
-    Nanos::new((left.get() / 10 * 9).saturating_sub(Nanos::from_millis(50).get()))
+fn max_delay(time_left: Nanos) -> Nanos {
+    Nanos::new((time_left.get() / 10 * 9).saturating_sub(Nanos::from_millis(50).get()))
 }
 
 /// Releases a permit whose reply did not reach the client.

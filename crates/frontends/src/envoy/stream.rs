@@ -19,7 +19,7 @@ const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
 /// The memory overhead of a pending call, excluding its message.
-const CALL_BYTES: usize = 2048;
+const CALL_OVERHEAD_BYTES: usize = 2048;
 
 /// Reads the whole request body. The error is `None` if the client cancelled the stream.
 pub(super) async fn read_body_with_timeout(
@@ -49,46 +49,46 @@ async fn read_body(
     mut body: RecvStream,
     memory: &mut BufferMemoryGuard,
 ) -> Result<Bytes, BodyError> {
-    if !memory.try_resize(CALL_BYTES) {
+    if !memory.try_resize(CALL_OVERHEAD_BYTES) {
         return Err(BodyError::NoMemory);
     }
 
-    let mut only_piece = Bytes::new();
+    let mut first_chunk = Bytes::new();
     let mut joined = BytesMut::new();
     while let Some(data) = body.data().await {
         let data = data.map_err(|_| BodyError::Cancelled)?;
-        let length = only_piece.len() + joined.len() + data.len();
+        let length = first_chunk.len() + joined.len() + data.len();
         if length > PREFIX_BYTES + MESSAGE_BYTES_MAX {
             return Err(BodyError::TooLong(length - PREFIX_BYTES));
         }
-        if !memory.try_resize(CALL_BYTES + 2 * length) {
+        if !memory.try_resize(CALL_OVERHEAD_BYTES + 2 * length) {
             return Err(BodyError::NoMemory);
         }
 
         // Almost every message arrives in one frame, and needs no copy.
-        if only_piece.is_empty() && joined.is_empty() {
-            only_piece = data;
+        if first_chunk.is_empty() && joined.is_empty() {
+            first_chunk = data;
             continue;
         }
-        joined.extend_from_slice(&core::mem::take(&mut only_piece));
+        joined.extend_from_slice(&core::mem::take(&mut first_chunk));
         joined.extend_from_slice(&data);
     }
 
     // Release flow-control capacity only for a complete body, so that the connection window bounds
     // the memory held by unfinished bodies.
-    let length = only_piece.len() + joined.len();
+    let length = first_chunk.len() + joined.len();
     let _ = body.flow_control().release_capacity(length);
-    Ok(if joined.is_empty() { only_piece } else { joined.freeze() })
+    Ok(if joined.is_empty() { first_chunk } else { joined.freeze() })
 }
 
 /// Sends the reply or the error. The allocation of `spare` is reused for the response headers.
 pub(super) fn send(
     responder: &mut SendResponse<Bytes>,
     spare: HeaderMap,
-    answer: Result<CallReply, CallError>,
+    result: Result<CallReply, CallError>,
 ) -> Result<(), h2::Error> {
     let mut response = grpc_response(spare);
-    match answer {
+    match result {
         Ok(reply) => {
             let mut stream = responder.send_response(response, false)?;
             stream.send_data(Bytes::from(reply.body), false)?;

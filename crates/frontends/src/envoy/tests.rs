@@ -28,7 +28,7 @@ use super::grpc::{decode, frame, unframe};
 use super::parse::{self, DescriptorAction};
 use super::proto::{
     DescriptorEntry, RateLimitDescriptor, RateLimitOverride, RateLimitRequest, RateLimitResponse,
-    ResponseCode, TextStruct, UInt64Value,
+    ResponseCode, StringStruct, UInt64Value,
 };
 use super::{plan, reply, session};
 use crate::access::Access;
@@ -377,7 +377,7 @@ proptest! {
     fn a_text_struct_decodes_to_its_fields(
         texts in prop::collection::btree_map(".{0,9}", ".{0,200}", 0..6),
     ) {
-        let mut put = TextStruct::default();
+        let mut put = StringStruct::default();
         texts.iter().for_each(|(name, text)| put.put(name, text));
         let dynamic_metadata = Some(put.into_bytes());
         prop_assert_eq!(metadata(&RateLimitResponse { dynamic_metadata, ..Default::default() }), texts);

@@ -198,8 +198,8 @@ fn join_names<'a>(names: impl Iterator<Item = &'a str>) -> String {
 }
 
 fn take_target(fields: &mut Fields) -> Result<Target<'static>, HttpError> {
-    let mut f = |name| fields.take_text(name).map(|text| text.map(Cow::Owned));
-    match (f("method")?, f("path")?, f("class")?) {
+    let mut take_text = |name| fields.take_text(name).map(|text| text.map(Cow::Owned));
+    match (take_text("method")?, take_text("path")?, take_text("class")?) {
         (Some(method), Some(path), None) => Ok(Target::Route { method, path }),
         (None, None, Some(class)) => Ok(Target::Class(class)),
         (method, path, class) => {

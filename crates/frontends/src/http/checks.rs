@@ -140,9 +140,9 @@ pub(super) fn set_idempotency_key(
     id: Option<&str>,
 ) -> Result<(), HttpError> {
     let Some(id) = id else { return Ok(()) };
-    let identified =
+    let result =
         batch.set_last_idempotency_key(handle, request.access.idempotency_key(id.as_bytes()));
-    identified.map_err(|check| HttpError::from_check_error(check, handle))
+    result.map_err(|check| HttpError::from_check_error(check, handle))
 }
 
 /// Asks the gateway for a report if any limit of `handle` counts reports.
@@ -281,7 +281,7 @@ pub(super) async fn adjust<P: HasDecider>(port: &P, request: HttpRequest) -> Htt
     let mut fields = Fields::parse(&request.body)?;
     legacy::rename_units(&mut fields)?;
     let name = fields.take_text("limit")?;
-    let is_only_this_link = take_only(&mut fields, name.as_deref())?;
+    let is_single_limit = take_only(&mut fields, name.as_deref())?;
     let by = take_by(&mut fields)?;
     let id = take_idempotency_key(&mut fields)?;
     let charged_at = take_charged_at(&mut fields)?;
@@ -314,7 +314,7 @@ pub(super) async fn adjust<P: HasDecider>(port: &P, request: HttpRequest) -> Htt
     })?;
     let item = batch.amend(handle, &part, limits[0], change, None);
     batch.item_mut(item).set_windows(limits.len() as u8);
-    if is_only_this_link {
+    if is_single_limit {
         batch.item_mut(item).set_single_limit();
     }
     set_idempotency_key(&mut batch, &request, handle, id.as_deref())?;

@@ -51,21 +51,21 @@ pub fn encode_refusal(reason: ConnectionRefusal) -> Option<Vec<u8>> {
 
     let error = json!({ "error": { "code": "REFUSED", "message": reason.message() } }).to_string();
     let length = error.len();
-    let answer = format!(
+    let response = format!(
         "HTTP/1.1 {status}\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\
          connection: close\r\n\r\n{error}"
     );
-    Some(answer.into_bytes())
+    Some(response.into_bytes())
 }
 
 /// Returns the connection handler for one thread.
 pub fn serve<P: Port>(port: Arc<P>) -> Box<dyn ConnectionHandler> {
-    serve_any(port, &P::LIMITS)
+    serve_dyn(port, &P::LIMITS)
 }
 
 /// The non-generic part of [`serve`]. A future is compiled in every crate that polls it, so this
 /// function boxes the future to have it compiled only once.
-pub(super) fn serve_any(
+pub(super) fn serve_dyn(
     port: Arc<dyn DynPort>,
     limits: &'static PortLimits,
 ) -> Box<dyn ConnectionHandler> {
@@ -102,11 +102,11 @@ async fn serve_connection(
     });
     // Drain unread input before closing, so that the client gets its 431 or 413 instead of a TCP
     // reset. A proxy treats a reset as a dead node, and fails open.
-    let lingers = Arc::new(AtomicBool::new(true));
-    let socket = socket.with_linger(limits.close_timeout, Arc::clone(&lingers));
+    let should_linger = Arc::new(AtomicBool::new(true));
+    let socket = socket.with_linger(limits.close_timeout, Arc::clone(&should_linger));
     let mut served = pin!(serve_requests(socket, &context, limits));
 
-    let lived = async {
+    let lifetime_expired = async {
         lifetime_elapsed(client, limits.connection_lifetime).await;
         slot.wait_until_closable(limits.connection_lifetime).await;
     };
@@ -114,7 +114,7 @@ async fn serve_connection(
         tokio::select! {
             () = idle_timeout(&context, limits.head_timeout) => true,
             () = slot.evicted() => true,
-            () = lived => false,
+            () = lifetime_expired => false,
             _ = stopped.wait_for(|stopped| *stopped) => false,
         }
     });
@@ -133,7 +133,7 @@ async fn serve_connection(
     }
 
     // Do not linger on a graceful close, because an idle client may take a long time to notice it.
-    lingers.store(false, Ordering::Relaxed);
+    should_linger.store(false, Ordering::Relaxed);
     context.is_closing.set(true);
     tokio::select! {
         _ = served => {}

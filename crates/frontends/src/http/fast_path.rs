@@ -75,35 +75,36 @@ impl<'c, S: FnMut(&[u8]) + Unpin> FastPath<'c, S> {
         mut self,
         requests_per_yield: usize,
     ) -> Result<FastPathExit, ConnectionError> {
-        let exchange = self.connection;
-        let mut later_reads = 0;
+        let connection = self.connection;
+        let mut extra_reads = 0;
         while poll_fn(|context| self.poll_next_request(context)).await {
-            let mut answer = match fast_codec::parse(&self.input[self.unread.clone()]) {
+            let mut response_future = match fast_codec::parse(&self.input[self.unread.clone()]) {
                 ParseOutcome::Complete { head, body, bytes } => {
                     self.unread.start += bytes;
-                    exchange.port.handle_request(exchange, head, RequestBody::Buffered(body))
+                    connection.port.handle_request(connection, head, RequestBody::Buffered(body))
                 }
                 ParseOutcome::Unsupported => return Ok(self.fall_back()),
                 // A proxy may declare the length of its client's body and never send that body.
-                ParseOutcome::PartialBody(head) if !exchange.port.reads_body(&head) => {
+                ParseOutcome::PartialBody(head) if !connection.port.reads_body(&head) => {
                     return Ok(self.fall_back());
                 }
                 ParseOutcome::PartialBody(_) | ParseOutcome::PartialHead => {
-                    later_reads += 1;
-                    if later_reads > EXTRA_READS_MAX || !self.read_more().await {
+                    extra_reads += 1;
+                    if extra_reads > EXTRA_READS_MAX || !self.read_more().await {
                         return Ok(self.fall_back());
                     }
                     continue;
                 }
             };
-            later_reads = 0;
+            extra_reads = 0;
 
-            let should_yield = exchange.begin_request().is_multiple_of(requests_per_yield);
+            let should_yield = connection.begin_request().is_multiple_of(requests_per_yield);
             if should_yield && !self.unread.is_empty() {
                 tokio::task::yield_now().await;
             }
-            let mut response = poll_fn(|context| self.poll_response(&mut answer, context)).await?;
-            if exchange.is_closing.get() {
+            let mut response =
+                poll_fn(|context| self.poll_response(&mut response_future, context)).await?;
+            if connection.is_closing.get() {
                 response.close_connection();
             }
 
@@ -156,7 +157,7 @@ impl<'c, S: FnMut(&[u8]) + Unpin> FastPath<'c, S> {
     /// that a client that has already disconnected is not charged.
     fn poll_response(
         &mut self,
-        answer: &mut ResponseFuture<'_>,
+        response_future: &mut ResponseFuture<'_>,
         context: &mut Context<'_>,
     ) -> Poll<Result<HttpResponse, ConnectionError>> {
         if self.unread.is_empty()
@@ -164,7 +165,7 @@ impl<'c, S: FnMut(&[u8]) + Unpin> FastPath<'c, S> {
         {
             return Poll::Ready(Err(ConnectionError::Disconnected));
         }
-        answer.as_mut().poll(context).map(Ok)
+        response_future.as_mut().poll(context).map(Ok)
     }
 
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<ReadOutcome>> {

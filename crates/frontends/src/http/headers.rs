@@ -106,8 +106,8 @@ impl Headers {
     }
 
     #[inline]
-    fn slice(&self, place: &Range<usize>) -> &[u8] {
-        &self.text[place.clone()]
+    fn slice(&self, range: &Range<usize>) -> &[u8] {
+        &self.text[range.clone()]
     }
 
     pub(super) fn append_to(&self, map: &mut HeaderMap) {

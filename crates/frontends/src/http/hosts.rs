@@ -17,7 +17,7 @@ use super::response::HttpError;
 const NAMES_MAX: usize = 256;
 
 /// Domain suffixes that cannot be registered on the internet. Containers and clusters use them.
-const PRIVATE: [&str; 3] = [".localhost", ".internal", ".cluster.local"];
+const PRIVATE_SUFFIXES: [&str; 3] = [".localhost", ".internal", ".cluster.local"];
 
 /// An error in the `allowed-hosts` setting.
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +35,7 @@ pub enum HostsError {
 /// The host names by which clients may address a server.
 ///
 /// IP addresses are always allowed, as are names that no public web page can have: those without a
-/// dot, and those with a `PRIVATE` suffix.
+/// dot, and those with a `PRIVATE_SUFFIXES` suffix.
 #[derive(Clone, Debug, Default)]
 pub struct AllowedHosts(Vec<String>);
 
@@ -51,7 +51,7 @@ impl AllowedHosts {
         }
         match names.iter().find(|name| !is_host_name(name)) {
             None => Ok(Self(names.to_vec())),
-            Some(wrong) => Err(HostsError::InvalidName(wrong.clone())),
+            Some(invalid) => Err(HostsError::InvalidName(invalid.clone())),
         }
     }
 
@@ -87,7 +87,7 @@ impl AllowedHosts {
         let is_ipv6 = host.starts_with('[');
         is_ipv6
             || !name.contains('.')
-            || PRIVATE.iter().any(|suffix| has_suffix(name, suffix))
+            || PRIVATE_SUFFIXES.iter().any(|suffix| has_suffix(name, suffix))
             || name.parse::<Ipv4Addr>().is_ok()
             || self.is_listed(host)
     }
@@ -194,9 +194,9 @@ mod tests {
 
     #[test]
     fn a_setting_must_be_a_name() {
-        for wrong in ["", "http://toll.example.com", "toll.example.com:7443", "*.example.com"] {
-            let error = AllowedHosts::parse(&[wrong.to_owned()]).unwrap_err().to_string();
-            assert!(error.contains(&format!("`{wrong}`")), "{error}");
+        for invalid in ["", "http://toll.example.com", "toll.example.com:7443", "*.example.com"] {
+            let error = AllowedHosts::parse(&[invalid.to_owned()]).unwrap_err().to_string();
+            assert!(error.contains(&format!("`{invalid}`")), "{error}");
         }
     }
 }

@@ -105,17 +105,18 @@ async fn update_reservation(
     let outcome = batch.item(index).outcome();
     let ItemOutcome::Reservation(receipt) = outcome else { return Err(update_error(&outcome)) };
 
-    let mut answer = receipt_json(receipt, named_costs.iter().map(|(name, _)| &**name));
-    for link in &receipt.paid {
+    let mut body = receipt_json(receipt, named_costs.iter().map(|(name, _)| &**name));
+    for payment in &receipt.paid {
         // The limit may since have been removed from the policy, but the totals still have its
         // name.
-        if let Some(series) = batch.service().state().totals().lock_head().series.get(&link.series)
+        if let Some(series) =
+            batch.service().state().totals().lock_head().series.get(&payment.series)
         {
             let name = series.limit.split_once('.').map_or(&*series.limit, |(name, _window)| name);
-            answer["paid"][name] = link.units.into();
+            body["paid"][name] = payment.units.into();
         }
     }
-    Ok(respond_json(&answer))
+    Ok(respond_json(&body))
 }
 
 /// Returns the error for a reservation or permit operation that was not applied.

@@ -37,11 +37,11 @@ const LONG_BODY_BYTES: usize = 7 * 1024;
 const LONG_HEAD_BYTES: usize = 8 * 1024;
 
 /// The memory overhead of a pending HTTP/2 request, excluding its headers and body.
-const STREAM_BYTES: usize = 4096;
+const STREAM_OVERHEAD_BYTES: usize = 4096;
 
 /// The header for the token on routes for proxies, where `Authorization` belongs to the forwarded
 /// request.
-const TOKEN: &str = "tollkeeper-token";
+const TOKEN_HEADER: &str = "tollkeeper-token";
 
 /// The routes, limits and access rules of an HTTP port. The implementing type is the state that the
 /// port's handlers share.
@@ -95,8 +95,8 @@ pub async fn handle_request<P: Port>(
     let is_probe = route.as_ref().is_ok_and(|route| route.is_probe);
     let is_for_proxy = route.as_ref().is_ok_and(|route| route.is_for_proxy());
 
-    let answered = dispatch(port, client, slot, route, head, body).await;
-    match &answered {
+    let result = dispatch(port, client, slot, route, head, body).await;
+    match &result {
         Err(error) if is_grpc && error.status == StatusCode::NOT_FOUND => {
             client.borrow().reporter.report(UnservedCause::WrongProtocol, &"a client speaks gRPC");
         }
@@ -105,8 +105,8 @@ pub async fn handle_request<P: Port>(
     }
 
     slot.is_busy.set(slot.has_long_response.get());
-    port.record_request(&method, is_probe, answered.is_err());
-    answered.unwrap_or_else(|error| match is_for_proxy {
+    port.record_request(&method, is_probe, result.is_err());
+    result.unwrap_or_else(|error| match is_for_proxy {
         true => redact_error(error).into_response(),
         false => error.into_response(),
     })
@@ -209,7 +209,8 @@ async fn dispatch<P: Port>(
         }
         (Some(_), RequestBody::Buffered(body)) => body,
         (Some(bytes_max), RequestBody::Streaming(body)) => {
-            let head_bytes = if is_http2 { STREAM_BYTES + head_size(&head.headers) } else { 0 };
+            let head_bytes =
+                if is_http2 { STREAM_OVERHEAD_BYTES + head_size(&head.headers) } else { 0 };
             // Boxed to keep the future small for all other requests.
             Box::pin(read_body(body, bytes_max, |bytes| memory.try_resize(head_bytes + 2 * bytes)))
                 .await?
@@ -220,10 +221,10 @@ async fn dispatch<P: Port>(
     slot.has_long_response.set(route.has_long_response);
     // A connection's buffer does not shrink after a long request, so only closing the connection
     // frees that memory.
-    let closes =
+    let should_close =
         !is_http2 && body.len() > LONG_BODY_BYTES && client.borrow().reporter.is_memory_low();
     let mut response = route.handler.call(port, HttpRequest { head, body, peer, access }).await?;
-    if closes {
+    if should_close {
         response.close_connection();
     }
     Ok(response)
@@ -264,13 +265,13 @@ async fn authenticate<P: Port>(
     headers: &Headers,
 ) -> Result<Arc<Access>, HttpError> {
     let token = if route.is_for_proxy() {
-        headers.get(TOKEN)
+        headers.get(TOKEN_HEADER)
     } else {
         headers.get("authorization").and_then(bearer_token)
     };
     let principals = port.principals();
-    let pause = |client, token| port.auth_delay(client, token);
-    let access = client::authenticate(client, token, &principals, pause).await;
+    let auth_delay = |client, token| port.auth_delay(client, token);
+    let access = client::authenticate(client, token, &principals, auth_delay).await;
     let access = access.ok_or_else(|| HttpError::unauthenticated(INVALID_TOKEN))?;
 
     let client = client.borrow();
@@ -289,8 +290,8 @@ fn access_error<P: Port>(
     access: &Access,
     principals: &Principals,
 ) -> HttpError {
-    if let Some(permitted) = port.admin_hint().filter(|_| !client.is_unauthenticated()) {
-        return HttpError::forbidden(permitted);
+    if let Some(hint) = port.admin_hint().filter(|_| !client.is_unauthenticated()) {
+        return HttpError::forbidden(hint);
     }
     if !access.is_anonymous() {
         return access.permission_error(route.permissions).into();

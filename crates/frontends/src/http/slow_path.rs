@@ -40,21 +40,21 @@ const HTTP2_HEAD_BYTES_MAX: u32 = 2 << 20;
 
 pub(super) async fn serve<S: FnMut(&[u8]) + Unpin + 'static>(
     socket: Socket<S>,
-    exchange: &Rc<ConnectionContext>,
+    connection: &Rc<ConnectionContext>,
     limits: &'static PortLimits,
 ) -> Result<(), ConnectionError> {
     let mut builder = builder_for(limits);
-    if !limits.http2 || exchange.requests.get() > 0 {
+    if !limits.http2 || connection.requests.get() > 0 {
         builder = builder.http1_only();
     }
-    let service = service_fn(|request| handle_request(Rc::clone(exchange), limits, request));
+    let service = service_fn(|request| handle_request(Rc::clone(connection), limits, request));
     let mut served = pin!(builder.serve_connection(TokioIo::new(socket), service));
 
     let mut is_shutting_down = false;
     let ended = poll_fn(|context| {
         // Poll before shutting down, so that hyper starts the request that it was handed.
         let polled = served.as_mut().poll(context);
-        if polled.is_ready() || is_shutting_down || !exchange.is_closing.get() {
+        if polled.is_ready() || is_shutting_down || !connection.is_closing.get() {
             return polled;
         }
         is_shutting_down = true;
@@ -74,12 +74,12 @@ async fn handle_request(
         tokio::task::yield_now().await;
     }
     let (head, body) = request.into_parts();
-    let answer =
+    let port_response =
         context.port.handle_request(&context, head.into(), RequestBody::Streaming(body)).await;
 
-    let mut response = Response::new(Full::new(answer.body));
-    *response.status_mut() = answer.status;
-    answer.headers.append_to(response.headers_mut());
+    let mut response = Response::new(Full::new(port_response.body));
+    *response.status_mut() = port_response.status;
+    port_response.headers.append_to(response.headers_mut());
     Ok(response)
 }
 

@@ -68,21 +68,21 @@ pub(super) struct ConnectionAcceptor {
 }
 
 impl ConnectionAcceptor {
-    /// Divides the port's limits among `count` workers.
+    /// Divides the port's limits among `workers` workers.
     pub(super) fn new(
         frontend: Frontend,
         port_access: Arc<PortAccess>,
-        count: NonZeroUsize,
+        workers: NonZeroUsize,
     ) -> Self {
         let Frontend { protocol, connections, alpn_names, encode_refusal, .. } = frontend;
         let unauthenticated_max =
-            connections.max() / CONNECTIONS_PER_UNAUTHENTICATED / count.get() as u64;
+            connections.max() / CONNECTIONS_PER_UNAUTHENTICATED / workers.get() as u64;
         let unauthenticated_max = unauthenticated_max.clamp(1, UNAUTHENTICATED_MAX) as usize;
 
         // Half of the descriptors are kept for the newer connections that evict these.
         let pending_max =
-            (port_access.file_descriptors.pending_max / 2 / count).clamp(1, PENDING_MAX);
-        let handshakes_max = (connections.handshakes_max() / count).max(HANDSHAKES_MIN);
+            (port_access.file_descriptors.pending_max / 2 / workers).clamp(1, PENDING_MAX);
+        let handshakes_max = (connections.handshakes_max() / workers).max(HANDSHAKES_MIN);
         let has_tls = port_access.tls.is_some();
         let pending_max = if has_tls { pending_max.min(handshakes_max) } else { pending_max };
         Self {
@@ -191,9 +191,9 @@ impl ConnectionAcceptor {
 /// Reports the failure, unless the client merely disconnected.
 fn report_failed_handshake(reporter: &UnservedReporter, reason: &io::Error) {
     // A client that rejects the server's certificate sends an alert first, so it is reported.
-    let has_merely_left =
+    let has_disconnected =
         matches!(reason.kind(), UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe);
-    if !has_merely_left {
+    if !has_disconnected {
         let detail = format_args!("TLS failed with a client: {reason}");
         reporter.report(UnservedCause::TlsHandshake, &detail);
     }
@@ -238,14 +238,14 @@ async fn discard_head(stream: &mut Stream) -> bool {
     let mut head_scanner = HeadScanner::default();
     let mut bytes = [0; 1024];
     let first = timeout(REFUSAL_TIME_MAX, stream.read(&mut bytes)).await;
-    let Ok(Ok(count @ 1..)) = first else { return false };
-    head_scanner.scan(&bytes[..count]);
+    let Ok(Ok(workers @ 1..)) = first else { return false };
+    head_scanner.scan(&bytes[..workers]);
 
     let rest = async {
         while !head_scanner.is_complete()
-            && let Ok(count @ 1..) = stream.read(&mut bytes).await
+            && let Ok(workers @ 1..) = stream.read(&mut bytes).await
         {
-            head_scanner.scan(&bytes[..count]);
+            head_scanner.scan(&bytes[..workers]);
         }
     };
     let _ = timeout(REFUSAL_TIME_MAX, rest).await;

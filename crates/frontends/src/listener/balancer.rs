@@ -57,11 +57,11 @@ impl Balancer {
 
     /// Returns the workers that have at least one group.
     pub(super) fn active_workers(&self) -> Vec<usize> {
-        let mut has_lane = vec![false; self.groups.len()];
+        let mut has_group = vec![false; self.groups.len()];
         for connection_group in &self.groups {
-            has_lane[connection_group.worker()] = true;
+            has_group[connection_group.worker()] = true;
         }
-        (0..has_lane.len()).filter(|worker| has_lane[*worker]).collect()
+        (0..has_group.len()).filter(|worker| has_group[*worker]).collect()
     }
 
     /// Returns whether any load could cause a split or a merge. If not, the load need not be
@@ -114,30 +114,31 @@ impl Balancer {
         self.idle_steps = 0;
     }
 
-    /// Merges idle workers after `IDLE_STEPS` steps. `worked` is each worker's utilization.
-    fn consolidate(&mut self, mut worked: Vec<f64>) {
-        let is_calm = self.idle_pair(&worked).is_some();
-        self.idle_steps = if is_calm { self.idle_steps + 1 } else { 0 };
+    /// Merges idle workers after `IDLE_STEPS` steps. `utilization` is each worker's utilization.
+    fn consolidate(&mut self, mut utilization: Vec<f64>) {
+        let can_merge = self.idle_pair(&utilization).is_some();
+        self.idle_steps = if can_merge { self.idle_steps + 1 } else { 0 };
         if self.idle_steps < IDLE_STEPS {
             return;
         }
 
         self.idle_steps = 0;
-        while let Some((from, to)) = self.idle_pair(&worked) {
+        while let Some((from, to)) = self.idle_pair(&utilization) {
             for connection_group in self.worker_groups(from) {
                 connection_group.assign_to(to);
             }
-            worked[to] += worked[from];
+            utilization[to] += utilization[from];
         }
     }
 
     /// Returns the two least utilized active workers, the idler one first, if they can be merged.
-    fn idle_pair(&self, worked: &[f64]) -> Option<(usize, usize)> {
+    fn idle_pair(&self, utilization: &[f64]) -> Option<(usize, usize)> {
         let in_use = self.active_workers();
-        let by_work = |one: &&usize, other: &&usize| worked[**one].total_cmp(&worked[**other]);
-        let idlest = *in_use.iter().min_by(by_work)?;
-        let next = *in_use.iter().filter(|worker| **worker != idlest).min_by(by_work)?;
-        (worked[idlest] + worked[next] < IDLE_THRESHOLD).then_some((idlest, next))
+        let by_utilization =
+            |one: &&usize, other: &&usize| utilization[**one].total_cmp(&utilization[**other]);
+        let idlest = *in_use.iter().min_by(by_utilization)?;
+        let next = *in_use.iter().filter(|worker| **worker != idlest).min_by(by_utilization)?;
+        (utilization[idlest] + utilization[next] < IDLE_THRESHOLD).then_some((idlest, next))
     }
 }
 

@@ -44,13 +44,13 @@ impl LoadMeter {
     /// Returns the load since the previous call.
     pub(super) fn measure(&mut self) -> LoadSample {
         let now = SystemClock::raw();
-        let passed = Duration::from_nanos(now.saturating_sub(self.measured_at).max(1));
+        let elapsed = Duration::from_nanos(now.saturating_sub(self.measured_at).max(1));
         self.measured_at = now;
 
         let mut utilization = Vec::new();
         for MeasuredWorker { runtime, last_busy_duration } in &mut self.workers {
             let total = runtime.worker_total_busy_duration(0);
-            utilization.push(total.saturating_sub(*last_busy_duration).div_duration_f64(passed));
+            utilization.push(total.saturating_sub(*last_busy_duration).div_duration_f64(elapsed));
             *last_busy_duration = total;
         }
 

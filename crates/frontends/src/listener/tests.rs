@@ -11,10 +11,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::tls::issue::{self, CertificateSubject, Validity};
-use tollkeeper_platform::tls::{NodeName, Plain, Stream, Tls, Unix, UnixConnection, peer_name};
+use tollkeeper_platform::tls::{NodeName, Plain, Stream, Tls, Unix, UnixConnection, peer_dns_name};
 use tollkeeper_policy::{Permissions, Principals};
 use tollkeeper_service::Service;
-use tollkeeper_service::fuzz::{Kind, service};
+use tollkeeper_service::fuzz::{ServiceKind, service};
 
 use crate::{SocketFile, open_binary, open_redis};
 
@@ -59,7 +59,7 @@ fn certificates(directory: &TempDir) -> Arc<Tls> {
         }
         Tls::load(directory.path(), node).unwrap()
     };
-    let name = peer_name(&load("any".into(), None).credentials().ca[0], "c", 1);
+    let name = peer_dns_name(&load("any".into(), None).credentials().ca[0], "c", 1);
     Arc::new(load(name, Some(NodeName { cluster: "c".into(), node_id: 1 })))
 }
 
@@ -172,7 +172,7 @@ async fn a_redis_client_notices_no_move() {
     expected += ":2\r\n";
 
     for transport in TRANSPORTS {
-        let service = service(Kind::default(), 100);
+        let service = service(ServiceKind::default(), 100);
         let replies = replies_while_moving(Protocol::Resp, transport, service, &requests).await;
         assert!(replies == expected.as_bytes(), "{transport:?}");
     }
@@ -199,7 +199,7 @@ async fn a_pool_that_connected_in_quiet_follows_the_load() {
 
     for transport in TRANSPORTS {
         let (port, mut listener) =
-            Port::open(Protocol::Resp, transport, service(Kind::default(), 100));
+            Port::open(Protocol::Resp, transport, service(ServiceKind::default(), 100));
         let demand = Arc::new(Mutex::new(0.0));
         let (signal, connection_groups) =
             (Arc::clone(&demand), listener.balancer.groups().to_vec());

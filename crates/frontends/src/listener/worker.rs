@@ -121,16 +121,16 @@ impl Worker {
         let _ = self.setup.stopped.clone().wait_for(|stop| *stop).await;
     }
 
-    fn spawn_connection(self: &Rc<Self>, arrival: IncomingConnection, tasks: &mut JoinSet<()>) {
+    fn spawn_connection(self: &Rc<Self>, incoming: IncomingConnection, tasks: &mut JoinSet<()>) {
         let worker = Rc::clone(self);
-        match arrival {
+        match incoming {
             IncomingConnection::New(connection) => {
                 let slot =
                     self.pending.acquire(self.setup.acceptor.pending_max, connection.peer.ip());
                 tasks.spawn_local(worker.serve_new(connection, slot));
             }
-            IncomingConnection::Migrated(moved, connection_group, guards) => {
-                tasks.spawn_local(worker.serve_migrated(moved, connection_group, guards));
+            IncomingConnection::Migrated(migration, connection_group, guards) => {
+                tasks.spawn_local(worker.serve_migrated(migration, connection_group, guards));
             }
         }
     }
@@ -157,12 +157,12 @@ impl Worker {
         let stopped = self.setup.stopped.clone();
         let accepted =
             AcceptedConnection { stream, client, stopped, placement: self.placement(&group) };
-        let leaving = match accepted.client.is_unauthenticated() {
+        let migration = match accepted.client.is_unauthenticated() {
             true => self.serve_unauthenticated(accepted).await,
             false => self.handler.serve(accepted).await,
         };
-        if let Some(leaving) = leaving {
-            self.migrate(leaving, group, guards).await;
+        if let Some(migration) = migration {
+            self.migrate(migration, group, guards).await;
         }
     }
 
@@ -172,16 +172,16 @@ impl Worker {
         let slot = self
             .unauthenticated
             .acquire(self.setup.acceptor.unauthenticated_max, client.address.ip());
-        let (unauthenticated_slot, is_known) = oneshot::channel();
+        let (unauthenticated_slot, authenticated) = oneshot::channel();
         client.unauthenticated_slot = Some(unauthenticated_slot);
 
         let mut served = self.handler.serve(accepted);
         tokio::select! {
             // Authentication takes priority, so an authenticated client is never evicted.
             biased;
-            _ = is_known => drop(slot),
+            _ = authenticated => drop(slot),
             () = slot.evicted() => return None,
-            leaving = &mut served => return leaving,
+            migration = &mut served => return migration,
         }
         served.await
     }
@@ -195,9 +195,10 @@ impl Worker {
         if let Err(error) = moved.stream.move_to_current_runtime() {
             logging::debug!(%error, "a connection has moved, but its old worker still watches it");
         }
-        if let Some(leaving) = moved.resume(&*self.handler, self.placement(&connection_group)).await
+        if let Some(migration) =
+            moved.resume(&*self.handler, self.placement(&connection_group)).await
         {
-            self.migrate(leaving, connection_group, guards).await;
+            self.migrate(migration, connection_group, guards).await;
         }
     }
 
@@ -209,15 +210,15 @@ impl Worker {
     /// finishes on this one.
     async fn migrate(
         &self,
-        leaving: Migration,
+        migration: Migration,
         connection_group: Arc<ConnectionGroup>,
         guards: ResourceGuards,
     ) {
         match self.setup.queues[connection_group.worker()].reserve().await {
             Ok(permit) => {
-                permit.send(IncomingConnection::Migrated(leaving, connection_group, guards))
+                permit.send(IncomingConnection::Migrated(migration, connection_group, guards))
             }
-            Err(_) => drop(leaving.resume(&*self.handler, Placement::default()).await),
+            Err(_) => drop(migration.resume(&*self.handler, Placement::default()).await),
         }
     }
 }

@@ -68,12 +68,14 @@ impl CatalogEntry {
 
     /// Returns the entry in Redis 7 format, without tips or subcommands.
     fn info(self) -> Reply {
-        let is_on_number = self.name.starts_with("incr") || self.name.starts_with("decr");
+        let is_counter_command = self.name.starts_with("incr") || self.name.starts_with("decr");
         let [flags, categories] = match self.access {
             KeyAccess::None => ["", ""],
             KeyAccess::Read | KeyAccess::List => ["readonly", "@read"],
-            KeyAccess::Count if is_on_number => ["write denyoom fast", "@write @string @fast"],
-            KeyAccess::Count | KeyAccess::Write | KeyAccess::Delete | KeyAccess::Clear => {
+            KeyAccess::CountRequest if is_counter_command => {
+                ["write denyoom fast", "@write @string @fast"]
+            }
+            KeyAccess::CountRequest | KeyAccess::Write | KeyAccess::Delete | KeyAccess::Clear => {
                 ["write", "@write"]
             }
         };

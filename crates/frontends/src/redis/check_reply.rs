@@ -13,7 +13,7 @@ use super::outcomes::write_receipt;
 use super::reply::{self, Version};
 
 /// The number of fields that every reply has.
-const REPLY_NAMES: usize = 9;
+const REQUIRED_FIELDS: usize = 9;
 
 /// Appends the reply for item `index` of a decided batch. `rendered` is scratch space. Writes
 /// nothing on error.
@@ -43,7 +43,7 @@ pub(super) fn write<'a>(
     batch.render(index, rendered).ok_or(OutcomeError::Mismatch)?;
 
     let optional = OptionalFields::new(batch, index, handle);
-    reply::map(out, version, REPLY_NAMES + optional.count());
+    reply::map(out, version, REQUIRED_FIELDS + optional.count());
 
     // The field names are pre-encoded, which saves a sixth of a check's instructions.
     out.extend_from_slice(b"$8\r\ndecision\r\n");

@@ -69,7 +69,7 @@ struct Connection {
     lockstep: Rc<Lockstep>,
     /// Input that has not been parsed: an incomplete command, or commands that wait for earlier
     /// replies to be sent.
-    unread: Vec<u8>,
+    unparsed: Vec<u8>,
     read_ahead: ReadAhead,
     queue: ReplyQueue,
     /// Encoded replies that have not been sent.
@@ -124,7 +124,7 @@ enum ConnectionExit {
 /// The part of a connection that moves with it to another worker.
 struct ConnectionState {
     session: Session,
-    unread: Vec<u8>,
+    unparsed: Vec<u8>,
     read_ahead: ReadAhead,
     queue: ReplyQueue,
     memory: BufferMemoryGuard,
@@ -141,7 +141,7 @@ struct Handler {
 }
 
 /// Creates the handler for one worker.
-pub(super) fn serve(
+pub(super) fn new_handler(
     decider: Arc<SharedDecider>,
     service: Arc<Service>,
 ) -> Box<dyn ConnectionHandler> {
@@ -159,7 +159,7 @@ impl ConnectionHandler for Handler {
             memory: BufferMemoryGuard::new(&session.client.reporter),
             read_ahead: ReadAhead::new(BufferMemoryGuard::new(&session.client.reporter)),
             session,
-            unread: Vec::new(),
+            unparsed: Vec::new(),
             queue: ReplyQueue::default(),
             has_first_bytes: false,
             stopped,
@@ -178,7 +178,7 @@ impl Handler {
     ) -> ConnectionFuture {
         let ConnectionState {
             session,
-            unread,
+            unparsed,
             read_ahead,
             queue,
             memory,
@@ -193,7 +193,7 @@ impl Handler {
             decider: Arc::clone(&self.decider),
             buffers: Rc::clone(&self.buffers),
             lockstep: Rc::clone(&self.lockstep),
-            unread,
+            unparsed,
             read_ahead,
             queue,
             out: Vec::new(),
@@ -217,10 +217,11 @@ impl Handler {
 
 impl Connection {
     fn into_migration(self, stopped: watch::Receiver<bool>) -> Migration {
-        let Self { stream, session, unread, read_ahead, queue, memory, has_first_bytes, .. } = self;
+        let Self { stream, session, unparsed, read_ahead, queue, memory, has_first_bytes, .. } =
+            self;
         let connection_state = ConnectionState {
             session,
-            unread,
+            unparsed,
             read_ahead,
             queue,
             memory,
@@ -251,7 +252,7 @@ impl Connection {
             ControlEvents { waker: FlagWaker::new().await, stop: Some(stop), ticks };
 
         let mut idle = Duration::ZERO;
-        let mut without_password = Duration::ZERO;
+        let mut unauthenticated_for = Duration::ZERO;
         loop {
             let event = poll_fn(|context| match self.poll_read(context) {
                 Poll::Ready(read) => Poll::Ready(read.map(Event::Read)),
@@ -260,12 +261,12 @@ impl Connection {
             match event.await? {
                 Event::Read(0) => return Ok(ConnectionExit::Closed),
                 Event::Read(arrived) => {
-                    if self.process_unread().await? == NextAction::Close {
+                    if self.process_input().await? == NextAction::Close {
                         return Ok(ConnectionExit::Closed);
                     }
                     // A command's timeout runs from its first byte, so further parts of the same
                     // command do not reset it.
-                    if self.unread.len() <= arrived {
+                    if self.unparsed.len() <= arrived {
                         idle = Duration::ZERO;
                         if self.placement.should_migrate() && self.session.may_move() {
                             return Ok(ConnectionExit::Migrate);
@@ -278,7 +279,7 @@ impl Connection {
                 }
                 Event::Tick => {
                     idle += CHECK_INTERVAL;
-                    let late = self.check_auth_timeout(&mut without_password);
+                    let late = self.check_auth_timeout(&mut unauthenticated_for);
                     let Some(message) = self.idle_timeout_error(idle).or(late) else { continue };
                     self.decider.count_dropped();
                     reply::error(&mut self.out, message);
@@ -292,10 +293,10 @@ impl Connection {
         }
     }
 
-    /// Runs all complete commands in `unread`, in batches, and sends their replies.
+    /// Runs all complete commands in `unparsed`, in batches, and sends their replies.
     #[inline(always)]
-    async fn process_unread(&mut self) -> io::Result<NextAction> {
-        let goes_in_step = self.unread.len() <= LOCKSTEP_BYTES_MAX
+    async fn process_input(&mut self) -> io::Result<NextAction> {
+        let in_lockstep = self.unparsed.len() <= LOCKSTEP_BYTES_MAX
             && self.lockstep.should_join()
             && self.lockstep.join().await;
 
@@ -324,14 +325,14 @@ impl Connection {
                 }
 
                 self.queue.clear();
-                if goes_in_step && self.out.len() <= RETAINED_BYTES_MAX {
+                if in_lockstep && self.out.len() <= RETAINED_BYTES_MAX {
                     yield_to_ready().await;
                 }
                 self.send().await?;
             }
 
             if progress.has_more {
-                self.memory.resize(self.unread.len());
+                self.memory.resize(self.unparsed.len());
             } else if !self.try_reserve_memory(self.session.transaction.bytes()) {
                 reply::error(&mut self.out, &format!("OOM {NO_MEMORY}"));
                 self.send().await?;
@@ -369,19 +370,19 @@ impl Connection {
                 true => STORED_BYTES_PER_BYTE * self.queue.store.units.len(),
                 false => progress.consumed * WAITING_BYTES_PER_BYTE,
             };
-            self.memory.resize(self.unread.len() + waiting);
+            self.memory.resize(self.unparsed.len() + waiting);
             self.has_just_decided = !progress.should_close;
         }
     }
 
-    /// Advances `without_password` by one tick. Returns an error message if the client has been
+    /// Advances `unauthenticated_for` by one tick. Returns an error message if the client has been
     /// unauthenticated for too long.
-    fn check_auth_timeout(&mut self, without_password: &mut Duration) -> Option<&'static str> {
-        *without_password += CHECK_INTERVAL;
+    fn check_auth_timeout(&mut self, unauthenticated_for: &mut Duration) -> Option<&'static str> {
+        *unauthenticated_for += CHECK_INTERVAL;
         if self.session.client.access(&self.decider.principals()).is_known() {
-            *without_password = Duration::ZERO;
+            *unauthenticated_for = Duration::ZERO;
         }
-        let is_late = *without_password > COMMAND_TIME_MAX + CHECK_INTERVAL;
+        let is_late = *unauthenticated_for > COMMAND_TIME_MAX + CHECK_INTERVAL;
         is_late.then_some("NOAUTH no password arrived in time")
     }
 
@@ -408,12 +409,12 @@ impl Connection {
     /// Accounts for the unparsed input plus `more` bytes. Returns false if that exceeds the memory
     /// budget.
     fn try_reserve_memory(&mut self, more: usize) -> bool {
-        self.memory.try_resize_if_long(self.unread.len() + more)
+        self.memory.try_resize_if_long(self.unparsed.len() + more)
     }
 
     fn idle_timeout_error(&self, idle: Duration) -> Option<&'static str> {
         // The first tick fires immediately, so `idle` can overstate the time by one interval.
-        match self.unread.is_empty() {
+        match self.unparsed.is_empty() {
             false if idle > COMMAND_TIME_MAX + CHECK_INTERVAL => {
                 Some("ERR the rest of a command did not arrive in time")
             }
@@ -424,11 +425,11 @@ impl Connection {
         }
     }
 
-    /// Appends input to `unread`, and returns the number of bytes appended.
+    /// Appends input to `unparsed`, and returns the number of bytes appended.
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let input = &mut self.buffers.borrow_mut().input;
-        let headroom = self.memory.read_max(READ_BYTES.min(INPUT_BYTES - self.unread.len()));
-        let mut buffer = ReadBuf::new(&mut input[..headroom]);
+        let read_bytes = self.memory.read_max(READ_BYTES.min(INPUT_BYTES - self.unparsed.len()));
+        let mut buffer = ReadBuf::new(&mut input[..read_bytes]);
         if self.read_ahead.poll_read(&mut self.stream, &mut buffer, context)?.is_pending() {
             self.has_just_decided = false;
             return Poll::Pending;
@@ -439,19 +440,19 @@ impl Connection {
             self.has_first_bytes = true;
             self.session.client.reporter.check_protocol(arrived);
         }
-        self.unread.reserve_exact(arrived.len());
-        self.unread.extend_from_slice(arrived);
+        self.unparsed.reserve_exact(arrived.len());
+        self.unparsed.extend_from_slice(arrived);
         Poll::Ready(Ok(arrived.len()))
     }
 
     fn parse(&mut self, batch: &mut RequestBatch) -> ParseProgress {
-        let Self { session, service, unread, queue, .. } = self;
+        let Self { session, service, unparsed, queue, .. } = self;
         let command = &mut self.buffers.borrow_mut().command;
-        let progress = session.parse(service, unread, command, batch, queue);
-        if unread.capacity() > RETAINED_BYTES_MAX {
-            *unread = unread[progress.consumed..].to_vec();
+        let progress = session.parse(service, unparsed, command, batch, queue);
+        if unparsed.capacity() > RETAINED_BYTES_MAX {
+            *unparsed = unparsed[progress.consumed..].to_vec();
         } else {
-            unread.drain(..progress.consumed);
+            unparsed.drain(..progress.consumed);
         }
         progress
     }
@@ -509,15 +510,15 @@ mod tests {
     use tokio::io::AsyncReadExt;
     use tokio::net::{TcpListener, TcpStream};
     use tollkeeper_platform::metrics::cells::Protocol;
-    use tollkeeper_service::fuzz::{self, Kind};
+    use tollkeeper_service::fuzz::{self, ServiceKind};
 
     use super::*;
 
     /// The keys are too many to be cleared in one step.
     #[tokio::test]
     async fn commands_behind_a_large_clear_see_it_and_its_count_is_exact() {
-        let service = fuzz::service(Kind::default(), 100);
-        let serve = serve(SharedDecider::new(Protocol::Resp, &service), service);
+        let service = fuzz::service(ServiceKind::default(), 100);
+        let serve = new_handler(SharedDecider::new(Protocol::Resp, &service), service);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let stream = listener.accept().await.unwrap().0;
@@ -537,9 +538,9 @@ mod tests {
     #[tokio::test]
     async fn commands_that_were_sent_before_a_shutdown_are_answered() {
         const PINGS: usize = 5000;
-        let service = fuzz::service(Kind::default(), 100);
+        let service = fuzz::service(ServiceKind::default(), 100);
         let decider = SharedDecider::new(Protocol::Resp, &service);
-        let serve = serve(decider, service);
+        let serve = new_handler(decider, service);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (stream, _) = listener.accept().await.unwrap();

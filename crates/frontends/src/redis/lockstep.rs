@@ -37,26 +37,26 @@ impl Lockstep {
     /// Lets the other ready connections read, and returns whether there were any. If so, the caller
     /// should call [`yield_to_ready`] before it writes.
     pub(super) async fn join(&self) -> bool {
-        let own_move = self.progress.get().wrapping_add(1);
-        self.progress.set(own_move);
+        let own_progress = self.progress.get().wrapping_add(1);
+        self.progress.set(own_progress);
         yield_to_ready().await;
-        let has_company = self.progress.get() != own_move;
+        let others_ran = self.progress.get() != own_progress;
         self.progress.update(|progress| progress.wrapping_add(1));
 
-        self.misses.update(|misses| if has_company { 0 } else { misses.saturating_add(1) });
+        self.misses.update(|misses| if others_ran { 0 } else { misses.saturating_add(1) });
         if self.misses.get() >= MISSES_MAX {
             self.backoff_remaining.set(BACKOFF_READS);
         }
-        has_company
+        others_ran
     }
 }
 
 /// Moves this task to the back of the run queue. Unlike `yield_now`, this does not make the runtime
 /// poll for I/O, which would cost a system call.
 pub(super) async fn yield_to_ready() {
-    let mut has_stepped = false;
+    let mut has_yielded = false;
     poll_fn(|context| {
-        if core::mem::replace(&mut has_stepped, true) {
+        if core::mem::replace(&mut has_yielded, true) {
             return Poll::Ready(());
         }
         context.waker().wake_by_ref();

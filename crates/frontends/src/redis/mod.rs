@@ -127,7 +127,7 @@ pub const IDLE_TIME_MAX: Duration = Duration::from_secs(3600);
 /// A connection is closed if a write makes no progress for this long.
 pub const STALL_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Creates a Redis listener with `count` workers. At shutdown, open connections get `grace` to
+/// Creates a Redis listener with `workers` workers. At shutdown, open connections get `grace` to
 /// finish.
 ///
 /// # Errors
@@ -136,7 +136,7 @@ pub const STALL_TIME_MAX: Duration = Duration::from_secs(10);
 pub fn open(
     endpoints: Endpoints,
     port_access: Arc<PortAccess>,
-    count: NonZeroUsize,
+    workers: NonZeroUsize,
     grace: Duration,
     service: &Arc<Service>,
 ) -> io::Result<Listener> {
@@ -149,11 +149,11 @@ pub fn open(
             let service = Arc::clone(service);
             move |_| {
                 let decider = SharedDecider::new(Protocol::Resp, &service);
-                connection::serve(decider, Arc::clone(&service))
+                connection::new_handler(decider, Arc::clone(&service))
             }
         }),
     };
-    Listener::open(frontend, endpoints, port_access, count, grace)
+    Listener::open(frontend, endpoints, port_access, workers, grace)
 }
 
 fn encode_refusal(reason: ConnectionRefusal) -> Vec<u8> {

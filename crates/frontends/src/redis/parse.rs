@@ -104,19 +104,22 @@ impl RedisCommand {
         Ok(Some(at))
     }
 
-    /// Parses up to `left` keys of a long `DEL` as a `DEL` of their own. Returns the bytes
+    /// Parses up to `keys_remaining` keys of a long `DEL` as a `DEL` of their own. Returns the bytes
     /// consumed, or `None` if no key is complete.
     pub(super) fn parse_keys(
         &mut self,
         input: &[u8],
-        left: u64,
+        keys_remaining: u64,
     ) -> Result<Option<usize>, ProtocolError> {
         self.is_inline = true;
         b"DEL"[..].clone_into(&mut self.words);
         self.ranges.clear();
         self.ranges.push(0..self.words.len());
         let mut at = 0;
-        while self.ranges.len() < WORDS_MAX && self.ranges.len() as u64 <= left && at < PART_BYTES {
+        while self.ranges.len() < WORDS_MAX
+            && self.ranges.len() as u64 <= keys_remaining
+            && at < PART_BYTES
+        {
             let Some(key) = bulk_string(input, at)? else { break };
             at = key.end + CRLF_BYTES;
             self.ranges.push(self.words.len()..self.words.len() + key.len());

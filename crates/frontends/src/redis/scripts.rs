@@ -35,11 +35,11 @@ pub(super) fn encode_command(
     batch: &RequestBatch,
 ) -> Result<ScriptCommand, CommandError> {
     if name == "script" {
-        return encode_script(session, service, arguments, batch);
+        return encode_script_subcommand(session, service, arguments, batch);
     }
 
     let given = arguments.get(1);
-    let only_reads = name.ends_with("_ro");
+    let is_read_only = name.ends_with("_ro");
     let text = (!name.starts_with("evalsha")).then_some(given);
     let mut hash = match text {
         Some(text) => session.transaction.last_script.hash(text),
@@ -58,14 +58,14 @@ pub(super) fn encode_command(
         Some(_) => Permissions::CHECK,
         None => {
             authorize(session, service, &hash, text.is_some(), batch)?;
-            if only_reads { Permissions::PEEK } else { Permissions::CHECK }
+            if is_read_only { Permissions::PEEK } else { Permissions::CHECK }
         }
     };
 
     let text = text.filter(|_| program.is_none());
     let name = match text {
         Some(_) => name,
-        None if only_reads => "evalsha_ro",
+        None if is_read_only => "evalsha_ro",
         None => "evalsha",
     };
     let words = [name.as_bytes(), &hash].into_iter();
@@ -75,13 +75,13 @@ pub(super) fn encode_command(
 }
 
 /// Encodes a `SCRIPT` subcommand.
-fn encode_script(
+fn encode_script_subcommand(
     session: &mut Session,
     service: &Service,
     arguments: Arguments<'_>,
     batch: &RequestBatch,
 ) -> Result<ScriptCommand, CommandError> {
-    let may_answer_at_once = !session.transaction.is_open;
+    let can_reply_immediately = !session.transaction.is_open;
     let may_send =
         session.client.access(&batch.loaded().principals).has_permission(Permissions::SCRIPTS);
     let is_mode = |mode: &[u8]| matches!(&mode.to_ascii_lowercase()[..], b"sync" | b"async");
@@ -91,7 +91,7 @@ fn encode_script(
     match (&arguments.get(1).to_ascii_lowercase()[..], arguments.len()) {
         (b"load", 3) => {
             match KnownScript::from_hash(&hash) {
-                Some(_) if may_answer_at_once => {
+                Some(_) if can_reply_immediately => {
                     return Ok(ScriptCommand::Replied(Reply::Bulk(hash.to_vec())));
                 }
                 Some(_) => {}
@@ -100,7 +100,7 @@ fn encode_script(
             words.extend([b"load", &hash[..], arguments.get(2)]);
         }
         (b"exists", count @ 3..) => {
-            if may_answer_at_once
+            if can_reply_immediately
                 && arguments.iter_from(2).all(|hash| KnownScript::from_hash(hash).is_some())
             {
                 let all_exist = Reply::Array(vec![Reply::Integer(1); count - 2]);
@@ -113,7 +113,7 @@ fn encode_script(
             match may_send {
                 true => words.push(b"flush"),
                 // This client cannot have loaded any scripts, and must not remove those of others.
-                false if may_answer_at_once => return Ok(ScriptCommand::Replied(Reply::OK)),
+                false if can_reply_immediately => return Ok(ScriptCommand::Replied(Reply::OK)),
                 false => return Err(ScriptError::FlushForbidden.into()),
             }
         }

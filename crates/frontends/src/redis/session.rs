@@ -214,8 +214,12 @@ impl Session {
             return NextAction::Close;
         }
 
-        let may_be_stored = self.transaction.is_open || name.get("TOLL".len()) != Some(&b'.');
-        if is_known && may_be_stored && self.run_store_command(service, arguments, batch, queue) {
+        let may_be_store_command =
+            self.transaction.is_open || name.get("TOLL".len()) != Some(&b'.');
+        if is_known
+            && may_be_store_command
+            && self.run_store_command(service, arguments, batch, queue)
+        {
             return NextAction::Continue;
         }
 

@@ -22,7 +22,7 @@ fn required_permissions(access: KeyAccess) -> Permissions {
     Permissions::INLINE.union(match access {
         KeyAccess::None => Permissions::NONE,
         KeyAccess::Read => Permissions::PEEK,
-        KeyAccess::Write | KeyAccess::Count => Permissions::CHECK,
+        KeyAccess::Write | KeyAccess::CountRequest => Permissions::CHECK,
         KeyAccess::Delete | KeyAccess::Clear => Permissions::ADJUST,
         KeyAccess::List => Permissions::ADMIN,
     })

@@ -38,7 +38,7 @@ impl Session {
                             .reporter
                             .report(unserved_cause(problem), &String::from_utf8_lossy(text));
                     }
-                    part => decider.count_note(part, || self.client.author()),
+                    part => decider.record_response_part(part, || self.client.author()),
                 }
             }
             decider.end_batch();

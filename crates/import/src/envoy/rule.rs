@@ -11,7 +11,7 @@ use tollkeeper_policy::envoy_names::attribute_name;
 use tollkeeper_policy::{RESERVED_LIMIT_NAMES, SHADOWED_BY_LIMITS, is_name};
 
 /// The length to which a limit's name is truncated, which leaves space for a suffix.
-const NAME_BYTES: usize = 56;
+const NAME_STEM_BYTES_MAX: usize = 56;
 
 /// One entry on the path from the root to a [`Rule`].
 #[derive(Clone)]
@@ -123,14 +123,14 @@ impl Rule {
         });
 
         let mut name = attribute_name(&text, 0).into_owned();
-        name.truncate(NAME_BYTES);
+        name.truncate(NAME_STEM_BYTES_MAX);
         if RESERVED_LIMIT_NAMES.contains(&&*name) || SHADOWED_BY_LIMITS.contains(&&*name) {
             name.push('_');
         }
 
-        let free = |name: &String| !used_names.contains(name);
+        let is_unused = |name: &String| !used_names.contains(name);
         let numbered = (2..).map(|number| format!("{name}_{number}"));
-        let found = [name.clone()].into_iter().chain(numbered).find(free).unwrap_or(name);
+        let found = [name.clone()].into_iter().chain(numbered).find(is_unused).unwrap_or(name);
         debug_assert!(is_name(&found));
         found
     }
@@ -139,10 +139,10 @@ impl Rule {
 /// Returns `false` only if no text matches both `a` and `b`, each a value or a pattern. Compares
 /// just the parts before the first `*` and after the last.
 fn may_overlap(a: &str, b: &str) -> bool {
-    let front = |text| str::split(text, '*').next().unwrap_or_default();
-    let back = |text| str::rsplit(text, '*').next().unwrap_or_default();
+    let prefix = |text| str::split(text, '*').next().unwrap_or_default();
+    let suffix = |text| str::rsplit(text, '*').next().unwrap_or_default();
 
-    let fronts_agree = front(a).starts_with(front(b)) || front(b).starts_with(front(a));
-    let backs_agree = back(a).ends_with(back(b)) || back(b).ends_with(back(a));
-    fronts_agree && backs_agree
+    let prefixes_agree = prefix(a).starts_with(prefix(b)) || prefix(b).starts_with(prefix(a));
+    let suffixes_agree = suffix(a).ends_with(suffix(b)) || suffix(b).ends_with(suffix(a));
+    prefixes_agree && suffixes_agree
 }

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use tollkeeper_cluster::peer::Peers;
 use tollkeeper_cluster::{ClusterBootstrap, Member, NodeId, Refusal, WaitingState, confirm};
 use tollkeeper_disk::{InstanceIdentity, format_id};
-use tollkeeper_service::{AuditEntry, Author, InitCluster, NewCluster, NodeReason};
+use tollkeeper_service::{AuditEntry, Author, InitCluster, NewCluster, NodeError};
 
 use crate::config::ClusterConfig;
 use crate::log::log_change;
@@ -68,7 +68,7 @@ impl Bootstrapper {
             let task = tokio::spawn(async move { bootstrapper.create(by, members).await });
             Box::pin(async move {
                 let created = task.await.unwrap_or(Err(Refusal::Done.into()));
-                created.map_err(NodeReason::new)
+                created.map_err(NodeError::new)
             })
         })
     }

@@ -35,7 +35,7 @@ use tollkeeper_service::observe::activity::{
 };
 use tollkeeper_service::{
     BatchReply, ChangeReply, ClusterControl, ClusterError, ClusterFuture, ClusterStatus, Consensus,
-    EarlyStore, GatedChange, NodeReason, Peers, Promotion, ReadinessError, RequestSnapshot,
+    EarlyReplyStore, GatedChange, NodeError, Peers, Promotion, ReadinessError, RequestSnapshot,
     Service, SnapshotFailure, SnapshotReport, TakenSnapshot,
 };
 
@@ -99,7 +99,7 @@ impl Consensus for ClusterBridge {
         self.node.share_holder.prefetch(charges, pinned);
     }
 
-    fn early_store(&self) -> Option<&dyn EarlyStore> {
+    fn early_store(&self) -> Option<&dyn EarlyReplyStore> {
         Some(self.node.early_replies.as_deref()?)
     }
 
@@ -123,7 +123,7 @@ impl Consensus for ClusterBridge {
         self.node.proposal_timeout()
     }
 
-    fn wall_clock(&self) -> UtcTime {
+    fn system_clock(&self) -> UtcTime {
         self.node.proposals.wall_clock()
     }
 
@@ -171,7 +171,7 @@ enum CommandError {
     #[error(transparent)]
     Hash(#[from] TooLargeToHash),
     #[error("the log has not taken the gap that this removal leaves in the totals; try again")]
-    UncoveredRemoval,
+    RemovalGapNotRecorded,
     #[error("the node is stopping")]
     Stopping,
 }
@@ -180,7 +180,7 @@ impl ClusterBridge {
     /// Proposes an encoded change, unless a member is too old to apply it.
     fn submit_change(&self, change: Bytes) -> ChangeReply {
         if let Err(older) = self.node.check_change_supported(&change) {
-            return Box::pin(core::future::ready(Ok(Err(NodeReason::new(older)))));
+            return Box::pin(core::future::ready(Ok(Err(NodeError::new(older)))));
         }
         let answer = self.node.proposals.submit_change(change);
         let node = Arc::clone(&self.node);
@@ -189,7 +189,7 @@ impl ClusterBridge {
             if result.as_ref().is_ok_and(ChangeResult::has_changed_overrides) {
                 node.share_holder.wait_for_all_flushes().await;
             }
-            Ok(result.map_err(NodeReason::new))
+            Ok(result.map_err(NodeError::new))
         })
     }
 
@@ -233,19 +233,19 @@ impl Peers for ClusterBridge {
     }
 
     fn outdated_member(&self) -> Option<u64> {
-        self.node.find_member_by_version(|rules| {
-            rules.is_some_and(|rules| rules < CHANGE_BATCH_APPLY_VERSION)
+        self.node.find_member_by_version(|apply_version| {
+            apply_version.is_some_and(|apply_version| apply_version < CHANGE_BATCH_APPLY_VERSION)
         })
     }
 
     fn upgrade_blocker(&self, change: GatedChange) -> Option<String> {
-        let rules = match change {
+        let apply_version = match change {
             GatedChange::Batch => CHANGE_BATCH_APPLY_VERSION,
             GatedChange::Override => OVERRIDE_APPLY_VERSION,
             GatedChange::Credits | GatedChange::Increx => BILLING_APPLY_VERSION,
             GatedChange::PartialRevocation => HOLDS_APPLY_VERSION,
         };
-        self.node.require_apply_version(rules).err().map(|older| older.to_string())
+        self.node.require_apply_version(apply_version).err().map(|older| older.to_string())
     }
 
     fn write_metrics(&self, page: &mut MetricsPage) {
@@ -292,7 +292,7 @@ impl Peers for ClusterBridge {
 
     fn readiness(&self) -> Option<Result<String, ReadinessError>> {
         Some(match self.node.readiness() {
-            Err(not_ready) => Err(ReadinessError::Cluster(NodeReason::new(not_ready))),
+            Err(not_ready) => Err(ReadinessError::Cluster(NodeError::new(not_ready))),
             Ok(()) if self.host.has_policy() => Ok("in contact with a majority".to_owned()),
             Ok(()) => Err(ReadinessError::NoPolicy),
         })
@@ -311,7 +311,7 @@ impl ClusterControl for ClusterBridge {
         let work = self.runtime.spawn(async move { activate(&node, &host, policy).await });
         Box::pin(async {
             let result = work.await.unwrap_or(Err(SubmitError::UnknownOutcome))?;
-            Ok(result.map_err(NodeReason::new))
+            Ok(result.map_err(NodeError::new))
         })
     }
 
@@ -319,14 +319,14 @@ impl ClusterControl for ClusterBridge {
         let self_replace = self.self_replace;
         let identity = self.host.identity();
         let used = self.host.service.memory().stats().used;
-        self.on_cluster_thread(|running| async move {
-            running.ensure_leader()?;
-            if running.is_voter(node) {
+        self.on_cluster_thread(|cluster_node| async move {
+            cluster_node.ensure_leader()?;
+            if cluster_node.is_voter(node) {
                 return Err(CommandError::AlreadyMember(node));
             }
 
             // A replacement node may have this stable node id under another Raft node id.
-            let mut members = running.raft_status().members.into_iter();
+            let mut members = cluster_node.raft_status().members.into_iter();
             match members.find(|other| other.node != node && stable_node_id(other.node) == node) {
                 Some(other) if !other.is_voter && other.peer == peer => return Ok(other.node),
                 Some(other) => {
@@ -337,15 +337,15 @@ impl ClusterControl for ClusterBridge {
                 }
                 None => {}
             }
-            if running.was_removed(node) && self_replace && node == stable_node_id(node) {
+            if cluster_node.was_removed(node) && self_replace && node == stable_node_id(node) {
                 let member = Member { peer, clients: String::new() };
-                return Ok(running.replace_empty_node(node, member, identity).await?);
+                return Ok(cluster_node.replace_empty_node(node, member, identity).await?);
             }
-            if running.was_removed(node) {
+            if cluster_node.was_removed(node) {
                 return Err(CommandError::WasRemoved(node));
             }
 
-            match running.learner(node) {
+            match cluster_node.learner(node) {
                 // Adding the same learner again is idempotent.
                 Some(member) if member.peer == peer => {}
                 Some(member) => {
@@ -355,12 +355,15 @@ impl ClusterControl for ClusterBridge {
                     let member = invite::validate_member(node, &peer)?;
                     let joins = async {
                         let invited = [(node, member.clone())].into();
-                        invite_all(&running.peers, &invited, identity).await?;
-                        ensure_memory(&running.peers, node, used).await?;
-                        running.add_learner(node, member.clone()).await.map_err(CommandError::from)
+                        invite_all(&cluster_node.peers, &invited, identity).await?;
+                        ensure_memory(&cluster_node.peers, node, used).await?;
+                        cluster_node
+                            .add_learner(node, member.clone())
+                            .await
+                            .map_err(CommandError::from)
                     };
-                    running.while_joining(node, joins).await?;
-                    confirm(&running.peers, &[node]).await;
+                    cluster_node.while_joining(node, joins).await?;
+                    confirm(&cluster_node.peers, &[node]).await;
                 }
             }
             Ok(node)
@@ -368,8 +371,8 @@ impl ClusterControl for ClusterBridge {
     }
 
     fn promote(&self, node: u64) -> ClusterFuture<Promotion> {
-        self.on_cluster_thread(|running| async move {
-            Ok(match running.promote(node).await? {
+        self.on_cluster_thread(|cluster_node| async move {
+            Ok(match cluster_node.promote(node).await? {
                 CatchUpStatus::Voter => Promotion::Votes,
                 CatchUpStatus::Learner { lag } => {
                     Promotion::Learns { lag, lag_max: CAUGHT_UP_ENTRIES }
@@ -380,36 +383,36 @@ impl ClusterControl for ClusterBridge {
 
     fn remove(&self, node: u64) -> ClusterFuture<()> {
         let service = Arc::clone(&self.service);
-        self.on_cluster_thread(|running| async move {
-            let has_other_voter = running.raft.voter_ids().any(|voter| voter != node);
-            if has_other_voter && running.ensure_leader().is_ok() {
+        self.on_cluster_thread(|cluster_node| async move {
+            let has_other_voter = cluster_node.raft.voter_ids().any(|voter| voter != node);
+            if has_other_voter && cluster_node.ensure_leader().is_ok() {
                 if !service.absence_detector().record_removal_gap(node).await {
-                    return Err(CommandError::UncoveredRemoval);
+                    return Err(CommandError::RemovalGapNotRecorded);
                 }
                 if !service.member_sync().request_leave(node).await {
                     logging::warn!(node, "the node has not settled, so its removal leaves a gap");
                 }
             }
-            Ok(running.remove(node).await?)
+            Ok(cluster_node.remove(node).await?)
         })
     }
 
     fn transfer(&self, to: Option<u64>) -> ClusterFuture<u64> {
-        self.on_cluster_thread(|running| async move { Ok(running.transfer(to).await?) })
+        self.on_cluster_thread(|cluster_node| async move { Ok(cluster_node.transfer(to).await?) })
     }
 
     fn snapshot(&self) -> ClusterFuture<()> {
-        self.on_cluster_thread(|running| async move { Ok(running.compact().await?) })
+        self.on_cluster_thread(|cluster_node| async move { Ok(cluster_node.compact().await?) })
     }
 
     fn repair_clock(&self) -> ClusterFuture<()> {
-        self.on_cluster_thread(|running| async move { Ok(running.repair_clock().await?) })
+        self.on_cluster_thread(|cluster_node| async move { Ok(cluster_node.repair_clock().await?) })
     }
 
     fn request_hash(&self) -> ClusterFuture<()> {
-        self.on_cluster_thread(|running| async move {
-            running.ensure_leader()?;
-            Ok(running.request_hash()?)
+        self.on_cluster_thread(|cluster_node| async move {
+            cluster_node.ensure_leader()?;
+            Ok(cluster_node.request_checksum()?)
         })
     }
 }
@@ -436,10 +439,10 @@ async fn take_snapshot(
     storage: SharedStorage,
 ) -> Result<TakenSnapshot, SnapshotFailure> {
     let began = SystemClock::raw();
-    let LocalSnapshot { number, totals: limit_counts, .. } = node
+    let LocalSnapshot { number, counts: limit_counts, .. } = node
         .snapshot_now()
         .await
-        .map_err(|error| SnapshotFailure::NotWritten(NodeReason::new(error)))?;
+        .map_err(|error| SnapshotFailure::NotWritten(NodeError::new(error)))?;
     let seconds = SystemClock::raw().saturating_sub(began) as f64 / 1e9;
 
     // Another snapshot may hold the lock for as long as it is being written.
@@ -448,10 +451,10 @@ async fn take_snapshot(
         (storage.snapshot_path(number), storage.read_unverified(number))
     });
     let (file, bytes) =
-        read.await.map_err(|error| SnapshotFailure::NotWritten(NodeReason::new(error)))?;
+        read.await.map_err(|error| SnapshotFailure::NotWritten(NodeError::new(error)))?;
     let bytes = bytes.map_err(|error| SnapshotFailure::Unreadable {
         file: file.clone(),
-        reason: NodeReason::new(error),
+        reason: NodeError::new(error),
     })?;
 
     let counters = limit_counts.counters();

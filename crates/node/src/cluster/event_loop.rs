@@ -44,14 +44,14 @@ impl<W: Fn() -> Option<C> + Sync, C: FnOnce()> EventLoop<W> {
     ) -> io::Result<Self> {
         let write_due = Arc::new(Notify::new());
         let due = Arc::clone(&write_due);
-        let before_pause = move || {
+        let before_park = move || {
             if has_write() {
                 due.notify_one();
             }
         };
 
         let runtime =
-            Builder::new_current_thread().enable_all().on_thread_park(before_pause).build()?;
+            Builder::new_current_thread().enable_all().on_thread_park(before_park).build()?;
         Ok(Self {
             runtime,
             write_due,
@@ -75,15 +75,15 @@ impl<W: Fn() -> Option<C> + Sync, C: FnOnce()> EventLoop<W> {
             let standby = standby.spawn_scoped(scope, || self.run_standby(&has_ended))?;
 
             let mut work = pin!(work);
-            let mut call_back = None::<C>;
-            while self.run_until_write_is_due(work.as_mut(), call_back.take()) {
+            let mut callback = None::<C>;
+            while self.run_until_write_is_due(work.as_mut(), callback.take()) {
                 // `SeqCst` pairs with the store and the load before `park` in `run_standby`: either
                 // this thread sees the flag, or the standby thread sees the new sequence number.
                 self.write_sequence.fetch_add(1, Ordering::SeqCst);
                 if self.is_standby_parked.swap(false, Ordering::SeqCst) {
                     standby.thread().unpark();
                 }
-                call_back = (self.write)();
+                callback = (self.write)();
                 self.write_sequence.fetch_add(1, Ordering::SeqCst);
                 self.write_finished.notify_one();
             }
@@ -101,11 +101,11 @@ impl<W: Fn() -> Option<C> + Sync, C: FnOnce()> EventLoop<W> {
     fn run_until_write_is_due(
         &self,
         work: Pin<&mut impl Future<Output = ()>>,
-        call_back: Option<C>,
+        callback: Option<C>,
     ) -> bool {
         self.runtime.block_on(async {
-            if let Some(call_back) = call_back {
-                call_back();
+            if let Some(callback) = callback {
+                callback();
             }
             tokio::select! {
                 biased;

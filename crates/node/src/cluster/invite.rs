@@ -20,7 +20,7 @@ pub(super) const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Debug, thiserror::Error)]
 pub(super) enum InviteError {
     #[error("name the node by its --node-id, which is {0}")]
-    InvalidStableNodeId(NodeId),
+    NotStableNodeId(NodeId),
     #[error("the address of node {node} must be HOST:PORT, but is {address:?}")]
     Address { node: NodeId, address: String },
     #[error(
@@ -41,7 +41,7 @@ pub(super) enum InviteError {
 /// Checks that `node` is a stable node id and that `address` has the form `HOST:PORT`.
 pub(super) fn validate_member(node: NodeId, address: &str) -> Result<Member, InviteError> {
     if node != stable_node_id(node) {
-        return Err(InviteError::InvalidStableNodeId(stable_node_id(node)));
+        return Err(InviteError::NotStableNodeId(stable_node_id(node)));
     }
     let has_port = address
         .rsplit_once(':')

@@ -125,11 +125,14 @@ fn new_identity() -> Result<InstanceIdentity, StartError> {
 /// Opens a reduced admin port, which serves probes and `cluster init`.
 fn open_admin(setup: &Setup<'_>, bootstrapper: Bootstrapper) -> Result<Listener, StartError> {
     let config = setup.config;
-    let init_by = bootstrapper.cluster.init_by.clone().filter(|_| !config.is_trusted("admin"));
+    let init_certificate_name =
+        bootstrapper.cluster.init_certificate_name.clone().filter(|_| !config.is_trusted("admin"));
     let port = JoiningPort {
         stable_node_id: bootstrapper.cluster.node_id,
         problem: Arc::clone(&bootstrapper.state.problem),
-        principals: Arc::new(init_by.as_deref().map(principals_for).unwrap_or_default()),
+        principals: Arc::new(
+            init_certificate_name.as_deref().map(principals_for).unwrap_or_default(),
+        ),
         hosts: allowed_hosts(config)?,
         initialize: bootstrapper.into_command(),
     };
@@ -188,7 +191,9 @@ fn log_waiting(setup: &Setup<'_>, cluster: &ClusterConfig, data: &Path) {
     );
 
     let takes_certificates = !config.is_trusted("admin") && config.settings.tls.is_some();
-    if takes_certificates && cluster.init_by.is_none() && config.settings.admin_token_file.is_none()
+    if takes_certificates
+        && cluster.init_certificate_name.is_none()
+        && config.settings.admin_token_file.is_none()
     {
         logging::warn!(
             "any certificate of the CA may create a cluster on this node, and become its admin: name \

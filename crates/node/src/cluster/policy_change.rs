@@ -138,15 +138,16 @@ pub(super) async fn propose_first_policy(
                 let compile = move || sources.compile(&seed).map_or(1, |policy| policy.language());
                 language = tokio::task::spawn_blocking(compile).await.unwrap_or(1);
             }
-            let known = || node.require_apply_version(apply_version_for_language(language));
-            if let Err(older) = known() {
+            let check_language_supported =
+                || node.require_apply_version(apply_version_for_language(language));
+            if let Err(older) = check_language_supported() {
                 let why = older.to_string();
                 if logged_reason.as_ref() != Some(&why) {
                     logging::warn!(target: LOG_TARGET, why, "the first policy waits for another node");
                 }
                 logged_reason = Some(why);
             } else if let Ok(Err(refusal)) = activate(&node, &host, policy.clone()).await
-                && known().is_ok()
+                && check_language_supported().is_ok()
             {
                 logging::error!(
                     target: LOG_TARGET,

@@ -165,15 +165,15 @@ fn prepare_without_policy(
     snapshot: &VerifiedSnapshot,
 ) -> Result<NewInstance, StartError> {
     let old = snapshot.outline().header;
-    let today = clock::wall_now();
-    let identity = InstanceIdentity { id: random_bytes()?, seed: old.seed, created_at: today };
+    let wall_now = clock::wall_now();
+    let identity = InstanceIdentity { id: random_bytes()?, seed: old.seed, created_at: wall_now };
     let mut data_directory = DataDirectory::open(&data.join(STAGING_DIRECTORY), identity)?;
 
     let header = SnapshotHeader {
         instance: identity.id,
         number: data_directory.next_number(),
-        next_permit: unused_serial(old.next_permit, today),
-        sessions_opened: unused_serial(old.sessions_opened, today),
+        next_permit: unused_serial(old.next_permit, wall_now),
+        sessions_opened: unused_serial(old.sessions_opened, wall_now),
         applied: Default::default(),
         ..old
     };
@@ -309,15 +309,15 @@ fn prepare(
     let LoadedState { host, now, wall } = state;
     let directory = data.join(STAGING_DIRECTORY);
     remove_staging(data).map_err(system_error("the folder `unfinished`"))?;
-    let today = clock::wall_now();
+    let wall_now = clock::wall_now();
     let seed = host.identity().seed;
-    let identity = InstanceIdentity { id: random_bytes()?, seed, created_at: today };
+    let identity = InstanceIdentity { id: random_bytes()?, seed, created_at: wall_now };
     let mut data_directory = DataDirectory::open(&directory, identity)?;
 
     // The old cluster's windows may have run ahead of wall time. The new instance has no window
     // offset, so choose the time between the two that is closest to this machine's clock.
     let old = *now;
-    let now = Now::new(now.time, today.clamp(now.utc, now.aligned()));
+    let now = Now::new(now.time, wall_now.clamp(now.utc, now.aligned()));
     if old.window_offset != WindowOffset::NONE
         && let Some(table) = host.state().table_for_clock(old, now.utc)
     {
@@ -325,7 +325,7 @@ fn prepare(
     }
     host.state().totals().disable_legacy_rules();
     host.state().write_off_share_holders(now);
-    host.state().totals().record_restore(today);
+    host.state().totals().record_restore(wall_now);
 
     let mut point = SnapshotPoint::standalone(now, *wall, 0);
     if let RestoreTarget::Cluster { node, peer, .. } = restore_target {
@@ -333,8 +333,8 @@ fn prepare(
     }
     let mut snapshot = capture(&**host, || (point, ())).map_err(system_error("snapshot"))?;
     let saved = &mut snapshot.state.saved;
-    saved.next_permit = unused_serial(saved.next_permit, today);
-    saved.sessions_opened = unused_serial(saved.sessions_opened, today);
+    saved.next_permit = unused_serial(saved.next_permit, wall_now);
+    saved.sessions_opened = unused_serial(saved.sessions_opened, wall_now);
 
     let written = data_directory.write(snapshot, &mut || {});
     let written = written.map_err(|error| io::Error::other(error.to_string()));

@@ -49,14 +49,14 @@ pub(super) enum Retirement {
 }
 
 pub(super) async fn wait_for_retirement(node: Arc<ClusterNode>) -> Retirement {
-    let is_forgotten = async {
+    let never_synced = async {
         sleep(FIRST_ENTRY_TIME_MAX).await;
         let status = node.raft_status();
         status.node != stable_node_id(status.node) && status.members.is_empty()
     };
     tokio::select! {
         by = node.wait_removed() => Retirement::Removed { by },
-        true = is_forgotten => Retirement::NeverSynced,
+        true = never_synced => Retirement::NeverSynced,
     }
 }
 

@@ -26,15 +26,15 @@ const FINAL_FLUSH_TIME_MAX: Duration = Duration::from_millis(2500);
 /// complete.
 const STOP_TIME_MAX: Duration = Duration::from_millis(300);
 
-/// The deadline for all of `leave`, whose last step is a snapshot. The process must exit within 4
+/// The deadline for all of `prepare_shutdown`, whose last step is a snapshot. The process must exit within 4
 /// seconds of the signal.
-const SNAPSHOT_TIME_MAX: Duration = Duration::from_millis(3300);
+const SHUTDOWN_PREPARATION_TIME_MAX: Duration = Duration::from_millis(3300);
 
 /// A stopping node skips its snapshot if there is less log than this to replay, because replay is
 /// then faster.
 const REPLAY_BYTES_MIN: u64 = 1 << 20;
 
-const POLICY_INTERVAL: Duration = Duration::from_millis(10);
+const POLICY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A handle to the cluster thread. Dropping the handle stops the thread.
 pub(crate) struct ClusterThread {
@@ -86,7 +86,7 @@ impl ClusterThread {
     /// Waits until the node has applied a policy.
     pub(crate) async fn wait_for_policy(&self) {
         while self.host.policy_version() == 0 {
-            tokio::time::sleep(POLICY_INTERVAL).await;
+            tokio::time::sleep(POLICY_POLL_INTERVAL).await;
         }
     }
 
@@ -121,7 +121,7 @@ impl ClusterThread {
 
     /// Prepares for shutdown: stops early replies, releases quota shares, transfers leadership and
     /// takes a snapshot, as far as time allows. The node remains a member.
-    pub(crate) async fn leave(&self) {
+    pub(crate) async fn prepare_shutdown(&self) {
         let node = Arc::clone(&self.node);
         let leave = async {
             tokio::join!(self.stop_early_replies(), self.release_shares());
@@ -131,7 +131,7 @@ impl ClusterThread {
                 let _ = self.runtime.spawn(snapshot).await;
             }
         };
-        if tokio::time::timeout(SNAPSHOT_TIME_MAX, leave).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_PREPARATION_TIME_MAX, leave).await.is_err() {
             logging::info!("no time for a last snapshot: the next start replays the log instead");
         }
     }

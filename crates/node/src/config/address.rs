@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, de};
 
 /// A TCP address, a Unix socket, or both, written as `IP:PORT,unix:/PATH`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PortAddress {
+pub struct ListenAddress {
     pub tcp: Option<SocketAddr>,
     pub socket: Option<PathBuf>,
 }
@@ -32,31 +32,31 @@ pub enum AddressError {
     OnlyTcp,
 }
 
-impl PortAddress {
+impl ListenAddress {
     /// Returns whether only this machine can connect.
     pub fn is_local(&self) -> bool {
         self.tcp.is_none_or(|address| address.ip().is_loopback())
     }
 }
 
-impl From<SocketAddr> for PortAddress {
+impl From<SocketAddr> for ListenAddress {
     fn from(address: SocketAddr) -> Self {
         Self { tcp: Some(address), socket: None }
     }
 }
 
-impl FromStr for PortAddress {
+impl FromStr for ListenAddress {
     type Err = AddressError;
 
     fn from_str(text: &str) -> Result<Self, AddressError> {
         let mut address = Self { tcp: None, socket: None };
         for part in text.split(',').map(str::trim) {
-            let is_second_of_its_kind = if looks_like_socket(part) {
+            let is_duplicate = if looks_like_socket(part) {
                 address.socket.replace(parse_socket_path(part)?).is_some()
             } else {
                 address.tcp.replace(parse_tcp_address(part)?).is_some()
             };
-            if is_second_of_its_kind {
+            if is_duplicate {
                 return Err(AddressError::TooMany(part.to_owned()));
             }
         }
@@ -64,7 +64,7 @@ impl FromStr for PortAddress {
     }
 }
 
-impl<'de> Deserialize<'de> for PortAddress {
+impl<'de> Deserialize<'de> for ListenAddress {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
     }
@@ -72,7 +72,7 @@ impl<'de> Deserialize<'de> for PortAddress {
 
 /// Formats as `127.0.0.1:6379 and unix:/run/resp.sock`. Scripts extract the TCP address from the
 /// line that a ready server prints, so no comma may be adjacent to the address.
-impl fmt::Display for PortAddress {
+impl fmt::Display for ListenAddress {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let tcp = self.tcp.iter().map(SocketAddr::to_string);
         let socket = self.socket.iter().map(|path| format!("unix:{}", path.display()));

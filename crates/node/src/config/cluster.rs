@@ -31,7 +31,7 @@ pub struct ClusterConfig {
     /// Whether an empty or damaged node rejoins automatically, under a new Raft node id.
     pub self_replace: bool,
     /// The name of the certificate that may run `cluster init`.
-    pub init_by: Option<String>,
+    pub init_certificate_name: Option<String>,
 }
 
 /// When an unresponsive node's quota shares are forfeited and count as spent.
@@ -164,7 +164,7 @@ impl ClusterConfig {
             write_off,
             early_replies,
             self_replace: settings.self_replace,
-            init_by: settings.init_by.clone().map(parse::init_by).transpose()?,
+            init_certificate_name: settings.init_by.clone().map(parse::init_by).transpose()?,
         }))
     }
 }

@@ -22,7 +22,7 @@ use tollkeeper_engine::session::IdempotencyTtls;
 
 use defaults::CONNECTIONS_MAX_HIGHEST;
 
-pub use address::{AddressError, PortAddress, parse_tcp_address};
+pub use address::{AddressError, ListenAddress, parse_tcp_address};
 pub use cluster::{ClusterConfig, Fsync, PeerTls, WriteOffMode};
 pub use defaults::{
     ADMIN, CLUSTER_NAME_BYTES_MAX, CONNECTIONS_MAX, DRAIN_GRACE, ELECTION_TIMEOUT,

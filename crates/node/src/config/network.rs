@@ -6,7 +6,7 @@
 use std::net::Ipv4Addr;
 
 use super::defaults::PORT_NAMES;
-use super::{Config, ConfigError, PortAddress};
+use super::{Config, ConfigError, ListenAddress};
 
 /// A port for clients or operators, as opposed to peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub struct ClientPort {
     pub name: &'static str,
     /// The setting that holds the address.
     pub setting: &'static str,
-    pub address: PortAddress,
+    pub address: ListenAddress,
 }
 
 impl Config {

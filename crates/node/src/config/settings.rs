@@ -28,7 +28,7 @@ use clap::ValueEnum;
 use serde::Deserialize;
 use toml::de::{DeTable, Deserializer};
 
-use super::address::{PortAddress, deserialize_tcp_address, parse_tcp_address};
+use super::address::{ListenAddress, deserialize_tcp_address, parse_tcp_address};
 use super::defaults::{ADMIN, CONNECTIONS_MAX, HISTORY_DAYS, KEYS_MAX, LISTEN, PEER_LISTEN};
 use super::error::ConfigError;
 use super::legacy::IGNORED_KEYS;
@@ -50,7 +50,7 @@ settings! {
     /// Listen here for the binary protocol. Like --resp, --http and --rls, it takes IP:PORT, a Unix
     /// socket as unix:/PATH, or both with a comma between them [default: 127.0.0.1:7440]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_LISTEN")]
-    pub listen: Option<PortAddress> = LISTEN.into(),
+    pub listen: Option<ListenAddress> = LISTEN.into(),
 
     /// Listen here for operators: the console, metrics, health checks and the JSON admin API
     /// [default: 127.0.0.1:7442]
@@ -60,7 +60,7 @@ settings! {
 
     /// Listen here for Redis clients (limiters, CL.THROTTLE, TOLL.CHECK) [default: off]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_RESP")]
-    pub resp: Option<PortAddress>,
+    pub resp: Option<ListenAddress>,
 
     /// File with the password that Redis clients must send [default: no password]
     #[arg(long, value_name = "FILE", env = "TOLLKEEPER_RESP_PASSWORD_FILE")]
@@ -83,7 +83,7 @@ settings! {
 
     /// Listen here for checks over HTTP: JSON, and forward-auth for proxies [default: off]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_HTTP")]
-    pub http: Option<PortAddress>,
+    pub http: Option<ListenAddress>,
 
     /// Proxies that may call /v1/authorize, /v1/report and /v1/rate-limit, as addresses or networks:
     /// 10.0.0.0/8,::1. Those on a Unix socket always may [default: none]
@@ -125,7 +125,7 @@ settings! {
     /// Listen here for Envoy's rate limit service v3 (gRPC), usually on port 8081
     /// [default: off]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_RLS")]
-    pub rls: Option<PortAddress>,
+    pub rls: Option<ListenAddress>,
 
     /// Permissions of Unix sockets, in octal. Whoever may write to one needs no TLS or certificate
     /// [default: 660]

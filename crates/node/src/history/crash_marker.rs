@@ -36,10 +36,10 @@ pub(crate) fn record_start(data: &Path, service: &Service) {
 /// Records a gap for the usage that a crash may have lost. If no snapshot contains totals, the gap
 /// goes back to `started_at`, in Unix seconds.
 fn record_crash_gap(core: &Core, started_at: u32) {
-    let limit_counts = core.state().totals();
+    let totals = core.state().totals();
     let now = core.now();
-    limit_counts.record_crash(now.calendar());
-    if limit_counts.head().last_applied_second > 0 {
+    totals.record_crash(now.calendar());
+    if totals.head().last_applied_second > 0 {
         return;
     }
 
@@ -48,7 +48,7 @@ fn record_crash_gap(core: &Core, started_at: u32) {
     // `LimitId::INLINE` stands in for limits that have since been removed from the policy.
     let loaded = core.loaded();
     for limit in loaded.policy.limits().iter().map(|limit| limit.id).chain([LimitId::INLINE]) {
-        limit_counts.record_gap(GapScope::all(limit), gap, now, &GrowthBudget::NONE);
+        totals.record_gap(GapScope::all(limit), gap, now, &GrowthBudget::NONE);
     }
 }
 

@@ -58,7 +58,7 @@ const FILE_PERCENT: u64 = 65;
 const DENIAL_SPAN_BYTES: usize = 64;
 
 /// The maximum number of rows to scan for one page.
-const READ_MAX: usize = 100_000;
+const ROWS_SCANNED_MAX: usize = 100_000;
 const PAGE_BYTES_MAX: usize = 192 << 10;
 
 /// The maximum number of sums in a response. The largest sums are kept.
@@ -75,7 +75,7 @@ pub(super) enum StoreError {
 
 impl StoreError {
     /// Returns whether the database is corrupt, so that retrying cannot help.
-    pub(super) fn is_damage(&self) -> bool {
+    pub(super) fn is_corruption(&self) -> bool {
         use ErrorCode::{ConstraintViolation, DatabaseCorrupt, NotADatabase, Unknown};
         let Self::Database(error) = self else { return false };
         // An error without a code means a value of the wrong type, and `Unknown` means a wrong
@@ -374,7 +374,7 @@ impl HistoryStore {
             if row.get::<_, u32>(0)? > last_hour {
                 break;
             }
-            let is_page_full = read == READ_MAX
+            let is_page_full = read == ROWS_SCANNED_MAX
                 || bytes > PAGE_BYTES_MAX
                 || page.denial_spans.len() >= *max_spans as usize;
             if is_page_full {

@@ -86,8 +86,8 @@ pub(crate) fn encode_saved_state(
 fn put_ids(out: &mut Vec<u8>, id_registry: &IdRegistry) {
     let all = id_registry.assignments();
     out.put_u32_le(all.len() as u32);
-    for numbered in all {
-        match numbered {
+    for assignment in all {
+        match assignment {
             IdAssignment::Epoch(limit_id_epoch) => {
                 out.put_u8(EPOCH);
                 out.put_u32_le(limit_id_epoch.0);
@@ -131,7 +131,7 @@ fn read_ids(bytes: &mut &[u8]) -> Option<IdRegistry> {
     let mut all = Vec::new();
     for _ in 0..count {
         let name = |bytes: &mut &[u8]| read_text(bytes).map(String::into_boxed_str);
-        let numbered = match bytes.try_get_u8().ok()? {
+        let assignment = match bytes.try_get_u8().ok()? {
             tag @ (LIMIT | LIMIT_WITH_EPOCHS) => {
                 let names = [name(bytes)?, name(bytes)?, name(bytes)?];
                 let kind = Kind::from_code(bytes.try_get_u8().ok()?)?;
@@ -153,7 +153,7 @@ fn read_ids(bytes: &mut &[u8]) -> Option<IdRegistry> {
             EPOCH => IdAssignment::Epoch(LimitIdEpoch(bytes.try_get_u32_le().ok()?)),
             _ => return None,
         };
-        all.push(numbered);
+        all.push(assignment);
     }
     Some(IdRegistry::from_assignments(all))
 }

@@ -73,7 +73,7 @@ impl Outbox {
     /// Returns how many messages to accept from a source that can hold them, as the service does
     /// for low balances. That many evict nothing, and fill at most half of the outbox with untried
     /// messages.
-    pub(super) fn backlog_capacity(&self) -> usize {
+    pub(super) fn spare_capacity(&self) -> usize {
         let untried = self.queues[0].len();
         (EVENTS_MAX / 2).saturating_sub(untried).min(EVENTS_MAX.saturating_sub(self.len()))
     }
@@ -130,17 +130,17 @@ impl Outbox {
         Some((id, message))
     }
 
-    /// Ends the attempt with the id `number`. Queues its message for a retry if `stays` returns
+    /// Ends the attempt with the id `attempt_id`. Queues its message for a retry if `should_retry` returns
     /// true, and otherwise removes and returns the message.
     pub(super) fn finish_attempt(
         &mut self,
-        number: u64,
+        attempt_id: u64,
         now: u64,
-        stays: impl FnOnce(&Message) -> bool,
+        should_retry: impl FnOnce(&Message) -> bool,
     ) -> Option<Message> {
-        let index = self.attempts.iter().position(|attempt| attempt.id == number)?;
+        let index = self.attempts.iter().position(|attempt| attempt.id == attempt_id)?;
         let Attempt { message, failures, .. } = self.attempts.remove(index);
-        if !stays(&message) {
+        if !should_retry(&message) {
             return Some(message);
         }
 
@@ -185,17 +185,20 @@ mod tests {
         /// Runs for this many milliseconds, or until `GOOD` is delivered. Returns whether it was.
         fn run(&mut self, millis: u64) -> bool {
             (0..millis).any(|_| {
-                if let Some((number, Message { id, .. })) = self.outbox.begin_attempt(self.now) {
+                if let Some((attempt_id, Message { id, .. })) = self.outbox.begin_attempt(self.now)
+                {
                     let takes = if id == GOOD { MS } else { self.failure_nanos };
-                    self.running.push((self.now + takes, number));
+                    self.running.push((self.now + takes, attempt_id));
                     self.sent.push((self.now / MS, id));
                 }
                 self.now += MS;
                 assert!(self.running.len() < ATTEMPTS_MAX && self.outbox.len() <= EVENTS_MAX);
                 let ended = self.running.extract_if(.., |(ends_at, _)| *ends_at <= self.now);
-                let stays = |message: &Message| message.id != GOOD || self.is_down;
+                let should_retry = |message: &Message| message.id != GOOD || self.is_down;
                 ended
-                    .filter_map(|(_, number)| self.outbox.finish_attempt(number, self.now, stays))
+                    .filter_map(|(_, attempt_id)| {
+                        self.outbox.finish_attempt(attempt_id, self.now, should_retry)
+                    })
                     .count()
                     > 0
             })

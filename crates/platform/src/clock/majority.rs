@@ -12,7 +12,7 @@
 //! - If it is more than a minute ahead, it is set back. Windows cannot follow, or they would grant
 //!   their quotas again, so they keep an [offset](tollkeeper_engine::time::WindowOffset).
 //!
-//! This module does no I/O. Times are nanoseconds since the Unix epoch, except for `raw`, which is
+//! This module does no I/O. Times are nanoseconds since the Unix epoch, except for `received_at_raw`, which is
 //! a reading of this node's raw clock.
 
 use tollkeeper_engine::time::{Now, SECOND};
@@ -43,7 +43,7 @@ pub struct ClockReport {
     /// voter has restarted and may have missed some time.
     pub extrapolated: Option<u64>,
     /// When this node received the report, on its raw clock.
-    pub raw: u64,
+    pub received_at_raw: u64,
 }
 
 /// The adjustment that the leader should make to wall time.
@@ -56,7 +56,7 @@ pub struct ClockCorrection {
     /// How far windows run ahead of wall time, or 0 if they need no offset.
     pub window_offset_seconds: u32,
     /// Whether the median range is narrower than a minute.
-    pub is_certain: bool,
+    pub clocks_agree: bool,
 }
 
 /// An estimate of UTC from the voters' latest clock reports.
@@ -74,7 +74,7 @@ pub struct MajorityClock {
 ///
 /// With three voters, reports of 10:00 and 10:05 give the range 10:00 to 10:05. If the third then
 /// reports 12:00, both bounds are 10:05.
-struct ClockAgreement {
+struct MedianRange {
     /// A majority of clocks read at least this.
     earliest: u64,
     /// A majority of clocks read at most this.
@@ -83,7 +83,7 @@ struct ClockAgreement {
     extrapolated: Option<u64>,
 }
 
-impl ClockAgreement {
+impl MedianRange {
     /// Returns where to step forward to, if the window time `local_nanos` is too far behind to
     /// slew.
     ///
@@ -135,28 +135,28 @@ impl MajorityClock {
     pub fn correction(&self, now: Now, raw: u64) -> Option<ClockCorrection> {
         let agreed = self.agreement(raw)?;
         let local_nanos = now.aligned().as_nanos();
-        let is_believed = !agreed.is_suspect(now)
+        let is_confirmed = !agreed.is_suspect(now)
             || self.suspect_since.is_some_and(|since| raw.saturating_sub(since) >= NTP_GRACE_NANOS);
 
         let target = now.utc.as_nanos().clamp(agreed.earliest, agreed.latest);
         let window_offset_seconds = match local_nanos.saturating_sub(target) {
-            _ if !is_believed => now.window_offset.seconds,
+            _ if !is_confirmed => now.window_offset.seconds,
             ..=WINDOW_OFFSET_NANOS_MIN => 0,
             // Each change of offset costs a log entry, so ignore jitter in the reports.
             _ if now.utc.as_nanos().abs_diff(target) < SECOND => now.window_offset.seconds,
             ahead => u32::try_from(ahead.saturating_add(SECOND / 2) / SECOND).unwrap_or(u32::MAX),
         };
 
-        let step_to = agreed.catch_up_target(local_nanos).filter(|_| is_believed);
-        let is_certain = agreed.latest - agreed.earliest < WINDOW_OFFSET_NANOS_MIN;
-        Some(ClockCorrection { step_to, target, window_offset_seconds, is_certain })
+        let step_to = agreed.catch_up_target(local_nanos).filter(|_| is_confirmed);
+        let clocks_agree = agreed.latest - agreed.earliest < WINDOW_OFFSET_NANOS_MIN;
+        Some(ClockCorrection { step_to, target, window_offset_seconds, clocks_agree })
     }
 
-    fn agreement(&self, raw: u64) -> Option<ClockAgreement> {
+    fn agreement(&self, raw: u64) -> Option<MedianRange> {
         let mut clocks = Vec::new();
         let mut extrapolated = None;
         for report in &self.reports {
-            let age = raw.saturating_sub(report.raw);
+            let age = raw.saturating_sub(report.received_at_raw);
             if age <= REPORT_AGE_NANOS_MAX {
                 clocks.push(report.system.saturating_add(age));
                 extrapolated =
@@ -167,7 +167,7 @@ impl MajorityClock {
         clocks.sort_unstable();
         let latest = *clocks.get(self.voters / 2)?;
         let earliest = clocks[clocks.len() - 1 - self.voters / 2].min(latest);
-        Some(ClockAgreement { earliest, latest, extrapolated })
+        Some(MedianRange { earliest, latest, extrapolated })
     }
 }
 
@@ -186,8 +186,12 @@ mod tests {
         Now::new(Timestamp::from_nanos(1), UtcTime::from_nanos(utc))
     }
 
-    fn reports(clocks: &[u64], extrapolated: Option<u64>, raw: u64) -> Vec<ClockReport> {
-        clocks.iter().map(|&system| ClockReport { system, extrapolated, raw }).collect()
+    fn reports(
+        clocks: &[u64],
+        extrapolated: Option<u64>,
+        received_at_raw: u64,
+    ) -> Vec<ClockReport> {
+        clocks.iter().map(|&system| ClockReport { system, extrapolated, received_at_raw }).collect()
     }
 
     /// Simulates a restart of all three nodes, whose log ends at noon. Their clocks read `system`

@@ -42,7 +42,7 @@ mod system {
 }
 
 /// A pair of clock reads that takes longer than this was probably interrupted, and is retried.
-const READING_NANOS_MAX: u64 = 10_000;
+const READ_SKEW_NANOS_MAX: u64 = 10_000;
 /// The last attempt is accepted however long it takes.
 const READING_ATTEMPTS_MAX: usize = 4;
 
@@ -72,13 +72,13 @@ impl SystemClock {
 
     /// Returns the time since boot, including suspends.
     #[inline]
-    pub fn since_boot() -> u64 {
+    pub fn since_boot_nanos() -> u64 {
         nanos(BOOTTIME)
     }
 
     /// Returns how long the machine has been suspended since boot.
     pub fn suspended_nanos() -> u64 {
-        Self::since_boot().saturating_sub(nanos(AWAKE))
+        Self::since_boot_nanos().saturating_sub(nanos(AWAKE))
     }
 
     /// Reads the raw clock and then the system clock.
@@ -98,7 +98,7 @@ fn read_consistent(mut nanos: impl FnMut(ClockId) -> u64) -> ClockReading {
     for _ in 1..READING_ATTEMPTS_MAX {
         let wall = nanos(WALL);
         let after = nanos(RAW);
-        if after.saturating_sub(raw) <= READING_NANOS_MAX {
+        if after.saturating_sub(raw) <= READ_SKEW_NANOS_MAX {
             return ClockReading { raw, wall };
         }
         raw = after;
@@ -124,7 +124,7 @@ mod tests {
         for pauses in (0..256_u32).filter(|pauses| pauses.count_ones() < 4) {
             let (mut left, mut now) = (pauses, 0);
             let reading = read_consistent(|clock| {
-                now += u64::from(left & 1) * (READING_NANOS_MAX + 1);
+                now += u64::from(left & 1) * (READ_SKEW_NANOS_MAX + 1);
                 left >>= 1;
                 now + if clock == WALL { BOOTED } else { 0 }
             });

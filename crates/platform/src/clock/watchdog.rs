@@ -29,7 +29,7 @@ struct ClockSample {
 
 /// The current sampling window.
 #[derive(Clone, Copy, Debug)]
-struct Window {
+struct SampleWindow {
     /// A reading of the raw clock.
     started_at: u64,
     min_delay_sample: ClockSample,
@@ -39,7 +39,7 @@ struct Window {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DriftWatchdog {
     term: u64,
-    window: Option<Window>,
+    window: Option<SampleWindow>,
     /// The sample with the minimum delay in the previous window.
     previous_sample: Option<ClockSample>,
     /// The number of consecutive completed windows in which the leader's clock appeared fast.
@@ -47,16 +47,16 @@ pub struct DriftWatchdog {
 }
 
 impl DriftWatchdog {
-    /// Records an entry of `term` with the cluster time `stamp`, which this node applied at `raw`.
+    /// Records an entry of `term` with the cluster time `timestamp`, which this node applied at `raw`.
     /// Both are in nanoseconds. Must be called about once a second.
-    pub fn record_entry(&mut self, term: u64, stamp: u64, raw: u64) {
+    pub fn record_entry(&mut self, term: u64, timestamp: u64, raw: u64) {
         if term != self.term {
             *self = Self { term, ..Self::default() };
         }
 
-        let sample = ClockSample { raw, offset: i128::from(stamp) - i128::from(raw) };
-        let Some(Window { started_at, min_delay_sample }) = &mut self.window else {
-            self.window = Some(Window { started_at: raw, min_delay_sample: sample });
+        let sample = ClockSample { raw, offset: i128::from(timestamp) - i128::from(raw) };
+        let Some(SampleWindow { started_at, min_delay_sample }) = &mut self.window else {
+            self.window = Some(SampleWindow { started_at: raw, min_delay_sample: sample });
             return;
         };
         if raw.saturating_sub(*started_at) < WINDOW_NANOS {
@@ -74,7 +74,7 @@ impl DriftWatchdog {
             self.fast_windows = if is_fast { self.fast_windows + 1 } else { 0 };
         }
         self.previous_sample = Some(min_delay_sample);
-        self.window = Some(Window { started_at: raw, min_delay_sample: sample });
+        self.window = Some(SampleWindow { started_at: raw, min_delay_sample: sample });
     }
 
     /// Returns the current term if its leader's clock appears to run fast.
@@ -95,8 +95,8 @@ mod tests {
         let mut watchdog = DriftWatchdog::default();
         for (second, delay) in (0..).zip(delays) {
             let real = second * 1_000_000_000_u64 + 7_000_000_000;
-            let stamp = real.saturating_add_signed(real as i64 / 1_000_000 * ppm);
-            watchdog.record_entry(3, stamp, real + delay * 1000);
+            let timestamp = real.saturating_add_signed(real as i64 / 1_000_000 * ppm);
+            watchdog.record_entry(3, timestamp, real + delay * 1000);
         }
         watchdog
     }

@@ -167,7 +167,7 @@ pub struct WorkerCells {
     reports: Box<[SampledCell]>,
     durations: [Cell; DURATION_BOUNDS.len() + 1],
     /// In nanoseconds.
-    pub duration_sum: Cell,
+    pub duration_sum_nanos: Cell,
     /// Completed requests, excluding `probes`.
     pub requests: Cell,
     /// Health probes, and other GET requests to the admin port such as scrapes. These change no
@@ -195,7 +195,7 @@ impl WorkerCells {
             rule_skips: (0..RULES_MAX).map(|_| Cell::default()).collect(),
             reports: (0..APIS_MAX).map(|_| SampledCell::default()).collect(),
             durations: Default::default(),
-            duration_sum: Cell::default(),
+            duration_sum_nanos: Cell::default(),
             requests: Cell::default(),
             probes: Cell::default(),
             errors: Cell::default(),
@@ -259,7 +259,7 @@ impl WorkerCells {
     pub fn record_duration(&self, nanos: u64, requests: u64) {
         let bucket = DURATION_BOUNDS.partition_point(|&bound| bound < nanos);
         self.durations[bucket].add(requests);
-        self.duration_sum.add(nanos.saturating_mul(requests));
+        self.duration_sum_nanos.add(nanos.saturating_mul(requests));
     }
 }
 
@@ -274,7 +274,7 @@ pub struct SnapshotCells {
     /// When the last written or restored snapshot was taken, in nanoseconds since the Unix epoch.
     pub taken_at: AtomicU64,
     /// How long the last snapshot took, in nanoseconds.
-    pub duration: AtomicU64,
+    pub duration_nanos: AtomicU64,
     /// The size of the last snapshot.
     pub bytes: AtomicU64,
     /// How many counters changed before the last snapshot reached them, so that their old values

@@ -21,7 +21,7 @@ pub struct NodeName {
 /// A server presents its certificate to anyone who connects, and unauthenticated clients must not
 /// learn which cluster it belongs to. The name is therefore a hash that includes the CA's
 /// certificate, which the server does not send.
-pub fn peer_name(ca: &[u8], cluster: &str, node: u64) -> String {
+pub fn peer_dns_name(ca: &[u8], cluster: &str, node: u64) -> String {
     let bytes = [ca, cluster.as_bytes(), &node.to_le_bytes()].concat();
     hex::encode(&sha256(&bytes)[..16]) + ".tollkeeper.internal"
 }

@@ -11,7 +11,7 @@ use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier}
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{ClientConfig, Error, ServerConfig, SupportedProtocolVersion};
 
-use super::certificate::{NodeName, is_valid_for, peer_name};
+use super::certificate::{NodeName, is_valid_for, peer_dns_name};
 use super::{CA, CERTIFICATE, Credentials, KEY, provider};
 
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl TlsConfigs {
                 return Err(wrong(&format!("a node of a cluster needs {CA}, to know the others")));
             }
             (Some(NodeName { cluster, node_id }), Some(ca)) => {
-                let name = peer_name(ca, cluster, *node_id);
+                let name = peer_dns_name(ca, cluster, *node_id);
                 if !is_valid_for(&chain[0], &name) {
                     return Err(wrong(&format!(
                         "{CERTIFICATE} is not for node {node_id} of the cluster {cluster}. Make one \

@@ -24,7 +24,7 @@ use tokio_rustls::rustls::Error;
 use certificate::expires_at;
 use configs::TlsConfigs;
 
-pub use certificate::{NodeName, is_valid_for, name_matcher, peer_name, sha256};
+pub use certificate::{NodeName, is_valid_for, name_matcher, peer_dns_name, sha256};
 pub use stream::{Encrypted, Plain, Stream, Unix};
 pub use tokio_rustls::rustls::pki_types::CertificateDer;
 pub use tollkeeper_protocol::client::tls::{
@@ -147,7 +147,7 @@ impl Tls {
 
     fn node_dns_name(&self, node: u64) -> Option<String> {
         let credentials = self.credentials();
-        Some(peer_name(credentials.ca.first()?, &self.node.as_ref()?.cluster, node))
+        Some(peer_dns_name(credentials.ca.first()?, &self.node.as_ref()?.cluster, node))
     }
 
     fn current(&self) -> Arc<TlsConfigs> {

@@ -358,7 +358,7 @@ impl<'a> Compiler<'a> {
 
         let compiled = Regex::new(&source.value, self.case_of(key));
         let bytes = match &compiled {
-            Ok(regex) => regex.bytes(),
+            Ok(regex) => regex.memory_usage(),
             Err(RegexError::Syntax(_)) => 0,
             Err(RegexError::TooLarge) => REGEX_AUTOMATON_BYTES_MAX,
         };
@@ -527,8 +527,9 @@ impl Compiler<'_> {
     /// Returns whether the API needs a request's route, method, path or tier.
     fn reads_special_keys(&self) -> bool {
         let mut rules = self.rule_scopes.iter().flat_map(RuleScope::matchers);
-        let reads_route =
-            |matcher: &Matcher| matcher.reads_path() || matcher.all_sets().next().is_some();
+        let reads_route = |matcher: &Matcher| {
+            matcher.reads_method_or_path() || matcher.all_sets().next().is_some()
+        };
         !self.tiers.list.is_empty()
             || rules.any(reads_route)
             || self.limits.iter().any(|compiled| !compiled.needs.is_empty())

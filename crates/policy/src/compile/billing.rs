@@ -87,12 +87,12 @@ impl Compiler<'_> {
             return;
         };
 
-        let circle_at = later.iter().position(|other| *other == number);
+        let cycle_at = later.iter().position(|other| *other == number);
         // Show a cycle with this limit at both ends: `a, then b, then a`.
-        let shown_max = circle_at.map_or(usize::MAX, |position| position + 2);
+        let shown_max = cycle_at.map_or(usize::MAX, |position| position + 2);
         let links = [number].into_iter().chain(later).take(shown_max);
         let names: Vec<&str> = links.map(|link| &*texts[usize::from(link)].name.value).collect();
-        let (code, description) = match circle_at {
+        let (code, description) = match cycle_at {
             Some(_) => (ErrorCode::Misplaced, "`otherwise` leads in a circle".to_owned()),
             None => (ErrorCode::Maximum, format!("a chain may have at most {LINKS_MAX} limits")),
         };
@@ -110,9 +110,10 @@ impl Compiler<'_> {
     fn check_links_agree(&mut self, text: &LimitText, next: &LimitText) {
         let meters =
             [text, next].map(|link| link.meter.as_ref().map_or(REQUESTS, |name| &name.value));
-        let outages = [text, next].map(|link| link.when_unavailable.unwrap_or_default().name());
+        let when_unavailable =
+            [text, next].map(|link| link.when_unavailable.unwrap_or_default().name());
 
-        for (key, [own, other]) in [("meter", meters), ("when_unavailable", outages)] {
+        for (key, [own, other]) in [("meter", meters), ("when_unavailable", when_unavailable)] {
             if own == other {
                 continue;
             }

@@ -67,7 +67,7 @@ impl RouteNeeds {
         Self {
             sets: BitSet::new(matchers.sets.ids().chain(tables).chain(key)),
             reads_path: matchers.reads_path
-                || limit.keys.parts.iter().any(|part| part.reads_path()),
+                || limit.keys.parts.iter().any(|part| part.reads_method_or_path()),
             entries: matchers.entries
                 + limit.capacity.quotas.table_count()
                 + limit.pricing.costs.table_count()
@@ -82,7 +82,7 @@ impl RouteNeeds {
     fn for_matchers<'m>(matchers: impl Iterator<Item = &'m Matcher> + Clone) -> Self {
         Self {
             sets: BitSet::new(matchers.clone().flat_map(Matcher::all_sets)),
-            reads_path: matchers.clone().any(Matcher::reads_path),
+            reads_path: matchers.clone().any(Matcher::reads_method_or_path),
             entries: matchers.map(Matcher::entry_count).sum(),
         }
     }
@@ -558,7 +558,7 @@ fn limit_indexes(limits: &[&ApiLimit], limits_of_api: usize) -> Box<[Option<u16>
 }
 
 fn deciding_limits<'a>(limits: &[&'a ApiLimit]) -> impl Iterator<Item = &'a Limit> {
-    limits.iter().filter(|compiled| compiled.decides()).map(|compiled| &compiled.limit)
+    limits.iter().filter(|compiled| compiled.is_enforced()).map(|compiled| &compiled.limit)
 }
 
 fn unavailable_reply(limits: &[&ApiLimit], reply: &ReplyTemplates) -> UnavailableReply {

@@ -235,13 +235,13 @@ struct ApiLimit {
 
 impl ApiLimit {
     /// Returns whether the limit can deny a request.
-    fn decides(&self) -> bool {
+    fn is_enforced(&self) -> bool {
         self.limit.mode == Mode::Enforce
     }
 
     /// Returns whether the limit denies a request that lacks one of its attributes.
     fn requires_attributes(&self) -> bool {
-        self.decides() && !self.limit.scope.skip_missing && !self.limit.chain.is_fallback
+        self.is_enforced() && !self.limit.scope.skip_missing && !self.limit.chain.is_fallback
     }
 }
 

@@ -115,9 +115,9 @@ impl Compiler<'_> {
 
         let text = self.text;
         for ((_, texts), templates) in text.texts.iter().zip(&reply.texts) {
-            self.check_waits(texts, templates);
+            self.check_retry_after(texts, templates);
         }
-        self.check_waits(&text.body, &reply.bodies);
+        self.check_retry_after(&text.body, &reply.bodies);
         self.check_content_type();
     }
 
@@ -202,15 +202,16 @@ impl Compiler<'_> {
 
     /// Warns about templates in which `{retry_after}` can be empty. An unquoted placeholder in JSON
     /// is exempt, because it becomes `null`.
-    fn check_waits(&mut self, texts: &TextsByDenial, templates: &DenialTemplates) {
+    fn check_retry_after(&mut self, texts: &TextsByDenial, templates: &DenialTemplates) {
         for (index, ((_, text), template)) in texts.iter().zip(&templates.templates).enumerate() {
-            let has_gap = template.placeholders().any(|(placeholder, placement)| {
+            let may_be_empty = template.placeholders().any(|(placeholder, placement)| {
                 matches!(placeholder, Placeholder::RetryAfter(_))
                     && placement != Placement::JsonBare
             });
 
-            if has_gap
-                && let Some((reason, help)) = self.denial_without_wait(templates, index as u16)
+            if may_be_empty
+                && let Some((reason, help)) =
+                    self.denial_without_retry_after(templates, index as u16)
             {
                 let message = format!("`{{retry_after}}` is empty here if {reason}");
                 self.errors.warn(ErrorCode::Template, text.span, message, help);
@@ -220,7 +221,7 @@ impl Compiler<'_> {
 
     /// Finds a denial that uses template `index` but has no retry time. Returns its description and
     /// a help text.
-    fn denial_without_wait(
+    fn denial_without_retry_after(
         &self,
         templates: &DenialTemplates,
         index: u16,
@@ -228,7 +229,7 @@ impl Compiler<'_> {
         const NEVER_HELP: &str =
             "write another text for such denials, as in `{ never = \"…\", \"*\" = \"…\" }`";
 
-        for compiled in self.limits.iter().filter(|compiled| compiled.decides()) {
+        for compiled in self.limits.iter().filter(|compiled| compiled.is_enforced()) {
             let limit = &compiled.limit;
             let name = limit.qualified_name();
 

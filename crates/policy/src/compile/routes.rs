@@ -350,8 +350,8 @@ fn report_same_requests(earlier: &RouteSetMention, later: &RouteSetMention, erro
 
 /// Reports two routes of one list that overlap.
 fn check_pair(first: &RouteText, second: &RouteText, errors: &mut Errors) {
-    if first.route.is_get_beside_head(&second.route)
-        || second.route.is_get_beside_head(&first.route)
+    if first.route.is_get_covering_head(&second.route)
+        || second.route.is_get_covering_head(&first.route)
     {
         return;
     }

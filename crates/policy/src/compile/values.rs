@@ -258,7 +258,7 @@ impl<'a> Compiler<'a> {
         entries.cold_sort_by(|(a, _), (b, _)| a.cmp(b));
 
         let keys = if table.by == Selector::Range {
-            self.read_ranges(table);
+            self.check_ranges(table);
             KeyForm::Range
         } else if self.is_address(&table.selector_key.value) {
             KeyForm::Address
@@ -270,7 +270,7 @@ impl<'a> Compiler<'a> {
 
     /// Records that the attribute is compared with ranges. Reports keys that are neither a range
     /// nor a word, overlapping ranges, and a table without any range.
-    fn read_ranges<T>(&mut self, table: &ValueTable<T>) {
+    fn check_ranges<T>(&mut self, table: &ValueTable<T>) {
         const HELP: &str =
             "write `\"1..100\"`, `\"101..\"` or `\"7\"`; both ends belong to a range";
         self.range_attributes.insert(table.selector_key.value.clone());
@@ -461,7 +461,7 @@ fn choice_by_attribute(
     default: NextNode,
 ) -> Choice {
     let mut exact: Vec<TableEntry> = Vec::new();
-    let mut begins: Vec<TableEntry> = Vec::new();
+    let mut prefixes: Vec<TableEntry> = Vec::new();
     let mut ranges = Vec::new();
     for &(key, next) in entries {
         if keys == KeyForm::Range
@@ -470,19 +470,19 @@ fn choice_by_attribute(
             ranges.push((range, exact.len()));
         }
         match key.strip_suffix(b"*") {
-            Some(begin) => begins.push((begin.into(), next)),
+            Some(begin) => prefixes.push((begin.into(), next)),
             None => exact.push((key.into(), next)),
         }
     }
 
-    begins.cold_sort_by_key(|(begin, _)| Reverse(begin.len()));
+    prefixes.cold_sort_by_key(|(begin, _)| Reverse(begin.len()));
     ranges.cold_sort();
     Choice::Attribute {
         slot,
         is_address: keys == KeyForm::Address,
         ranges: ranges.into(),
         entries: exact.into(),
-        prefixes: begins.into(),
+        prefixes: prefixes.into(),
         default,
     }
 }

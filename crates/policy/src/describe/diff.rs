@@ -279,7 +279,7 @@ fn users_of_classes<'a>(entries: &'a [PageEntry<'_>]) -> HashMap<&'a str, Vec<St
         }
         let user = format!("{} {}", entry.section.name(), entry.name);
         let cases = entry.settings.iter().flat_map(|setting| &setting.rows);
-        for class in cases.flat_map(|row| classes_in(&row.case)) {
+        for class in cases.flat_map(|row| classes_in(&row.applies_to)) {
             let users = users.entry(class).or_default();
             if users.last() != Some(&user) {
                 users.push(user.clone());

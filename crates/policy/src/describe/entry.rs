@@ -60,19 +60,19 @@ pub(super) struct PageSetting {
 /// One value of a setting, or one item of a list.
 pub(super) struct Row {
     /// Which requests the value applies to, such as a tier, or empty for all. In a list, the item.
-    pub(super) case: String,
+    pub(super) applies_to: String,
     /// Empty in a list.
     pub(super) value: String,
 }
 
 impl Row {
     pub(super) fn new(case: impl Into<String>, value: impl Into<String>) -> Self {
-        Self { case: case.into(), value: value.into() }
+        Self { applies_to: case.into(), value: value.into() }
     }
 
     /// Returns `5/min`, `5/min for free`, or the list item.
     pub(super) fn describe(&self) -> String {
-        match (&*self.case, &*self.value) {
+        match (&*self.applies_to, &*self.value) {
             (case, "") => case.to_owned(),
             ("", value) => value.to_owned(),
             (case, value) => format!("{value} for {case}"),

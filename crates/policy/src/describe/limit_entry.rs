@@ -63,7 +63,7 @@ pub(super) fn limit_entry<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEn
         handle.limits().iter().filter(|limit| *limit.name == *name.value).collect();
     let quotas = quota_setting(*kind, quotas, *measure, &windows);
     let costs = rows(costs, &u64::to_string);
-    let costs_one = costs.iter().all(|row| row.case.is_empty() && row.value == "1");
+    let costs_one = costs.iter().all(|row| row.applies_to.is_empty() && row.value == "1");
     let duration = |span: Option<Nanos>| span.map_or(NONE.to_owned(), format_duration);
     let align = match align {
         Align::Clock => "clock",
@@ -203,12 +203,12 @@ fn weights(parts: &[SummandText]) -> PageSetting {
     for part in parts {
         let meter = &part.meter.value;
         for row in rows(&part.weights, &Weight::to_string) {
-            let case = if row.case.is_empty() {
+            let applies_to = if row.applies_to.is_empty() {
                 meter.clone()
             } else {
-                format!("{meter} with {}", row.case)
+                format!("{meter} with {}", row.applies_to)
             };
-            all.push(Row::new(case, row.value));
+            all.push(Row::new(applies_to, row.value));
         }
     }
     PageSetting { name: "weights", rows: all, is_default: false }
@@ -265,7 +265,7 @@ fn rows<T>(tree: &ValueTree<T>, write: &impl Fn(&T) -> String) -> Vec<Row> {
             (Selector::Attribute, _) => format!("{}={name}", table.selector_key.value),
         };
 
-        all.extend(rows(tree, write).into_iter().map(|row| match &*row.case {
+        all.extend(rows(tree, write).into_iter().map(|row| match &*row.applies_to {
             "" => Row::new(case.clone(), row.value),
             inner => Row::new(format!("{case}, {inner}"), row.value),
         }));

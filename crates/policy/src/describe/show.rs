@@ -192,10 +192,10 @@ fn denial_rows(page: &Page<'_>) -> Rows {
 fn rows_by_denial(entry: &PageEntry<'_>, name: &str) -> Rows {
     let rows = entry.settings.iter().flat_map(|setting| &setting.rows);
     let is_one = rows.clone().count() == 1;
-    rows.map(|Row { case, value }| match case.as_str() {
+    rows.map(|Row { applies_to, value }| match applies_to.as_str() {
         "" if is_one => (name.to_owned(), value.clone()),
         "" => (format!("{name} for others"), value.clone()),
-        case => (format!("{name} for {case}"), value.clone()),
+        applies_to => (format!("{name} for {applies_to}"), value.clone()),
     })
     .collect()
 }
@@ -204,7 +204,7 @@ fn rows_by_denial(entry: &PageEntry<'_>, name: &str) -> Rows {
 /// quotas follow as a table.
 fn describe_limit(limit: &PageEntry<'_>, short_classes: &HashMap<&str, String>) -> String {
     let Some((quota, others)) = limit.settings.split_first() else { return String::new() };
-    let is_table = quota.rows.iter().any(|row| !row.case.is_empty());
+    let is_table = quota.rows.iter().any(|row| !row.applies_to.is_empty());
     let quota_text = if is_table { quota.name.to_owned() } else { quota.describe() };
     let others = others.iter().filter(|setting| !setting.is_default);
     let others = others.map(|setting| describe_setting(setting, short_classes));
@@ -213,7 +213,8 @@ fn describe_limit(limit: &PageEntry<'_>, short_classes: &HashMap<&str, String>) 
         return text;
     }
 
-    let rows: Rows = quota.rows.iter().map(|row| (row.case.clone(), row.value.clone())).collect();
+    let rows: Rows =
+        quota.rows.iter().map(|row| (row.applies_to.clone(), row.value.clone())).collect();
     format!("{text}\n{}", format_columns(&rows))
 }
 
@@ -232,7 +233,7 @@ pub(super) fn describe_setting(
     short_classes: &HashMap<&str, String>,
 ) -> String {
     let routes = |row: &Row| {
-        let class = row.case.strip_prefix(CLASS_PREFIX).filter(|_| row.value.is_empty())?;
+        let class = row.applies_to.strip_prefix(CLASS_PREFIX).filter(|_| row.value.is_empty())?;
         short_classes.get(class).cloned()
     };
     let rows = setting.rows.iter().map(|row| routes(row).unwrap_or_else(|| row.describe()));

@@ -140,10 +140,10 @@ impl OperatorChange {
         if let Self::Batch(changes) = self { changes } else { core::slice::from_ref(self) }
     }
 
-    /// Returns whether this stores a principal with the bit for `right`. A permission that is only
+    /// Returns whether this stores a principal with the bit for `permission`. A permission that is only
     /// implied by `admin` does not count.
-    pub fn grants_permission(&self, right: Permissions) -> bool {
-        matches!(self, Self::PutPrincipal(principal) if principal.permissions.without_implied().contains(right))
+    pub fn grants_permission(&self, permission: Permissions) -> bool {
+        matches!(self, Self::PutPrincipal(principal) if principal.permissions.without_implied().contains(permission))
     }
 
     /// Returns whether this sets an override or a counter for a calendar quarter or year.

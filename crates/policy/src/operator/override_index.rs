@@ -60,11 +60,11 @@ impl OverrideIndex {
         record: &OverrideRecord,
         policy: &Policy,
     ) -> Result<usize, OverrideError> {
-        let (order, before) = self.records.put(record);
+        let (sequence, before) = self.records.put(record);
         if let Some(before) = before {
             self.deactivate(&before, policy);
         }
-        self.activate(order, record, policy)
+        self.activate(sequence, record, policy)
     }
 
     /// Removes an override and returns its number of counters, or `None` if it does not exist.
@@ -76,21 +76,22 @@ impl OverrideIndex {
     /// Compiles a stored override, and returns its number of counters.
     fn activate(
         &mut self,
-        order: u64,
+        sequence: u64,
         record: &OverrideRecord,
         policy: &Policy,
     ) -> Result<usize, OverrideError> {
-        if let Some(usual) = canonical_id(record, policy) {
-            let all = [self.noncanonical.get(usual).unwrap_or_default(), &[record.id()]].concat();
-            self.noncanonical.insert(usual, &all);
+        if let Some(canonical) = canonical_id(record, policy) {
+            let all =
+                [self.noncanonical.get(canonical).unwrap_or_default(), &[record.id()]].concat();
+            self.noncanonical.insert(canonical, &all);
         }
 
         let targets = record.targets(policy);
         let targets = targets
-            .inspect_err(|_| self.incompatible.insert(sequence_key(order), &[record.id()]))?;
+            .inspect_err(|_| self.incompatible.insert(sequence_key(sequence), &[record.id()]))?;
         for target in &targets {
             let value = Override { is_stacked: record.layer > 0, ..target.value };
-            self.compiled.set(target, order, Some(value));
+            self.compiled.set(target, sequence, Some(value));
         }
         Ok(targets.len())
     }
@@ -100,13 +101,13 @@ impl OverrideIndex {
         StoredOverride { sequence, record }: &StoredOverride,
         policy: &Policy,
     ) -> usize {
-        if let Some(usual) = canonical_id(record, policy) {
-            let mut others = self.noncanonical.get(usual).unwrap_or_default().to_vec();
+        if let Some(canonical) = canonical_id(record, policy) {
+            let mut others = self.noncanonical.get(canonical).unwrap_or_default().to_vec();
             others.retain(|id| *id != record.id());
             if others.is_empty() {
-                self.noncanonical.remove(usual)
+                self.noncanonical.remove(canonical)
             } else {
-                self.noncanonical.insert(usual, &others)
+                self.noncanonical.insert(canonical, &others)
             }
         }
 
@@ -136,18 +137,19 @@ impl OverrideIndex {
             return stored.record.counter_count(policy).err().map(|error| error.to_string());
         }
 
-        let usual = canonical_id(&stored.record, policy).unwrap_or_else(|| stored.record.id());
-        let has_other_spellings = self.noncanonical.get(usual).is_some();
+        let canonical = canonical_id(&stored.record, policy).unwrap_or_else(|| stored.record.id());
+        let has_other_spellings = self.noncanonical.get(canonical).is_some();
         if !has_other_spellings {
             return None;
         }
 
         // A later override that covers fewer windows does not fully supersede this one.
-        let later =
-            self.noncanonical_aliases(usual).chain(self.records.get(usual)).find(|candidate| {
+        let later = self.noncanonical_aliases(canonical).chain(self.records.get(canonical)).find(
+            |candidate| {
                 candidate.sequence > stored.sequence
                     && windows(candidate, policy).is_superset(&windows(stored, policy))
-            })?;
+            },
+        )?;
         Some(format!("the later override for {} has the same key", later.record.describe_key()))
     }
 
@@ -158,9 +160,16 @@ impl OverrideIndex {
         (self.incompatible.len(), incompatible)
     }
 
-    /// Returns the overrides whose keys are other spellings of the key with the id `usual`.
-    pub fn noncanonical_aliases(&self, usual: OverrideId) -> impl Iterator<Item = StoredOverride> {
-        self.noncanonical.get(usual).into_iter().flatten().filter_map(|id| self.records.get(*id))
+    /// Returns the overrides whose keys are other spellings of the key with the id `canonical`.
+    pub fn noncanonical_aliases(
+        &self,
+        canonical: OverrideId,
+    ) -> impl Iterator<Item = StoredOverride> {
+        self.noncanonical
+            .get(canonical)
+            .into_iter()
+            .flatten()
+            .filter_map(|id| self.records.get(*id))
     }
 
     /// Returns an upper bound on memory use, which depends only on the records and the policy.
@@ -186,9 +195,9 @@ fn windows(stored: &StoredOverride, policy: &Policy) -> BTreeSet<u16> {
 /// canonical.
 fn canonical_id(record: &OverrideRecord, policy: &Policy) -> Option<OverrideId> {
     let OverrideRecord { api, limit, key, .. } = record;
-    let usual = policy.canonical_key(api, limit, key.as_deref()?);
-    (key.as_ref() != Some(&usual))
-        .then(|| layer_id(override_id(api, limit, Some(&usual)), record.layer))
+    let canonical = policy.canonical_key(api, limit, key.as_deref()?);
+    (key.as_ref() != Some(&canonical))
+        .then(|| layer_id(override_id(api, limit, Some(&canonical)), record.layer))
 }
 
 #[cfg(test)]

@@ -144,10 +144,10 @@ pub struct StoredOverride {
 }
 
 impl StoredOverride {
-    fn encode(order: u64, record: &OverrideRecord) -> Vec<u8> {
+    fn encode(sequence: u64, record: &OverrideRecord) -> Vec<u8> {
         let OverrideRecord { key, quota, mode, until, set_at, .. } = record;
         let mut out = Vec::with_capacity(HEADER_BYTES + record.text_bytes());
-        let numbers = [order, set_at.as_nanos(), until.unwrap_or_default().as_nanos()];
+        let numbers = [sequence, set_at.as_nanos(), until.unwrap_or_default().as_nanos()];
         out.extend_from_slice(numbers.map(u64::to_ne_bytes).as_flattened());
         out.push(mode.map_or(NO_MODE, |mode| mode as u8));
         out.extend([key.is_some(), quota.is_some(), until.is_some()].map(u8::from));
@@ -162,7 +162,7 @@ impl StoredOverride {
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (head, texts) = bytes.split_at_checked(HEADER_BYTES)?;
-        let (&[order, set_at, until], &[mode, has_key, has_quota, has_until, layer]) =
+        let (&[sequence, set_at, until], &[mode, has_key, has_quota, has_until, layer]) =
             head.as_chunks()
         else {
             return None;
@@ -185,7 +185,7 @@ impl StoredOverride {
 
         let record =
             OverrideRecord { api, limit, key, quota, mode, until, set_at, author, reason, layer };
-        Some(Self { sequence: u64::from_ne_bytes(order), record })
+        Some(Self { sequence: u64::from_ne_bytes(sequence), record })
     }
 }
 
@@ -206,30 +206,30 @@ const EXPIRY_PATH_BYTES: u64 = 128;
 
 /// Returns the [`Trie`] key for a sequence number. The trie branches on the highest bits first, so
 /// the number is shifted there. No node sets 2⁴⁸ overrides.
-pub(super) fn sequence_key(order: u64) -> u128 {
+pub(super) fn sequence_key(sequence: u64) -> u128 {
     const SEQUENCE_BITS: u32 = 48;
-    u128::from(order) << (u128::BITS - SEQUENCE_BITS)
+    u128::from(sequence) << (u128::BITS - SEQUENCE_BITS)
 }
 
 /// Returns a key with the expiry time in its upper half, and the sequence number in its lower half.
-fn expiry_key(until: UtcTime, order: u64) -> u128 {
-    u128::from(until.as_nanos()) << 64 | sequence_key(order) >> 64
+fn expiry_key(until: UtcTime, sequence: u64) -> u128 {
+    u128::from(until.as_nanos()) << 64 | sequence_key(sequence) >> 64
 }
 
 impl OverrideRecords {
     /// Stores `record`, and returns its sequence number and the override that it replaces.
     pub fn put(&mut self, record: &OverrideRecord) -> (u64, Option<StoredOverride>) {
         let id = record.id();
-        let order = self.last_sequence + 1;
+        let sequence = self.last_sequence + 1;
         let before = self.remove(id);
 
-        self.last_sequence = order;
-        self.by_id.insert(id, &StoredOverride::encode(order, record));
-        self.by_sequence.insert(sequence_key(order), &[id]);
+        self.last_sequence = sequence;
+        self.by_id.insert(id, &StoredOverride::encode(sequence, record));
+        self.by_sequence.insert(sequence_key(sequence), &[id]);
         if let Some(until) = record.until {
-            self.by_expiry.insert(expiry_key(until, order), &[id]);
+            self.by_expiry.insert(expiry_key(until, sequence), &[id]);
         }
-        (order, before)
+        (sequence, before)
     }
 
     pub fn remove(&mut self, id: OverrideId) -> Option<StoredOverride> {
@@ -276,9 +276,9 @@ impl OverrideRecords {
     }
 
     pub fn expired(&self, now: UtcTime) -> impl Iterator<Item = OverrideId> {
-        let ends = self.by_expiry.iter_from(0);
-        let ended = ends.take_while(move |(key, _)| (key >> 64) as u64 <= now.as_nanos());
-        ended.filter_map(|(_, id)| id.first().copied())
+        let expiries = self.by_expiry.iter_from(0);
+        let expired = expiries.take_while(move |(key, _)| (key >> 64) as u64 <= now.as_nanos());
+        expired.filter_map(|(_, id)| id.first().copied())
     }
 
     /// Calls `each` with every override that is missing from `other`, or differs there.
@@ -299,7 +299,7 @@ impl OverrideRecords {
     /// Returns what `record` adds to [`Self::bytes`].
     pub(super) fn bytes_of(record: &OverrideRecord) -> u64 {
         let index = Trie::<OverrideId>::bytes_of(1);
-        let end = record.until.map_or(0, |_| index + EXPIRY_PATH_BYTES);
-        Trie::<u8>::bytes_of(HEADER_BYTES + record.text_bytes()) + index + end
+        let expires_at = record.until.map_or(0, |_| index + EXPIRY_PATH_BYTES);
+        Trie::<u8>::bytes_of(HEADER_BYTES + record.text_bytes()) + index + expires_at
     }
 }

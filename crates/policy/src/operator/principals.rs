@@ -94,10 +94,10 @@ impl Permissions {
     pub fn parse(text: &str) -> Result<Self, PrincipalError> {
         let mut permissions = Self::NONE;
         for name in text.split(',').map(str::trim) {
-            let Some((_, right)) = Self::by_name().find(|(known, _)| *known == name) else {
+            let Some((_, permission)) = Self::by_name().find(|(known, _)| *known == name) else {
                 return Err(PrincipalError::UnknownPermission(name.to_owned()));
             };
-            permissions = permissions.union(right).with_implied();
+            permissions = permissions.union(permission).with_implied();
         }
         Ok(permissions)
     }
@@ -113,7 +113,9 @@ impl Permissions {
 
 impl fmt::Display for Permissions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names = Self::NAMES.iter().filter(|(_, right)| self.without_implied().contains(*right));
+        let names = Self::NAMES
+            .iter()
+            .filter(|(_, permission)| self.without_implied().contains(*permission));
         f.write_str(&names.map(|(name, _)| *name).collect::<Vec<_>>().join(","))
     }
 }

@@ -237,7 +237,7 @@ impl Handle {
         }
 
         if verdict == Verdict::Deny
-            && let Some(body) = reply.for_denial(&self.reply.bodies)
+            && let Some(body) = reply.denial_template(&self.reply.bodies)
         {
             let body_type = self.reply.body_type;
             out.content_type = Some(ContentType::Default(body_type));
@@ -377,21 +377,21 @@ impl<'a> ReplyValues<'a> {
     }
 
     /// Selects the template for the rule that matched, or else for the binding limit.
-    fn for_denial(&self, keyed: &'a DenialTemplates) -> Option<&'a Template> {
+    fn denial_template(&self, denial_templates: &'a DenialTemplates) -> Option<&'a Template> {
         let index = match self.rule {
-            Some(rule) => *keyed.by_rule.get(usize::from(rule))?,
+            Some(rule) => *denial_templates.by_rule.get(usize::from(rule))?,
             None => {
                 let index = *self.limits.get(self.decision.binding?)?;
                 let indexes = &self.handle.limits.by_api_index;
                 let limit = indexes.iter().position(|known| *known == Some(index))?;
                 let by_limit = match self.binding_reading()?.retry() {
-                    Retry::Never => &keyed.never_by_limit,
-                    _ => &keyed.by_limit,
+                    Retry::Never => &denial_templates.never_by_limit,
+                    _ => &denial_templates.by_limit,
                 };
                 *by_limit.get(limit)?
             }
         };
-        keyed.templates.get(usize::from(index?))
+        denial_templates.templates.get(usize::from(index?))
     }
 
     /// Returns how long a denied caller should wait, or `None` if there is no time to give.
@@ -433,7 +433,7 @@ impl<'a> ReplyValues<'a> {
 
 impl PlaceholderValues for ReplyValues<'_> {
     fn text(&self, index: u16) -> Option<&Template> {
-        self.for_denial(self.handle.reply.texts.get(usize::from(index))?)
+        self.denial_template(self.handle.reply.texts.get(usize::from(index))?)
     }
 
     fn write(&self, placeholder: Placeholder, out: &mut impl Write) -> Result<bool, fmt::Error> {
@@ -552,8 +552,8 @@ always.From = '{from.name}.{from.remaining}'
                 let (context, scratch) = (Context::at(now.utc), &mut Scratch::default());
                 let resolved =
                     handle.resolve(&request, &context, scratch, &mut charges, &mut limits).unwrap();
-                let mut decision_clock = DecisionClock::new(|| now);
-                let decision = table.pin().check(&charges, &mut decision_clock, &mut readings).unwrap();
+                let mut clock = DecisionClock::new(|| now);
+                let decision = table.pin().check(&charges, &mut clock, &mut readings).unwrap();
                 handle.render(&resolved, &limits, Requester { request: &request, identities: &Identities::default() }, &decision, &readings, &mut rendered);
                 let shown: Vec<Option<&str>> = rendered.headers().take(2).collect();
                 prop_assert!(shown[0].is_some());

@@ -39,7 +39,7 @@ impl<'a> TestGrants<'a> {
         now: UtcTime,
     ) -> Result<(), GrantStepError> {
         self.count += 1;
-        let credit_change = CreditChange::Grant(NewGrant {
+        let change = CreditChange::Grant(NewGrant {
             series: limit.series(),
             key: key.ok_or(GrantStepError::NoCustomer)?,
             name: Box::default(),
@@ -50,7 +50,7 @@ impl<'a> TestGrants<'a> {
             expires_at: step.expires.map(|span| to_epoch_secs(self.start.after(span))),
             reason: Box::default(),
         });
-        self.state.credits().apply(&credit_change, to_epoch_secs(now))?;
+        self.state.credits().apply(&change, to_epoch_secs(now))?;
         Ok(())
     }
 }

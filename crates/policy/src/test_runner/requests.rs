@@ -59,7 +59,7 @@ impl StepContext<'_> {
     }
 }
 
-pub(super) struct SentRequest {
+pub(super) struct DecidedRequest {
     /// An error if the request was denied because of an unusable attribute.
     pub(super) resolved: Result<Resolved, ResolveError>,
     pub(super) decision: Decision,
@@ -86,7 +86,7 @@ impl Buffers {
         request: &Request<'_>,
         reserves: Option<(&ReservationStep, &mut NamedReservations)>,
         at: &StepContext<'_>,
-    ) -> Result<SentRequest, StepError<'h>> {
+    ) -> Result<DecidedRequest, StepError<'h>> {
         let mut costs = Vec::new();
         let mut reservation = None;
         if let Some((ReservationStep { name, at_least, .. }, reservations)) = reserves {
@@ -105,7 +105,7 @@ impl Buffers {
             Ok(resolved) => resolved,
             Err(error @ ResolveError::BadAttribute { .. }) => {
                 let decision = Decision::plain(Verdict::Deny, None, at.now);
-                return Ok(SentRequest { resolved: Err(error), decision });
+                return Ok(DecidedRequest { resolved: Err(error), decision });
             }
             Err(error) => return Err(StepError::UnresolvedRequest { error, handle }),
         };
@@ -146,7 +146,7 @@ impl Buffers {
                 &mut self.details.readings,
             );
         }
-        Ok(SentRequest { resolved: Ok(resolved), decision })
+        Ok(DecidedRequest { resolved: Ok(resolved), decision })
     }
 
     pub(super) fn report<'h>(
@@ -174,9 +174,9 @@ impl Buffers {
         step: &AdjustStep,
     ) -> Result<(), StepError<'h>> {
         let charges = if step.is_single_limit {
-            self.charges_of_link(handle, request, at.context, &step.limit)
+            self.charges_for_single_limit(handle, request, at.context, &step.limit)
         } else {
-            self.charges_from_link(handle, request, at.context, &step.limit)
+            self.charges_with_fallbacks(handle, request, at.context, &step.limit)
         };
         let charges = charges.map_err(|error| StepError::UnresolvedRequest { error, handle })?;
 
@@ -188,7 +188,7 @@ impl Buffers {
     }
 
     /// Returns the request's charges for `limit`, and for the limits after it in a split chain.
-    fn charges_from_link(
+    fn charges_with_fallbacks(
         &mut self,
         handle: &Handle,
         request: &Request<'_>,
@@ -204,15 +204,15 @@ impl Buffers {
             .collect();
         let reached = self.charges.iter().zip(&self.limits).filter(|(_, index)| {
             let link = &handle.limits()[usize::from(**index)];
-            let is_later_link = link.chain.is_split && handle.limits.reaches(&named, link);
-            named.contains(*index) || is_later_link
+            let is_later_in_chain = link.chain.is_split && handle.limits.reaches(&named, link);
+            named.contains(*index) || is_later_in_chain
         });
         Ok(reached.map(|(charge, _)| *charge).collect())
     }
 
     /// Returns the charges for `limit` alone, even if it is blocked or the request's chain ends
     /// before it.
-    fn charges_of_link(
+    fn charges_for_single_limit(
         &mut self,
         handle: &Handle,
         request: &Request<'_>,
@@ -227,7 +227,7 @@ impl Buffers {
             indexes.filter(|index| is_limit_named(handle, *index, limit)).collect();
         handle.resolve_named(&named, request, context, scratch, charges, limits)?;
 
-        let mut link_charges = Vec::new();
+        let mut limit_charges = Vec::new();
         for (charge, index) in charges.iter().zip(&*limits) {
             if !named.contains(index) {
                 continue;
@@ -237,9 +237,9 @@ impl Buffers {
                 let link = &handle.limits()[usize::from(*index)];
                 quota = handle.counting_quota(link, request, context, scratch).unwrap_or(quota);
             }
-            link_charges.push(Charge { quota, ..*charge });
+            limit_charges.push(Charge { quota, ..*charge });
         }
-        Ok(link_charges)
+        Ok(limit_charges)
     }
 
     /// Returns the units that `limit` had left after the most recent request, or `None` if the
@@ -250,8 +250,13 @@ impl Buffers {
         self.details.readings.get(position).map(Reading::remaining)
     }
 
-    pub(super) fn render(&mut self, handle: &Handle, requester: Requester<'_>, sent: &SentRequest) {
-        let SentRequest { resolved, decision } = sent;
+    pub(super) fn render(
+        &mut self,
+        handle: &Handle,
+        requester: Requester<'_>,
+        sent: &DecidedRequest,
+    ) {
+        let DecidedRequest { resolved, decision } = sent;
         let Self { limits, details: CommandDetails { readings, .. }, rendered, .. } = self;
         match resolved {
             Ok(resolved) => {

@@ -26,7 +26,7 @@ use crate::text::keywords::RuleEffect;
 use super::compare::{ActualDecision, StepChecker};
 use super::grants::TestGrants;
 use super::report::{TestOutcome, TestReport};
-use super::requests::{Buffers, SentRequest, StepContext};
+use super::requests::{Buffers, DecidedRequest, StepContext};
 use super::reservations::NamedReservations;
 
 /// The maximum number of counters in one test's table.
@@ -207,7 +207,7 @@ impl TestRun<'_> {
         }
     }
 
-    fn check_last_reply(&self, sent: &SentRequest, step_checker: &mut StepChecker<'_>) {
+    fn check_last_reply(&self, sent: &DecidedRequest, step_checker: &mut StepChecker<'_>) {
         let step = step_checker.step;
         step_checker.check_granted(self.handle, &self.reservations);
         step_checker.check_reply(self.handle, &self.buffers.rendered);
@@ -225,8 +225,8 @@ impl TestRun<'_> {
         }
     }
 
-    fn actual_decision(&self, sent: &SentRequest) -> ActualDecision<'_> {
-        let SentRequest { resolved, decision } = sent;
+    fn actual_decision(&self, sent: &DecidedRequest) -> ActualDecision<'_> {
+        let DecidedRequest { resolved, decision } = sent;
         let verdict = decision.verdict;
         if let Ok(Resolved { rule: Some(rule), .. }) = resolved {
             let rule = self.handle.rules().get(usize::from(*rule));

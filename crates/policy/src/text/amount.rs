@@ -286,13 +286,13 @@ impl<'t> Tokenizer<'t> {
         token
     }
 
-    /// Consumes the next token if it is one of `pieces`, and returns whether it did.
-    pub(super) fn eat(&mut self, pieces: &[&str]) -> bool {
-        let is_there = pieces.contains(&self.peek().text);
-        if is_there {
+    /// Consumes the next token if it is one of `tokens`, and returns whether it did.
+    pub(super) fn eat(&mut self, tokens: &[&str]) -> bool {
+        let is_match = tokens.contains(&self.peek().text);
+        if is_match {
             self.next();
         }
-        is_there
+        is_match
     }
 
     /// Runs `read`, and fails if any input is left over.

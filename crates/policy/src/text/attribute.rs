@@ -171,7 +171,7 @@ fn read_attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeTex
         check_origins(name, &origins, is_verified, errors);
     }
 
-    let is_newer = |entry: &TomlEntry| matches!(&*entry.key.value, "bearer" | "account");
+    let is_language_6_key = |entry: &TomlEntry| matches!(&*entry.key.value, "bearer" | "account");
     Some(AttributeText {
         name: name.clone(),
         origin: origins.pop(),
@@ -179,7 +179,7 @@ fn read_attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeTex
         ignores_case,
         is_account_attribute,
         default,
-        needs_language_6: table.entries.iter().any(is_newer),
+        needs_language_6: table.entries.iter().any(is_language_6_key),
     })
 }
 
@@ -279,8 +279,12 @@ fn read_header(
     Some(Origin::Header(name.into()))
 }
 
-fn read_default(entry: &TomlEntry, is_of_account: bool, errors: &mut Errors) -> Option<Text> {
-    if !is_of_account {
+fn read_default(
+    entry: &TomlEntry,
+    is_account_attribute: bool,
+    errors: &mut Errors,
+) -> Option<Text> {
+    if !is_account_attribute {
         errors.push(ErrorCode::Misplaced, entry.key.span, "`default` is only for `account = true`");
     }
     let value = match entry.node.value {
@@ -316,8 +320,11 @@ fn read_source_name(
     let name = read_text(&table_reader.lookup(key)?.node, errors)?;
     report_if_too_many("bytes", name.value.len(), SOURCE_NAME_BYTES_MAX, name.span, errors);
 
-    let is_odd = |char: char| char.is_control() || separators.contains(char);
-    if name.value.is_empty() || name.value.contains(is_odd) || name.value.trim() != name.value {
+    let is_invalid_char = |char: char| char.is_control() || separators.contains(char);
+    if name.value.is_empty()
+        || name.value.contains(is_invalid_char)
+        || name.value.trim() != name.value
+    {
         let message = format!("`{}` is not a valid name in `{key}`", name.value);
         errors.push(ErrorCode::Name, name.span, message);
     }

@@ -26,11 +26,11 @@ pub(crate) fn report_if_invalid(attribute: &str, value: &Text, errors: &mut Erro
 /// upper case, brackets, a zone, a leading zero or an IPv4-mapped address.
 fn is_noncanonical_glob(value: &str) -> bool {
     let is_padded = |group: &str| matches!(group.as_bytes(), [b'0', next, ..] if *next != b'*');
-    let has_odd_char =
+    let has_noncanonical_char =
         value.contains(|char: char| char.is_ascii_uppercase() || "[]%".contains(char));
     let has_leading_zero = value.split([':', '.']).any(is_padded);
     let is_mapped = value.contains(':') && value.contains('.');
-    value.contains('*') && (has_odd_char || has_leading_zero || is_mapped)
+    value.contains('*') && (has_noncanonical_char || has_leading_zero || is_mapped)
 }
 
 /// Checks that a request could have `value` for `attribute`.
@@ -57,12 +57,12 @@ pub(crate) fn check(attribute: &str, value: &str) -> Result<(), TextProblem> {
 /// the attribute is `ip`.
 fn check_address(attribute: &str, value: &str) -> Result<(), TextProblem> {
     if let Ok(address) = value.parse::<IpAddr>() {
-        let usual = address.to_canonical().to_string();
-        return if usual == value {
+        let canonical = address.to_canonical().to_string();
+        return if canonical == value {
             Ok(())
         } else {
             Err(TextProblem::new(format!("requests never write an address as `{value}`"))
-                .with_help(format!("write `{usual}`")))
+                .with_help(format!("write `{canonical}`")))
         };
     }
 
@@ -151,13 +151,13 @@ fn networks_between(from: Ipv4Addr, to: Ipv4Addr) -> String {
     let mut networks = Vec::new();
     while next < end {
         // Take the largest aligned block that fits in the rest of the range.
-        let varying = next.trailing_zeros().min((end - next).ilog2());
+        let host_bits = next.trailing_zeros().min((end - next).ilog2());
         networks.push(format!(
             "\"{}/{}\"",
             Ipv4Addr::from_bits(next as u32),
-            Ipv4Addr::BITS - varying
+            Ipv4Addr::BITS - host_bits
         ));
-        next += 1 << varying;
+        next += 1 << host_bits;
     }
     networks.join(", ")
 }

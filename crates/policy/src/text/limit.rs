@@ -277,16 +277,23 @@ fn read_timing(table_reader: &mut TableReader<'_>, errors: &mut Errors) -> Timin
     TimingSettings { align, tz, anchor, block, lease, retry_after, delay }
 }
 
-/// Reports `message` if `table` has `key` and `fits` is false.
-fn check_key_allowed(table: &TomlTable, key: &str, fits: bool, message: &str, errors: &mut Errors) {
-    if !fits && let Some(entry) = table.find(key) {
+/// Reports `message` if `table` has `key` and `is_allowed` is false.
+fn check_key_allowed(
+    table: &TomlTable,
+    key: &str,
+    is_allowed: bool,
+    message: &str,
+    errors: &mut Errors,
+) {
+    if !is_allowed && let Some(entry) = table.find(key) {
         errors.push(ErrorCode::Misplaced, entry.key.span, message);
     }
 }
 
 /// Rejects time-related keys that do not apply to this limit.
 fn check_time_keys(table: &TomlTable, kind: Kind, charge: ChargeOn, errors: &mut Errors) {
-    let mut only_for = |key, fits, message| check_key_allowed(table, key, fits, message, errors);
+    let mut only_for =
+        |key, is_allowed, message| check_key_allowed(table, key, is_allowed, message, errors);
 
     let message = match kind {
         Kind::Bucket => "a bucket has no windows to align",
@@ -338,7 +345,8 @@ fn check_counter_keys(
     errors: &mut Errors,
 ) {
     let ChargingSettings { charge, unsettled, .. } = *charging;
-    let mut only_for = |key, fits, message| check_key_allowed(table, key, fits, message, errors);
+    let mut only_for =
+        |key, is_allowed, message| check_key_allowed(table, key, is_allowed, message, errors);
 
     only_for(
         "per",

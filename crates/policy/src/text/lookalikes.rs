@@ -171,12 +171,12 @@ fn has_inner_parameter(segment: &str) -> bool {
     let (name, _) = split_name(rest);
     let is_named = PARAMETER_WORDS.iter().any(|word| name.rsplit('_').next() == Some(word))
         || name.ends_with("Id");
-    let is_glued =
+    let follows_separator =
         before.eq_ignore_ascii_case("v") || before.ends_with(['.', '-', '_', '@', '(', '~']);
     !before.is_empty()
         && !before.ends_with('}')
         && is_parameter_name(name)
-        && (is_named || is_glued)
+        && (is_named || follows_separator)
 }
 
 /// Expands `{a,b}`, `[12]`, `{/optional}`, `:optional?` or `:id(.:format)` into plain routes.

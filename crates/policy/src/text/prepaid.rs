@@ -76,7 +76,7 @@ pub(super) fn check_balances(limits: &[LimitText], errors: &mut Errors) {
     for limit in limits.iter().filter(|limit| limit.kind == Kind::Prepaid) {
         check_settings(limit, errors);
 
-        for part in limit.per.iter().filter(|part| !is_attribute(part)) {
+        for part in limit.per.iter().filter(|part| !is_stable_attribute(part)) {
             let message = format!("a balance cannot be per `{}`", part.value);
             let help = "a grant names its customer by attributes, as in `per = [\"account\"]`";
             errors.push_with_help(ErrorCode::Key, part.span, message, help);
@@ -97,7 +97,7 @@ pub(super) fn check_balances(limits: &[LimitText], errors: &mut Errors) {
 
 /// Returns whether this entry of `per` is independent of routes, tiers and tables, which an edit of
 /// the policy could change.
-fn is_attribute(part: &Text) -> bool {
+fn is_stable_attribute(part: &Text) -> bool {
     let name = part.value.as_str();
     !(matches!(name, "tier" | "class" | "route" | "method" | "path" | "endpoint")
         || name.starts_with(':')

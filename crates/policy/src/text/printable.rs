@@ -22,8 +22,8 @@ pub fn printable(text: &str) -> Cow<'_, str> {
     }
 
     let mut out = String::with_capacity(text.len());
-    for (c, is_hidden) in classify_chars(text) {
-        if is_hidden {
+    for (c, must_escape) in classify_chars(text) {
+        if must_escape {
             for unit in c.encode_utf16(&mut [0; 2]) {
                 // Writing to a `String` cannot fail.
                 let _ = write!(out, "\\u{unit:04x}");
@@ -45,8 +45,8 @@ pub fn printable_lines(text: &str) -> String {
 /// characters.
 pub fn printable_quoted(text: &str) -> String {
     let mut out = String::from('"');
-    for (c, is_hidden) in classify_chars(text) {
-        if is_hidden || c == '"' || c == '\\' {
+    for (c, must_escape) in classify_chars(text) {
+        if must_escape || c == '"' || c == '\\' {
             out.extend(c.escape_default())
         } else {
             out.push(c)
@@ -59,8 +59,8 @@ pub fn printable_quoted(text: &str) -> String {
 /// escapes. In `text`, such characters must occur only in comments and double-quoted strings.
 pub fn printable_toml(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
-    for (c, is_hidden) in classify_chars(text) {
-        let _ = if is_hidden && c != '\n' {
+    for (c, must_escape) in classify_chars(text) {
+        let _ = if must_escape && c != '\n' {
             write!(out, "\\U{:08X}", u32::from(c))
         } else {
             out.write_char(c)
@@ -77,9 +77,9 @@ fn classify_chars(text: &str) -> impl Iterator<Item = (char, bool)> {
         if before == FLAG {
             flag_end = at + flag_tags_bytes(&text[at..]);
         }
-        let is_hidden = at >= flag_end && needs_escape(before, c);
-        before = if is_hidden { ' ' } else { c };
-        (c, is_hidden)
+        let must_escape = at >= flag_end && needs_escape(before, c);
+        before = if must_escape { ' ' } else { c };
+        (c, must_escape)
     })
 }
 

@@ -201,6 +201,7 @@ fn read_custom_headers(entry: Option<&TomlEntry>, errors: &mut Errors) -> Vec<He
 
 /// Returns whether `name` is an HTTP token of at most `NAME_BYTES_MAX` bytes.
 fn is_header_name(name: &str) -> bool {
-    let of_token = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
-    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(of_token)
+    let is_token_char =
+        |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_token_char)
 }

@@ -171,7 +171,7 @@ impl Route {
     }
 
     fn covers_method(&self, other: &Self) -> bool {
-        self.method.is_none() || self.method == other.method || self.is_get_beside_head(other)
+        self.method.is_none() || self.method == other.method || self.is_get_covering_head(other)
     }
 
     pub(crate) fn is_head(&self) -> bool {
@@ -180,7 +180,7 @@ impl Route {
 
     /// Returns whether `self` is for GET and `other` for HEAD. A GET route also matches HEAD
     /// requests.
-    pub(crate) fn is_get_beside_head(&self, other: &Self) -> bool {
+    pub(crate) fn is_get_covering_head(&self, other: &Self) -> bool {
         self.method.as_deref() == Some("GET") && other.is_head()
     }
 

@@ -69,7 +69,7 @@ pub(super) fn link_split_chains(limits: &mut [LimitText], errors: &mut Errors) {
     for chain in chains(limits) {
         let links: Vec<&LimitText> = chain.iter().map(|index| &limits[*index]).collect();
         check_split_key(&links, errors);
-        let terms = terms_of(&links, errors);
+        let terms = check_chain_terms(&links, errors);
 
         for (index, link) in chain.into_iter().zip(links) {
             if *terms_by_link.entry(index).or_insert_with(|| terms.clone()) != terms {
@@ -123,7 +123,7 @@ fn check_split_key(links: &[&LimitText], errors: &mut Errors) {
 
 /// Returns the chain's shared settings, after checking each link against them. Returns `None` if
 /// the chain is not split.
-fn terms_of(links: &[&LimitText], errors: &mut Errors) -> Option<ChainTerms> {
+fn check_chain_terms(links: &[&LimitText], errors: &mut Errors) -> Option<ChainTerms> {
     let first_link = links[0];
     let splits = match first_link.otherwise {
         Some(_) => first_link.payment.split_span.is_some(),
@@ -193,7 +193,8 @@ fn has_same_reports(link: &LimitText, first_link: &LimitText) -> bool {
         (Some(link_reports), Some(first)) => {
             link_reports.len() == first.len()
                 && link_reports.iter().zip(first).all(|(link_reports, first)| {
-                    table_of(link_reports).is_some_and(|table| Some(table) == table_of(first))
+                    normalized_condition(link_reports)
+                        .is_some_and(|table| Some(table) == normalized_condition(first))
                 })
         }
         _ => false,
@@ -202,7 +203,7 @@ fn has_same_reports(link: &LimitText, first_link: &LimitText) -> bool {
 
 /// Returns a condition in a form that can be compared regardless of order, or `None` for a route or
 /// class.
-fn table_of(entry: &MatchText) -> Option<BTreeMap<&str, BTreeSet<&str>>> {
+fn normalized_condition(entry: &MatchText) -> Option<BTreeMap<&str, BTreeSet<&str>>> {
     let MatchText::All(keys) = entry else { return None };
     let mut table = BTreeMap::new();
     for (key, values) in keys {

@@ -21,8 +21,8 @@ pub(super) struct Hints {
 
 impl Hints {
     pub(super) fn help(&self, word: &str) -> Option<&'static str> {
-        let is_it = |known: &str| known.eq_ignore_ascii_case(word);
-        let found = self.words.iter().find(|(words, _)| words.split(' ').any(is_it));
+        let matches_word = |known: &str| known.eq_ignore_ascii_case(word);
+        let found = self.words.iter().find(|(words, _)| words.split(' ').any(matches_word));
         found.map(|(_, help)| *help)
     }
 }
@@ -58,8 +58,8 @@ impl<'t> TableReader<'t> {
                 continue;
             }
 
-            let foreign = self.hints.help(key).map(str::to_owned);
-            let help = foreign
+            let hint = self.hints.help(key).map(str::to_owned);
+            let help = hint
                 .or_else(|| did_you_mean(key, self.known.iter().copied()))
                 .or_else(|| self.hints.fallback.map(str::to_owned))
                 .unwrap_or_else(|| format!("use one of {}", self.known.join(", ")));

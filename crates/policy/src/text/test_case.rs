@@ -175,7 +175,7 @@ fn read_step(node: &TomlNode, before: Nanos, errors: &mut Errors) -> Option<Step
     let reports = matches!(action, Some(ActionText::Report { .. }));
     let reserves =
         reservation.as_ref().is_some_and(|reservation| reservation.op == ReservationOp::Reserve);
-    let keys_of_requests = [
+    let request_only_keys = [
         ("reserve", reserves),
         ("expect", expect.is_some()),
         ("status", status.is_some()),
@@ -185,7 +185,7 @@ fn read_step(node: &TomlNode, before: Nanos, errors: &mut Errors) -> Option<Step
         ("remaining", !remaining.is_empty()),
         ("times", times.is_some() && !reports),
     ];
-    for (key, given) in keys_of_requests {
+    for (key, given) in request_only_keys {
         if given && !sends && action.is_some() {
             let message = format!("`{key}` is only for steps that send a request");
             errors.push(ErrorCode::Misplaced, node.span, message);

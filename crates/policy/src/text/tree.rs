@@ -263,7 +263,7 @@ fn is_inline_on_several_lines(text: &str, span: Span, table: &TomlTable) -> bool
     }
 
     let mut gap_from = range.start;
-    for value in values_within(table) {
+    for value in value_spans(table) {
         if text.get(gap_from..value.start as usize).is_some_and(|gap| gap.contains('\n')) {
             return true;
         }
@@ -273,13 +273,13 @@ fn is_inline_on_several_lines(text: &str, span: Span, table: &TomlTable) -> bool
 }
 
 /// Returns the spans of the table's values in source order, descending through dotted keys.
-fn values_within(table: &TomlTable) -> Vec<Span> {
+fn value_spans(table: &TomlTable) -> Vec<Span> {
     let mut spans = Vec::new();
     for entry in &table.entries {
         match &entry.node.value {
             // The implicit table of a dotted key has the key's span.
             TomlValue::Table(inner) if entry.node.span == entry.key.span => {
-                spans.extend(values_within(inner));
+                spans.extend(value_spans(inner));
             }
             _ => spans.push(entry.node.span),
         }

@@ -187,8 +187,9 @@ pub(super) fn check_totals_are_named(api: &ApiText, errors: &mut Errors) {
             let attribute = part.value.split('/').next().unwrap_or_default();
             let message =
                 format!("the totals of `{}` will have no name for `{attribute}`", limit.name.value);
-            let is_of_path = matches!(attribute, "path" | "endpoint") || attribute.starts_with(':');
-            let help = if is_of_path {
+            let is_path_derived =
+                matches!(attribute, "path" | "endpoint") || attribute.starts_with(':');
+            let help = if is_path_derived {
                 "paths are never stored: count by `route` or `class`".to_owned()
             } else {
                 format!(
@@ -260,13 +261,13 @@ fn covers(wider: &MatchText, narrower: &MatchText) -> bool {
         }
         (MatchText::Class(wider), MatchText::Class(narrower)) => wider.value == narrower.value,
         (MatchText::All(wider), MatchText::All(narrower)) => {
-            condition_words(wider) == condition_words(narrower)
+            condition_strings(wider) == condition_strings(narrower)
         }
         _ => false,
     }
 }
 
-fn condition_words(all: &[(Text, Vec<Comparison>)]) -> Vec<Vec<String>> {
+fn condition_strings(all: &[(Text, Vec<Comparison>)]) -> Vec<Vec<String>> {
     let texts = all
         .iter()
         .map(|(key, values)| core::iter::once(key).chain(values.iter().map(|value| &value.text)));

@@ -7,8 +7,8 @@ use super::Args;
 use super::long_double::LongDouble;
 
 pub(super) const SYNTAX: &str = "ERR syntax error";
-pub(super) const NO_FLOAT: &str = "ERR value is not a valid float";
-const NO_INTEGER: &str = "ERR value is not an integer or out of range";
+pub(super) const NOT_A_FLOAT: &str = "ERR value is not a valid float";
+const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 
 /// Must be at least the length of the longest option name.
 const KEYWORD_BYTES_MAX: usize = 12;
@@ -49,7 +49,7 @@ pub fn integer(text: &[u8]) -> Result<i64, &'static str> {
         [b'-', digits @ ..] => magnitude(digits).and_then(|size| 0_i64.checked_sub_unsigned(size)),
         digits => magnitude(digits).and_then(|size| size.try_into().ok()),
     };
-    number.ok_or(NO_INTEGER)
+    number.ok_or(NOT_AN_INTEGER)
 }
 
 /// Parses digits that have no leading zero.
@@ -91,13 +91,13 @@ pub(super) fn any_double(text: &[u8]) -> Option<f64> {
 
 /// Parses a float, and rejects text that overflows to infinity or underflows to zero.
 pub(super) fn double(text: &[u8]) -> Result<f64, &'static str> {
-    let number = any_double(text).ok_or(NO_FLOAT)?;
+    let number = any_double(text).ok_or(NOT_A_FLOAT)?;
     if number.is_finite() && number != 0.0 {
         return Ok(number);
     }
 
     let is_exact = LongDouble::parse(text).is_some_and(|exact| !exact.is_finite_nonzero());
-    if is_exact { Ok(number) } else { Err(NO_FLOAT) }
+    if is_exact { Ok(number) } else { Err(NOT_A_FLOAT) }
 }
 
 /// An inclusive range of positions. Negative positions count from the end.

@@ -50,21 +50,21 @@ impl<'a> Glob<'a> {
                     last_star = Some(Star { pattern, text });
                 }
                 (_, []) => return false,
-                (_, [byte, others @ ..]) => {
+                (_, [byte, text_rest @ ..]) => {
                     let (is_match, rest) = match_one(pattern, *byte);
                     self.steps += (pattern.len() - rest.len()) / 2;
                     if is_match {
                         pattern = rest;
-                        text = others;
+                        text = text_rest;
                         continue;
                     }
 
                     // Let that star consume one more byte, and retry.
                     let Some(star) = &mut last_star else { return false };
-                    let [_, shorter @ ..] = star.text else { return false };
-                    star.text = shorter;
+                    let [_, star_text_rest @ ..] = star.text else { return false };
+                    star.text = star_text_rest;
                     pattern = star.pattern;
-                    text = shorter;
+                    text = star_text_rest;
                 }
             }
         }

@@ -10,8 +10,8 @@ use crate::number_text::Decimal;
 use crate::reply::Reply;
 use crate::staged_writes::{KeyId, StagedWrites};
 
-use super::KeyAccess::{Count, Read, Write};
-use super::arguments::{NO_FLOAT, arity_error, integer};
+use super::KeyAccess::{CountRequest, Read, Write};
+use super::arguments::{NOT_A_FLOAT, arity_error, integer};
 use super::long_double::LongDouble;
 use super::strings::OVERFLOW;
 use super::values::{
@@ -35,8 +35,8 @@ pub(super) const COMMANDS: &[Command] = &[
     }),
     row("hsetnx", 4, ONE_KEY, Write, hsetnx),
     row("hdel", at_least(3), ONE_KEY, Write, hdel),
-    row("hincrby", 4, ONE_KEY, Count, hincrby),
-    row("hincrbyfloat", 4, ONE_KEY, Count, hincrbyfloat),
+    row("hincrby", 4, ONE_KEY, CountRequest, hincrby),
+    row("hincrbyfloat", 4, ONE_KEY, CountRequest, hincrbyfloat),
 ];
 
 /// One half of each field. The discriminant is the item's offset within the field.
@@ -232,7 +232,7 @@ fn hincrby(staged: &mut StagedWrites, words: Args) -> CommandResult {
 
 fn hincrbyfloat(staged: &mut StagedWrites, words: Args) -> CommandResult {
     spend(staged, LongDouble::parse_steps(words[3]))?;
-    let increment = LongDouble::parse(words[3]).ok_or(NO_FLOAT)?;
+    let increment = LongDouble::parse(words[3]).ok_or(NOT_A_FLOAT)?;
     if increment.is_infinite() {
         return Err("ERR value is NaN or Infinity".into());
     }

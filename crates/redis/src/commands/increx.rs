@@ -15,7 +15,7 @@ use crate::number_text::Decimal;
 use crate::reply::Reply;
 use crate::staged_writes::{KeyId, StagedWrites};
 
-use super::arguments::{ExpiryFormat, Keyword, NO_FLOAT, SYNTAX, integer};
+use super::arguments::{ExpiryFormat, Keyword, NOT_A_FLOAT, SYNTAX, integer};
 use super::long_double::LongDouble;
 use super::strings::{Expiry, update};
 use super::values::{RedisResult, open, spend};
@@ -24,7 +24,7 @@ use super::{Args, Command, CommandResult, KeyAccess, ONE_KEY, at_least, row};
 pub const INCREX: &str = "increx";
 
 pub(super) const COMMANDS: &[Command] =
-    &[row(INCREX, at_least(2), ONE_KEY, KeyAccess::Count, increx)];
+    &[row(INCREX, at_least(2), ONE_KEY, KeyAccess::CountRequest, increx)];
 
 const CROSSED_BOUNDS: &str = "ERR LBOUND can't be greater than UBOUND";
 
@@ -186,7 +186,7 @@ fn add_float(
 fn stored_float(staged: &mut StagedWrites, key: KeyId) -> RedisResult<LongDouble> {
     spend(staged, staged.items(key).get(0).map_or(0, LongDouble::parse_steps))?;
     match staged.items(key).get(0).map_or(Some(LongDouble::ZERO), LongDouble::parse) {
-        None => Err(NO_FLOAT),
+        None => Err(NOT_A_FLOAT),
         Some(number) if number.is_infinite() => Err("ERR value cannot be Infinity"),
         Some(number) => Ok(number),
     }

@@ -111,26 +111,28 @@ struct ExpireConditions {
 
 impl ExpireConditions {
     fn parse(options: Args) -> Result<Self, Cow<'static, str>> {
-        let mut only = Self::default();
+        let mut conditions = Self::default();
         for word in options {
             match &*Keyword::new(word) {
-                b"nx" => only.without_expiry = true,
-                b"xx" => only.with_expiry = true,
-                b"gt" => only.later = true,
-                b"lt" => only.earlier = true,
+                b"nx" => conditions.without_expiry = true,
+                b"xx" => conditions.with_expiry = true,
+                b"gt" => conditions.later = true,
+                b"lt" => conditions.earlier = true,
                 _ => return Err(format!("ERR Unsupported option {}", excerpt(word)).into()),
             }
         }
 
-        if only.without_expiry && (only.with_expiry || only.later || only.earlier) {
+        if conditions.without_expiry
+            && (conditions.with_expiry || conditions.later || conditions.earlier)
+        {
             return Err(
                 "ERR NX and XX, GT or LT options at the same time are not compatible".into()
             );
         }
-        if only.later && only.earlier {
+        if conditions.later && conditions.earlier {
             return Err("ERR GT and LT options at the same time are not compatible".into());
         }
-        Ok(only)
+        Ok(conditions)
     }
 
     /// Returns whether the options prevent the change. No expiry counts as infinitely late.

@@ -5,7 +5,7 @@ use tollkeeper_engine::store::ValueKind;
 use crate::reply::Reply;
 use crate::staged_writes::{KeyId, StagedWrites};
 
-use super::KeyAccess::{Count, Read, Write};
+use super::KeyAccess::{CountRequest, Read, Write};
 use super::arguments::{Keyword, Ranks, SYNTAX, arity_error, integer, non_negative, pop_count};
 use super::values::{
     NO_KEY_ERROR, RedisResult, ReplySize, copy, copy_range, insert, number, open, scan_steps, spend,
@@ -19,10 +19,12 @@ pub(super) const COMMANDS: &[Command] = &[
     row("lindex", 3, ONE_KEY, Read, lindex),
     row("lrange", 4, ONE_KEY, Read, lrange),
     row("lpos", at_least(3), ONE_KEY, Read, lpos),
-    row("lpush", at_least(3), ONE_KEY, Count, |staged, words| push(staged, words, Left)),
-    row("rpush", at_least(3), ONE_KEY, Count, |staged, words| push(staged, words, Right)),
-    row("lpushx", at_least(3), ONE_KEY, Count, |staged, words| push_if_exists(staged, words, Left)),
-    row("rpushx", at_least(3), ONE_KEY, Count, |staged, words| {
+    row("lpush", at_least(3), ONE_KEY, CountRequest, |staged, words| push(staged, words, Left)),
+    row("rpush", at_least(3), ONE_KEY, CountRequest, |staged, words| push(staged, words, Right)),
+    row("lpushx", at_least(3), ONE_KEY, CountRequest, |staged, words| {
+        push_if_exists(staged, words, Left)
+    }),
+    row("rpushx", at_least(3), ONE_KEY, CountRequest, |staged, words| {
         push_if_exists(staged, words, Right)
     }),
     row("lpop", at_least(2), ONE_KEY, Write, |staged, words| pop(staged, words, Left)),

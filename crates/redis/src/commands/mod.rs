@@ -138,7 +138,7 @@ pub enum KeyAccess {
     Read,
     Write,
     /// A write that metrics count as a rate-limited request, such as `INCR` or `ZADD`.
-    Count,
+    CountRequest,
     Delete,
     /// Deletes all keys: `FLUSHDB` and `FLUSHALL`.
     Clear,
@@ -193,8 +193,8 @@ pub fn all() -> impl Iterator<Item = &'static Command> + Clone {
 /// Looks up a command, ignoring ASCII case.
 pub fn find(name: &[u8]) -> Option<&'static Command> {
     let first = hash_slot(name);
-    let mut near = (first..first + SLOTS).map_while(|slot| BY_NAME[slot % SLOTS]);
-    near.find(|command| name.eq_ignore_ascii_case(command.name.as_bytes()))
+    let mut probed = (first..first + SLOTS).map_while(|slot| BY_NAME[slot % SLOTS]);
+    probed.find(|command| name.eq_ignore_ascii_case(command.name.as_bytes()))
 }
 
 /// Returns the first slot to probe in `BY_NAME`, from the length and six bytes of `name`, ignoring

@@ -49,7 +49,7 @@ const COUNT_MAX: usize = 10_000;
 const TYPED_COUNT_MAX: usize = 500;
 
 /// The approximate maximum size of one reply of a scan. Nearly all values fit in one reply.
-const REPLY_BYTES: usize = 128 << 10;
+const TARGET_REPLY_BYTES: usize = 128 << 10;
 
 struct Options<'a> {
     pattern: &'a [u8],
@@ -151,7 +151,7 @@ fn scan(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let mut name_collector = NameCollector::new(options.pattern, staged);
     while page < PAGES
         && name_collector.scanned < count
-        && name_collector.size.bytes() < REPLY_BYTES
+        && name_collector.size.bytes() < TARGET_REPLY_BYTES
     {
         name_collector.read_page(staged, page)?;
         page += 1;
@@ -205,7 +205,7 @@ fn scan_key(staged: &mut StagedWrites, words: Args, kind: ValueKind) -> CommandR
     spend(staged, count + 8 * items.size() / BYTES_PER_STEP)?;
 
     // Split the cursor space evenly among the replies.
-    let replies = (items.size() + count * ELEMENT_BYTES) / REPLY_BYTES + 1;
+    let replies = (items.size() + count * ELEMENT_BYTES) / TARGET_REPLY_BYTES + 1;
     let end = END.min(start + END.div_ceil(replies as u64));
 
     let mut glob = Glob::new(pattern, staged);

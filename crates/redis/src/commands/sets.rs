@@ -5,7 +5,7 @@ use tollkeeper_engine::store::{Items, ValueKind};
 use crate::reply::Reply;
 use crate::staged_writes::{BYTES_PER_STEP, KeyId, StagedWrites};
 
-use super::KeyAccess::{Count, Read, Write};
+use super::KeyAccess::{CountRequest, Read, Write};
 use super::arguments::integer;
 use super::values::{
     RedisResult, ReplySize, bulk, copy_range, insert, number, open, replace, search_steps, spend,
@@ -19,7 +19,7 @@ pub(super) const COMMANDS: &[Command] = &[
     row("sismember", 3, ONE_KEY, Read, sismember),
     row("smismember", at_least(3), ONE_KEY, Read, smismember),
     row("smembers", 2, ONE_KEY, Read, smembers),
-    row("sadd", at_least(3), ONE_KEY, Count, sadd),
+    row("sadd", at_least(3), ONE_KEY, CountRequest, sadd),
     row("srem", at_least(3), ONE_KEY, Write, srem),
     row("smove", 4, TWO_KEYS, Write, smove),
     row("sunion", at_least(2), ALL_KEYS, Read, |staged, words| {

@@ -8,9 +8,9 @@ use crate::number_text::Decimal;
 use crate::reply::Reply;
 use crate::staged_writes::{KeyId, StagedWrites};
 
-use super::KeyAccess::{Count, Read, Write};
+use super::KeyAccess::{CountRequest, Read, Write};
 use super::arguments::{
-    ExpiryFormat, Keyword, NO_FLOAT, Ranks, SYNTAX, arity_error, integer, invalid_expiry,
+    ExpiryFormat, Keyword, NOT_A_FLOAT, Ranks, SYNTAX, arity_error, integer, invalid_expiry,
 };
 use super::long_double::LongDouble;
 use super::values::{
@@ -35,11 +35,13 @@ pub(super) const COMMANDS: &[Command] = &[
     row("msetnx", at_least(3), KEYS_WITH_VALUES, Write, msetnx),
     row("append", 3, ONE_KEY, Write, append),
     row("setrange", 4, ONE_KEY, Write, setrange),
-    row("incr", 2, ONE_KEY, Count, |staged, words| add(staged, words[1], 1)),
-    row("decr", 2, ONE_KEY, Count, |staged, words| add(staged, words[1], -1)),
-    row("incrby", 3, ONE_KEY, Count, |staged, words| add(staged, words[1], integer(words[2])?)),
-    row("decrby", 3, ONE_KEY, Count, decrby),
-    row("incrbyfloat", 3, ONE_KEY, Count, incrbyfloat),
+    row("incr", 2, ONE_KEY, CountRequest, |staged, words| add(staged, words[1], 1)),
+    row("decr", 2, ONE_KEY, CountRequest, |staged, words| add(staged, words[1], -1)),
+    row("incrby", 3, ONE_KEY, CountRequest, |staged, words| {
+        add(staged, words[1], integer(words[2])?)
+    }),
+    row("decrby", 3, ONE_KEY, CountRequest, decrby),
+    row("incrbyfloat", 3, ONE_KEY, CountRequest, incrbyfloat),
 ];
 
 pub(super) const OVERFLOW: &str = "ERR increment or decrement would overflow";
@@ -175,10 +177,10 @@ fn getrange(staged: &mut StagedWrites, words: Args) -> CommandResult {
 
 fn getex(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let options = Options::parse(&words[2..])?;
-    let has_option_of_set = options.condition.is_some()
+    let has_set_only_option = options.condition.is_some()
         || options.returns_old
         || matches!(options.expiry, Expiry::Keep);
-    if has_option_of_set {
+    if has_set_only_option {
         return Err(SYNTAX.into());
     }
 
@@ -326,7 +328,7 @@ fn incrbyfloat(staged: &mut StagedWrites, words: Args) -> CommandResult {
     let key = open(staged, words[1], ValueKind::String)?;
     spend(staged, LongDouble::parse_steps(text(staged, key)) + LongDouble::parse_steps(words[2]))?;
     let old = staged.items(key).get(0).map_or(Some(LongDouble::ZERO), LongDouble::parse);
-    let (old, increment) = old.zip(LongDouble::parse(words[2])).ok_or(NO_FLOAT)?;
+    let (old, increment) = old.zip(LongDouble::parse(words[2])).ok_or(NOT_A_FLOAT)?;
 
     let sum = old.add_as_text(increment, staged)?;
     update(staged, key, sum.as_bytes());

@@ -41,8 +41,8 @@ pub(super) fn traefik(key_commands: &mut KeyCommands<'_, '_>, call: &Call<'_>) -
     let tokens_text = text(tokens);
     let new = [b"last", now_text.as_bytes(), b"tokens", tokens_text.as_bytes()];
     // The range includes a fifth item, to detect a third field.
-    let has_usual_fields = || !is_large && fields.range(0..5).step_by(2).eq([new[0], new[2]]);
-    if fields.is_empty() || has_usual_fields() {
+    let has_expected_fields = || !is_large && fields.range(0..5).step_by(2).eq([new[0], new[2]]);
+    if fields.is_empty() || has_expected_fields() {
         key_commands.write(key, ValueKind::Hash, 0..4, &new);
     } else {
         let words = [&[&b"hset"[..], call.names[0]][..], &new].concat();
@@ -77,15 +77,17 @@ pub(super) fn spring(key_commands: &mut KeyCommands<'_, '_>, call: &Call<'_>) ->
     };
     // Converting a legacy key only creates the timestamp key under its default name. For any other
     // name, read the time from the legacy value.
-    let old_second = || {
+    let legacy_second = || {
         legacy::last_request_second(
             &key_commands.staged.peek(key_commands.staged.database, call.names[0])?,
             key_commands.staged.now,
         )
     };
     let tokens = key_commands.get_number(key)?.unwrap_or(burst);
-    let last_time =
-        key_commands.get_number(timestamp)?.or_else(|| Some(old_second()? as f64)).unwrap_or(0.0);
+    let last_time = key_commands
+        .get_number(timestamp)?
+        .or_else(|| Some(legacy_second()? as f64))
+        .unwrap_or(0.0);
 
     let found = (tokens + (now - last_time).max(0.0) * rate).min(burst);
     let is_denied = found < cost;

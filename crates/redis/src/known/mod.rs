@@ -183,19 +183,22 @@ fn prefix(pattern: &[u8]) -> Result<&[u8], CallError> {
 
 impl ArgumentSource {
     fn read<'a>(self, argument: impl Fn(usize) -> &'a [u8]) -> Result<i64, CallError> {
-        let wrong = |index, allowed| CallError::InvalidArgument {
+        let invalid_argument = |index, allowed| CallError::InvalidArgument {
             index,
             allowed,
             found: excerpt(argument(index)),
         };
         let parsed = |index| core::str::from_utf8(argument(index)).ok()?.parse::<f64>().ok();
-        let float =
-            |at| parsed(at).filter(|number| !number.is_nan()).ok_or_else(|| wrong(at, "a number"));
+        let float = |at| {
+            parsed(at)
+                .filter(|number| !number.is_nan())
+                .ok_or_else(|| invalid_argument(at, "a number"))
+        };
 
         Ok(match self {
             Integer(index) => match parsed(index) {
                 Some(number) if number == number as i64 as f64 => number as i64,
-                _ => return Err(wrong(index, "an integer")),
+                _ => return Err(invalid_argument(index, "an integer")),
             },
             Quota(index) => float(index)?.floor() as i64,
             OptionalQuota(index) => parsed(index).map_or(-1, |quota| quota as i64),

@@ -109,10 +109,10 @@ pub(super) fn read_moving_window(
     // The call omits the window length, but the key expires one window after its newest timestamp.
     // If an unknown script wrote the key, the timestamps are in the caller's time, so use the
     // caller's window start.
-    let is_ours =
+    let is_written_natively =
         key_commands.staged.value(key).is_some_and(|value| value.label.project == call.project);
     let start = match (micros(0), key_commands.staged.expires_at(key)) {
-        (Some(newest), Some(end)) if is_ours => {
+        (Some(newest), Some(end)) if is_written_natively => {
             let length = (end as f64 / 1e3 - seconds(newest)).round() as i64;
             key_commands.staged.micros().saturating_sub(length.saturating_mul(SECOND))
         }

@@ -112,10 +112,10 @@ impl<'a> Format3Calls<'a> {
         Self { bytes, units }
     }
 
-    /// Appends the response for the translated units. `called` holds the outcome of each call, in
+    /// Appends the response for the translated units. `outcomes` holds the outcome of each call, in
     /// order.
-    pub fn write_response(self, called: &[CallOutcome], response: &mut Vec<u8>) {
-        let mut called = Call::decode_all(&self.bytes).zip(called);
+    pub fn write_response(self, outcomes: &[CallOutcome], response: &mut Vec<u8>) {
+        let mut outcomes = Call::decode_all(&self.bytes).zip(outcomes);
         for TranslatedUnit { unit, shapes } in self.units {
             let Some(shapes) = shapes else {
                 unit::fail(&unit, OUTDATED_NODE_ERROR, ProblemKind::FailedCommand, None, response);
@@ -124,7 +124,7 @@ impl<'a> Format3Calls<'a> {
 
             let is_count =
                 matches!(shapes[..], [ReplyShape::Count]) && !unit.has_flag(flag::TRANSACTION);
-            let mut next = || reply_for_call(called.next(), response);
+            let mut next = || reply_for_call(outcomes.next(), response);
             let mut replies = shapes.into_iter().map(|shape| shape.reply(&mut next));
             let reply = if unit.has_flag(flag::TRANSACTION) {
                 Reply::Array(replies.collect())
@@ -143,8 +143,8 @@ impl<'a> Format3Calls<'a> {
 
 /// Converts a call's outcome to a reply, and appends the parts for metrics and auditing to
 /// `response`.
-fn reply_for_call(called: Option<(Call<'_>, &CallOutcome)>, response: &mut Vec<u8>) -> Reply {
-    let Some((call, CallOutcome { reply, usage })) = called else {
+fn reply_for_call(outcomes: Option<(Call<'_>, &CallOutcome)>, response: &mut Vec<u8>) -> Reply {
+    let Some((call, CallOutcome { reply, usage })) = outcomes else {
         return Reply::Error(OUTDATED_NODE_ERROR.into());
     };
 

@@ -129,7 +129,7 @@ impl<'a> Lua<'a> {
 
     /// Charges for a temporary Rust buffer of `bytes`. Call this before allocating the buffer.
     pub(super) fn charge_buffer(&self, bytes: usize) -> Result<(), LuaError> {
-        self.meter().has_capacity(bytes);
+        self.meter().check_capacity(bytes);
         self.spend(1 + bytes / BYTES_PER_STEP)
     }
 
@@ -142,7 +142,7 @@ impl<'a> Lua<'a> {
 
     /// Appends `bytes` to `out`. The memory check allows for a capacity of twice the length.
     pub(super) fn append(&self, out: &mut Vec<u8>, bytes: &[u8]) -> Result<(), LuaError> {
-        self.meter().has_capacity(2 * (out.len() + bytes.len()));
+        self.meter().check_capacity(2 * (out.len() + bytes.len()));
         self.spend(1 + bytes.len() / BYTES_PER_STEP)?;
         out.extend_from_slice(bytes);
         Ok(())

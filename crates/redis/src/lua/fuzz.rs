@@ -11,7 +11,7 @@ const STEPS: u64 = 200_000;
 /// number if its property holds.
 ///
 /// `ARGV[1]` is the input. `ARGV[2]` and `ARGV[3]` are the parts before and after its first `|`.
-const RULES: [&str; 4] = [
+const PROPERTIES: [&str; 4] = [
     "local function same(a, b)
        if type(a) == 'number' then return tostring(a) == tostring(b) or math.abs(a) > 1e308 end
        if type(a) ~= 'table' then return a == b end
@@ -74,10 +74,13 @@ pub(crate) fn lua(input: &[u8]) {
     let mut parts = input.splitn(2, |&byte| byte == b'|');
     let arguments = [input, parts.next().unwrap_or_default(), parts.next().unwrap_or_default()];
 
-    let rule = RULES.get(usize::from(*choice) % (RULES.len() + 1)).copied().unwrap_or_else(|| {
-        run_script(input, &arguments);
-        UNCHANGED
-    });
+    let rule = PROPERTIES
+        .get(usize::from(*choice) % (PROPERTIES.len() + 1))
+        .copied()
+        .unwrap_or_else(|| {
+            run_script(input, &arguments);
+            UNCHANGED
+        });
     let result = run_script(rule.as_bytes(), &arguments);
     assert!(matches!(result, None | Some(Ok(Reply::Integer(1..)))), "{result:?}");
 }
@@ -85,7 +88,7 @@ pub(crate) fn lua(input: &[u8]) {
 /// Returns `None` if the script exceeds its budget.
 fn run_script(text: &[u8], arguments: &[&[u8]]) -> Option<Result<Reply, CompileError>> {
     let script = Script { hash: &sha1_hex(text), text };
-    let mut world = Echo(WorkBudget::with_steps(STEPS));
-    let result = run(script, Inputs { keys: &[], arguments }, &mut world);
-    world.0.exceeded().is_none().then_some(result)
+    let mut host = Echo(WorkBudget::with_steps(STEPS));
+    let result = run(script, Inputs { keys: &[], arguments }, &mut host);
+    host.0.exceeded().is_none().then_some(result)
 }

@@ -422,7 +422,7 @@ impl Lua<'_> {
     /// nil.
     pub(super) fn push(&self, value: Value<'_>) -> Result<Slot, LuaError> {
         if let Value::Text(text) = value {
-            self.shared.meter.has_capacity(text.len());
+            self.shared.meter.check_capacity(text.len());
             self.spend(2 + text.len() / BYTES_PER_STEP)?;
             self.record_value_size(text.len());
         }
@@ -704,6 +704,6 @@ impl Lua<'_> {
 
 /// Checks a precondition of the C API, so that a bug in stack handling becomes a script error
 /// instead of undefined behaviour.
-fn require(is_right: bool) -> Result<(), LuaError> {
-    if is_right { Ok(()) } else { Err(LuaError::Message("invalid use of the stack".to_owned())) }
+fn require(condition: bool) -> Result<(), LuaError> {
+    if condition { Ok(()) } else { Err(LuaError::Message("invalid use of the stack".to_owned())) }
 }

@@ -48,7 +48,7 @@ impl MemoryMeter {
     }
 
     /// Returns whether `bytes` more would fit. If not, also marks the limit as exceeded.
-    pub(super) fn has_capacity(&self, bytes: usize) -> bool {
+    pub(super) fn check_capacity(&self, bytes: usize) -> bool {
         let fits = self.used.get().saturating_add(bytes) <= self.limit.get();
         self.is_exceeded.set(self.is_exceeded.get() || !fits);
         fits
@@ -65,7 +65,7 @@ impl MemoryMeter {
 
     /// Counts memory outside Lua's heap against the limit.
     pub(super) fn charge_external(&self, bytes: usize) {
-        self.has_capacity(bytes);
+        self.check_capacity(bytes);
         self.limit.set(self.limit.get().saturating_sub(bytes));
     }
 

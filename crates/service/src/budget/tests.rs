@@ -44,7 +44,7 @@ proptest! {
         let parts = plan.fixed + plan.connections + 2 * plan.buffers + plan.state + snapshot;
         prop_assert!(parts <= plan.total + 1 && plan.state >= STATE_BYTES_MIN - 3, "{plan:?}");
         prop_assert_eq!(plan.fallback_counters, (plan.total / 128).min(64 << 20));
-        prop_assert!(plan.fixed >= PROGRAM_BYTES + plan.fallback_counters + plan.log_cache, "{plan:?}");
+        prop_assert!(plan.fixed >= PROCESS_BYTES + plan.fallback_counters + plan.log_cache, "{plan:?}");
     }
 }
 

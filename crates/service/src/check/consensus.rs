@@ -79,17 +79,17 @@ impl PendingRequests {
         service: &Arc<Service>,
         loaded: &Arc<LoadedPolicy>,
         requests: &mut Requests,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) -> Option<Box<Self>> {
         let log = service.log()?;
         // Reserve a quarter of the caller's time for timer delay and for sending the response.
         let within = requests
             .submission
             .caller_deadline
-            .map(|at| Nanos::new(at.since(decision_clock.now().time).get() / 4 * 3));
+            .map(|at| Nanos::new(at.since(clock.now().time).get() / 4 * 3));
         requests.submission.log_wait_max = within;
         let log_health = log.log_health(within);
-        let reply = submit(service, loaded, requests, decision_clock, log_health)?;
+        let reply = submit(service, loaded, requests, clock, log_health)?;
 
         let fallback_at = within.map(|within| {
             let wait = if log_health == LogHealth::Healthy { within.get() } else { 0 };
@@ -103,7 +103,7 @@ impl PendingRequests {
             reply,
             relay: RelayPoller::default(),
             attempts: 1,
-            submitted_at: decision_clock.now(),
+            submitted_at: clock.now(),
             fallback_at,
             is_timer_set: false,
         });
@@ -197,7 +197,7 @@ impl Future for PendingRequests {
             }
 
             let is_stale = matches!(result, Err(SubmitError::StalePolicy));
-            let mut decision_clock = this.service.clock.decision_clock();
+            let mut clock = this.service.clock.decision_clock();
             let newer =
                 (is_stale && this.attempts < ATTEMPTS_MAX).then(|| this.service.policy.load_full());
             if let Some(loaded) =
@@ -206,7 +206,7 @@ impl Future for PendingRequests {
                 this.attempts += 1;
                 let table = this.service.state.table();
                 let view = ServiceView { loaded: &loaded, pinned: &table.pin() };
-                resolve_again(&mut this.requests, &this.loaded, view, decision_clock.now());
+                resolve_again(&mut this.requests, &this.loaded, view, clock.now());
                 this.loaded = loaded;
             } else {
                 record_batch(&this.service, &this.loaded, &mut this.requests, result);
@@ -220,13 +220,13 @@ impl Future for PendingRequests {
                 &this.service,
                 &this.loaded,
                 &mut this.requests,
-                &mut decision_clock,
+                &mut clock,
                 LogHealth::Healthy,
             ) {
                 Some(reply) => this.reply = reply,
                 None => break,
             }
-            drop(decision_clock);
+            drop(clock);
             this.set_timer(flush_wait);
         }
         Poll::Ready((core::mem::take(&mut this.requests), Arc::clone(&this.loaded)))
@@ -371,8 +371,8 @@ fn submit<F: FnMut() -> Now>(
             continue;
         }
         selector.needs_name = lacks_name(requests.item(index), loaded, totals);
-        let brings_gaps = !requests.item(index).skipped_limits().is_empty();
-        let has_events = selector.needs_name || brings_gaps || !names.is_empty();
+        let has_gaps = !requests.item(index).skipped_limits().is_empty();
+        let has_events = selector.needs_name || has_gaps || !names.is_empty();
         if has_events && is_too_full_for_names(&batch, &names) {
             requests.submission.has_more = true;
             break;
@@ -409,7 +409,7 @@ fn submit<F: FnMut() -> Now>(
                 if selector.needs_name {
                     attach_names(item, loaded, totals, clock.now(), &mut batch, &mut names);
                 }
-                if brings_gaps {
+                if has_gaps {
                     encode_skipped_gaps(item, loaded, totals, clock.now(), &mut names);
                 }
                 push_item(&service.state, requests, index, command, &mut batch)

@@ -274,7 +274,7 @@ impl Decider {
     ) {
         if let Some(author) = item.author() {
             let describe = || describe_change(item, loaded, outcome);
-            self.service.audit().push_counters(author, describe);
+            self.service.audit().push_counter_change(author, describe);
         }
     }
 

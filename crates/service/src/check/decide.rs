@@ -118,7 +118,7 @@ impl Decider {
         requests: &mut Requests,
         index: usize,
         view: ServiceView<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) {
         let Some(item) = requests.items.get(index) else { return };
         let applied = match item.stage {
@@ -130,9 +130,7 @@ impl Decider {
             // Refresh the clock, because the process may have been paused since the request
             // arrived.
             ItemStage::New
-                if item
-                    .deadline
-                    .is_some_and(|deadline| decision_clock.refresh().time >= deadline) =>
+                if item.deadline.is_some_and(|deadline| clock.refresh().time >= deadline) =>
             {
                 Err(CheckError::Undecided(SubmitError::DeadlineExceeded))
             }
@@ -140,7 +138,7 @@ impl Decider {
             ItemStage::New if !uses_local_table(self.service.log(), item) => {
                 Err(CheckError::Undecided(SubmitError::SlowLog))
             }
-            ItemStage::New => self.apply(requests, index, view, decision_clock),
+            ItemStage::New => self.apply(requests, index, view, clock),
         };
         let applied = applied.and_then(|outcome| match requests.outcomes.list[outcome] {
             batch::Outcome::Refused(refusal) => Err(CheckError::Refused(refusal)),
@@ -150,12 +148,12 @@ impl Decider {
         match applied {
             Ok(outcome) => {
                 requests.items[index].stage = ItemStage::Counted(outcome);
-                requests.add_free_readings(view.loaded, index, outcome);
+                requests.mark_zero_cost_allowed(view.loaded, index, outcome);
                 if requests.has_fallback_charges(index) {
                     self.service.local_fallback().finish_without_capacity(
                         requests,
                         index,
-                        decision_clock.now(),
+                        clock.now(),
                     );
                 }
                 self.count(requests.item(index), outcome, view.loaded);
@@ -165,8 +163,8 @@ impl Decider {
                 }
             }
             Err(error) => {
-                if self.handle_undecided(requests, index, view, error, decision_clock.now()) {
-                    self.decide(requests, index, view, decision_clock);
+                if self.handle_undecided(requests, index, view, error, clock.now()) {
+                    self.decide(requests, index, view, clock);
                 }
             }
         }
@@ -178,20 +176,20 @@ impl Decider {
         requests: &mut Requests,
         index: usize,
         view: ServiceView<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) -> Result<usize, CheckError> {
         if requests.item(index).owner(&self.service.state, view) == Owner::OtherApi {
             return Err(CheckError::OtherApi);
         }
-        requests.record_before_state(index, view.pinned, decision_clock);
+        requests.record_before_state(index, view.pinned, clock);
         let outcome = match requests.items[index].operation {
             Operation::Check { resolved: Some(ref resolved), .. } if resolved.rule.is_some() => {
                 self.details.readings.clear();
                 let handle = requests.item(index).handle(view.loaded);
-                let ruled = handle
-                    .and_then(|handle| handle.rules().decision(resolved, decision_clock.now()));
+                let rule_decision =
+                    handle.and_then(|handle| handle.rules().decision(resolved, clock.now()));
                 batch::Outcome::Decided(
-                    ruled.ok_or(CheckError::Undecided(SubmitError::StalePolicy))?,
+                    rule_decision.ok_or(CheckError::Undecided(SubmitError::StalePolicy))?,
                 )
             }
             Operation::Check { intent: Intent::Peek, .. }
@@ -200,14 +198,14 @@ impl Decider {
                 let peeked = self.service.state.peek(
                     charges,
                     view.pinned,
-                    decision_clock,
+                    clock,
                     &mut self.details.readings,
                 );
                 batch::Outcome::Decided(peeked.map_err(CheckError::Refused)?)
             }
             Operation::Amend { amend: Amend::Set(used), .. }
             | Operation::AmendInline(Amend::Set(used), _) => {
-                self.set_counters(requests, index, view, decision_clock, used)?
+                self.set_counters(requests, index, view, clock, used)?
             }
             _ => {
                 let command = requests.item(index).command();
@@ -218,7 +216,7 @@ impl Decider {
                     command,
                     operands,
                     view.pinned,
-                    decision_clock.now(),
+                    clock.now(),
                     || {
                         lacks_name(requests.item(index), view.loaded, state.totals())
                             && is_for_account(requests.item(index), view.loaded)
@@ -234,7 +232,7 @@ impl Decider {
                 ) {
                     self.details.growth_budget.is_for_account = true;
                 }
-                state.apply(command, operands, view.pinned, decision_clock, &mut self.details)
+                state.apply(command, operands, view.pinned, clock, &mut self.details)
             }
         };
 
@@ -251,7 +249,7 @@ impl Decider {
         requests: &mut Requests,
         index: usize,
         view: ServiceView<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         used: u64,
     ) -> Result<batch::Outcome, CheckError> {
         let state = &self.service.state;
@@ -259,25 +257,15 @@ impl Decider {
         let id = requests.item(index).id();
         let lock = match change_queue.lock_to_set_counters() {
             // An idempotent replay saves nothing, so it needs no capacity in the queue.
-            Err(_) if id.is_some_and(|id| state.is_completed(id, decision_clock.now().time)) => {
-                None
-            }
+            Err(_) if id.is_some_and(|id| state.is_completed(id, clock.now().time)) => None,
             lock => lock.map_err(CheckError::TooManyChanges)?,
         };
 
         let command = requests.item(index).command();
         let operands = requests.item(index).operands();
         self.service.local_fallback().reset_counters(operands.charges);
-        self.memory_gate.admit(
-            state,
-            command,
-            operands,
-            view.pinned,
-            decision_clock.now(),
-            || false,
-        )?;
-        let outcome =
-            state.apply(command, operands, view.pinned, decision_clock, &mut self.details);
+        self.memory_gate.admit(state, command, operands, view.pinned, clock.now(), || false)?;
+        let outcome = state.apply(command, operands, view.pinned, clock, &mut self.details);
 
         if let Some(mut lock) = lock
             && matches!(outcome, batch::Outcome::Amended(_))
@@ -289,7 +277,7 @@ impl Decider {
                 .filter_map(|charge| SetCounter::from_charge(charge, policy));
             let counters: Vec<SetCounter> = counters.collect();
             if !counters.is_empty() {
-                let set = SetCounters { now: decision_clock.now(), used, id, counters };
+                let set = SetCounters { now: clock.now(), used, id, counters };
                 requests.changes.pending_save = Some(lock.push(OperatorChange::SetCounters(set)));
             }
         }
@@ -368,7 +356,7 @@ impl Decider {
                 self.count_unusable_attribute(requests.item(index), handle, &error, now, loaded);
             }
             Operation::Check { .. } | Operation::CheckOne { .. }
-                if requests.item(index).is_charged() =>
+                if requests.item(index).is_charging() =>
             {
                 let lacks_attribute = self.count_unusable_attribute(
                     requests.item(index),

@@ -95,7 +95,7 @@ impl<'a> PathSelector<'a> {
         &mut self,
         requests: &Requests,
         index: usize,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<DecisionPath, CheckError> {
         let item = &requests.items[index];
@@ -108,7 +108,7 @@ impl<'a> PathSelector<'a> {
 
         let charges = &requests.charges[item.charges.clone()];
         let command = requests.item(index).command();
-        if item.deadline.is_some_and(|deadline| decision_clock.refresh().time >= deadline) {
+        if item.deadline.is_some_and(|deadline| clock.refresh().time >= deadline) {
             return Err(CheckError::Undecided(SubmitError::DeadlineExceeded));
         }
         if charges.len() > CHARGES_MAX {
@@ -123,7 +123,7 @@ impl<'a> PathSelector<'a> {
             && !self.needs_name
             && is_check_needing_no_id
             && let Some(decision) =
-                self.log.try_allow(charges, self.policy_version, decision_clock.now(), readings)
+                self.log.try_allow(charges, self.policy_version, clock.now(), readings)
         {
             return Ok(DecisionPath::Share(decision));
         }
@@ -131,7 +131,7 @@ impl<'a> PathSelector<'a> {
         if !self.has_logged
             && (is_check_needing_no_id || matches!(command, Command::Reservation { id: None, .. }))
             && !charges.iter().any(Charge::counts_denials)
-            && let Ok(decision) = self.state.peek(charges, self.pinned, decision_clock, readings)
+            && let Ok(decision) = self.state.peek(charges, self.pinned, clock, readings)
             && decision.verdict == Verdict::Deny
             // A bucket with a new quota must go through the log once. Until then it refills at the
             // old rate.
@@ -164,17 +164,18 @@ fn log_bypass_reason(
     let (LogHealth::Late(cause) | LogHealth::Stalled(cause)) = log_health else { return None };
     // A retroactive cost belongs to a request that was already served, and only window limits can
     // be charged afterwards. So it waits for a log that is merely late.
-    let has_past_use = charges.iter().any(|charge| charge.on.is_retroactive() && charge.cost > 0);
+    let has_retroactive_cost =
+        charges.iter().any(|charge| charge.on.is_retroactive() && charge.cost > 0);
     let is_stalled = matches!(log_health, LogHealth::Stalled(_));
-    let stays_out = match item.operation {
-        Operation::Check { .. } | Operation::CheckOne { .. } => is_stalled || !has_past_use,
+    let bypasses_log = match item.operation {
+        Operation::Check { .. } | Operation::CheckOne { .. } => is_stalled || !has_retroactive_cost,
         Operation::Amend { amend: Amend::AddCost, .. } => is_stalled,
         Operation::CheckInline(_) | Operation::OpenSession { .. } => {
             item.attempt == Attempt::NotLast
         }
         _ => false,
     };
-    stays_out.then_some(cause)
+    bypasses_log.then_some(cause)
 }
 
 /// Returns whether `item` takes [`DecisionPath::LocalTable`]. `log` is `None` on a standalone node.

@@ -100,7 +100,7 @@ impl DirectChecks {
 impl Decider {
     /// Adds a request to `checks` if [`Handle::resolve_fast`] can resolve it.
     #[inline(always)]
-    pub fn resolve_plain<'v>(
+    pub fn resolve_fast<'v>(
         &mut self,
         checks: &mut DirectChecks,
         handle: &Handle,
@@ -147,13 +147,13 @@ impl Decider {
         checks: &mut DirectChecks,
         request: DirectRequest<'_>,
         view: ServiceView<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         f: impl FnOnce(DirectOutcome),
     ) -> Option<()> {
         let DirectRequest { check, handle, with_request } = request;
         let DirectChecks { charges, limits, lookahead, readings } = checks;
         let range = check.start as usize..check.end as usize;
-        let now = decision_clock.now();
+        let now = clock.now();
 
         view.pinned.look_ahead(charges, range.end, lookahead, now);
         let charges = charges.get(range.clone())?;
@@ -199,7 +199,7 @@ impl Decider {
             }
         }
 
-        let decision = view.pinned.check(charges, decision_clock, readings).ok()?;
+        let decision = view.pinned.check(charges, clock, readings).ok()?;
         let applied_charges = AppliedCharges { handle, charges, readings, with_request };
         if handle.limits().has_totals() {
             add_direct_to_totals(

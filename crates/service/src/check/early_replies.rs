@@ -7,7 +7,7 @@ use std::future::poll_fn;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use tollkeeper_redis::early::{CommitStatus, CommitTicket, EarlyStore};
+use tollkeeper_redis::early::{CommitStatus, CommitTicket, EarlyReplyStore};
 
 use crate::Core;
 
@@ -23,7 +23,7 @@ impl UnconfirmedReplies {
     /// A ticket covers all earlier tickets of its Raft term, and replaces them. It says nothing
     /// about earlier terms, so a ticket from an earlier term is kept unless it is known to be
     /// committed.
-    pub(super) fn add(&mut self, ticket: CommitTicket, store: &dyn EarlyStore) {
+    pub(super) fn add(&mut self, ticket: CommitTicket, store: &dyn EarlyReplyStore) {
         let is_covered = |last: CommitTicket| {
             last.term == ticket.term || store.commit_status(last) == Some(CommitStatus::Committed)
         };
@@ -33,16 +33,16 @@ impl UnconfirmedReplies {
     }
 
     /// Waits until the writes are committed or lost. Returns `None` on timeout.
-    pub async fn confirm(self, core: &Core, within: Duration) -> Option<CommitStatus> {
+    pub async fn confirm(self, core: &Core, timeout: Duration) -> Option<CommitStatus> {
         match core.early_store().zip(self.0) {
-            Some((store, ticket)) => confirm(store, ticket, within).await,
+            Some((store, ticket)) => confirm(store, ticket, timeout).await,
             None => Some(CommitStatus::Committed),
         }
     }
 }
 
 pub(super) async fn confirm(
-    store: &dyn EarlyStore,
+    store: &dyn EarlyReplyStore,
     ticket: CommitTicket,
     within: Duration,
 ) -> Option<CommitStatus> {

@@ -59,8 +59,8 @@ pub struct Idempotency<'a> {
 
 impl Idempotency<'_> {
     /// Sets how long keys are remembered. Only the first call has an effect.
-    pub fn set_ttls(self, lifetimes: IdempotencyTtls) {
-        let _ = self.ttls.set(lifetimes);
+    pub fn set_ttls(self, ttls: IdempotencyTtls) {
+        let _ = self.ttls.set(ttls);
     }
 
     /// Attaches an idempotency key, scoped to the principal and API, to the request at `index`. A
@@ -95,15 +95,15 @@ impl Idempotency<'_> {
             Operation::Amend { amend, .. } => amend.is_adjustment(),
             _ => false,
         };
-        let lifetimes = self.ttls.get().copied().unwrap_or_default();
-        let lasts = if is_adjustment { lifetimes.adjustments } else { lifetimes.requests };
+        let ttls = self.ttls.get().copied().unwrap_or_default();
+        let ttl = if is_adjustment { ttls.adjustments } else { ttls.requests };
         // `hash` identifies the key, and `request_hash` detects its reuse for a different request.
         // `owner` only selects the queue that stores the key, so principals whose 16 bits collide
         // share a queue but no keys. All three are keyed hashes.
         let chosen = RequestId::Key(IdempotencyKey {
             hash: core::array::from_fn(|position| hash.as_flattened()[position]),
             request_hash: fingerprint(requests.item(index), handle, space),
-            ttl_secs: lasts.as_secs_ceil() as u32,
+            ttl_secs: ttl.as_secs_ceil() as u32,
             owner: space.key_of_one(principal).short() as u16,
             is_adjustment,
         });

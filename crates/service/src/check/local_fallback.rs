@@ -53,7 +53,7 @@ pub(super) enum Fallback {
 /// A request's counters as this node knows them.
 struct CounterView {
     /// One entry per charge.
-    parts: Vec<LocalCharge>,
+    charges: Vec<LocalCharge>,
     /// The time to use for fallback counters.
     time: LocalTime,
     /// When the table was read.
@@ -144,7 +144,7 @@ impl FallbackDecider<'_> {
             log.record_deadline_miss(within);
         }
         if is_caller_error
-            || !requests.item(index).is_charged()
+            || !requests.item(index).is_charging()
             || (is_reconciled && local.is_none())
         {
             return (fallback, None);
@@ -272,7 +272,7 @@ impl FallbackDecider<'_> {
         let is_repeated = id.is_some_and(|id| {
             local.has_admitted(id) || self.core.state.completed_request(id).is_some()
         });
-        let count_mode = if is_repeated || is_reservation || !requests.item(index).is_charged() {
+        let count_mode = if is_repeated || is_reservation || !requests.item(index).is_charging() {
             CountMode::Peek
         } else if is_report {
             CountMode::Report
@@ -280,7 +280,7 @@ impl FallbackDecider<'_> {
             CountMode::Check
         };
         let charges = requests.item(index).operands().charges;
-        let CounterView { parts: mut local_charges, time, read_at: now } =
+        let CounterView { charges: mut local_charges, time, read_at: now } =
             self.read_counters(charges, view, now)?;
         for local_charge in &mut local_charges {
             let setting = requests.item(index).when_unavailable(view.loaded, &local_charge.charge);
@@ -290,11 +290,11 @@ impl FallbackDecider<'_> {
         let (mut decision, mut admission) =
             local.decide(&local_charges, count_mode, time, &mut readings);
 
-        let repeats_chosen_id =
+        let replays_idempotency_key =
             is_repeated && !is_reservation && matches!(id, Some(RequestId::Key(_)));
         if is_repeated {
             decision = Decision::replayed(now, &mut readings);
-            if repeats_chosen_id {
+            if replays_idempotency_key {
                 // Another node may have denied the first attempt, and be about to refund it.
                 let paying = paying_charges(charges, &readings, is_report);
                 admission = LocalAdmission::uncounted(paying, charges, time.now);
@@ -309,7 +309,7 @@ impl FallbackDecider<'_> {
             local.record_decision(verdict);
         }
 
-        let outcome = if repeats_chosen_id {
+        let outcome = if replays_idempotency_key {
             Some(Outcome::Replayed(decision))
         } else if is_report {
             is_final.then_some(Outcome::Amended(local_charges.len()))
@@ -344,10 +344,10 @@ impl FallbackDecider<'_> {
         // No log entry advances the table's horizon while the node is partitioned.
         view.pinned.table().advance_to(now);
         let mut readings = Vec::new();
-        let wholes: Vec<Charge> = charges.iter().map(as_unsplit).collect();
+        let unsplit: Vec<Charge> = charges.iter().map(as_unsplit).collect();
         self.core
             .state
-            .peek(&wholes, view.pinned, &mut DecisionClock::at(now), &mut readings)
+            .peek(&unsplit, view.pinned, &mut DecisionClock::at(now), &mut readings)
             .ok()?;
 
         let local_charges =
@@ -370,7 +370,7 @@ impl FallbackDecider<'_> {
                 }
             });
         Some(CounterView {
-            parts: local_charges.collect(),
+            charges: local_charges.collect(),
             time: LocalTime { now: self.local.fallback_time(self.core, now), is_stale },
             read_at: now,
         })
@@ -389,7 +389,7 @@ impl FallbackDecider<'_> {
     ) -> Option<FallbackDecision> {
         let mut local = self.local.lock();
         let mut readings = Vec::new();
-        let CounterView { parts: local_charges, time, .. } =
+        let CounterView { charges: local_charges, time, .. } =
             self.read_counters(charges, view, now)?;
         let (peeked, _) = local.decide(&local_charges, CountMode::Peek, time, &mut readings);
         if peeked.verdict != Verdict::Allow && count_mode != CountMode::Report {

@@ -43,11 +43,11 @@ pub(super) struct LocalState {
 impl LocalState {
     pub(super) fn new() -> Self {
         let local = Mutex::new(LocalFallback::new(BYTES_MAX));
-        let (reset_sender, resets) = sync_channel(RESETS_MAX);
+        let (reset_sender, reset_receiver) = sync_channel(RESETS_MAX);
         Self {
             local,
             reset_sender,
-            reset_receiver: Mutex::new(resets),
+            reset_receiver: Mutex::new(reset_receiver),
             latest_nanos: AtomicU64::new(0),
             wake_flusher: Arc::default(),
             writes_deferred: Notify::new(),

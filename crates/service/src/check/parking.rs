@@ -53,14 +53,14 @@ impl Drop for ParkingGuard {
 impl RequestBatch {
     /// Decides the batch, and then waits out the longest delay among its decisions.
     ///
-    /// `longest` returns how long the caller can wait, or `None` to use `--http-hold`.
-    pub async fn decide_and_park(&mut self, longest: impl FnOnce() -> Option<Nanos>) {
+    /// `max_wait` returns how long the caller can wait, or `None` to use `--http-hold`.
+    pub async fn decide_and_park(&mut self, max_wait: impl FnOnce() -> Option<Nanos>) {
         let delays = |index| self.handle(index).is_some_and(|handle| handle.limits().has_delays());
         if !(0..self.len()).any(delays) {
             return self.decide().await;
         }
         // Boxing keeps the future small for checks that have no delay.
-        Box::pin(self.park(longest())).await;
+        Box::pin(self.park(max_wait())).await;
     }
 
     /// Acquires one slot for the whole batch, counted against each key whose limit has a delay.
@@ -120,15 +120,15 @@ impl RequestBatch {
         permits
     }
 
-    async fn park(&mut self, longest: Option<Nanos>) {
+    async fn park(&mut self, max_wait: Option<Nanos>) {
         let service = self.service();
-        let longest = longest.or(service.check.http_park_max.get().copied()).unwrap_or_default();
-        let may_park = longest != Nanos::ZERO && !service.is_draining();
+        let max_wait = max_wait.or(service.check.http_park_max.get().copied()).unwrap_or_default();
+        let may_park = max_wait != Nanos::ZERO && !service.is_draining();
         let slot = if may_park { self.try_acquire_slot(&service) } else { None };
         let lacks_slot = may_park && slot.is_none();
         if slot.is_some() {
             for index in 0..self.len() {
-                self.item_mut(index).set_max_delay(longest);
+                self.item_mut(index).set_max_delay(max_wait);
             }
         }
         self.decide().await;
@@ -142,7 +142,7 @@ impl RequestBatch {
             let limit = decision.binding.and_then(|at| limits.get(at)).zip(self.handle(index));
             let limit = limit.and_then(|(at, handle)| handle.limits().get(usize::from(*at)));
             if let Some(limit) = limit.filter(|_| decision.verdict == Verdict::Deny)
-                && limit.charging.delay.is_some_and(|delay| delay > longest || lacks_slot)
+                && limit.charging.delay.is_some_and(|delay| delay > max_wait || lacks_slot)
             {
                 let parking_failure = if lacks_slot {
                     ParkingFailure::NoSlot

@@ -23,15 +23,15 @@ pub struct RequestPipeline {
     /// log.
     pub loaded: Arc<LoadedPolicy>,
     /// When the requests were read.
-    pub began_at: Timestamp,
+    pub read_at: Timestamp,
     /// Boxed, because most requests are decided immediately and do not need this space.
     pending: Option<Box<PendingRequests>>,
 }
 
 impl RequestPipeline {
     /// Creates a pipeline under the current policy.
-    pub fn new(core: &Core, began_at: Timestamp) -> Self {
-        Self { loaded: core.policy.load_full(), began_at, pending: None }
+    pub fn new(core: &Core, read_at: Timestamp) -> Self {
+        Self { loaded: core.policy.load_full(), read_at, pending: None }
     }
 
     /// Submits the requests that need the log, and returns whether there were any.
@@ -42,10 +42,10 @@ impl RequestPipeline {
         &mut self,
         service: &Arc<Service>,
         requests: &mut Requests,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) -> bool {
         if service.is_in_cluster() {
-            self.pending = PendingRequests::submit(service, &self.loaded, requests, decision_clock);
+            self.pending = PendingRequests::submit(service, &self.loaded, requests, clock);
         }
         self.pending.is_some()
     }
@@ -93,15 +93,12 @@ impl RequestPipeline {
     pub fn finish<F: FnMut() -> Now>(
         &self,
         decider: &mut Decider,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         count: usize,
         decide: impl FnOnce(&mut Decider, ServiceView<'_>, &mut DecisionClock<F>),
     ) {
         let table = decider.service.state.table();
-        decide(decider, ServiceView { loaded: &self.loaded, pinned: &table.pin() }, decision_clock);
-        decider.cells.record_duration(
-            decision_clock.refresh().time.since(self.began_at).get(),
-            count as u64,
-        );
+        decide(decider, ServiceView { loaded: &self.loaded, pinned: &table.pin() }, clock);
+        decider.cells.record_duration(clock.refresh().time.since(self.read_at).get(), count as u64);
     }
 }

@@ -11,7 +11,11 @@ use crate::{Author, Decider, RedisLimiter};
 impl Decider {
     /// Counts one part of a response for its [`RedisLimiter`], or logs a deletion by `author` in
     /// the audit log. Ignores other parts.
-    pub fn count_note(&mut self, part: ResponsePart<'_>, author: impl FnOnce() -> Author) {
+    pub fn record_response_part(
+        &mut self,
+        part: ResponsePart<'_>,
+        author: impl FnOnce() -> Author,
+    ) {
         let redis = self.service.redis();
         let cell = match part {
             ResponsePart::Counted { limiter, is_ok } => {
@@ -42,7 +46,7 @@ impl Decider {
                     before: "used".to_owned(),
                     after: after.to_owned(),
                 };
-                return self.service.audit().push_counters(&author(), line);
+                return self.service.audit().push_counter_change(&author(), line);
             }
             _ => return,
         };

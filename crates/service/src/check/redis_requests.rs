@@ -166,8 +166,8 @@ impl StoreRequest {
             let _ = sender.send(clear.map(|clear| (clear, moved.response)));
         });
 
-        let (clear, answer) = receiver.await.ok().flatten().ok_or(SubmitError::UnknownOutcome)?;
-        self.response = answer;
+        let (clear, response) = receiver.await.ok().flatten().ok_or(SubmitError::UnknownOutcome)?;
+        self.response = response;
         Ok(clear)
     }
 

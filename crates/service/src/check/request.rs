@@ -320,7 +320,7 @@ impl Requests {
     }
 
     /// Returns whether the log or a quota share may already have charged an item.
-    pub(super) fn has_charged(&self) -> bool {
+    pub(super) fn may_have_charged(&self) -> bool {
         !self.submission.applied.is_empty() || self.submission.has_share_decisions
     }
 
@@ -568,7 +568,7 @@ impl Requests {
         &mut self,
         index: usize,
         pinned: &Pinned<'_>,
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
     ) {
         if self.item(index).author().is_none() {
             return;
@@ -576,7 +576,7 @@ impl Requests {
 
         let mut readings = Vec::new();
         let charges = self.items[index].charges.clone();
-        if let Ok(decision) = pinned.peek(&self.charges[charges], decision_clock, &mut readings) {
+        if let Ok(decision) = pinned.peek(&self.charges[charges], clock, &mut readings) {
             self.changes.before.push((index, self.outcomes.list.len()));
             self.outcomes.push(batch::Outcome::Decided(decision), &readings);
         }
@@ -586,11 +586,11 @@ impl Requests {
 /// Returns whether `item` is a charging check whose counters all have quota shares.
 #[inline]
 fn is_order_independent(item: ItemView<'_>, state: &State) -> bool {
-    let suits_memory = |charge: &Charge| {
+    let can_use_share = |charge: &Charge| {
         charge.quota.storage() == CounterStorage::None
             || state.has_outstanding_shares_for(core::slice::from_ref(charge))
     };
     matches!(item.command(), Command::Check { .. })
-        && item.is_charged()
-        && item.requests.charges[item.stored().charges.clone()].iter().all(suits_memory)
+        && item.is_charging()
+        && item.requests.charges[item.stored().charges.clone()].iter().all(can_use_share)
 }

@@ -173,10 +173,10 @@ impl RequestBatch {
     pub fn set_last_idempotency_key(
         &mut self,
         handle: &Handle,
-        chosen: RawIdempotencyKey<'_>,
+        key: RawIdempotencyKey<'_>,
     ) -> Result<(), CheckError> {
         let index = self.len() - 1;
-        self.service().idempotency().set_key(self, index, handle, chosen)
+        self.service().idempotency().set_key(self, index, handle, key)
     }
 
     /// Resolves all items and decides them in order, as of the same time. Waits for the log or the
@@ -202,11 +202,11 @@ impl RequestBatch {
         }
     }
 
-    /// Decides all items by `decision_clock`, on a standalone node.
+    /// Decides all items by `clock`, on a standalone node.
     #[cfg(any(test, feature = "testing"))]
-    pub fn decide_at<F: FnMut() -> Now>(&mut self, decision_clock: &mut DecisionClock<F>) {
+    pub fn decide_at<F: FnMut() -> Now>(&mut self, clock: &mut DecisionClock<F>) {
         let requests = self.requests.get_or_insert_default();
-        begin(&mut self.decider.lock().decider, &mut self.pipeline, requests, decision_clock);
+        begin(&mut self.decider.lock().decider, &mut self.pipeline, requests, clock);
     }
 
     pub fn part(&self, index: usize, part: usize) -> PartOutcome<'_> {
@@ -228,9 +228,9 @@ fn begin<F: FnMut() -> Now>(
     decider: &mut Decider,
     pipeline: &mut RequestPipeline,
     requests: &mut Requests,
-    decision_clock: &mut DecisionClock<F>,
+    clock: &mut DecisionClock<F>,
 ) -> bool {
-    pipeline.began_at = decision_clock.now().time;
+    pipeline.read_at = clock.now().time;
     {
         let table = decider.service.state.table();
         let view = ServiceView { loaded: &pipeline.loaded, pinned: &table.pin() };
@@ -246,12 +246,12 @@ fn begin<F: FnMut() -> Now>(
     {
         // Fallback begins three quarters of the way to the deadline, so a deadline at four thirds
         // of `within` yields a response after `within`.
-        requests.respond_before(pipeline.began_at.after(Nanos::new(within.get() / 3 * 4)));
+        requests.respond_before(pipeline.read_at.after(Nanos::new(within.get() / 3 * 4)));
     }
 
-    let waits = pipeline.submit(&decider.service, requests, decision_clock);
+    let waits = pipeline.submit(&decider.service, requests, clock);
     if !waits {
-        finish(decider, pipeline, requests, decision_clock);
+        finish(decider, pipeline, requests, clock);
     }
     waits
 }
@@ -260,11 +260,11 @@ fn finish<F: FnMut() -> Now>(
     decider: &mut Decider,
     pipeline: &RequestPipeline,
     requests: &mut Requests,
-    decision_clock: &mut DecisionClock<F>,
+    clock: &mut DecisionClock<F>,
 ) {
-    pipeline.finish(decider, decision_clock, requests.len(), |decider, view, decision_clock| {
+    pipeline.finish(decider, clock, requests.len(), |decider, view, clock| {
         for index in 0..requests.len() {
-            decider.decide(requests, index, view, decision_clock);
+            decider.decide(requests, index, view, clock);
         }
         decider.end_batch();
     });

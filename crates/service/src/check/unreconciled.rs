@@ -231,25 +231,25 @@ impl UnreconciledRequest {
     /// or is still applying old entries.
     fn adjust_to_system_clock(&mut self, log: &dyn Consensus) {
         let node_second = self.span.to;
-        let machine_second = to_epoch_secs(log.wall_clock());
-        if machine_second <= node_second {
+        let system_second = to_epoch_secs(log.system_clock());
+        if system_second <= node_second {
             return;
         }
 
         let is_trusted =
-            machine_second - node_second <= TRUSTED_CLOCK_SKEW_MAX || !log.has_caught_up();
-        if !is_trusted || self.windows_at(machine_second).any(|window| window.is_none()) {
-            self.system_clock_second = Some(machine_second);
+            system_second - node_second <= TRUSTED_CLOCK_SKEW_MAX || !log.has_caught_up();
+        if !is_trusted || self.windows_at(system_second).any(|window| window.is_none()) {
+            self.system_clock_second = Some(system_second);
             return;
         }
 
-        if self.windows_at(machine_second).ne(self.windows_at(node_second)) {
+        if self.windows_at(system_second).ne(self.windows_at(node_second)) {
             self.node_second = Some(node_second);
             if let Some(admission) = &mut self.admission {
-                admission.move_to(machine_second);
+                admission.move_to(system_second);
             }
         }
-        self.span = Span::at(machine_second);
+        self.span = Span::at(system_second);
     }
 
     /// Returns the window of each billable charge at `second`, or `None` where it is not known.
@@ -311,14 +311,14 @@ impl UnreconciledRequest {
             return Some(GapCause::InDoubt);
         }
 
-        let stands_for = |other: &&Charge| are_linked(other, charge);
-        let payers = || self.charges.iter().filter(stands_for);
+        let is_same_chain = |other: &&Charge| are_linked(other, charge);
+        let payers = || self.charges.iter().filter(is_same_chain);
         let is_counted = match log_outcome {
             _ if self.is_reservation() => false,
             LogOutcome::Denied if charge.on == ChargeOn::Always => false,
             _ if payers().any(|payer| self.is_admitted(payer)) => true,
             LogOutcome::Charged(charged) => {
-                charged.paid_charges(&self.charges).iter().any(|paid| stands_for(&paid))
+                charged.paid_charges(&self.charges).iter().any(|paid| is_same_chain(&paid))
                     && !self.is_charged_later(charge, &charged)
             }
             LogOutcome::Replayed => true,
@@ -381,8 +381,9 @@ impl UnreconciledRequest {
     /// Returns the refundable charges of enforced limits. Any attempt that the log allowed has paid
     /// them, except on limits of a chain that were not needed.
     fn guaranteed_refunds(&self) -> Vec<Charge> {
-        let is_sure = |charge: &Charge| is_refundable(charge) && charge.effect == Effect::Enforce;
-        self.charges.iter().copied().filter(is_sure).collect()
+        let is_guaranteed =
+            |charge: &Charge| is_refundable(charge) && charge.effect == Effect::Enforce;
+        self.charges.iter().copied().filter(is_guaranteed).collect()
     }
 
     /// Returns what to look for in the log, if an attempt with the same idempotency key may have

@@ -99,7 +99,7 @@ impl AuditLog {
 
     /// Queues an entry for a change to counters, unless the principal is throttled. `describe` is
     /// not called for a suppressed entry.
-    pub(crate) fn push_counters(&self, by: &Author, describe: impl FnOnce() -> ChangeText) {
+    pub(crate) fn push_counter_change(&self, by: &Author, describe: impl FnOnce() -> ChangeText) {
         let mut state = lock(&self.state);
         // Half of the queue is reserved for other kinds of change.
         let has_capacity = state.waiting.len() < QUEUED_MAX / 2;
@@ -160,7 +160,7 @@ mod tests {
                 missing[place(who)] += times;
                 for _ in 0..times {
                     if of_counters {
-                        log.push_counters(&by(who), text);
+                        log.push_counter_change(&by(who), text);
                     } else {
                         let ChangeText { what, before, after } = text();
                         log.push(AuditEntry { author: by(who), what, before, after });
@@ -184,9 +184,9 @@ mod tests {
         let text =
             || ChangeText { what: "x".repeat(2000), before: String::new(), after: String::new() };
         for _ in 0..5000 {
-            log.push_counters(&by("gateway"), text);
+            log.push_counter_change(&by("gateway"), text);
         }
-        log.push_counters(&by("eve"), text);
+        log.push_counter_change(&by("eve"), text);
         let lines = log.drain();
         let of_eve = lines.iter().filter(|line| *line.author.principal == *"eve").count();
         assert_eq!((lines.len(), of_eve), (101, 1));

@@ -245,8 +245,8 @@ impl DenialLog {
         let attribute = |slot: usize| Some(handle.slots().get(slot)?.name.to_string());
         let logged = handle.slots().logged().filter_map(|slot| {
             let value = handle.attribute(slot, request, &loaded.identities)?;
-            let cut = &value[..value.len().min(VALUE_BYTES_MAX)];
-            Some((attribute(slot)?, String::from_utf8_lossy(cut).into_owned()))
+            let truncated = &value[..value.len().min(VALUE_BYTES_MAX)];
+            Some((attribute(slot)?, String::from_utf8_lossy(truncated).into_owned()))
         });
 
         let context = Context { identities: Some(&loaded.identities), ..Context::default() };

@@ -76,17 +76,17 @@ impl<T> Mailboxes<T> {
         TallyHandle { mailbox, tally: None }
     }
 
-    /// Visits each worker's tally and replaces it, unless `may_stay` returns true. A tally that is
+    /// Visits each worker's tally and replaces it, unless `should_skip` returns true. A tally that is
     /// in use is visited by the next call.
     pub(super) fn collect(
         &self,
-        may_stay: impl Fn(&T) -> bool,
+        should_skip: impl Fn(&T) -> bool,
         fresh: impl Fn() -> Box<T>,
         mut visit: impl FnMut(&T),
     ) {
         for mailbox in lock(&self.0).iter() {
-            let stays = lock(mailbox).next.as_deref().is_some_and(&may_stay);
-            let fresh = (!stays).then(&fresh);
+            let is_skipped = lock(mailbox).next.as_deref().is_some_and(&should_skip);
+            let fresh = (!is_skipped).then(&fresh);
             let drained = {
                 let Mailbox { next, late } = &mut *lock(mailbox);
                 [late.take(), fresh.and_then(|fresh| next.replace(fresh))]

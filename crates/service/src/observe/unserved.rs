@@ -162,10 +162,10 @@ impl UnservedCause {
 
 /// The errors of one port, by cause.
 #[derive(Default)]
-pub struct Unserved([Tally; UnservedCause::ALL.len()]);
+pub struct Unserved([CauseStats; UnservedCause::ALL.len()]);
 
 #[derive(Default)]
-struct Tally {
+struct CauseStats {
     count: AtomicU64,
     /// Whether the next log line already has an example. Further errors are then only counted, so a
     /// flood takes no lock. Always false for a cause with a line per detail.
@@ -211,10 +211,10 @@ impl Unserved {
     /// Counts an error. `detail` may come from the client, so it is truncated and sanitized.
     #[cold]
     pub fn record(&self, cause: UnservedCause, client: Option<IpAddr>, detail: &dyn Display) {
-        let tally = &self.0[cause as usize];
+        let cause_stats = &self.0[cause as usize];
         // Relaxed is enough: the flag only saves work, and the lock orders everything else.
-        if tally.is_described.load(Ordering::Relaxed) {
-            tally.count.fetch_add(1, Ordering::Relaxed);
+        if cause_stats.is_described.load(Ordering::Relaxed) {
+            cause_stats.count.fetch_add(1, Ordering::Relaxed);
             return;
         }
 
@@ -222,7 +222,7 @@ impl Unserved {
         let detail: String =
             detail.to_string().chars().take(DETAIL_CHARS_MAX).map(visible).collect();
 
-        let mut error_groups = lock(&tally.groups);
+        let mut error_groups = lock(&cause_stats.groups);
         let error_group = if cause.has_line_per_detail() {
             error_groups.count_by_detail(&detail)
         } else {
@@ -231,8 +231,8 @@ impl Unserved {
         error_group.client = client;
         error_group.detail = detail;
         error_group.recent_seconds = RECENT_SECONDS;
-        tally.is_described.store(!cause.has_line_per_detail(), Ordering::Relaxed);
-        tally.count.fetch_add(1, Ordering::Relaxed);
+        cause_stats.is_described.store(!cause.has_line_per_detail(), Ordering::Relaxed);
+        cause_stats.count.fetch_add(1, Ordering::Relaxed);
     }
 
     pub fn count(&self, cause: UnservedCause) -> u64 {
@@ -243,11 +243,11 @@ impl Unserved {
     /// second.
     pub fn tick(&self, protocol: Protocol) -> Vec<UnservedLine> {
         let mut lines = Vec::new();
-        for (cause, tally) in UnservedCause::ALL.into_iter().zip(&self.0) {
-            let mut error_groups = lock(&tally.groups);
+        for (cause, cause_stats) in UnservedCause::ALL.into_iter().zip(&self.0) {
+            let mut error_groups = lock(&cause_stats.groups);
             for (error_group, count) in error_groups.with_counts(self.count(cause)) {
                 let Some(count) = error_group.tick(count) else { continue };
-                tally.is_described.store(false, Ordering::Relaxed);
+                cause_stats.is_described.store(false, Ordering::Relaxed);
                 let message = format_message(protocol, cause, &error_group.detail);
                 lines.push(UnservedLine { cause, count, client: error_group.client, message });
             }
@@ -259,8 +259,8 @@ impl Unserved {
     /// Returns the errors that occurred in the last minute, with cumulative counts.
     pub fn recent(&self, protocol: Protocol) -> Vec<UnservedLine> {
         let mut lines = Vec::new();
-        for (cause, tally) in UnservedCause::ALL.into_iter().zip(&self.0) {
-            let mut error_groups = lock(&tally.groups);
+        for (cause, cause_stats) in UnservedCause::ALL.into_iter().zip(&self.0) {
+            let mut error_groups = lock(&cause_stats.groups);
             let error_groups = error_groups.with_counts(self.count(cause));
             for (error_group, count) in
                 error_groups.filter(|(error_group, _)| error_group.recent_seconds > 0)

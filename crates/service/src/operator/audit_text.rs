@@ -99,8 +99,8 @@ pub(super) fn describe(core: &Core, change: &OperatorChange) -> ChangeText {
         OperatorChange::Batch(changes) => {
             (Target::named("records"), format!("{} changed", changes.len()))
         }
-        OperatorChange::Credits(orders) => {
-            (Target::named("credits"), describe_credit_changes(core, orders))
+        OperatorChange::Credits(credit_changes) => {
+            (Target::named("credits"), describe_credit_changes(core, credit_changes))
         }
         OperatorChange::SetCounters(set) => {
             (Target::named("counters"), format!("{} used", set.used))
@@ -118,8 +118,8 @@ fn override_before(
     layer: u8,
 ) -> Target {
     let stored = loaded.overrides().records().get(layer_id(override_id(api, limit, key), layer));
-    let running = stored.filter(|set| !set.record.is_expired(core.now().utc));
-    let before = running.map_or_else(none_text, |set| override_text(&set.record));
+    let active = stored.filter(|set| !set.record.is_expired(core.now().utc));
+    let before = active.map_or_else(none_text, |set| override_text(&set.record));
 
     let customer = key_text(&loaded.policy, api, key);
     let on_top = if layer > 0 { " on top" } else { "" };

@@ -39,7 +39,7 @@ pub struct ChangeQueue {
 #[derive(Default)]
 struct Queue {
     /// The sequence number of the latest change.
-    last: u64,
+    last_sequence: u64,
     waiting: Vec<(u64, OperatorChange)>,
     replies: Vec<oneshot::Sender<Result<(), NotSaved>>>,
     is_closed: bool,
@@ -89,7 +89,7 @@ impl Future for PendingSave {
 /// A snapshot is marked under the same lock, so it contains each change completely or not at all.
 pub struct ChangeLock<'a> {
     queue: MutexGuard<'a, Queue>,
-    filled: &'a Condvar,
+    not_empty: &'a Condvar,
 }
 
 /// Changes that were drained from the queue to be written together.
@@ -124,7 +124,7 @@ impl ChangeBatch {
 impl ChangeQueue {
     /// Activates the queue. Sequence numbers continue after `last`.
     pub fn start_saving(&self, last: u64) {
-        lock(&self.queue).last = last;
+        lock(&self.queue).last_sequence = last;
         // Pairs with the `Acquire` load in `lock`.
         self.is_saving.store(true, Ordering::Release);
     }
@@ -160,7 +160,7 @@ impl ChangeQueue {
         if !self.is_saving.load(Ordering::Acquire) {
             return None;
         }
-        Some(ChangeLock { queue: lock(&self.queue), filled: &self.not_empty })
+        Some(ChangeLock { queue: lock(&self.queue), not_empty: &self.not_empty })
     }
 
     pub fn check_capacity(&self) -> Result<(), NoCapacity> {
@@ -232,7 +232,7 @@ impl Queue {
         ChangeBatch {
             changes: core::mem::take(&mut self.waiting),
             replies: core::mem::take(&mut self.replies),
-            last: self.last,
+            last: self.last_sequence,
             is_last: self.is_closed,
         }
     }
@@ -241,17 +241,17 @@ impl Queue {
 impl ChangeLock<'_> {
     /// Returns the sequence number of the latest change.
     pub fn last(&self) -> u64 {
-        self.queue.last
+        self.queue.last_sequence
     }
 
     pub fn push(&mut self, change: OperatorChange) -> PendingSave {
         let queue = &mut *self.queue;
-        queue.last += 1;
-        queue.waiting.push((queue.last, change));
+        queue.last_sequence += 1;
+        queue.waiting.push((queue.last_sequence, change));
 
         let (reply, saved) = oneshot::channel();
         queue.replies.push(reply);
-        self.filled.notify_all();
+        self.not_empty.notify_all();
         PendingSave(Some(saved))
     }
 

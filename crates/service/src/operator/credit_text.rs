@@ -10,8 +10,8 @@ use crate::Core;
 const DESCRIBED_MAX: usize = 20;
 
 /// Returns the id of the affected grant. For a deletion, returns `""`, which is never a grant's id.
-pub(super) fn grant_id(credit_change: &CreditChange) -> &str {
-    match credit_change {
+pub(super) fn grant_id(change: &CreditChange) -> &str {
+    match change {
         CreditChange::Grant(grant) => &grant.id,
         CreditChange::Revoke(_, id) | CreditChange::RevokePart { id, .. } => id,
         CreditChange::DeleteBalances(_) | CreditChange::DeleteSomeBalances(..) => "",

@@ -39,30 +39,30 @@ pub struct PreparedPolicy {
 
 impl PreparedPolicy {
     /// Assigns ids and indexes `overrides`, which is slow if there are many. The indexing is
-    /// repeated if the policy is later installed with ids other than `numbers`.
+    /// repeated if the policy is later installed with ids other than `id_registry`.
     pub fn new(
         mut policy: Policy,
-        mut numbers: IdRegistry,
+        mut id_registry: IdRegistry,
         overrides: &OverrideRecords,
     ) -> Result<Self, IdAllocationError> {
-        numbers.assign(&mut policy)?;
+        id_registry.assign(&mut policy)?;
         Ok(Self { overrides: OverrideIndex::new(overrides, &policy), policy, restored: None })
     }
 
     /// Prepares a policy whose installation also replaces all records with those of a snapshot.
     pub fn from_snapshot(
         policy: Policy,
-        numbers: IdRegistry,
+        id_registry: IdRegistry,
         OperatorRecords { overrides, identities, principals }: OperatorRecords,
     ) -> Result<Self, IdAllocationError> {
         let restored = Some((identities, principals));
-        Ok(Self { restored, ..Self::new(policy, numbers, &overrides)? })
+        Ok(Self { restored, ..Self::new(policy, id_registry, &overrides)? })
     }
 
-    /// Assigns ids from `numbers`, and rebuilds the override index if any limit's id changed.
-    fn renumber(&mut self, numbers: &mut IdRegistry) -> Result<(), IdAllocationError> {
+    /// Assigns ids from `id_registry`, and rebuilds the override index if any limit's id changed.
+    fn reassign_ids(&mut self, id_registry: &mut IdRegistry) -> Result<(), IdAllocationError> {
         let prepared_ids: Vec<_> = self.policy.limits().iter().map(|limit| limit.id).collect();
-        numbers.assign(&mut self.policy)?;
+        id_registry.assign(&mut self.policy)?;
         if !self.policy.limits().iter().map(|limit| limit.id).eq(prepared_ids) {
             self.overrides = OverrideIndex::new(self.overrides.records(), &self.policy);
         }
@@ -159,11 +159,11 @@ impl Policies<'_> {
     pub fn prepare(
         self,
         policy: Policy,
-        mut numbers: IdRegistry,
+        mut id_registry: IdRegistry,
     ) -> Result<PreparedPolicy, IdAllocationError> {
         let overrides = self.core.policy.load().overrides().records().clone();
-        self.reclaim_ids(&mut numbers, &policy)?;
-        let prepared = PreparedPolicy::new(policy, numbers, &overrides)?;
+        self.reclaim_ids(&mut id_registry, &policy)?;
+        let prepared = PreparedPolicy::new(policy, id_registry, &overrides)?;
         self.detach_counters(&prepared.policy);
         Ok(prepared)
     }
@@ -172,37 +172,37 @@ impl Policies<'_> {
     pub fn prepare_again(
         self,
         mut prepared: PreparedPolicy,
-        mut numbers: IdRegistry,
+        mut id_registry: IdRegistry,
     ) -> Result<PreparedPolicy, IdAllocationError> {
-        self.reclaim_ids(&mut numbers, &prepared.policy)?;
-        prepared.renumber(&mut numbers)?;
+        self.reclaim_ids(&mut id_registry, &prepared.policy)?;
+        prepared.reassign_ids(&mut id_registry)?;
         self.detach_counters(&prepared.policy);
         Ok(prepared)
     }
 
     /// Installs `prepared` on this node. After an error, the current policy stays in force.
     ///
-    /// The ids come from `numbers`, so that all nodes of a cluster use the same ones.
+    /// The ids come from `id_registry`, so that all nodes of a cluster use the same ones.
     pub fn replace(
         self,
         mut prepared: PreparedPolicy,
         origin: String,
         now: UtcTime,
-        mut numbers: IdRegistry,
+        mut id_registry: IdRegistry,
     ) -> Result<(), ReplaceError> {
         let mut state = self.operator.lock();
         // A snapshot brings its own balances and ids.
         if prepared.restored.is_none() {
             check_balances(&self.core.state, &prepared.policy)?;
-            self.reclaim_ids(&mut numbers, &prepared.policy)?;
+            self.reclaim_ids(&mut id_registry, &prepared.policy)?;
         }
-        prepared.renumber(&mut numbers)?;
+        prepared.reassign_ids(&mut id_registry)?;
 
         // Nothing fails from here on.
         let PreparedPolicy { mut policy, mut overrides, restored } = prepared;
         let before = self.core.policy.load_full();
         self.forget_old_limits(&policy);
-        for api in numbers.new_apis(&state.ids) {
+        for api in id_registry.new_apis(&state.ids) {
             self.cells.reset_api(api);
         }
         for rule in state.rule_metric_ids.assign(&mut policy) {
@@ -222,7 +222,7 @@ impl Policies<'_> {
         configure_totals(&self.core.state, &policy, kept_from, |id| {
             policy.limit(id).is_some_and(|limit| old_names.contains(&(&limit.api, &limit.name)))
         });
-        state.ids = numbers;
+        state.ids = id_registry;
 
         let mut loaded = LoadedPolicy::new(policy, origin, now);
         if let Some((identities, principals)) = restored {

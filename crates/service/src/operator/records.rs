@@ -19,7 +19,7 @@ use tollkeeper_policy::{
     layer_id, override_id,
 };
 
-use crate::{Core, LoadedPolicy, NodeReason};
+use crate::{Core, LoadedPolicy, NodeError};
 
 use super::OperatorContext;
 use super::change_queue::{ChangeBatch, ChangeQueue, NoCapacity, PendingSave};
@@ -89,7 +89,7 @@ pub enum InvalidChange {
     #[error("{obstacle}")]
     OutdatedMember { obstacle: String },
     #[error(transparent)]
-    RefusedByCluster(NodeReason),
+    RefusedByCluster(NodeError),
 }
 
 impl From<NoCapacity> for ChangeError {
@@ -120,7 +120,7 @@ impl Records<'_> {
         match change {
             OperatorChange::PutPrincipal(principal) => self.put_principal(principal),
             OperatorChange::RemovePrincipal(name) => self.remove_principal(name),
-            OperatorChange::Credits(orders) => self.apply_credit_changes(orders),
+            OperatorChange::Credits(credit_changes) => self.apply_credit_changes(credit_changes),
             change => self.change_records(change),
         }
     }
@@ -302,7 +302,7 @@ impl Records<'_> {
         let _state = self.operator.lock();
         let loaded = self.core.policy.load_full();
         let prepaid = loaded.policy.prepaid_by_series();
-        if changes.iter().any(|order| !prepaid.contains_key(&order.series())) {
+        if changes.iter().any(|credit_change| !prepaid.contains_key(&credit_change.series())) {
             return Err(InvalidChange::PrepaidLimitRemoved.into());
         }
         self.change_queue.check_capacity()?;
@@ -315,8 +315,8 @@ impl Records<'_> {
         // below.
         self.operator.low_balances.collect(&mut credits);
         let mut outcomes = Vec::with_capacity(changes.len());
-        changes.retain(|order| {
-            let outcome = credits.apply(order, at);
+        changes.retain(|credit_change| {
+            let outcome = credits.apply(credit_change, at);
             outcomes.push(outcome);
             matches!(outcome, Ok(CreditChangeOutcome::Applied | CreditChangeOutcome::UnknownId))
         });

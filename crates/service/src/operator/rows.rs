@@ -178,7 +178,7 @@ pub struct HashedIdentity {
     pub canonical: Box<[u8]>,
     /// The hash of an address as it was spelled, if that differs. Format 3 data may have a record
     /// under this hash.
-    pub as_sent: Option<Box<[u8]>>,
+    pub verbatim: Option<Box<[u8]>>,
 }
 
 impl IdentityName {
@@ -205,12 +205,7 @@ impl IdentityName {
                 return Err(RowError::ValueLength { field, bytes: value.len() });
             }
         };
-        Ok(HashedIdentity {
-            api: api.into(),
-            attribute: attribute.into(),
-            canonical,
-            as_sent: verbatim,
-        })
+        Ok(HashedIdentity { api: api.into(), attribute: attribute.into(), canonical, verbatim })
     }
 }
 
@@ -325,10 +320,10 @@ impl<'a> RowPlan<'a> {
             handle.is_some_and(|handle| handle.identities().any(|known| known == attribute));
         let is_declared = handle
             .is_some_and(|handle| handle.account_attributes().any(|known| known == attribute));
-        let is_of_accounts = is_declared
+        let is_account_attribute = is_declared
             || (!is_identity
                 && identities.has_identity_index(&api, &account_record_name(attribute)));
-        is_of_accounts.then_some(api)
+        is_account_attribute.then_some(api)
     }
 
     /// Plans to set an account attribute. An empty value without a tier removes the attribute.
@@ -344,7 +339,7 @@ impl<'a> RowPlan<'a> {
         };
         let Identity { api, attribute, value: canonical, account } =
             self.loaded.policy.attribute_record(api, account, &name.attribute, value);
-        let hashed = HashedIdentity { api, attribute, canonical, as_sent: None };
+        let hashed = HashedIdentity { api, attribute, canonical, verbatim: None };
         match tier {
             None if value.is_empty() => Ok(self.remove_identity(hashed)),
             tier => self.put_identity(hashed, account, tier),
@@ -364,7 +359,7 @@ impl<'a> RowPlan<'a> {
 
     fn put_identity(
         &mut self,
-        HashedIdentity { api, attribute, canonical, as_sent }: HashedIdentity,
+        HashedIdentity { api, attribute, canonical, verbatim }: HashedIdentity,
         mut account: Account,
         tier: Option<&str>,
     ) -> Result<RowReport, RowError> {
@@ -403,10 +398,10 @@ impl<'a> RowPlan<'a> {
             )
         });
 
-        let respelled =
-            as_sent.map(|hash| (identity.api.clone(), identity.attribute.clone(), hash));
+        let noncanonical =
+            verbatim.map(|hash| (identity.api.clone(), identity.attribute.clone(), hash));
         let identity_effect = self.plan_put(identity);
-        let was_respelled = match respelled {
+        let had_noncanonical = match noncanonical {
             Some((api, attribute, hash)) => self.remove(api, attribute, hash),
             None => false,
         };
@@ -415,7 +410,8 @@ impl<'a> RowPlan<'a> {
             None => false,
         };
 
-        let is_changed = was_respelled || (identity_effect == RowEffect::Unchanged && has_new_tier);
+        let is_changed =
+            had_noncanonical || (identity_effect == RowEffect::Unchanged && has_new_tier);
         let effect = if is_changed { RowEffect::Changed } else { identity_effect };
         Ok(RowReport { id, account_id, effect, warning })
     }
@@ -464,12 +460,12 @@ impl<'a> RowPlan<'a> {
     }
 
     fn remove_identity(&mut self, identity: HashedIdentity) -> RowReport {
-        let HashedIdentity { api, attribute, canonical, as_sent } = identity;
+        let HashedIdentity { api, attribute, canonical, verbatim } = identity;
         let id = self.record_id(&api, &attribute, &canonical);
         let planned = self.changes.len();
 
         let mut effect = RowEffect::Absent;
-        for hash in [canonical.clone()].into_iter().chain(as_sent) {
+        for hash in [canonical.clone()].into_iter().chain(verbatim) {
             if self.remove(api.clone(), attribute.clone(), hash) {
                 effect = RowEffect::Removed;
             }

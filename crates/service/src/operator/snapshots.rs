@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use crate::{Core, NodeReason};
+use crate::{Core, NodeError};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SnapshotReport {
@@ -36,9 +36,9 @@ impl AsRef<[u8]> for TakenSnapshot {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotFailure {
     #[error(transparent)]
-    NotWritten(NodeReason),
+    NotWritten(NodeError),
     #[error("cannot read {file}: {reason}")]
-    Unreadable { file: String, reason: NodeReason },
+    Unreadable { file: String, reason: NodeError },
     #[error("the node is stopping")]
     Stopping,
 }
@@ -70,8 +70,9 @@ impl Snapshots<'_> {
         if self.are_enabled() || self.core.is_in_cluster() || self.core.clock.is_test_controlled() {
             return None;
         }
-        let has_money = self.core.loaded().policy.api_limits().any(|(_, limit)| limit.is_billed());
-        has_money.then_some(
+        let has_billed_limits =
+            self.core.loaded().policy.api_limits().any(|(_, limit)| limit.is_billed());
+        has_billed_limits.then_some(
             "totals and credits are only in memory, so a restart forgets them: start the server \
              with `--data DIR`",
         )

@@ -236,8 +236,8 @@ pub(super) fn add_note(warning: &mut Option<String>, new_warning: String) {
 
 /// Keeps the first result, but reports a record that was removed under another spelling as the
 /// previous value.
-fn merge_alternate_spelling(result: ChangeResult, respelled: ChangeResult) -> ChangeResult {
-    match (result, respelled) {
+fn merge_alternate_spelling(result: ChangeResult, later: ChangeResult) -> ChangeResult {
+    match (result, later) {
         (
             ChangeResult::IdentityPut { api, before: None },
             ChangeResult::IdentityRemoved { removed, .. },
@@ -252,7 +252,7 @@ fn merge_alternate_spelling(result: ChangeResult, respelled: ChangeResult) -> Ch
 /// outcome is still unknown are logged as in doubt.
 pub(super) struct AuditLines<'a> {
     submitter: Submitter<'a>,
-    by: Author,
+    author: Author,
     /// The lines of the change that is in flight.
     pending: Vec<ChangeText>,
     /// `Some` if there are too many changes to log individually.
@@ -269,7 +269,7 @@ struct Summary {
 
 impl<'a> AuditLines<'a> {
     /// Creates a guard for a request with this many changes in total.
-    pub(super) fn new(submitter: Submitter<'a>, by: Author, changes: usize) -> Self {
+    pub(super) fn new(submitter: Submitter<'a>, author: Author, changes: usize) -> Self {
         let summary = (changes > LINES_MAX).then(|| {
             let loaded = submitter.core.policy.load();
             let identities = loaded.identities.count();
@@ -279,7 +279,7 @@ impl<'a> AuditLines<'a> {
                 format!("{identities} identities, {accounts} accounts, {overrides} overrides");
             Summary { before, ..Summary::default() }
         });
-        Self { submitter, by, pending: Vec::new(), summary }
+        Self { submitter, author, pending: Vec::new(), summary }
     }
 
     pub(super) async fn submit(
@@ -328,13 +328,13 @@ impl<'a> AuditLines<'a> {
         }
     }
 
-    /// Logs one line for `counts`, unless they are all zero. `word` qualifies the result, for
+    /// Logs one line for `counts`, unless they are all zero. `qualify` qualifies the result, for
     /// example as in doubt.
     fn log_summary(
         &self,
         counts: &BTreeMap<String, usize>,
         before: &str,
-        word: fn(&str) -> String,
+        qualify: fn(&str) -> String,
     ) {
         let total: usize = counts.values().sum();
         if total == 0 {
@@ -343,11 +343,15 @@ impl<'a> AuditLines<'a> {
 
         let counts: Vec<_> = counts.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
         let what = format!("{total} records at once");
-        self.log(ChangeText { what, before: before.to_owned(), after: word(&counts.join(", ")) });
+        self.log(ChangeText {
+            what,
+            before: before.to_owned(),
+            after: qualify(&counts.join(", ")),
+        });
     }
 
     fn log(&self, ChangeText { what, before, after }: ChangeText) {
-        self.submitter.audit.push(AuditEntry { author: self.by.clone(), what, before, after });
+        self.submitter.audit.push(AuditEntry { author: self.author.clone(), what, before, after });
     }
 }
 

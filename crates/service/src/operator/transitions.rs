@@ -59,7 +59,7 @@ impl Transitions {
             used_series: OnceCell::new(),
         };
         let context = loaded.context(usage.now);
-        let has_old_rules = core.state.totals().has_legacy_rules();
+        let has_legacy_rules = core.state.totals().has_legacy_rules();
 
         let mut planned = Self::default();
         let mut scratch = Scratch::default();
@@ -70,22 +70,22 @@ impl Transitions {
             let Some(handle) = loaded.policy.find_handle(api, None) else { continue };
 
             let mut times = Vec::new();
-            for running in handle.current_windows(change, &context, &mut scratch) {
-                let Some(used_until) = usage.last_used_window_end(&running, api, change.account)
+            for current in handle.current_windows(change, &context, &mut scratch) {
+                let Some(used_until) = usage.last_used_window_end(&current, api, change.account)
                 else {
                     continue;
                 };
-                let limits = running.limits.join(", ");
-                if has_old_rules {
+                let limits = current.limits.join(", ");
+                if has_legacy_rules {
                     times.push(format!(
                         "for {limits} at once, because not all nodes are upgraded: the account may \
                          get a second quota, and totals that overlap"
                     ));
                 } else {
-                    planned.record(running.transition_record(used_until), &loaded.identities);
+                    planned.record(current.transition_record(used_until), &loaded.identities);
                     times.push(format!(
                         "for {limits} {}",
-                        effective_time_text(running.boundaries(), used_until)
+                        effective_time_text(current.boundaries(), used_until)
                     ));
                 }
             }
@@ -117,11 +117,11 @@ impl Transitions {
     }
 }
 
-fn effective_time_text(running: Boundaries, used_until: u32) -> String {
-    if used_until <= running.opens_at {
+fn effective_time_text(current: Boundaries, used_until: u32) -> String {
+    if used_until <= current.opens_at {
         return "at once, because nothing was used in the running window".to_owned();
     }
-    let ends_at = UtcTime::from_nanos(u64::from(running.ends_at) * SECOND);
+    let ends_at = UtcTime::from_nanos(u64::from(current.ends_at) * SECOND);
     format!("at {}, when the running window ends", format_time(ends_at))
 }
 
@@ -160,29 +160,29 @@ impl<'a> PastUsage<'a> {
     /// Returns the end, in Unix seconds, of the last window that the account has or may have used.
     fn last_used_window_end(
         &self,
-        running: &CurrentWindow,
+        current: &CurrentWindow,
         api: &'a str,
         account: &'a [u8],
     ) -> Option<u32> {
-        let window = running.boundaries();
+        let window = current.boundaries();
         // Counters that cannot be looked up by account are assumed to be used, unless the account
         // is new.
-        if running.unreadable.iter().any(|limit| self.has_any_usage(*limit))
+        if current.unreadable.iter().any(|limit| self.has_any_usage(*limit))
             && !self.new_accounts.get_or_init(|| self.find_new_accounts()).contains(&(api, account))
         {
             return Some(window.ends_at);
         }
 
-        let ends = running.counters.iter().filter_map(|charge| self.key_window_end(charge, window));
-        ends.chain(running.previous_end()).max()
+        let ends = current.counters.iter().filter_map(|charge| self.key_window_end(charge, window));
+        ends.chain(current.previous_end()).max()
     }
 
     /// Returns the end of the last window that one counter used.
-    fn key_window_end(&self, charge: &Charge, running: Boundaries) -> Option<u32> {
+    fn key_window_end(&self, charge: &Charge, current: Boundaries) -> Option<u32> {
         let reading = self.core.read_counter(*charge, self.now);
         let is_held = self.core.state.reservations().is_held(charge.key);
         if is_held || reading.is_some_and(|reading| reading.fill.used() > Some(0)) {
-            return Some(running.ends_at);
+            return Some(current.ends_at);
         }
 
         // A total outlives both a reset and the end of its window.
@@ -190,7 +190,7 @@ impl<'a> PastUsage<'a> {
         let page = state.totals().page(page_of(charge.key));
         let last = page.and_then(|page| Some(page.get(&charge.key)?.totals.last()?.window.ends_at));
         let has_counter = state.table().pin().has_counter(charge);
-        last.or(has_counter.then_some(running.opens_at))
+        last.or(has_counter.then_some(current.opens_at))
     }
 
     fn has_any_usage(&self, limit: LimitId) -> bool {

@@ -101,8 +101,9 @@ impl WriteOffs<'_> {
         let named = policy.limits().iter().zip(&names).filter(|(_, known)| *known == name);
         let windows: Vec<LimitId> = named.map(|(limit, _)| limit.id).collect();
         if windows.is_empty() {
-            let guess = did_you_mean(name, names.iter().map(String::as_str));
-            let help = guess.unwrap_or_else(|| "write API.LIMIT, such as `shop.search`".to_owned());
+            let suggestion = did_you_mean(name, names.iter().map(String::as_str));
+            let help =
+                suggestion.unwrap_or_else(|| "write API.LIMIT, such as `shop.search`".to_owned());
             return Err(ForgiveError::NoLimit {
                 name: name.chars().take(NAME_CHARS_MAX).collect(),
                 help,

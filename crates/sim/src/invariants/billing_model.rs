@@ -66,8 +66,9 @@ impl BillingModel {
         self.debt -= self.spend(self.debt, second);
     }
 
-    pub(crate) fn revoke(&mut self, order: u64) {
-        self.grants.iter_mut().find(|grant| grant.number == order).unwrap().is_revoked = true;
+    pub(crate) fn revoke(&mut self, grant_number: u64) {
+        self.grants.iter_mut().find(|grant| grant.number == grant_number).unwrap().is_revoked =
+            true;
     }
 
     /// Charges the plan, then the credits, then the overage, and returns each link's part. The last

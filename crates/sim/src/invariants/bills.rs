@@ -47,31 +47,33 @@ pub(crate) struct Bill {
     pub(crate) held: u64,
 }
 
-pub(crate) fn grant_amount(order: u64) -> u64 {
-    40 - 4 * order
+pub(crate) fn grant_amount(grant_number: u64) -> u64 {
+    40 - 4 * grant_number
 }
 
 impl CustomerModel {
     /// Records a grant, and checks that a retry is idempotent.
     pub(crate) fn grant(
         &mut self,
-        order: u64,
+        grant_number: u64,
         outcome: CreditChangeOutcome,
         expires_at: Option<u32>,
         second: u32,
     ) -> Result<(), TotalsViolation> {
-        let is_right = match self.amounts.get(&order) {
+        let is_right = match self.amounts.get(&grant_number) {
             // `Replayed` is possible if the reply to an earlier attempt was lost.
             None => matches!(outcome, CreditChangeOutcome::Applied | CreditChangeOutcome::Replayed),
             Some(0) => outcome == CreditChangeOutcome::Void,
             Some(_) => outcome == CreditChangeOutcome::Replayed,
         };
         if !is_right {
-            return Err(TotalsViolation(format!("grant {order} is {outcome:?} after {self:?}")));
+            return Err(TotalsViolation(format!(
+                "grant {grant_number} is {outcome:?} after {self:?}"
+            )));
         }
-        if let Entry::Vacant(new) = self.amounts.entry(order) {
-            new.insert(grant_amount(order));
-            self.billing.grant(order, grant_amount(order), expires_at, second);
+        if let Entry::Vacant(new) = self.amounts.entry(grant_number) {
+            new.insert(grant_amount(grant_number));
+            self.billing.grant(grant_number, grant_amount(grant_number), expires_at, second);
         }
         Ok(())
     }
@@ -79,23 +81,23 @@ impl CustomerModel {
     /// Records a revocation, and checks its outcome.
     pub(crate) fn revoke(
         &mut self,
-        order: u64,
+        grant_number: u64,
         outcome: CreditChangeOutcome,
     ) -> Result<(), TotalsViolation> {
-        let amount = *self.amounts.entry(order).or_default();
-        match (amount, self.revoked.contains(&order), outcome) {
+        let amount = *self.amounts.entry(grant_number).or_default();
+        match (amount, self.revoked.contains(&grant_number), outcome) {
             (0, _, CreditChangeOutcome::UnknownId) | (1.., false, CreditChangeOutcome::Expired) => {
             }
             (1.., false, CreditChangeOutcome::Applied)
             | (1.., _, CreditChangeOutcome::Replayed) => {
-                if self.revoked.insert(order) {
-                    self.billing.revoke(order);
+                if self.revoked.insert(grant_number) {
+                    self.billing.revoke(grant_number);
                     self.add_holds_to_debt_bound(|_| true);
                 }
             }
             _ => {
                 return Err(TotalsViolation(format!(
-                    "revocation {order} is {outcome:?} after {self:?}"
+                    "revocation {grant_number} is {outcome:?} after {self:?}"
                 )));
             }
         }

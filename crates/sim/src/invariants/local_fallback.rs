@@ -304,11 +304,14 @@ impl FallbackModel {
             log_record.allowed_at.is_some()
                 && self.time.since(log_record.timestamp.time).get() <= SECOND * 65 / 64
         };
-        let matching = self.completed.iter().filter(|answered| {
-            (answered.call.route, answered.call.user, answered.response.decided_by)
-                == (Route::Sliding, call.user, DecidedBy::Log)
-                && answered.response.verdict == Some(Verdict::Allow)
-                && is_recent(&self.logged[&answered.call.request_key])
+        let matching = self.completed.iter().filter(|completed_call| {
+            (
+                completed_call.call.route,
+                completed_call.call.user,
+                completed_call.response.decided_by,
+            ) == (Route::Sliding, call.user, DecidedBy::Log)
+                && completed_call.response.verdict == Some(Verdict::Allow)
+                && is_recent(&self.logged[&completed_call.call.request_key])
         });
         call.route == Route::Sliding && matching.count() as u64 >= call.route.quota()
     }
@@ -321,17 +324,17 @@ impl FallbackModel {
         incarnation: Incarnation,
         predicate: impl Fn(&CompletedCall) -> bool,
     ) -> u64 {
-        let matching = self.completed.iter().filter(|answered| {
-            (answered.incarnation, answered.call.route, answered.call.user)
+        let matching = self.completed.iter().filter(|completed_call| {
+            (completed_call.incarnation, completed_call.call.route, completed_call.call.user)
                 == (incarnation, call.route, call.user)
         });
-        let matching = matching.filter(|answered| {
-            answered.response.decided_by != DecidedBy::Log
-                && answered.response.verdict == Some(Verdict::Allow)
+        let matching = matching.filter(|completed_call| {
+            completed_call.response.decided_by != DecidedBy::Log
+                && completed_call.response.verdict == Some(Verdict::Allow)
         });
         matching
-            .filter(|answered| predicate(answered))
-            .map(|answered| answered.call.number)
+            .filter(|completed_call| predicate(completed_call))
+            .map(|completed_call| completed_call.call.number)
             .collect::<BTreeSet<_>>()
             .len() as u64
     }
@@ -349,8 +352,9 @@ impl FallbackModel {
         if call.id.is_none() && is_used_up && now <= call.called_at + SECOND / 1000 {
             return Some("passes although the table shows it as used up");
         }
-        let is_recent =
-            |answered: &CompletedCall| answered.call.called_at + SECOND * 99 / 100 > now;
+        let is_recent = |completed_call: &CompletedCall| {
+            completed_call.call.called_at + SECOND * 99 / 100 > now
+        };
         (call.route == Route::Memory
             && self.admitted_locally(call, incarnation, is_recent) > call.route.quota())
         .then_some("passes beside what was admitted from memory")
@@ -365,9 +369,9 @@ impl FallbackModel {
     ) -> Option<&'static str> {
         // The node's state may change while a request waits, and other responses from this tick may
         // not be recorded yet.
-        let is_at_once = now <= call.called_at + SECOND / 1000;
+        let is_immediate = now <= call.called_at + SECOND / 1000;
         if call.route == Route::Day
-            && is_at_once
+            && is_immediate
             && !call.observed.1
             && self.admitted_locally(call, incarnation, |_| true) == 0
         {
@@ -375,14 +379,15 @@ impl FallbackModel {
         }
         let reset_at =
             *self.resets.get(&incarnation.0)?.last().filter(|at| **at < call.called_at)?;
-        let since =
-            self.admitted_locally(call, incarnation, |answered| answered.replied_at >= reset_at);
-        let is_as_seen = self
+        let since = self.admitted_locally(call, incarnation, |completed_call| {
+            completed_call.replied_at >= reset_at
+        });
+        let is_unchanged = self
             .changed
             .get(&(incarnation.0, call.route_key))
             .is_none_or(|at| *at < call.called_at);
-        let has_capacity = is_as_seen && call.observed.0 + since < call.route.quota();
-        (call.route == Route::Tiny && is_at_once && has_capacity)
+        let has_capacity = is_unchanged && call.observed.0 + since < call.route.quota();
+        (call.route == Route::Tiny && is_immediate && has_capacity)
             .then_some("is denied for units from before a reset")
     }
 
@@ -395,21 +400,21 @@ impl FallbackModel {
                 response.decided_by == DecidedBy::LocalFallback && allowed_at.is_none()
             });
             // After a deferred charge, the log treats the idempotency key as completed.
-            let is_repeat =
+            let is_replay =
                 response.decided_by == DecidedBy::Log && allowed_at.is_none() && call.id.is_some();
             if response.verdict == Some(Verdict::Allow)
                 && call.route != Route::Tiny
-                && !is_repeat
+                && !is_replay
                 && seen.insert((call.number, by))
             {
-                let (from, skipped) = match by {
+                let (from, step_offset) = match by {
                     Some(_) => (call.called_at, call.wall_step),
                     None => (
                         call.first_called_at.unwrap(),
                         wall_step(timestamp, timestamp.time.as_nanos()),
                     ),
                 };
-                let era = if call.route == Route::Fixed { skipped } else { call.day };
+                let era = if call.route == Route::Fixed { step_offset } else { call.day };
                 let admission = (from, allowed_at.unwrap_or(0).max(*replied_at), 1);
                 shares.entry((call.route, call.user, by, era)).or_default().push(admission);
             }
@@ -428,17 +433,19 @@ impl FallbackModel {
         stats: LocalStats,
     ) -> Result<(), Violation> {
         let local = || {
-            self.completed.iter().filter(|answered| {
-                answered.incarnation == incarnation
-                    && answered.response.decided_by == DecidedBy::LocalFallback
+            self.completed.iter().filter(|completed_call| {
+                completed_call.incarnation == incarnation
+                    && completed_call.response.decided_by == DecidedBy::LocalFallback
             })
         };
-        let is_one_day =
-            self.completed.iter().all(|answered| answered.call.day == self.completed[0].call.day);
+        let is_one_day = self
+            .completed
+            .iter()
+            .all(|completed_call| completed_call.call.day == self.completed[0].call.day);
         let has_dropped = stats.uncharged[UnchargedReason::Dropped as usize] > 0;
         let mut missing = BTreeSet::new();
         for CompletedCall { call, response, is_final, .. } in
-            local().filter(|answered| answered.call.route != Route::Memory)
+            local().filter(|completed_call| completed_call.call.route != Route::Memory)
         {
             let LogRecord {
                 used: (_, used),
@@ -480,7 +487,7 @@ impl FallbackModel {
         // A request with an idempotency key may be a replay, which counts nothing.
         let (mut min_units, mut with_id) = (0, BTreeSet::new());
         for CompletedCall { call, .. } in
-            local().filter(|answered| answered.response.verdict == Some(Verdict::Allow))
+            local().filter(|completed_call| completed_call.response.verdict == Some(Verdict::Allow))
         {
             match call.id {
                 Some(id) => _ = with_id.insert(id),

@@ -42,10 +42,10 @@ pub(super) fn check_intervals(
         let mut sum = 0;
         for (to, cost) in &later {
             sum += cost;
-            let most = max_admitted(bound, to - from);
-            if most.is_some_and(|most| sum > most) {
+            let max_cost = max_admitted(bound, to - from);
+            if max_cost.is_some_and(|max_cost| sum > max_cost) {
                 return Err(format!(
-                    "{limit:?}: {sum} were admitted in {:.3} s from {:.3} s on, at most {most:?} \
+                    "{limit:?}: {sum} were admitted in {:.3} s from {:.3} s on, at most {max_cost:?} \
                      may be",
                     (to - from) as f64 / 1e9,
                     from as f64 / 1e9

@@ -36,7 +36,7 @@ pub(in super::super) struct TotalsModel {
     /// The units of each total when it was first final, and whether it was free of gaps.
     final_totals: BTreeMap<(Key, u32), (i64, bool)>,
     /// How many charges went to a day that had already ended.
-    pub(in super::super) late_units: u64,
+    pub(in super::super) late_charges: u64,
     /// Requests to the limit `fast`, which has quota shares.
     pub(in super::super) fast_requested: i64,
     /// The requests to `fast` that are known to have been allowed.
@@ -72,7 +72,7 @@ impl TotalsModel {
             return;
         }
         let (days, today) = (self.keys.entry(key).or_default(), day_number(now));
-        self.late_units += u64::from(day < today);
+        self.late_charges += u64::from(day < today);
         *days.entry(day).or_default() += units;
     }
 

@@ -40,7 +40,7 @@ impl World {
         let (state, now) = (up.host.state(), up.cluster_node.proposals.applied().now);
         oracle.totals.check(state.totals())?;
         (self.tally.charged_late, self.tally.final_totals) =
-            (oracle.totals.late_units, oracle.totals.final_count());
+            (oracle.totals.late_charges, oracle.totals.final_count());
         self.tally.chain_fallbacks = oracle.chains.fallbacks;
         self.tally.written_off = state.share_registry().written_off();
         let charge = |path, totals_client: &TotalsClient| {

@@ -140,7 +140,7 @@ impl World {
         let has_left = Arc::clone(&up.has_left);
         up.spawn(async move {
             service.drain();
-            let paid = async {
+            let flushed = async {
                 // Stands for the time in which the frontends finish their last requests.
                 sleep(Duration::from_millis(100)).await;
                 service.deferred_writes().wait_until_flushed().await;
@@ -150,7 +150,7 @@ impl World {
                 cluster_node.release_shares().await;
                 let _ = cluster_node.transfer(None).await;
             };
-            let _ = timeout(Duration::from_secs(3), async { tokio::join!(paid, left) }).await;
+            let _ = timeout(Duration::from_secs(3), async { tokio::join!(flushed, left) }).await;
             has_left.store(true, Ordering::Relaxed);
         });
         self.serve_until("the stop", |world| world.nodes[node].process.is_none().then_some(()));

@@ -19,7 +19,7 @@ use super::World;
 const LEASE_TICKS_LEFT: u64 = 280;
 
 /// The ticks after which an armed fault that has had no effect is injected again.
-const RETRY_AFTER: u64 = 300;
+const RETRY_AFTER_TICKS: u64 = 300;
 
 const YEAR_NANOS: u64 = 365 * 86_400 * 1_000_000_000;
 
@@ -48,7 +48,7 @@ impl World {
                 }
                 FaultEnd::Partition(from, to) => self.network.repair(from, to),
                 FaultEnd::Reset(from, to) => self.network.reset(from, to),
-                FaultEnd::Flap(some, until) => self.partition(|node| node == some, until),
+                FaultEnd::Flap(target, until) => self.partition(|node| node == target, until),
                 FaultEnd::DiskFull(node) => {
                     self.nodes[node].is_full.store(false, Ordering::Relaxed)
                 }
@@ -69,7 +69,7 @@ impl World {
                 self.fault_plan[place].has_fired = true;
                 continue;
             }
-            let is_waiting = armed.is_some_and(|(at, _)| self.tick < at + RETRY_AFTER);
+            let is_waiting = armed.is_some_and(|(at, _)| self.tick < at + RETRY_AFTER_TICKS);
             if at > self.tick || has_fired || is_waiting || !self.inject(fault) {
                 continue;
             }
@@ -96,7 +96,7 @@ impl World {
     /// Injects `fault`. Returns false if there is no suitable node at the moment.
     pub(super) fn inject(&mut self, fault: Fault) -> bool {
         let mut random = self.random.fork();
-        let Some(some) = self.random_running_node(&mut random) else { return false };
+        let Some(target) = self.random_running_node(&mut random) else { return false };
         let count = self.nodes.len();
         let until = self.tick + random.between(100, 900);
         match fault {
@@ -119,15 +119,15 @@ impl World {
                 self.partition(|node| node == leader, until);
             }
             Fault::OneWayPartition => {
-                let to = (some + random.between(1, count as u64 - 1) as usize) % count;
-                self.network.partition(some, to);
-                self.fault_ends.push((until, FaultEnd::Partition(some, to)));
+                let to = (target + random.between(1, count as u64 - 1) as usize) % count;
+                self.network.partition(target, to);
+                self.fault_ends.push((until, FaultEnd::Partition(target, to)));
             }
             Fault::ResetConnections => {
-                let to = (some + random.between(1, count as u64 - 1) as usize) % count;
-                self.network.reset(some, to);
+                let to = (target + random.between(1, count as u64 - 1) as usize) % count;
+                self.network.reset(target, to);
             }
-            Fault::Crash => self.crash(some, random.between(20, 800)),
+            Fault::Crash => self.crash(target, random.between(20, 800)),
             Fault::CrashLeader => {
                 let Some(leader) = self.leader() else { return false };
                 self.crash(leader, random.between(5, 800));
@@ -144,35 +144,35 @@ impl World {
                 self.crash(leader, random.between(20, 400));
                 self.crashes_next_voter = true;
             }
-            Fault::Pause => self.nodes[some].paused_until = Some(until),
+            Fault::Pause => self.nodes[target].paused_until = Some(until),
             Fault::PauseLeader => {
                 let Some(leader) = self.leader() else { return false };
                 self.nodes[leader].paused_until = Some(until);
             }
-            Fault::StepClock => self.step_wall_clock(some, &mut random),
+            Fault::StepClock => self.step_wall_clock(target, &mut random),
             Fault::StepAllClocks => {
                 (0..count).for_each(|node| self.step_wall_clock(node, &mut random))
             }
             Fault::DiskFails => {
-                let log_disk = &self.nodes[some].log_disk;
+                let log_disk = &self.nodes[target].log_disk;
                 let at = log_disk.operations() + random.between(1, 6) as usize;
                 log_disk.set_fault(faulty::Fault::Fail { at });
             }
             Fault::CrashWriting => {
-                let log_disk = &self.nodes[some].log_disk;
+                let log_disk = &self.nodes[target].log_disk;
                 let at = log_disk.operations() + random.between(1, 8) as usize;
                 log_disk.set_fault(faulty::Fault::Crash { at });
             }
-            Fault::Snapshot => self.snapshot(some),
+            Fault::Snapshot => self.snapshot(target),
             Fault::SnapshotFails | Fault::CrashSnapshot => {
-                let data_disk = &self.nodes[some].data_disk;
+                let data_disk = &self.nodes[target].data_disk;
                 let at = data_disk.operations() + random.below(6) as usize;
                 data_disk.set_fault(if fault == Fault::SnapshotFails {
                     faulty::Fault::Fail { at }
                 } else {
                     faulty::Fault::Crash { at }
                 });
-                self.snapshot(some);
+                self.snapshot(target);
             }
             Fault::Policy => {
                 let Some(leader) = self.leader() else { return false };
@@ -185,13 +185,13 @@ impl World {
                 self.network.block_inbound(leader);
             }
             Fault::CrashShareHolder => self.crashes_next_share_holder = true,
-            Fault::PauseUntilWriteOff => self.nodes[some].paused_until = Some(until + 2800),
-            Fault::IsolateUntilWriteOff => self.partition(|node| node == some, until + 2800),
+            Fault::PauseUntilWriteOff => self.nodes[target].paused_until = Some(until + 2800),
+            Fault::IsolateUntilWriteOff => self.partition(|node| node == target, until + 2800),
             Fault::BlockReceiveUntilPurged => {
-                for from in (0..count).filter(|from| *from != some) {
-                    self.network.partition(from, some);
-                    self.fault_ends.push((self.tick + 350, FaultEnd::Reset(from, some)));
-                    self.fault_ends.push((self.tick + 1500, FaultEnd::Partition(from, some)));
+                for from in (0..count).filter(|from| *from != target) {
+                    self.network.partition(from, target);
+                    self.fault_ends.push((self.tick + 350, FaultEnd::Reset(from, target)));
+                    self.fault_ends.push((self.tick + 1500, FaultEnd::Partition(from, target)));
                 }
                 // A leader does not purge entries that it is still sending. So the followers purge,
                 // and one of them takes over.
@@ -205,13 +205,13 @@ impl World {
                 });
             }
             Fault::Restart => {
-                let up = self.running_node(some);
+                let up = self.running_node(target);
                 let (cluster_node, has_left) =
                     (Arc::clone(&up.cluster_node), Arc::clone(&up.has_left));
                 let service = self.ledger_clients.is_some().then(|| Arc::clone(up.host.service()));
                 // A real node transfers its leadership. Without a transfer, requests lose their
                 // outcomes as in a crash, which is not a mild fault.
-                let hands_over = self.is_mild;
+                let transfers_leadership = self.is_mild;
                 up.spawn(async move {
                     if let Some(service) = service {
                         service.drain();
@@ -225,7 +225,7 @@ impl World {
                         // Like a real node, stop even if the other share holders do not leave.
                         let _ =
                             timeout(Duration::from_secs(2), cluster_node.release_shares()).await;
-                        if hands_over {
+                        if transfers_leadership {
                             let _ =
                                 timeout(Duration::from_secs(2), cluster_node.transfer(None)).await;
                         }
@@ -236,7 +236,7 @@ impl World {
                 });
             }
             Fault::Flap | Fault::DiskHangs | Fault::RestartIsolated => {
-                self.begin_outage(fault, some, &mut random)
+                self.begin_outage(fault, target, &mut random)
             }
             Fault::BriefLeaderPause
             | Fault::TransferLeader
@@ -246,7 +246,7 @@ impl World {
                 self.inject_leader_fault(fault, leader, &mut random);
             }
             Fault::DownUntilPurged => {
-                self.crash(some, random.between(900, 1500));
+                self.crash(target, random.between(900, 1500));
                 self.schedule_on_all(|cluster_node| async move {
                     _ = cluster_node.trigger_snapshot().await
                 });
@@ -287,22 +287,22 @@ impl World {
         }
     }
 
-    fn begin_outage(&mut self, fault: Fault, some: usize, random: &mut Random) {
+    fn begin_outage(&mut self, fault: Fault, target: usize, random: &mut Random) {
         let until = self.tick + random.between(400, 2500);
         match fault {
             Fault::DiskHangs => {
-                self.nodes[some].is_log_hung.store(true, Ordering::Relaxed);
-                self.fault_ends.push((until, FaultEnd::DiskHang(some)));
+                self.nodes[target].is_log_hung.store(true, Ordering::Relaxed);
+                self.fault_ends.push((until, FaultEnd::DiskHang(target)));
             }
             Fault::RestartIsolated => {
-                self.crash(some, random.between(20, 800));
-                self.partition(|node| node == some, until + 800);
+                self.crash(target, random.between(20, 800));
+                self.partition(|node| node == target, until + 800);
             }
             _ => {
                 let mut from = self.tick + 1;
                 for _ in 0..6 {
                     let until = from + random.between(100, 700);
-                    self.fault_ends.push((from, FaultEnd::Flap(some, until)));
+                    self.fault_ends.push((from, FaultEnd::Flap(target, until)));
                     from = until + random.between(20, 300);
                 }
             }
@@ -378,10 +378,10 @@ impl World {
                 missing.push(name.to_owned());
             }
         };
-        let cuts =
+        let partitions =
             [Fault::Partition, Fault::IsolateLeader, Fault::OneWayPartition, Fault::BlockInbound];
         demand(!plans(&[Fault::PacketLoss]) || traffic.lost > 0, "nothing was lost");
-        demand(!plans(&cuts) || traffic.delayed > 0, "no cut held anything up");
+        demand(!plans(&partitions) || traffic.delayed > 0, "no cut held anything up");
         demand(!plans(&[Fault::ResetConnections]) || traffic.broken > 0, "no connection broke");
         demand(self.tally.allowed > 0 && self.tally.denied > 0, "nothing was decided");
         demand(self.writers.is_empty() || self.tally.early_replies > 0, "no reply was early");

@@ -156,16 +156,16 @@ impl World {
             [midnight - DAY, midnight].map(|opens_at| Window { opens_at, ends_at: opens_at + DAY });
         let totals = self.running_node(0).host.state().totals();
         if let [_, overage] = charges
-            && days
-                .iter()
-                .any(|day| row(totals, &[*overage], &[*day]).units > overage.quota.limit() as i64)
+            && days.iter().any(|day| {
+                totals_row(totals, &[*overage], &[*day]).units > overage.quota.limit() as i64
+            })
         {
             return Err(TotalsViolation("the overage is beyond its ceiling".to_owned()));
         }
 
         // A follower's time lags behind the leader's by the replication latency.
         let skew = Nanos::new(self.skew.get() + SECOND / 4);
-        row(totals, charges, &days).check(entries, skew)?;
+        totals_row(totals, charges, &days).check(entries, skew)?;
         let may_lack_memory =
             self.ledger_clients.as_ref().unwrap().has_memory_pressure && path != "/deny";
         let is_needed = |cause| match cause {
@@ -174,7 +174,7 @@ impl World {
             GapCause::InDoubt => entries.iter().any(|entry| entry.is_contradicted),
             _ => false,
         };
-        for row in days.map(|day| row(totals, charges, &[day])) {
+        for row in days.map(|day| totals_row(totals, charges, &[day])) {
             row.check(entries, skew)?;
             if !may_lack_memory && row.gaps.iter().any(|gap| gap.cause == GapCause::NoCapacity) {
                 return Err(TotalsViolation(format!("a lack of memory has left a gap in {row:?}")));
@@ -191,7 +191,7 @@ impl World {
 
 /// Sums the totals of `charges` over `days`, and collects their gaps. Carried corrections count for
 /// the day that they correct.
-pub(super) fn row(totals: &Totals, charges: &[Charge], days: &[Window]) -> TotalsRow {
+pub(super) fn totals_row(totals: &Totals, charges: &[Charge], days: &[Window]) -> TotalsRow {
     let head = totals.head();
     let window = Window { opens_at: days[0].opens_at, ends_at: days[days.len() - 1].ends_at };
     let mut row = TotalsRow { window, units: 0, gaps: Vec::new() };

@@ -14,7 +14,7 @@ use crate::subscribers::Subscriber;
 use crate::totals_clients::resolve_charges;
 
 use super::World;
-use super::ledger::{DAY, row};
+use super::ledger::{DAY, totals_row};
 
 const SUBSCRIBERS: usize = 6;
 
@@ -84,7 +84,7 @@ fn read_bill(subscriber: &Subscriber, up: &RunningNode) -> Result<Bill, TotalsVi
 
     let total = |link: usize, opens_at: u32| {
         let window = Window { opens_at, ends_at: opens_at + DAY };
-        u64::try_from(row(state.totals(), &[links[link]], &[window]).units)
+        u64::try_from(totals_row(state.totals(), &[links[link]], &[window]).units)
             .map_err(|_| TotalsViolation("a link has refunded more than it has paid".to_owned()))
     };
     let link_units = |day| -> Result<LinkUnits, TotalsViolation> {

@@ -135,8 +135,9 @@ impl Cluster {
         let to = nodes.iter().position(|node| node.state.node_id() == Some(leader))?;
         // `measure_rtt` opens its own connection, so also test the one that requests will use.
         nodes[to].ping().await.ok()?;
-        let (current_rtt, other) = tokio::join!(measure_rtt(&nodes[from]), measure_rtt(&nodes[to]));
-        (other? <= 2 * current_rtt? + RTT_MARGIN).then_some(to)
+        let (current_rtt, leader_rtt) =
+            tokio::join!(measure_rtt(&nodes[from]), measure_rtt(&nodes[to]));
+        (leader_rtt? <= 2 * current_rtt? + RTT_MARGIN).then_some(to)
     }
 }
 

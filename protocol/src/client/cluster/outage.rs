@@ -53,8 +53,8 @@ impl Cluster {
     ) -> Result<T, ClientError> {
         let deadline = args.deadline.unwrap_or(self.0.deadline);
         let until = Instant::now() + deadline;
-        let last_attempt_time = Some(deadline / LAST_ATTEMPT_DIVISOR);
-        let mut attempts = self.attempts(until).with_last_attempt(last_attempt_time);
+        let last_attempt_budget = Some(deadline / LAST_ATTEMPT_DIVISOR);
+        let mut attempts = self.attempts(until).with_last_attempt(last_attempt_budget);
         let needs_id = !matches!(decision_request, DecisionRequest::Check(Intent::Peek));
         let mut id_guard = None;
 
@@ -81,12 +81,12 @@ impl Cluster {
                 }
                 continue;
             } else if needs_id && id_guard.is_none() {
-                match self.acquire_id(until, last_attempt_time).await {
+                match self.acquire_id(until, last_attempt_budget).await {
                     Ok(guard) => {
                         if !id_guard.insert(guard).may_go_unrecorded() {
                             decision_request = decision_request.for_retry();
                         }
-                        attempts = self.attempts(until).with_last_attempt(last_attempt_time);
+                        attempts = self.attempts(until).with_last_attempt(last_attempt_budget);
                         continue;
                     }
                     Err(error) => Err(error),

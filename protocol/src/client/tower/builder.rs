@@ -254,9 +254,9 @@ impl Builder {
     /// If `TOLLKEEPER_TEST_SERVER` is set, that server replaces all others and no credentials are
     /// used.
     pub(super) fn load_secrets(&mut self) -> io::Result<SecretFiles> {
-        let for_tests = std::env::var("TOLLKEEPER_TEST_SERVER").unwrap_or_default();
-        if !for_tests.is_empty() {
-            self.servers = alloc::vec![for_tests];
+        let test_server = std::env::var("TOLLKEEPER_TEST_SERVER").unwrap_or_default();
+        if !test_server.is_empty() {
+            self.servers = alloc::vec![test_server];
             self.options.token = None;
             #[cfg(feature = "tls")]
             drop(self.options.tls.take());

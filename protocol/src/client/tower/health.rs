@@ -47,7 +47,7 @@ impl Health {
     pub(super) async fn call<T>(
         &self,
         cluster: &Cluster,
-        wait_mode: CallTimeout,
+        call_timeout: CallTimeout,
         call: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
         if let Some(reason) = &*self.down.borrow() {
@@ -65,7 +65,7 @@ impl Health {
             // `Cluster` returns a retryable error only once the deadline has passed.
             Err(error) if is_retryable(error) => {
                 let is_silent = self.answered_calls.load(Ordering::Relaxed) == answered_calls;
-                if wait_mode == CallTimeout::WholeTimeout
+                if call_timeout == CallTimeout::WholeTimeout
                     && is_silent
                     && cluster.fallback_candidate().is_none()
                 {

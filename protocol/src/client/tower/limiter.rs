@@ -176,9 +176,10 @@ async fn decide_guarded(
 
     let has_short_deadline =
         args.deadline.is_some_and(|call_deadline| call_deadline < state.settings.options.deadline);
-    let wait_mode = if has_short_deadline { CallTimeout::Hasty } else { CallTimeout::WholeTimeout };
+    let call_timeout =
+        if has_short_deadline { CallTimeout::Hasty } else { CallTimeout::WholeTimeout };
     let decide = state.decide(args, decision_request);
-    let outcome = state.health.call(state.cluster(), wait_mode, decide).await;
+    let outcome = state.health.call(state.cluster(), call_timeout, decide).await;
 
     let has_acquired =
         outcome.as_ref().is_ok_and(|answer| answer.permit.is_some() || answer.receipt.is_some());

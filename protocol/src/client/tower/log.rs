@@ -80,9 +80,9 @@ impl WarningThrottle {
         let mut lines = Vec::new();
         for warning_state in &mut self.kinds {
             // A delayed summary does not mean that the outage is still going on.
-            let was_open = warning_state.is_active;
+            let was_active = warning_state.is_active;
             lines.extend(warning_state.take_line(now));
-            warning_state.is_active = was_open;
+            warning_state.is_active = was_active;
         }
         lines
     }

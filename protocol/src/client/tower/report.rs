@@ -81,8 +81,8 @@ impl<F: Future + Send + 'static> Drop for DetachOnDrop<F> {
         }
         let state = self.state.clone();
         self.runtime.spawn(async move {
-            let place = state.abandoned_slots.try_acquire();
-            if place.is_err() || timeout(ABANDONED_TIMEOUT, work).await.is_err() {
+            let slot = state.abandoned_slots.try_acquire();
+            if slot.is_err() || timeout(ABANDONED_TIMEOUT, work).await.is_err() {
                 let text = "could not send a report: the caller has left, and no status came";
                 state.warn(Warning::Report, text.into());
             }

@@ -57,9 +57,9 @@ where
 
         // The caller's future owns the permit, even if the work continues after that future is
         // dropped.
-        let (hand_over, mut permit) = oneshot::channel();
+        let (permit_sender, mut permit) = oneshot::channel();
         let state = ready.limiter.state.clone();
-        let work = ready.serve(request, hand_over);
+        let work = ready.serve(request, permit_sender);
         Box::pin(async move {
             let response = DetachOnDrop::new(state, work).await?;
             Ok(response.map(|body| body.with_permit(permit.try_recv().ok().flatten())))
@@ -68,11 +68,11 @@ where
 }
 
 impl<S> Limited<S> {
-    /// Checks and serves a request. If the request is allowed, its permit is sent to `hand_over`.
+    /// Checks and serves a request. If the request is allowed, its permit is sent to `permit_sender`.
     async fn serve<In, Out>(
         self,
         request: Request<In>,
-        mut hand_over: oneshot::Sender<Option<HeldPermit>>,
+        mut permit_sender: oneshot::Sender<Option<HeldPermit>>,
     ) -> Result<Response<ResponseBody<Out>>, S::Error>
     where
         S: Service<Request<In>, Response = Response<Out>>,
@@ -84,14 +84,14 @@ impl<S> Limited<S> {
 
         let (mut head, body) = request.into_parts();
         let check_inputs = CheckInputs::extract(&head, &limiter.state.settings).map(Arc::new);
-        let place = limiter.state.delayed_slots.try_acquire();
+        let delay_slot = limiter.state.delayed_slots.try_acquire();
         let verdict = match &check_inputs {
             Ok(check_inputs) if limiter.state.detect_duplicate_check(&mut head, check_inputs) => {
-                drop(place);
+                drop(delay_slot);
                 let response = inner.call(Request::from_parts(head, body)).await?;
                 return Ok(response.map(ResponseBody::from_service));
             }
-            Ok(check_inputs) if place.is_ok() => {
+            Ok(check_inputs) if delay_slot.is_ok() => {
                 limiter
                     .check_request(&mut head, check_inputs, check_inputs.to_args().can_wait())
                     .await
@@ -111,11 +111,11 @@ impl<S> Limited<S> {
         };
 
         // The channel closes if the caller disconnects, so this response is never read.
-        if !delay.is_zero() && timeout(delay, hand_over.closed()).await.is_ok() {
+        if !delay.is_zero() && timeout(delay, permit_sender.closed()).await.is_ok() {
             return Ok(Response::new(ResponseBody::from_bytes(Bytes::new())));
         }
-        drop(place);
-        drop(hand_over.send(permit));
+        drop(delay_slot);
+        drop(permit_sender.send(permit));
 
         let response = async move { inner.call(Request::from_parts(head, body)).await };
         let mut response = match check_inputs {

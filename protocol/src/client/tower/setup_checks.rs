@@ -39,13 +39,13 @@ impl LimiterState {
                 && passed.limiter.settings.api_and_class().0 == own_settings.api_and_class().0
         });
         let mut similar = similar.peekable();
-        let meets_layer_twice = similar.peek().is_some();
+        let is_layer_applied_twice = similar.peek().is_some();
         let is_same = similar.any(|passed| {
             passed.limiter.settings.api == own_settings.api
                 && passed.inputs.is_equivalent(check_inputs)
         });
 
-        if meets_layer_twice {
+        if is_layer_applied_twice {
             let then = if is_same {
                 "counts once"
             } else {

@@ -164,7 +164,7 @@ where
                     if result.is_ok() {
                         self.environment.handler.on_heartbeat(committed);
                     }
-                    connection.put(|out| wire::put_append_response(sequence, &result, out))?;
+                    connection.encode_frame(|out| wire::put_append_response(sequence, &result, out))?;
                 }
                 () = keep_alive.wait_tick() => keep_alive.ping(connection)?,
             }
@@ -382,7 +382,7 @@ impl AppendSession {
         }
 
         self.put_deferred(connection)?;
-        connection.put(|out| wire::put_append_response(sequence, &result, out))?;
+        connection.encode_frame(|out| wire::put_append_response(sequence, &result, out))?;
         if result.is_err() {
             self.end();
         }
@@ -391,7 +391,7 @@ impl AppendSession {
 
     fn put_deferred(&mut self, connection: &mut PeerConnection) -> io::Result<()> {
         let Some((sequence, matched)) = self.deferred_response.take() else { return Ok(()) };
-        Ok(connection.put(|out| wire::put_append_response(sequence, &Ok(matched), out))?)
+        Ok(connection.encode_frame(|out| wire::put_append_response(sequence, &Ok(matched), out))?)
     }
 
     /// Drops all requests and responses. The session number is kept, so that later requests of this

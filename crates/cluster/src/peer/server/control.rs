@@ -120,9 +120,10 @@ where
 
 /// Encodes `reply`, or a failure if the reply is too long for a frame.
 fn put_reply(connection: &mut PeerConnection, number: u64, reply: &Bytes) -> io::Result<()> {
-    let put = connection.put(|out| wire::put_numbered(FrameKind::AskAnswer, number, reply, out));
+    let put =
+        connection.encode_frame(|out| wire::put_numbered(FrameKind::AskAnswer, number, reply, out));
     if let Err(error) = put {
-        connection.put(|out| wire::put_failure(number, &error.to_string(), out))?;
+        connection.encode_frame(|out| wire::put_failure(number, &error.to_string(), out))?;
     }
     Ok(())
 }
@@ -143,14 +144,14 @@ impl Response {
     fn put(&self, connection: &mut PeerConnection) -> io::Result<()> {
         Ok(match self {
             Self::Vote(number, answer) => {
-                connection.put(|out| wire::put_vote_response(*number, answer, out))
+                connection.encode_frame(|out| wire::put_vote_response(*number, answer, out))
             }
             Self::Transfer(number, answer) => {
-                connection.put(|out| wire::put_transfer_response(*number, answer, out))
+                connection.encode_frame(|out| wire::put_transfer_response(*number, answer, out))
             }
             Self::Reply(number, reply) => return put_reply(connection, *number, reply),
             Self::Failure(number, reason) => {
-                connection.put(|out| wire::put_failure(*number, reason, out))
+                connection.encode_frame(|out| wire::put_failure(*number, reason, out))
             }
         }?)
     }

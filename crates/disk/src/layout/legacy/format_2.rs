@@ -20,12 +20,12 @@ fn missing_words(kind: SectionKind) -> &'static [u64] {
 
 /// Returns the size of a format 2 record, or `None` if the size has not changed.
 pub(in crate::layout) fn legacy_record_bytes(kind: SectionKind) -> Option<usize> {
-    let today = match kind {
+    let current_bytes = match kind {
         SectionKind::Sessions => SESSION_BYTES,
         SectionKind::SessionPermits => SESSION_PERMIT_BYTES,
         _ => return None,
     };
-    Some(today - 8 * missing_words(kind).len())
+    Some(current_bytes - 8 * missing_words(kind).len())
 }
 
 /// Converts a payload to the current layout. Returns `None` if it is not in the old layout.

@@ -68,7 +68,7 @@ impl CreditChange {
     /// Decodes a change, and rejects it unless it passes [`CreditChange::validate`].
     pub fn decode(bytes: &mut &[u8]) -> Option<Self> {
         let series = SeriesId(read_u64(bytes)?);
-        let credit_change = match read_array(bytes)? {
+        let change = match read_array(bytes)? {
             [tag @ (TAG_GRANT | TAG_GRANT_WITH_DEBT)] => Self::Grant(NewGrant {
                 series,
                 key: read_key(bytes)?,
@@ -93,7 +93,7 @@ impl CreditChange {
             }
             _ => return None,
         };
-        credit_change.validate().is_ok().then_some(credit_change)
+        change.validate().is_ok().then_some(change)
     }
 }
 

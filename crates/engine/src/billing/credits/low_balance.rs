@@ -37,7 +37,7 @@ pub struct LowBalanceEvent {
 #[derive(Debug, Default)]
 pub struct LowBalanceQueue {
     /// Oldest first.
-    pub events: Vec<LowBalanceEvent>,
+    pub queue: Vec<LowBalanceEvent>,
     /// Events discarded because the queue was full.
     pub dropped: u64,
 }
@@ -52,8 +52,8 @@ pub(super) struct LowBalanceDetector {
 }
 
 impl LowBalanceDetector {
-    pub(super) fn set_thresholds(&self, levels: BTreeMap<SeriesId, u64>) {
-        self.thresholds.store(Arc::new(levels));
+    pub(super) fn set_thresholds(&self, thresholds: BTreeMap<SeriesId, u64>) {
+        self.thresholds.store(Arc::new(thresholds));
     }
 
     pub(super) fn set_capacity(&self, capacity: usize) {
@@ -73,20 +73,20 @@ impl LowBalanceDetector {
     ///
     /// The flag is set even if the queue is full, so a dropped event is not raised again.
     pub(super) fn check(&self, key: Key, balance: &mut Balance, now: u32) {
-        let has_fallen_before = balance.is_low;
-        if has_fallen_before || balance.is_tombstone() || !self.is_low(balance, now) {
+        let already_flagged = balance.is_low;
+        if already_flagged || balance.is_tombstone() || !self.is_low(balance, now) {
             return;
         }
 
         balance.is_low = true;
         let mut events = self.lock_queue();
-        if events.events.len()
+        if events.queue.len()
             >= BASE_QUEUE_CAPACITY.max(self.capacity.load(Ordering::Relaxed) as usize)
         {
             events.dropped += 1;
             return;
         }
-        events.events.push(LowBalanceEvent {
+        events.queue.push(LowBalanceEvent {
             series: balance.series,
             key,
             grant_count: balance.next_number,

@@ -131,8 +131,8 @@ impl Credits {
     }
 
     /// Sets each limit's low-balance threshold. All replicas must do so at the same log entry.
-    pub fn set_low_thresholds(&mut self, levels: BTreeMap<SeriesId, u64>) {
-        self.ledger.low_balance.set_thresholds(levels);
+    pub fn set_low_thresholds(&mut self, thresholds: BTreeMap<SeriesId, u64>) {
+        self.ledger.low_balance.set_thresholds(thresholds);
     }
 
     /// Returns how many low-balance events can be queued. Allows for all grants expiring at once.
@@ -151,11 +151,11 @@ impl Credits {
     /// See [`CreditChangeError`].
     pub fn peek(
         &self,
-        credit_change: &CreditChange,
+        change: &CreditChange,
         now: u32,
     ) -> Result<CreditChangeOutcome, CreditChangeError> {
-        credit_change.validate()?;
-        match credit_change {
+        change.validate()?;
+        match change {
             CreditChange::Grant(new) => self.peek_grant(new, now),
             CreditChange::Revoke(series, id) => {
                 Ok(self.peek_revocation(*series, id, RevocationExtent::Whole, now))
@@ -240,11 +240,11 @@ impl Credits {
     /// See [`CreditChangeError`].
     pub fn apply(
         &mut self,
-        credit_change: &CreditChange,
+        change: &CreditChange,
         now: u32,
     ) -> Result<CreditChangeOutcome, CreditChangeError> {
-        let outcome = self.peek(credit_change, now)?;
-        self.replay(credit_change, now);
+        let outcome = self.peek(change, now)?;
+        self.replay(change, now);
         Ok(outcome)
     }
 
@@ -252,8 +252,8 @@ impl Credits {
     ///
     /// No maximums are enforced, because grants that were exhausted in that state may be open in
     /// this one.
-    pub fn replay(&mut self, credit_change: &CreditChange, now: u32) {
-        match credit_change {
+    pub fn replay(&mut self, change: &CreditChange, now: u32) {
+        match change {
             CreditChange::Grant(new) => self.grant(new.clone(), now),
             CreditChange::Revoke(series, id) => {
                 self.revoke(*series, id, RevocationExtent::Whole, now)
@@ -311,10 +311,10 @@ impl Credits {
     fn revoke(&mut self, series: SeriesId, id: &str, extent: RevocationExtent, now: u32) {
         let Some((key, _)) = self.find(series, id) else {
             // The revocation may have overtaken its grant. Remember it in a tombstone.
-            let mut awaited = Grant { id: id.into(), granted_at: now, ..Grant::default() };
-            awaited.revoke(extent, now);
+            let mut revocation = Grant { id: id.into(), granted_at: now, ..Grant::default() };
+            revocation.revoke(extent, now);
             let tombstone = Balance::new(series, Box::default());
-            self.add(self.hash_id(series, id), tombstone, awaited, 0, now);
+            self.add(self.hash_id(series, id), tombstone, revocation, 0, now);
             return;
         };
 
@@ -360,9 +360,9 @@ impl Credits {
     /// Handles expiries and removes grants that are past their retention period, for a bounded
     /// number of balances. Returns `true` if more may be due.
     pub(crate) fn prune(&mut self, now: u32) -> bool {
-        let tidied_max =
+        let pruned_max =
             if self.ledger.prunes_incrementally() { PRUNED_MAX } else { legacy::PRUNED_MAX };
-        for _ in 0..tidied_max {
+        for _ in 0..pruned_max {
             let Some(&(_, key)) = self.by_time.first().filter(|(due_at, _)| *due_at <= now) else {
                 return false;
             };

@@ -101,8 +101,8 @@ impl Holds {
         self.is_enabled.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_enabled(&self, have_begun: bool) {
-        self.is_enabled.store(have_begun, Ordering::Relaxed);
+    pub(crate) fn set_enabled(&self, is_enabled: bool) {
+        self.is_enabled.store(is_enabled, Ordering::Relaxed);
     }
 
     /// Locks `customer` until the result is dropped.
@@ -187,11 +187,11 @@ impl<'h> LockedCustomers<'h> {
     }
 
     /// Passes a larger quota on to the holds of the locked customers.
-    pub(crate) fn propagate_upgrade(&mut self, larger: QuotaUpgrade) {
+    pub(crate) fn propagate_upgrade(&mut self, upgrade: QuotaUpgrade) {
         for position in 0..self.customers.len() {
             let customer = self.customers[position];
-            if self.get(customer).is_some_and(|holds| holds.would_upgrade(larger)) {
-                self.update(customer, |holds| holds.apply_upgrade(larger));
+            if self.get(customer).is_some_and(|holds| holds.would_upgrade(upgrade)) {
+                self.update(customer, |holds| holds.apply_upgrade(upgrade));
             }
         }
     }

@@ -66,7 +66,7 @@ pub(crate) struct QuotaUpgrade {
     /// upgraded.
     pub(crate) used: u64,
     /// The booking's quota.
-    pub(crate) units: u64,
+    pub(crate) quota: u64,
 }
 
 impl QuotaUpgrade {
@@ -74,14 +74,14 @@ impl QuotaUpgrade {
         let current_limit = link.quota.limit();
         link.key == self.key
             && self.used < current_limit
-            && current_limit < self.units
+            && current_limit < self.quota
             && Window::resolved_for(link) == self.window
     }
 
     pub(crate) fn apply_to(&self, links: &mut [Charge]) {
         for link in links.iter_mut().filter(|link| self.applies_to(link)) {
             if let Quota::Calendar(calendar) = &mut link.quota {
-                *calendar = Calendar::new(self.units, calendar.period(), calendar.boundaries());
+                *calendar = Calendar::new(self.quota, calendar.period(), calendar.boundaries());
             }
         }
     }
@@ -127,46 +127,46 @@ impl CustomerHolds {
     }
 
     /// Returns a hold's current terms, including any upgrades.
-    pub(crate) fn terms_of(&self, number: u64) -> Option<&HoldTerms> {
-        self.sums.iter().find(|sum| sum.holds.contains_key(&number)).map(|sum| &sum.terms)
+    pub(crate) fn terms_of(&self, hold_id: u64) -> Option<&HoldTerms> {
+        self.sums.iter().find(|sum| sum.holds.contains_key(&hold_id)).map(|sum| &sum.terms)
     }
 
     /// Adds a hold, and returns its number.
     pub(crate) fn add(&mut self, terms: HoldTerms, units: u64) -> u64 {
         let latest = self.sums.iter().filter_map(|sum| sum.holds.keys().next_back()).max();
-        let number = latest.map_or(0, |latest| latest.wrapping_add(1));
-        self.merge_or_push(HoldSum::new(terms, [(number, units)].into()));
-        number
+        let hold_id = latest.map_or(0, |latest| latest.wrapping_add(1));
+        self.merge_or_push(HoldSum::new(terms, [(hold_id, units)].into()));
+        hold_id
     }
 
     /// Sets the units of a hold. A hold of 0 units stays open, and still receives each
     /// [`QuotaUpgrade`].
-    pub(crate) fn resize(&mut self, number: u64, units: u64) {
+    pub(crate) fn resize(&mut self, hold_id: u64, units: u64) {
         for sum in &mut self.sums {
-            if let Some(held) = sum.holds.get_mut(&number) {
+            if let Some(held) = sum.holds.get_mut(&hold_id) {
                 sum.units = sum.units - u128::from(*held) + u128::from(units);
                 *held = units;
             }
         }
     }
 
-    pub(crate) fn remove(&mut self, number: u64) {
+    pub(crate) fn remove(&mut self, hold_id: u64) {
         for sum in &mut self.sums {
-            sum.units -= u128::from(sum.holds.remove(&number).unwrap_or(0));
+            sum.units -= u128::from(sum.holds.remove(&hold_id).unwrap_or(0));
         }
         self.sums.retain(|sum| !sum.holds.is_empty());
         self.sums.shrink_to_fit();
         self.sums.sort_by_key(|sum| sum.holds.keys().next().copied());
     }
 
-    pub(super) fn would_upgrade(&self, larger: QuotaUpgrade) -> bool {
-        self.sums.iter().any(|sum| sum.terms.links.iter().any(|link| larger.applies_to(link)))
+    pub(super) fn would_upgrade(&self, upgrade: QuotaUpgrade) -> bool {
+        self.sums.iter().any(|sum| sum.terms.links.iter().any(|link| upgrade.applies_to(link)))
     }
 
     /// Raises the quotas, and merges the sums whose terms become equivalent.
-    pub(super) fn apply_upgrade(&mut self, larger: QuotaUpgrade) {
+    pub(super) fn apply_upgrade(&mut self, upgrade: QuotaUpgrade) {
         for mut sum in core::mem::take(&mut self.sums) {
-            larger.apply_to(&mut sum.terms.links);
+            upgrade.apply_to(&mut sum.terms.links);
             self.merge_or_push(sum);
         }
     }
@@ -194,8 +194,8 @@ impl CustomerHolds {
             }
 
             put_u32s(&[holds.len() as u32], out);
-            for (number, units) in holds {
-                put_u64s(&[*number, *units], out);
+            for (hold_id, units) in holds {
+                put_u64s(&[*hold_id, *units], out);
             }
         }
     }

@@ -156,7 +156,7 @@ impl Payments<'_> {
         now: Now,
     ) -> QuotaUpgrade {
         let used = self.used(link, chain, now);
-        QuotaUpgrade { key: link.key, window: chain.window, used, units: link.quota.limit() }
+        QuotaUpgrade { key: link.key, window: chain.window, used, quota: link.quota.limit() }
     }
 
     #[inline]

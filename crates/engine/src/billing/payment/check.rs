@@ -23,14 +23,14 @@ impl Payments<'_> {
     pub(crate) fn peek<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
         if !has_payment(charges) {
-            return self.pinned.peek(charges, decision_clock, readings);
+            return self.pinned.peek(charges, clock, readings);
         }
 
-        let now = decision_clock.now();
+        let now = clock.now();
         let mut cost_allocation = CostAllocation::default();
         self.allocate(charges, AllocationPurpose::Peek, now, &mut cost_allocation)?;
         let mut decision =
@@ -46,15 +46,15 @@ impl Payments<'_> {
     pub(crate) fn check<F: FnMut() -> Now>(
         &mut self,
         charges: &[Charge],
-        decision_clock: &mut DecisionClock<F>,
+        clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
         if has_payment(charges) {
             // Read the clock only once, or a window could end between the allocation and the
             // charge.
-            return self.decide(charges, AllocationPurpose::Check, decision_clock.now(), readings);
+            return self.decide(charges, AllocationPurpose::Check, clock.now(), readings);
         }
-        self.pinned.check(charges, decision_clock, readings)
+        self.pinned.check(charges, clock, readings)
     }
 
     /// Decides a request that has a payment, and replaces `readings` with one reading for each
@@ -71,8 +71,8 @@ impl Payments<'_> {
     ) -> Result<Decision, Refusal> {
         let mut cost_allocation = CostAllocation::default();
         self.allocate(charges, purpose, now, &mut cost_allocation)?;
-        let has_past_use = charges.iter().any(|charge| charge.on.is_retroactive());
-        if has_past_use || purpose == AllocationPurpose::Hold {
+        let has_retroactive = charges.iter().any(|charge| charge.on.is_retroactive());
+        if has_retroactive || purpose == AllocationPurpose::Hold {
             self.admit_later_bookings(charges, purpose, &cost_allocation, now)?;
         }
 
@@ -91,13 +91,13 @@ impl Payments<'_> {
         if is_booked {
             self.book_parts(charges, &cost_allocation, readings, now);
         }
-        if has_past_use {
+        if has_retroactive {
             self.book_retroactive(charges, decision, readings);
         }
-        if has_past_use || (is_booked && has_holds) {
+        if has_retroactive || (is_booked && has_holds) {
             self.refresh_readings(charges, now, readings);
         }
-        if has_past_use && decision.verdict == Verdict::Deny {
+        if has_retroactive && decision.verdict == Verdict::Deny {
             mark_drained_chains(charges, readings);
         }
 
@@ -147,9 +147,9 @@ impl Payments<'_> {
             if charge.is_prepaid() {
                 ledger.spend(self.transfer(charge, reading.cost, window, now), second);
             } else if reading.cost > 0 {
-                let units = reading.limit();
-                let larger = QuotaUpgrade { key: charge.key, window, used: link.booked, units };
-                self.customers.propagate_upgrade(larger);
+                let quota = reading.limit();
+                let upgrade = QuotaUpgrade { key: charge.key, window, used: link.booked, quota };
+                self.customers.propagate_upgrade(upgrade);
             }
         }
     }

@@ -129,11 +129,11 @@ impl Payments<'_> {
 
     /// Records in `held` what [`Self::book`] would do to the links for each of one customer's sums.
     fn simulate_booking(&self, holds: &CustomerHolds, now: Now, held: &mut HeldByLink) {
-        let mut quotas: SmallVec<[QuotaUpgrade; 8]> = SmallVec::new();
+        let mut upgrades: SmallVec<[QuotaUpgrade; 8]> = SmallVec::new();
         for sum in holds.sums() {
             let mut links = ChainLinks::from_slice(&sum.terms.links);
-            for larger in &quotas {
-                larger.apply_to(&mut links);
+            for upgrade in &upgrades {
+                upgrade.apply_to(&mut links);
             }
 
             let chain = &SplitChain::for_reservation(&links, sum.terms.reserved_at);
@@ -149,9 +149,9 @@ impl Payments<'_> {
                 }
 
                 if holds.sums().len() > 1 {
-                    let mut larger = self.quota_upgrade(link, chain, now);
-                    larger.used = larger.used.saturating_add(held.for_chain(link, chain, now));
-                    quotas.push(larger);
+                    let mut upgrade = self.quota_upgrade(link, chain, now);
+                    upgrade.used = upgrade.used.saturating_add(held.for_chain(link, chain, now));
+                    upgrades.push(upgrade);
                 }
                 held.add(link.key, UnitSource::for_calendar(chain, now), part);
             }

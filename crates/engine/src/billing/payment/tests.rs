@@ -209,9 +209,9 @@ fn a_balance_is_low_once_until_a_grant_lifts_it() {
     shop.grant(3, 50, Some(MIDNIGHT)).unwrap();
     shop.pass(60);
 
-    let events = shop.state.credits().drain_low_balance_events().events;
+    let queue = shop.state.credits().drain_low_balance_events().queue;
     assert_eq!(
-        events.iter().map(|event| (event.grant_count, event.balance)).collect::<Vec<_>>(),
+        queue.iter().map(|event| (event.grant_count, event.balance)).collect::<Vec<_>>(),
         [(1, 10), (3, 7)]
     );
 }
@@ -430,7 +430,7 @@ fn a_hold_counts_in_a_statement_but_sends_no_notice() {
     );
 
     shop.follow_up(&Step::Cancel(id));
-    assert_eq!(shop.state.credits().drain_low_balance_events().events, []);
+    assert_eq!(shop.state.credits().drain_low_balance_events().queue, []);
 }
 
 #[test]

@@ -21,7 +21,7 @@ use super::customer::{Customer, Total, TotalMetadata, UnitOrigins};
 use super::event::{GapScope, TotalsEvent};
 use super::gap::{Gap, GapCause, Gaps, Span};
 use super::legacy::MARKS_MAX;
-use super::series::{Series, SeriesId, SeriesRecord};
+use super::series::{Series, SeriesExtensions, SeriesId};
 use super::sync_state::{MemberSyncState, ServingState};
 use super::unflushed::{SPANS_MAX, UnflushedSpans};
 use super::window::Window;
@@ -131,7 +131,7 @@ impl SavedTotals {
         self.is_restored
             || !self.disconnected_since.is_empty()
             || !self.unflushed.is_empty()
-            || self.series.values().any(|series| series.record != SeriesRecord::default())
+            || self.series.values().any(|series| series.record != SeriesExtensions::default())
     }
 
     /// Returns whether a series has a gap that formats before 7 cannot store.
@@ -176,11 +176,11 @@ impl SavedTotals {
     /// the extensions follow the order of its series.
     pub fn decode_extensions(&mut self, bytes: &mut &[u8]) -> Option<()> {
         self.is_restored = read_bool(bytes)?;
-        let away = read_list(bytes, |bytes| Some((read_u64(bytes)?, read_u32(bytes)?)))?;
-        self.disconnected_since.extend(away);
+        let disconnected = read_list(bytes, |bytes| Some((read_u64(bytes)?, read_u32(bytes)?)))?;
+        self.disconnected_since.extend(disconnected);
 
         for series in self.series.values_mut() {
-            series.record = SeriesRecord {
+            series.record = SeriesExtensions {
                 final_after: read_optional_u32(bytes)?,
                 was_closed_through: read_u32(bytes)?,
                 erasures: read_u32(bytes)?,

@@ -53,7 +53,7 @@ pub struct Series {
     /// Gaps recorded in format 5, sorted and disjoint. Each covers the whole of every window that
     /// it overlaps.
     pub marks: Vec<Span>,
-    pub record: SeriesRecord,
+    pub record: SeriesExtensions,
     /// The memory accounted to the series' customers. Recomputed on restore.
     pub bytes: u64,
 }
@@ -61,7 +61,7 @@ pub struct Series {
 /// The fields of a [`Series`] that were added in format 6. Format 5 can store a series only if
 /// these have their defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SeriesRecord {
+pub struct SeriesExtensions {
     /// In seconds. `None` means [`FINAL_AFTER`].
     pub final_after: Option<u32>,
     /// The value of [`Series::closed_through`] when `final_after` last changed, so that a longer
@@ -144,7 +144,7 @@ impl Series {
 
     /// Returns the gaps during which a customer may have been served without getting a total.
     pub fn gaps_without_total(&self) -> impl Iterator<Item = Gap> {
-        let SeriesRecord { gaps, refused_unknown, refused, .. } = &self.record;
+        let SeriesExtensions { gaps, refused_unknown, refused, .. } = &self.record;
         let marked = self.marks.iter().map(|span| Gap { cause: GapCause::Unknown, span: *span });
         let all = [gaps, refused_unknown, refused].into_iter().flat_map(Gaps::all).copied();
         all.filter(|gap| gap.cause.direction() != GapDirection::TooHigh).chain(marked)
@@ -170,7 +170,7 @@ impl Series {
             earlier.closed_through(now)
         };
         let final_after = self.record.final_after;
-        self.record = SeriesRecord { final_after, was_closed_through, ..earlier.record };
+        self.record = SeriesExtensions { final_after, was_closed_through, ..earlier.record };
         self.marks = earlier.marks;
         self.bytes = earlier.bytes;
     }

@@ -126,7 +126,7 @@ impl Totals {
     /// Returns whether a correction's own time determines its window. Release 0.3.0 uses the
     /// windows that the charge carries.
     #[inline]
-    pub(crate) fn dates_corrections(&self) -> bool {
+    pub(crate) fn uses_time_of_correction(&self) -> bool {
         !self.has_legacy_rules()
     }
 

@@ -33,8 +33,8 @@ use alloc::vec::Vec;
 use core::ops::Deref;
 
 use crate::billing::totals::{
-    ApiMemory, Customer, CustomerPage, Gap, GapCause, PAGES, RetainedLimit, SavedTotals, SeriesId,
-    SeriesRecord, Span, Window, has_capacity_everywhere, page_of, to_epoch_secs,
+    ApiMemory, Customer, CustomerPage, Gap, GapCause, PAGES, RetainedLimit, SavedTotals,
+    SeriesExtensions, SeriesId, Span, Window, has_capacity_everywhere, page_of, to_epoch_secs,
 };
 use crate::charge::{Charge, Effect, LimitId};
 use crate::growth_budget::{GrowthBudget, TotalsHeadroom};
@@ -514,7 +514,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Makes the refusals of unknown customers since `from` apply to all customers.
-fn extend_refusals_to_all(record: &mut SeriesRecord, from: u32) {
+fn extend_refusals_to_all(record: &mut SeriesExtensions, from: u32) {
     for gap in record.refused_unknown.within(Window { opens_at: from, ends_at: u32::MAX }) {
         record.refused.insert(gap);
     }

@@ -173,13 +173,13 @@ impl Totals {
         at: Now,
         growth_budget: &GrowthBudget,
     ) -> Option<TotalsPosting> {
-        let is_kept = self.series_of(charge.limit).is_some();
-        if !is_kept && !self.corrects_unretained(amend) {
+        let is_retained = self.series_of(charge.limit).is_some();
+        if !is_retained && !self.corrects_unretained(amend) {
             return None;
         }
 
         let added = self.amendment_delta(charge, amend, skipped, at)?;
-        if !is_kept && self.series_of_total(charge.key, added.window).is_none() {
+        if !is_retained && self.series_of_total(charge.key, added.window).is_none() {
             self.record_missed_correction(charge.key, amend, added, at);
             return None;
         }
@@ -255,9 +255,9 @@ impl Totals {
         now: Now,
         growth_budget: &GrowthBudget,
     ) {
-        let takes_unkept = self.is_in_use() && self.corrects_ended_series();
+        let accepts_unretained = self.is_in_use() && self.corrects_ended_series();
         for (charge, units) in changes {
-            if takes_unkept || self.series_of(charge.limit).is_some() {
+            if accepts_unretained || self.series_of(charge.limit).is_some() {
                 let added =
                     TotalsDelta { window: Window::resolved_for(&charge), units, is_reserved: true };
                 self.add(&charge, added, now, growth_budget);
@@ -321,7 +321,7 @@ impl Totals {
     }
 
     fn window_at(&self, charge: &Charge, second: u32) -> Option<Window> {
-        if !self.dates_corrections() {
+        if !self.uses_time_of_correction() {
             return Window::at(charge, second);
         }
         Window::charged_at(charge, second).or_else(|| self.stored_window_at(charge.key, second))

@@ -60,11 +60,15 @@ impl Share {
         [self.limit.0.into(), encode_units(self.units, self.is_paid_late), self.lifetime.get()]
     }
 
-    fn from_words([number, units, lasts]: [u64; 3]) -> Option<Self> {
+    fn from_words([number, units, lifetime]: [u64; 3]) -> Option<Self> {
         let (units, is_paid_late) = decode_units(units);
-        let share =
-            Self { limit: decode_limit(number)?, units, lifetime: Nanos::new(lasts), is_paid_late };
-        ((1..=SHARE_MAX).contains(&units) && lasts <= NUMBER_MAX / 4).then_some(share)
+        let share = Self {
+            limit: decode_limit(number)?,
+            units,
+            lifetime: Nanos::new(lifetime),
+            is_paid_late,
+        };
+        ((1..=SHARE_MAX).contains(&units) && lifetime <= NUMBER_MAX / 4).then_some(share)
     }
 }
 

@@ -68,8 +68,8 @@ impl Headroom<'_> {
         let more = MemoryDemand::from_heap(bytes);
         let record_bytes =
             self.state.budget.record_bytes.load(Ordering::Relaxed).saturating_add(bytes);
-        let money = record_bytes + self.state.billing.bytes();
-        let bytes_max = if money <= self.percent_of_max(BILLING_PERCENT) / HEAP_COPIES {
+        let billing_bytes = record_bytes + self.state.billing.bytes();
+        let bytes_max = if billing_bytes <= self.percent_of_max(BILLING_PERCENT) / HEAP_COPIES {
             self.percent_of_max(GRANTS_PERCENT)
         } else {
             self.unreserved(KNOWN_PERCENT)

@@ -113,10 +113,10 @@ fn a_bucket_of_the_old_rule_follows_the_new_one_after_its_next_check() {
     for units in [20, 21 * 11] {
         let (table, old) = (table(), per_day(units));
         table.set_keeps_units(false);
-        let (debt, decision_clock) = (charge(1, old, 0), &mut DecisionClock::at(moment(SECOND)));
-        table.pin().amend(&[debt], Amend::Add(2 * units), decision_clock, &mut Vec::new()).unwrap();
+        let (debt, clock) = (charge(1, old, 0), &mut DecisionClock::at(moment(SECOND)));
+        table.pin().amend(&[debt], Amend::Add(2 * units), clock, &mut Vec::new()).unwrap();
         table.set_keeps_units(true);
-        assert!(!table.pin().is_outdated(&debt, decision_clock));
+        assert!(!table.pin().is_outdated(&debt, clock));
         assert_eq!(left_after(&table, [(old, 1), (per_day(5000), 0)]), [0, 5000 - 2 * units]);
     }
 }
@@ -126,8 +126,8 @@ fn an_overrun_of_an_earlier_quota_counts_in_units() {
     for (old, new) in [(20, 5000), (7, 5000), (5000, 777)] {
         let table = table();
         left_after(&table, [(per_day(old), 5), (per_day(new), 5)]);
-        let decision_clock = &mut DecisionClock::at(moment(SECOND));
-        table.pin().overrun(&charge(1, per_day(old), 0), 100, decision_clock).unwrap();
+        let clock = &mut DecisionClock::at(moment(SECOND));
+        table.pin().overrun(&charge(1, per_day(old), 0), 100, clock).unwrap();
         assert_eq!(left_after(&table, [(per_day(new), 0)]), [new - 110]);
     }
 }
@@ -161,8 +161,8 @@ pub(super) fn time_is_kept((old, new, used, debt, nanos, is_inline): Edit) -> Pr
         (u128::from(burst) * 60 * u128::from(SECOND)).div_ceil(u128::from(units)) as u64
     };
     let amend = |amend| {
-        let decision_clock = &mut DecisionClock::at(moment(nanos));
-        table.pin().amend(&[charge(1, old, 0)], amend, decision_clock, &mut Vec::new()).unwrap();
+        let clock = &mut DecisionClock::at(moment(nanos));
+        table.pin().amend(&[charge(1, old, 0)], amend, clock, &mut Vec::new()).unwrap();
     };
     amend(Amend::Set(used));
     amend(Amend::Add(debt));

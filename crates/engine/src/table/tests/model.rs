@@ -223,7 +223,7 @@ fn sub_window(window: u64) -> u64 {
 
 /// The model of a permit entry.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Lease {
+pub(super) struct ModelPermitEntry {
     pub(super) id: PermitId,
     pub(super) units: u64,
     pub(super) expires_at: u64,
@@ -245,7 +245,7 @@ pub(super) struct ModelCounter {
     newest: u64,
     /// When the block of a lockout ends. Zero: there is none.
     blocked_until: u64,
-    pub(super) leases: Vec<Lease>,
+    pub(super) leases: Vec<ModelPermitEntry>,
 }
 
 impl ModelCounter {
@@ -283,7 +283,7 @@ impl ModelCounter {
                 }
             }
             QuotaSpec::Concurrent { .. } => {
-                model.leases.retain(|lease| lease.expires_at > nanos);
+                model.leases.retain(|entry| entry.expires_at > nanos);
             }
             QuotaSpec::Level { .. }
             | QuotaSpec::Cap { .. }
@@ -478,7 +478,7 @@ impl ModelCounter {
                 after((self.opened + hours * 3600) * SECOND - now.utc.as_nanos())
             }
             QuotaSpec::Concurrent { .. } => {
-                let first = self.leases.iter().map(|lease| lease.expires_at).min();
+                let first = self.leases.iter().map(|entry| entry.expires_at).min();
                 Retry::OnOthers(first.map(|first| Nanos::new(first - nanos)))
             }
             QuotaSpec::Level { .. } => Retry::OnOthers(None),

@@ -22,7 +22,7 @@ use crate::table::{DecisionClock, SweepCursor, Table};
 use crate::test_effort::tiered;
 use crate::time::{Nanos, Now, SECOND};
 
-use super::model::{LAST, Lease, ModelCounter, QuotaKind, QuotaSpec, moment, starts};
+use super::model::{LAST, ModelCounter, ModelPermitEntry, QuotaKind, QuotaSpec, moment, starts};
 use super::snapshots::SnapshotRun;
 
 /// Returns the number of cases per property and kind. One run of `.ci/run` finds nearly all bugs in
@@ -300,28 +300,28 @@ impl TableAndModel {
         let released = self.table.pin().release(id, &mut DecisionClock::new(|| now));
         let mut units = 0;
         for (rule, model) in self.rules.iter().zip(&mut self.models) {
-            if model.leases.iter().any(|lease| lease.id == id) {
+            if model.leases.iter().any(|entry| entry.id == id) {
                 *model = model.at(rule.spec, now);
-                let is_of_permit = |lease: &Lease| lease.id == id;
+                let is_of_permit = |entry: &ModelPermitEntry| entry.id == id;
                 units +=
                     model.leases.iter().filter(|l| is_of_permit(l)).map(|l| l.units).sum::<u64>();
-                model.leases.retain(|lease| !is_of_permit(lease));
+                model.leases.retain(|entry| !is_of_permit(entry));
             }
         }
         prop_assert_eq!(released, units);
         Ok(())
     }
 
-    fn renew(&mut self, which: usize, lease: Option<u64>, now: Now) -> PropertyResult {
+    fn renew(&mut self, which: usize, entry: Option<u64>, now: Now) -> PropertyResult {
         let Some(&id) = self.permits.get(which) else { return Ok(()) };
-        let span = lease.map(Nanos::new);
+        let span = entry.map(Nanos::new);
         let renewed = self.table.pin().renew(id, span, &mut DecisionClock::new(|| now)).unwrap();
         let mut first: Option<u64> = None;
         for (rule, model) in self.rules.iter().zip(&mut self.models) {
-            if model.leases.iter().any(|lease| lease.id == id) {
+            if model.leases.iter().any(|entry| entry.id == id) {
                 *model = model.at(rule.spec, now);
                 for held in model.leases.iter_mut().filter(|held| held.id == id) {
-                    let span = lease.unwrap_or(held.lease);
+                    let span = entry.unwrap_or(held.lease);
                     held.expires_at = now.time.as_nanos() + span;
                     first = Some(first.map_or(span, |first| first.min(span)));
                 }
@@ -397,15 +397,20 @@ impl TableAndModel {
             self.permits.push(permit.id);
             let mut first = u64::MAX;
             for &rule_index in &issued {
-                let QuotaSpec::Concurrent { lease, .. } = self.rules[rule_index].spec else {
+                let QuotaSpec::Concurrent { lease: entry, .. } = self.rules[rule_index].spec else {
                     continue;
                 };
-                let (units, expires_at) = (costs[&rule_index], now.time.as_nanos() + lease);
+                let (units, expires_at) = (costs[&rule_index], now.time.as_nanos() + entry);
                 let model = after.entry(rule_index).or_insert_with(|| at(rule_index));
-                if !model.leases.iter().any(|lease| lease.id == permit.id) {
-                    model.leases.push(Lease { id: permit.id, units, expires_at, lease });
+                if !model.leases.iter().any(|entry| entry.id == permit.id) {
+                    model.leases.push(ModelPermitEntry {
+                        id: permit.id,
+                        units,
+                        expires_at,
+                        lease: entry,
+                    });
                 }
-                first = first.min(lease);
+                first = first.min(entry);
             }
             prop_assert_eq!(permit.expires_after, Nanos::new(first));
         }
@@ -439,9 +444,9 @@ impl TableAndModel {
         self.before = self.nanos;
         for rule_index in 0..self.rules.len() {
             let one = [self.charge(rule_index, 0, now)];
-            let mut decision_clock = DecisionClock::new(|| now);
+            let mut clock = DecisionClock::new(|| now);
             let pinned = self.table.pin();
-            pinned.amend(&one, Amend::Set(0), &mut decision_clock, &mut self.readings).unwrap();
+            pinned.amend(&one, Amend::Set(0), &mut clock, &mut self.readings).unwrap();
         }
         // By then the buckets of all other keys are full.
         sweep_all(&self.table, moment(LAST + 10 * SECOND));
@@ -656,24 +661,24 @@ fn a_lockout_holds((units, minutes, attempts): Attempts) -> PropertyResult {
     let (mut failures, mut blocked_until) = (Vec::<u64>::new(), 0);
     for (seconds, fails, also) in attempts {
         now = now.after(Nanos::from_secs(seconds));
-        let (nanos, mut decision_clock) = (now.time.as_nanos(), DecisionClock::new(|| now));
+        let (nanos, mut clock) = (now.time.as_nanos(), DecisionClock::new(|| now));
         let login = Charge { on: ChargeOn::Report, ..charge(1, quota, 0) };
         let charges = [login, charge(2, other, 1)];
         match also {
             0 => sweep_all(&table, now),
-            1 => _ = table.pin().peek(&charges, &mut decision_clock, &mut readings).unwrap(),
+            1 => _ = table.pin().peek(&charges, &mut clock, &mut readings).unwrap(),
             _ => {}
         }
         // With the other limit, the check locks its counters.
         let charges = if also == 2 { &charges[..] } else { &charges[..1] };
-        let decision = table.pin().check(charges, &mut decision_clock, &mut readings).unwrap();
+        let decision = table.pin().check(charges, &mut clock, &mut readings).unwrap();
         let passes = decision.verdict == Verdict::Allow;
         prop_assert!(!passes || nanos >= blocked_until, "{} of {}", nanos, blocked_until);
         let quiet_since = failures.last().map_or(0, |last| last + block + 2 * window);
         prop_assert!(passes || nanos < quiet_since, "denied long after the last failure");
         if passes && fails {
             let report = [charge(1, quota, 1)];
-            table.pin().amend(&report, Amend::AddCost, &mut decision_clock, &mut readings).unwrap();
+            table.pin().amend(&report, Amend::AddCost, &mut clock, &mut readings).unwrap();
             failures.push(nanos);
             let recent = failures.iter().filter(|at| **at + window > nanos).count();
             if recent as u64 >= units {
@@ -744,13 +749,13 @@ fn waits_begin_at_the_decision((limits, tick): PeekCase) -> PropertyResult {
         readings
     };
     let mut nanos = SECOND;
-    let mut decision_clock = DecisionClock::new(|| {
+    let mut clock = DecisionClock::new(|| {
         nanos += tick;
         moment(nanos)
     });
-    let peeked = table.pin().peek(&charges, &mut decision_clock, &mut readings).unwrap();
+    let peeked = table.pin().peek(&charges, &mut clock, &mut readings).unwrap();
     prop_assert_eq!(&readings, &as_of(peeked.now));
-    let decided = table.pin().check(&charges, &mut decision_clock, &mut readings).unwrap();
+    let decided = table.pin().check(&charges, &mut clock, &mut readings).unwrap();
     if decided.verdict == Verdict::Deny {
         prop_assert_eq!(&readings, &as_of(decided.now));
     }

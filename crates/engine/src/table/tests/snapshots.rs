@@ -141,13 +141,12 @@ fn a_snapshot_splits_no_check_and_keeps_their_order() {
                 while !is_over.load(Ordering::Relaxed) {
                     let pair = number % PAIRS;
                     let charges = [0, 1].map(|side| level(key_of(thread, pair, side)));
-                    let mut decision_clock = DecisionClock::new(|| moment(SECOND));
-                    let decision =
-                        table.pin().check(&charges, &mut decision_clock, &mut readings).unwrap();
+                    let mut clock = DecisionClock::new(|| moment(SECOND));
+                    let decision = table.pin().check(&charges, &mut clock, &mut readings).unwrap();
                     assert_eq!(decision.verdict, Verdict::Allow);
                     // Also one level by itself, which takes the way of one swap.
                     let single = level(key_of(thread, pair, 2));
-                    assert!(table.pin().check_one(&single, &mut decision_clock).unwrap().fits);
+                    assert!(table.pin().check_one(&single, &mut clock).unwrap().fits);
                     number += 1;
                     completed.fetch_add(1, Ordering::Relaxed);
                 }
@@ -185,8 +184,8 @@ fn a_snapshot_splits_no_check_and_keeps_their_order() {
 fn reused_tags_are_not_mistaken_for_new_ones() {
     let table = Arc::new(Table::with_shape(1000, &SEED, 1, 4));
     let check = |number| {
-        let mut decision_clock = DecisionClock::new(|| moment(SECOND));
-        assert!(table.pin().check_one(&level(number), &mut decision_clock).unwrap().fits);
+        let mut clock = DecisionClock::new(|| moment(SECOND));
+        assert!(table.pin().check_one(&level(number), &mut clock).unwrap().fits);
     };
     (0..10).for_each(check);
     for round in 0..70 {
@@ -207,8 +206,8 @@ fn reused_tags_are_not_mistaken_for_new_ones() {
 fn one_snapshot_at_a_time_and_too_many_changes_void_it() {
     let table = Arc::new(Table::with_shape(1000, &SEED, 1, 4));
     let check = |number| {
-        let mut decision_clock = DecisionClock::new(|| moment(SECOND));
-        assert!(table.pin().check_one(&level(number), &mut decision_clock).unwrap().fits);
+        let mut clock = DecisionClock::new(|| moment(SECOND));
+        assert!(table.pin().check_one(&level(number), &mut clock).unwrap().fits);
     };
     (0..20).for_each(check);
     let mut snapshot = Snapshot::begin(Arc::clone(&table), 5).unwrap();
@@ -312,9 +311,9 @@ fn impossible_counters_are_not_loaded() {
 /// Takes one of 20 permits that end after a minute. Returns its id, and how many are left.
 fn acquire(table: &Table) -> (PermitId, u64) {
     let permits = Quota::concurrent(20, Nanos::from_secs(60)).unwrap();
-    let (mut readings, mut decision_clock) = (Vec::new(), DecisionClock::new(|| moment(SECOND)));
+    let (mut readings, mut clock) = (Vec::new(), DecisionClock::new(|| moment(SECOND)));
     let charges = [Charge::new(key(1), permits, 1, LimitId(1))];
-    let decision = table.pin().check(&charges, &mut decision_clock, &mut readings).unwrap();
+    let decision = table.pin().check(&charges, &mut clock, &mut readings).unwrap();
     (decision.permit.unwrap().id, readings[0].remaining())
 }
 

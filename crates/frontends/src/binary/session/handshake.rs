@@ -69,9 +69,9 @@ impl Session {
             }
             Ok(Request::Hello(hello)) => {
                 let address = self.client.address.ip();
-                let greeted = handle_hello(&mut self.client, context, &hello);
+                let hello_result = handle_hello(&mut self.client, context, &hello);
                 if hello.credential_scheme == Hello::TOKEN {
-                    let token = match &greeted {
+                    let token = match &hello_result {
                         Err(error) if error.message == INVALID_TOKEN => TokenValidity::Invalid,
                         _ => TokenValidity::Valid,
                     };
@@ -79,7 +79,7 @@ impl Session {
                     self.auth_delay = Some(auth_delay).filter(|auth_delay| !auth_delay.is_zero());
                 }
 
-                match greeted {
+                match hello_result {
                     Ok(reply) => {
                         self.state = SessionState::Open;
                         self.retry_timeout =

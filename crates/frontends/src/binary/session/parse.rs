@@ -92,12 +92,12 @@ impl Session {
 
         if !request_id.is_empty()
             && let Some(handle) = queue.requests.item(at).handle(context.view.loaded)
-            && let chosen = self.client.cached_access().idempotency_key(request_id)
+            && let idempotency_key = self.client.cached_access().idempotency_key(request_id)
             && let Err(check) = context.decider.service.idempotency().set_key(
                 &mut queue.requests,
                 at,
                 handle,
-                chosen,
+                idempotency_key,
             )
         {
             queue.replies.pop();
@@ -313,7 +313,7 @@ impl Session {
         Ok(())
     }
 
-    /// Converts the request's timeout, `within`, to a deadline. For a client that retries, also
+    /// Converts the request's timeout, `timeout`, to a deadline. For a client that retries, also
     /// sets the time by which the node must respond.
     ///
     /// A read that waits for the log blocks later reads. A retrying client's requests therefore
@@ -323,22 +323,22 @@ impl Session {
         &mut self,
         requests: &mut Requests,
         at: usize,
-        within: Option<Nanos>,
+        timeout: Option<Nanos>,
         context: &mut SessionContext<'_, F>,
     ) {
         let read_at = context.arrived_at.unwrap_or(context.clock.now().time);
-        let Some(within) = within else {
+        let Some(timeout) = timeout else {
             if let Some(wait) = self.retry_timeout {
                 requests.respond_before(read_at.after(wait));
             }
             return;
         };
 
-        let deadline = context.decider.service.clock().earliest_arrival(read_at).after(within);
+        let deadline = context.decider.service.clock().earliest_arrival(read_at).after(timeout);
         requests.item_mut(at).set_deadline(deadline);
         if self.retry_timeout.is_some() || requests.item(at).attempt() == Attempt::Last {
             requests.respond_before(deadline);
-            self.retry_timeout = self.retry_timeout.map(|_| within.max(RETRY_TIMEOUT_MIN));
+            self.retry_timeout = self.retry_timeout.map(|_| timeout.max(RETRY_TIMEOUT_MIN));
         }
     }
 
@@ -432,15 +432,15 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
                 let handle = self.allowed_handle(access, adjust.handle, adjust.layout)?;
                 let id = adjust.id.map(convert::request_id);
                 let amend = convert::amend(adjust.units, adjust.charged_at);
-                let is_only_this_link = message.flags.contains(Flags::ONLY);
-                if is_only_this_link && adjust.limit.is_none() {
+                let is_single_limit = message.flags.contains(Flags::ONLY);
+                if is_single_limit && adjust.limit.is_none() {
                     return Err(RequestError::OnlyWithoutLimit);
                 }
 
                 let at = with_values(handle, &adjust.values, |values| {
                     requests.amend(handle, &part_without_costs(values), adjust.limit, amend, id)
                 })?;
-                if is_only_this_link {
+                if is_single_limit {
                     requests.item_mut(at).set_single_limit();
                 }
                 at

@@ -100,9 +100,9 @@ impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
             return self.resolve_with_costs(access, &mut queue.direct, message.body);
         };
 
-        let usable = self.authorized_handle(access, number, layout, &values)?;
-        let Some(single_limit) = usable.single_limit else {
-            let check = self.resolve_values(&mut queue.direct, usable, values, &[])?;
+        let authorized = self.authorized_handle(access, number, layout, &values)?;
+        let Some(single_limit) = authorized.single_limit else {
+            let check = self.resolve_values(&mut queue.direct, authorized, values, &[])?;
             return Some(self.direct_source(number, check, message.body));
         };
 
@@ -111,7 +111,7 @@ impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
         if self.stores_requests {
             // The request keeps its value, because the policy may change while it waits for the
             // log.
-            let at = queue.requests.check_one(usable.handle, single_limit, key, value);
+            let at = queue.requests.check_one(authorized.handle, single_limit, key, value);
             self.decider.prefetch(&queue.requests, at, self.view);
             return Some(ReplySource::Request {
                 index: at as u32,
@@ -155,7 +155,8 @@ impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
             self.last_handle =
                 Some(AuthorizedHandle { number, layout, handle, is_overridden, single_limit });
         }
-        self.last_handle.filter(|usable| values.presence() >> usable.handle.slots().len() == 0)
+        self.last_handle
+            .filter(|authorized| values.presence() >> authorized.handle.slots().len() == 0)
     }
 
     #[inline(always)]
@@ -173,7 +174,7 @@ impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
         let value = move |slot| values.value(usize::from(slot));
         if !is_overridden
             && let Some(check) =
-                self.decider.resolve_plain(checks, handle, value, costs, self.clock.now())
+                self.decider.resolve_fast(checks, handle, value, costs, self.clock.now())
         {
             return Some(check);
         }
@@ -207,10 +208,10 @@ impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
             return None;
         }
         let Check { handle: number, layout, costs: named, values, .. } = decode(body)?;
-        let usable = self.authorized_handle(access, number, layout, &values)?;
+        let authorized = self.authorized_handle(access, number, layout, &values)?;
         let mut costs = [0; METERS_MAX];
-        let costs = collect_costs(named, usable.handle, &mut costs).ok()?;
-        let check = self.resolve_values(checks, usable, values, costs)?;
+        let costs = collect_costs(named, authorized.handle, &mut costs).ok()?;
+        let check = self.resolve_values(checks, authorized, values, costs)?;
         Some(self.direct_source(number, check, body))
     }
 

@@ -319,7 +319,7 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
         requests: &Requests,
         at: usize,
         problem: CheckError,
-        silent: bool,
+        no_reply: bool,
         write: impl FnOnce(ReplyBody<'_>),
     ) {
         let handle = requests.item(at).handle(self.view.loaded).map(policy::Handle::number);
@@ -330,7 +330,7 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
             _ => None,
         };
         let error = RequestError::Check(handle.unwrap_or_default(), problem);
-        self.reply_with_error(error, bad_value, silent, write);
+        self.reply_with_error(error, bad_value, no_reply, write);
     }
 
     #[inline(always)]
@@ -338,12 +338,12 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
         &self,
         error: RequestError,
         bad_value: Option<&[u8]>,
-        silent: bool,
+        no_reply: bool,
         write: impl FnOnce(ReplyBody<'_>),
     ) {
         self.decider.cells.errors.add(1);
         error.with_reply(self.view.loaded, bad_value, |error| {
-            if !silent {
+            if !no_reply {
                 write(ReplyBody::Error(error));
             }
         });

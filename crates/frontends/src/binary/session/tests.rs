@@ -126,8 +126,8 @@ impl TestClient {
 
     /// Closes the connection, as its `Drop` does.
     fn close(&mut self) {
-        let decision_clock = &mut DecisionClock::new(self.clock());
-        self.session.end(&self.workspace.decider.service, decision_clock);
+        let clock = &mut DecisionClock::new(self.clock());
+        self.session.end(&self.workspace.decider.service, clock);
         self.session =
             Session::new(Client::trusted(Permissions::ALL.difference(Permissions::ADMIN)));
         self.send(&hello());
@@ -145,13 +145,8 @@ impl TestClient {
                     None => return,
                 }
             } else {
-                let decision_clock = &mut DecisionClock::new(self.clock());
-                self.session.handle_bytes(
-                    &mut self.workspace,
-                    decision_clock,
-                    &self.unread,
-                    &mut out,
-                )
+                let clock = &mut DecisionClock::new(self.clock());
+                self.session.handle_bytes(&mut self.workspace, clock, &self.unread, &mut out)
             };
             assert!(progress.replies <= IN_FLIGHT_MAX);
             assert!(out.len() <= OUT_BYTES_MAX, "{} bytes", out.len());
@@ -170,18 +165,14 @@ impl TestClient {
 
     /// Submits frames to a cluster, and writes the replies if it decides at once.
     fn submit(&mut self, out: &mut Vec<u8>) -> Option<ParseProgress> {
-        let decision_clock = &mut DecisionClock::new(self.clock());
+        let clock = &mut DecisionClock::new(self.clock());
         let (session, workspace) = (&mut self.session, &mut self.workspace);
-        let mut parsed = session.parse_frames(workspace, decision_clock, &self.unread);
-        if parsed.0.submit(
-            &workspace.decider.service,
-            &mut workspace.queue.requests,
-            decision_clock,
-        ) {
+        let mut parsed = session.parse_frames(workspace, clock, &self.unread);
+        if parsed.0.submit(&workspace.decider.service, &mut workspace.queue.requests, clock) {
             self.waiting = Some((workspace.take_queue(), parsed));
             return self.poll_wait(out);
         }
-        session.write_replies(workspace, &parsed.0, &parsed.1, decision_clock, out);
+        session.write_replies(workspace, &parsed.0, &parsed.1, clock, out);
         Some(parsed.1)
     }
 
@@ -194,8 +185,8 @@ impl TestClient {
             return None;
         }
         self.workspace.restore_queue(queue);
-        let decision_clock = &mut DecisionClock::new(self.clock());
-        self.session.write_replies(&mut self.workspace, &parsed.0, &parsed.1, decision_clock, out);
+        let clock = &mut DecisionClock::new(self.clock());
+        self.session.write_replies(&mut self.workspace, &parsed.0, &parsed.1, clock, out);
         Some(parsed.1)
     }
 
@@ -1270,10 +1261,10 @@ fn nothing_is_applied_before_a_token_is_answered() {
     workspace.decider.auth_delay(address.ip(), TokenValidity::Invalid);
     let mut input = hello_with(TOKEN);
     encode(&Request::Ping(Ping { payload: b"" }), 2, &mut input);
-    let (decision_clock, mut out) = (&mut DecisionClock::new(moment), Vec::new());
-    let first = session.handle_bytes(&mut workspace, decision_clock, &input, &mut out);
+    let (clock, mut out) = (&mut DecisionClock::new(moment), Vec::new());
+    let first = session.handle_bytes(&mut workspace, clock, &input, &mut out);
     assert!(first.frames == 1 && first.has_more && session.take_auth_delay().is_some());
     let rest = &input[first.consumed..];
-    let second = session.handle_bytes(&mut workspace, decision_clock, rest, &mut out);
+    let second = session.handle_bytes(&mut workspace, clock, rest, &mut out);
     assert!(second.frames == 1 && !second.has_more && session.take_auth_delay().is_none());
 }

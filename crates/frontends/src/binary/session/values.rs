@@ -13,11 +13,11 @@ use super::error::RequestError;
 /// Returns one cost per meter, with 0 for omitted meters, so `costs` must be zeroed. Without any
 /// costs, returns an empty slice, which the policy charges as one request.
 pub(super) fn collect_costs<'c>(
-    named: List<'_, u64>,
+    sent: List<'_, u64>,
     handle: &Handle,
     costs: &'c mut [u64; METERS_MAX],
 ) -> Result<&'c [u64], RequestError> {
-    let found = named.len();
+    let found = sent.len();
     let max = handle.meters().len();
     if found == 0 {
         return Ok(&[]);
@@ -25,22 +25,22 @@ pub(super) fn collect_costs<'c>(
     if found > max {
         return Err(RequestError::TooManyCosts { found, max });
     }
-    for (cost, to) in named.iter().zip(costs.iter_mut()) {
+    for (cost, to) in sent.iter().zip(costs.iter_mut()) {
         *to = cost;
     }
     Ok(&costs[..max])
 }
 
 pub(super) fn collect_minimums(
-    named: List<'_, u64>,
+    sent: List<'_, u64>,
     handle: &Handle,
 ) -> Result<Vec<u64>, RequestError> {
-    let found = named.len();
+    let found = sent.len();
     let max = handle.meters().len();
     if found > max {
         return Err(RequestError::TooManyMinimums { found, max });
     }
-    Ok(named.iter().collect())
+    Ok(sent.iter().collect())
 }
 
 /// Most handles have at most this many slots. They use a smaller array, which is cheaper to
@@ -60,10 +60,10 @@ pub(super) fn with_values<'a, R>(
         return Err(RequestError::UnknownSlot { presence, slots });
     }
 
-    let (mut few, mut all);
+    let (mut small, mut all);
     let values: &mut [_] = if slots <= INLINE_SLOTS {
-        few = [None; INLINE_SLOTS];
-        &mut few[..slots]
+        small = [None; INLINE_SLOTS];
+        &mut small[..slots]
     } else {
         all = [None; SLOTS_MAX];
         &mut all[..slots.min(SLOTS_MAX)]

@@ -179,7 +179,7 @@ fn a_permit_is_released_however_late_the_body_arrives() {
 /// Envoy gives a call up once its timeout has passed. If the server is busy, it reads that together
 /// with the call.
 #[test]
-fn a_permit_is_released_although_the_call_was_given_up() {
+fn a_permit_is_released_when_the_call_is_cancelled() {
     let service = TestClient::new(SLOTS);
     connect(&service, LONG, async |mut client| {
         let (_, body) = client.call(SHOULD_RATE_LIMIT, "", &call_of_team("t")).await;
@@ -263,7 +263,7 @@ const SLOTS: &str = "schema = 1\n[api.a.limit]\n\
 /// Sends calls and gives them up at different times, from before the server reads them to after its
 /// reply. Returns how many calls were answered, and how many of the limit's four slots are lost:
 /// taken, although no client holds their permit.
-fn give_up_calls() -> (u32, u32) {
+fn cancel_calls() -> (u32, u32) {
     connect(&TestClient::new(SLOTS), LONG, async |mut client| {
         let (call, mut answered) = (call_of_team("t"), 0);
         for round in 0..400 {
@@ -299,8 +299,8 @@ fn give_up_calls() -> (u32, u32) {
 }
 
 #[test]
-fn calls_that_are_given_up_hold_no_slots() {
-    let (answered, lost) = give_up_calls();
+fn cancelled_calls_hold_no_slots() {
+    let (answered, lost) = cancel_calls();
     assert!((1..400).contains(&answered), "{answered} of 400 were answered");
     assert_eq!(lost, 0);
 }

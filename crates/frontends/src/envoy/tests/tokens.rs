@@ -76,7 +76,7 @@ fn a_descriptor_brings_its_own_numbers_and_the_policy_makes_the_debt() {
 }
 
 #[test]
-fn own_numbers_and_reports_need_their_rights() {
+fn inline_limits_and_reports_need_their_permissions() {
     let report = format!("{}Report", kuadrant::SERVICE);
     for (path, limit) in [(session::SHOULD_RATE_LIMIT, Some((500, Unit::Hour))), (&report, None)] {
         let refused = client("").send::<()>((path, Permissions::CHECK, None), &charge(1, limit));

@@ -38,7 +38,7 @@ const PERMIT_HEADER: &str = "x-toll-permit";
 const ERROR_HEADER: &str = "x-toll-error";
 
 /// The message framing headers, which a policy must not set.
-const FRAMING: [&str; 2] = ["content-length", "transfer-encoding"];
+const FRAMING_HEADERS: [&str; 2] = ["content-length", "transfer-encoding"];
 
 /// A client's request, as described by the proxy's headers.
 pub(super) struct ForwardedRequest<'p, 'r> {
@@ -62,7 +62,7 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     check_ready(port, &request)?;
     let mut batch = RequestBatch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
-    let named = parameters(&request);
+    let named = path_parameters(&request);
     let for_nginx = named.strip_suffix("/nginx");
     let api = for_nginx.unwrap_or(named);
     let ForwardedRequest { handle, values, costs, error } =
@@ -193,7 +193,7 @@ fn append_headers(
     rendered: &RenderedReply,
 ) {
     for (name, value) in handle.headers(rendered) {
-        if FRAMING.iter().any(|framing| name.eq_ignore_ascii_case(framing)) {
+        if FRAMING_HEADERS.iter().any(|framing| name.eq_ignore_ascii_case(framing)) {
             let text = || {
                 format!(
                     "the policy's header `{name}` is left out, because the server sets the length"
@@ -239,7 +239,7 @@ pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
     check_ready(port, &request)?;
     let mut batch = RequestBatch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
-    let (api, status) = api_and_status(parameters(&request))?;
+    let (api, status) = api_and_status(path_parameters(&request))?;
     let ForwardedRequest { handle, values, costs, error } =
         parse_request(port, &request, &loaded.policy, api, status, RouteSelection::One)?;
     let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
@@ -258,9 +258,9 @@ pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
     }
     batch.decide().await;
 
-    let mut answer = amendments_response(&batch, handle, &items);
+    let mut result = amendments_response(&batch, handle, &items);
     // On a 503 this proxy retries at the next node, which would count the report twice.
-    if let Err(error) = &mut answer
+    if let Err(error) = &mut result
         && error.status == StatusCode::SERVICE_UNAVAILABLE
         && requires_ready(&request)
         && may_be_counted(&batch.item(items[0]).outcome())
@@ -270,7 +270,7 @@ pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
             .code()
             .clone_into(&mut error.report.code);
     }
-    answer
+    result
 }
 
 /// Parses `API` or `API/STATUS`.
@@ -292,7 +292,7 @@ fn may_be_counted(report: &ItemOutcome<'_>) -> bool {
 }
 
 /// Returns the part of the path after `/v1/authorize/`, `/v1/report/` or `/v1/rate-limit/`.
-pub(super) fn parameters(request: &HttpRequest) -> &str {
+pub(super) fn path_parameters(request: &HttpRequest) -> &str {
     let path = request.head.uri.path();
     let rest = ["/v1/authorize", "/v1/report", "/v1/rate-limit"]
         .into_iter()

@@ -179,9 +179,9 @@ impl ForwardedConfig {
     /// Joins all lines of the cookie, host or authorization header. The policy decides whether the
     /// lines agree.
     fn carrier<'h>(&self, name: &str, headers: &'h Headers) -> Value<'h> {
-        let (usual, separator) = carrier_header(name)?;
+        let (default_headers, separator) = carrier_header(name)?;
         let named = self.attributes.iter().find(|(known, _)| known == name);
-        let lines = headers.get_all(named.map_or(usual, |(_, header)| header));
+        let lines = headers.get_all(named.map_or(default_headers, |(_, header)| header));
         let lines = lines.map(Cow::Borrowed);
         lines.reduce(|mut all, line| {
             all.to_mut().push(separator);
@@ -191,7 +191,7 @@ impl ForwardedConfig {
     }
 
     /// Returns the request's method or URI, from the `named` header if one is configured, and
-    /// otherwise from any of the `usual` headers.
+    /// otherwise from any of the `default_headers` headers.
     ///
     /// Conflicting headers are an error, because the client may have sent one of them to evade a
     /// limit.
@@ -200,16 +200,16 @@ impl ForwardedConfig {
         attribute: &str,
         headers: &'h Headers,
         named: &Option<String>,
-        usual: &[&str],
-        means_the_same: impl Fn(&[u8], &[u8]) -> bool,
+        default_headers: &[&str],
+        is_equivalent: impl Fn(&[u8], &[u8]) -> bool,
     ) -> Result<&'h [u8], HttpError> {
         let named = named.as_deref();
-        let names = named.as_ref().map_or(usual, core::slice::from_ref);
+        let names = named.as_ref().map_or(default_headers, core::slice::from_ref);
         let mut found: Option<(&str, &[u8])> = None;
         for name in names {
             let Some(value) = single_header(headers, name)? else { continue };
             match found {
-                Some((first, known)) if known != value && !means_the_same(known, value) => {
+                Some((first, known)) if known != value && !is_equivalent(known, value) => {
                     let message = format!(
                         "the headers `{first}` and `{name}` differ: have the proxy remove one, or \
                          start the daemon with --http-headers {attribute}=HEADER"
@@ -361,9 +361,9 @@ fn declared_header<'h>(name: &str, headers: &'h Headers) -> Option<&'h [u8]> {
         |other: &[u8]| other.iter().copied().map(unified).eq(name.bytes().map(unified));
 
     let exact = headers.get(name);
-    let is_clear =
+    let is_unambiguous =
         headers.get_all_matching(name.len(), is_spelling).all(|value| Some(value) == exact);
-    if is_clear { exact } else { Some(AMBIGUOUS_VALUE) }
+    if is_unambiguous { exact } else { Some(AMBIGUOUS_VALUE) }
 }
 
 /// Returns the default header for a carrier, and the separator that joins its lines. The query has

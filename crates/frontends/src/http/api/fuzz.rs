@@ -10,7 +10,7 @@ use hyper::{Request, StatusCode};
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::Permissions;
 use tollkeeper_service::SharedDecider;
-use tollkeeper_service::fuzz::{Kind, block_on, service};
+use tollkeeper_service::fuzz::{ServiceKind, block_on, service};
 
 use crate::Client;
 use crate::connection_slots::ConnectionSlot;
@@ -27,7 +27,7 @@ use super::{ApiPort, ForwardedConfig};
 /// API.
 pub(crate) fn http(input: &[u8]) {
     let Some((&first, rest)) = input.split_first() else { return };
-    let kind = Kind { is_clustered: first & 0x40 != 0, is_overridden: first & 0x20 != 0 };
+    let kind = ServiceKind { is_clustered: first & 0x40 != 0, is_overridden: first & 0x20 != 0 };
     let service = service(kind, 100);
     let trusted = ["10.0.0.0/8".to_owned(), "::1".to_owned()];
     let named = ["team=X-Team".to_owned(), "uri=X-Uri".to_owned()];
@@ -54,8 +54,8 @@ pub(crate) fn http(input: &[u8]) {
         assert_ne!(response.status, StatusCode::NOT_FOUND, "{path}");
     };
     let paths = ["/v1/check", "/v1/peek", "/v1/batch", "/v1/adjust", "/v1/release", "/v1/report"];
-    let of_leases = ["/v1/reserve", "/v1/prolong", "/v1/settle", "/v1/cancel", "/v1/renew"];
-    let paths = if first & 0x80 == 0 { &paths[..] } else { &of_leases };
+    let lease_paths = ["/v1/reserve", "/v1/prolong", "/v1/settle", "/v1/cancel", "/v1/renew"];
+    let paths = if first & 0x80 == 0 { &paths[..] } else { &lease_paths };
     if let Some(path) = paths.get(usize::from(first & 7)) {
         let json = HeaderValue::from_static("application/json");
         let headers = [(hyper::header::CONTENT_TYPE, json)].into_iter().collect();

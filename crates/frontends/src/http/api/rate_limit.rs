@@ -6,7 +6,7 @@ use crate::http::request::HttpRequest;
 use crate::http::response::{HttpError, HttpResult, respond_json};
 
 use super::ApiPort;
-use super::forward_auth::{ForwardedRequest, RouteSelection, parameters, parse_request};
+use super::forward_auth::{ForwardedRequest, RouteSelection, parse_request, path_parameters};
 
 pub(super) async fn rate_limit(port: &ApiPort, request: HttpRequest) -> HttpResult {
     let service = port.decider.with(|decider| decider.service.clone());
@@ -15,7 +15,7 @@ pub(super) async fn rate_limit(port: &ApiPort, request: HttpRequest) -> HttpResu
         port,
         &request,
         &loaded.policy,
-        parameters(&request),
+        path_parameters(&request),
         None,
         RouteSelection::All,
     )?;

@@ -10,12 +10,12 @@ use tokio::time::{sleep, timeout};
 use tollkeeper_engine::test_effort::tiered;
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::tls::{Unix, UnixConnection};
-use tollkeeper_service::fuzz::{Kind, service};
+use tollkeeper_service::fuzz::{ServiceKind, service};
 use tollkeeper_service::tests::reload;
 
 use super::*;
 use crate::Client;
-use crate::http::connection::serve_any;
+use crate::http::connection::serve_dyn;
 use crate::http::fast_codec::{self, ParseOutcome};
 use crate::listener::{AcceptedConnection, Placement};
 
@@ -43,7 +43,7 @@ fn with_server<R>(
     client: impl AsyncFnOnce(UnixStream, &watch::Sender<bool>) -> R,
 ) -> R {
     SystemClock::simulate_raw(1);
-    let service = service(Kind::default(), 100);
+    let service = service(ServiceKind::default(), 100);
     reload(&service, POLICY);
     let forwarded = ForwardedConfig::parse(&["127.0.0.1".into()], &["X-Toll-*".into()]).unwrap();
     let port = ApiPort {
@@ -58,7 +58,7 @@ fn with_server<R>(
     runtime.unwrap().block_on(async {
         let (near, far) = UnixStream::pair().unwrap();
         let (stop, stopped) = watch::channel(false);
-        tokio::task::spawn_local(serve_any(Arc::new(port), limits).serve(AcceptedConnection {
+        tokio::task::spawn_local(serve_dyn(Arc::new(port), limits).serve(AcceptedConnection {
             stream: Unix(UnixConnection::new(far.into_std().unwrap()).unwrap()),
             client: Client::trusted(Permissions::ALL),
             stopped,
@@ -76,7 +76,7 @@ async fn pass(millis: u64) {
 }
 
 /// What a client gets for these pieces, without the dates, and whether the server then closes.
-fn answers(limits: &'static PortLimits, pieces: &[&[u8]], pause_millis: u64) -> (String, bool) {
+fn responses(limits: &'static PortLimits, pieces: &[&[u8]], pause_millis: u64) -> (String, bool) {
     with_server(limits, async |mut stream, _| {
         for piece in pieces {
             let _ = stream.write_all(piece).await;
@@ -167,7 +167,7 @@ proptest! {
         cuts.sort_unstable();
         let pieces: Vec<_> = cuts.array_windows().map(|[from, to]| &bytes[*from..*to]).collect();
 
-        let [short, general] = PATHS.map(|way| answers(way, &pieces, pause_millis));
+        let [short, general] = PATHS.map(|way| responses(way, &pieces, pause_millis));
         prop_assert!(general.0.starts_with("HTTP/1."));
         prop_assert_eq!(short, general);
     }
@@ -181,19 +181,19 @@ fn a_pipelined_head_with_too_many_headers_is_refused_at_once() {
     for path_limits in PATHS {
         for unsent in 0..6 {
             let pieces: [&[u8]; 2] = bytes.split_at(bytes.len() - unsent).into();
-            assert!(answers(path_limits, &pieces, 2).0.contains(" 431 "), "{unsent}");
+            assert!(responses(path_limits, &pieces, 2).0.contains(" 431 "), "{unsent}");
         }
     }
 }
 
 #[test]
-fn a_usual_request_may_be_split_at_each_byte() {
+fn a_typical_request_may_be_split_at_each_byte() {
     assert!(matches!(fast_codec::parse(USUAL.as_bytes()), ParseOutcome::Complete { .. }));
     let bytes = USUAL.repeat(3).into_bytes();
-    let whole = answers(PATHS[1], &[&bytes], 2);
+    let whole = responses(PATHS[1], &[&bytes], 2);
     assert_eq!([" 200 ", " 499 "].map(|status| whole.0.matches(status).count()), [2, 1]);
     for at in 1..2 * USUAL.len() {
-        assert_eq!(answers(PATHS[0], &[&bytes[..at], &bytes[at..]], 2), whole, "{at}");
+        assert_eq!(responses(PATHS[0], &[&bytes[..at], &bytes[at..]], 2), whole, "{at}");
     }
 }
 

@@ -17,7 +17,7 @@ use tollkeeper_platform::clock::Clock;
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_platform::tls::sha256;
 use tollkeeper_policy::{Policy, Principal, Source};
-use tollkeeper_service::fuzz::{self, Kind, block_on};
+use tollkeeper_service::fuzz::{self, ServiceKind, block_on};
 use tollkeeper_service::{LoadedPolicy, SharedDecider};
 
 use crate::port_access::PortAccess;
@@ -543,7 +543,7 @@ pub(crate) fn redis(input: &[u8]) {
     let Some((&first, bytes)) = input.split_first() else { return };
     let password = (first & 7 == 7).then_some("pw");
     let client = |is_clustered| {
-        let kind = Kind { is_clustered, is_overridden: first & 8 != 0 };
+        let kind = ServiceKind { is_clustered, is_overridden: first & 8 != 0 };
         TestClient::with_service(fuzz::service(kind, 50), password)
     };
     let whole = client(false).send(bytes);

@@ -41,24 +41,26 @@ fn row_changes(old: &[Row], new: &[Row]) -> Vec<String> {
 
     let mut changes = Vec::new();
     for row in new {
-        match before.get(&*row.case) {
+        match before.get(&*row.applies_to) {
             None => changes.push(format!("+ {}", row.describe())),
             Some(value) if *value == row.value => {}
             Some(value) => {
-                let changed =
-                    Row { value: format_change(value, &row.value), case: row.case.clone() };
+                let changed = Row {
+                    value: format_change(value, &row.value),
+                    applies_to: row.applies_to.clone(),
+                };
                 changes.push(changed.describe());
             }
         }
     }
 
-    let removed = old.iter().filter(|row| !after.contains_key(&*row.case));
+    let removed = old.iter().filter(|row| !after.contains_key(&*row.applies_to));
     changes.extend(removed.map(|row| format!("- {}", row.describe())));
     changes
 }
 
 fn by_case(rows: &[Row]) -> HashMap<&str, &str> {
-    rows.iter().map(|row| (&*row.case, &*row.value)).collect()
+    rows.iter().map(|row| (&*row.applies_to, &*row.value)).collect()
 }
 
 /// Formats `old → new`. Long texts are cut down to the part that differs.

@@ -369,9 +369,9 @@ impl Identities {
         value: &[u8],
     ) -> Option<AccountRef<'_>> {
         let mut text = [0; TEXT_BYTES];
-        let usual = address::canonicalize(value, &mut text);
-        match self.find(hasher, usual) {
-            None if usual != value => self.find(hasher, value),
+        let canonical = address::canonicalize(value, &mut text);
+        match self.find(hasher, canonical) {
+            None if canonical != value => self.find(hasher, value),
             found => found,
         }
     }

@@ -77,16 +77,16 @@ impl Limits {
         limits: &[u16],
         readings: &[Reading],
     ) -> bool {
-        let position_limit = limits[position];
-        if !self.get(usize::from(position_limit)).is_some_and(|limit| limit.chain.is_split) {
+        let limit_index = limits[position];
+        if !self.get(usize::from(limit_index)).is_some_and(|limit| limit.chain.is_split) {
             return false;
         }
 
         // A second occurrence of the same limit belongs to the next request of the check.
         let later = limits.iter().zip(readings).skip(position + 1);
-        later.take_while(|(index, _)| **index != position_limit).any(|(index, reading)| {
+        later.take_while(|(index, _)| **index != limit_index).any(|(index, reading)| {
             let link = self.get(usize::from(*index));
-            reading.is_payer() && link.is_some_and(|link| self.reaches(&[position_limit], link))
+            reading.is_payer() && link.is_some_and(|link| self.reaches(&[limit_index], link))
         })
     }
 }

@@ -10,7 +10,7 @@
 //!   transitions. The caller looks up the usage in those windows.
 
 use tollkeeper_engine::billing::totals::{
-    Customer, GapScope, RetainedLimit, Series, SeriesId, SeriesRecord, UNLISTED_KEEP, Window,
+    Customer, GapScope, RetainedLimit, Series, SeriesExtensions, SeriesId, UNLISTED_KEEP, Window,
     to_epoch_secs,
 };
 use tollkeeper_engine::charge::{ChainPosition, Charge, ChargeOn, CostSharing, LimitId};
@@ -329,7 +329,7 @@ impl Handle {
                 limit: limit.qualified_name(),
                 meter: self.meters[usize::from(limit.pricing.meter)].to_string(),
                 keep: limit.retention.keep.map_or(UNLISTED_KEEP, whole_seconds),
-                record: SeriesRecord { final_after, ..SeriesRecord::default() },
+                record: SeriesExtensions { final_after, ..SeriesExtensions::default() },
                 ..Series::default()
             };
             kept.push(RetainedLimit {
@@ -466,8 +466,8 @@ impl Handle {
             if !all.iter().any(is_same) {
                 all.extend(self.current_window(calendar, &facts, context, &mut scratch.calendars));
             }
-            if let Some(running) = all.iter_mut().find(|known| is_same(known)) {
-                self.add_limit(running, limit, &facts);
+            if let Some(current_window) = all.iter_mut().find(|known| is_same(known)) {
+                self.add_limit_to_window(current_window, limit, &facts);
             }
         }
         all
@@ -509,7 +509,12 @@ impl Handle {
         })
     }
 
-    fn add_limit(&self, running: &mut CurrentWindow, limit: &Limit, facts: &Facts<'_>) {
+    fn add_limit_to_window(
+        &self,
+        current_window: &mut CurrentWindow,
+        limit: &Limit,
+        facts: &Facts<'_>,
+    ) {
         let is_recorded = |part: &KeyPart| match part {
             KeyPart::Slot(slot) => {
                 facts.account_slot == Some(*slot) || self.is_account_attribute(*slot)
@@ -517,15 +522,15 @@ impl Handle {
             _ => false,
         };
 
-        running.limits.push(limit.qualified_name());
+        current_window.limits.push(limit.qualified_name());
         if !limit.keys.parts.iter().all(is_recorded) {
-            running.unreadable.push(limit.id);
+            current_window.unreadable.push(limit.id);
         } else if let Some(key) = limit.keys.key_for(facts)
             && let Some(calendar) = &limit.capacity.calendar
             && let Ok(quota) =
-                Quota::calendar(UNLIMITED, calendar.period, running.window.boundaries)
+                Quota::calendar(UNLIMITED, calendar.period, current_window.window.boundaries)
         {
-            running.counters.push(Charge::new(key, quota, 1, limit.id));
+            current_window.counters.push(Charge::new(key, quota, 1, limit.id));
         }
     }
 }

@@ -50,10 +50,10 @@ impl BitSet {
 /// Returns the ids of the set bits, in ascending order.
 pub(crate) fn ids_of(words: impl Iterator<Item = u64>) -> impl Iterator<Item = u16> {
     let words = words.enumerate().filter(|(_, word)| *word != 0);
-    words.flat_map(|(at, mut left)| {
+    words.flat_map(|(at, mut remaining)| {
         core::iter::from_fn(move || {
-            let bit = (left != 0).then(|| left.trailing_zeros() as usize)?;
-            left &= left - 1;
+            let bit = (remaining != 0).then(|| remaining.trailing_zeros() as usize)?;
+            remaining &= remaining - 1;
             Some((at * 64 + bit) as u16)
         })
     })

@@ -165,8 +165,8 @@ fn child_index(rest: u128) -> usize {
 }
 
 impl<T: Copy> Node<T> {
-    /// Builds a subtree from sorted entries whose keys share their first `used` bits.
-    fn from_entries(entries: &[(u128, &[T])], used: u32) -> Self {
+    /// Builds a subtree from sorted entries whose keys share their first `consumed_bits` bits.
+    fn from_entries(entries: &[(u128, &[T])], consumed_bits: u32) -> Self {
         match entries.len() {
             0 => Self::Empty,
             1..=LEAF_MAX => Self::Leaf(Arc::new(Leaf::from_entries(entries))),
@@ -174,8 +174,11 @@ impl<T: Copy> Node<T> {
                 let mut rest = entries;
                 let children = core::array::from_fn(|index| {
                     let child_len =
-                        rest.partition_point(|(key, _)| child_index(key << used) == index);
-                    Self::from_entries(rest.split_off(..child_len).unwrap_or_default(), used + BITS)
+                        rest.partition_point(|(key, _)| child_index(key << consumed_bits) == index);
+                    Self::from_entries(
+                        rest.split_off(..child_len).unwrap_or_default(),
+                        consumed_bits + BITS,
+                    )
                 });
                 Self::Branch(Arc::new(Branch { count, children }))
             }
@@ -192,11 +195,12 @@ impl<T: Copy> Node<T> {
 
     /// Inserts or replaces an entry, or removes it if `value` is `None`. Returns the length of the
     /// previous value.
-    fn set(&mut self, used: u32, key: u128, value: Option<&[T]>) -> Option<usize> {
-        let rest = key.unbounded_shl(used);
+    fn set(&mut self, consumed_bits: u32, key: u128, value: Option<&[T]>) -> Option<usize> {
+        let rest = key.unbounded_shl(consumed_bits);
         match self {
             Self::Empty => {
-                *self = Self::from_entries(value.map(|value| (key, value)).as_slice(), used);
+                *self =
+                    Self::from_entries(value.map(|value| (key, value)).as_slice(), consumed_bits);
                 None
             }
             Self::Leaf(leaf) => {
@@ -208,14 +212,14 @@ impl<T: Copy> Node<T> {
                 let changed = leaf.splice(replaced, value.map(|value| (key, value)));
                 *self = match changed.slots.len() {
                     1..=LEAF_MAX => Self::Leaf(Arc::new(changed)),
-                    _ => Self::from_entries(&changed.entries().collect::<Vec<_>>(), used),
+                    _ => Self::from_entries(&changed.entries().collect::<Vec<_>>(), consumed_bits),
                 };
                 before
             }
             Self::Branch(branch) => {
                 let branch = Arc::make_mut(branch);
                 let child = &mut branch.children[child_index(rest)];
-                let before = child.set(used + BITS, key, value);
+                let before = child.set(consumed_bits + BITS, key, value);
                 branch.count += usize::from(value.is_some());
                 branch.count -= usize::from(before.is_some());
 
@@ -224,7 +228,7 @@ impl<T: Copy> Node<T> {
                     self.for_each_unshared(&Self::Empty, &mut |key, value| {
                         entries.push((key, value))
                     });
-                    *self = Self::from_entries(&entries, used);
+                    *self = Self::from_entries(&entries, consumed_bits);
                 }
                 before
             }

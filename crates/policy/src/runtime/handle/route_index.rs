@@ -38,7 +38,7 @@ impl RouteIndex {
         let nothing = vec![0; limits.len().div_ceil(64)].into_boxed_slice();
         let mut any_route = nothing.clone();
         let mut conditional = nothing;
-        let mut of_sets: Vec<Vec<WordChange>> = Vec::new();
+        let mut changes_by_set: Vec<Vec<WordChange>> = Vec::new();
 
         for (index, limit) in
             limits.iter().enumerate().filter(|(_, limit)| !limit.chain.is_fallback)
@@ -55,24 +55,24 @@ impl RouteIndex {
             }
 
             for set in on.into_iter().flat_map(|on| on.sets.ids()) {
-                find_or_add_change(&mut of_sets, set, word).includes |= bit;
+                find_or_add_change(&mut changes_by_set, set, word).includes |= bit;
             }
             for set in limit.scope.except.sets.ids() {
-                find_or_add_change(&mut of_sets, set, word).excludes |= bit;
+                find_or_add_change(&mut changes_by_set, set, word).excludes |= bit;
             }
         }
 
         let mut changes = Vec::new();
-        let mut begins = vec![0];
-        for of_set in of_sets {
-            changes.extend(of_set);
-            begins.push(changes.len() as u32);
+        let mut offsets = vec![0];
+        for set_changes in changes_by_set {
+            changes.extend(set_changes);
+            offsets.push(changes.len() as u32);
         }
         let index = Self {
             any_route,
             conditional,
             changes: changes.into(),
-            offsets: begins.into(),
+            offsets: offsets.into(),
             known_word: 0,
             all_apply_to_known: false,
         };
@@ -89,20 +89,20 @@ impl RouteIndex {
 
     /// Returns the candidates for a request in the route sets `matched`, in index order.
     #[inline]
-    pub(crate) fn limits<'r>(&'r self, matched: &'r [u64]) -> ApplicableLimits<'r> {
+    pub(crate) fn limits<'r>(&'r self, matched: &'r [u64]) -> Candidates<'r> {
         self.limits_from(self.word(0, matched), matched)
     }
 
     /// Returns the same as [`Self::limits`], but faster. `known` must be what was passed to
     /// [`Self::new`].
     #[inline]
-    pub(crate) fn limits_of_known<'r>(&'r self, known: &'r [u64]) -> ApplicableLimits<'r> {
+    pub(crate) fn limits_of_known<'r>(&'r self, known: &'r [u64]) -> Candidates<'r> {
         self.limits_from(self.known_word, known)
     }
 
     #[inline]
-    fn limits_from<'r>(&'r self, remaining: u64, matched: &'r [u64]) -> ApplicableLimits<'r> {
-        ApplicableLimits {
+    fn limits_from<'r>(&'r self, remaining: u64, matched: &'r [u64]) -> Candidates<'r> {
+        Candidates {
             route_index: self,
             matched,
             word: 0,
@@ -119,21 +119,21 @@ impl RouteIndex {
     /// Returns one word of the bit set of candidates.
     #[inline]
     fn word(&self, word: usize, matched: &[u64]) -> u64 {
-        let mut left = self.any_route.get(word).copied().unwrap_or(0);
+        let mut included = self.any_route.get(word).copied().unwrap_or(0);
         let mut excluded = 0;
         for (at, sets) in matched.iter().enumerate() {
             let mut sets = *sets;
             while sets != 0 {
                 for change in self.changes_of(at * 64 + sets.trailing_zeros() as usize) {
                     if change.word == word {
-                        left |= change.includes;
+                        included |= change.includes;
                         excluded |= change.excludes;
                     }
                 }
                 sets &= sets - 1;
             }
         }
-        left & !excluded
+        included & !excluded
     }
 
     #[inline]
@@ -147,14 +147,14 @@ impl RouteIndex {
 
 /// Returns the change of `set` for `word`. Words must be visited in ascending order.
 fn find_or_add_change(
-    of_sets: &mut Vec<Vec<WordChange>>,
+    changes_by_set: &mut Vec<Vec<WordChange>>,
     set: RouteSetId,
     word: usize,
 ) -> &mut WordChange {
     let set = usize::from(set);
-    of_sets.resize_with(of_sets.len().max(set + 1), Vec::new);
+    changes_by_set.resize_with(changes_by_set.len().max(set + 1), Vec::new);
 
-    let changes = &mut of_sets[set];
+    let changes = &mut changes_by_set[set];
     let known = changes.pop_if(|last| last.word == word);
     changes.push_mut(known.unwrap_or(WordChange { word, ..WordChange::default() }))
 }
@@ -166,7 +166,7 @@ pub(crate) struct Candidate {
     pub(crate) has_conditions: bool,
 }
 
-pub(crate) struct ApplicableLimits<'r> {
+pub(crate) struct Candidates<'r> {
     route_index: &'r RouteIndex,
     matched: &'r [u64],
     word: usize,
@@ -175,7 +175,7 @@ pub(crate) struct ApplicableLimits<'r> {
     conditional: u64,
 }
 
-impl Iterator for ApplicableLimits<'_> {
+impl Iterator for Candidates<'_> {
     type Item = Candidate;
 
     #[inline]

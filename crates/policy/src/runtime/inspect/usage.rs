@@ -206,10 +206,10 @@ impl Handle {
             counters: Vec::new(),
             has_other_routes: false,
         };
-        if limit.keys.parts.iter().any(KeyPart::reads_path) {
-            let missing_of_route = limit.keys.missing_route_parts(given_route);
-            if !missing_of_route.is_empty() {
-                let unknown = self.slots.missing_route(limit, customer, missing_of_route);
+        if limit.keys.parts.iter().any(KeyPart::reads_method_or_path) {
+            let missing_parts = limit.keys.missing_route_parts(given_route);
+            if !missing_parts.is_empty() {
+                let unknown = self.slots.missing_route(limit, customer, missing_parts);
                 let known = Facts { method: given_route.method, ..*customer };
                 return vec![limit.keys.unknown_counter(index, None, &known, unknown)];
             }
@@ -451,14 +451,14 @@ impl CounterSearch<'_> {
     /// Adds the counters of a limit that is keyed by method, for a query without a path.
     fn add_by_method(&mut self, set_words: usize) {
         let Self { handle, index, limit, customer, given_route, .. } = *self;
-        for RouteScope { sets, name: place } in limit.keys.route_scopes(set_words) {
+        for RouteScope { sets, name: label } in limit.keys.route_scopes(set_words) {
             let method = given_route.method;
             let facts = Facts { matched: &sets, method, ..*customer };
-            if limit.has_one_quota(place.as_deref(), &facts) {
-                self.add(&facts, place);
+            if limit.has_one_quota(label.as_deref(), &facts) {
+                self.add(&facts, label);
             } else {
                 let unknown = handle.slots.missing_route(limit, customer, vec!["path"]);
-                self.counters.push(limit.keys.unknown_counter(index, place, &facts, unknown));
+                self.counters.push(limit.keys.unknown_counter(index, label, &facts, unknown));
             }
         }
     }
@@ -467,33 +467,33 @@ impl CounterSearch<'_> {
     /// has the matching requests on the query's route.
     fn add_by_route_set(&mut self, on_given_route: &[Facts<'_>], set_words: usize) {
         let Self { handle, index, limit, customer, given_route, .. } = *self;
-        for RouteScope { sets, name: place } in limit.keys.route_scopes(set_words) {
+        for RouteScope { sets, name: label } in limit.keys.route_scopes(set_words) {
             let facts = Facts { matched: &sets, ..*customer };
             let in_scope = on_given_route
                 .iter()
-                .filter(|facts| limit.keys.route_label(facts.matched) == place);
+                .filter(|facts| limit.keys.route_label(facts.matched) == label);
             let before = self.counters.len();
             for facts in in_scope {
-                self.add(facts, place.clone());
+                self.add(facts, label.clone());
             }
             if self.counters.len() > before {
                 continue;
             }
 
-            if place.as_deref() == Some(NO_ROUTE) && !limit.scope.may_apply(handle, &facts) {
+            if label.as_deref() == Some(NO_ROUTE) && !limit.scope.may_apply(handle, &facts) {
                 continue;
             }
 
-            if limit.has_one_quota(place.as_deref(), &facts) {
-                self.add(&facts, place);
+            if limit.has_one_quota(label.as_deref(), &facts) {
+                self.add(&facts, label);
             } else if given_route.path.is_empty() {
-                let missing_of_route = if given_route.method.is_empty() {
+                let missing_parts = if given_route.method.is_empty() {
                     vec!["method", "path"]
                 } else {
                     vec!["path"]
                 };
-                let unknown = handle.slots.missing_route(limit, customer, missing_of_route);
-                self.counters.push(limit.keys.unknown_counter(index, place, &facts, unknown));
+                let unknown = handle.slots.missing_route(limit, customer, missing_parts);
+                self.counters.push(limit.keys.unknown_counter(index, label, &facts, unknown));
             } else {
                 self.has_other_routes = true;
             }
@@ -554,16 +554,16 @@ impl KeyScheme {
             all.push(RouteScope { sets, name: Some(lossy_text(name)) });
         }
 
-        let place = (!all.is_empty()).then(|| NO_ROUTE.to_owned());
-        all.push(RouteScope { sets: vec![0; set_words], name: place });
+        let label = (!all.is_empty()).then(|| NO_ROUTE.to_owned());
+        all.push(RouteScope { sets: vec![0; set_words], name: label });
         all
     }
 
     fn route_label(&self, matched: &[u64]) -> Option<String> {
         let sets = self.named_sets();
         let first = sets.iter().find(|(set, _)| has_bit(*set, matched));
-        let place = first.map_or(NO_ROUTE.to_owned(), |(_, name)| lossy_text(name));
-        Some(place).filter(|_| !sets.is_empty())
+        let label = first.map_or(NO_ROUTE.to_owned(), |(_, name)| lossy_text(name));
+        Some(label).filter(|_| !sets.is_empty())
     }
 
     /// Returns a counter that cannot be read, with `?` for each unknown key part.
@@ -616,11 +616,11 @@ fn quota_of(charge: &Result<Charge, UnknownCounter>) -> Option<Quota> {
 
 impl Limit {
     /// Returns whether the quota and table entries are the same for all routes in the scope named
-    /// `place`.
-    fn has_one_quota(&self, place: Option<&str>, facts: &Facts<'_>) -> bool {
+    /// `label`.
+    fn has_one_quota(&self, label: Option<&str>, facts: &Facts<'_>) -> bool {
         let named = self.keys.named_sets();
         // The first matching set names the counter, so its requests are in no earlier set.
-        let own_name = place.map(str::as_bytes);
+        let own_name = label.map(str::as_bytes);
         let earlier = named.iter().take_while(|(_, name)| Some(&**name) != own_name);
         let earlier = BitSet::new(earlier.map(|(set, _)| *set));
         let may_be_in = |set| !earlier.contains(set);
@@ -635,7 +635,7 @@ impl Scope {
     /// unspecified attributes.
     fn may_apply(&self, handle: &Handle, facts: &Facts<'_>) -> bool {
         let Some(on) = &self.on else { return true };
-        if on.matches(facts) || on.reads_path() || on.reads_limits() {
+        if on.matches(facts) || on.reads_method_or_path() || on.reads_limits() {
             return true;
         }
 
@@ -649,12 +649,12 @@ impl Scope {
         let all = vec![u64::MAX; set_words];
         let none = vec![0; set_words];
         let any_route = Facts { matched: &all, ..*facts };
-        let nowhere = Facts { matched: &none, ..*facts };
+        let no_route = Facts { matched: &none, ..*facts };
 
         // The query may omit an attribute that the customer's requests have.
         let is_named = |slot| facts.value(slot).is_some();
-        let known = PartialRequest { handle, facts: &nowhere, unknown: UnknownPart::Unspecified };
-        let is_excepted = self.except.matches(&nowhere)
+        let known = PartialRequest { handle, facts: &no_route, unknown: UnknownPart::Unspecified };
+        let is_excepted = self.except.matches(&no_route)
             && (self.except.attributes().all(is_named)
                 || known.matches(&self.except) == Truth::Yes);
         self.may_apply(handle, &any_route) && !is_excepted

@@ -144,9 +144,9 @@ pub(crate) enum ChargeError {
 /// Returns `amount * each`, or `default_cost` without an amount. Fails with the amount if the cost
 /// exceeds [`UNITS_MAX`].
 #[inline]
-pub(crate) fn cost_of(amount: Option<&u64>, each: u64, default_cost: u64) -> Result<u64, u64> {
+pub(crate) fn cost_of(amount: Option<&u64>, unit_cost: u64, default_cost: u64) -> Result<u64, u64> {
     let Some(amount) = amount else { return Ok(default_cost) };
-    amount.checked_mul(each).filter(|cost| *cost <= UNITS_MAX).ok_or(*amount)
+    amount.checked_mul(unit_cost).filter(|cost| *cost <= UNITS_MAX).ok_or(*amount)
 }
 
 impl Limit {
@@ -249,17 +249,18 @@ impl Limit {
     }
 
     fn cost(&self, facts: &Facts<'_>) -> Result<u64, ChargeError> {
-        let each = self.pricing.costs.find(facts);
-        let each =
-            each.map_err(|_| ChargeError::Value(facts.tier_problem(self.capacity.tier_slot)))?;
-        let each = each.copied().unwrap_or(1);
+        let unit_cost = self.pricing.costs.find(facts);
+        let unit_cost = unit_cost
+            .map_err(|_| ChargeError::Value(facts.tier_problem(self.capacity.tier_slot)))?;
+        let unit_cost = unit_cost.copied().unwrap_or(1);
 
         if self.pricing.has_weights() {
             let amount = weighted_sum(&self.pricing.summands, facts);
-            return cost_of(Some(&amount), each, 0).map_err(ChargeError::CostTooLarge);
+            return cost_of(Some(&amount), unit_cost, 0).map_err(ChargeError::CostTooLarge);
         }
         let amount = facts.request.costs.get(usize::from(self.pricing.meter));
-        cost_of(amount, each, self.pricing.default_cost(each)).map_err(ChargeError::CostTooLarge)
+        cost_of(amount, unit_cost, self.pricing.default_cost(unit_cost))
+            .map_err(ChargeError::CostTooLarge)
     }
 
     /// Returns the charge of a report, which clears the counter or adds to it, or `None` if this

@@ -144,7 +144,7 @@ impl KeyPart {
     }
 
     /// Returns whether the value is taken from the method or the path.
-    pub(crate) fn reads_path(&self) -> bool {
+    pub(crate) fn reads_method_or_path(&self) -> bool {
         matches!(self, Self::Method | Self::Path | Self::Endpoint | Self::Segment(_))
     }
 
@@ -260,9 +260,9 @@ fn hash_with_addresses(
         parts.iter().zip(&mut values).zip(&mut addresses).zip(0..)
     {
         let part_bits = if let KeyPart::Address { bits, .. } = part { Some(*bits) } else { None };
-        let of_network =
+        let network_bits =
             network.filter(|network| network.position == position).map(NetworkPart::bits);
-        if let Some(bits) = of_network.or(part_bits) {
+        if let Some(bits) = network_bits.or(part_bits) {
             let bytes = bytes.first_chunk_mut::<KEY_BYTES>()?;
             *value = address::encode_key(address::parse(value)?, bits, bytes);
         } else if let KeyPart::Ip(_) = part {

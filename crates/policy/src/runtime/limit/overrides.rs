@@ -116,8 +116,8 @@ fn network_bits(network: Option<NetworkPart>) -> u128 {
 /// per minute in shadow mode.
 #[inline]
 fn effective_override(ranked: Option<&[RankedOverride]>, now: UtcTime) -> Option<Override> {
-    let running = ranked?.iter().map(|ranked| ranked.value).filter(|value| value.is_active(now));
-    running.reduce(|top, below| {
+    let active = ranked?.iter().map(|ranked| ranked.value).filter(|value| value.is_active(now));
+    active.reduce(|top, below| {
         let inherits_quota = top.is_stacked && top.quota.is_none();
         if inherits_quota { Override { mode: top.mode, until: top.until, ..below } } else { top }
     })
@@ -150,9 +150,9 @@ impl Limit {
     ) -> Option<Override> {
         let KeyScheme { space, parts, .. } = &self.keys;
         let onward = overrides.networks.range((self.id, NetworkPart::FIRST)..).map(|(key, _)| *key);
-        let mut of_limit = onward.take_while(|(limit, _)| *limit == self.id);
+        let mut limit_networks = onward.take_while(|(limit, _)| *limit == self.id);
 
-        of_limit.find_map(|(_, network)| {
+        limit_networks.find_map(|(_, network)| {
             let key = space.key(key::hash_parts_general(space, parts, facts, Some(network))?);
             let entry = entry_key(self.id, Some(key)) | network_bits(Some(network));
             effective_override(overrides.keyed.get(entry), now)
@@ -168,8 +168,8 @@ impl Overrides {
     /// network, so network overrides need [`Limit::find_override`].
     #[inline]
     pub(crate) fn find(&self, limit: LimitId, key: Key, now: UtcTime) -> Option<Override> {
-        let of_key = effective_override(self.keyed.get(entry_key(limit, Some(key))), now);
-        of_key.or_else(|| self.find_for_all(limit, now))
+        let key_override = effective_override(self.keyed.get(entry_key(limit, Some(key))), now);
+        key_override.or_else(|| self.find_for_all(limit, now))
     }
 
     pub fn find_for_all(&self, limit: LimitId, now: UtcTime) -> Option<Override> {

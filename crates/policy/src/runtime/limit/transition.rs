@@ -88,11 +88,11 @@ impl Transition {
     /// Decodes a record. A record from the future is ignored, because the clock was wrong when it
     /// was made.
     pub(crate) fn decode(text: &[u8], now: u32) -> Option<Self> {
-        let ([opens_at, ends_at, whole_seconds], []) = text.as_chunks() else { return None };
+        let ([opens_at, ends_at, full_period_seconds], []) = text.as_chunks() else { return None };
         let transition = Self {
             opens_at: from_hex(*opens_at),
             ends_at: from_hex(*ends_at),
-            full_period_seconds: from_hex(*whole_seconds),
+            full_period_seconds: from_hex(*full_period_seconds),
         };
         (transition.opens_at <= now.saturating_add(LAG_SECONDS_MAX)).then_some(transition)
     }

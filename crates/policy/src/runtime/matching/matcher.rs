@@ -195,9 +195,9 @@ impl Clause {
             }
             Self::Address(slot, patterns) => facts.value(*slot).is_some_and(|value| {
                 let mut text = [0; TEXT_BYTES];
-                let usual = address::canonicalize(value, &mut text);
+                let canonical = address::canonicalize(value, &mut text);
                 patterns.iter().any(|pattern| {
-                    pattern.matches(usual) || (usual != value && pattern.matches(value))
+                    pattern.matches(canonical) || (canonical != value && pattern.matches(value))
                 })
             }),
             Self::Claim(slot, patterns) => facts
@@ -271,7 +271,7 @@ impl Matcher {
 
     /// Returns whether a clause tests the method or the path directly, rather than through a route
     /// set.
-    pub(crate) fn reads_path(&self) -> bool {
+    pub(crate) fn reads_method_or_path(&self) -> bool {
         self.clauses().any(|clause| matches!(clause, Clause::Method(_) | Clause::Path(_)))
     }
 

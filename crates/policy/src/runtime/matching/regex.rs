@@ -76,7 +76,7 @@ impl Regex {
     }
 
     /// Returns the memory usage of the automaton.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn memory_usage(&self) -> usize {
         self.automaton.memory_usage()
     }
 

@@ -73,16 +73,16 @@ impl RouteNode {
         found.ok().map(|index| self.literals[index].1)
     }
 
-    /// Returns the child for `segment`. A new child gets the index `fresh`, and the caller must
+    /// Returns the child for `segment`. A new child gets the index `new_index`, and the caller must
     /// then create that node.
-    fn child_or_insert(&mut self, segment: &PathSegment, fresh: u32) -> u32 {
+    fn child_or_insert(&mut self, segment: &PathSegment, new_index: u32) -> u32 {
         match segment {
             PathSegment::Literal(literal) => {
                 match self.literals.binary_search_by(|(known, _)| (**known).cmp(literal)) {
                     Ok(index) => self.literals[index].1,
                     Err(index) => {
-                        self.literals.insert(index, (literal.as_slice().into(), fresh));
-                        fresh
+                        self.literals.insert(index, (literal.as_slice().into(), new_index));
+                        new_index
                     }
                 }
             }
@@ -91,10 +91,10 @@ impl RouteNode {
                 {
                     return *next;
                 }
-                self.templates.push((template.clone(), fresh));
-                fresh
+                self.templates.push((template.clone(), new_index));
+                new_index
             }
-            PathSegment::Any(_) => *self.any.get_or_insert(fresh),
+            PathSegment::Any(_) => *self.any.get_or_insert(new_index),
         }
     }
 }
@@ -160,8 +160,8 @@ impl Router {
 
     #[inline]
     pub(crate) fn normalize_method<'m>(&self, method: &'m [u8]) -> &'m [u8] {
-        let is_apart = self.distinguishes_head && method.eq_ignore_ascii_case(b"HEAD");
-        if is_apart { b"HEAD" } else { normalize_method(method) }
+        let is_distinct_head = self.distinguishes_head && method.eq_ignore_ascii_case(b"HEAD");
+        if is_distinct_head { b"HEAD" } else { normalize_method(method) }
     }
 
     /// Returns `None` if no route names `method`. Only routes for any method match such a request.
@@ -185,9 +185,9 @@ impl Router {
 
         let mut node = 0;
         for segment in &route.segments {
-            let fresh = self.nodes.len() as u32;
-            let next = self.nodes[node].child_or_insert(segment, fresh);
-            if next == fresh {
+            let new_index = self.nodes.len() as u32;
+            let next = self.nodes[node].child_or_insert(segment, new_index);
+            if next == new_index {
                 self.nodes.push(RouteNode::default());
             }
             node = next as usize;

@@ -53,12 +53,12 @@ impl Rules {
         for (index, (rule, RuleScope { when, unless })) in (0..).zip(self.iter().zip(&self.scopes))
         {
             let fits = when.as_ref().is_none_or(|when| when.matches(facts));
-            let may_fit = when.as_ref().is_none_or(|when| when.matches_for_some_address(facts));
+            let may_match = when.as_ref().is_none_or(|when| when.matches_for_some_address(facts));
 
             match rule.effect {
                 RuleEffect::Deny if unless.matches(facts) => {}
                 RuleEffect::Deny if fits => return Ok(Some(index)),
-                RuleEffect::Deny if may_fit => {
+                RuleEffect::Deny if may_match => {
                     let problem = ValueProblem::Invalid;
                     return Err(ResolveError::BadAttribute { limit: None, slot, problem });
                 }

@@ -190,11 +190,13 @@ impl<T> Values<T> {
                 if entries.iter().any(|(known, _)| **known == *value) {
                     return Some(value.to_vec());
                 }
-                if let Some((key, _)) = in_ranges(ranges, value).and_then(|at| entries.get(at)) {
+                if let Some((key, _)) =
+                    find_range_entry(ranges, value).and_then(|at| entries.get(at))
+                {
                     return Some(key.to_vec());
                 }
-                let begin = prefixes.iter().find(|(begin, _)| value.starts_with(begin));
-                Some([begin.map_or(&[][..], |(begin, _)| begin), b"*"].concat())
+                let prefix = prefixes.iter().find(|(prefix, _)| value.starts_with(prefix));
+                Some([prefix.map_or(&[][..], |(prefix, _)| prefix), b"*"].concat())
             }
             _ => None,
         })
@@ -241,20 +243,20 @@ fn descend(root: NextNode, choices: &[Choice], facts: &Facts<'_>) -> Result<Opti
 #[inline]
 fn find_entry<'t>(
     entries: &'t [TableEntry],
-    begins: &'t [TableEntry],
+    prefixes: &'t [TableEntry],
     ranges: &[(NumberRange, usize)],
     value: &[u8],
 ) -> Option<&'t TableEntry> {
     match entries.binary_search_by(|(known, _)| (**known).cmp(value)) {
         Ok(index) => entries.get(index),
-        Err(_) if !ranges.is_empty() => entries.get(in_ranges(ranges, value)?),
-        Err(_) => begins.iter().find(|(begin, _)| value.starts_with(begin)),
+        Err(_) if !ranges.is_empty() => entries.get(find_range_entry(ranges, value)?),
+        Err(_) => prefixes.iter().find(|(prefix, _)| value.starts_with(prefix)),
     }
 }
 
 /// Returns the index of the entry whose range contains `value`.
 #[inline(never)]
-fn in_ranges(ranges: &[(NumberRange, usize)], value: &[u8]) -> Option<usize> {
+fn find_range_entry(ranges: &[(NumberRange, usize)], value: &[u8]) -> Option<usize> {
     let number = parse_unsigned(value)?;
     let (range, entry) = ranges.get(ranges.partition_point(|(range, _)| range.max < number))?;
     range.contains(number).then_some(*entry)

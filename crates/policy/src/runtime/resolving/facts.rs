@@ -323,12 +323,12 @@ impl Handle {
         } else {
             UnknownPart::Path(router.path_dependent_sets(facts.method))
         };
-        let half = PartialRequest { handle: self, facts: &facts, unknown };
+        let partial = PartialRequest { handle: self, facts: &facts, unknown };
 
         let rule_for_empty_value = self.rules.rule_for(&facts).ok()?.map(usize::from);
         for (index, RuleScope { when, unless }) in self.rules.scopes.iter().enumerate() {
             let denies = self.rules[index].effect == RuleEffect::Deny;
-            match half.matches_unless(when.as_ref(), unless) {
+            match partial.matches_unless(when.as_ref(), unless) {
                 Truth::Yes => return Some(Vec::new()),
                 // The empty value must neither evade a deny rule nor earn a bypass.
                 Truth::Maybe if denies || rule_for_empty_value == Some(index) => return None,
@@ -341,15 +341,15 @@ impl Handle {
             let applies = match part.limits {
                 Some(named) => Truth::from(named.contains(&index)),
                 None if limit.chain.is_fallback => Truth::No,
-                None => half.applies(limit),
+                None => partial.applies(limit),
             };
             if applies == Truth::No {
                 continue;
             }
 
             let needs_other_half = applies == Truth::Maybe
-                || half.has_uncertain_routes(limit)
-                || is_in_key(&half, limit);
+                || partial.has_uncertain_routes(limit)
+                || key_depends_on_unknown(&partial, limit);
             if !needs_other_half {
                 found.push(index);
             } else if limit.mode_on_problem(ValueProblem::Missing, &facts, context) == Mode::Enforce
@@ -376,10 +376,11 @@ impl Limits {
         }
 
         for (index, limit) in (0..).zip(self) {
-            let mut choosing = limit.capacity.quotas.attributes().chain(limit.pricing.attributes());
+            let mut table_attributes =
+                limit.capacity.quotas.attributes().chain(limit.pricing.attributes());
             let needs_address = match &limit.scope.on {
                 Some(on) if !on.matches(facts) => on.matches_for_some_address(facts),
-                _ => choosing.any(|read| read == slot),
+                _ => table_attributes.any(|read| read == slot),
             };
 
             if needs_address
@@ -519,12 +520,12 @@ impl PartialRequest<'_> {
 
     /// Returns whether the unknown values could change what `limit` charges.
     fn affects(&self, limit: &Limit, applies: Truth) -> bool {
-        let depends_on_them = match applies {
+        let depends_on_unknown = match applies {
             Truth::Yes => self.is_read_by(limit) || self.needs_malformed_number(limit),
             Truth::No => false,
             Truth::Maybe => true,
         };
-        depends_on_them && !self.is_certainly_free(limit)
+        depends_on_unknown && !self.is_certainly_free(limit)
     }
 
     /// Returns whether the limit's cost is zero, whatever the unknown values are.
@@ -559,10 +560,10 @@ impl PartialRequest<'_> {
     /// Returns whether the limit's key, calendar, quota, cost or report conditions read an
     /// indeterminate value.
     fn is_read_by(&self, limit: &Limit) -> bool {
-        let of_key = limit.keys.parts.iter().filter_map(KeyPart::slot);
-        let of_calendar = limit.capacity.calendar.iter().flat_map(CalendarWindow::slots);
-        let of_tables = limit.capacity.quotas.attributes().chain(limit.pricing.attributes());
-        let mut slots = of_key.chain(of_calendar).chain(of_tables);
+        let key_slots = limit.keys.parts.iter().filter_map(KeyPart::slot);
+        let calendar_slots = limit.capacity.calendar.iter().flat_map(CalendarWindow::slots);
+        let table_slots = limit.capacity.quotas.attributes().chain(limit.pricing.attributes());
+        let mut slots = key_slots.chain(calendar_slots).chain(table_slots);
         let reads_tier = limit.capacity.quotas.reads_tier() || limit.pricing.reads_tier();
 
         slots.any(|slot| self.is_indeterminate(slot))
@@ -582,11 +583,11 @@ impl PartialRequest<'_> {
 }
 
 /// Returns whether the limit's key depends on the missing half of the route.
-fn is_in_key(half: &PartialRequest<'_>, limit: &Limit) -> bool {
+fn key_depends_on_unknown(partial: &PartialRequest<'_>, limit: &Limit) -> bool {
     limit.keys.parts.iter().any(|part| match part {
         KeyPart::Endpoint => true,
-        KeyPart::Method => matches!(half.unknown, UnknownPart::Method(_)),
-        KeyPart::Path => matches!(half.unknown, UnknownPart::Path(_)),
-        part => part.sets().into_iter().any(|set| half.is_set_uncertain(set)),
+        KeyPart::Method => matches!(partial.unknown, UnknownPart::Method(_)),
+        KeyPart::Path => matches!(partial.unknown, UnknownPart::Path(_)),
+        part => part.sets().into_iter().any(|set| partial.is_set_uncertain(set)),
     })
 }

@@ -91,9 +91,9 @@ impl PartialRequest<'_> {
                 self.facts.value(*slot).is_none() && !is_recorded
             }
             (Clause::Attribute(slot, _) | Clause::Claim(slot, _) | Clause::Absent(slot), _) => {
-                let doubts_numbers = matches!(self.unknown, UnknownPart::Values(_));
+                let checks_malformed_numbers = matches!(self.unknown, UnknownPart::Values(_));
                 self.is_indeterminate_in_conditions(*slot)
-                    || (doubts_numbers && clause.has_malformed_number(self.facts))
+                    || (checks_malformed_numbers && clause.has_malformed_number(self.facts))
             }
             (Clause::Tier(_) | Clause::TierAbsent, _) => self.is_tier_indeterminate(),
             (Clause::Method(_) | Clause::Path(_) | Clause::Address(..), _) => false,

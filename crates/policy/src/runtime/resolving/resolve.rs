@@ -359,7 +359,7 @@ impl Handle {
 
             let window = match prepared.missing {
                 MissingFields::KeyAndWindow(_) => {
-                    Some(self.limits.fixed_window(index, calendar, scratch)?)
+                    Some(self.limits.static_calendar_window(index, calendar, scratch)?)
                 }
                 _ => None,
             };
@@ -572,7 +572,7 @@ impl Handle {
             parts.map(|part| WeightedPart { meter: part.meter as u8, weight: part.weight(&facts) });
         let mut price = Price { weights: Weights::new(parts.collect()), ..Price::default() };
 
-        if depends_on_route(limit, charge) {
+        if needs_cost_lookup(limit, charge) {
             let mut scratch = Scratch::default();
             let facts = self.facts(request, context, &mut scratch.route).unwrap_or(facts);
             price.unit_cost =
@@ -646,7 +646,7 @@ impl Limits {
     /// Returns the current window of a calendar limit whose boundaries do not depend on the
     /// request.
     #[inline(never)]
-    fn fixed_window(
+    fn static_calendar_window(
         &self,
         index: usize,
         now: UtcTime,
@@ -660,7 +660,7 @@ impl Limits {
 /// Returns whether the unit cost must be looked up in the cost table, because `charge` does not
 /// reflect it. For example, a check is free on a chain that counts reports, but a reservation holds
 /// its estimate there.
-fn depends_on_route(limit: &Limit, charge: &Charge) -> bool {
+fn needs_cost_lookup(limit: &Limit, charge: &Charge) -> bool {
     if limit.charging.counts_reports() {
         return limit.chain.is_split;
     }
@@ -705,7 +705,7 @@ impl Limits {
         terms.clear();
         for (position, (charge, limit)) in charges.iter_mut().zip(limits).enumerate() {
             let limit = &self[usize::from(*limit)];
-            let needs_price = limit.pricing.has_weights() || depends_on_route(limit, charge);
+            let needs_price = limit.pricing.has_weights() || needs_cost_lookup(limit, charge);
             let Price { weights, unit_cost, is_blocked } =
                 if needs_price { price_at(position, charge) } else { Price::default() };
 
@@ -719,9 +719,11 @@ impl Limits {
             charge.cost = limit_terms.unit_cost.saturating_mul(min_amount).min(UNITS_MAX);
 
             // Even an estimate of 0 needs a limit that could pay for the settlement.
-            let is_empty_link =
+            let is_blocked_in_chain =
                 limit.chain.is_in_chain() && matches!(charge.quota, Quota::Blocked(_));
-            if limit_terms.unit_cost > 0 && (charge.is_payment() || is_empty_link || is_blocked) {
+            if limit_terms.unit_cost > 0
+                && (charge.is_payment() || is_blocked_in_chain || is_blocked)
+            {
                 charge.cost = charge.cost.max(1);
             }
             terms.push(limit_terms);

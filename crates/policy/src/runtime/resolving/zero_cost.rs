@@ -33,8 +33,9 @@ impl Limit {
                     .filter_map(KeyPart::slot)
                     .chain(self.capacity.quotas.attributes());
                 let mut values = slots.filter_map(|slot| facts.value(slot));
-                let is_clear = values.all(|value| Indeterminate::from_marker(value).is_none());
-                Ok(is_clear.then_some(Charge {
+                let is_determinate =
+                    values.all(|value| Indeterminate::from_marker(value).is_none());
+                Ok(is_determinate.then_some(Charge {
                     effect: Effect::Shadow,
                     on: ChargeOn::Allow,
                     ..charge

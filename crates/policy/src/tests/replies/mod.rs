@@ -90,7 +90,7 @@ impl<'p> Caller<'p> {
     /// Gives each balance six units. A grant that comes again changes nothing.
     fn grant_once(&self, charges: &[Charge], now: Now) {
         for charge in charges.iter().filter(|charge| charge.is_prepaid()) {
-            let credit_change = CreditChange::Grant(NewGrant {
+            let change = CreditChange::Grant(NewGrant {
                 series: self.handle.limit(charge.limit).unwrap().series(),
                 key: charge.key,
                 name: Box::default(),
@@ -101,7 +101,7 @@ impl<'p> Caller<'p> {
                 expires_at: None,
                 reason: Box::default(),
             });
-            self.state.credits().apply(&credit_change, to_epoch_secs(now.utc)).unwrap();
+            self.state.credits().apply(&change, to_epoch_secs(now.utc)).unwrap();
         }
     }
 

@@ -9,7 +9,7 @@ mod combine;
 use crate::reply::Reply;
 use crate::staged_writes::StagedWrites;
 
-use super::KeyAccess::{Count, Read, Write};
+use super::KeyAccess::{CountRequest, Read, Write};
 use super::arguments::{Keyword, SYNTAX, double, pop_count};
 use super::long_double::LongDouble;
 use super::values::{RedisResult, number, spend};
@@ -24,8 +24,10 @@ use ranges::RangeBy::{Lex, Rank, Score};
 use ranges::{count, list, remove};
 
 pub(super) const COMMANDS: &[Command] = &[
-    row("zadd", at_least(4), ONE_KEY, Count, |staged, words| zadd(staged, words, Flags::default())),
-    row("zincrby", 4, ONE_KEY, Count, |staged, words| {
+    row("zadd", at_least(4), ONE_KEY, CountRequest, |staged, words| {
+        zadd(staged, words, Flags::default())
+    }),
+    row("zincrby", 4, ONE_KEY, CountRequest, |staged, words| {
         zadd(staged, words, Flags { increments: true, ..Flags::default() })
     }),
     row("zrem", at_least(3), ONE_KEY, Write, zrem),

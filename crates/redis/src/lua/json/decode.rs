@@ -178,12 +178,15 @@ impl Reader<'_> {
                     return Token::String;
                 }
                 [b'\\', b'u', ..] => {
-                    let Some(letter) = unicode(rest) else { break "invalid unicode escape code" };
-                    self.string.extend(letter.encode_utf8(&mut [0; 4]).as_bytes());
-                    UNICODE_ESCAPE_BYTES * letter.len_utf16()
+                    let Some(character) = unicode(rest) else {
+                        break "invalid unicode escape code";
+                    };
+                    self.string.extend(character.encode_utf8(&mut [0; 4]).as_bytes());
+                    UNICODE_ESCAPE_BYTES * character.len_utf16()
                 }
                 [b'\\', rest @ ..] => {
-                    let escape = ESCAPES.iter().find(|(letter, _)| rest.first() == Some(letter));
+                    let escape =
+                        ESCAPES.iter().find(|(character, _)| rest.first() == Some(character));
                     let Some(&(_, byte)) = escape else { break "invalid escape code" };
                     self.string.push(byte);
                     2

@@ -230,7 +230,7 @@ pub(super) unsafe extern "C" fn allocate(
     // SAFETY: `Machine` keeps its `Shared` alive until the state is closed.
     let shared = unsafe { &*shared.cast::<Shared>() };
     let may_refuse = new > old && shared.may_raise.get();
-    if new > old && !shared.meter.has_capacity(new - old) && may_refuse {
+    if new > old && !shared.meter.check_capacity(new - old) && may_refuse {
         return ptr::null_mut();
     }
 
@@ -253,7 +253,7 @@ pub(super) unsafe extern "C" fn allocate(
                 alloc::handle_alloc_error(layout(new));
             }
             // Marks the memory limit as exceeded.
-            shared.meter.has_capacity(usize::MAX);
+            shared.meter.check_capacity(usize::MAX);
             return ptr::null_mut();
         }
         moved

@@ -132,12 +132,12 @@ impl AbsenceDetector<'_> {
 
     fn lost_node_gaps(self, span: Span) -> Vec<TotalsEvent<'static>> {
         let gap = Gap { cause: GapCause::NodeLost, span };
-        let has_old_rules = self.core.state.totals().has_legacy_rules();
+        let has_legacy_rules = self.core.state.totals().has_legacy_rules();
         let mut events = Vec::new();
         for (_, limit) in self.core.loaded().policy.api_limits() {
             match limit.retention.keep {
                 None => {}
-                Some(_) if has_old_rules => events.push(TotalsEvent::Mark(limit.id, span)),
+                Some(_) if has_legacy_rules => events.push(TotalsEvent::Mark(limit.id, span)),
                 Some(_) => events.push(TotalsEvent::Gap(GapScope::all(limit.id), gap)),
             }
         }
@@ -157,20 +157,20 @@ impl AbsenceDetector<'_> {
             last_applied_second.saturating_sub(SILENT_SECS_MAX + undecided_secs(log));
         let unnoticed_since =
             to_epoch_secs(self.core.now().calendar()).saturating_sub(DETECTION_DELAY_SECS);
-        let mut missing_member = lock(self.missing);
-        let earlier = core::mem::take(&mut *missing_member);
+        let mut missing_members = lock(self.missing);
+        let earlier = core::mem::take(&mut *missing_members);
 
-        let mut away = BTreeMap::new();
+        let mut absent = BTreeMap::new();
         for (&node, &is_present) in presence {
             let sync_state = sync_states.get(&node);
-            let is_missed = match sync_state {
+            let is_missing = match sync_state {
                 Some(known) if known.serving_state.has_stopped_serving() => {
                     has_restarted(log, node, *known)
                 }
                 Some(known) => !is_present || known.since < silent_before,
                 None => !is_present,
             };
-            if !is_missed {
+            if !is_missing {
                 continue;
             }
 
@@ -178,9 +178,9 @@ impl AbsenceDetector<'_> {
             let before = earlier.get(&node).unwrap_or(&first);
             let since = sync_state.map_or(before.since, |known| known.since);
             let missed_checks = before.missed_checks.saturating_add(1);
-            missing_member.insert(node, MissingMember { since, missed_checks });
+            missing_members.insert(node, MissingMember { since, missed_checks });
             if missed_checks >= if is_present { SILENT_CHECKS } else { DISCONNECTED_CHECKS } {
-                away.insert(node, since);
+                absent.insert(node, since);
             }
         }
 
@@ -188,9 +188,9 @@ impl AbsenceDetector<'_> {
         // missing.
         for (node, before) in earlier {
             if sync_states.is_empty() && !presence.contains_key(&node) {
-                away.insert(node, before.since);
+                absent.insert(node, before.since);
             }
         }
-        away
+        absent
     }
 }

@@ -107,10 +107,10 @@ impl MemberSync<'_> {
 
     /// Returns the sync state to publish if this node continues to serve.
     fn renewed_state(self, log: &dyn Consensus, known: MemberSyncState) -> MemberSyncState {
-        let clear_until =
+        let flushed_until =
             to_epoch_secs(self.core.now().calendar()).saturating_sub(undecided_secs(log));
         let since = if self.deferred_writes.totals_at_risk().is_empty() {
-            clear_until
+            flushed_until
         } else {
             known.since
         };

@@ -71,7 +71,7 @@ pub(in crate::check) fn record_unbilled_gaps(
 ) {
     item.with_unbilled_parts(&mut |part| {
         let Some(handle) = item.handle(loaded) else { return };
-        if !item.is_charged() {
+        if !item.is_charging() {
             return;
         }
 

@@ -86,7 +86,7 @@ pub(in crate::check) fn lacks_name(
     loaded: &LoadedPolicy,
     totals: &Totals,
 ) -> bool {
-    if !totals.is_in_use() || !item.is_charged() {
+    if !totals.is_in_use() || !item.is_charging() {
         return false;
     }
     let Some(handle) = item.handle(loaded).filter(|handle| handle.limits().has_totals()) else {

@@ -102,7 +102,7 @@ pub(in crate::check) fn complete_totals(
 ) {
     let totals = service.state.totals();
     let Some(handle) = item.handle(loaded) else { return };
-    if !handle.limits().has_totals() || !item.is_charged() {
+    if !handle.limits().has_totals() || !item.is_charging() {
         return;
     }
 

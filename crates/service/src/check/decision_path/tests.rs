@@ -68,9 +68,9 @@ impl Node {
         let state = State::new(1000, &SEED);
         let apply = |command, charges: &[Charge]| {
             let (table, operands) = (state.table(), Operands { charges, ..Operands::default() });
-            let (decision_clock, details) =
+            let (clock, details) =
                 (&mut DecisionClock::at(moment()), &mut CommandDetails::default());
-            state.apply(command, operands, &table.pin(), decision_clock, details);
+            state.apply(command, operands, &table.pin(), clock, details);
         };
         for limit in [SHARED, EXACT] {
             let all = Charge { cost: 100, ..charge(limit, "spent") };
@@ -99,18 +99,17 @@ impl Node {
     fn paths<R>(&self, add: impl FnOnce(&mut Requests) -> R) -> Vec<&'static str> {
         let (mut requests, table) = (Requests::default(), self.state.table());
         add(&mut requests);
-        let (pinned, decision_clock) = (table.pin(), &mut DecisionClock::at(moment()));
+        let (pinned, clock) = (table.pin(), &mut DecisionClock::at(moment()));
         let mut path_selector =
             PathSelector::new(self, &self.state, &pinned, POLICY, self.log_health);
-        let path =
-            |index| match path_selector.select(&requests, index, decision_clock, &mut Vec::new()) {
-                Ok(DecisionPath::LocalTable) => "own table",
-                Ok(DecisionPath::Share(_)) => "memory",
-                Ok(DecisionPath::DenialShortcut(_)) => "denial",
-                Ok(DecisionPath::Unavailable(_)) => "without log",
-                Ok(DecisionPath::Log(_)) => "log",
-                Err(error) => error.code(),
-            };
+        let path = |index| match path_selector.select(&requests, index, clock, &mut Vec::new()) {
+            Ok(DecisionPath::LocalTable) => "own table",
+            Ok(DecisionPath::Share(_)) => "memory",
+            Ok(DecisionPath::DenialShortcut(_)) => "denial",
+            Ok(DecisionPath::Unavailable(_)) => "without log",
+            Ok(DecisionPath::Log(_)) => "log",
+            Err(error) => error.code(),
+        };
         (0..requests.len()).map(path).collect()
     }
 

@@ -136,10 +136,10 @@ impl Inputs {
     fn store_declared(&mut self, handle: &Handle, request: &Request<'_>) {
         for slot in 0..handle.slots().len() {
             let start = self.text.len() as u32;
-            let is_there =
+            let is_present =
                 handle.slots().write_value(slot, request, &mut self.decoded, &mut self.text);
             let bytes = self.text.len() as u32 - start;
-            self.values.push(is_there.then_some(ValueRange { start, bytes }));
+            self.values.push(is_present.then_some(ValueRange { start, bytes }));
         }
     }
 

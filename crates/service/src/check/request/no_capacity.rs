@@ -197,7 +197,7 @@ impl<'a> RefusedItem<'a> {
         let count_mode = if is_report { CountMode::Report } else { CountMode::Check };
         let charges: Vec<Charge> =
             indexes.iter().map(|charge_index| self.requests.charges[*charge_index]).collect();
-        let Some(private) =
+        let Some(local) =
             service.local_fallback().admit_without_capacity(&charges, count_mode, view, now)
         else {
             return Verdict::Deny;
@@ -206,13 +206,13 @@ impl<'a> RefusedItem<'a> {
         let readings = indexes
             .iter()
             .map(|charge_index| charge_index - item.charges.start)
-            .zip(private.readings)
+            .zip(local.readings)
             .collect();
         self.requests.fallback_charges.push(FallbackCharges {
             item: self.index,
             readings,
-            delay: private.decision.delay,
-            admission: private.admission,
+            delay: local.decision.delay,
+            admission: local.admission,
         });
         Verdict::Allow
     }

@@ -295,7 +295,7 @@ impl Requests {
 
     /// Marks the limits on which the request costs nothing as allowing it.
     #[inline]
-    pub(crate) fn add_free_readings(
+    pub(crate) fn mark_zero_cost_allowed(
         &mut self,
         loaded: &LoadedPolicy,
         index: usize,
@@ -369,7 +369,7 @@ impl Requests {
         index: usize,
     ) -> impl Iterator<Item = LocalAdmission> {
         self.fallback_charges
-            .extract_if(.., move |private| private.item == index)
-            .map(|private| private.admission)
+            .extract_if(.., move |fallback_charges| fallback_charges.item == index)
+            .map(|fallback_charges| fallback_charges.admission)
     }
 }

@@ -16,7 +16,7 @@ use super::{Item, ItemStage, Operation, Requests, ServiceView};
 /// Returns whether the item keeps its result across a policy change, so that it is not charged
 /// twice. If nothing has been charged, no item does.
 fn is_final(requests: &Requests, index: usize) -> bool {
-    requests.has_charged()
+    requests.may_have_charged()
         && matches!(
             requests.items[index].stage,
             ItemStage::Applied(_) | ItemStage::Counted(_) | ItemStage::Rejected(_)
@@ -66,7 +66,7 @@ pub(crate) fn resolve_again(
 ) {
     requests.calendar_time = None;
     requests.cancel_probe();
-    if !requests.has_charged() {
+    if !requests.may_have_charged() {
         requests.outcomes.clear();
         requests.fallback_charges.clear();
         requests.changes.before.clear();

@@ -49,7 +49,7 @@ impl<'a> ItemView<'a> {
     }
 
     /// Returns `false` for a peek at a policy's limits.
-    pub(crate) fn is_charged(self) -> bool {
+    pub(crate) fn is_charging(self) -> bool {
         !matches!(self.stored().operation, Operation::Check { intent: Intent::Peek, .. })
     }
 
@@ -122,9 +122,9 @@ impl<'a> ItemView<'a> {
     /// Returns the limits of the item's charges. A chain is represented by its first limit.
     pub fn charged_limits(self, handle: &Handle) -> impl Iterator<Item = &Limit> {
         let charges = self.operands().charges.iter();
-        let first_links = charges
+        let chain_heads = charges
             .filter(|charge| charge.on.chain_position().is_none_or(|position| position.rank == 0));
-        first_links.filter_map(|charge| handle.limit(charge.limit))
+        chain_heads.filter_map(|charge| handle.limit(charge.limit))
     }
 
     pub(crate) fn command(self) -> Command {
@@ -228,10 +228,10 @@ impl<'a> ItemView<'a> {
 
     /// Calls `f` with the part that matched `rule`.
     pub(crate) fn with_rule_request(self, rule: u16, f: impl FnOnce(&Request<'_>)) {
-        let is_ruled = |part: &StoredPart, _: &Range<usize>| {
+        let matches_rule = |part: &StoredPart, _: &Range<usize>| {
             part.resolved.and_then(Result::ok).is_some_and(|resolved| resolved.rule == Some(rule))
         };
-        self.with_part(is_ruled, f);
+        self.with_part(matches_rule, f);
     }
 
     /// Calls `f` with the first part that failed to resolve or has an unusable attribute.
@@ -306,7 +306,7 @@ impl<'a> ItemView<'a> {
     pub(crate) fn affects_totals(self, totals: &Totals) -> bool {
         let mut passes_unbilled = !self.skipped_limits().is_empty();
         self.with_unbilled_parts(&mut |_| passes_unbilled = true);
-        self.is_charged()
+        self.is_charging()
             && (totals.retains_any(self.operands().charges)
                 || passes_unbilled && totals.is_in_use())
     }

@@ -119,7 +119,7 @@ impl ApiAlarms {
             let unreported = self.unreported(service, api, now);
             let dropped = dropped_costs(api, &dropping);
             let findings = service.sampler().findings(&loaded.policy, api);
-            let sentences_of = |kind: FindingKind| {
+            let messages_of = |kind: FindingKind| {
                 let matching = findings.iter().filter(|finding| finding.kind == kind);
                 matching.map(|finding| finding.message.clone()).collect()
             };
@@ -128,20 +128,20 @@ impl ApiAlarms {
                 (ApiAlarm::SwitchedOff, Vec::from_iter(off)),
                 (ApiAlarm::NoReports, unreported),
                 (ApiAlarm::DroppedCosts, dropped),
-                (ApiAlarm::NoAttribute, sentences_of(FindingKind::NoAttribute)),
-                (ApiAlarm::ProxyAsClient, sentences_of(FindingKind::ProxyAsClient)),
+                (ApiAlarm::NoAttribute, messages_of(FindingKind::NoAttribute)),
+                (ApiAlarm::ProxyAsClient, messages_of(FindingKind::ProxyAsClient)),
             ];
 
-            for (alarm, sentences) in found {
+            for (alarm, messages) in found {
                 let key = (alarm, api.api_number());
-                for sentence in sentences {
-                    let logged_at = before.get(&key).and_then(|logged| logged.get(&sentence));
+                for message in messages {
+                    let logged_at = before.get(&key).and_then(|logged| logged.get(&message));
                     let logged_at =
                         logged_at.filter(|at| now < *at + LOG_INTERVAL_SECONDS).copied();
                     if logged_at.is_none() {
-                        due.push(sentence.clone());
+                        due.push(message.clone());
                     }
-                    self.raised.entry(key).or_default().insert(sentence, logged_at.unwrap_or(now));
+                    self.raised.entry(key).or_default().insert(message, logged_at.unwrap_or(now));
                 }
             }
         }
@@ -191,7 +191,7 @@ impl ApiAlarms {
 
     fn unreported(&mut self, service: &Service, api: &Handle, now: u64) -> Vec<String> {
         let cells = service.cells();
-        let mut sentences = Vec::new();
+        let mut messages = Vec::new();
         for limit in api.limits() {
             if !limit.charging.counts_reports() && !limit.charging.is_cleared_by_reports() {
                 continue;
@@ -203,7 +203,7 @@ impl ApiAlarms {
             let is_charged_elsewhere = reports == 0 && service.state.table().keys_of(limit.id) > 0;
             let streak = self.unreported.entry(limit.id).or_default();
 
-            let (needs, harm) = if limit.charging.counts_reports() {
+            let (needs, consequence) = if limit.charging.counts_reports() {
                 ("counts only", "denies nothing")
             } else {
                 ("is cleared by", "counts good attempts too")
@@ -211,9 +211,9 @@ impl ApiAlarms {
 
             let is_reported_elsewhere = is_charged_elsewhere && limit.charging.counts_reports();
             if streak.observe(checks, reports, now) && !is_reported_elsewhere {
-                sentences.push(format!(
+                messages.push(format!(
                     "the limit `{}.{}` {needs} reports, but at this node its API has had checks \
-                     and no report: unless other nodes get them, it {harm}; have the gateway \
+                     and no report: unless other nodes get them, it {consequence}; have the gateway \
                      report each answered request with its status (docs/guides/reports.md)",
                     api.api(),
                     limit.name
@@ -222,8 +222,8 @@ impl ApiAlarms {
         }
 
         // All windows of a limit produce the same message.
-        sentences.dedup();
-        sentences
+        messages.dedup();
+        messages
     }
 }
 
@@ -241,8 +241,8 @@ impl Streak {
         }
 
         let margin = (MARGIN_MAX / matches.max(1)).max(1);
-        let usual = (self.checks_at_last_match / matches.max(1)).saturating_mul(margin);
-        let checks_min = CHECKS_MIN.max(usual.saturating_mul(TYPICAL_STREAK_FACTOR));
+        let typical_streak = (self.checks_at_last_match / matches.max(1)).saturating_mul(margin);
+        let checks_min = CHECKS_MIN.max(typical_streak.saturating_mul(TYPICAL_STREAK_FACTOR));
         let seconds_min = if matches == 0 { SECONDS_MIN } else { SECONDS_MIN_AFTER_MATCH };
         checks.saturating_sub(self.checks_at_last_match) >= checks_min
             && self.first_at.is_some_and(|at| now >= at + seconds_min)
@@ -252,14 +252,14 @@ impl Streak {
 
 /// Returns a message for each limit of `api` that is in `dropping`.
 fn dropped_costs(api: &Handle, dropping: &[LimitId]) -> Vec<String> {
-    let mut sentences = Vec::new();
+    let mut messages = Vec::new();
     for limit in api.limits() {
         // A new policy may already have fixed the limit.
         if !dropping.contains(&limit.id) || limit.charging.is_retroactive() {
             continue;
         }
         let target = if limit.chain.is_in_chain() { "its chain `split = true` and" } else { "it" };
-        sentences.push(format!(
+        messages.push(format!(
             "the limit `{}.{}` drops costs that do not fit, and then lets the same subject pass at \
              cost 0 or 1: if the gateway sends tokens after the response, the limit does not hold; \
              give {target} `charge = \"debt\"` (docs/guides/envoy-migration.md)",
@@ -268,8 +268,8 @@ fn dropped_costs(api: &Handle, dropping: &[LimitId]) -> Vec<String> {
         ));
     }
     // All windows of a limit produce the same message.
-    sentences.dedup();
-    sentences
+    messages.dedup();
+    messages
 }
 
 /// Returns a message if the policy lets `api` deny requests, but overrides for all keys prevent it.

@@ -9,7 +9,7 @@ use tollkeeper_platform::metrics::cells::{DURATION_BOUNDS, OutcomeLabel, Protoco
 
 use crate::{OutcomeCounts, RedisLimiter, Service};
 
-use super::traffic::{LOAD_SECONDS, check_counts};
+use super::traffic::{RATE_WINDOW_SECONDS, check_counts};
 
 /// How a check was decided. Nodes exchange the variant's index, so do not reorder the variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -191,13 +191,13 @@ fn rule_counts(service: &Service) -> BTreeMap<u16, u64> {
         .collect()
 }
 
-/// The samples that span the last `LOAD_SECONDS`, oldest first.
+/// The samples that span the last `RATE_WINDOW_SECONDS`, oldest first.
 #[derive(Default)]
 pub(super) struct DecisionSamples(VecDeque<DecisionSample>);
 
 impl DecisionSamples {
     pub(super) fn push(&mut self, sample: DecisionSample) {
-        if self.0.len() > LOAD_SECONDS {
+        if self.0.len() > RATE_WINDOW_SECONDS {
             self.0.pop_front();
         }
         self.0.push_back(sample);

@@ -60,10 +60,10 @@ impl ForwardAuth {
 
     /// Records that `client`, the address treated as the client's, claims to forward for `origin`.
     pub fn record_relay(&self, client: IpAddr, origin: IpAddr) {
-        let (place, known) = self.relay_slot(client);
+        let (slot, known) = self.relay_slot(client);
         let more = known | (1 << (hash(origin) % u64::from(u32::BITS)));
         if more != known {
-            place.store(more, Ordering::Relaxed);
+            slot.store(more, Ordering::Relaxed);
         }
     }
 
@@ -91,9 +91,9 @@ impl ForwardAuth {
     /// occupies the slot.
     fn relay_slot(&self, address: IpAddr) -> (&AtomicU64, u64) {
         let hash = hash(address);
-        let place = &self.relays[hash as usize % RELAYS_MAX];
-        let known = place.load(Ordering::Relaxed);
-        (place, if known >> u32::BITS == hash { known } else { hash << u32::BITS })
+        let slot = &self.relays[hash as usize % RELAYS_MAX];
+        let known = slot.load(Ordering::Relaxed);
+        (slot, if known >> u32::BITS == hash { known } else { hash << u32::BITS })
     }
 
     /// Returns the header that `--http-headers` maps to the attribute or cost `name`.
@@ -119,10 +119,10 @@ impl ForwardAuth {
             }
             (None, None, Some(prefix)) => &format!("{prefix}{dashed}"),
             (None, None, None) => {
-                let mut of_quotas =
+                let mut quota_attributes =
                     api.limits().iter().flat_map(|limit| api.slots().quota_attributes(limit));
                 let is_verified = matches!(name, "tier" | "account")
-                    || of_quotas.any(|attribute| attribute == name);
+                    || quota_attributes.any(|attribute| attribute == name);
                 let more = if is_verified { ", verified_by_gateway = true" } else { "" };
                 return format!(
                     "name its header in the policy, as in `attribute.{name} = {{ header = \
@@ -148,11 +148,11 @@ impl ForwardAuth {
         for (slot, AttributeSlot { name, slot_use, requirement, .. }) in
             api.slots().iter().enumerate()
         {
-            let is_spare = finds_account
+            let is_redundant = finds_account
                 && *requirement == Requirement::Optional
                 && api.identities().any(|identity| identity == &**name);
             let is_read = matches!(slot_use, SlotUse::Key | SlotUse::Select);
-            if is_read && !is_spare && !api.is_recordable(name) && !self.can_supply(api, name) {
+            if is_read && !is_redundant && !api.is_recordable(name) && !self.can_supply(api, name) {
                 warnings.push(format!(
                     "forward-auth cannot get the attribute `{name}` of `{}`: {}",
                     api.api(),

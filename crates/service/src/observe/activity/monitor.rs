@@ -16,7 +16,7 @@ use super::{
 };
 
 // These maximums keep a response below 16 KiB, which is all that nodes of older releases accept.
-const LOADS_MAX: usize = 700;
+const REPORTED_LIMITS_MAX: usize = 700;
 const MESSAGES_MAX: usize = 8;
 const MESSAGE_BYTES_MAX: usize = 400;
 const COVERAGE_BYTES_MAX: usize = 15 * 1024;
@@ -90,7 +90,7 @@ impl Monitor<'_> {
 
     fn report(self) -> NodeReport {
         let mut limit_traffics: BTreeMap<u16, LimitTraffic> = BTreeMap::new();
-        for (limit, rates) in lock(&self.activity.traffic).loads() {
+        for (limit, rates) in lock(&self.activity.traffic).rates_by_limit() {
             limit_traffics.entry(limit.0).or_default().rates = rates;
         }
         for (limit, percent) in self.activity.offenders.peaks() {
@@ -105,14 +105,14 @@ impl Monitor<'_> {
             let more = problems.drain(MESSAGES_MAX - 1..).len();
             problems.push((format!("{more} more problems do not fit here: read the log"), 0));
         }
-        for (sentence, _) in &mut problems {
-            sentence.truncate(sentence.floor_char_boundary(MESSAGE_BYTES_MAX));
+        for (message, _) in &mut problems {
+            message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
         }
 
         let history = lock(&self.activity.traffic).history.iter().copied().collect();
         let disk = self.service.peers().disk();
         if disk.is_some() {
-            limit_traffics.truncate(LOADS_MAX);
+            limit_traffics.truncate(REPORTED_LIMITS_MAX);
         }
         NodeReport { history, loads: limit_traffics, trouble: problems, disk }
     }
@@ -144,7 +144,7 @@ impl Monitor<'_> {
     /// Returns this node's problems, except for a rejected policy and missing attributes, which
     /// have their own fields in the status.
     pub fn alarms(self) -> Vec<String> {
-        let unserved = problems::unserved(self.service).map(|(sentence, _)| sentence);
+        let unserved = problems::unserved(self.service).map(|(message, _)| message);
         problems::conditions(self.service).into_iter().chain(unserved).collect()
     }
 

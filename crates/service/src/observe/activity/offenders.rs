@@ -108,7 +108,7 @@ impl OffenderRecorder {
 pub(crate) struct Offenders {
     mailboxes: Mailboxes<Tally>,
     /// The slices of each lookback, oldest first.
-    spans: [Mutex<VecDeque<Slice>>; 3],
+    slices_by_lookback: [Mutex<VecDeque<Slice>>; 3],
 }
 
 struct Slice {
@@ -129,8 +129,8 @@ impl Offenders {
         let is_unused = |tally: &Tally| tally.iter().all(Summary::is_empty);
         self.mailboxes.collect(is_unused, new_tally, |tally| add(&mut new, tally));
 
-        for (span, slices) in Lookback::ALL.into_iter().zip(&self.spans) {
-            let number = second / span.slice_seconds();
+        for (lookback, slices) in Lookback::ALL.into_iter().zip(&self.slices_by_lookback) {
+            let number = second / lookback.slice_seconds();
             let mut slices = lock(slices);
             slices.retain(|slice| slice.number + SLICES >= number);
             match slices.back_mut() {
@@ -141,16 +141,16 @@ impl Offenders {
     }
 
     pub(super) fn forget(&self, is_removed: &dyn Fn(LimitId) -> bool) {
-        for mut slices in self.spans.iter().map(lock) {
+        for mut slices in self.slices_by_lookback.iter().map(lock) {
             for summary in slices.iter_mut().flat_map(|slice| &mut slice.summaries) {
                 summary.forget(is_removed);
             }
         }
     }
 
-    pub(super) fn summary(&self, span: Lookback, ranking: Ranking) -> Summary {
+    pub(super) fn summary(&self, lookback: Lookback, ranking: Ranking) -> Summary {
         let mut all = Summary::new(ranking);
-        for slice in lock(&self.spans[span as usize]).iter() {
+        for slice in lock(&self.slices_by_lookback[lookback as usize]).iter() {
             all.merge(&slice.summaries[ranking as usize]);
         }
         all
@@ -159,7 +159,7 @@ impl Offenders {
     /// Returns the newest entry of each limit that lists the subject with this hash.
     pub(super) fn find(&self, hash: u64) -> TopList {
         let mut offenders: Vec<Offender> = Vec::new();
-        for slices in self.spans.iter().map(lock) {
+        for slices in self.slices_by_lookback.iter().map(lock) {
             let summaries = slices.iter().rev().flat_map(|slice| &slice.summaries);
             let listed = summaries.flat_map(Summary::offenders);
             for found in listed.filter(|offender| offender.subject.hash() == hash) {
@@ -192,11 +192,12 @@ impl Offenders {
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
         let bytes = |all: &[Summary; 2]| all.iter().map(Summary::bytes).sum::<usize>();
-        let of_span = |slices: &VecDeque<Slice>| -> usize {
+        let lookback_bytes = |slices: &VecDeque<Slice>| -> usize {
             slices.iter().map(|slice| bytes(&slice.summaries)).sum()
         };
         let tallies = 2 * self.mailboxes.count() * bytes(&new_tally());
-        self.spans.iter().map(|slices| of_span(&lock(slices))).sum::<usize>() + tallies
+        self.slices_by_lookback.iter().map(|slices| lookback_bytes(&lock(slices))).sum::<usize>()
+            + tallies
     }
 }
 

@@ -215,15 +215,16 @@ impl Sampler<'_> {
         drop(apis);
 
         let counts = exact_counts(self.cells, api);
-        let has_grown = |place: usize| counts[place] > before.get(place).copied().unwrap_or(0);
+        let has_grown =
+            |position: usize| counts[position] > before.get(position).copied().unwrap_or(0);
         for rule in (0..api.rules().len()).filter(|rule| has_grown(*rule)) {
             policy_coverage.record_rule_applied(rule);
         }
-        for (place, limit) in (api.rules().len()..).zip(api.limits()) {
+        for (position, limit) in (api.rules().len()..).zip(api.limits()) {
             // Adjustments, settlements and reports at other nodes show only in the table.
             let is_charged_elsewhere = policy_coverage.awaits_units(api, limit)
                 && self.core.state.table().keys_of(limit.id) > 0;
-            if has_grown(place) || is_charged_elsewhere {
+            if has_grown(position) || is_charged_elsewhere {
                 policy_coverage.record_limit_applied(api, limit);
             }
         }
@@ -335,7 +336,7 @@ impl Sampler<'_> {
 
         let mut due = self.forward_auth_warnings();
         let before = core::mem::replace(&mut logged.messages, due.clone());
-        due.retain(|sentence| !before.contains(sentence));
+        due.retain(|message| !before.contains(message));
         due
     }
 }

@@ -21,7 +21,7 @@ pub(super) fn current_problems(service: &Service) -> Vec<(String, u64)> {
     let refused = service.reloads().last_failure();
     let refused =
         refused.map(|(reason, _)| format!("a new policy was refused, the old one stays: {reason}"));
-    let alarms = conditions(service).into_iter().chain(refused).map(|sentence| (sentence, 0));
+    let alarms = conditions(service).into_iter().chain(refused).map(|message| (message, 0));
     alarms.chain(missing_attributes(service)).chain(unserved(service)).collect()
 }
 
@@ -167,12 +167,12 @@ fn missing_attributes(service: &Service) -> Vec<(String, u64)> {
         };
 
         if is_missing {
-            let sentence = format!(
+            let message = format!(
                 "{symptom} because they lack the attribute `{name}`: have the gateway send it"
             );
             let missing_or_invalid = service.cells().sum(|worker| worker.rule(*metric_id));
             alarms.push((
-                sentence,
+                message,
                 missing_or_invalid.saturating_sub(denials.invalid_count(*metric_id)),
             ));
         }
@@ -186,10 +186,10 @@ fn missing_attributes(service: &Service) -> Vec<(String, u64)> {
             } else {
                 format!("the policy has the tiers {}", tiers.join(", "))
             };
-            let sentence = format!(
+            let message = format!(
                 "{symptom} because their attribute `{name}` has an invalid value: {advice}"
             );
-            alarms.push((sentence, denials.invalid_count(*metric_id)));
+            alarms.push((message, denials.invalid_count(*metric_id)));
         }
     }
     alarms

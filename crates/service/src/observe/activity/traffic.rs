@@ -14,7 +14,7 @@ use crate::{OutcomeCounts, RedisLimiter, RedisState};
 pub const HISTORY_SECONDS: usize = 180;
 
 /// The period over which current rates are averaged.
-pub(super) const LOAD_SECONDS: usize = 10;
+pub(super) const RATE_WINDOW_SECONDS: usize = 10;
 
 /// Checks per second, by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub struct Rates {
 impl Rates {
     /// Returns the average over the last ten seconds of `history`.
     pub fn recent(history: &[Self]) -> Self {
-        let recent = &history[history.len().saturating_sub(LOAD_SECONDS)..];
+        let recent = &history[history.len().saturating_sub(RATE_WINDOW_SECONDS)..];
         recent
             .iter()
             .fold(Self::default(), |sum, rates| sum + *rates)
@@ -143,7 +143,7 @@ impl Traffic {
         }
         self.samples.push_back(TrafficSample { uptime, all, from_shares, limits });
         self.history.drain(..self.history.len().saturating_sub(HISTORY_SECONDS));
-        self.samples.drain(..self.samples.len().saturating_sub(LOAD_SECONDS + 1));
+        self.samples.drain(..self.samples.len().saturating_sub(RATE_WINDOW_SECONDS + 1));
     }
 
     pub(super) fn share_usage(&self) -> ShareUsage {
@@ -158,7 +158,7 @@ impl Traffic {
     ///
     /// As in [`Rates::recent`], the average covers the whole period, even for a limit that was
     /// added during it. A limit therefore never appears to have more checks than the node.
-    pub(super) fn loads(&self) -> Vec<(LimitId, Rates)> {
+    pub(super) fn rates_by_limit(&self) -> Vec<(LimitId, Rates)> {
         let Some(last) = self.samples.back() else { return Vec::new() };
         let rates = last.limits.keys().map(|limit| (*limit, self.summed_rates(*limit)));
         let steps = (self.samples.len() - 1) as f32;
@@ -217,6 +217,9 @@ mod tests {
             ..TrafficSample::default()
         };
         let traffic = Traffic { history: VecDeque::new(), samples: (0..=10).map(sample).collect() };
-        assert_eq!(traffic.loads(), [(LimitId(1), Rates { allowed: 5.4, ..Rates::default() })]);
+        assert_eq!(
+            traffic.rates_by_limit(),
+            [(LimitId(1), Rates { allowed: 5.4, ..Rates::default() })]
+        );
     }
 }

@@ -206,19 +206,19 @@ impl PendingDenials {
 
         for handle in policy.handles().iter().filter(|handle| handle.class().is_none()) {
             let api: Arc<str> = handle.api().into();
-            let mut learn = |cause, kind, by: &str| {
+            let mut register = |cause, kind, by: &str| {
                 self.causes
                     .insert(cause, NamedCause { api: Arc::clone(&api), kind, name: by.into() });
             };
             for limit in handle.limits() {
-                learn(Cause::Limit(limit.id), DenierKind::Limit, &limit.qualified_name());
-                learn(Cause::Shadow(limit.id), DenierKind::Shadow, &limit.qualified_name());
+                register(Cause::Limit(limit.id), DenierKind::Limit, &limit.qualified_name());
+                register(Cause::Shadow(limit.id), DenierKind::Shadow, &limit.qualified_name());
             }
             for rule in handle.rules() {
-                learn(Cause::Rule(rule.metric_id), DenierKind::Rule, &rule.title());
+                register(Cause::Rule(rule.metric_id), DenierKind::Rule, &rule.title());
             }
             for slot in handle.slots() {
-                learn(Cause::Attribute(slot.metric_id), DenierKind::Attribute, &slot.name);
+                register(Cause::Attribute(slot.metric_id), DenierKind::Attribute, &slot.name);
             }
         }
     }
@@ -360,11 +360,11 @@ impl DenialSpans {
     pub fn collect(&self, policy: &Policy, pending: &mut PendingDenials, tallies: CollectMode) {
         let Some(sketch) = self.sketch.get() else { return };
         pending.register_causes(policy);
-        let may_stay = |tally: &Tally| match tallies {
+        let should_skip = |tally: &Tally| match tallies {
             CollectMode::All => tally.is_empty(),
             CollectMode::NearlyFull => !tally.is_nearly_full(),
         };
-        self.mailboxes.collect(may_stay, Tally::new, |tally| {
+        self.mailboxes.collect(should_skip, Tally::new, |tally| {
             sketch.decay(tally.sketch_count());
             pending.add(tally, sketch);
         });

@@ -59,8 +59,8 @@ impl CreditSubmitter<'_> {
     /// Waits until this node has applied every committed change. Fails if a member does not support
     /// credits.
     pub async fn read_barrier(self) -> Result<(), RowsError> {
-        if let Some(obstacle) = self.core.peers().upgrade_blocker(GatedChange::Credits) {
-            return Err(InvalidChange::CreditsNeedUpgrade { obstacle }.into());
+        if let Some(blocker) = self.core.peers().upgrade_blocker(GatedChange::Credits) {
+            return Err(InvalidChange::CreditsNeedUpgrade { obstacle: blocker }.into());
         }
         self.submitter.read_barrier().await
     }
@@ -78,12 +78,11 @@ impl CreditSubmitter<'_> {
     /// Applies `credit_changes` to a copy of the affected balances, and returns the results.
     pub fn dry_run(self, credit_changes: &[CreditChange]) -> CreditDryRun {
         let mut touched = SavedCredits::default();
-        for credit_change in credit_changes {
+        for change in credit_changes {
             let credits = self.core.state.credits();
-            let owner =
-                credits.find(credit_change.series(), grant_id(credit_change)).map(|(key, _)| key);
+            let owner = credits.find(change.series(), grant_id(change)).map(|(key, _)| key);
             let customer =
-                if let CreditChange::Grant(grant) = credit_change { Some(grant.key) } else { None };
+                if let CreditChange::Grant(grant) = change { Some(grant.key) } else { None };
             for key in owner.into_iter().chain(customer) {
                 if touched.get(key).is_none()
                     && let Some(balance) = credits.balance(key)
@@ -97,14 +96,14 @@ impl CreditSubmitter<'_> {
         let mut copy = Credits::new(self.core.state.seed(), touched);
         let before = copy.bytes();
         let mut dry_run = CreditDryRun::default();
-        for credit_change in credit_changes {
-            let known = copy.find(credit_change.series(), grant_id(credit_change));
-            let outcome = copy.apply(credit_change, now);
+        for change in credit_changes {
+            let known = copy.find(change.series(), grant_id(change));
+            let outcome = copy.apply(change, now);
             let is_change = match outcome {
                 // Revoking an unknown id modifies the ledger only if the revocation is not recorded
                 // yet.
                 Ok(CreditChangeOutcome::UnknownId) => {
-                    copy.find(credit_change.series(), grant_id(credit_change)) != known
+                    copy.find(change.series(), grant_id(change)) != known
                 }
                 _ => outcome == Ok(CreditChangeOutcome::Applied),
             };
@@ -150,7 +149,7 @@ impl CreditSubmitter<'_> {
         changes: Vec<CreditChange>,
     ) -> Result<Vec<Result<CreditChangeOutcome, CreditChangeError>>, RowsError> {
         let mut outcomes = Vec::new();
-        for changes in split_into_changes(changes) {
+        for changes in split_into_chunks(changes) {
             self.wait_for_snapshots().await?;
             let change =
                 OperatorChange::Credits(CreditChanges { at: self.core.credits_time(), changes });
@@ -178,7 +177,7 @@ impl CreditSubmitter<'_> {
 
 /// Splits `credit_changes` into chunks of about `CHANGE_BYTES`. An imported grant stays in the same
 /// chunk as its revocation, so that it can never be spent.
-fn split_into_changes(credit_changes: Vec<CreditChange>) -> Vec<Vec<CreditChange>> {
+fn split_into_chunks(credit_changes: Vec<CreditChange>) -> Vec<Vec<CreditChange>> {
     let mut changes = Vec::new();
     let mut change: Vec<CreditChange> = Vec::new();
     let mut bytes = 0;

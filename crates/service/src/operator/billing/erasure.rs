@@ -88,7 +88,7 @@ impl Eraser<'_> {
         let finality = self.core.finality();
         let mut erased = ErasedTotals::default();
         let balances = self.core.state.credits().balances();
-        let mut own_balances = 0;
+        let mut matching_balances = 0;
         for number in 0..PAGES {
             for (key, customer) in
                 self.core.state.totals().page(number).iter().flat_map(|page| page.iter())
@@ -115,14 +115,14 @@ impl Eraser<'_> {
                 if finality.head.series.get(&balance.series).is_some_and(|series| series.api == api)
                     && filter.matches(balance.series.subject_hash(key), &balance.name)
                 {
-                    own_balances += 1;
+                    matching_balances += 1;
                     erased.keys.push(key);
                 }
             }
             tokio::task::yield_now().await;
         }
         // Holds are enabled once all members support format 7.
-        erased.balances = self.core.state.are_holds_enabled().then_some(own_balances);
+        erased.balances = self.core.state.are_holds_enabled().then_some(matching_balances);
         erased
     }
 

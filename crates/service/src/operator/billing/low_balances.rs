@@ -37,16 +37,16 @@ impl LowBalanceSendQueue {
         self.add(credits.drain_low_balance_events(), credits.low_balance_capacity());
     }
 
-    /// Like `collect`, but discards events whose balance is above its threshold in `levels` again.
+    /// Like `collect`, but discards events whose balance is above its threshold in `thresholds` again.
     /// In an import, an exhausted grant may be followed by an unused one.
     pub(in crate::operator) fn collect_still_low(
         &self,
         credits: &mut Credits,
-        levels: &BTreeMap<SeriesId, u64>,
+        thresholds: &BTreeMap<SeriesId, u64>,
     ) {
         let mut events = credits.drain_low_balance_events();
-        events.events.retain(|event| {
-            match (credits.balance(event.key), levels.get(&event.series)) {
+        events.queue.retain(|event| {
+            match (credits.balance(event.key), thresholds.get(&event.series)) {
                 (Some(balance), Some(level)) => {
                     balance.running(event.at).balance <= level.cast_signed()
                 }
@@ -59,7 +59,7 @@ impl LowBalanceSendQueue {
     /// Appends `events`, and evicts the oldest events beyond `capacity`.
     fn add(&self, events: LowBalanceQueue, capacity: usize) {
         let mut unsent = lock(&self.0);
-        unsent.events.extend(events.events);
+        unsent.events.extend(events.queue);
         let surplus = unsent.events.len().saturating_sub(capacity);
         unsent.events.drain(..surplus);
         unsent.seen_as_leader = unsent.seen_as_leader.saturating_sub(surplus);
@@ -102,7 +102,7 @@ impl LowBalances<'_> {
         if events.is_empty() {
             events.shrink_to_fit();
         }
-        LowBalanceQueue { events: all, dropped: if is_follower { 0 } else { dropped } }
+        LowBalanceQueue { queue: all, dropped: if is_follower { 0 } else { dropped } }
     }
 
     /// Returns an id for deduplicating `event`. The id is the same on every node and does not

@@ -82,7 +82,7 @@ impl RowPlan<'_> {
         let index = self.loaded.overrides();
         let id = record.id();
         let before = index.records().get(id).map(|stored| stored.record);
-        let respelled: Vec<_> =
+        let noncanonical: Vec<_> =
             index.noncanonical_aliases(id).map(|stored| stored.record).collect();
 
         // Of two overrides for one counter, the later wins. So once one override for this API and
@@ -90,7 +90,7 @@ impl RowPlan<'_> {
         let subject = override_id(&record.api, "", record.key.as_deref());
         let keeps_position = !self.subjects.contains(&subject);
         let effect = match &before {
-            _ if !respelled.is_empty() => RowEffect::Changed,
+            _ if !noncanonical.is_empty() => RowEffect::Changed,
             Some(before) if keeps_position && is_same(before, &record) => RowEffect::Unchanged,
             Some(before) if !before.is_expired(record.set_at) => RowEffect::Changed,
             _ => RowEffect::New,
@@ -113,7 +113,7 @@ impl RowPlan<'_> {
 
             let author = record.author.clone();
             self.push(OperatorChange::SetOverride(record), counters);
-            for record in respelled {
+            for record in noncanonical {
                 self.push_removal(record, &author);
             }
         }
@@ -130,14 +130,14 @@ impl RowPlan<'_> {
         named.key = named.key.map(|key| policy.canonical_key(&named.api, &named.limit, &key));
         check_size(&named)?;
 
-        let mut on_top = self.active_layers(&named);
-        on_top.retain(|stored| stored.record.layer > 0);
+        let mut stacked = self.active_layers(&named);
+        stacked.retain(|stored| stored.record.layer > 0);
         match layer_selector {
-            LayerSelector::Own => on_top.clear(),
+            LayerSelector::Own => stacked.clear(),
             LayerSelector::All => {}
             // If nothing is stacked, this selects an empty layer and removes nothing.
             LayerSelector::Top => {
-                named.layer = on_top.drain(..).next_back().map_or(1, |stored| stored.record.layer)
+                named.layer = stacked.drain(..).next_back().map_or(1, |stored| stored.record.layer)
             }
         }
 
@@ -145,7 +145,7 @@ impl RowPlan<'_> {
         let author = named.author.clone();
         let exact = index.records().get(id);
         let is_planned = exact.is_none() && self.overrides.contains(&id);
-        let removed: Vec<_> = index.noncanonical_aliases(id).chain(exact).chain(on_top).collect();
+        let removed: Vec<_> = index.noncanonical_aliases(id).chain(exact).chain(stacked).collect();
         let effect = if removed.is_empty() { RowEffect::Absent } else { RowEffect::Removed };
         let is_requested = is_planned || (removed.is_empty() && self.mode == PlanMode::All);
 

@@ -183,12 +183,9 @@ impl Shop {
         assert_eq!(state, ReservationState::Closed);
     }
 
-    fn order(
-        &self,
-        credit_change: &CreditChange,
-    ) -> Result<CreditChangeOutcome, CreditChangeError> {
+    fn order(&self, change: &CreditChange) -> Result<CreditChangeOutcome, CreditChangeError> {
         let mut bytes = Vec::new();
-        credit_change.encode(&mut bytes);
+        change.encode(&mut bytes);
         self.state.credits().apply(&CreditChange::decode(&mut &bytes[..]).unwrap(), self.second())
     }
 
@@ -256,7 +253,7 @@ impl Shop {
             } else {
                 Reservation::read
             };
-            reservations.push(Arc::new(read(&mut || words.next()).unwrap()));
+            reservations.insert(Arc::new(read(&mut || words.next()).unwrap()));
         }
         saved.reservations = reservations;
 

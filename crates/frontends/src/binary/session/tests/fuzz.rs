@@ -3,7 +3,7 @@
 
 use tollkeeper_engine::fuzzing::Choices;
 use tollkeeper_protocol::Op;
-use tollkeeper_service::fuzz::{Kind, service};
+use tollkeeper_service::fuzz::{ServiceKind, service};
 
 use super::*;
 
@@ -27,7 +27,7 @@ pub(crate) fn session(input: &[u8]) {
     let keys_max = if flags & 1 == 0 { 1000 } else { 3 };
     let compares_cluster = flags & 4 != 0;
     let client = |is_clustered| {
-        let kind = Kind { is_clustered, is_overridden: flags & 8 != 0 };
+        let kind = ServiceKind { is_clustered, is_overridden: flags & 8 != 0 };
         TestClient::new(&service(kind, keys_max))
     };
 

@@ -2,7 +2,7 @@
 
 use tollkeeper_protocol::reservation::{FollowUp, Reserve, Step, Total, Usage};
 use tollkeeper_protocol::{Op, ReservationId};
-use tollkeeper_service::fuzz::Kind;
+use tollkeeper_service::fuzz::ServiceKind;
 
 use super::*;
 
@@ -99,7 +99,7 @@ proptest! {
         piece_bytes: u8,
     ) {
         const COMPARES_CLUSTER: u8 = 4;
-        let check = check_of(&tollkeeper_service::fuzz::service(Kind::default(), 9), "small", "read");
+        let check = check_of(&tollkeeper_service::fuzz::service(ServiceKind::default(), 9), "small", "read");
         let mut input = vec![COMPARES_CLUSTER, piece_bytes];
         encode(&Request::Session, 2, &mut input);
         for (kind, amount, at_least, flag) in steps {

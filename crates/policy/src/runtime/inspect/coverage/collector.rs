@@ -93,8 +93,8 @@ impl PolicyCoverage {
         let rules = api.rules.len();
         let limits = api.limits.iter().map(|limit| usize::from(limit.number) + 1).max();
         let mut targets = vec![TargetStats::default(); rules + limits.unwrap_or(0)];
-        for (index, seen) in targets[..rules].iter_mut().enumerate() {
-            seen.target = Some(CoverageTarget::Rule(index));
+        for (index, stats) in targets[..rules].iter_mut().enumerate() {
+            stats.target = Some(CoverageTarget::Rule(index));
         }
         for (index, limit) in api.limits.iter().enumerate() {
             if limit.mode != Mode::Off && !limit.chain.is_fallback {
@@ -176,14 +176,14 @@ impl PolicyCoverage {
             self.checks += weight;
         }
 
-        for seen in &mut self.targets {
-            let Some(coverage_target) = seen.target else { continue };
-            let match_level = take(&mut seen.sample_match);
-            seen.best_match = seen.best_match.max(match_level);
+        for stats in &mut self.targets {
+            let Some(coverage_target) = stats.target else { continue };
+            let match_level = take(&mut stats.sample_match);
+            stats.best_match = stats.best_match.max(match_level);
             if match_level == MatchLevel::Applies {
-                seen.applied += weight;
+                stats.applied += weight;
             } else if match_level.is_skip() {
-                seen.skipped += weight;
+                stats.skipped += weight;
                 on_skip(coverage_target);
             }
         }
@@ -247,7 +247,7 @@ impl PolicyCoverage {
     ) -> AttributeSet {
         let mut real = 0;
         for (slot, bit) in (0..handle.slots.len() as u16).zip(bits) {
-            let Some(seen) = self.attributes.get_mut(bit.trailing_zeros() as usize) else {
+            let Some(stats) = self.attributes.get_mut(bit.trailing_zeros() as usize) else {
                 continue;
             };
 
@@ -255,13 +255,13 @@ impl PolicyCoverage {
             let recorded_tier = has_tier.then(|| facts.tier_name.unwrap_or(b"?"));
             let Some(value) = facts.value(slot).or(recorded_tier) else { continue };
             if is_dummy_value(value) {
-                seen.dummy_value.get_or_insert_with(|| Excerpt::new(value));
+                stats.dummy_value.get_or_insert_with(|| Excerpt::new(value));
                 continue;
             }
 
             real |= bit;
-            seen.record_value(value);
-            if &*seen.name == "ip" {
+            stats.record_value(value);
+            if &*stats.name == "ip" {
                 self.current.client = parse_address(value).map(|address| (address, *bit));
             }
         }
@@ -278,18 +278,18 @@ impl PolicyCoverage {
         let ObservedRequest { handle, kind, .. } = *request;
         let mut read = 0;
         if kind == SampleKind::Check {
-            for (index, seen) in self.targets[..handle.rules.scopes.len()].iter_mut().enumerate() {
+            for (index, stats) in self.targets[..handle.rules.scopes.len()].iter_mut().enumerate() {
                 let mut reads = AttributeReads::default();
-                seen.sample_match = seen.sample_match.max(request.match_rule(index, &mut reads));
-                seen.reads.merge(reads);
+                stats.sample_match = stats.sample_match.max(request.match_rule(index, &mut reads));
+                stats.reads.merge(reads);
                 read |= reads.all;
             }
         }
 
         for (index, limit) in (0..).zip(&handle.limits) {
-            let Some(seen) = self.targets.get_mut(target_index(handle, limit)) else { continue };
-            let ignores_occasion = kind == SampleKind::Report && !limit.charging.counts_reports();
-            if seen.target.is_none() || ignores_occasion {
+            let Some(stats) = self.targets.get_mut(target_index(handle, limit)) else { continue };
+            let ignores_reports = kind == SampleKind::Report && !limit.charging.counts_reports();
+            if stats.target.is_none() || ignores_reports {
                 continue;
             }
 
@@ -300,9 +300,9 @@ impl PolicyCoverage {
                 (Some(_), Some(rule)) => MatchLevel::PreemptedByRule(rule),
                 (Some(_), None) => request.match_selected_limit(limit, &mut reads),
             };
-            seen.sample_match = seen.sample_match.max(match_level);
+            stats.sample_match = stats.sample_match.max(match_level);
             if reads.all != 0 && limit.mode_for(request.facts, request.context) != Mode::Off {
-                seen.reads.merge(reads);
+                stats.reads.merge(reads);
                 read |= reads.all;
             }
         }

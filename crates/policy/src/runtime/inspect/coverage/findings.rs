@@ -77,15 +77,16 @@ impl PolicyCoverage {
     /// Returns the limits and rules that have never applied. Those whose routes had no requests
     /// come last.
     pub fn never_applied(&self, api: &Handle) -> Vec<NeverApplied> {
-        let reached = self.targets.iter().filter(|seen| seen.best_match != MatchLevel::OtherRoute);
-        let others = self.targets.iter().filter(|seen| seen.best_match == MatchLevel::OtherRoute);
+        let reached =
+            self.targets.iter().filter(|stats| stats.best_match != MatchLevel::OtherRoute);
+        let others = self.targets.iter().filter(|stats| stats.best_match == MatchLevel::OtherRoute);
 
         let mut all = Vec::new();
-        for seen in reached.chain(others) {
-            let Some(coverage_target) = seen.target else { continue };
-            let Some(cause) = self.cause(api, coverage_target, seen.best_match) else { continue };
+        for stats in reached.chain(others) {
+            let Some(coverage_target) = stats.target else { continue };
+            let Some(cause) = self.cause(api, coverage_target, stats.best_match) else { continue };
             let (kind, name) = coverage_target.kind_and_name(api);
-            all.push(NeverApplied { kind, name, skipped: seen.skipped, cause });
+            all.push(NeverApplied { kind, name, skipped: stats.skipped, cause });
         }
         all
     }
@@ -111,18 +112,18 @@ impl PolicyCoverage {
         findings
     }
 
-    /// Explains why a target whose best match is `nearest` has not applied. Returns `None` if it
+    /// Explains why a target whose best match is `best_match` has not applied. Returns `None` if it
     /// has.
     fn cause(
         &self,
         api: &Handle,
         coverage_target: CoverageTarget,
-        nearest: MatchLevel,
+        best_match: MatchLevel,
     ) -> Option<String> {
         let path = self.attributes.get(usize::from(PATH_SLOT));
         let lacks_routes = path.is_some_and(|path| path.value_count == 0);
 
-        Some(match (nearest, coverage_target) {
+        Some(match (best_match, coverage_target) {
             (MatchLevel::OtherRoute, _) if lacks_routes => {
                 "requests come without a method and a path, and none had its class".to_owned()
             }
@@ -192,12 +193,12 @@ impl PolicyCoverage {
 
     /// Returns a phrase that completes "requests ...", such as "lack `user`".
     fn describe_missing(&self, api: &Handle, slot: usize) -> String {
-        let seen = &self.attributes[slot];
-        let name = match &seen.origin {
-            Some(origin) => format!("`{}` ({origin})", seen.name),
-            None => format!("`{}`", seen.name),
+        let stats = &self.attributes[slot];
+        let name = match &stats.origin {
+            Some(origin) => format!("`{}` ({origin})", stats.name),
+            None => format!("`{}`", stats.name),
         };
-        match seen.dummy_value.as_ref().map(Excerpt::bytes) {
+        match stats.dummy_value.as_ref().map(Excerpt::bytes) {
             Some([]) => format!("have an empty {name}"),
             Some(text) => format!("have the text `{}` in place of {name}", display_bytes(text)),
             None => match self.identity_for(api, slot) {
@@ -252,21 +253,21 @@ impl PolicyCoverage {
     }
 
     fn find_target(&self, predicate: impl Fn(&TargetStats) -> bool) -> Option<CoverageTarget> {
-        self.targets.iter().find(|seen| predicate(seen))?.target
+        self.targets.iter().find(|stats| predicate(stats))?.target
     }
 
     /// Returns the attributes without which a target is ineffective. Rules are meant for few
     /// requests, so if a rule decides most of them, every attribute that it reads is suspect.
-    fn needed_by(&self, seen: &TargetStats) -> AttributeSet {
-        match seen.target {
-            Some(CoverageTarget::Rule(_)) if seen.applied > self.checks / 2 => seen.reads.all,
-            _ => seen.reads.needed,
+    fn needed_by(&self, stats: &TargetStats) -> AttributeSet {
+        match stats.target {
+            Some(CoverageTarget::Rule(_)) if stats.applied > self.checks / 2 => stats.reads.all,
+            _ => stats.reads.needed,
         }
     }
 
     /// Returns whether the target has applied, but only to requests that were not sampled.
-    fn is_missed_by_samples(&self, seen: &TargetStats) -> bool {
-        self.is_partial && seen.applied == 0 && seen.best_match == MatchLevel::Applies
+    fn is_missed_by_samples(&self, stats: &TargetStats) -> bool {
+        self.is_partial && stats.applied == 0 && stats.best_match == MatchLevel::Applies
     }
 
     fn missing_attribute_finding(
@@ -275,7 +276,7 @@ impl PolicyCoverage {
         slot: usize,
         remedy: Remedy<'_>,
     ) -> Option<Finding> {
-        let seen = &self.attributes[slot];
+        let stats = &self.attributes[slot];
         let fact = format!("requests to `{}` {}", api.api(), self.describe_missing(api, slot));
         if slot < ROUTE_SLOTS {
             let message = format!("{fact}: have the gateway send that of its client's request");
@@ -291,8 +292,8 @@ impl PolicyCoverage {
             needing.or(self.find_target(|coverage_target| coverage_target.reads.all & bit != 0))?;
 
         // It may be correct that no customer has a record or a tier other than the default.
-        let has_default = seen.origin.is_none()
-            && seen.dummy_value.is_none_or(|text| text.bytes().is_empty())
+        let has_default = stats.origin.is_none()
+            && stats.dummy_value.is_none_or(|text| text.bytes().is_empty())
             && (api.tiers.slot == Some(slot as u16) || api.is_account_attribute(slot as u16));
         let (kind, verb) = match needing {
             Some(_) if !has_default => (FindingKind::NoAttribute, "needs"),
@@ -314,26 +315,26 @@ impl PolicyCoverage {
         let [first, .., last] = self.clients.proxies;
         let (address, role) = first.filter(|_| self.clients.proxied.is_suspect(now))?;
         let bit = 1 << api.slot("ip")?;
-        let guard = self.find_target(|seen| seen.reads.all & bit != 0)?.describe(api);
+        let target_name = self.find_target(|stats| stats.reads.all & bit != 0)?.describe(api);
         let api = api.api();
 
         if role == AddressRole::Trusted && last.is_some() {
             let message = format!(
                 "requests to `{api}` have clients within --http-trusted, who can choose their \
-                 `ip` for {guard}: name only proxies there"
+                 `ip` for {target_name}: name only proxies there"
             );
             return Some(Finding { kind: FindingKind::Info, message });
         }
 
         let message = match role {
             AddressRole::Trusted => format!(
-                "requests to `{api}` have the trusted proxy {address} as their client, so {guard} \
+                "requests to `{api}` have the trusted proxy {address} as their client, so {target_name} \
                  cannot tell clients apart: have each proxy and balancer append to \
                  X-Forwarded-For, and none replace it (docs/guides/forward-auth.md)"
             ),
             _ => format!(
                 "requests to `{api}` have {address} as their client, which forwards for several \
-                 others, so {guard} cannot tell those apart: if it is your balancer, add it to \
+                 others, so {target_name} cannot tell those apart: if it is your balancer, add it to \
                  --http-trusted"
             ),
         };
@@ -346,12 +347,12 @@ impl PolicyCoverage {
     /// Describes values that may make a limit ineffective: always the same, never repeated, or
     /// never listed in a table.
     fn describe_suspicious_values(&self, api: &Handle, slot: usize) -> Option<String> {
-        let seen = &self.attributes[slot];
-        let name = &*seen.name;
+        let stats = &self.attributes[slot];
+        let name = &*stats.name;
         let bit = 1 << slot;
         let keyed = self.find_target(|coverage_target| coverage_target.reads.keys & bit != 0);
         let unlisted = self.find_target(|coverage_target| {
-            coverage_target.reads.looked_up & !coverage_target.reads.found & bit != 0
+            coverage_target.reads.looked_up & !coverage_target.reads.has_table_entry & bit != 0
         });
 
         let anomaly = match keyed.map(|coverage_target| coverage_target.describe(api)) {
@@ -368,17 +369,17 @@ impl PolicyCoverage {
                     "the private `ip` {address}{}: if that is a balancer, {coverage_target} counts its clients \
                  as one; have the gateway trust it, or for forward-auth add it to --http-trusted, and \
                      have proxies append to X-Forwarded-For",
-                    if seen.varies { " or one of a few others" } else { "" }
+                    if stats.varies { " or one of a few others" } else { "" }
                 )
             }
-            Some(coverage_target) if name == "ip" && !seen.varies => format!(
+            Some(coverage_target) if name == "ip" && !stats.varies => format!(
                 "the same `ip`, so {coverage_target} counts them as one client: see whether that is a \
                  balancer's address"
             ),
-            Some(coverage_target) if !seen.varies => {
+            Some(coverage_target) if !stats.varies => {
                 format!("the same `{name}`, so {coverage_target} cannot tell them apart by it")
             }
-            Some(coverage_target) if name != "ip" && seen.is_always_unique() => {
+            Some(coverage_target) if name != "ip" && stats.is_always_unique() => {
                 format!(
                     "what seems a new `{name}` each: if that is the id of a request, {coverage_target} limits nobody"
                 )

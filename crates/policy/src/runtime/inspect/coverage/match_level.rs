@@ -75,7 +75,7 @@ pub(super) struct AttributeReads {
     /// Attributes whose values were looked up in a table.
     pub(super) looked_up: AttributeSet,
     /// Attributes whose values had their own entry in a table.
-    pub(super) found: AttributeSet,
+    pub(super) has_table_entry: AttributeSet,
 }
 
 pub(super) struct ObservedRequest<'a> {
@@ -125,7 +125,7 @@ impl AttributeReads {
         self.needed |= other.needed;
         self.keys |= other.keys;
         self.looked_up |= other.looked_up;
-        self.found |= other.found;
+        self.has_table_entry |= other.has_table_entry;
     }
 
     fn require(&mut self, attributes: AttributeSet) {
@@ -198,7 +198,7 @@ impl ObservedRequest<'_> {
 
         if let Some(scale) = &limit.capacity.scale {
             // A scale accepts any number, so its value always counts as listed.
-            reads.found |= self.bit(scale.slot);
+            reads.has_table_entry |= self.bit(scale.slot);
         }
 
         self.record_lookups(&limit.pricing.costs, reads);
@@ -274,7 +274,7 @@ impl ObservedRequest<'_> {
             let bit = slot.map_or(0, |slot| self.bit(slot));
             looked_up |= bit;
             if is_listed {
-                reads.found |= bit & self.present;
+                reads.has_table_entry |= bit & self.present;
             }
         }
 

@@ -67,8 +67,8 @@ impl Streak {
     /// have been manual tests.
     pub(super) fn is_suspect(&self, now: u64) -> bool {
         let without_good = Self { bad: self.bad, ..Self::default() };
-        let good_were_trials = self.good.requests <= MANUAL_REQUESTS_MAX;
-        self.is_confirmed(now) || (good_were_trials && without_good.is_confirmed(now))
+        let good_were_manual = self.good.requests <= MANUAL_REQUESTS_MAX;
+        self.is_confirmed(now) || (good_were_manual && without_good.is_confirmed(now))
     }
 
     pub(super) fn is_confirmed(&self, now: u64) -> bool {
@@ -82,11 +82,12 @@ impl Streak {
             return is_long || (bad.requests >= REQUESTS_MIN && now >= bad.first_at + SECONDS_MIN);
         }
 
-        let was_usual = good.requests >= REQUESTS_MIN.max(sporadic.saturating_mul(HEALTHY_RATIO));
+        let good_was_typical =
+            good.requests >= REQUESTS_MIN.max(sporadic.saturating_mul(HEALTHY_RATIO));
         // Good requests also stop at night, but then no bad ones replace them.
-        let has_replaced_them = bad.requests_per_hour() >= good.requests_per_hour() / 2;
+        let bad_replaced_good = bad.requests_per_hour() >= good.requests_per_hour() / 2;
         let is_long = bad.requests >= REQUESTS_MIN && bad.seconds() >= REGRESSION_SECONDS_MIN;
-        was_usual && has_replaced_them && is_long
+        good_was_typical && bad_replaced_good && is_long
     }
 }
 

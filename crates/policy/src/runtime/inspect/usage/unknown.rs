@@ -25,27 +25,26 @@ impl Slots {
         &self,
         limit: &Limit,
         customer: &Facts<'_>,
-        missing_of_route: Vec<&'static str>,
+        missing_parts: Vec<&'static str>,
     ) -> UnknownCounter {
-        let mut needs: Vec<String> =
-            missing_of_route.iter().map(|name| (*name).to_owned()).collect();
+        let mut needs: Vec<String> = missing_parts.iter().map(|name| (*name).to_owned()).collect();
         needs.extend(
             limit.keys.parts.iter().filter_map(|part| self.missing_attribute(part, customer)),
         );
         let values: Vec<String> = needs.iter().map(|name| format!("{name}=…")).collect();
         let reason =
-            format!("depends on {}: add {}", missing_of_route.join(" and "), values.join(" "));
+            format!("depends on {}: add {}", missing_parts.join(" and "), values.join(" "));
         UnknownCounter { reason, needs }
     }
 
     fn missing_attribute(&self, part: &KeyPart, facts: &Facts<'_>) -> Option<String> {
         let slot = part.slot()?;
-        let is_there = match part {
+        let is_present = match part {
             KeyPart::Tier { .. } => facts.tier_name.is_some() || facts.specifies_tier,
             _ => facts.value(slot).is_some(),
         };
         let name = self.get(usize::from(slot)).map(|slot| slot.name.to_string());
-        name.filter(|_| !is_there)
+        name.filter(|_| !is_present)
     }
 
     /// Returns every missing key attribute and that of `slot`. Empty unless the problem is a
