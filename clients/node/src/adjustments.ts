@@ -1,4 +1,4 @@
-// What an adjustment may say, and the check of that before anything is sent.
+// Validates the arguments of `Client.adjust` and converts them to wire values.
 
 import { invalid } from "./values";
 import { Flag } from "./wire";
@@ -8,18 +8,25 @@ const REQUEST_ID_BYTES_MAX = 255;
 const TIME_NS_MAX = 2n ** 64n - 1n;
 const NS_PER_MS = 1_000_000n;
 
+/** Options for `Client.adjust`. */
 export interface AdjustOptions {
-  /** `NAME`, or `NAME.WINDOW` if it has several windows. By default all limits that apply change. */
+  /**
+   * The limit to adjust: `NAME`, or `NAME.WINDOW` if the limit has several windows. By default, all
+   * applicable limits are adjusted.
+   */
   limit?: string | undefined;
-  /** Changes that link of a split chain alone, and not the chain from there on. */
+  /**
+   * In a `split` chain (spillover billing), adjusts only `limit` and not the limits that follow in
+   * the chain. Requires `limit`.
+   */
   only?: boolean | undefined;
-  /** For a refund: the decision that charged the units, or the time of the charge. */
+  /** For refunds only: the decision that charged the units, or the time of the charge. */
   charged?: { clusterTime?: string | undefined } | Date | undefined;
-  /** Your own id of 1 to 255 bytes. With it, you may call again after an error. */
+  /** An idempotency key of 1 to 255 bytes. With a key, the call is safe to retry after an error. */
   requestId?: string | undefined;
 }
 
-/** The fields of an ADJUST. A time or an id that it lacks is 0 or empty. */
+/** A validated adjustment, ready to encode. A timestamp of 0 or an empty `requestId` is absent. */
 export interface Adjustment {
   flags: number;
   units: number;
@@ -28,6 +35,7 @@ export interface Adjustment {
   requestId: string;
 }
 
+/** Validates an adjustment. Throws an `invalid` error if the units or options are not allowed. */
 export function adjustment(units: number, options: AdjustOptions): Adjustment {
   const { limit, only, charged, requestId } = options;
   if (!Number.isInteger(units) || Math.abs(units) > UNITS_MAX) {

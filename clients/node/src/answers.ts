@@ -1,4 +1,4 @@
-// Reads the bodies of answers (SPEC.md, sections 5 to 7). Each function throws if one is damaged.
+// Decodes response bodies (SPEC.md, sections 5 to 7). Every decoder throws on malformed input.
 
 import { Flag, Reader } from "./wire";
 
@@ -9,25 +9,41 @@ const LOCAL = 0xffff_fffe;
 const NO_BODY = 0xffff_ffff;
 const STATES = ["open", "denied", "closed", "expired", "unknown"] as const;
 
+/** An HTTP header. */
 export type Header = [name: string, value: string];
+/**
+ * The state of a reservation after `prolong`, `settle` or `cancel`.
+ *
+ * - `open`: the lease restarted, and the requested totals were fully or partly granted.
+ * - `denied`: the lease restarted, but the requested totals were not granted.
+ * - `closed`: the reservation was settled or canceled.
+ * - `expired`: the lease had already ended. `prolong` fails, but `settle` still takes effect.
+ * - `unknown`: nothing changed. The reservation was already closed, or the server has no record of
+ *   the reservation.
+ */
 export type ReservationState = (typeof STATES)[number];
 
+/** Protocol limits on frame size, requests in flight and attribute size. */
 export interface Maxima {
   frameBytes: number;
   inFlight: number;
   valueBytes: number;
 }
 
+/** The client's own protocol limits. A server can only lower these limits. */
 export const MAXIMA: Maxima = { frameBytes: 65_536, inFlight: 256, valueBytes: 1024 };
 
+/** The server's handshake response. */
 export interface Hello {
   instance: string;
-  /** Its number in the cluster, or 0 outside one. */
+  /** The Raft node id, or 0 for a standalone node. */
   node: number;
+  /** Whether the node supports local fallback. */
   hasLocalAnswers: boolean;
   maxima: Maxima;
 }
 
+/** A prepared API: the names and field order that its requests and responses use. */
 export interface Handle {
   id: number;
   layout: Uint8Array;
@@ -42,33 +58,46 @@ export interface Handle {
   staticHeaders: Header[];
 }
 
-/** The numbers of one limit that applied. What is unlimited or not known is `Infinity`. */
+/** The state of one limit that applied to a request. Unlimited or unknown values are `Infinity`. */
 export interface Limit {
+  /** The limit's name in the policy. */
   name: string;
-  /** Such as `minute`, if the limit has several windows. Otherwise it is empty. */
+  /** The window's name, such as `minute`, if the limit has several windows. Otherwise empty. */
   window: string;
+  /** Whether this limit allows the request. */
   allowed: boolean;
-  /** In shadow mode the limit counts, but denies nothing. */
+  /** Whether the limit is in shadow mode, which counts requests but never denies them. */
   shadow: boolean;
+  /** The quota, in units of the limit's meter. */
   limit: number;
+  /** The number of units remaining. */
   remaining: number;
-  /** The time until all units remain, or until the window ends. */
+  /** The time until the quota is fully replenished, or until the window ends. */
   resetAfterMs: number;
 }
 
-/** What the policy tells the caller. Send the headers also with a request that is allowed. */
+/**
+ * The HTTP response that the policy defines for a decision. Send the headers to the caller even if
+ * the request is allowed.
+ */
 export interface Rendered {
+  /** The HTTP status code. */
   status: number;
+  /** The response headers, such as the rate limit headers. */
   headers: Header[];
+  /** The media type of the body, or an empty string if there is none. */
   contentType: string;
+  /** The response body, if any. */
   body: Uint8Array | undefined;
 }
 
+/** The id and remaining lifetime of a permit or reservation. */
 export interface Lease {
   id: Uint8Array;
   expiresAfterMs: number;
 }
 
+/** A decoded decision, including the internal fields that `Decision` omits. */
 export interface Verdict {
   handle: Handle;
   allowed: boolean;
@@ -76,12 +105,12 @@ export interface Verdict {
   failedOpen: boolean;
   isLocal: boolean;
   isFromMemory: boolean;
-  /** The log of a cluster has counted it, or a node has in its memory. */
+  /** Whether the request was counted in the Raft log or against a node's quota share. */
   isCounted: boolean;
   clusterTime: bigint;
   policyVersion: number;
   binding: string | undefined;
-  /** Its place in the handle's limits. */
+  /** The index of the binding limit in `handle.limits`. */
   bindingIndex: number;
   retryAfterMs: number;
   delayMs: number;
@@ -93,22 +122,25 @@ export interface Verdict {
   tier: string | undefined;
 }
 
+/** The result of extending, settling or canceling a reservation. */
 export interface Changed {
   state: ReservationState;
   expiresAfterMs: number;
   granted: number[];
 }
 
+/** A decoded error response. */
 export interface Failure {
   code: number;
   closes: boolean;
   message: string;
-  /** The handle that takes the place of a stale one. */
+  /** The replacement for a stale handle. */
   handle: Handle | undefined;
-  /** The node that NOT_LEADER names. */
+  /** The leader's Raft node id, from a NOT_LEADER error. */
   leader: number | undefined;
 }
 
+/** Decodes a HELLO response. */
 export function hello(body: Reader): Hello {
   if (body.u16() !== 1) throw new Error("the server chose another version than 1");
   body.skip(6);
@@ -128,6 +160,7 @@ export function hello(body: Reader): Hello {
   return { instance, node, hasLocalAnswers, maxima };
 }
 
+/** Decodes a PREPARE response. */
 export function handle(body: Reader): Handle {
   const id = body.u32();
   const allowsWhenUnavailable = body.u8() === 1;
@@ -160,12 +193,14 @@ export function handle(body: Reader): Handle {
   };
 }
 
+/** Decodes a SESSION response and returns the session id. */
 export function session(body: Reader): Uint8Array {
   const id = body.bytes(8);
   body.skip(16);
   return id;
 }
 
+/** Decodes a CHECK, PEEK or RESERVE response. `flags` says which optional sections are present. */
 export function verdict(body: Reader, flags: number, handle: Handle): Verdict {
   const decision = body.u8();
   if (decision !== 1 && decision !== 2) throw new Error(`${decision} is not a decision`);
@@ -204,43 +239,58 @@ export function verdict(body: Reader, flags: number, handle: Handle): Verdict {
   };
 }
 
-/** The number of counters that a report has charged, or that were reset or adjusted. */
+/** Decodes a REPORT, SET or ADJUST response and returns the number of counters affected. */
 export function reported(body: Reader): number {
   const counters = body.u32();
   body.skip(28);
   return counters;
 }
 
-/** One counter of a caller. `limit` and `remaining` are null if it is unlimited. */
+/** A caller's usage of one counter. */
 export interface OwnLimit {
+  /** The limit's name. */
   name: string;
-  /** The route, class or entry, if the limit has a counter for each. */
+  /** The route, class or entry, if the limit has a separate counter for each. */
   scope?: string;
+  /** The meter that the limit counts. */
   meter: string;
+  /** The quota, or `null` if unlimited. */
   limit: number | null;
+  /** The number of units used. */
   used: number;
+  /** The number of units remaining, or `null` if unlimited. */
   remaining: number | null;
+  /** The window length in seconds, if any. */
   window_seconds: number | null;
-  /** When all units are back, in seconds since the epoch. */
+  /** When the quota is fully replenished, as Unix time in seconds. */
   reset: number | null;
 }
 
-/** The limits that count one caller apart from others. The caller may see all of it. */
+/**
+ * A caller's current usage, as returned by `Client.usage`. Includes only limits that count this
+ * caller separately from other callers, so the result is safe to show to the caller.
+ */
 export interface Usage {
+  /** The limits that apply to the caller. */
   limits: OwnLimit[];
 }
 
+/** Decodes a USAGE response. */
 export function usage(body: Reader): Usage {
   return JSON.parse(body.bytes(body.u32()).toString()) as Usage;
 }
 
-/** The units that RELEASE gave back, or the nanoseconds that RENEW granted. 0 means not held. */
+/**
+ * Decodes a RELEASE or RENEW response. Returns the units released or the nanoseconds granted,
+ * respectively, or 0 if the permit was not held.
+ */
 export function held(body: Reader): number {
   const number = body.u64();
   body.skip(32);
   return number;
 }
 
+/** Decodes a PROLONG, SETTLE or CANCEL response. */
 export function changed(body: Reader): Changed {
   const state = STATES[body.u8() - 1];
   if (state === undefined) throw new Error("the state of the reservation is not known");
@@ -249,6 +299,7 @@ export function changed(body: Reader): Changed {
   return { state, expiresAfterMs, granted: body.list(body.u8(), () => body.u64()) };
 }
 
+/** Decodes an ERROR response. */
 export function failure(body: Reader): Failure {
   const code = body.u16();
   const closes = (body.u8() & 1) === 1;
@@ -308,7 +359,7 @@ function status(body: Reader): number {
   return code;
 }
 
-/** A policy version, folded into 53 bits. It only serves to notice a change. */
+/** Reads a policy version and folds it into 53 bits. Suitable only for detecting changes. */
 function version(body: Reader): number {
   const low = body.u32();
   const high = body.u32();

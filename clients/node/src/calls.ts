@@ -1,6 +1,7 @@
-// Takes each call to its answer or its deadline: it queues it, sends it, and sends it again at
-// another node. One timer serves all deadlines, and keeps the process alive while a call waits.
-// The last quarter of a call's time is for a last try, which a node may answer by itself.
+// Tracks each call until it completes or times out: queues the call, sends it, and retries on
+// another node. A single timer handles all deadlines, and keeps the process alive while any call is
+// pending. The last quarter of the timeout is reserved for a final attempt, which a node may decide
+// by local fallback.
 
 import type { Adjustment } from "./adjustments";
 import * as answers from "./answers";
@@ -18,17 +19,17 @@ import { Flag, Op, type Reader, type Writer } from "./wire";
 
 const WAITING_MAX = 10_000;
 const TRIES_MAX = 1000;
-/** The part of its timeout in which a call tries for an exact answer. */
+/** The fraction of the timeout that a call spends trying to get an exact decision. */
 const EXACT_PART = 3 / 4;
-/** After a move to the leader, calls wait for at most this part of the timeout. */
+/** The maximum fraction of the timeout for which calls are held after a switch to the leader. */
 const DRAIN_PART_MAX = 1 / 8;
 const TICK_MS_MAX = 25;
-/** A timer that is later than this shows that the process stood still. */
+/** A gap between ticks longer than this means that the process was stalled. */
 const STALL_MS = 100;
 const NO_SESSION = new Uint8Array(8);
 const IN_DOUBT = "an earlier try may have counted";
 
-/** Errors that say nothing against the call: it may succeed at another node. */
+/** Errors that are not caused by the request, so a retry on another node may succeed. */
 const ELSEWHERE: readonly number[] = [
   Code.staleHandle,
   Code.unknownHandle,
@@ -39,19 +40,19 @@ const ELSEWHERE: readonly number[] = [
   Code.notLeader,
 ];
 
-/** A request by handle: CHECK, PEEK, RESERVE, REPORT, SET, ADJUST or USAGE. */
+/** A request that uses a handle: CHECK, PEEK, RESERVE, REPORT, SET, ADJUST or USAGE. */
 export interface Question {
   op: number;
   flags: number;
   lookup: Lookup;
   costs: Amounts | undefined;
   reserve?: { leaseMs: number; atLeast: Amounts | undefined };
-  /** For SET and ADJUST, the only limit to change: `NAME`, or `NAME.WINDOW` if it has windows. */
+  /** Restricts a SET or ADJUST to one limit: `NAME`, or `NAME.WINDOW` to select a window. */
   limit?: string | undefined;
   adjustment?: Adjustment;
 }
 
-/** A request about a permit or a reservation. It is always safe to send it again. */
+/** A request that changes a permit or reservation. Always safe to retry. */
 export interface Change<T> {
   op: number;
   write: (out: Writer) => void;
@@ -59,7 +60,7 @@ export interface Change<T> {
 }
 
 interface Call {
-  /** Its key among those that wait, or 0. */
+  /** The call's key in `waiting`, or 0 if the call is not pending. */
   key: number;
   request: Question | Change<unknown>;
   resolve: (answer: never) => void;
@@ -67,32 +68,37 @@ interface Call {
   startedAt: number;
   sentAt: number;
   tries: number;
-  /** How many of them may have been charged. */
+  /** The number of attempts that may have been charged. */
   doubts: number;
   hasDeadline: boolean;
-  /** Where the latest try waits for its answer. */
+  /** The link on which the latest attempt awaits a response. */
   link: Link | undefined;
   values: requests.Values | undefined;
   session: Session | undefined;
   sequence: number;
-  /** The permit or reservation that the caller got. */
+  /** The id of the permit or reservation that was returned to the caller. */
   kept: Uint8Array | undefined;
 }
 
-/** After a move to the leader, the calls in `held` wait for those `ahead` at the old node. */
+/**
+ * Preserves ordering after a switch to the leader: the `held` calls wait until the `ahead` calls
+ * have completed on the previous node.
+ */
 interface Drain {
   ahead: Set<Call>;
   held: Call[];
   endsAt: number;
 }
 
+/** The calls in progress for one client. */
 export class Calls {
   readonly log: Log;
   readonly nodes: Nodes;
   readonly settlements: Settlements;
   private readonly preference: Preference;
-  /** All calls without an answer, and those of them that are to be sent, the oldest first. */
+  /** All pending calls. */
   private readonly waiting = new Slots<Call>();
+  /** The pending calls that are waiting to be sent, oldest first. */
   private unsent = new Set<Call>();
   private drain: Drain | undefined;
   private answeredAt = -Infinity;
@@ -124,7 +130,7 @@ export class Calls {
         this.endDrain();
         this.unsent = new Set();
         for (const call of this.waiting.values().sort((a, b) => a.startedAt - b.startedAt)) {
-          // A last try is never sent again.
+          // A final attempt is never retried.
           if (!call.link?.isLocal || !("lookup" in call.request)) this.sendLater(call);
           else if (call.link.connection.isClosed)
             this.fail(call, "unavailable", this.nodes.trouble);
@@ -140,38 +146,45 @@ export class Calls {
     this.wake();
   }
 
-  /** CHECK, PEEK or RESERVE. */
+  /** Sends a check, peek or reserve request and resolves to the decision. */
   decide(question: Question): Promise<answers.Verdict> {
     return this.start(question);
   }
 
-  /** The report is written at once, so that it is ahead of the caller's next request. */
+  /**
+   * Sends a report and resolves to the number of counters charged. Flushes immediately, so that the
+   * report precedes the caller's next request.
+   */
   report(lookup: Lookup, costs: Amounts | undefined): Promise<number> {
     const counters = this.start<number>({ op: Op.report, flags: 0, lookup, costs });
     this.nodes.link?.connection.flush();
     return counters;
   }
 
+  /** Resets the matching counters and resolves to the number of counters reset. */
   reset(lookup: Lookup, limit: string | undefined): Promise<number> {
     return this.start({ op: Op.set, flags: 0, lookup, costs: undefined, limit });
   }
 
+  /** Applies an adjustment and resolves to the number of counters found. */
   adjust(lookup: Lookup, limit: string | undefined, adjustment: Adjustment): Promise<number> {
     const { flags } = adjustment;
     return this.start({ op: Op.adjust, flags, lookup, costs: undefined, limit, adjustment });
   }
 
+  /** Fetches a caller's current usage. */
   usage(lookup: Lookup): Promise<answers.Usage> {
     return this.start({ op: Op.usage, flags: 0, lookup, costs: undefined });
   }
 
+  /** Sends a change to a permit or reservation. */
   change<T>(change: Change<T>): Promise<T> {
     return this.start(change);
   }
 
   /**
-   * Gives pending settlements one more timeout. Then it takes no new calls, and waits for the
-   * others, each until its deadline at most.
+   * Shuts down gracefully. Waits up to one timeout for pending settlements, then rejects new calls
+   * and waits for each pending call to complete or time out.
    */
   async close(): Promise<void> {
     if (!this.settlements.isEmpty) await this.settlements.wait(this.settings.timeoutMs);
@@ -203,7 +216,7 @@ export class Calls {
       };
       this.nodes.calledAt = call.startedAt;
       const { handle, maxima, refusal, trouble, link } = this.nodes;
-      // This comes first, so that a wrong value is refused even while no server answers.
+      // Validate first, so that an invalid value is rejected even if no server is reachable.
       if (handle && "lookup" in request) {
         call.values = bind(handle, maxima, request.lookup, request.costs);
       }
@@ -283,7 +296,7 @@ export class Calls {
     }
   }
 
-  /** Sends one try of a request by handle. It throws if a value cannot be used. */
+  /** Sends one attempt of a request that uses a handle. Throws if a value is invalid. */
   private ask(call: Call, link: Link, question: Question): void {
     const { op, lookup, costs, reserve, limit, adjustment } = question;
     let { flags } = question;
@@ -296,7 +309,7 @@ export class Calls {
       reserve?.atLeast &&
       handle.meters.map((meter, at) => amount(reserve.atLeast, meter) ?? values.costs[at] ?? 0);
 
-    // A server with other counters knows nothing of the earlier tries, or of their session.
+    // A server with different counters has no record of the earlier attempts or their session.
     const isNew = call.session?.instance !== link.hello.instance;
     const takesId = op !== Op.peek && op !== Op.usage && !hasOwnId(question);
     if (link.isLocal) {
@@ -331,7 +344,8 @@ export class Calls {
         } else {
           this.handleVerdict(call, link, answers.verdict(body, found, handle));
         }
-        // Without a session this should have been forbidden, so the principal has got the right.
+        // The request succeeded without a session, so the principal must have gained the permission
+        // since the session was refused. Select a node again to get a session.
         if (takesId && !link.session && !link.isLocal) {
           this.nodes.leave(link, "there is no session");
         }
@@ -352,7 +366,7 @@ export class Calls {
     link.connection.send(op, flags | Flag.noForward, write, wrapped);
   }
 
-  /** Wraps the receiver of a try with NO_FORWARD, so that NOT_LEADER does not end the try. */
+  /** Wraps the receiver of a NO_FORWARD attempt, so that NOT_LEADER resends the request. */
   private followingLeader(call: Call, link: Link, to: Receiver, sendAgain: () => void): Receiver {
     return {
       answered: (body, flags) => {
@@ -371,7 +385,10 @@ export class Calls {
     };
   }
 
-  /** Gives up a try and its node. After a move to the leader, that node is no longer in use. */
+  /**
+   * Abandons an attempt, and fails over from its node. After a switch to the leader, that node is
+   * already out of use.
+   */
   private leave(call: Call, link: Link, reason: string): void {
     if (call.link === link && !link.isLocal) this.sendLater(call);
     this.nodes.leave(link, reason);
@@ -386,7 +403,8 @@ export class Calls {
     const { failedOpen, isCounted, isLocal } = verdict;
     const isFinal = isCounted || isLocal || link.isLocal;
     const isUndecided = failedOpen && !isFinal && link.hello.node !== 0;
-    // A later try may still be charged, so an earlier one ends the call only if it was charged.
+    // A later attempt may still be charged, so an earlier attempt completes the call only if the
+    // earlier attempt was charged.
     if (call.link && call.link !== link && (isUndecided || !verdict.allowed)) return;
     if (isUndecided) {
       link.node.refusedAt = performance.now();
@@ -409,18 +427,19 @@ export class Calls {
     if (code !== Code.unknownOutcome) call.doubts -= 1;
     if (cannotDecide(code)) link.node.refusedAt = performance.now();
     if (call.link !== link || call.key === 0) {
-      // The call has ended, or has gone on at another node.
+      // The call has already completed, or has been retried on another node.
     } else if (code === Code.staleHandle && handle) {
       this.nodes.handle = handle;
       this.send(call, link, performance.now());
     } else if (code === Code.deadlineExceeded && call.hasDeadline) {
-      // The call still has time. A server whose clock has jumped counts the jump against it.
+      // The call has not timed out here. A jump of the server's clock can expire the deadline
+      // early, so retry without a deadline.
       call.hasDeadline = false;
       this.send(call, link, performance.now());
     } else if (code === Code.staleSequence && hasOwnId(call.request)) {
       this.fail(call, "invalid", message);
     } else if (code === Code.unknownSession && call.doubts > 0) {
-      // With a new id, the call could count twice.
+      // Retrying with a new idempotency key could charge the call twice.
       this.fail(call, "unavailable", `${IN_DOUBT}: ${message}`);
     } else if (code === Code.unknownSession) {
       const isOfLink = call.session === link.session;
@@ -437,7 +456,10 @@ export class Calls {
     this.sendUnsent();
   }
 
-  /** Gives back what a late answer holds, unless another try brought the caller the same. */
+  /**
+   * Releases the permit or cancels the reservation in a late response, unless another attempt
+   * already returned the same one to the caller.
+   */
   private giveBack(call: Call, link: Link, { permit, reservation }: answers.Verdict): void {
     const id = (permit ?? reservation)?.id;
     if (!id || (call.kept && Buffer.compare(call.kept, id) === 0)) return;
@@ -463,7 +485,7 @@ export class Calls {
   }
 
   private fail(call: Call, kind: ErrorKind, reason: string): void {
-    // The other kinds tell the caller that the adjustment has changed nothing.
+    // Any other error kind would promise the caller that the adjustment had no effect.
     if (call.request.op === Op.adjust && call.doubts > 0 && kind !== "unavailable") {
       this.fail(call, "unavailable", `${IN_DOUBT}: ${reason}`);
       return;
@@ -494,7 +516,7 @@ export class Calls {
     if (!this.timer) {
       const tickMs = Math.min(Math.ceil(this.settings.timeoutMs / 20), TICK_MS_MAX);
       this.tickedAt = performance.now();
-      // Answers that have arrived are read between a timer and an immediate.
+      // Defer the tick with `setImmediate`, so that responses already received are read first.
       this.timer = setInterval(() => setImmediate(this.tick), tickMs).unref();
     }
     if (this.waiting.size > 0) this.timer.ref();
@@ -507,7 +529,7 @@ export class Calls {
 
   private readonly tick = (): void => {
     const now = performance.now();
-    // After this process stood still, the servers get one more tick to answer.
+    // After a process stall, give the servers one more tick to respond.
     this.hasSkippedTick = !this.hasSkippedTick && now - this.tickedAt > STALL_MS;
     this.tickedAt = now;
     if (this.hasSkippedTick) return;
@@ -548,12 +570,15 @@ function isDecision({ op }: Call["request"]): boolean {
   return op === Op.check || op === Op.peek || op === Op.reserve;
 }
 
-/** Whether the caller has chosen the request id, so that no session is needed. */
+/** Returns whether the caller supplied an idempotency key, in which case no session is needed. */
 function hasOwnId(request: Call["request"]): boolean {
   return "lookup" in request && Boolean(request.adjustment?.requestId);
 }
 
-/** An adjustment is sent only to a node that can decide exactly, and that would know a repeat. */
+/**
+ * Returns the error that prevents sending an adjustment on `link`, if any. The node must be able to
+ * make exact decisions and to detect a duplicate.
+ */
 function obstacleToAdjusting(call: Call, link: Link): TollkeeperError | undefined {
   if (link.isLocal) return new TollkeeperError("unavailable", "no node has a quorum");
   if (hasOwnId(call.request)) return undefined;
@@ -567,12 +592,15 @@ function obstacleToAdjusting(call: Call, link: Link): TollkeeperError | undefine
   return undefined;
 }
 
-/** Whether it is a report, or about a permit or a reservation. Others must not overtake these. */
+/**
+ * Returns whether `request` is a report or changes a permit or reservation. Other requests must not
+ * overtake such a request.
+ */
 function goesFirst(request: Call["request"]): boolean {
   return request.op === Op.report || !("lookup" in request);
 }
 
-/** The place of a limit in a handle. A limit with one window needs only its name. */
+/** Returns a limit's index in the handle. The window is optional if the limit has only one. */
 function indexOf({ limits }: answers.Handle, wanted: string): number {
   const names = limits.map(({ name, window }) => (window ? `${name}.${window}` : name));
   const windows = limits.flatMap(({ name }, at) => (name === wanted ? [at] : []));

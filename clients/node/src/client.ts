@@ -1,4 +1,4 @@
-// The client as applications see it.
+// The public client API.
 
 import { adjustment, type AdjustOptions } from "./adjustments";
 import type { Usage, Verdict } from "./answers";
@@ -9,40 +9,54 @@ import { type ClientOptions, settle } from "./settings";
 import { type Amounts, type Attributes, lease, type Lookup, own } from "./values";
 import { Flag, Op } from "./wire";
 
+/** Options for `Client.check`, `Client.peek` and `Client.reserve`. */
 export interface CheckOptions {
-  /** The cost on each meter. `requests` costs 1 and the others 0, unless they are named here. */
+  /** The cost per meter. Defaults to 1 for `requests` and 0 for every other meter. */
   costs?: Amounts | undefined;
-  /** Fills `limits`, `remaining`, `account` and `tier` in the decision. */
+  /** Whether to populate the decision's `limits`, `remaining`, `account` and `tier`. */
   numbers?: boolean | undefined;
-  /** Fills `response` in the decision. */
+  /** Whether to populate the decision's `response`. */
   response?: boolean | undefined;
-  /** Lets a bucket with `delay` allow a check later instead of denying it. See `delayMs`. */
+  /**
+   * Lets a bucket limit with `delay` delay the request instead of denying it. The caller must then
+   * wait for `Decision.delayMs` before starting the work.
+   */
   canWait?: boolean | undefined;
 }
 
 /**
- * A client of one API. Make one and share it. It connects by itself, and does not keep the process
- * alive while it is idle. A call without a decision rejects with a `TollkeeperError`.
+ * A Tollkeeper client for one API. Create one client and share it.
+ *
+ * The client connects automatically, and does not keep the process alive while idle. A denial is a
+ * normal result; a call that gets no decision rejects with a `TollkeeperError`.
  */
 export class Client {
   /** @internal */
   readonly calls: Calls;
 
+  /**
+   * Creates a client and starts connecting in the background.
+   *
+   * @throws If an option is invalid, or a certificate or token file is unusable.
+   */
   constructor(options: ClientOptions) {
     this.calls = new Calls(settle(options));
   }
 
-  /** Decides whether a request may pass, and charges it if so. */
+  /** Checks a request against its limits, and charges the limits if the request is allowed. */
   async check(attributes?: Attributes, options: CheckOptions = {}): Promise<Decision> {
     return this.decision(await this.calls.decide(question(Op.check, attributes, options)));
   }
 
-  /** Gives the decision that a check would get, and charges nothing. */
+  /** Returns the decision that `check` would make, without charging anything. */
   async peek(attributes?: Attributes, options: CheckOptions = {}): Promise<Decision> {
     return this.decision(await this.calls.decide(question(Op.peek, attributes, options)));
   }
 
-  /** Like `check`, but the costs are estimates that the reservation corrects later. */
+  /**
+   * Like `check`, but treats the costs as estimates. If the request is allowed, use the decision's
+   * `reservation` to settle the actual costs later.
+   */
   async reserve(
     attributes?: Attributes,
     options: CheckOptions & ReserveOptions = {},
@@ -56,23 +70,35 @@ export class Client {
     return decided;
   }
 
-  /** Says that a request was answered, with `status` for example. Gives the counters charged. */
+  /**
+   * Reports the outcome of a request, for example with a `status` attribute.
+   *
+   * @returns The number of counters charged.
+   */
   report(attributes?: Attributes, options: Pick<CheckOptions, "costs"> = {}): Promise<number> {
     return this.calls.report(lookupIn(attributes), { ...options.costs });
   }
 
   /**
-   * Empties the counters that a request has, or only that of `limit`: `NAME`, or `NAME.WINDOW` if it
-   * has several windows. It needs the right `adjust`, and gives the number of counters.
+   * Resets the counters that match `attributes`. Requires the `adjust` permission.
+   *
+   * To reset a single limit, set `options.limit` to `NAME`, or to `NAME.WINDOW` if the limit has
+   * several windows.
+   *
+   * @returns The number of counters reset.
    */
   reset(attributes?: Attributes, options: { limit?: string | undefined } = {}): Promise<number> {
     return this.calls.reset(lookupIn(attributes), options.limit);
   }
 
   /**
-   * Charges units, or refunds negative ones, at most once. It gives the number of counters that it
-   * has found, and needs the right `adjust`. After an error of the kind `unavailable` it may have
-   * taken effect, so call again only with the same `requestId`.
+   * Charges `units`, or refunds them if negative, at most once. Requires the `adjust` permission.
+   *
+   * After an `unavailable` error the adjustment may have taken effect, so retry only with the same
+   * `requestId` (idempotency key).
+   *
+   * @param units - An integer from -2^53 to 2^53.
+   * @returns The number of counters found.
    */
   async adjust(
     attributes: Attributes,
@@ -82,12 +108,15 @@ export class Client {
     return this.calls.adjust(lookupIn(attributes), options.limit, adjustment(units, options));
   }
 
-  /** The limits of a caller on all routes. It charges nothing. */
+  /** Returns a caller's current usage across all routes, without charging anything. */
   usage(attributes?: Attributes): Promise<Usage> {
     return this.calls.usage(lookupIn(attributes));
   }
 
-  /** Waits for calls and pending settlements, logs those that are left, and ends the connections. */
+  /**
+   * Waits for pending calls and settlements, logs any settlements that remain, and closes the
+   * connections. Optional, because an idle client does not keep the process alive.
+   */
   close(): Promise<void> {
     return this.calls.close();
   }
@@ -106,7 +135,7 @@ function question(op: number, attributes: Attributes | undefined, options: Check
   return { op, flags, lookup: lookupIn(attributes), costs: options.costs && { ...options.costs } };
 }
 
-/** It reads from a copy, because a call may be sent after its caller has changed the object. */
+/** Copies `attributes`, because the caller may mutate the object before the request is sent. */
 function lookupIn(attributes: Attributes | undefined): Lookup {
   const copy = { ...attributes };
   return (name) => own(copy, name);

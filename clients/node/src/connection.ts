@@ -1,5 +1,5 @@
-// One connection to one node. It writes frames together, and matches answers to requests. It has
-// no deadlines and tries nothing again. Its open socket does not keep the process alive.
+// A pipelined connection to one node. Coalesces writes and matches responses to requests, but does
+// not handle timeouts or retries.
 
 import { connect, isIP, type Socket } from "node:net";
 import { connect as connectTls, type ConnectionOptions, type TLSSocket } from "node:tls";
@@ -13,26 +13,33 @@ import { HEADER_BYTES, Op, Reader, Writer } from "./wire";
 const ANSWER_BYTES_MAX = 262_144;
 const KEEP_ALIVE_MS = 30_000;
 
-/** One of these is called for each request, unless the connection ends first. */
+/** Callbacks for one request. Exactly one is called, unless the connection closes first. */
 export interface Receiver {
-  /** If it throws, the answer counts as damaged and the connection ends. */
+  /**
+   * Handles a successful response. Throwing marks the response as malformed and closes the
+   * connection.
+   */
   answered(body: Reader, flags: number): void;
+  /** Handles an error response. */
   failed(failure: Failure): void;
 }
 
+/** Callbacks for changes in the connection's state. */
 export interface Events {
-  /** The node takes no new requests, but still answers the others. */
+  /** Called when the node stops accepting new requests. Requests in flight still get responses. */
   stopping(): void;
+  /** Called once when the connection closes. Pending requests get no callback of their own. */
   closed(reason: string, code?: number): void;
 }
 
+/** A TCP, TLS or Unix socket connection. Once open, the socket does not keep the process alive. */
 export class Connection {
   isClosed = false;
   private readonly socket: Socket;
   private readonly out = new Writer();
   private readonly pending = new Slots<{ op: number; receiver: Receiver }>();
   private willFlush = false;
-  /** The beginning of a frame, and how many more bytes it needs. */
+  /** The chunks of an incomplete frame, which needs `missingBytes` more bytes. */
   private parts: Buffer[] = [];
   private missingBytes = 0;
 
@@ -50,7 +57,7 @@ export class Connection {
       }
     });
     this.socket.on("error", (error: NodeJS.ErrnoException) => {
-      // A server that does not trust this client says so with an alert.
+      // A server that does not trust the client's certificate sends a TLS alert.
       const isUntrusted =
         Boolean((this.socket as Partial<TLSSocket>).authorizationError) ||
         /^ERR_SSL_.*ALERT/.test(error.code ?? "");
@@ -61,16 +68,20 @@ export class Connection {
     });
   }
 
-  /** Until the node has accepted the connection, Node keeps the process alive for it. */
+  /** Whether the socket is still connecting, during which Node.js keeps the process alive. */
   get isConnecting(): boolean {
     return this.socket.connecting;
   }
 
+  /** The number of requests awaiting a response. */
   get inFlight(): number {
     return this.pending.size;
   }
 
-  /** `write` must not throw. The frame leaves with all others of this turn of the event loop. */
+  /**
+   * Queues a request. All frames queued in one event loop iteration are written together. `write`
+   * must not throw.
+   */
   send(op: number, flags: number, write: (out: Writer) => void, receiver: Receiver): void {
     if (this.isClosed) return;
     write(this.out.begin(op, flags, this.pending.add({ op, receiver })));
@@ -80,12 +91,14 @@ export class Connection {
     setImmediate(this.flush);
   }
 
+  /** Writes the queued frames to the socket now. */
   readonly flush = (): void => {
     this.willFlush = false;
     const frames = this.out.take();
     if (frames.length > 0 && !this.isClosed) this.socket.write(frames);
   };
 
+  /** Destroys the socket and calls `Events.closed`. Idempotent. */
   close(reason: string, code?: number): void {
     if (this.isClosed) return;
     this.isClosed = true;

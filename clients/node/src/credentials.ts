@@ -1,4 +1,5 @@
-// Certificates and tokens. Their files are read for each connection, so that renewed ones are used.
+// Loads TLS certificates and the token. The files are reloaded for each new connection, so that
+// rotated credentials take effect.
 
 import { existsSync, readFileSync } from "node:fs";
 import { join, resolve } from "node:path";
@@ -6,15 +7,16 @@ import { type ConnectionOptions, createSecureContext } from "node:tls";
 
 import { messageOf } from "./errors";
 
+/** The maximum size of a token. */
 export const TOKEN_BYTES_MAX = 2048;
 
-/** What a client shows to a server. The last that could be read stay in use. */
+/** The client's TLS options and token. If a reload fails, the last valid values stay in use. */
 export class Credentials {
   tls: ConnectionOptions | undefined;
   private readonly directory: string | undefined;
   private readonly tokenFile: string | undefined;
 
-  /** It throws if a file cannot be used. */
+  /** Loads the credentials. Throws if a file is unreadable or invalid. */
   constructor(
     tls: string | ConnectionOptions | undefined,
     public token: string | undefined,
@@ -26,7 +28,10 @@ export class Credentials {
     if (tokenFile) this.token = tokenIn(tokenFile);
   }
 
-  /** Reads the files again. Returns why one cannot be used, as in the middle of a renewal. */
+  /**
+   * Reloads the files. Returns an error message if a file is unusable, which can happen in the
+   * middle of a rotation.
+   */
   renew(): string | undefined {
     let problem: string | undefined;
     try {

@@ -1,48 +1,66 @@
-// A decision as applications see it, and where a handler finds that about its request.
+// The decision type returned to applications, and the lookup of a request's decision by handlers.
 
 import type { Limit, Rendered, Verdict } from "./answers";
 import type { Permit, Reservation } from "./leases";
 
+/** The result of a rate limit check. A denial is a normal result, not an error. */
 export interface Decision {
+  /** Whether the request may proceed. */
   allowed: boolean;
-  /** The server had no exact decision, and let the request pass because the policy says so. */
+  /**
+   * Whether the server failed open: no exact decision was possible, and the policy allows requests
+   * in that case. Also true for a request allowed by local fallback.
+   */
   failedOpen: boolean;
-  /** A node allowed or denied the request by itself, because no exact decision was possible. */
+  /** Whether a node decided by local fallback, because no exact decision was possible. */
   isLocal?: boolean;
-  /** When it was made, in nanoseconds of the cluster's own time. A refund needs it. */
+  /**
+   * The cluster time of the decision, in nanoseconds. Refunds use this value to identify when the
+   * units were charged.
+   */
   clusterTime?: string;
-  /** The limit that denied the request, or the one with the smallest share left. */
+  /** The limit that denied the request, or else the limit with the smallest fraction remaining. */
   binding: string | undefined;
-  /** 0 if the request is allowed or the wait is not known, `Infinity` if waiting does not help. */
+  /**
+   * How long to wait before retrying. 0 if the request is allowed or the wait is unknown, and
+   * `Infinity` if waiting cannot help.
+   */
   retryAfterMs: number;
-  /** Wait this long before you start an allowed request. It is 0 without the option `canWait`. */
+  /** How long to wait before starting an allowed request. Always 0 without the `canWait` option. */
   delayMs: number;
-  /** The limits that applied. It is empty without the option `numbers`. */
+  /** The limits that applied to the request. Empty without the `numbers` option. */
   limits: Limit[];
-  /** The units that are left of the binding limit, with the option `numbers`. */
+  /** The units remaining in the binding limit. Requires the `numbers` option. */
   remaining?: number | undefined;
-  /** Those of the request's identity, if the policy has them, with the option `numbers`. */
+  /**
+   * The account of the request's identity, if the policy has one. Requires the `numbers` option.
+   */
   account?: string | undefined;
+  /** The tier of the request's identity, if the policy has one. Requires the `numbers` option. */
   tier?: string | undefined;
-  /** The policy's status, headers and body, with the option `response`. */
+  /** The HTTP status, headers and body defined by the policy. Requires the `response` option. */
   response: Rendered | undefined;
-  /** A check gets one if a concurrency limit applies. Release it when the work is done. */
+  /**
+   * The permit granted by `check` if a concurrency limit applies. Release the permit when the work
+   * is done.
+   */
   permit: Permit | undefined;
-  /** Each `reserve` that is allowed has one. */
+  /** The reservation, present whenever `reserve` allows the request. */
   reservation: Reservation | undefined;
 }
 
-/** What one middleware has asked about a request. */
+/** One middleware's check of a request. */
 export interface Asked {
-  /** The servers and the API, without a class. */
+  /** Identifies the servers and the API, excluding the class. */
   target: string;
   question: unknown[];
   verdict: Verdict | undefined;
 }
 
-/** The checks of each request, in their order. */
+/** The checks made for each request, oldest first. */
 export const checks = new WeakMap<object, Asked[]>();
 
+/** Converts a decoded response to a `Decision`, without a permit or reservation. */
 export function decision(verdict: Verdict): Decision {
   const { allowed, failedOpen, isLocal, binding, retryAfterMs, delayMs, limits } = verdict;
   const { response, account, tier, handle, bindingIndex } = verdict;
@@ -55,8 +73,10 @@ export function decision(verdict: Verdict): Decision {
 }
 
 /**
- * The middleware's decision about a request of Express or Fastify, a context of Hono, or a
- * `Request`. It is that of the last check, or `undefined` if no server has decided.
+ * Returns the middleware's most recent decision for a request, or `undefined` if no server has
+ * decided the request.
+ *
+ * @param request - An Express or Fastify request, a Hono context, or a Fetch API `Request`.
  */
 export function decisionOf(request: object): Decision | undefined {
   const asked = checks.get(request)?.findLast(({ verdict }) => verdict);

@@ -1,8 +1,9 @@
-// Lets delayed requests wait for their turn. They share one timer, because Node's timers keep no
-// order among each other when several are overdue.
+// Holds delayed requests until they may proceed. The requests share one timer, because Node.js does
+// not guarantee the order of separate timers when several are overdue.
 
 import { type Exchange, onEnd } from "./exchange";
 
+/** The longest delay that Node.js timers support. */
 export const TIMER_MS_MAX = 2 ** 31 - 1;
 
 interface Waiter {
@@ -10,12 +11,13 @@ interface Waiter {
   resolve: (hasTurn: boolean) => void;
 }
 
+/** A queue that resumes delayed requests in order of their due times. */
 export class Delays {
-  /** The earliest is first. */
+  /** Sorted by `dueAt`, earliest first. */
   private readonly waiters: Waiter[] = [];
   private timer: NodeJS.Timeout | undefined;
 
-  /** Gives true after `delayMs`, or false as soon as the caller has left. */
+  /** Resolves to `true` after `delayMs`, or to `false` as soon as the caller disconnects. */
   wait(delayMs: number, exchange: Exchange | undefined): Promise<boolean> {
     return new Promise((resolve) => {
       const waiter = { dueAt: performance.now() + delayMs, resolve };
@@ -34,7 +36,7 @@ export class Delays {
     });
   }
 
-  /** Starts the requests that are due. A timer can fire early, so the clock decides. */
+  /** Resumes the requests that are due. Checks the clock, because a timer can fire early. */
   private readonly wake = (): void => {
     clearTimeout(this.timer);
     const now = performance.now();

@@ -1,30 +1,32 @@
-// The one error of this package, and what the server's error codes mean to a caller.
+// The client's error type and the protocol's error codes.
 
 /**
- * Why a call failed, sorted by who must act.
+ * The category of a failure, which indicates who must act.
  *
- * - `unavailable`: there was no decision. The call may or may not have been counted.
- * - `invalid`: an attribute or a cost of this call is missing or cannot be used.
- * - `setup`: the API, the class, the token or a certificate is wrong, or a right is missing.
+ * - `unavailable`: no decision was received. The call may or may not have been counted.
+ * - `invalid`: an attribute or cost of this call is missing or invalid.
+ * - `setup`: the API, class, token or certificate is wrong, or a permission is missing.
  */
 export type ErrorKind = "unavailable" | "invalid" | "setup";
 
+/** The error raised when a call fails. A denial is not an error. */
 export class TollkeeperError extends Error {
   override readonly name = "TollkeeperError";
 
   constructor(
+    /** The category of the failure. */
     readonly kind: ErrorKind,
     message: string,
-    /** Whether the request may pass all the same, because `when_unavailable` says so. */
+    /** Whether the request may proceed anyway, because `when_unavailable` says to fail open. */
     readonly allowed = false,
   ) {
     super(message);
   }
 }
 
-/** The codes of SPEC.md, section 7, that the client tells apart. */
+/** The error codes that the client distinguishes (SPEC.md, section 7). */
 export const Code = {
-  /** The client's own: one side does not trust the certificate of the other. */
+  /** Not a protocol code: the client or the server does not trust its peer's certificate. */
   untrusted: -1,
   unsupportedVersion: 0x0102,
   unsupportedOp: 0x0103,
@@ -49,11 +51,12 @@ export const Code = {
   notLeader: 0x0207,
 } as const;
 
-/** Whether a node says with this code that the log does not decide for it. */
+/** Returns whether `code` means that the node cannot get a decision through the Raft log. */
 export function cannotDecide(code: number): boolean {
   return code === Code.noQuorum || code === Code.overloaded || code === Code.unknownOutcome;
 }
 
+/** Maps a protocol error code to an `ErrorKind`. */
 export function kindOf(code: number): ErrorKind {
   switch (code) {
     case Code.tooLarge:
@@ -73,6 +76,7 @@ export function kindOf(code: number): ErrorKind {
   }
 }
 
+/** Returns a message for any thrown value. */
 export function messageOf(error: unknown): string {
   return error instanceof Error ? error.message || error.name : String(error);
 }

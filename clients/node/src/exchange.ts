@@ -1,27 +1,29 @@
-// Tells when one of Node's responses gets its status, and when it is over. All three frameworks
-// answer through these, whatever their handlers and error handlers do.
+// Observes the status and completion of a Node.js HTTP response. Express, Fastify and Hono all
+// respond through this object, regardless of what their handlers and error handlers do.
 
 import type { IncomingMessage, ServerResponse } from "node:http";
 import type { Socket } from "node:net";
 
-/** How long the application has to give a status after the caller has left. */
+/** How long to wait for the application to set a status after the caller disconnects. */
 const STATUS_WAIT_MS = 30_000;
 
+/** A Node.js HTTP request and its response. */
 export interface Exchange {
   request: IncomingMessage;
   response: ServerResponse;
 }
 
-/** For each socket, what waits for the end of pipelined responses that have not had their turn. */
+/** For each socket, the end listeners of pipelined responses that are still queued. */
 const pipelined = new WeakMap<Socket, Set<() => void>>();
 
-/** Calls `listener` once, when the response has ended or the caller has left. */
+/** Calls `listener` once, when the response finishes or the caller disconnects. */
 export function onEnd({ request, response }: Exchange, listener: () => void): void {
   if (request.socket.destroyed || response.destroyed || response.writableFinished) {
     listener();
     return;
   }
-  // Node emits nothing on a response whose connection closes before the response has the socket.
+  // Node.js emits no event on a queued response if the connection closes before the response is
+  // assigned the socket.
   const queued = response.socket ? undefined : listenersOf(request.socket);
   const end = (): void => {
     response.off("finish", end).off("close", end);
@@ -32,7 +34,7 @@ export function onEnd({ request, response }: Exchange, listener: () => void): vo
   queued?.add(end);
 }
 
-/** Calls `listener` once, before the status is sent, and also if nobody is left to get it. */
+/** Calls `listener` once, just before the status is sent, even if the caller has disconnected. */
 export function onStatus(exchange: Exchange, listener: (status: number) => void): void {
   const { response } = exchange;
   let isTold = false;
@@ -47,7 +49,7 @@ export function onStatus(exchange: Exchange, listener: (status: number) => void)
     tell();
     return;
   }
-  // Once the caller has left, `write` and `end` no longer call `writeHead`.
+  // After the caller disconnects, `write` and `end` no longer call `writeHead`, so wrap all three.
   const methods = response as unknown as Record<string, (...args: unknown[]) => unknown>;
   for (const name of ["writeHead", "write", "end"]) {
     const original = methods[name];

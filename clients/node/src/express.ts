@@ -6,20 +6,26 @@ import type { Decision } from "./decision";
 import { besideOwnBody, demandFunction, Gate, type MiddlewareOptions } from "./gate";
 import { authorizationOf, queryOf } from "./parts";
 
+/** Options for the Express middleware. */
 export type Options = MiddlewareOptions<Request> & {
   /**
-   * Gets each denial, and may be async. The policy's answer follows, unless it has sent the head of
-   * a response or returns `true`.
+   * Called for each denied request, and may be async. The policy's response is sent afterwards,
+   * unless the callback has sent the response headers or returns `true`.
    */
   onDenied?: ((request: Request, response: Response, decision: Decision) => unknown) | undefined;
 };
 
-/** `app.use(tollkeeper({ api: "shop" }))` limits the routes that come after it. */
+/**
+ * Creates Express middleware that rate limits the routes registered after it.
+ *
+ * @example
+ * `app.use(tollkeeper({ api: "shop" }))`
+ */
 export function tollkeeper({ onDenied, ...options }: Options): RequestHandler {
   demandFunction(onDenied);
   const gate = new Gate(options, {
     method: (request) => request.method,
-    // Unlike `originalUrl`, this follows middleware that rewrites the URL.
+    // Unlike `originalUrl`, these fields reflect URL rewrites by earlier middleware.
     path: (request) => request.baseUrl + request.path,
     ip: (request) => request.ip,
     "@query": (request) => queryOf(request.url),
@@ -46,7 +52,8 @@ export function tollkeeper({ onDenied, ...options }: Options): RequestHandler {
         response.end(outcome.body);
       })
       .catch((error: unknown) => {
-        // Express would take `undefined`, "route" and "router" for leave to go on.
+        // Express would treat `undefined`, "route" and "router" as instructions to continue
+        // routing.
         next(typeof error === "object" && error ? error : new Error(String(error)));
       });
   };

@@ -1,4 +1,4 @@
-// A plugin for Fastify.
+// Fastify plugin.
 
 import type { FastifyPluginCallback, FastifyReply, FastifyRequest } from "fastify";
 
@@ -11,29 +11,36 @@ import { demand } from "./settings";
 const HOOKS = ["onRequest", "preValidation", "preHandler"] as const;
 
 /**
- * The path of a request's target, and what Fastify takes for its query. Other targets get 400,
- * because some versions route `*a` and `http://host?/a` to `/a`.
+ * Splits a request target into its path and query, as Fastify does. A target that does not match
+ * gets a 400 response, because some Fastify versions route `*a` and `http://host?/a` to `/a`.
  */
 const TARGET = /^(\*$|(?:\w+:\/\/[^/?#]*)?\/[^?#]*)(?:.(.*))?/s;
 const TARGET_WITH_SEMICOLON = /^(\*$|(?:\w+:\/\/[^/?#]*)?\/[^?#;]*)(?:.(.*))?/s;
 
-/** Old versions have no such setting, and always let `;` begin the query. */
+/** Fastify's router settings. Older versions lack them, and always let `;` start the query. */
 interface Routing {
   useSemicolonDelimiter?: boolean;
   routerOptions?: Routing;
 }
 
+/** Options for the Fastify plugin. */
 export type Options = MiddlewareOptions<FastifyRequest> & {
-  /** When to check. The default is `onRequest`. The later hooks can read the body. */
+  /**
+   * The hook in which to check requests. Defaults to `onRequest`. Use a later hook to read the
+   * request body.
+   */
   hook?: (typeof HOOKS)[number] | undefined;
-  /** Gets each denial. To answer it yourself, return `reply.send(…)`. */
+  /** Called for each denied request. To send a custom response, return `reply.send(…)`. */
   onDenied?:
     ((request: FastifyRequest, reply: FastifyReply, decision: Decision) => unknown) | undefined;
 };
 
 /**
- * `app.register(tollkeeper, { api: "shop" })` limits the routes of the context that registers it,
- * and of all plugins within that.
+ * A Fastify plugin that rate limits the routes of the registering context and of all its nested
+ * plugins.
+ *
+ * @example
+ * `app.register(tollkeeper, { api: "shop" })`
  */
 export const tollkeeper: FastifyPluginCallback<Options> = (app, options, registered) => {
   const { hook = "onRequest", onDenied, ...rest } = options;
@@ -59,8 +66,8 @@ export const tollkeeper: FastifyPluginCallback<Options> = (app, options, registe
     return;
   }
 
-  // After an async hook Fastify may go on to the handler while a refusal is still being sent. With
-  // a callback it goes on only when that is called.
+  // Use a callback-style hook, which continues only when `next` is called. After an async hook,
+  // Fastify may run the handler while a refusal is still being sent.
   const check = (request: FastifyRequest, reply: FastifyReply, next: (e?: Error) => void): void => {
     gate
       .admit(request, { request: request.raw, response: reply.raw })
@@ -85,7 +92,7 @@ export const tollkeeper: FastifyPluginCallback<Options> = (app, options, registe
   registered();
 };
 
-// Without `skip-override`, the hook would only be in force within this plugin, which has no routes.
+// Without `skip-override`, the hook would apply only inside this plugin, which has no routes.
 Object.assign(tollkeeper, {
   [Symbol.for("skip-override")]: true,
   [Symbol.for("fastify.display-name")]: "tollkeeper",

@@ -1,4 +1,4 @@
-// A wrapper for handlers from `Request` to `Response`, such as the route handlers of Next.js.
+// Middleware for Fetch API handlers (`Request` to `Response`), such as Next.js route handlers.
 
 import type { Header } from "./answers";
 import type { Decision } from "./decision";
@@ -8,10 +8,12 @@ import { queryOf } from "./parts";
 const WITHOUT_BODY = [204, 205, 304];
 const BODY_METHODS = ["arrayBuffer", "blob", "bytes", "formData", "json", "text"];
 
-/** Gets each denial. If it returns no response, the policy's follows. */
+/** A callback for denied requests. Return a `Response` to replace the policy's response. */
 export type OnDenied<R> = (request: R, decision: Decision) => unknown;
 
+/** Options for the Fetch API middleware. */
 export type Options<R extends Request = Request> = MiddlewareOptions<R> & {
+  /** Called for each denied request. Return a `Response` to replace the policy's response. */
   onDenied?: OnDenied<R> | undefined;
 };
 
@@ -20,13 +22,21 @@ type Handler<R, Rest extends unknown[]> = (
   ...rest: Rest
 ) => Response | Promise<Response>;
 
+/** Wraps a handler with rate limiting. Additional arguments are passed through to the handler. */
 export type Limit<R> = <Rest extends unknown[]>(
   handler: Handler<R, Rest>,
 ) => (request: R, ...rest: Rest) => Promise<Response>;
 
 /**
- * `export const POST = limit(handler)` limits one route. A `Request` has no address, so return `ip`
- * from `attributes` if the policy reads it.
+ * Creates a function that adds rate limiting to a route handler.
+ *
+ * A `Request` has no client address, so return `ip` from `attributes` if the policy uses `ip`.
+ *
+ * @example
+ * ```ts
+ * const limit = tollkeeper({ api: "shop" });
+ * export const POST = limit(handler);
+ * ```
  */
 export function tollkeeper<R extends Request = Request>(options: Options<R>): Limit<R> {
   const { onDenied, attributes, costs, ...rest } = options;
@@ -61,21 +71,29 @@ export function tollkeeper<R extends Request = Request>(options: Options<R>): Li
     };
 }
 
-/** @internal */
+/**
+ * Calls `onDenied` and returns its response, if any, with the policy's headers added.
+ *
+ * @internal
+ */
 export async function ownDenial<R>(
   request: R,
   refusal: Refusal,
   onDenied: OnDenied<R> | undefined,
 ): Promise<Response | undefined> {
   const own = refusal.decision && (await onDenied?.(request, refusal.decision));
-  // Servers replace the global `Response`, so `instanceof` would miss those that `fetch` makes.
+  // Servers replace the global `Response`, so `instanceof` would miss responses from `fetch`.
   if (typeof own !== "object" || own === null || !("status" in own && "body" in own))
     return undefined;
   const response = own as Response;
   return withHeaders(new Response(response.body, response), besideOwnBody(refusal));
 }
 
-/** @internal */
+/**
+ * Returns the body of a refusal, or `null` if there is none or the status forbids a body.
+ *
+ * @internal
+ */
 export function bodyOf({ status, body }: Refusal): Uint8Array<ArrayBuffer> | null {
   return body && !WITHOUT_BODY.includes(status) ? new Uint8Array(body) : null;
 }
@@ -84,23 +102,27 @@ function denial(refusal: Refusal): Response {
   return new Response(bodyOf(refusal), { status: refusal.status, headers: refusal.headers });
 }
 
-/** A header that the application has set itself stays as it is. */
+/** Adds `headers` to `response`, without overwriting headers that the application has set. */
 function withHeaders(response: Response, headers: Header[]): Response {
   for (const [name, value] of headers) {
-    // A value can repeat what the caller has sent, and `set` throws at a line end.
+    // A value can echo the caller's input, and `set` throws on a line break.
     if (!response.headers.has(name)) response.headers.set(name, value.replace(/[\0\r\n]/g, " "));
   }
   return response;
 }
 
-/** Calls `release` once, when the body has ended or failed, or the caller has left. */
+/**
+ * Wraps `body` to call `release` once, when the stream ends or fails, or the caller disconnects.
+ */
 function holding(body: ReadableStream, release: () => void, left: AbortSignal): ReadableStream {
   const { readable, writable } = new TransformStream();
   body.pipeTo(writable, { signal: left }).then(release, release);
   return readable;
 }
 
-/** Lets a function read the body from a copy of the request. */
+/**
+ * Wraps a callback to read the body from a clone of the request, so the handler can read it too.
+ */
 function keepingBody<R extends Request, T>(
   given: ((request: R) => T) | undefined,
 ): ((request: R) => T) | undefined {

@@ -1,5 +1,5 @@
-// What the middleware does in every framework: it decides a request, and looks after its permit
-// and its report. The frameworks' files only read requests and send refusals.
+// The framework-independent part of the middleware: checks a request, and manages its permit and
+// report. The framework adapters only read requests and send refusals.
 
 import { validateHeaderName, validateHeaderValue } from "node:http";
 import { isDeepStrictEqual } from "node:util";
@@ -24,24 +24,36 @@ import { type ClientOptions, demand } from "./settings";
 import { type Amounts, type Attributes, type Lookup, own } from "./values";
 import { Flag, Op } from "./wire";
 
-/** The most requests that wait for their turn, or have told the server that they can. */
+/** The maximum number of requests that are delayed, or have told the server that they can wait. */
 const DELAYED_MAX = 10_000;
 
 type From<Request, T> = (request: Request) => T | undefined | PromiseLike<T | undefined>;
 
-/** The settings of a client, or a client that you have made, and how to read a request. */
+/**
+ * Options common to all middleware: either client options or an existing `client` to share, plus
+ * callbacks that read a request.
+ */
 export type MiddlewareOptions<Request> = (ClientOptions | { client: Client }) & {
-  /** They win over what the middleware sends by itself, such as `method`, `path` and `ip`. */
+  /**
+   * Returns a request's attributes, and may be async. The result overrides the attributes that the
+   * middleware supplies, such as `method`, `path` and `ip`.
+   */
   attributes?: From<Request, Attributes> | undefined;
-  /** The cost on each meter. `requests` costs 1 and the others 0, unless they are named. */
+  /**
+   * Returns a request's cost per meter, and may be async. Costs default to 1 for `requests` and 0
+   * for every other meter.
+   */
   costs?: From<Request, Amounts> | undefined;
 };
 
-/** How a framework sees a request. All but `path` are only called if the policy reads them. */
+/**
+ * Framework-specific getters for the default attributes. Except for `path`, a getter is called only
+ * if the policy uses the attribute.
+ */
 export type Defaults<Request> = Record<"method" | "path" | "ip", (request: Request) => unknown> &
   Record<Part, (request: Request) => string | undefined>;
 
-/** A request that may pass, and what is left to do for it. */
+/** An allowed request: the headers to add, and the callbacks to run when the request completes. */
 export interface Pass {
   allowed: true;
   headers: Header[];
@@ -49,9 +61,10 @@ export interface Pass {
   report: ((status: number) => void) | undefined;
 }
 
-/** It has a decision if a limit or a rule has denied the request. */
+/** The response to a refused request. `decision` is set if a limit or rule denied the request. */
 export type Refusal = Rendered & { allowed: false; decision?: Decision };
 
+/** Decides whether each HTTP request may reach its handler. */
 export class Gate<Request extends object> {
   private readonly calls: Calls;
   private readonly ownsClient: boolean;
@@ -88,13 +101,13 @@ export class Gate<Request extends object> {
       this.calls.log.once("off", "TOLLKEEPER_OFF is set, so every request passes without a check");
   }
 
-  /** Decides a request. It rejects only if a function of the application fails. */
+  /** Checks a request. Rejects only if one of the application's callbacks fails. */
   async admit(request: Request, exchange: Exchange | undefined): Promise<Pass | Refusal> {
     if (this.isOff) return unchecked();
-    // Node forgets the address when the caller leaves, unless somebody has asked for it before.
+    // Read the address early: Node.js loses it on disconnect unless it has already been read.
     const socket = exchange?.request.socket;
     const address = socket?.remoteAddress;
-    // After a reset the socket still looks open. Unlike a Unix socket, it has a local address.
+    // A reset TCP socket still looks open. Its local address distinguishes it from a Unix socket.
     const hasLostAddress = !address && Boolean(socket?.destroyed === true || socket?.localAddress);
     let attributes = this.attributes?.(request);
     if (isPromise(attributes)) attributes = await attributes;
@@ -103,7 +116,7 @@ export class Gate<Request extends object> {
 
     let method: unknown, ip: unknown;
     let path = own(attributes, "path") ?? sendablePath(this.defaults.path(request));
-    // A report has the parts that the check had, whatever the application does to the request.
+    // Cached, so that the report sees the same parts as the check even if the request is mutated.
     let parts: Map<Part, unknown> | undefined;
     const lookup: Lookup = (name) => {
       if (name === "path") return path;
@@ -117,7 +130,7 @@ export class Gate<Request extends object> {
       }
       if (name !== "ip") return undefined;
       if (hasLostAddress) throw new TollkeeperError("invalid", "a caller left without an address");
-      // A stream of HTTP/2 forgets the address when it closes, whoever has asked for it.
+      // A closed HTTP/2 stream loses its address, even if the address was read earlier.
       return (ip ??= this.defaults.ip(request) ?? address);
     };
 
@@ -152,7 +165,7 @@ export class Gate<Request extends object> {
       const { handle, response = plain(handle.deniedStatus, handle.staticHeaders) } = verdict;
       return { ...this.sendable(response), decision: decision(verdict) };
     }
-    // A new policy may count reports, although the handle does not say so yet.
+    // A new policy may count reports before the cached handle reflects that.
     const handle = verdict?.handle ?? this.calls.nodes.handle;
     const isNewPolicy = verdict !== undefined && verdict.policyVersion !== handle?.policyVersion;
     const pass: Pass = {
@@ -165,12 +178,12 @@ export class Gate<Request extends object> {
     return pass;
   }
 
-  /** A client that the application gave is left open. */
+  /** Closes the client, unless the application supplied the client. */
   async close(): Promise<void> {
     if (this.ownsClient) await this.calls.close();
   }
 
-  /** Notes a check of a request. Returns whether the request has passed the same check before. */
+  /** Records a check, and returns whether the request has already passed an identical check. */
   private isRepeated(request: Request, asked: Asked): boolean {
     const earlier = checks.get(request) ?? [];
     checks.set(request, [...earlier, asked]);
@@ -189,7 +202,7 @@ export class Gate<Request extends object> {
     log.once("proxy", `all callers behind the proxy ${ip} share one counter: ${advice}`);
   }
 
-  /** Whether the server says that the policy has no limit and no rule for a request. */
+  /** Returns whether the server confirms that no limit or rule in the policy matches a request. */
   private async isUnmatched(lookup: Lookup): Promise<boolean> {
     try {
       return (await this.calls.decide({ op: Op.peek, flags: 0, lookup, costs: {} })).unmatched;
@@ -212,7 +225,9 @@ export class Gate<Request extends object> {
     }
   }
 
-  /** Renews a permit until the function that it returns is called, which releases the permit. */
+  /**
+   * Renews `permit` periodically. Returns a function that stops renewing and releases the permit.
+   */
   private hold(permit: Permit): () => void {
     const { log } = this.calls;
     let isRenewing = false;
@@ -261,7 +276,7 @@ export class Gate<Request extends object> {
     return this.sendable(plain(status, handle?.staticHeaders ?? [], text));
   }
 
-  /** Adds the content type to the headers, and leaves out those for which Node would throw. */
+  /** Builds a refusal, adding `Content-Type` and dropping headers that Node.js would reject. */
   private sendable(response: Rendered): Refusal {
     const { contentType } = response;
     const type: Header[] = contentType === "" ? [] : [["Content-Type", contentType]];
@@ -279,11 +294,12 @@ export class Gate<Request extends object> {
   }
 }
 
-/** The policy's headers of a denial, for a response whose body is the application's. */
+/** Returns the policy's denial headers without `Content-Type`, for use with a custom body. */
 export function besideOwnBody({ headers }: Refusal): Header[] {
   return headers.filter(([name]) => name.toLowerCase() !== "content-type");
 }
 
+/** Throws a `TypeError` unless `onDenied` is a function or `undefined`. */
 export function demandFunction(onDenied: unknown): void {
   demand(onDenied === undefined || typeof onDenied === "function", "onDenied must be a function");
 }

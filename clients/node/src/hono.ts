@@ -1,4 +1,4 @@
-// Middleware for Hono on Node.
+// Middleware for Hono on Node.js.
 
 import type { IncomingMessage, OutgoingHttpHeaders, ServerResponse } from "node:http";
 
@@ -9,19 +9,25 @@ import { bodyOf, type OnDenied, ownDenial } from "./fetch";
 import { demandFunction, Gate, type MiddlewareOptions } from "./gate";
 import { queryOf } from "./parts";
 
+/** Options for the Hono middleware. */
 export type Options<E extends Env = Env> = MiddlewareOptions<Context<E>> & {
-  /** Gets each denial. If it returns no response, the policy's follows. */
+  /** Called for each denied request. Return a `Response` to replace the policy's response. */
   onDenied?: OnDenied<Context<E>> | undefined;
 };
 
-/** What `@hono/node-server` gives as `c.env`. An upgrade to a WebSocket has no `outgoing`. */
+/** The `c.env` that `@hono/node-server` provides. A WebSocket upgrade has no `outgoing`. */
 interface Bindings {
   incoming?: IncomingMessage;
   outgoing?: ServerResponse;
   server?: Bindings;
 }
 
-/** `app.use(tollkeeper({ api: "shop" }))` limits the routes that come after it. */
+/**
+ * Creates Hono middleware that rate limits the routes registered after it.
+ *
+ * @example
+ * `app.use(tollkeeper({ api: "shop" }))`
+ */
 export function tollkeeper<E extends Env = Env>(given: Options<E>): MiddlewareHandler<E> {
   const { onDenied, ...options } = given;
   demandFunction(onDenied);
@@ -47,7 +53,8 @@ export function tollkeeper<E extends Env = Env>(given: Options<E>): MiddlewareHa
     }
     if (exchange) return next();
 
-    // `app.request()` in a test has no response of Node, so the request ends with its handler.
+    // There is no Node.js response (as with `app.request()` in tests), so the request ends when its
+    // handler returns.
     let status = 500;
     try {
       await next();
@@ -70,7 +77,7 @@ function exchangeOf(env: unknown): Exchange | undefined {
   return incoming && outgoing && { request: incoming, response: outgoing };
 }
 
-/** `@hono/node-server` adds a content type to a response that has none, even without a body. */
+/** Removes the content type that `@hono/node-server` adds by default, even if there is no body. */
 function omitContentType(response: ServerResponse): void {
   const writeHead = response.writeHead.bind(response);
   response.writeHead = ((status: number, headers?: OutgoingHttpHeaders) => {

@@ -1,4 +1,5 @@
-// The client. The middleware is in `tollkeeper/express`, `/fastify`, `/hono` and `/fetch`.
+// The Tollkeeper client. For middleware, import `tollkeeper/express`, `tollkeeper/fastify`,
+// `tollkeeper/hono` or `tollkeeper/fetch`.
 
 export type { AdjustOptions } from "./adjustments";
 export type { Header, Limit, OwnLimit, Rendered, ReservationState, Usage } from "./answers";

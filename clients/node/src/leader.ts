@@ -1,5 +1,6 @@
-// Says when to ask the node in use whether it leads, and finds the leader's address. No call waits
-// for that. The rule is in clients/BEHAVIOUR.md.
+// Leader discovery, which saves requests a forwarding hop. Decides when to check whether the
+// current node is the leader, and finds the leader's address without blocking any call.
+// clients/BEHAVIOUR.md specifies the rules.
 
 import * as answers from "./answers";
 import { Connection } from "./connection";
@@ -7,23 +8,27 @@ import * as requests from "./requests";
 import type { Address, Settings } from "./settings";
 import { Op, type Reader, type Writer } from "./wire";
 
-/** How many answers must come from the log, with none from memory between them. */
+/** Leader checks start after this many Raft log decisions with no quota share decision between. */
 const LOG_ANSWERS_MIN = 16;
-/** The pause between two checks with NO_FORWARD doubles with each NOT_LEADER. */
+/** The initial interval between NO_FORWARD requests. Each NOT_LEADER error doubles the interval. */
 const ASK_PAUSE_MS_MIN = 1000;
 const ASK_PAUSE_MS_MAX = 32_000;
 const SEARCH_MS_MAX = 2000;
 const PINGS = 5;
-/** The leader is near if its round trip is at most twice that of the node in use, plus this. */
+/**
+ * The leader is nearby if its round-trip time is at most twice the current node's, plus this
+ * margin.
+ */
 const NEAR_MARGIN_MS = 2;
 
-/** The number of the node at an address, and the shortest round trip to it. */
+/** The Raft node id at an address, and the minimum round-trip time measured to that address. */
 interface Distance {
   address: Address;
   node: number;
   roundTripMs: number;
 }
 
+/** The schedule for checking whether the current node is the leader. */
 export class Preference {
   private logAnswers = 0;
   private askAt: number;
@@ -33,12 +38,13 @@ export class Preference {
     this.askAt = settings.prefersLeader && settings.servers.length > 1 ? 0 : Infinity;
   }
 
+  /** Records whether a decision came from the Raft log or from a quota share. */
   note({ isCounted, isFromMemory }: answers.Verdict): void {
     if (isFromMemory) this.logAnswers = 0;
     else if (isCounted && this.logAnswers < LOG_ANSWERS_MIN) this.logAnswers += 1;
   }
 
-  /** Whether this request gets NO_FORWARD. That is true for one after each pause. */
+  /** Returns whether to set NO_FORWARD on this request. True for one request per interval. */
   takeTurn(op: number, address: Address, now: number): boolean {
     if (now < this.askAt || this.logAnswers < LOG_ANSWERS_MIN) return false;
     if ((op !== Op.check && op !== Op.reserve) || "path" in address) return false;
@@ -46,18 +52,22 @@ export class Preference {
     return true;
   }
 
-  /** The node in use has answered a request with NO_FORWARD. */
+  /** Resets the backoff after the current node has handled a NO_FORWARD request. */
   confirm(): void {
     this.pauseMs = ASK_PAUSE_MS_MIN;
   }
 
+  /** Doubles the interval until the next leader check, up to the maximum. */
   backOff(): void {
     this.pauseMs = Math.min(2 * this.pauseMs, ASK_PAUSE_MS_MAX);
     this.askAt = performance.now() + this.pauseMs;
   }
 }
 
-/** The leader's address, if it is in the list and near. `probes` has the open connections. */
+/**
+ * Returns the leader's address, if the leader is a configured server and is nearby. Tracks open
+ * connections in `probes`, so that the caller can close them.
+ */
 export async function findLeader(
   settings: Settings,
   inUse: Address,
@@ -73,7 +83,10 @@ export async function findLeader(
   return distances.find((each) => each.node === leader && each.roundTripMs <= nearMs)?.address;
 }
 
-/** Opens a connection of its own, because on a busy one a PING waits for the log. */
+/**
+ * Measures the round-trip time to a node. Uses a dedicated connection, because a PING on a busy
+ * connection waits for the Raft log.
+ */
 async function measure(
   { credentials }: Settings,
   address: Address,
@@ -91,7 +104,7 @@ async function measure(
       connection.send(op, 0, write, { answered, failed: end });
       connection.flush();
     });
-  // If the files cannot be read, the next connection for calls logs that.
+  // Ignore reload errors here. The next regular connection logs them.
   credentials.renew();
   const connection = new Connection(address, credentials.tls, { stopping: end, closed: end });
   const timer = setTimeout(end, SEARCH_MS_MAX).unref();

@@ -1,4 +1,4 @@
-// What a decision can leave in the caller's hands: a permit or a reservation.
+// Permits and reservations, which expire unless they are renewed.
 
 import * as answers from "./answers";
 import type { Calls } from "./calls";
@@ -7,9 +7,12 @@ import { isUnanswered, type Settlement } from "./settlements";
 import { amount, type Amounts, lease } from "./values";
 import { Op, type Reader } from "./wire";
 
-/** The units that an allowed check holds of concurrency limits, until its lease ends. */
+/**
+ * The units of concurrency limits that an allowed check holds, until the permit is released or its
+ * lease expires.
+ */
 export class Permit {
-  /** The length of the lease when it was granted or last renewed. */
+  /** The lease duration, as of when the permit was granted or last renewed. */
   expiresAfterMs: number;
   private readonly id: Uint8Array;
 
@@ -22,12 +25,16 @@ export class Permit {
     this.expiresAfterMs = granted.expiresAfterMs;
   }
 
-  /** Gives the units back. The result is false if the permit was no longer held. */
+  /** Releases the permit's units. Resolves to `false` if the permit was no longer held. */
   async release(): Promise<boolean> {
     return (await change(this.calls, Op.release, answers.held, this.id)) > 0;
   }
 
-  /** Starts the lease again. The result is false if the permit was no longer held. */
+  /**
+   * Restarts the lease. Resolves to `false` if the permit was no longer held.
+   *
+   * @param leaseMs - The new lease duration, from 1 ms to 366 days. If omitted, the server chooses.
+   */
   async renew(leaseMs?: number): Promise<boolean> {
     const nanoseconds = await change(this.calls, Op.renew, answers.held, this.id, lease(leaseMs));
     this.expiresAfterMs = nanoseconds / 1e6;
@@ -35,24 +42,33 @@ export class Permit {
   }
 }
 
+/** Options for `Client.reserve` and `Reservation.prolong`. */
 export interface ReserveOptions {
-  /** The lowest totals that you accept. A meter without one gets all or nothing. */
+  /**
+   * The minimum acceptable total per meter. A meter with no minimum is granted in full or not at
+   * all.
+   */
   atLeast?: Amounts | undefined;
-  /** The default is 10 minutes, and for `prolong` the lease that was reserved with. */
+  /**
+   * The lease duration, from 1 ms to 366 days. Defaults to 10 minutes for `reserve`, and to the
+   * reservation's original lease duration for `prolong`.
+   */
   leaseMs?: number | undefined;
 }
 
 /**
- * Units that are set aside until their real cost is known. If no limit applied, the server keeps
- * nothing: then everything is granted, and the methods send nothing.
+ * Units that are set aside until the actual cost is known.
  *
- * If `settle` or `cancel` rejects as `unavailable`, the client keeps trying in the background. Only
- * the first of them counts: a later call repeats it.
+ * If no limit applied, the server stores no reservation: every amount is granted, and the methods
+ * send no requests.
+ *
+ * If `settle` or `cancel` rejects with an `unavailable` error, the client keeps retrying in the
+ * background. Only the first call to either method counts; a later call resends the first.
  */
 export class Reservation {
-  /** The total that is reserved of each meter. */
+  /** The total reserved per meter. */
   readonly granted: Record<string, number>;
-  /** The length of the lease when it was granted or last prolonged. */
+  /** The lease duration, as of when the reservation was granted or last extended. */
   expiresAfterMs: number;
   private readonly id: Uint8Array | undefined;
   private ending: Settlement | undefined;
@@ -70,7 +86,11 @@ export class Reservation {
     this.expiresAfterMs = reservation?.expiresAfterMs ?? Infinity;
   }
 
-  /** Starts the lease again, and asks for higher totals. `open` means that `granted` has them. */
+  /**
+   * Extends the reservation: restarts the lease, and optionally requests higher totals.
+   *
+   * @returns The reservation's state. If the state is `open`, `granted` holds the new totals.
+   */
   async prolong(totals?: Amounts, options?: ReserveOptions): Promise<answers.ReservationState> {
     this.logUnknownMeters(totals, options?.atLeast);
     const leaseMs = lease(options?.leaseMs);
@@ -88,18 +108,25 @@ export class Reservation {
     return state;
   }
 
-  /** Ends the reservation with the real costs. A meter that is not named costs what it reserved. */
+  /**
+   * Finalizes the reservation with the actual costs. An omitted meter is charged its reserved
+   * amount.
+   */
   async settle(costs?: Amounts): Promise<answers.ReservationState> {
     this.logUnknownMeters(costs);
     return this.end(Op.settle, this.amounts(costs));
   }
 
-  /** Ends the reservation, and gives its units back. */
+  /** Cancels the reservation and refunds its units. */
   cancel(): Promise<answers.ReservationState> {
     return this.end(Op.cancel);
   }
 
-  /** @internal */
+  /**
+   * Logs a warning for each meter that the reservation does not have.
+   *
+   * @internal
+   */
   logUnknownMeters(costs: Amounts | undefined, atLeast?: Amounts): void {
     if (!this.id) return;
     const known = Object.keys(this.granted);
@@ -124,7 +151,7 @@ export class Reservation {
     try {
       return await calls.settlements.send(this.ending);
     } catch (error) {
-      // A refusal has changed nothing, so the caller may end the reservation in another way.
+      // A rejected request had no effect, so the caller may still settle or cancel differently.
       if (isFirst && !isUnanswered(error)) this.ending = undefined;
       throw error;
     }

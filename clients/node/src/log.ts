@@ -1,4 +1,4 @@
-// Writes warnings: the first of a kind at once, and then one in 10 seconds, with a count.
+// Rate-limited logging, so that an outage does not flood the application's log.
 
 const QUIET_MS = 10_000;
 const UNKNOWN_METERS_MAX = 64;
@@ -15,13 +15,16 @@ type Kind =
   | "header"
   | "credentials";
 
-/** The kinds that mean that requests get no decision. */
+/** The kinds of warning that mean that requests are getting no decision. */
 const OUTAGES: readonly Kind[] = ["passed", "denied", "open", "setup"];
 
+/** A logger that aggregates repeated warnings. */
 export class Log {
-  /** For each kind that was written in the last 10 seconds, what has been held back since. */
+  /**
+   * For each kind logged in the last 10 seconds, the count and latest text of suppressed warnings.
+   */
   private readonly quiet = new Map<Kind, { count: number; message: string }>();
-  /** The mistakes of the setup that were written. They would recur with each request. */
+  /** The configuration warnings already logged, which would otherwise repeat on every request. */
   readonly toldOnce = new Set<"proxy" | "twice" | "off">();
   private readonly toldMeters = new Set<string>();
   private hasToldOutage = false;
@@ -32,6 +35,9 @@ export class Log {
     private readonly sink: (line: string) => void,
   ) {}
 
+  /**
+   * Logs the first warning of a kind immediately, then at most one every 10 seconds with a count.
+   */
   warn(kind: Kind, message: string): void {
     if (OUTAGES.includes(kind)) this.hasDecisions = false;
     const held = this.quiet.get(kind);
@@ -52,16 +58,18 @@ export class Log {
     }, QUIET_MS).unref();
   }
 
+  /** Logs only the first message of each kind. */
   once(kind: "proxy" | "twice" | "off", message: string): void {
     if (!this.toldOnce.has(kind)) this.write(message);
     this.toldOnce.add(kind);
   }
 
+  /** Logs a message without rate limiting. */
   always(message: string): void {
     this.write(message);
   }
 
-  /** Says once for each meter that a reservation does not have it. */
+  /** Warns, once per meter, that a reservation does not have the meter. */
   unknownMeter(meter: string, known: readonly string[]): void {
     if (this.toldMeters.has(meter) || this.toldMeters.size >= UNKNOWN_METERS_MAX) return;
     this.toldMeters.add(meter);
@@ -71,7 +79,7 @@ export class Log {
     this.write(`the meter \`${meter}\` is not charged, because ${reason}${more}`);
   }
 
-  /** Notes that a request got a decision. */
+  /** Records that a request got a decision, and logs the recovery if an outage was logged. */
   decided(): void {
     this.hasDecisions = true;
     if (!this.hasToldOutage) return;
@@ -80,6 +88,7 @@ export class Log {
     this.write("decisions are back");
   }
 
+  /** Logs the summaries of all suppressed warnings. */
   close(): void {
     for (const kind of this.quiet.keys()) this.flush(kind);
   }
@@ -94,7 +103,7 @@ export class Log {
 
   private write(message: string, kind?: Kind): void {
     if (kind && OUTAGES.includes(kind)) this.hasToldOutage = true;
-    // The server's messages can repeat what a caller sent.
+    // Escape control characters, because server messages can echo a caller's input.
     const escape = (char: string): string => `\\u{${(char.codePointAt(0) ?? 0).toString(16)}}`;
     const line = `tollkeeper: ${this.api}: ${message}`.replace(/[\p{C}\p{Zl}\p{Zp}]/gu, escape);
     try {

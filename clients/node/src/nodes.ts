@@ -1,9 +1,10 @@
-// Finds the node that calls go to, and knows what the servers have said about the API.
+// Selects the node that receives calls, and caches what the servers report about the API.
 //
-// A node is taken when it has granted a session, because in a cluster that needs a quorum. The
-// connection to a node that was left stays open, so that its late answers still arrive.
+// A node is selected once it grants a session, because in a cluster that requires a quorum. After a
+// failover, the connection to the previous node stays open so that late responses still arrive.
 //
-// If no node decides exactly, one that has said so is taken for local answers. The search goes on.
+// If no node can make exact decisions, a node that has reported this is selected for local
+// fallback, and the search for a healthy node continues.
 
 import * as answers from "./answers";
 import { Connection } from "./connection";
@@ -13,28 +14,33 @@ import * as requests from "./requests";
 import type { Address, Settings } from "./settings";
 import { Flag, Op, type Reader, type Writer } from "./wire";
 
-/** The shortest time between two tries of one node, and the same after it refused the setup. */
+/** The minimum interval between attempts on one node. */
 const PAUSE_MS = 100;
+/** The minimum interval between attempts on one node after the configuration was rejected. */
 const REFUSED_PAUSE_MS = 500;
-/** The same while a node gives local answers. */
+/** The minimum interval between attempts on one node during local fallback. */
 const LOCAL_PAUSE_MS = 1000;
-/** How long a silent connection is kept at least. A server may take 2 s to answer a token. */
+/**
+ * The minimum wait before closing an unresponsive connection. A server may take 2 seconds to
+ * respond to a token.
+ */
 const PATIENCE_MS = 3000;
 
+/** A server session. The session id and a sequence number form an idempotency key. */
 export interface Session {
   id: Uint8Array;
   instance: string;
   lastSequence: number;
 }
 
-/** A node that takes calls. There is a new one each time a node is taken. */
+/** A node that is selected to receive calls. Each selection creates a new `Link`. */
 export interface Link {
   node: Node;
-  /** The node cannot decide exactly, so each call is a last try. */
+  /** Whether the node is used for local fallback, which makes every request a final attempt. */
   isLocal: boolean;
   connection: Connection;
   hello: answers.Hello;
-  /** A local link has none, and a principal that may only peek gets none. */
+  /** Absent during local fallback, and for a principal that may only peek. */
   session: Session | undefined;
 }
 
@@ -43,49 +49,56 @@ interface Node {
   connection?: Connection | undefined;
   hello?: answers.Hello | undefined;
   triedAt: number;
-  /** When it last said that it cannot decide. */
+  /** When the node last reported that it cannot decide. */
   refusedAt: number;
   isOpening: boolean;
   isStopping: boolean;
 }
 
-/** A change from a link that works to the node with the number `leader`. */
+/** A switch from a working link to the node whose Raft node id is `leader`. */
 interface Move {
   from: Link;
   leader: number;
 }
 
+/** Callbacks for changes in node selection. */
 export interface Events {
+  /** Called when a node is ready for requests. */
   found(): void;
-  /** The leader is about to replace a node that works. */
+  /** Called just before the client switches from a working node to the leader. */
   moving(): void;
+  /** Called when the client stops using the current node. */
   lost(): void;
+  /** Called when the configuration is rejected. */
   refused(reason: string): void;
+  /** Called when the credential files cannot be reloaded. */
   unreadable(reason: string): void;
 }
 
+/** The configured servers, and the connection currently in use. */
 export class Nodes {
   link: Link | undefined;
   handle: answers.Handle | undefined;
   maxima = answers.MAXIMA;
-  /** Why the servers refuse the setup, as long as they do. */
+  /** The reason that the servers reject the configuration, for as long as they do. */
   refusal: string | undefined;
-  /** What went wrong last. */
+  /** A description of the most recent failure. */
   trouble = "no server has answered";
-  /** How long one node may stay silent before the next one is asked. */
+  /** How long to wait for one node before trying the next. */
   readonly tryMs: number;
-  /** When the application made its latest call. */
+  /** When the application last made a call. */
   calledAt = performance.now();
   private connectingAt = -Infinity;
   private readonly patienceMs: number;
   private readonly nodes: Node[];
-  /** The node that was taken or tried last. */
+  /** The node most recently selected or tried. */
   private current: Node | undefined;
-  /** The nodes that have failed since one was last taken, and a wrong certificate among them. */
+  /** The nodes that have failed since a node was last selected. */
   private readonly failed = new Set<Node>();
+  /** The certificate error of a node in `failed`, if any. */
   private distrust: string | undefined;
   private isClosed = false;
-  /** The connections of the search for the leader. */
+  /** The connections opened for leader discovery. */
   private readonly probes = new Set<Connection>();
   private refreshing: Connection | undefined;
 
@@ -99,16 +112,18 @@ export class Nodes {
     this.tryMs = settings.timeoutMs / Math.min(this.nodes.length, 3);
   }
 
+  /** Whether the client is using a node for exact decisions, as opposed to local fallback. */
   get isExact(): boolean {
     return this.link?.isLocal === false;
   }
 
-  /** Tries the next node, unless the one before it has had less than `waitMs` to answer. */
+  /** Tries the next node, unless the previous node has had less than `waitMs` to respond. */
   seek(waitMs = this.tryMs): void {
     if (this.isExact || this.isClosed) return;
     const now = performance.now();
     if (this.current?.isOpening && now - this.current.triedAt < waitMs) return;
-    // An idle client leaves gaps between connections that hang, in which the process can end.
+    // A pending connect keeps the process alive, so an idle client leaves gaps between attempts in
+    // which the process can exit.
     if (now - this.calledAt > this.patienceMs && now - this.connectingAt < PAUSE_MS) return;
     let pauseMs = this.refusal === undefined ? PAUSE_MS : REFUSED_PAUSE_MS;
     if (this.link) pauseMs = LOCAL_PAUSE_MS;
@@ -119,7 +134,7 @@ export class Nodes {
     if (node) this.open(node, now);
   }
 
-  /** Ends the connections that have been silent for too long, and goes on seeking. */
+  /** Closes connections that have been unresponsive for too long, and continues the node search. */
   tick(now: number, isDown: boolean): void {
     for (const node of this.nodes) {
       if (node.connection?.isConnecting) this.connectingAt = now;
@@ -132,8 +147,9 @@ export class Nodes {
   }
 
   /**
-   * Takes a node for local answers, if one has lately said that it cannot decide. It is the first
-   * such node, so that all clients with the same list meet in its private counters.
+   * Selects a node for local fallback, if any node has recently reported that it cannot decide.
+   * Picks the first such node, so that clients with the same server list share that node's local
+   * fallback counters.
    */
   takeLocal(now: number): void {
     if (this.link?.isLocal) return;
@@ -147,12 +163,15 @@ export class Nodes {
     }
   }
 
-  /** Asks the node of a local link for a session now, because it has decided exactly. */
+  /** Requests a session immediately from a local fallback node that has made an exact decision. */
   regain({ node }: Link): void {
     if (!this.isExact && !node.isOpening) this.open(node, performance.now());
   }
 
-  /** Takes the leader in place of `from`, if it is near. Calls in flight end where they are. */
+  /**
+   * Switches from `from` to the leader, if the leader is nearby. Calls in flight complete on the
+   * previous node.
+   */
   async follow(from: Link, leader: number): Promise<void> {
     const address = await findLeader(this.settings, from.node.address, leader, this.probes);
     const node = this.nodes.find((each) => each.address === address);
@@ -161,13 +180,13 @@ export class Nodes {
 
     const now = performance.now();
     this.open(node, now, { from, leader });
-    // An idle client has no ticks, and a connection that hangs would keep the process alive.
+    // An idle client does not tick, and a hanging connect would keep the process alive.
     setTimeout(() => {
       if (node.isOpening && node.triedAt === now) node.connection?.close("no answer");
     }, this.patienceMs).unref();
   }
 
-  /** Stops sending calls to the node of `link`. */
+  /** Stops sending calls to `link` and looks for another node. No-op if `link` is not in use. */
   leave(link: Link | undefined, reason: string): void {
     if (!link || link !== this.link) return;
     this.link = undefined;
@@ -177,7 +196,7 @@ export class Nodes {
     this.seek();
   }
 
-  /** Prepares the API again. A policy can change what a handle says without making it stale. */
+  /** Prepares the API again, because a policy change can alter a handle without making it stale. */
   refresh({ connection }: Link): void {
     if (this.refreshing === connection) return;
     this.refreshing = connection;
@@ -193,6 +212,7 @@ export class Nodes {
     });
   }
 
+  /** Closes all connections and stops reconnecting. */
   close(): void {
     this.isClosed = true;
     for (const probe of this.probes) probe.close("the client is closed");
@@ -203,7 +223,7 @@ export class Nodes {
     requests.prepare(out, this.settings.api, this.settings.className);
   };
 
-  /** Sends HELLO if the connection is new, then PREPARE and SESSION. */
+  /** Sends HELLO if the connection is new, followed by PREPARE and SESSION. */
   private open(node: Node, now: number, move?: Move): void {
     if (!move) this.current = node;
     node.triedAt = now;
@@ -221,7 +241,7 @@ export class Nodes {
     const prepare = (hello: answers.Hello): void => {
       const answered = (body: Reader): void => {
         this.handle = answers.handle(body);
-        // Behind a balancer, each connection may lead to another node.
+        // Check the node id: behind a load balancer, each connection may reach a different node.
         const replaced = hello.node === move?.leader ? move.from : undefined;
         this.openSession(node, connection, hello, replaced);
       };
@@ -301,7 +321,7 @@ export class Nodes {
     this.trouble = `${node.address.text}: ${reason}`;
     this.failed.add(node);
     if (code === Code.untrusted) this.distrust = this.trouble;
-    // A wrong certificate of one node counts only if all other nodes fail too.
+    // One node's certificate error is a setup error only if all other nodes have failed too.
     const distrust = this.failed.size === this.nodes.length ? this.distrust : undefined;
     const refusal = kindOf(code) === "setup" ? this.trouble : distrust;
     if (refusal !== undefined) {

@@ -1,24 +1,24 @@
-// Writes the bodies of requests (SPEC.md, section 5). The values have been checked before.
+// Encodes request bodies (SPEC.md, section 5). All values must already be validated.
 
 import type { Adjustment } from "./adjustments";
 import type { Handle } from "./answers";
 import { Flag, type Writer } from "./wire";
 
 const ALL_LIMITS = 0xffff;
-/** What a trailer has beside its request id: a time, and the id's length. */
+/** The size of a trailer without its idempotency key: a timestamp and the key's length. */
 const TRAILER_FIXED_BYTES = 8 + 2;
 
-/** A call's attributes and costs, in the order of a handle. */
+/** A call's attributes and costs, in the order that the handle defines. */
 export interface Values {
   handle: Handle;
   presence: number;
   attributes: (string | Uint8Array)[];
   costs: number[];
-  /** Whether the request needs the flag LONG_VALUES. */
+  /** Whether the request needs the LONG_VALUES flag. */
   isLong: boolean;
 }
 
-/** The fields that the flags DEADLINE and REQUEST_ID announce. */
+/** A request's flags, and the fields that are sent if DEADLINE or REQUEST_ID is set. */
 export interface Stamp {
   flags: number;
   deadlineMs: number;
@@ -26,27 +26,31 @@ export interface Stamp {
   sequence: number;
 }
 
+/** A number of units for one meter. */
 export interface Amount {
   meter: string;
   amount: number;
-  /** Only PROLONG has it. */
+  /** The minimum acceptable amount. Used only by PROLONG. */
   atLeast?: number;
 }
 
+/** Encodes a HELLO request for protocol version 1. */
 export function hello(out: Writer, client: string, token: string | undefined): void {
   out.raw(Buffer.from("TOLL")).u16(1).u16(1).name(client);
   out.u8(token === undefined ? 0 : 1).bytes(token ?? "");
 }
 
+/** Encodes a PING request with an empty payload. */
 export function ping(out: Writer): void {
   out.bytes("");
 }
 
+/** Encodes a PREPARE request. An empty `className` prepares the whole API. */
 export function prepare(out: Writer, api: string, className: string): void {
   out.name(api).name(className);
 }
 
-/** The body of CHECK, PEEK, REPORT and USAGE, and the end of RESERVE. */
+/** Encodes a CHECK, PEEK, REPORT or USAGE request, or the second part of a RESERVE request. */
 export function check(out: Writer, values: Values, stamp: Stamp): void {
   out.u32(values.handle.id).u32(values.presence).raw(values.handle.layout).u8(values.costs.length);
   if (stamp.flags & Flag.deadline) out.milliseconds(stamp.deadlineMs);
@@ -55,14 +59,14 @@ export function check(out: Writer, values: Values, stamp: Stamp): void {
   for (const value of values.attributes) out.bytes(value);
 }
 
-/** The body of a SET to 0, of the limit at this index or of all. */
+/** Encodes a SET request that zeroes the limit at index `limit`, or all limits by default. */
 export function reset(out: Writer, values: Values, stamp: Stamp, limit = ALL_LIMITS): void {
   out.u32(values.handle.id).u32(values.presence).raw(values.handle.layout).u64(0).u16(limit);
   if (stamp.flags & Flag.requestId) out.raw(stamp.session).u64(stamp.sequence);
   for (const value of values.attributes) out.bytes(value);
 }
 
-/** The body of an ADJUST, of the limit at this index or of all. */
+/** Encodes an ADJUST request for the limit at index `limit`, or for all limits by default. */
 export function adjust(
   out: Writer,
   values: Values,
@@ -82,13 +86,16 @@ export function adjust(
   }
 }
 
-/** The beginning of RESERVE. */
+/** Encodes the first part of a RESERVE request. `check` encodes the rest. */
 export function reserve(out: Writer, leaseMs: number, minimums: number[]): void {
   out.milliseconds(leaseMs).u8(minimums.length);
   for (const minimum of minimums) out.u64(minimum);
 }
 
-/** The body of RELEASE, RENEW, PROLONG, SETTLE and CANCEL. Each has some of these fields. */
+/**
+ * Encodes a RELEASE, RENEW, PROLONG, SETTLE or CANCEL request. Omit the fields that the operation
+ * does not use.
+ */
 export function change(out: Writer, id: Uint8Array, leaseMs?: number, amounts?: Amount[]): void {
   out.raw(id);
   if (leaseMs !== undefined) out.milliseconds(leaseMs);

@@ -1,46 +1,59 @@
-// Checks the settings of a client and fills in the defaults. Wrong settings throw at the start.
+// Client options and their validation. Invalid options throw when the client is created.
 
 import type { ConnectionOptions } from "node:tls";
 
 import { Credentials, TOKEN_BYTES_MAX } from "./credentials";
 
+/** Options for creating a `Client`. */
 export interface ClientOptions {
-  /** The name of an API in the policy, or `API/CLASS`. */
+  /** The name of an API in the policy, as `API` or `API/CLASS`. */
   api: string;
   /**
-   * `HOST:PORT` or `unix:/PATH` of each node, as a list or with commas between. A Unix socket never
-   * has TLS. The default is `127.0.0.1:7440`.
+   * The address of each node (`HOST:PORT` or `unix:/PATH`), as an array or a comma-separated
+   * string. Unix sockets never use TLS. Defaults to `127.0.0.1:7440`.
    */
   servers?: string | readonly string[] | undefined;
-  /** Whether calls move to the leader while their answers come from the log. The default is true. */
+  /**
+   * Whether to switch to the Raft leader while decisions go through the Raft log. Defaults to
+   * `true`.
+   */
   preferLeader?: boolean | undefined;
-  /** The longest wait for a decision, with all tries. The default is 2,000. */
+  /** The timeout for a call, including all retries, from 1 to 3,600,000 ms. Defaults to 2,000. */
   timeoutMs?: number | undefined;
-  /** A principal's token. */
+  /**
+   * The token that authenticates the client as a principal. Mutually exclusive with `tokenFile`.
+   */
   token?: string | undefined;
-  /** A file with the token, in place of `token`. It is read for each connection. */
+  /** The path of a file that contains the token. The file is reloaded for each new connection. */
   tokenFile?: string | undefined;
-  /** The directory that `tollkeeper cert client` made, or options for `tls.connect`. */
+  /** Enables TLS: a directory created by `tollkeeper cert client`, or options for `tls.connect`. */
   tls?: string | ConnectionOptions | undefined;
-  /** What happens to requests until a server has told the policy. The default is `allow`. */
+  /**
+   * Whether to fail open (`allow`) or fail closed (`deny`) until the client has received the
+   * policy's own setting from a server. Defaults to `allow`.
+   */
   whenUnavailable?: "allow" | "deny" | undefined;
-  /** Gets each warning as one line. The default is `console.warn`. */
+  /** Receives each warning as a single line. Defaults to `console.warn`. */
   log?: ((line: string) => void) | undefined;
 }
 
+/** A parsed server address. `text` is the address as configured, for use in messages. */
 export type Address = TcpAddress | UnixAddress;
 
+/** The address of a TCP or TLS listener. */
 export interface TcpAddress {
   host: string;
   port: number;
   text: string;
 }
 
+/** The address of a Unix domain socket. */
 export interface UnixAddress {
   path: string;
   text: string;
 }
 
+/** Validated client options, with defaults applied. */
 export interface Settings {
   api: string;
   className: string;
@@ -52,7 +65,7 @@ export interface Settings {
   log: (line: string) => void;
 }
 
-/** The longest path of a Unix socket. Node may cut off a longer one without an error. */
+/** The maximum length of a Unix socket path. Node.js may silently truncate a longer path. */
 const SOCKET_PATH_BYTES_MAX = process.platform === "linux" ? 107 : 103;
 
 const NAMES = [
@@ -67,6 +80,7 @@ const NAMES = [
   "log",
 ];
 
+/** Validates `options` and applies the defaults. Throws a `TypeError` if an option is invalid. */
 export function settle(options: ClientOptions): Settings {
   const { servers = "127.0.0.1:7440", timeoutMs = 2000, token, tls, log = console.warn } = options;
   const unknown = Object.keys(options).find((name) => !NAMES.includes(name));
@@ -98,7 +112,7 @@ export function settle(options: ClientOptions): Settings {
   demand(isTls, "tls must be a directory, or options for tls.connect");
 
   const addresses = list.map(address);
-  // The server of a test takes the place of all others, and needs no credentials.
+  // A test server replaces all configured servers, and needs no credentials.
   const forTests = process.env.TOLLKEEPER_TEST_SERVER;
   return {
     api,
@@ -114,6 +128,7 @@ export function settle(options: ClientOptions): Settings {
   };
 }
 
+/** Throws a `TypeError` with `message` unless `holds` is true. */
 export function demand(holds: boolean, message: string): asserts holds {
   if (!holds) throw new TypeError(`tollkeeper: ${message}`);
 }

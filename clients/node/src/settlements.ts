@@ -1,5 +1,5 @@
-// Keeps the settlements and cancellations that got no answer, and sends them again, one at a time.
-// A repeat never charges twice, because the server ends a reservation only once.
+// Retries unanswered settlements and cancellations in the background, one at a time. A retry never
+// charges twice, because the server closes a reservation only once.
 
 import type { ReservationState } from "./answers";
 import { messageOf, TollkeeperError } from "./errors";
@@ -7,32 +7,35 @@ import type { Log } from "./log";
 
 const PENDING_MAX = 10_000;
 /**
- * The longest life of a reservation, and the time for a late settlement. Only the server knows when
- * a lease ends.
+ * How long to keep retrying: a reservation's maximum lifetime, plus the grace period for late
+ * settlements. Only the server knows when a lease actually expires.
  */
 const PENDING_MS_MAX = (12 * 60 + 10) * 60_000;
 const PAUSE_MS = 250;
 
+/** A request to settle or cancel a reservation. */
 export interface Settlement {
   send: () => Promise<ReservationState>;
-  /** What an operator needs to make up for it. */
+  /** The details that an operator needs to apply the settlement manually. */
   text: string;
   beganAt: number;
 }
 
+/** The retry queue for settlements that got no response. */
 export class Settlements {
-  /** The next to send is first. */
+  /** In retry order. */
   private readonly pending = new Set<Settlement>();
   private sending: Promise<void> | undefined;
   private isClosed = false;
 
   constructor(private readonly log: Log) {}
 
+  /** Whether no settlement is awaiting a retry. */
   get isEmpty(): boolean {
     return this.pending.size === 0;
   }
 
-  /** Sends a settlement for its caller. If no answer comes, it rejects and keeps the settlement. */
+  /** Sends a settlement. If there is no response, queues the settlement for retry and rejects. */
   async send(settlement: Settlement): Promise<ReservationState> {
     try {
       const state = await settlement.send();
@@ -44,7 +47,7 @@ export class Settlements {
     }
   }
 
-  /** Waits until none is pending, or the time is over. */
+  /** Waits until no settlement is pending, or until `timeoutMs` has elapsed. */
   async wait(timeoutMs: number): Promise<void> {
     let timer: NodeJS.Timeout | undefined;
     const timeout = new Promise((resolve) => (timer = setTimeout(resolve, timeoutMs)));
@@ -52,6 +55,7 @@ export class Settlements {
     clearTimeout(timer);
   }
 
+  /** Stops retrying, and logs each pending settlement. */
   close(): void {
     this.isClosed = true;
     for (const settlement of this.pending) this.giveUp(settlement, "the client is closed");
@@ -74,11 +78,11 @@ export class Settlements {
   private async sendAll(): Promise<void> {
     process.on("exit", this.handleExit);
     await pause();
-    // The loop also visits what is added meanwhile.
+    // Iterating a `Set` also visits settlements that are added during the loop.
     for (const settlement of this.pending) {
       await this.sendAgain(settlement);
       if (!this.pending.delete(settlement)) continue;
-      // It goes to the end, so that one which always fails does not hold up the others.
+      // Requeue at the back, so that a settlement that always fails does not block the others.
       this.pending.add(settlement);
       await pause();
     }
@@ -113,11 +117,12 @@ export class Settlements {
   };
 }
 
+/** Returns whether `error` is an `unavailable` error, after which a settlement is retried. */
 export function isUnanswered(error: unknown): boolean {
   return error instanceof TollkeeperError && error.kind === "unavailable";
 }
 
-/** It does not keep the process alive, because an outage can last for hours. */
+/** Waits between retries without keeping the process alive, because an outage can last hours. */
 function pause(): Promise<void> {
   return new Promise((resolve) => setTimeout(resolve, PAUSE_MS).unref());
 }

@@ -1,31 +1,43 @@
-// A real server for the tests of an application, in any test runner.
+// Runs a real Tollkeeper server for an application's tests. Works with any test runner.
 
 import { spawn } from "node:child_process";
 import { createRequire } from "node:module";
 import type { Socket } from "node:net";
 import { join } from "node:path";
 
-/** The longest wait for the server. */
+/** The timeout for server startup. */
 const PATIENCE_MS = 60_000;
 
+/** A running test server. */
 export interface TestServer {
-  /** `HOST:PORT` of the binary protocol, and of the admin port. */
+  /** The address of the binary protocol listener, as `HOST:PORT`. */
   address: string;
+  /** The address of the admin API, as `HOST:PORT`. */
   admin: string;
-  /** Forgets all counters, identities and overrides. The clock goes to the start of the next minute. */
+  /**
+   * Clears all counters, identities and overrides, and advances the clock to the start of the next
+   * minute.
+   */
   reset: () => Promise<void>;
-  /** Moves the clock forward. */
+  /** Advances the server's clock. */
   advance: (milliseconds: number) => Promise<void>;
-  /** Calls a route of the admin port, such as `/v1/identities`, and returns its answer. */
+  /**
+   * Posts `body` to an admin API route, such as `/v1/identities`, and returns the JSON response.
+   */
   post: (path: string, body: object) => Promise<unknown>;
-  /** Ends the server. It also ends when this process exits. */
+  /** Stops the server. The server also stops when this process exits. */
   close: () => void;
 }
 
-/** Starts a server with a policy. Clients and middleware that are made afterwards use it. */
+/**
+ * Starts a test server. Clients and middleware created afterwards connect to the test server
+ * instead of their configured servers.
+ *
+ * @param policy - The path of the policy file.
+ */
 export async function startServer(policy: string): Promise<TestServer> {
   const flags = [`--policy=${policy}`, "--listen=127.0.0.1:0", "--admin=127.0.0.1:0"];
-  // The developer's own settings, such as a data directory, are not for this server.
+  // Keep the developer's own settings, such as a data directory, away from the test server.
   const others = Object.entries(process.env).filter(([name]) => !name.startsWith("TOLLKEEPER_"));
   const env = Object.fromEntries(others);
   const child = spawn(program(), ["serve", "--for-tests", ...flags], { env });
@@ -49,7 +61,7 @@ export async function startServer(policy: string): Promise<TestServer> {
     clearTimeout(timer);
   });
 
-  // The server must not keep the tests' process alive.
+  // The server must not keep the test process alive.
   child.unref();
   for (const stream of child.stdio) (stream as Socket).unref();
   process.on("exit", kill);
@@ -84,7 +96,10 @@ export async function startServer(policy: string): Promise<TestServer> {
   };
 }
 
-/** The program that a variable names, that of the application's packages, or that on the PATH. */
+/**
+ * Locates the server binary: `TOLLKEEPER_PROGRAM`, then the application's `tollkeeper-server`
+ * package, then `tollkeeper` on the PATH.
+ */
 function program(): string {
   if (process.env.TOLLKEEPER_PROGRAM) return process.env.TOLLKEEPER_PROGRAM;
   try {

@@ -1,5 +1,6 @@
-// Puts a call's attributes and costs into the order of a handle. It refuses what the server would
-// take for a protocol error, because sixteen of those close the connection that all calls share.
+// Validates a call's attributes and costs, and orders them for a handle. Values that the server
+// would treat as protocol errors are rejected here, because 16 protocol errors close the connection
+// that all calls share.
 
 import type { Handle, Maxima } from "./answers";
 import { TollkeeperError } from "./errors";
@@ -8,22 +9,26 @@ import type { Values } from "./requests";
 
 const COST_MAX = 2 ** 53;
 const LEASE_MS_MAX = 366 * 86_400_000;
-/** The most that a frame has beside its attributes. */
+/** The maximum size of a frame, excluding its attributes. */
 const FIXED_BYTES_MAX = 322;
 
 /**
- * A value is text, bytes, a number or a boolean. `undefined`, `null` and `[]` are left out, and an
- * array of one value is that value. The type is `unknown`, because frameworks pass on whatever
- * shape the caller gave a query or a body. Any other shape makes the call invalid.
+ * A request's attributes, by name.
+ *
+ * A value may be a string, `Uint8Array`, finite number, bigint or boolean. A single-element array
+ * is treated as its element, and `undefined`, `null` and `[]` are omitted. Any other value fails
+ * the call with an `invalid` error. Values are typed as `unknown` because frameworks pass through
+ * whatever shape the caller sent in a query or body.
  */
 export type Attributes = Readonly<Record<string, unknown>>;
 
-/** Whole numbers from 0 to 2^53, by the name of the meter. */
+/** Amounts by meter name. Each amount must be an integer from 0 to 2^53. */
 export type Amounts = Readonly<Record<string, number | undefined>>;
 
-/** Gives the value of an attribute. Only those that the policy reads are asked for. */
+/** Returns the value of an attribute. Called only for attributes that the policy uses. */
 export type Lookup = (name: string) => unknown;
 
+/** Returns an own property of `record`, ignoring inherited properties. */
 export function own<T>(
   record: Readonly<Record<string, T>> | undefined,
   name: string,
@@ -31,6 +36,10 @@ export function own<T>(
   return record != null && Object.hasOwn(record, name) ? record[name] : undefined;
 }
 
+/**
+ * Validates a request's attributes and costs, and arranges them in the handle's order. Throws an
+ * `invalid` error if a value is not allowed.
+ */
 export function bind(handle: Handle, maxima: Maxima, lookup: Lookup, given?: Amounts): Values {
   const attributes: (string | Uint8Array)[] = [];
   let presence = 0;
@@ -56,6 +65,9 @@ export function bind(handle: Handle, maxima: Maxima, lookup: Lookup, given?: Amo
   return { handle, presence, attributes, costs, isLong };
 }
 
+/**
+ * Returns the amount for `meter`, if given. Throws unless the amount is an integer from 0 to 2^53.
+ */
 export function amount(amounts: Amounts | undefined, meter: string): number | undefined {
   const value = own(amounts, meter);
   if (value == null) return undefined;
@@ -63,7 +75,7 @@ export function amount(amounts: Amounts | undefined, meter: string): number | un
   throw invalid(`the amount of ${meter} must be a whole number from 0 to 2^53`);
 }
 
-/** Without a lease the server chooses one, which is 0 in a request. */
+/** Validates a lease duration. Returns 0 if none is given, which lets the server choose. */
 export function lease(leaseMs: number | undefined): number {
   if (leaseMs === undefined) return 0;
   if (leaseMs >= 1 && leaseMs <= LEASE_MS_MAX) return leaseMs;
@@ -71,8 +83,8 @@ export function lease(leaseMs: number | undefined): number {
 }
 
 function attribute(name: string, given: unknown): string | Uint8Array | undefined {
-  // Of several values we cannot know which one the application uses. If we picked one or joined
-  // them, a caller could get a new counter for each request.
+  // With several values, there is no way to know which one the application uses. Picking one or
+  // joining them would let a caller get a fresh counter for every request.
   const value: unknown = Array.isArray(given) && given.length <= 1 ? given[0] : given;
   if (typeof value === "string" || value instanceof Uint8Array) return value;
   if (value == null) return undefined;
@@ -82,6 +94,7 @@ function attribute(name: string, given: unknown): string | Uint8Array | undefine
   throw invalid(`the attribute ${name} is not one text, number or boolean`);
 }
 
+/** Creates an error of kind `invalid`. */
 export function invalid(message: string): TollkeeperError {
   return new TollkeeperError("invalid", message);
 }

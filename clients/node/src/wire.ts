@@ -1,10 +1,12 @@
-// The protocol's types as bytes. A u64 is a number here: counts go up to 2^53 and so are exact,
-// ids stay bytes, and points in time are bigints.
+// Constants and little-endian primitives of the binary protocol. A u64 is represented as a number,
+// which is exact because counts do not exceed 2^53. Ids stay as bytes, and timestamps are bigints.
 
+/** The size of a frame header: length, opcode, flags and call id. */
 export const HEADER_BYTES = 16;
 const SLAB_BYTES = 65_536;
 const TWO_32 = 2 ** 32;
 
+/** Opcodes. A response's opcode is the request's opcode with the `answer` bit set. */
 export const Op = {
   hello: 0x0001,
   ping: 0x0002,
@@ -27,7 +29,7 @@ export const Op = {
   error: 0xffff,
 } as const;
 
-/** The flags of requests, and from `unmatched` on those that only answers have. */
+/** Frame flags. The entries from `unmatched` onwards appear only in responses. */
 export const Flag = {
   numbers: 0x0001,
   rendered: 0x0002,
@@ -50,7 +52,7 @@ export const Flag = {
   subject: 0x4000,
 } as const;
 
-/** Reads the body of one frame. Every method throws if the frame ends too early. */
+/** A cursor over the body of one frame. Every method throws if the frame is truncated. */
 export class Reader {
   constructor(
     private readonly buffer: Buffer,
@@ -58,7 +60,7 @@ export class Reader {
     private readonly end = buffer.length,
   ) {}
 
-  /** Passes over some bytes, and returns where they begin. */
+  /** Advances by `count` bytes and returns the previous offset. */
   skip(count: number): number {
     const at = this.at;
     if (count > this.end - at) throw new Error("the answer is cut off");
@@ -66,121 +68,138 @@ export class Reader {
     return at;
   }
 
+  /** Reads an unsigned 8-bit integer. */
   u8(): number {
     return this.buffer.readUInt8(this.skip(1));
   }
 
+  /** Reads an unsigned 16-bit integer. */
   u16(): number {
     return this.buffer.readUInt16LE(this.skip(2));
   }
 
+  /** Reads an unsigned 32-bit integer. */
   u32(): number {
     return this.buffer.readUInt32LE(this.skip(4));
   }
 
-  /** 2^64 − 1, which stands for "unlimited" or "not known", becomes `Infinity`. */
+  /** Reads an unsigned 64-bit integer. 2^64 − 1 (unlimited or unknown) becomes `Infinity`. */
   u64(): number {
     const value = this.u32() + this.u32() * TWO_32;
     return value === 2 ** 64 ? Infinity : value;
   }
 
+  /** Reads a timestamp in nanoseconds, without loss of precision. */
   time(): bigint {
     return this.buffer.readBigUInt64LE(this.skip(8));
   }
 
-  /** Reads nanoseconds. */
+  /** Reads a duration in nanoseconds and returns milliseconds. */
   milliseconds(): number {
     return this.u64() / 1e6;
   }
 
-  /** A copy, so that an id that is kept does not hold on to all that was read with it. */
+  /** Reads `count` bytes as a copy, so that a retained id does not pin the whole receive buffer. */
   bytes(count: number): Buffer {
     return Buffer.from(this.buffer.subarray(this.skip(count), this.at));
   }
 
-  /** One character for each byte, which is how Node takes the values of headers. */
+  /** Reads a Latin-1 string with a 16-bit length prefix. Node.js expects Latin-1 header values. */
   latin1(): string {
     return this.buffer.toString("latin1", this.skip(this.u16()), this.at);
   }
 
+  /** Reads a UTF-8 string with a 16-bit length prefix. */
   text(): string {
     return this.buffer.toString("utf8", this.skip(this.u16()), this.at);
   }
 
+  /** Reads a UTF-8 string with an 8-bit length prefix. */
   name(): string {
     return this.buffer.toString("utf8", this.skip(this.u8()), this.at);
   }
 
+  /** Reads `count` items by calling `item` for each. */
   list<T>(count: number, item: () => T): T[] {
     return Array.from({ length: count }, item);
   }
 }
 
-/** Gathers frames in one buffer, so that they leave in one write. */
+/** Accumulates frames in one buffer, so that a single write sends them all. */
 export class Writer {
   private buffer = Buffer.alloc(0);
   private start = 0;
   private at = 0;
-  /** Where the open frame begins, counted from `start`. */
+  /** The offset of the current frame, relative to `start`. */
   private frame = 0;
 
+  /** Starts a frame. Write the body, and then call `end`. */
   begin(op: number, flags: number, callId: number): this {
     this.frame = this.at - this.start;
     return this.u32(0).u16(op).u16(flags).u64(callId);
   }
 
+  /** Finishes the current frame by filling in its length. */
   end(): void {
     const begin = this.start + this.frame;
     this.buffer.writeUInt32LE(this.at - begin, begin);
   }
 
-  /** Hands out the frames so far. Their bytes are never written over. */
+  /** Returns the frames written since the last call. The returned bytes are never overwritten. */
   take(): Buffer {
     const frames = this.buffer.subarray(this.start, this.at);
     this.start = this.at;
     return frames;
   }
 
+  /** Writes an unsigned 8-bit integer. */
   u8(value: number): this {
     this.at = this.room(1).writeUInt8(value, this.at);
     return this;
   }
 
+  /** Writes an unsigned 16-bit integer. */
   u16(value: number): this {
     this.at = this.room(2).writeUInt16LE(value, this.at);
     return this;
   }
 
+  /** Writes an unsigned 32-bit integer. */
   u32(value: number): this {
     this.at = this.room(4).writeUInt32LE(value, this.at);
     return this;
   }
 
+  /** Writes an unsigned 64-bit integer. */
   u64(value: number): this {
     return this.u32(value >>> 0).u32(Math.floor(value / TWO_32));
   }
 
+  /** Writes a signed 64-bit integer. */
   i64(value: number): this {
     this.at = this.room(8).writeBigInt64LE(BigInt(value), this.at);
     return this;
   }
 
+  /** Writes a timestamp in nanoseconds. */
   time(value: bigint): this {
     this.at = this.room(8).writeBigUInt64LE(value, this.at);
     return this;
   }
 
-  /** Writes nanoseconds. */
+  /** Writes a duration given in milliseconds as nanoseconds. */
   milliseconds(value: number): this {
     return this.u64(Math.round(value * 1e6));
   }
 
+  /** Writes bytes without a length prefix. */
   raw(bytes: Uint8Array): this {
     this.room(bytes.length).set(bytes, this.at);
     this.at += bytes.length;
     return this;
   }
 
+  /** Writes bytes or a UTF-8 string with a 16-bit length prefix. */
   bytes(value: string | Uint8Array): this {
     if (typeof value !== "string") return this.u16(value.length).raw(value);
     const length = this.room(2 + 3 * value.length).write(value, this.at + 2);
@@ -188,6 +207,7 @@ export class Writer {
     return this;
   }
 
+  /** Writes a UTF-8 string with an 8-bit length prefix. */
   name(value: string): this {
     return this.u8(Buffer.byteLength(value)).raw(Buffer.from(value));
   }
