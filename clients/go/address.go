@@ -1,6 +1,6 @@
 package tollkeeper
 
-// This file reads the address of a server.
+// This file parses and validates server addresses.
 
 import (
 	"fmt"
@@ -10,12 +10,12 @@ import (
 	"strings"
 )
 
-// socketPathBytesMax is the longest path of a Unix socket that Linux takes.
+// socketPathBytesMax is the maximum length of a Unix socket path on Linux.
 const socketPathBytesMax = 107
 
 var unixAddress = regexp.MustCompile(`^unix:(?://)?(/[^/,\x00][^,\x00]*)$`)
 
-// endpoint returns the arguments for a dialer. "unix:7440" is a host with its port.
+// endpoint splits server into dialer arguments. "unix:7440" is a TCP host and port, not a socket.
 func endpoint(server string) (network, address string) {
 	if match := unixAddress.FindStringSubmatch(server); match != nil {
 		return "unix", match[1]

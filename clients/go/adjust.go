@@ -1,6 +1,6 @@
 package tollkeeper
 
-// This file corrects the used units after a request.
+// This file implements charges and refunds after the fact.
 
 import (
 	"context"
@@ -12,28 +12,32 @@ import (
 
 const requestIDBytesMax = 255
 
-// Adjustment says what [Client.Adjust] changes.
+// Adjustment describes a charge or refund for [Client.Adjust].
 type Adjustment struct {
-	// Units are charged, or refunded if they are negative.
+	// Units is the amount to charge, or to refund if negative. The range is -2^53 to 2^53.
 	Units int64
-	// Limit is "NAME", or "NAME.WINDOW" if it has several windows. By default all limits that apply change.
+	// Limit selects one limit: "NAME", or "NAME.WINDOW" if the limit has several windows. By
+	// default, all applicable limits are adjusted.
 	Limit string
-	// Only changes that link of a split chain alone, and not the chain from there on.
+	// Only restricts the adjustment to Limit itself. By default, a limit in a split (spillover)
+	// chain is adjusted together with the limits that follow it. Only requires Limit.
 	Only bool
-	// Charged is the decision that charged the units of a refund. Without it or ChargedAt, units
-	// that have come back by time are refunded again.
+	// Charged is the decision that charged the units being refunded. Without Charged or ChargedAt,
+	// units that have already been replenished over time are refunded a second time.
 	Charged *Decision
-	// ChargedAt is the time of that charge, for a caller that no longer has the decision.
+	// ChargedAt is the time of the original charge, for callers that no longer have the decision.
+	// Set at most one of Charged and ChargedAt, and only for a refund.
 	ChargedAt time.Time
-	// RequestID is your own id of up to 255 bytes. With it, you may call again after an error.
+	// RequestID is an optional idempotency key of up to 255 bytes, which makes it safe to retry
+	// after an error.
 	RequestID string
 }
 
-// Adjust charges or refunds units, at most once, and returns how many counters it has found. It
-// needs the right adjust, and without a RequestID also check.
+// Adjust charges or refunds units at most once, and returns the number of matching counters. Adjust
+// requires the "adjust" permission, and also "check" unless RequestID is set.
 //
-// After [ErrBadRequest] or [ErrRefused] it has changed nothing. After any other error that is not
-// known, so call again only with the same RequestID.
+// If the error is [ErrBadRequest] or [ErrRefused], nothing was changed. After any other error the
+// outcome is unknown, so retry only with the same RequestID.
 func (c *Client) Adjust(ctx context.Context, attributes Attributes, adjustment Adjustment) (int, error) {
 	if err := adjustment.validate(); err != nil {
 		return 0, fmt.Errorf("%w: %w", ErrBadRequest, err)

@@ -1,6 +1,6 @@
 package tollkeeper
 
-// This file turns the bodies of answers into values. No bytes can make it panic.
+// This file decodes response bodies. Malformed input never causes a panic.
 
 import (
 	"math"
@@ -8,13 +8,14 @@ import (
 	"time"
 )
 
-// These positions mark a local answer, and one from memory.
+// Reserved log positions, which mark a local fallback decision and a decision from a quota share.
 const (
 	localPosition  = 0xFFFF_FFFE
 	memoryPosition = 0xFFFF_FFFF
 )
 
-// reader reads fields. After the end of its bytes it gives zeros, and err reports the damage.
+// reader decodes the fields of a response. Reads past the end return zero values and make err fail,
+// so callers only need to check once.
 type reader struct {
 	b       []byte
 	damaged bool
@@ -39,7 +40,7 @@ func (r *reader) take(size uint64) []byte {
 	return taken
 }
 
-// uint reads a number of 1 to 8 bytes.
+// uint reads a little-endian integer of 1 to 8 bytes.
 func (r *reader) uint(size uint64) uint64 {
 	var b [8]byte
 	copy(b[:], r.take(size))
@@ -56,14 +57,14 @@ func (r *reader) id() (id [16]byte) {
 	return id
 }
 
-// allows reads a byte in which 1 is allow and 2 is deny.
+// allows reads a verdict byte: 1 is allow and 2 is deny.
 func (r *reader) allows() bool {
 	verdict := r.uint(1)
 	r.require(verdict == 1 || verdict == 2)
 	return verdict == 1
 }
 
-// status reads an HTTP status. net/http panics at one that does not have three digits.
+// status reads an HTTP status code. The code must have three digits, or net/http would panic.
 func (r *reader) status() int {
 	status := int(r.uint(2))
 	r.require(100 <= status && status <= 999)
@@ -79,7 +80,8 @@ func (r *reader) granted(meters []string) Costs {
 	return granted
 }
 
-// failure returns the error of an ERROR, or of a frame that does not answer op.
+// failure returns nil if f is a successful response to op, a [ServerError] if f is a valid ERROR
+// frame, and errDamaged otherwise.
 func (f frame) failure(op uint16) error {
 	if f.op == op|opAnswer {
 		return nil
@@ -95,7 +97,7 @@ func (f frame) failure(op uint16) error {
 	return &ServerError{Code: code, Message: message}
 }
 
-// readLeader returns the number of the node that a NOT_LEADER names.
+// readLeader returns the leader's Raft node id from a NOT_LEADER error.
 func readLeader(f frame) uint64 {
 	r := reader{b: f.body}
 	r.take(16)
@@ -104,10 +106,10 @@ func readLeader(f frame) uint64 {
 	return r.uint(8)
 }
 
-// greeting is the answer to HELLO.
+// greeting is the response to HELLO.
 type greeting struct {
-	node            uint64   // 0 outside a cluster
-	instance        [16]byte // the same at all servers that have the same counters
+	node            uint64   // Raft node id, or 0 for a standalone node
+	instance        [16]byte // identical on all servers that share the same counters
 	hasLocalAnswers bool
 	inFlight        int
 }
@@ -129,7 +131,7 @@ func readGreeting(f frame) (greeting, error) {
 	return g, r.err()
 }
 
-// handle is the answer to PREPARE: what the client knows of the policy.
+// handle is the response to PREPARE: the client's cached view of the API's policy.
 type handle struct {
 	number                         uint32
 	layout, policy                 uint64
@@ -245,7 +247,7 @@ func readSession(f frame) (*session, error) {
 	return s, r.err()
 }
 
-// readFirst returns the first field of the answer to a REPORT, SET, RELEASE or RENEW.
+// readFirst returns the first field of the response to REPORT, SET, RELEASE or RENEW.
 func readFirst(f frame) (int64, error) {
 	r := reader{b: f.body}
 	first := r.amount()
@@ -255,7 +257,7 @@ func readFirst(f frame) (int64, error) {
 	return first, r.err()
 }
 
-// readCounters returns the number of counters that an ADJUST has found.
+// readCounters returns the number of counters that an ADJUST matched.
 func readCounters(f frame) (int, error) {
 	r := reader{b: f.body}
 	counters := int(r.uint(4))
@@ -263,7 +265,8 @@ func readCounters(f frame) (int, error) {
 	return counters, r.err()
 }
 
-// readReceipt reads the answer to a PROLONG, SETTLE or CANCEL. Meters are those that a PROLONG named.
+// readReceipt decodes the response to PROLONG, SETTLE or CANCEL. For PROLONG, meters lists the
+// meters named in the request.
 func readReceipt(f frame, meters []string) (Receipt, error) {
 	r := reader{b: f.body}
 	receipt := Receipt{State: State(r.uint(1))}

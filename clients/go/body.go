@@ -1,6 +1,7 @@
 package tollkeeper
 
-// This file lets the functions for attributes and costs read the body, and keeps it for the handler.
+// This file buffers the request body, so that the Attributes and Costs callbacks can read the body
+// without consuming it for the handler.
 
 import (
 	"bytes"
@@ -9,12 +10,13 @@ import (
 	"net/http"
 )
 
-// keptBytesMax is the most that the functions can read. A caller who sends them more gets 413.
+// keptBytesMax limits how much of a body the callbacks can read. If a callback reads more, the
+// middleware responds with 413.
 const keptBytesMax = 16 << 20
 
 var errTooLarge = errors.New("the body is too large to be kept")
 
-// keptBody remembers what has been read from it.
+// keptBody is a reader that records the bytes read from source.
 type keptBody struct {
 	source io.Reader
 	kept   []byte
@@ -31,7 +33,7 @@ func (b *keptBody) Read(into []byte) (int, error) {
 
 func (b *keptBody) isTooLarge() bool { return len(b.kept) > keptBytesMax }
 
-// withKeptBody calls a function that may read r's body. Afterwards the body is unread again.
+// withKeptBody calls function, then rewinds r.Body so that the handler can read the whole body.
 func withKeptBody[T any](r *http.Request, function func(*http.Request) (T, error)) (T, error) {
 	original := r.Body
 	if original == nil || original == http.NoBody {

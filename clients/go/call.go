@@ -1,7 +1,7 @@
 package tollkeeper
 
-// This file takes a call from node to node until it has an answer, and finds out when Tollkeeper
-// is down and when it is up again.
+// This file implements retries, failover between nodes, and the circuit breaker that detects an
+// outage and the recovery from it.
 
 import (
 	"context"
@@ -12,38 +12,39 @@ import (
 
 const (
 	callsMax = 10_000
-	// roundPause is how long a call waits after all nodes have failed it.
+	// roundPause is the backoff after an attempt has failed on every node.
 	roundPause = 25 * time.Millisecond
 	probeEvery = 100 * time.Millisecond
-	// A server slows down an address that sends wrong tokens, so those are tried less often.
+	// Servers throttle addresses that send invalid tokens, so probe less often after ErrRefused.
 	probeRefusedEvery = time.Second
 )
 
-// call is one operation of the client, with all its tries.
+// call is the state of one client operation across all of its attempts.
 type call struct {
 	client *Client
 	ctx    context.Context
-	// evenIfDown is set for a call that gives something back.
+	// evenIfDown bypasses the circuit breaker, to release a permit or cancel a reservation.
 	evenIfDown bool
-	// exactOnly is set for a call that no node can answer by itself, so it has no last try.
+	// exactOnly disables local fallback, for operations that a node cannot decide locally.
 	exactOnly bool
-	// mayBeCharged is set once any try is in doubt.
+	// mayBeCharged is set once the outcome of any attempt is unknown.
 	mayBeCharged bool
-	// sent, if set, is called whenever the request has got its place in a connection's queue,
-	// or all nodes have failed it.
+	// sent, if not nil, is called whenever the request is queued on a connection, and whenever the
+	// request has failed on every node.
 	sent func()
 
-	// The try in progress:
+	// State of the current attempt.
 	node       int
 	connection *connection
 	startedAt  time.Time
 	timer      *time.Timer // fires at endsAt
 	endsAt     time.Time
-	local      *localSpell // set if it is a last try
-	inDoubt    bool        // set if it may have been charged
+	local      *localSpell // set if the attempt requests local fallback
+	inDoubt    bool        // set if the attempt may have been charged
 }
 
-// run calls try at one node after the other, until it succeeds or trying again makes no sense.
+// run calls try on each node in turn until an attempt succeeds, the error is not retryable, or the
+// timeout expires.
 func (k *call) run(try func() error) error {
 	c := k.client
 	if err := k.ctx.Err(); err != nil {
@@ -112,7 +113,7 @@ func (k *call) tryAt(node int, within time.Duration, try func() error) error {
 	if err == nil {
 		_, _, err = k.connection.state()
 	} else if _, has := k.ctx.Deadline(); has {
-		c.leave(node) // Otherwise calls with short deadlines would stay at a silent node for ever.
+		c.leave(node) // Otherwise, calls with short deadlines would never fail over from an unresponsive node.
 	}
 	if err != nil {
 		return err
@@ -120,7 +121,8 @@ func (k *call) tryAt(node int, within time.Duration, try func() error) error {
 	return try()
 }
 
-// isFinal reports whether an error is about the request, so that other nodes would say the same.
+// isFinal reports whether err concerns the request itself, so that retrying on another node would
+// give the same result.
 func (k *call) isFinal(err error) bool {
 	if errors.Is(err, ErrRefused) {
 		_, _, ofConnection := k.connection.state()
@@ -136,7 +138,7 @@ func (k *call) cancelled() error {
 	return k.ctx.Err()
 }
 
-// wait waits for an event, until the try or the call ends.
+// wait blocks until event fires, the attempt times out, or the call's context is done.
 func (k *call) wait(event <-chan struct{}) error {
 	select {
 	case <-event:
@@ -148,8 +150,8 @@ func (k *call) wait(event <-chan struct{}) error {
 	}
 }
 
-// exchange sends a request in the try, and waits for the answer. If that comes after the try has
-// ended, it goes to late, which may be nil.
+// exchange sends a request on the current attempt's connection and waits for the response. A
+// successful response that arrives after the attempt has ended is passed to late, which may be nil.
 func (k *call) exchange(request frame, late func(frame)) (frame, error) {
 	e := k.connection.send(request)
 	if k.sent != nil && request.op != opPrepare && request.op != opSession {
@@ -170,7 +172,7 @@ func (k *call) exchange(request frame, late func(frame)) (frame, error) {
 	return e.answer, e.answer.failure(request.op)
 }
 
-// awaitLate waits for an answer that the call no longer needs. Only a request in flight has one.
+// awaitLate waits for the response to an abandoned request. The request must be in flight.
 func (k *call) awaitLate(e *exchange, late func(frame)) {
 	for {
 		select {
@@ -181,16 +183,17 @@ func (k *call) awaitLate(e *exchange, late func(frame)) {
 			return
 		case <-time.After(time.Until(k.endsAt)):
 			k.leaveIfSilent()
-			// A node that answered others in this try may have gone silent since. If its connection is
-			// full, no later request gets far enough to notice.
+			// A node that responded to other calls during this attempt may have hung since. Keep
+			// checking: if the connection is at its in-flight limit, no later request can detect
+			// the hang.
 			k.startedAt = time.Now()
 			k.endsAt = k.startedAt.Add(k.client.config.Timeout / 3)
 		}
 	}
 }
 
-// leaveIfSilent gives up a connection that has answered nothing for a whole try. Its peer may have
-// vanished without a word.
+// leaveIfSilent retires the connection and fails over if no response has arrived during the whole
+// attempt. The peer may have disappeared without closing the connection.
 func (k *call) leaveIfSilent() {
 	c := k.client
 	heardAt, _, err := k.connection.state()
@@ -200,7 +203,7 @@ func (k *call) leaveIfSilent() {
 	}
 }
 
-// prepare asks for the API's handle.
+// prepare fetches and caches the API's handle.
 func (k *call) prepare() (*handle, error) {
 	answer, err := k.exchange(prepareFrame(k.client.config.API), nil)
 	if err != nil {
@@ -241,12 +244,13 @@ func (k *call) takeID() (id requestID, err error) {
 	return id, err
 }
 
-// leave goes on to the next node, unless another call has done so.
+// leave fails over from node to the next node, unless another call already has.
 func (c *Client) leave(node int) {
 	c.current.CompareAndSwap(int32(node), int32((node+1)%len(c.nodes)))
 }
 
-// goDown makes calls fail at once, until a node grants a session or can give local answers.
+// goDown opens the circuit breaker: calls fail fast until a node grants a session or offers local
+// fallback.
 func (c *Client) goDown(why error) {
 	if !c.down.CompareAndSwap(nil, &why) {
 		return
@@ -269,7 +273,7 @@ func (c *Client) goDown(why error) {
 	}()
 }
 
-// probe tries one node until the outage ends, and sends its number to up if it works.
+// probe polls one node until the outage ends, and sends the node's index to up once it is usable.
 func (c *Client) probe(outage context.Context, node int, up chan<- int) {
 	k := call{client: c, ctx: outage}
 	for outage.Err() == nil {
@@ -282,7 +286,7 @@ func (c *Client) probe(outage context.Context, node int, up chan<- int) {
 		if k.isResort(err) {
 			c.beginLocal(node)
 		}
-		// A node that refuses a request is up: the principal may have the right to peek only.
+		// A node that rejects the request is still up: the principal may only be permitted to peek.
 		if err == nil || k.isFinal(err) || k.isResort(err) {
 			up <- node
 			return
@@ -298,7 +302,7 @@ func (c *Client) probe(outage context.Context, node int, up chan<- int) {
 	}
 }
 
-// sleep reports whether it has slept to the end.
+// sleep waits for duration, and returns false if ctx is done first.
 func sleep(ctx context.Context, duration time.Duration) bool {
 	timer := time.NewTimer(duration)
 	defer timer.Stop()

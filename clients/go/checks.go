@@ -1,6 +1,7 @@
 package tollkeeper
 
-// This file keeps the checks of a request in its context, and finds mistakes in how the middleware is set up.
+// This file records the middleware's checks in the request context, and detects common middleware
+// misconfigurations.
 
 import (
 	"context"
@@ -10,19 +11,20 @@ import (
 	"strings"
 )
 
-// passage is what one middleware has asked about a request, and what it got.
+// passage records the inputs and the result of one middleware's check of a request.
 type passage struct {
 	client     *Client
 	attributes Attributes
 	costs      Costs
-	decision   *Decision // nil if no server has decided
+	decision   *Decision // nil if no server made a decision
 	earlier    *passage
 }
 
 type checkKey struct{}
 
-// DecisionFrom returns the middleware's decision about the request with this context. It is that of
-// the last check. The result is false if no server has decided.
+// DecisionFrom returns the decision that [Client.Middleware] stored in a request's context. If the
+// request was checked more than once, DecisionFrom returns the most recent decision. The boolean is
+// false if no server made a decision.
 func DecisionFrom(ctx context.Context) (Decision, bool) {
 	if last := lastCheck(ctx); last != nil && last.decision != nil {
 		return *last.decision, true
@@ -35,7 +37,7 @@ func lastCheck(ctx context.Context) *passage {
 	return last
 }
 
-// isRepeated reports whether the request has passed the same check before.
+// isRepeated reports whether the request has already passed an identical check.
 func (p *passage) isRepeated() bool {
 	for other := p.earlier; other != nil; other = other.earlier {
 		if other.client.target != p.client.target {
@@ -51,7 +53,8 @@ func (p *passage) isRepeated() bool {
 	return false
 }
 
-// lookForProxy warns if a proxy names callers, and the address that counts is still its own.
+// lookForProxy warns once if the request has forwarding headers but is still limited by the proxy's
+// own IP address.
 func (c *Client) lookForProxy(r *http.Request, ip string) {
 	h := c.handle.Load()
 	if c.log.proxy.Load() || h == nil || ip != address(r) || !slices.Contains(h.slots, "ip") {
@@ -67,8 +70,8 @@ func (c *Client) lookForProxy(r *http.Request, ip string) {
 	}
 }
 
-// handBack shows outer handlers what inner ones have noted in a copy of the request. Metrics read the
-// pattern that has matched, and net/http removes the files of a form.
+// handBack copies changes that inner handlers made to r back to the original request. Outer metrics
+// middleware reads the matched pattern, and net/http needs the form to delete its temporary files.
 func handBack(r, original *http.Request) {
 	if pattern(r) != pattern(original) || r.MultipartForm != original.MultipartForm || len(r.Form) != len(original.Form) {
 		*original = *r.WithContext(original.Context())

@@ -1,7 +1,7 @@
-// Package tollkeeper is a client of the rate limiter Tollkeeper, with middleware for net/http.
+// Package tollkeeper provides a client and net/http middleware for the Tollkeeper rate limiter.
 //
-// Make one [Client] for each API of the policy, and share it between goroutines. Wrap a handler with
-// [Client.Middleware], or ask with [Client.Check] yourself.
+// Create one [Client] for each API in the policy, and share the client between goroutines. Wrap a
+// handler with [Client.Middleware], or call [Client.Check] directly.
 package tollkeeper
 
 import (
@@ -15,19 +15,20 @@ import (
 	"time"
 )
 
-// Attributes describe a request, such as {"method": "GET", "path": "/search", "customer": "ada"}.
-// Those that the policy does not read are ignored.
+// Attributes describe a request, for example {"method": "GET", "path": "/search", "customer":
+// "ada"}. Attributes that the policy does not use are ignored.
 type Attributes map[string]string
 
-// Costs has units for each meter. A request costs 1 of the meter "requests" and 0 of the others,
-// unless they are named. Meters that the policy does not read are ignored. A reservation logs them.
+// Costs maps meter names to units. An omitted meter defaults to 1 for "requests" and to 0
+// otherwise. Meters that the policy does not use are ignored, and reservations log a warning about
+// them.
 type Costs map[string]int64
 
-// Option changes a check or a peek.
+// Option modifies the behavior of [Client.Check] or [Client.Peek].
 type Option uint16
 
-// CanWait lets a bucket with a delay allow a request for later, instead of denying it. The caller
-// must then wait for the decision's Delay.
+// CanWait lets a bucket limit that is configured with a delay postpone a request instead of denying
+// it. The caller must then wait for [Decision.Delay] before starting the request.
 const CanWait Option = flagCanWait
 
 func flagsOf(options []Option) uint16 {
@@ -37,32 +38,36 @@ func flagsOf(options []Option) uint16 {
 	return flagNumbers
 }
 
-// Decision says whether a request may pass, and what its caller should be told.
+// Decision is the result of a rate limit check, including the HTTP response for the end user.
 type Decision struct {
+	// Allowed reports whether the request may proceed.
 	Allowed bool
-	// FailedOpen is set if the request is allowed without an exact decision.
+	// FailedOpen reports whether the request was allowed without an exact decision.
 	FailedOpen bool
-	// Local is set if a node allowed or denied the request by itself, because no exact decision was possible.
+	// Local reports whether a node allowed or denied the request by local fallback, because an
+	// exact decision was unavailable.
 	Local bool
-	// Binding is the name of the limit that decided, if one did.
+	// Binding is the name of the limit that determined the decision, if any.
 	Binding string
-	// RetryAfter is the wait until a denied request can pass. It is 0 if that is not known.
+	// RetryAfter is how long to wait before retrying a denied request, or 0 if unknown.
 	RetryAfter time.Duration
-	// Delay is the wait until an allowed request may start. It is 0 without [CanWait].
+	// Delay is how long to wait before starting an allowed request. Delay is 0 without [CanWait].
 	Delay time.Duration
-	// Never is set if waiting does not help.
+	// Never reports whether the request would still be denied after any amount of waiting.
 	Never bool
-	// Limits has the limits that applied, by name. One with several windows is "NAME.WINDOW".
+	// Limits holds the state of each applicable limit, keyed by "NAME", or by "NAME.WINDOW" if the
+	// limit has several windows.
 	Limits map[string]Limit
-	// Account and Tier are those of the request's identity, if the policy has them.
+	// Account and Tier come from the request's identity, if the policy defines them.
 	Account, Tier string
-	// Status, Header and Body are the response to a denied request. Send Header with others too.
+	// Status, Header and Body are the HTTP response for a denied request. Also add Header to the
+	// response for an allowed request.
 	Status int
 	Header http.Header
 	Body   []byte
-	// Permit is set if a check holds units of a concurrency limit.
+	// Permit is non-nil if the check acquired units of a concurrency limit.
 	Permit *Permit
-	// Reservation is set if Reserve has set units aside.
+	// Reservation is non-nil if [Client.Reserve] reserved units.
 	Reservation *Reservation
 
 	policy, logIndex uint64
@@ -71,16 +76,17 @@ type Decision struct {
 	fromMemory       bool
 }
 
-// Limit has the numbers of one limit after a decision. [math.MaxInt64] stands for unlimited.
+// Limit is the state of one limit after a decision. A value of [math.MaxInt64] means unlimited.
 type Limit struct {
 	Allowed          bool
 	Limit, Remaining int64
 	RetryAfter       time.Duration
 }
 
-// Client asks a server or a cluster about one API. It is safe for concurrent use.
+// Client checks requests for one API against a Tollkeeper server or cluster. A Client is safe for
+// concurrent use by multiple goroutines.
 type Client struct {
-	isOff    bool // Whether its middleware lets every request pass.
+	isOff    bool // TOLLKEEPER_OFF is set, so the middleware skips all checks
 	config   Config
 	nodes    []*node
 	life     context.Context
@@ -88,24 +94,25 @@ type Client struct {
 	log      warnings
 	sessions sessions
 	secrets  *credentials
-	target   string // the servers and the API, without a class
+	target   string // the servers and the API name, without the class
 
 	settlements settlements
 
 	preference preference
 	drain      drain
-	handle     atomic.Pointer[handle]     // nil until a server has answered
-	refreshing atomic.Bool                // set while the handle is renewed in the background
-	current    atomic.Int32               // the node in use
-	calls      atomic.Int32               // how many calls wait
-	delayed    atomic.Int32               // how many requests are being checked or wait for their turn
-	errands    atomic.Int32               // how many releases and reports run in the background
-	answers    atomic.Uint64              // how many calls have got an answer
-	down       atomic.Pointer[error]      // why calls fail at once, if they do
-	local      atomic.Pointer[localSpell] // set while calls go to one node as last tries
+	handle     atomic.Pointer[handle]     // nil until a server has responded
+	refreshing atomic.Bool                // set during a background refresh of the handle
+	current    atomic.Int32               // index of the current node
+	calls      atomic.Int32               // calls in progress
+	delayed    atomic.Int32               // requests that are being checked or delayed
+	errands    atomic.Int32               // releases and reports running in the background
+	answers    atomic.Uint64              // calls that have received a response
+	down       atomic.Pointer[error]      // cause of the outage while the circuit breaker is open
+	local      atomic.Pointer[localSpell] // set during local fallback
 }
 
-// New returns a client, which connects in the background. Only wrong settings are an error.
+// New creates a client and starts connecting in the background. New returns an error only if the
+// configuration is invalid, not if the servers are unreachable.
 func New(config Config) (*Client, error) {
 	if err := config.complete(); err != nil {
 		return nil, fmt.Errorf("tollkeeper: %w", err)
@@ -133,9 +140,9 @@ func New(config Config) (*Client, error) {
 	return c, nil
 }
 
-// Close ends the client's connections. Before that it waits, for at most the timeout, for the
-// releases and reports that the middleware has begun, and for pending settlements. It logs each
-// settlement that is left. Later calls fail with [ErrUnavailable].
+// Close closes the client's connections. Close first waits up to [Config.Timeout] for pending
+// settlements and for the middleware's background releases and reports, and logs each settlement
+// that is still pending. Subsequent calls fail with [ErrUnavailable].
 func (c *Client) Close() error {
 	deadline := time.Now().Add(c.config.Timeout)
 	for (c.errands.Load() > 0 || !c.settlements.isEmpty()) && time.Now().Before(deadline) {
@@ -147,32 +154,37 @@ func (c *Client) Close() error {
 	return nil
 }
 
-// Check decides whether a request may pass, and charges its costs, which may be nil.
+// Check decides whether a request is allowed and charges its costs. Pass nil for the default costs.
+// A denial is not an error.
 //
-// The decision is usable even with an error, which is also logged. After [ErrUnavailable] it is
-// what the policy's when_unavailable says. After other errors it is a denial with 400 or 500.
+// The returned decision is valid even if the error is not nil, and the client logs the error. With
+// [ErrUnavailable], the decision fails open or closed according to the policy's when_unavailable
+// setting. With [ErrBadRequest] or [ErrRefused], the decision is a denial with status 400 or 500
+// respectively. If ctx is cancelled, the decision is a denial and nothing is logged.
 func (c *Client) Check(ctx context.Context, attributes Attributes, costs Costs, options ...Option) (Decision, error) {
 	return c.decide(ctx, question{op: opCheck, flags: flagsOf(options), attributes: attributes, Estimate: Estimate{Costs: costs}})
 }
 
-// Peek is like [Client.Check], but charges nothing.
+// Peek is like [Client.Check], but does not charge any limit.
 func (c *Client) Peek(ctx context.Context, attributes Attributes, costs Costs, options ...Option) (Decision, error) {
 	return c.decide(ctx, question{op: opPeek, flags: flagsOf(options), attributes: attributes, Estimate: Estimate{Costs: costs}})
 }
 
-// Reserve is like [Client.Check], but sets an estimate aside until the real costs are known.
+// Reserve is like [Client.Check], but reserves an estimate for a request whose actual costs are not
+// yet known. Finish with [Reservation.Settle] or [Reservation.Cancel].
 func (c *Client) Reserve(ctx context.Context, attributes Attributes, estimate Estimate) (Decision, error) {
 	return c.decide(ctx, question{op: opReserve, flags: flagNumbers, attributes: attributes, Estimate: estimate})
 }
 
-// Report charges the limits that count a request only when it was answered. Give the attributes of
-// the check, and "status".
+// Report charges the limits that count a request only after its response is known. Pass the same
+// attributes as for the check, plus "status".
 func (c *Client) Report(ctx context.Context, attributes Attributes, costs Costs) error {
 	return c.report(&call{client: c, ctx: ctx}, attributes, costs)
 }
 
-// Reset empties the counters that a request has, or only that of a limit: "NAME", or "NAME.WINDOW"
-// if it has several windows. It needs the right adjust.
+// Reset clears the counters that match the attributes. If limit is not empty, only that limit is
+// reset: "NAME", or "NAME.WINDOW" if the limit has several windows. Reset requires the "adjust"
+// permission.
 func (c *Client) Reset(ctx context.Context, attributes Attributes, limit string) error {
 	return c.amend(&call{client: c, ctx: ctx}, question{op: opSet, attributes: attributes, limit: limit})
 }
@@ -188,14 +200,14 @@ func (c *Client) amend(k *call, q question) error {
 	})
 }
 
-// decide asks for a decision, and makes one itself if none comes.
+// decide requests a decision from a server, and returns the fallback decision if the call fails.
 func (c *Client) decide(ctx context.Context, q question) (Decision, error) {
 	var d Decision
 	var kept [16]byte
 	finished := make(chan struct{})
 	defer close(finished)
 	late := func(answer frame, h *handle) {
-		// Another try of this call may get the same permit or reservation.
+		// Wait for the call to finish, because a retry may return the same permit or reservation.
 		<-finished
 		if other, err := readDecision(answer, h); err == nil && other.held() != kept {
 			c.giveBack(other)
@@ -208,7 +220,7 @@ func (c *Client) decide(ctx context.Context, q question) (Decision, error) {
 			return err
 		}
 		if d.FailedOpen && d.logIndex == 0 && !d.Local && k.local == nil && k.connection.node != 0 {
-			return errFailedOpen // Another node may have a quorum.
+			return errFailedOpen // Retry, because another node may have a quorum.
 		}
 		c.preference.note(&d)
 		if d.logIndex != 0 {
@@ -238,17 +250,17 @@ func (c *Client) decide(ctx context.Context, q question) (Decision, error) {
 	return d, nil
 }
 
-// ask sends a question until read accepts an answer. All tries have the same request id, but a
-// last try has none unless an earlier one may have been charged.
+// ask sends q, with retries, until read accepts a response. All attempts share one idempotency key.
+// A local fallback attempt omits the key unless an earlier attempt may have been charged.
 func (c *Client) ask(k *call, q *question, late func(frame, *handle), read func(frame, *handle) error) error {
 	h := c.handle.Load()
 	if h != nil && c.down.Load() != nil {
 		if _, err := q.frame(h); err != nil {
-			return err // A bad request does not pass because Tollkeeper is down.
+			return err // An invalid request must not fail open during an outage.
 		}
 	}
 	var id requestID
-	var doubtedAt [16]byte // the instance that got the latest try in doubt
+	var doubtedAt [16]byte // instance that received the last attempt with an unknown outcome
 	defer func() { c.sessions.free(id) }()
 	once := func() (err error) {
 		if err = k.awaitDrain(q.op); err != nil {
@@ -296,7 +308,7 @@ func (c *Client) ask(k *call, q *question, late func(frame, *handle), read func(
 		return err
 	}
 	return k.run(func() (err error) {
-		// After a restart, both the handle and the session can be out of date.
+		// Three attempts, because a server restart can invalidate both the handle and the session.
 		for range 3 {
 			switch err = once(); codeOf(err) {
 			case codeStaleHandle, codeUnknownHandle:
@@ -307,8 +319,8 @@ func (c *Client) ask(k *call, q *question, late func(frame, *handle), read func(
 				}
 				c.sessions.forget(id.session)
 
-				// With a new id, the call could count twice. Only a server with other counters may
-				// get it anew, and never an adjustment.
+				// Retrying with a new idempotency key could charge twice. Do so only on a server
+				// with different counters, and never for an adjustment.
 				mayStartAnew := k.connection.instance != doubtedAt && q.op != opAdjust
 				if k.mayBeCharged && !mayStartAnew {
 					return fmt.Errorf("%w: %w", errInDoubt, err)
@@ -322,8 +334,8 @@ func (c *Client) ask(k *call, q *question, late func(frame, *handle), read func(
 	})
 }
 
-// refresh prepares the API in the background. A new policy can change when_unavailable or begin to
-// count reports, although the old handle stays valid.
+// refresh fetches the handle again in the background. A new policy can change when_unavailable or
+// start counting reports without invalidating the old handle.
 func (c *Client) refresh() {
 	if !c.refreshing.CompareAndSwap(false, true) {
 		return
@@ -341,7 +353,7 @@ func (c *Client) refresh() {
 	}()
 }
 
-// fallback makes and logs the decision about a request whose call has failed.
+// fallback builds and logs the decision for a call that failed with err.
 func (c *Client) fallback(err error) Decision {
 	d := Decision{Status: http.StatusServiceUnavailable, Header: http.Header{}}
 	passes := c.config.WhenUnavailable != Deny
@@ -355,7 +367,7 @@ func (c *Client) fallback(err error) Decision {
 	case errors.Is(err, ErrRefused):
 		c.log.warn(refused, err)
 		d.Status = http.StatusInternalServerError
-	case !errors.Is(err, ErrUnavailable): // The caller has cancelled the call.
+	case !errors.Is(err, ErrUnavailable): // The caller cancelled the call.
 	case passes:
 		c.log.warn(passed, err)
 		return Decision{Allowed: true, FailedOpen: true, Status: http.StatusOK, Header: http.Header{}}
@@ -367,7 +379,7 @@ func (c *Client) fallback(err error) Decision {
 	return d
 }
 
-// repeat sends a request that is safe to send again, until read accepts an answer.
+// repeat sends an idempotent request, with retries, until read accepts a response.
 func repeat[T any](k *call, request frame, read func(frame) (T, error)) (result T, err error) {
 	err = k.run(func() error {
 		answer, err := k.exchange(request, nil)

@@ -12,53 +12,58 @@ import (
 	"unicode/utf8"
 )
 
-// Config has the settings of a [Client]. Only API is required.
+// Config configures a [Client]. Only API is required.
 type Config struct {
-	// API is the name of an API in the policy, or "API/CLASS".
+	// API is the name of an API in the policy, optionally with a class: "API" or "API/CLASS".
 	API string
-	// Servers has the binary port of one server, or of each node of a cluster, as "HOST:PORT" or
-	// "unix:/PATH". A Unix socket never has TLS. The default is 127.0.0.1:7440.
+	// Servers lists the binary protocol address of one server, or of each node in a cluster, as
+	// "HOST:PORT" or "unix:/PATH". Unix sockets never use TLS. The default is 127.0.0.1:7440.
 	Servers []string
-	// Attributes tells the middleware about a request. What it returns wins over method, path and
-	// ip. An empty value is left out, because that is what [http.Header.Get] gives for a header
-	// that is missing. After an error the caller gets 500. The handler still gets what this function
-	// has read of the body.
+	// Attributes returns a request's attributes for the middleware. The result overrides the
+	// built-in attributes "method", "path" and "ip". Empty values are omitted, because
+	// [http.Header.Get] returns "" for a missing header. If the function returns an error, the
+	// middleware responds with 500. The function may read the body; the handler still receives the
+	// whole body.
 	Attributes func(*http.Request) (Attributes, error)
-	// Costs tells the middleware what a request costs. After an error the caller gets 500.
+	// Costs returns a request's costs for the middleware. If the function returns an error, the
+	// middleware responds with 500.
 	Costs func(*http.Request) (Costs, error)
-	// OnDenied gets each request that a limit or a rule has denied. If it writes nothing, the
-	// policy's response follows.
+	// OnDenied is called by the middleware for each request that a limit or rule denies. If
+	// OnDenied writes no response, the middleware sends the response defined by the policy.
 	OnDenied func(http.ResponseWriter, *http.Request, Decision)
-	// Timeout is the longest wait of a call, with all its tries. The default is 2 seconds.
+	// Timeout is the maximum duration of a call, including retries. The default is 2 seconds.
 	Timeout time.Duration
-	// Token is the token of a principal.
+	// Token is the token that authenticates the client as a principal.
 	Token string
-	// TokenFile is a file with the token, in place of Token. It is read for each connection.
+	// TokenFile is the path of a file that contains the token, as an alternative to Token. The file
+	// is reloaded for each new connection.
 	TokenFile string
-	// Certs is a directory that `tollkeeper cert client` made. It turns TLS on, and is read for
-	// each connection.
+	// Certs enables TLS with a directory created by `tollkeeper cert client`. The certificates are
+	// reloaded for each new connection.
 	Certs string
-	// TLS turns TLS on with your own settings, in place of Certs.
+	// TLS enables TLS with a custom configuration, as an alternative to Certs.
 	TLS *tls.Config
-	// WhenUnavailable applies until a server has said what the policy wants. The default is Allow.
+	// WhenUnavailable selects whether to fail open or closed until the client has fetched the
+	// policy's own setting from a server. The default is [Allow].
 	WhenUnavailable Fallback
-	// Logger gets the warnings. The default is [slog.Default].
+	// Logger receives the client's warnings. The default is [slog.Default].
 	Logger *slog.Logger
-	// IgnoreLeader makes the client stay with one node while that answers. By default it moves to the
-	// leader while its answers come from the log, unless the node in use is much nearer.
+	// IgnoreLeader keeps the client on one node for as long as that node responds. By default, the
+	// client switches to the leader while decisions go through the Raft log, unless the current
+	// node has much lower latency.
 	IgnoreLeader bool
 }
 
-// Fallback says what happens to a request without a decision.
+// Fallback specifies how to treat a request when no decision is available.
 type Fallback string
 
-// The values of [Config.WhenUnavailable].
+// Values for [Config.WhenUnavailable]: Allow fails open, and Deny fails closed.
 const (
 	Allow Fallback = "allow"
 	Deny  Fallback = "deny"
 )
 
-// complete checks the settings, and fills in the defaults.
+// complete validates the configuration and applies the defaults.
 func (c *Config) complete() error {
 	api, class, hasClass := strings.Cut(c.API, "/")
 	switch {
@@ -80,7 +85,7 @@ func (c *Config) complete() error {
 			return err
 		}
 	}
-	// The server of a test takes the place of all others, and needs no credentials.
+	// A test server replaces the configured servers, and needs no credentials.
 	if forTests := os.Getenv("TOLLKEEPER_TEST_SERVER"); forTests != "" {
 		c.Servers, c.Token, c.TokenFile, c.Certs, c.TLS = []string{forTests}, "", "", "", nil
 	}
@@ -93,7 +98,7 @@ func (c *Config) complete() error {
 	return nil
 }
 
-// isSwitchedOff reports whether a variable tells the middleware to let every request pass.
+// isSwitchedOff reports whether the environment variable TOLLKEEPER_OFF disables the middleware.
 func isSwitchedOff() (bool, error) {
 	switch value := os.Getenv("TOLLKEEPER_OFF"); value {
 	case "1", "true":

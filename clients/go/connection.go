@@ -1,6 +1,7 @@
 package tollkeeper
 
-// This file has one connection to one node, which all calls share. It never sends anything twice.
+// This file implements the multiplexed connection to one node, which all calls share. A connection
+// never retries a request.
 
 import (
 	"bufio"
@@ -16,26 +17,27 @@ import (
 )
 
 const (
-	// inFlightMax is the most requests that are written and not answered. The others wait in the
-	// queue, which a call leaves when it gives up.
+	// inFlightMax is the maximum number of requests that have been written and await a response.
+	// Further requests are queued, and are removed from the queue if their call times out or is
+	// cancelled.
 	inFlightMax = 256
-	// tokenDelayMax is how long a server may hold back its answer to a token.
+	// tokenDelayMax is how long a server may delay its response to a handshake with a token.
 	tokenDelayMax = 2 * time.Second
 )
 
-// exchange is one request on one connection.
+// exchange is one request and its response on a connection.
 type exchange struct {
 	request frame
-	queued  *list.Element // nil once the request is written
+	queued  *list.Element // nil once the request has been written
 	done    chan struct{} // closed when answer or err is set
 	answer  frame
 	err     error
 }
 
 type connection struct {
-	ready    chan struct{} // closed when the handshake has ended, well or not
+	ready    chan struct{} // closed when the handshake succeeds or fails
 	greeting               // set before ready is closed
-	wake     chan struct{} // tells the writer that there may be work
+	wake     chan struct{} // signals the writer to check the queue
 	life     context.Context
 	close    context.CancelCauseFunc
 
@@ -43,11 +45,11 @@ type connection struct {
 	queue    list.List
 	inFlight map[uint64]*exchange
 	heardAt  time.Time
-	err      error // why the connection takes no more requests
+	err      error // why the connection stopped accepting requests
 	failedAt time.Time
 }
 
-// connect starts to open a connection, which ends with life at the latest.
+// connect opens a connection in the background. Cancelling life closes the connection.
 func connect(life context.Context, address string, config *Config, secrets *credentials) *connection {
 	c := &connection{ready: make(chan struct{}), wake: make(chan struct{}, 1), inFlight: map[uint64]*exchange{}}
 	c.life, c.close = context.WithCancelCause(life)
@@ -85,7 +87,7 @@ func (c *connection) open(server string, config *Config, secrets *credentials) (
 		}
 		socket = tls.Client(plain, settings)
 	}
-	_ = socket.SetDeadline(deadline) // If this fails, the write fails too.
+	_ = socket.SetDeadline(deadline) // If this fails, the write below also fails.
 	hello := helloFrame("tollkeeper-go", token)
 	hello.flags |= flagSubjects
 	if _, err := socket.Write(hello.appendTo(nil, 1)); err != nil {
@@ -118,7 +120,7 @@ func readFrame(from io.Reader) (f frame, callID uint64, err error) {
 	return f, le.Uint64(header[8:]), err
 }
 
-// read hands out answers until the connection ends.
+// read dispatches responses to their requests until the connection ends.
 func (c *connection) read(from io.Reader) error {
 	for {
 		answer, callID, err := readFrame(from)
@@ -128,7 +130,8 @@ func (c *connection) read(from io.Reader) error {
 		case answer.op == opGoAway:
 			c.retire(errRetired)
 		case answer.op == opError && callID == 0:
-			// This is about the connection. It must not pass for the answer to somebody's request.
+			// Flatten this connection-level error, so that no call mistakes it for its own
+			// response.
 			return errors.New(answer.failure(0).Error())
 		}
 		c.mu.Lock()
@@ -148,7 +151,7 @@ func (c *connection) read(from io.Reader) error {
 	}
 }
 
-// write sends all requests that have queued up in one piece.
+// write sends queued requests until the connection ends, coalescing them into single writes.
 func (c *connection) write(to io.Writer) {
 	var buffer []byte
 	for callID := uint64(1); ; {
@@ -182,7 +185,7 @@ func (c *connection) wakeWriter() {
 	}
 }
 
-// send queues a request. The server gets requests in the order of these calls.
+// send queues a request. The server receives requests in the order that they were queued.
 func (c *connection) send(request frame) *exchange {
 	e := &exchange{request: request, done: make(chan struct{})}
 	c.mu.Lock()
@@ -196,7 +199,7 @@ func (c *connection) send(request frame) *exchange {
 	return e
 }
 
-// withdraw takes a request out of the queue, and reports whether it was still there.
+// withdraw removes a request from the queue, and reports whether the request was still queued.
 func (c *connection) withdraw(e *exchange) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -208,14 +211,15 @@ func (c *connection) withdraw(e *exchange) bool {
 	return true
 }
 
-// state returns when the last answer came, and when and why the connection stopped taking requests.
+// state returns the time of the last response, and when and why the connection stopped accepting
+// requests.
 func (c *connection) state() (heardAt, failedAt time.Time, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.heardAt, c.failedAt, c.err
 }
 
-// retire takes no more requests, but leaves the connection open for the answers to those in flight.
+// retire rejects queued and new requests, but keeps the connection open for in-flight requests.
 func (c *connection) retire(why error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -229,7 +233,7 @@ func (c *connection) retire(why error) {
 	}
 }
 
-// end closes the connection, and fails all its requests.
+// end closes the connection and fails all queued and in-flight requests.
 func (c *connection) end(why error) {
 	c.close(why)
 	why = classify(context.Cause(c.life))
@@ -243,7 +247,7 @@ func (c *connection) end(why error) {
 	}
 }
 
-// classify wraps the error of a connection in ErrRefused or ErrUnavailable.
+// classify wraps a connection error in ErrRefused or ErrUnavailable.
 func classify(err error) error {
 	var untrusted *tls.CertificateVerificationError
 	var alert *net.OpError

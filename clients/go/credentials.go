@@ -1,6 +1,7 @@
 package tollkeeper
 
-// This file reads certificates and tokens. It does so for each connection, so that renewed ones are used.
+// This file loads certificates and tokens. The files are reloaded for each new connection, so that
+// credentials can be rotated without a restart.
 
 import (
 	"crypto/tls"
@@ -14,7 +15,7 @@ import (
 	"sync"
 )
 
-// credentials are what a client shows to a server. The last that could be read stay in use.
+// credentials holds the TLS configuration and token that were last loaded successfully.
 type credentials struct {
 	directory, tokenFile string
 	log                  *warnings
@@ -29,7 +30,8 @@ func newCredentials(config *Config) (*credentials, error) {
 	return c, c.read()
 }
 
-// renewed reads the files again. That can fail in the middle of a renewal.
+// renewed reloads the credentials. If loading fails, as it can during a rotation, renewed logs a
+// warning and returns the previous values.
 func (c *credentials) renewed() (*tls.Config, string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -61,7 +63,7 @@ func (c *credentials) read() (problem error) {
 	return errors.Join(problem, err)
 }
 
-// absolute keeps a path valid if the application changes its directory.
+// absolute makes path absolute, so that it stays valid if the working directory changes.
 func absolute(path string) string {
 	if whole, err := filepath.Abs(path); err == nil && path != "" {
 		return whole
@@ -69,7 +71,7 @@ func absolute(path string) string {
 	return path
 }
 
-// readCerts reads the CA, and the client's own certificate if the directory has one.
+// readCerts loads the CA certificate, and the client certificate if the directory contains one.
 func readCerts(directory string) (*tls.Config, error) {
 	ca, err := os.ReadFile(filepath.Join(directory, "ca.crt"))
 	if err != nil {

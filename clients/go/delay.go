@@ -1,6 +1,6 @@
 package tollkeeper
 
-// This file lets a delayed request wait for its turn in the middleware.
+// This file implements the middleware's wait for requests that a limit delays instead of denying.
 
 import (
 	"bytes"
@@ -10,13 +10,15 @@ import (
 )
 
 const (
-	// delayedMax is the most requests that wait for their turn, or have told the server that they can.
+	// delayedMax is the maximum number of requests that are delayed or are being checked with
+	// CanWait.
 	delayedMax = 10_000
-	// readAheadBytesMax is the longest body that is read while its request waits.
+	// readAheadBytesMax is the size of the largest body that is buffered during a delay.
 	readAheadBytesMax = 16 << 10
 )
 
-// takePlace returns CanWait if there is room for one more delayed request. Call freePlace in any case.
+// takePlace counts the request as delayed, and returns CanWait unless that exceeds delayedMax. The
+// caller must call freePlace in either case.
 func (c *Client) takePlace() Option {
 	if c.delayed.Add(1) > delayedMax {
 		return 0
@@ -26,11 +28,11 @@ func (c *Client) takePlace() Option {
 
 func (c *Client) freePlace() { c.delayed.Add(-1) }
 
-// awaitTurn waits for the delay, and frees the request's place. It returns the request to serve,
-// or nil if its context has ended.
+// awaitTurn waits for delay and calls freePlace. awaitTurn returns the request to serve, or nil if
+// the request's context is done.
 func (c *Client) awaitTurn(r *http.Request, delay time.Duration) *http.Request {
 	dueAt := time.Now().Add(delay)
-	// A caller that sends its body slowly must not keep the place beyond its turn.
+	// Use a timer, so that a slow upload cannot count against delayedMax after its delay has ended.
 	freeing := time.AfterFunc(delay, c.freePlace)
 	r = readAhead(r)
 	hasTurn := sleep(r.Context(), time.Until(dueAt)) && r.Context().Err() == nil
@@ -43,8 +45,9 @@ func (c *Client) awaitTurn(r *http.Request, delay time.Duration) *http.Request {
 	return r
 }
 
-// readAhead buffers a short body. Over HTTP/1, net/http notices only after the body that a caller
-// has left. With Expect, a read would send 100 Continue, which is for the application to decide.
+// readAhead buffers a small body, because on HTTP/1 net/http detects a client disconnect only after
+// the body has been read. Requests with an Expect header are skipped: reading would send 100
+// Continue, which is the application's decision.
 func readAhead(r *http.Request) *http.Request {
 	if r.ProtoMajor != 1 || r.ContentLength <= 0 || r.ContentLength > readAheadBytesMax || r.Header.Get("Expect") != "" {
 		return r
@@ -62,7 +65,7 @@ func readAhead(r *http.Request) *http.Request {
 	return &buffered
 }
 
-// failedReader gives the application the error of a read ahead.
+// failedReader replays an error from readAhead to the application.
 type failedReader struct{ err error }
 
 func (f failedReader) Read([]byte) (int, error) { return 0, f.err }

@@ -1,6 +1,7 @@
 package tollkeeper
 
-// This file keeps calls at the leader from overtaking the errands that began before the move.
+// This file preserves ordering when the client switches to the leader: new calls must not overtake
+// the background calls (releases and reports) that started before the switch.
 
 import (
 	"sync"
@@ -8,17 +9,19 @@ import (
 	"time"
 )
 
-// drainMax is the longest wait after a move. It leaves most of a try for the answer.
+// drainMax returns the maximum wait after a switch, which leaves most of an attempt's timeout for
+// the response.
 func drainMax(timeout time.Duration) time.Duration { return timeout / 8 }
 
 type drain struct {
-	done atomic.Pointer[chan struct{}] // set while calls must wait
+	done atomic.Pointer[chan struct{}] // non-nil while calls must wait
 
 	mu      sync.Mutex
-	errands *sync.WaitGroup // those that have begun since the last move
+	errands *sync.WaitGroup // background calls started since the last switch
 }
 
-// track must come before an errand chooses its node. The errand calls Done on the result.
+// track registers a background call, and must be called before that call selects a node. The
+// background call must call Done on the result.
 func (d *drain) track() *sync.WaitGroup {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -29,7 +32,7 @@ func (d *drain) track() *sync.WaitGroup {
 	return d.errands
 }
 
-// cut returns a channel that closes when the errands so far have ended.
+// cut returns a channel that is closed when all background calls tracked so far have finished.
 func (d *drain) cut() <-chan struct{} {
 	d.mu.Lock()
 	earlier := d.errands
@@ -46,8 +49,9 @@ func (d *drain) cut() <-chan struct{} {
 	return ended
 }
 
-// switchAndDrain changes the node in use. The order matters: a call that sees the new node also
-// sees that it must wait, and an errand that misses the cut goes to the new node.
+// switchAndDrain changes the current node and waits for earlier background calls. The order of the
+// steps matters: a call that sees the new node also sees that it must wait, and a background call
+// tracked after cut goes to the new node.
 func (c *Client) switchAndDrain(from, to int) {
 	done := make(chan struct{})
 	if !c.drain.done.CompareAndSwap(nil, &done) {
@@ -65,7 +69,7 @@ func (c *Client) switchAndDrain(from, to int) {
 	}
 }
 
-// awaitDrain waits if the client has just moved. A report or a last try never does.
+// awaitDrain blocks while a drain is in progress. Reports and local fallback attempts never wait.
 func (k *call) awaitDrain(op uint16) error {
 	done := k.client.drain.done.Load()
 	if done == nil || op == opReport || k.local != nil {

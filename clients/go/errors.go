@@ -5,15 +5,15 @@ import (
 	"fmt"
 )
 
-// A failed call matches one of these with [errors.Is], unless its context was cancelled. A denial
-// is not an error.
+// Error categories. Unless its context was cancelled, a failed call returns an error that matches
+// one of these with [errors.Is]. A denial is not an error.
 var (
-	// ErrUnavailable means that no decision came. A later call may get one.
+	// ErrUnavailable indicates that no decision was received. A later call may succeed.
 	ErrUnavailable = errors.New("tollkeeper is unavailable")
-	// ErrBadRequest means that an attribute or a cost is missing or cannot be used.
+	// ErrBadRequest indicates a missing or invalid attribute or cost.
 	ErrBadRequest = errors.New("tollkeeper cannot use the request")
-	// ErrRefused means that the setup is wrong: an unknown API or class, a wrong token or
-	// certificate, or a missing right.
+	// ErrRefused indicates a configuration error: an unknown API or class, an invalid token or
+	// certificate, or a missing permission.
 	ErrRefused = errors.New("tollkeeper refuses the setup")
 )
 
@@ -28,7 +28,7 @@ var (
 	errLocal      = errors.New("no exact decision was possible")
 )
 
-// The error codes that the client acts on.
+// Protocol error codes that the client handles.
 const (
 	codeTooLarge       = 0x0105
 	codeTimedOut       = 0x0107
@@ -50,17 +50,18 @@ const (
 	codeInternal       = 0x0301
 )
 
-// ServerError is an ERROR that a server sent. Get it with [errors.As].
+// ServerError is an ERROR response from a server. Use [errors.As] to extract it from an error.
 type ServerError struct {
-	Code    uint16 // as in section 7 of the protocol's specification
+	Code    uint16 // see section 7 of protocol/SPEC.md
 	Message string
 }
 
+// Error returns the error's category, message and code.
 func (e *ServerError) Error() string {
 	return fmt.Sprintf("%v: %s (error 0x%04X)", e.Unwrap(), e.Message, e.Code)
 }
 
-// Unwrap returns [ErrBadRequest], [ErrRefused] or [ErrUnavailable].
+// Unwrap returns the error's category: [ErrBadRequest], [ErrRefused] or [ErrUnavailable].
 func (e *ServerError) Unwrap() error {
 	switch e.Code {
 	case codeTooLarge, codeBadAttribute, codeBadLimit, codeBadCost:
@@ -74,7 +75,7 @@ func (e *ServerError) Unwrap() error {
 	return ErrUnavailable
 }
 
-// codeOf returns the code of a server's error, and 0 for other errors.
+// codeOf returns the code of a [ServerError], or 0 for any other error.
 func codeOf(err error) uint16 {
 	var sent *ServerError
 	if errors.As(err, &sent) {

@@ -1,6 +1,6 @@
 package tollkeeper
 
-// This file has what a decision can hold: a permit or a reservation.
+// This file implements permits and reservations, the resources that a decision can hold.
 
 import (
 	"context"
@@ -9,17 +9,18 @@ import (
 	"time"
 )
 
-// Permit holds units of concurrency limits, until it is released or its lease ends. The methods of
-// a nil Permit do nothing, so you need not ask whether a decision has one.
+// Permit holds units of concurrency limits until the permit is released or its lease expires.
+// Methods on a nil Permit are no-ops, so callers do not need a nil check.
 type Permit struct {
+	// ID identifies the permit on the server.
 	ID [16]byte
-	// Lease is how long the permit lasts from the decision.
+	// Lease is how long the permit is valid, measured from the decision.
 	Lease time.Duration
 
 	client *Client
 }
 
-// Release gives the permit back. It is safe to do so twice.
+// Release returns the permit's units to their limits. Release is idempotent.
 func (p *Permit) Release(ctx context.Context) error {
 	if p == nil {
 		return nil
@@ -32,7 +33,8 @@ func (p *Permit) release(k *call) error {
 	return err
 }
 
-// Renew starts the lease again, and returns its length. That is 0 if the permit has ended.
+// Renew restarts the lease and returns its duration, or 0 if the permit has expired or been
+// released.
 func (p *Permit) Renew(ctx context.Context) (time.Duration, error) {
 	if p == nil {
 		return 0, nil
@@ -41,53 +43,60 @@ func (p *Permit) Renew(ctx context.Context) (time.Duration, error) {
 	return time.Duration(lease), err
 }
 
-// Estimate is what a reservation asks for.
+// Estimate specifies the units and the lease to request for a reservation.
 type Estimate struct {
+	// Costs is the number of units to reserve on each meter.
 	Costs Costs
-	// AtLeast accepts fewer units of these meters, if their costs do not fit.
+	// AtLeast is the minimum acceptable grant for each listed meter, if the full cost does not fit.
 	AtLeast Costs
-	// Lease is the time to settle in. The default is 10 minutes, and for Prolong that of Reserve.
+	// Lease is the time allowed for settling the reservation, from 1ms to 12 hours. The default is
+	// 10 minutes for [Client.Reserve], and the original lease for [Reservation.Prolong].
 	Lease time.Duration
 }
 
-// Reservation has units that are set aside. An allowed request can lack one, for example if no limit
-// applies. The methods of a nil Reservation send nothing and succeed.
+// Reservation holds units for a request whose actual costs are not yet known. An allowed request
+// may have no reservation, for example if no limit applies. Methods on a nil Reservation succeed
+// without contacting a server.
 //
-// If Settle or Cancel fails with [ErrUnavailable], or its context ends, the client keeps trying in
-// the background until [Client.Close]. Only the first of them counts: a later call repeats it. So a
-// deferred Cancel is safe.
+// If Settle or Cancel fails with [ErrUnavailable] or because its context is done, the client
+// retries in the background until [Client.Close]. Only the first call to Settle or Cancel takes
+// effect, and later calls resend the first request, so it is safe to defer Cancel.
 type Reservation struct {
+	// ID identifies the reservation on the server.
 	ID [16]byte
-	// Lease and Granted are those of the decision. A [Receipt] has the later ones.
+	// Lease and Granted are the values at the time of the decision. See [Receipt] for updated
+	// values.
 	Lease   time.Duration
 	Granted Costs
 
 	client *Client
 	meters []string
-	ending *atomic.Pointer[settlement] // copies of a Reservation share it
+	ending *atomic.Pointer[settlement] // shared by all copies of the Reservation
 }
 
-// Receipt says what has become of a reservation.
+// Receipt is the result of extending, settling or cancelling a reservation.
 type Receipt struct {
+	// State is the outcome of the operation.
 	State State
-	// Lease is the time that is left, and Granted has the totals of the meters that Prolong named.
+	// Lease is the remaining time. Granted holds the totals for the meters passed to Prolong.
 	Lease   time.Duration
 	Granted Costs
 }
 
-// State is the state of a reservation.
+// State is the state of a reservation, as reported in a [Receipt].
 type State uint8
 
-// The states of a reservation.
+// Reservation states.
 const (
-	Open    State = 1 + iota // Prolong has granted all or a part.
-	Denied                   // More does not fit. The totals stay, and the lease starts again.
-	Closed                   // Settle or Cancel has ended it.
-	Expired                  // The lease had ended. Settle and Cancel still count.
-	Unknown                  // It was closed before, or is forgotten.
+	Open    State = 1 + iota // Prolong granted all or part of the increase.
+	Denied                   // The increase does not fit. The totals are unchanged, but the lease restarts.
+	Closed                   // Settle or Cancel closed the reservation.
+	Expired                  // The lease had expired. Settle and Cancel still take effect.
+	Unknown                  // The reservation was already closed, or the server no longer remembers it.
 )
 
-// Prolong starts the lease again, and raises the meters in totals.Costs to these totals.
+// Prolong extends the reservation: it restarts the lease and raises each meter in totals.Costs to
+// the given amount. The amounts are totals, not increments.
 func (r *Reservation) Prolong(ctx context.Context, totals Estimate) (Receipt, error) {
 	if r == nil {
 		return Receipt{State: Open, Lease: totals.Lease, Granted: totals.Costs}, nil
@@ -96,12 +105,13 @@ func (r *Reservation) Prolong(ctx context.Context, totals Estimate) (Receipt, er
 	return r.send(&call{client: r.client, ctx: ctx}, opProlong, totals)
 }
 
-// Settle ends the reservation with the real costs. A meter that is not named costs what was reserved.
+// Settle finalizes the reservation with the actual costs. An omitted meter is charged the reserved
+// amount.
 func (r *Reservation) Settle(ctx context.Context, costs Costs) (Receipt, error) {
 	return r.end(ctx, opSettle, Estimate{Costs: costs})
 }
 
-// Cancel ends the reservation, and gives its units back.
+// Cancel closes the reservation and refunds its units.
 func (r *Reservation) Cancel(ctx context.Context) (Receipt, error) {
 	return r.end(ctx, opCancel, Estimate{})
 }
@@ -125,7 +135,7 @@ func (r *Reservation) end(ctx context.Context, op uint16, e Estimate) (Receipt, 
 
 	receipt, err := r.client.settlements.send(ctx, first)
 	if err != nil && !isUnanswered(err) {
-		// A refusal has changed nothing, so the caller may end the reservation in another way.
+		// A rejected request changed nothing, so let the caller settle or cancel again.
 		r.ending.CompareAndSwap(own, nil)
 	}
 	return receipt, err
@@ -150,7 +160,7 @@ func (r *Reservation) send(k *call, op uint16, e Estimate) (Receipt, error) {
 	return repeat(k, request, func(answer frame) (Receipt, error) { return readReceipt(answer, named) })
 }
 
-// held returns the id of the permit or reservation, and zeros if there is none.
+// held returns the id of the decision's permit or reservation, or all zeros if there is none.
 func (d Decision) held() (id [16]byte) {
 	switch {
 	case d.Permit != nil:
@@ -171,7 +181,7 @@ func (c *Client) adopt(d Decision) {
 	}
 }
 
-// giveBack returns what a decision holds, in the background.
+// giveBack releases the decision's permit and cancels its reservation, in the background.
 func (c *Client) giveBack(d Decision) {
 	if d.Permit != nil {
 		c.errand(notReleased, d.Permit.release)
@@ -184,9 +194,9 @@ func (c *Client) giveBack(d Decision) {
 	}
 }
 
-// errand makes a call in the background, and logs its failure. It returns when the request is in
-// the queue of a connection, so that later checks are decided after it. It does not wait for that
-// if all nodes fail.
+// errand runs a call in the background and logs any failure. errand returns once the request is
+// queued on a connection, so that later checks are ordered after the request. If all nodes fail,
+// errand returns without waiting for that.
 func (c *Client) errand(failure kind, do func(*call) error) {
 	queued, sent := context.WithCancel(context.Background())
 	c.errands.Add(1)

@@ -1,7 +1,8 @@
 package tollkeeper
 
-// This file moves calls to the leader while their answers come from the log. No call waits for
-// the search. The rule is in clients/BEHAVIOUR.md.
+// This file implements leader affinity: while decisions go through the Raft log, the client
+// switches to the leader. Discovery runs in the background and blocks no call. See
+// clients/BEHAVIOUR.md.
 
 import (
 	"context"
@@ -11,19 +12,22 @@ import (
 )
 
 const (
-	// logAnswersMin is how many answers must come from the log, with none from memory between them.
+	// logAnswersMin is the number of decisions from the Raft log, with none from a quota share in
+	// between, after which the client looks for the leader.
 	logAnswersMin = 16
-	// The pause between two checks with NO_FORWARD doubles with each NOT_LEADER.
+	// The interval between checks with NO_FORWARD doubles after each NOT_LEADER, within these
+	// bounds.
 	askPauseMin = time.Second
 	askPauseMax = 32 * time.Second
-	// searchWithin is the time for measuring a node, and for connecting to the leader.
+	// searchWithin is the timeout for measuring a node's latency, and for connecting to the leader.
 	searchWithin = 2 * time.Second
 	pings        = 5
-	// The leader is near if its round trip is at most twice that of the node in use, plus nearMargin.
+	// The client switches only if the leader's round-trip time is at most twice the current node's,
+	// plus nearMargin.
 	nearMargin = 2 * time.Millisecond
 )
 
-// preference says when to ask the node in use whether it leads.
+// preference schedules the probes that test whether the current node is the leader.
 type preference struct {
 	logAnswers atomic.Int32
 	askAt      atomic.Pointer[time.Time]
@@ -39,7 +43,7 @@ func (p *preference) note(d *Decision) {
 	}
 }
 
-// takeTurn is true for one caller after each pause.
+// takeTurn reports whether a leader probe is due. At most one caller per interval gets true.
 func (p *preference) takeTurn(now time.Time) bool {
 	askAt := p.askAt.Load()
 	if p.logAnswers.Load() < logAnswersMin || askAt != nil && now.Before(*askAt) {
@@ -56,7 +60,8 @@ func (p *preference) backOff() {
 	p.askAt.Store(&next)
 }
 
-// exchangeAskingLeader is like exchange, but now and then sets NO_FORWARD. It hides NOT_LEADER.
+// exchangeAskingLeader is like exchange, but periodically sets NO_FORWARD to probe for the leader.
+// On NOT_LEADER, it starts leader discovery and resends the request without the flag.
 func (k *call) exchangeAskingLeader(request frame, late func(frame)) (frame, error) {
 	c := k.client
 	if !k.asksLeader(request.op) {
@@ -85,7 +90,7 @@ func (k *call) asksLeader(op uint16) bool {
 	return network != "unix"
 }
 
-// follow moves from the node in use to the leader, if that is in the list and near.
+// follow switches to the leader if the leader is a configured server with low enough latency.
 func (c *Client) follow(from int, leader uint64) {
 	distances := make([]*distance, len(c.nodes))
 	var measuring sync.WaitGroup
@@ -109,27 +114,28 @@ func (c *Client) follow(from int, leader uint64) {
 	}
 }
 
-// move changes the node in use once the connection for calls answers, unless calls have failed over.
+// move switches to the leader once the shared connection to the leader responds, unless the client
+// has failed over in the meantime.
 func (c *Client) move(from, to int, leader uint64) {
 	k := call{client: c, ctx: c.life}
 	err := k.tryAt(to, searchWithin, func() error {
 		_, err := k.exchange(pingFrame(), nil)
 		return err
 	})
-	// Behind a balancer, each connection may lead to another node.
+	// Verify the node id: behind a load balancer, each connection may reach a different node.
 	if err == nil && k.connection.node == leader && c.local.Load() == nil {
 		c.switchAndDrain(from, to)
 	}
 }
 
-// distance has the number of the node at an address, and the shortest round trip to it.
+// distance is the Raft node id found at an address, and the minimum round-trip time to that node.
 type distance struct {
 	node      uint64
 	roundTrip time.Duration
 }
 
-// measure returns nil if the node does not answer. It opens a connection of its own, because on a
-// busy one a PING waits for the log.
+// measure pings a node, and returns nil if the node does not respond. measure uses a dedicated
+// connection, because on a busy connection a PING waits behind requests to the Raft log.
 func (c *Client) measure(address string) *distance {
 	life, end := context.WithTimeout(c.life, searchWithin)
 	defer end()

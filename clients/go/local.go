@@ -1,7 +1,8 @@
 package tollkeeper
 
-// This file is about outages in which a node can be reached, but none can decide exactly. A call then
-// ends with a last try, which one node answers by itself. Later calls go straight to that node.
+// This file implements local fallback, for outages in which nodes are reachable but none can make
+// an exact decision. A call's last attempt then asks one node to decide locally, and subsequent
+// calls go directly to that node.
 
 import (
 	"context"
@@ -9,17 +10,17 @@ import (
 	"time"
 )
 
-// lookEvery is the pause between two looks for a node that can decide exactly.
+// lookEvery is the interval between probes for a node that can make exact decisions again.
 const lookEvery = time.Second
 
-// localSpell is a time in which calls go to one node as last tries.
+// localSpell is a period of local fallback, during which calls go to one node with LAST_TRY set.
 type localSpell struct {
 	node int
 	end  context.CancelFunc
 }
 
-// plan returns the node and the time for the next try. If a node can take a last try, lastWithin
-// is kept for that.
+// plan returns the node and the timeout for the next attempt. If a node offers local fallback, plan
+// reserves lastWithin for a final attempt on that node.
 func (k *call) plan(deadline time.Time, lastWithin time.Duration) (node int, within time.Duration) {
 	c := k.client
 	within = min(c.config.Timeout/time.Duration(min(len(c.nodes), 3)), time.Until(deadline))
@@ -32,13 +33,13 @@ func (k *call) plan(deadline time.Time, lastWithin time.Duration) (node int, wit
 		if k.local = c.local.Load(); k.local != nil {
 			return k.local.node, time.Until(deadline)
 		}
-		// A try that is cut short still gets the time that an answer needs.
+		// A shortened attempt still needs enough time to receive a response.
 		within = min(within, max(beforeLast, lastWithin/4))
 	}
 	return int(c.current.Load()), within
 }
 
-// before returns a time, or the deadline of the call's context if that is earlier.
+// before returns the earlier of at and the deadline of the call's context.
 func (k *call) before(at time.Time) time.Time {
 	if own, has := k.ctx.Deadline(); has && own.Before(at) {
 		return own
@@ -46,7 +47,8 @@ func (k *call) before(at time.Time) time.Time {
 	return at
 }
 
-// noteFailure notes what a failed try says about its node, and reports whether it was the last.
+// noteFailure updates the node's local fallback state after a failed attempt, and reports whether
+// the call must stop retrying.
 func (k *call) noteFailure(err error) bool {
 	node := k.client.nodes[k.node]
 	if k.isResort(err) {
@@ -61,7 +63,8 @@ func (k *call) noteFailure(err error) bool {
 	return k.local != nil && k.inDoubt
 }
 
-// isResort reports whether a try has shown that its node cannot decide, but can take a last try.
+// isResort reports whether err shows that the node cannot make an exact decision but offers local
+// fallback.
 func (k *call) isResort(err error) bool {
 	code := codeOf(err)
 	cannotDecide := code == codeNoQuorum || code == codeOverloaded || code == codeUnknownOutcome
@@ -73,8 +76,9 @@ func mayHaveCharged(err error) bool {
 	return code == 0 || code == codeUnknownOutcome || code >= codeInternal
 }
 
-// lastResort returns the node for last tries, or -1. Of those that have lately said that they cannot
-// decide, it is the first, so that all clients with the same list meet in its private counters.
+// lastResort returns the index of the node to use for local fallback, or -1. Among the nodes that
+// recently could not make an exact decision, lastResort picks the first, so that all clients with
+// the same server list share that node's local fallback counters.
 func (c *Client) lastResort() int {
 	if spell := c.local.Load(); spell != nil {
 		return spell.node
@@ -87,7 +91,8 @@ func (c *Client) lastResort() int {
 	return -1
 }
 
-// beginLocal sends calls to a node as last tries, until it answers exactly or any node grants a session.
+// beginLocal starts local fallback on node. Local fallback lasts until that node makes an exact
+// decision or any node grants a session.
 func (c *Client) beginLocal(node int) {
 	ctx, end := context.WithCancel(c.life)
 	spell := &localSpell{node, end}
@@ -109,7 +114,8 @@ func (c *Client) beginLocal(node int) {
 	}
 }
 
-// endLocal ends a spell, which may be nil or over.
+// endLocal ends a period of local fallback. endLocal is a no-op if spell is nil or has already
+// ended.
 func (c *Client) endLocal(spell *localSpell) {
 	if spell != nil && c.local.CompareAndSwap(spell, nil) {
 		spell.end()

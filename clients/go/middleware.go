@@ -13,13 +13,15 @@ import (
 	"time"
 )
 
-// renewAfterMin keeps a tiny lease from flooding the server with renewals.
+// renewAfterMin is the minimum renewal interval, so that a very short lease cannot flood the
+// server.
 const renewAfterMin = 5 * time.Millisecond
 
 var errLeaseEnded = errors.New("its lease has ended")
 
-// Middleware limits the requests to next. It answers denied requests as the policy says, and adds
-// the policy's headers to the others. It also waits out delays, holds permits and sends reports.
+// Middleware returns a handler that rate limits requests to next. Denied requests get the response
+// defined by the policy, and allowed requests get the policy's headers. The middleware also waits
+// for delays, renews and releases permits, and reports response statuses.
 func (c *Client) Middleware(next http.Handler) http.Handler {
 	if c.isOff {
 		c.log.log().Warn("tollkeeper: TOLLKEEPER_OFF is set, so every request passes without a check", "api", c.config.API)
@@ -43,8 +45,9 @@ func (c *Client) Middleware(next http.Handler) http.Handler {
 		original := r
 		r = r.WithContext(context.WithValue(r.Context(), checkKey{}, asked))
 		defer func() { handBack(r, original) }()
-		// The check does not end with the request's context. Otherwise a caller could pass
-		// uncounted by closing its side of the connection. An error is logged, and d follows it.
+		// The check ignores the request's context. Otherwise, an HTTP client could avoid being
+		// counted by half-closing its connection. On error, decide logs it and returns the fallback
+		// decision.
 		q := question{op: opCheck, flags: flagNumbers | uint16(c.takePlace()), attributes: attributes, request: r, Estimate: Estimate{Costs: costs}}
 		q.hidesLimit = c.mayHideLimit(attributes, r)
 		d, err := c.decide(context.Background(), q)
@@ -72,20 +75,22 @@ func (c *Client) Middleware(next http.Handler) http.Handler {
 		}
 		response := &response{ResponseWriter: w, request: r, header: d.Header}
 		if h := c.handle.Load(); h != nil && h.countsReports {
-			addParts(attributes, r, h) // The check may have had another handle, or none.
+			addParts(attributes, r, h) // The check may have used a different handle, or none.
 			response.onStatus = func(status int) {
 				attributes["status"] = strconv.Itoa(status)
 				c.errand(notReported, func(k *call) error { return c.report(k, attributes, costs) })
 			}
 		}
-		// This counts only if next panics before it has sent a status. The panic goes on.
+		// This takes effect only if next panics before writing a status. The panic still
+		// propagates.
 		defer response.begin(http.StatusInternalServerError)
 		next.ServeHTTP(response, r)
 		response.begin(http.StatusOK)
 	})
 }
 
-// deny answers a request that may not pass. The application gets to answer those that a server has decided.
+// deny writes the response for a denied request. OnDenied is called only if a server made the
+// decision.
 func (c *Client) deny(w http.ResponseWriter, r *http.Request, d Decision, isDecided bool) {
 	if c.config.OnDenied != nil && isDecided {
 		own := &response{ResponseWriter: w, request: r, header: d.Header.Clone()}
@@ -96,17 +101,17 @@ func (c *Client) deny(w http.ResponseWriter, r *http.Request, d Decision, isDeci
 	}
 	maps.Copy(w.Header(), d.Header)
 	if d.Header["Content-Type"] == nil {
-		w.Header()["Content-Type"] = nil // This keeps net/http from guessing one.
+		w.Header()["Content-Type"] = nil // Disable content type sniffing in net/http.
 	}
 	w.WriteHeader(d.Status)
-	_, _ = w.Write(d.Body) // This fails only if the caller has left or wants no body.
+	_, _ = w.Write(d.Body) // Fails only if the client disconnected or no body is allowed.
 }
 
 func address(r *http.Request) string {
 	if host, _, err := net.SplitHostPort(r.RemoteAddr); err == nil {
 		return host
 	}
-	return r.RemoteAddr // Middleware for proxies often sets it without a port.
+	return r.RemoteAddr // Proxy middleware often sets RemoteAddr without a port.
 }
 
 func (c *Client) describe(r *http.Request) (Attributes, Costs, error) {
@@ -132,8 +137,9 @@ func (c *Client) describe(r *http.Request) (Attributes, Costs, error) {
 	return attributes, maps.Clone(costs), err
 }
 
-// mayHideLimit reports whether the path has a segment . or .., unless the server says that the
-// policy has no limit and no rule for the request if these are text.
+// mayHideLimit reports whether a "." or ".." path segment could bypass a limit. The result is true
+// for any path with such a segment, unless the server confirms that no limit or rule matches when
+// the segments are treated as literal text.
 func (c *Client) mayHideLimit(attributes Attributes, r *http.Request) bool {
 	asText := dotsAsText(attributes["path"])
 	if asText == attributes["path"] {
@@ -145,7 +151,8 @@ func (c *Client) mayHideLimit(attributes Attributes, r *http.Request) bool {
 	return !d.unmatched
 }
 
-// wholePath returns the path that [http.ServeMux] routes by, with what [http.StripPrefix] has cut off.
+// wholePath returns the path that [http.ServeMux] routes on, including any prefix removed by
+// [http.StripPrefix].
 func wholePath(r *http.Request) string {
 	path := r.URL.EscapedPath()
 	if sent, _, _ := strings.Cut(r.RequestURI, "?"); sent != path {
@@ -156,7 +163,8 @@ func wholePath(r *http.Request) string {
 	return path
 }
 
-// hold renews the permit of a decision. It releases it when ctx ends or the result is called.
+// hold renews the decision's permit in the background, and releases the permit when ctx is done or
+// release is called.
 func (c *Client) hold(ctx context.Context, d Decision) (release func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	release = sync.OnceFunc(func() {

@@ -9,18 +9,19 @@ import (
 )
 
 const (
-	// redialAfter is the least time between the end of a connection and the next one to its node.
+	// redialAfter is the minimum delay before reconnecting to a node.
 	redialAfter = 25 * time.Millisecond
-	// A node keeps up to retiredMax old connections open, each for lingerMax, because a late answer
-	// may bring a permit that must be given back.
+	// Up to retiredMax retired connections per node stay open, each for at most lingerMax, because
+	// a late response may carry a permit that must be released.
 	retiredMax = 4
 	lingerMax  = 30 * time.Second
 )
 
-// node is one server, and the connection to it.
+// node is one server and the client's connections to that server.
 type node struct {
 	address string
-	// refusedAt is when the node last said that it cannot decide, if it can take a last try.
+	// refusedAt is when the node last reported that it cannot make an exact decision. The field is
+	// set only for nodes that offer local fallback.
 	refusedAt atomic.Pointer[time.Time]
 
 	mu      sync.Mutex
@@ -28,7 +29,8 @@ type node struct {
 	retired []*connection
 }
 
-// connection returns the current connection, and starts a new one if that takes no more requests.
+// connection returns the current connection, and reconnects if that connection has stopped
+// accepting requests.
 func (n *node) connection(life context.Context, config *Config, secrets *credentials) *connection {
 	n.mu.Lock()
 	defer n.mu.Unlock()

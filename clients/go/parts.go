@@ -6,10 +6,12 @@ import (
 	"strings"
 )
 
-// unreadable stands for a part that is too long. The server refuses the request only if a limit needs it.
+// unreadable is the placeholder for a request part that is too long. The server rejects the request
+// only if a limit needs that part.
 const unreadable = "(unreadable value)"
 
-// addParts adds the parts of r from which the policy takes attributes, unless they are there.
+// addParts adds the request parts (query, cookie, host, authorization) from which the policy
+// extracts attributes. Existing values are not overwritten.
 func addParts(attributes Attributes, r *http.Request, h *handle) {
 	for _, name := range h.slots {
 		var part string
@@ -37,8 +39,9 @@ var (
 	lostSemicolon = regexp.MustCompile(`(?i)(/(?:\.|%2e){0,2});`)
 )
 
-// dotsAsText replaces the segments . and .., which the server takes for steps and a router may take
-// for parameters. The server reads the result as that router reads path.
+// dotsAsText replaces "." and ".." segments with literal text. The server resolves dot segments,
+// but a router may match them as path parameters. The server routes the result as such a router
+// would route the original path.
 func dotsAsText(path string) string {
 	if !strings.Contains(path, "/.") && !strings.Contains(path, "/%2") {
 		return path
@@ -50,7 +53,7 @@ func dotsAsText(path string) string {
 	return strings.Join(segments, "/")
 }
 
-// sendablePath escapes each ; that would make the server remove a segment.
+// sendablePath escapes each semicolon that would make the server drop a path segment.
 func sendablePath(path string) string {
 	if !strings.Contains(path, ";") {
 		return path

@@ -1,7 +1,7 @@
 package tollkeeper
 
-// This file turns requests into bytes. It refuses what the server would count as a protocol error,
-// because sixteen of those close the connection that all calls share.
+// This file encodes requests. Values that the server would treat as protocol errors are rejected
+// here, because 16 protocol errors close the connection that all calls share.
 
 import (
 	"encoding/binary"
@@ -67,7 +67,7 @@ const (
 
 var le = binary.LittleEndian
 
-// frame is a message without its length and call id.
+// frame is a protocol message, without its length and call id.
 type frame struct {
 	op, flags uint16
 	body      []byte
@@ -102,20 +102,22 @@ func prepareFrame(name string) frame {
 	return frame{op: opPrepare, body: appendName(appendName(nil, api), class)}
 }
 
-// question is a CHECK, PEEK, REPORT, RESERVE, SET, ADJUST or USAGE. Its flags say which of the last three fields count.
+// question is a CHECK, PEEK, REPORT, RESERVE, SET, ADJUST or USAGE request. The flags determine
+// whether deadline, session and sequence are encoded.
 type question struct {
 	op, flags uint16
 	Estimate
 	attributes        Attributes
-	request           *http.Request // if set, its parts are added to attributes
+	request           *http.Request // if set, the request's parts are added to attributes
 	hidesLimit        bool          // if set, the path must not be sent
-	limit             string        // the only limit that a SET resets, if it is not empty
+	limit             string        // if not empty, the only limit that SET resets
 	adjustment        Adjustment
 	deadline          time.Duration
 	session, sequence uint64
 }
 
-// needsSession reports whether the question changes counters, and has no id from its caller.
+// needsSession reports whether the request modifies counters and has no caller-supplied idempotency
+// key.
 func (q *question) needsSession() bool {
 	return q.op != opPeek && q.op != opUsage && q.adjustment.RequestID == ""
 }
@@ -177,7 +179,7 @@ func renewFrame(permit [16]byte) frame {
 	return frame{op: opRenew, body: le.AppendUint64(permit[:], 0)}
 }
 
-// followUpFrame makes a PROLONG, SETTLE or CANCEL, and returns the meters that it names.
+// followUpFrame encodes a PROLONG, SETTLE or CANCEL request, and returns the meters named in it.
 func followUpFrame(op uint16, reservation [16]byte, meters []string, e Estimate) (frame, []string, error) {
 	if op == opCancel {
 		return frame{op: op, body: reservation[:]}, nil, nil
@@ -201,7 +203,7 @@ func followUpFrame(op uint16, reservation [16]byte, meters []string, e Estimate)
 	return frame{op: op, body: w.b}, named, w.err
 }
 
-// writer appends fields that have a range, and remembers if one was outside it.
+// writer encodes fields, and records an error if a value is out of range.
 type writer struct {
 	b   []byte
 	err error
@@ -225,7 +227,8 @@ func (w *writer) trailer(chargedAt time.Time, id string) {
 	w.b = le.AppendUint32(w.b, uint32(len(w.b)-start))
 }
 
-// change appends the fields of a SET or an ADJUST. A limit with one window needs only its name.
+// change appends the fields of SET or ADJUST. The window name is optional if the limit has only one
+// window.
 func (w *writer) change(h *handle, units int64, limit string) {
 	index, found := 0xFFFF, 0
 	for i, name := range h.limits {
@@ -239,14 +242,15 @@ func (w *writer) change(h *handle, units int64, limit string) {
 	w.b = le.AppendUint16(le.AppendUint64(w.b, uint64(units)), uint16(index))
 }
 
-// count appends and returns the number of amounts: one for each meter, or none.
+// count appends and returns the number of amounts: one per meter, or zero if amounts is empty.
 func (w *writer) count(h *handle, amounts Costs) int {
 	count := len(h.meters) * min(len(amounts), 1)
 	w.b = append(w.b, byte(count))
 	return count
 }
 
-// amounts appends the amount of each meter: from first, or else from second, or else its default.
+// amounts appends an amount for each meter, taken from first, second or the meter's default, in
+// that order of precedence.
 func (w *writer) amounts(meters []string, first, second Costs) {
 	for _, meter := range meters {
 		amount, ok := first[meter]

@@ -8,7 +8,7 @@ import (
 	"net/http"
 )
 
-// response is the writer that the application gets. It sees the status before the caller does.
+// response wraps the application's [http.ResponseWriter] to intercept the status before it is sent.
 type response struct {
 	http.ResponseWriter
 	request  *http.Request
@@ -17,14 +17,15 @@ type response struct {
 	begun    bool
 }
 
-// begin notes the final status. Only the first call counts.
+// begin adds the policy's headers and passes the final status to onStatus. Only the first call has
+// an effect.
 func (w *response) begin(status int) {
 	if w.begun {
 		return
 	}
 	w.begun = true
-	// The policy's headers come last: httputil.ReverseProxy adds to those that it finds, and clears
-	// them after a 1xx.
+	// Add the policy's headers as late as possible: httputil.ReverseProxy appends to existing
+	// headers, and clears them after a 1xx response.
 	for name, values := range w.header {
 		if _, ok := w.Header()[name]; !ok {
 			w.Header()[name] = values
@@ -47,11 +48,12 @@ func (w *response) Write(b []byte) (int, error) {
 	return w.ResponseWriter.Write(b)
 }
 
-// ReadFrom lets net/http send files without copying them.
+// ReadFrom implements [io.ReaderFrom], so that net/http can still send files without copying.
 func (w *response) ReadFrom(from io.Reader) (int64, error) {
 	var first int64
 	if !w.begun {
-		// The status is open until there is a byte to send: the source may fail before that.
+		// Do not commit to a status until there is a byte to send, because the source may fail
+		// first.
 		var err error
 		if first, err = io.Copy(struct{ io.Writer }{w}, io.LimitReader(from, 512)); err != nil || first < 512 {
 			return first, err
@@ -76,12 +78,12 @@ func (w *response) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	return socket, buffers, err
 }
 
-// CloseNotify is for frameworks that still assert that a writer has it.
+// CloseNotify implements [http.CloseNotifier] for frameworks that still require it.
 func (w *response) CloseNotify() <-chan bool {
 	closed := make(chan bool, 1)
 	context.AfterFunc(w.request.Context(), func() { closed <- true })
 	return closed
 }
 
-// Unwrap lets [http.ResponseController] reach deadlines and full duplex.
+// Unwrap gives [http.ResponseController] access to deadlines and full-duplex mode.
 func (w *response) Unwrap() http.ResponseWriter { return w.ResponseWriter }

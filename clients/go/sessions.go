@@ -11,34 +11,37 @@ const (
 	sessionsMax = 16
 )
 
-// session numbers requests, so that the server performs each only once.
+// session assigns sequence numbers to requests, so that the server can deduplicate retries.
 type session struct {
 	number uint64
 	idle   time.Duration
 	last   uint64
-	// busy has a place for each sequence that the server remembers. It is true while the call lasts.
+	// busy has one entry per sequence number in the server's deduplication window. An entry is true
+	// while its call is in progress.
 	busy        []bool
 	keptAliveAt time.Time
 }
 
-// requestID belongs to one call, for all its tries.
+// requestID is the idempotency key that all attempts of one call share.
 type requestID struct {
 	session  *session
 	sequence uint64
-	// mayForget lets the server answer the first try from memory.
+	// mayForget allows the server to decide the first attempt from a quota share.
 	mayForget bool
 }
 
-// sessions gives out request ids, and never one that makes the server forget another that is in use.
+// sessions allocates idempotency keys. A new key never pushes a key that is still in use out of the
+// server's deduplication window.
 type sessions struct {
 	mu   sync.Mutex
 	open []*session
-	// opening is closed when the call that opens a session has finished with that.
+	// opening is non-nil while a call is opening a session, and is closed when that call finishes
+	// opening.
 	opening chan struct{}
 }
 
-// take returns an id. If there is none, it returns a channel to wait for, or else asks the caller
-// to open a session and to call opened.
+// take allocates an idempotency key. If none is available, take returns a channel to wait on. If
+// the channel is nil too, the caller must open a session and then call opened.
 func (s *sessions) take() (id requestID, wait <-chan struct{}) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -46,7 +49,8 @@ func (s *sessions) take() (id requestID, wait <-chan struct{}) {
 		if busy := &one.busy[(one.last+1)%uint64(len(one.busy))]; !*busy {
 			*busy = true
 			one.last++
-			// An answer from memory is no use of the session, so some ids must go through the log.
+			// Decisions from quota shares do not keep the session alive, so some keys must go
+			// through the Raft log.
 			mayForget := time.Since(one.keptAliveAt) < one.idle/4
 			if !mayForget {
 				one.keptAliveAt = time.Now()
@@ -68,7 +72,8 @@ func (s *sessions) opened() {
 	s.opening = nil
 }
 
-// add takes a new session. It may push out the oldest, whose calls go on with their ids.
+// add registers a new session, and evicts the oldest session if the list is full. Calls in progress
+// keep their keys.
 func (s *sessions) add(one *session) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -84,7 +89,7 @@ func (s *sessions) free(id requestID) {
 	}
 }
 
-// forget drops a session that the server does not know, and those that are older.
+// forget removes a session that the server no longer knows, together with all older sessions.
 func (s *sessions) forget(one *session) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -1,7 +1,7 @@
 package tollkeeper
 
-// This file keeps the settlements and cancellations that got no answer, and sends them again, one
-// at a time. A repeat never charges twice, because the server ends a reservation only once.
+// This file queues settlements and cancellations that received no response, and retries them one at
+// a time. A retry never charges twice, because the server closes a reservation only once.
 
 import (
 	"context"
@@ -14,8 +14,8 @@ import (
 
 const (
 	pendingMax = 10_000
-	// pendingTimeMax is the longest life of a reservation, and the time for a late settlement. Only
-	// the server knows when a lease ends.
+	// pendingTimeMax is how long to keep retrying: the maximum lifetime of a reservation plus the
+	// grace period for late settlements. Only the server knows when a particular lease expires.
 	pendingTimeMax = leaseMax + 10*time.Minute
 	pendingPause   = 250 * time.Millisecond
 )
@@ -28,7 +28,7 @@ var (
 
 type settlement struct {
 	request frame
-	text    string // what an operator needs to make up for it
+	text    string // logged so that an operator can apply the settlement manually
 	beganAt time.Time
 }
 
@@ -36,11 +36,12 @@ type settlements struct {
 	client *Client
 
 	mu        sync.Mutex
-	pending   []*settlement // the next to send is first
+	pending   []*settlement // in retry order
 	isSending bool
 }
 
-// send sends a settlement for its caller. If no answer comes, it fails and keeps the settlement.
+// send sends a settlement synchronously. If no response arrives, send queues the settlement for
+// retry and returns the error.
 func (s *settlements) send(ctx context.Context, one *settlement) (Receipt, error) {
 	receipt, err := s.try(ctx, one)
 	if err == nil {
@@ -105,8 +106,8 @@ func (s *settlements) sendAgain(one *settlement) error {
 	return err
 }
 
-// next returns the first settlement and moves it to the end, so that one which always fails does
-// not hold up the others. After nil, the sender must end.
+// next returns the first pending settlement and rotates it to the back, to avoid head-of-line
+// blocking. If next returns nil, the sending goroutine must exit.
 func (s *settlements) next() *settlement {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -119,7 +120,7 @@ func (s *settlements) next() *settlement {
 	return one
 }
 
-// remove reports whether the settlement was pending.
+// remove deletes a settlement from the queue, and reports whether the settlement was pending.
 func (s *settlements) remove(one *settlement) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -136,7 +137,8 @@ func (s *settlements) isEmpty() bool {
 	return len(s.pending) == 0
 }
 
-// close gives up all that are pending. The client's life must have ended, so that none is added.
+// close abandons and logs all pending settlements. The client's context must already be cancelled,
+// so that no more can be queued.
 func (s *settlements) close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -151,7 +153,8 @@ func (s *settlements) giveUp(one *settlement, why error) {
 	s.client.log.log().Warn(message, "reason", why.Error())
 }
 
-// isUnanswered includes a cancelled context: the work has its cost even if its caller has left.
+// isUnanswered reports whether a settlement that failed with err must be retried. That includes a
+// cancelled context, because the cost was incurred even if the caller has gone.
 func isUnanswered(err error) bool {
 	return errors.Is(err, ErrUnavailable) || errors.Is(err, context.Canceled)
 }

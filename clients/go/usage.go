@@ -5,26 +5,28 @@ import (
 	"encoding/json"
 )
 
-// Usage has the limits that count one caller apart from others. The caller may see all of it.
+// Usage lists the limits that count one caller separately from other callers. All of the data is
+// safe to show to that caller.
 type Usage struct {
 	Limits []OwnLimit `json:"limits"`
 }
 
-// OwnLimit is one counter of a caller. Limit and Remaining are nil if it is unlimited.
+// OwnLimit is the state of one of a caller's counters. Limit and Remaining are nil if unlimited.
 type OwnLimit struct {
 	Name string `json:"name"`
-	// Scope is the route, class or entry, if the limit has a counter for each.
+	// Scope is the route, class or entry, if the limit has a separate counter for each.
 	Scope         string `json:"scope,omitempty"`
 	Meter         string `json:"meter"`
 	Limit         *int64 `json:"limit"`
 	Used          int64  `json:"used"`
 	Remaining     *int64 `json:"remaining"`
 	WindowSeconds *int64 `json:"window_seconds"`
-	// Reset says when all units are back, in seconds since the epoch.
+	// Reset is when the limit is fully replenished, in Unix seconds.
 	Reset *int64 `json:"reset"`
 }
 
-// Usage returns the limits of the caller with these attributes, on all routes. It charges nothing.
+// Usage returns the usage, across all routes, of the caller identified by attributes. Usage does
+// not charge any limit.
 func (c *Client) Usage(ctx context.Context, attributes Attributes) (Usage, error) {
 	var usage Usage
 	q := question{op: opUsage, attributes: attributes}

@@ -9,12 +9,12 @@ import (
 	"time"
 )
 
-// warnEvery is the least time between two lines of one kind.
+// warnEvery is the minimum interval between log lines of the same kind.
 const warnEvery = 10 * time.Second
 
 const unknownMetersMax = 64
 
-// kind is a kind of warning, and its message.
+// kind identifies a type of warning. The value is the log message.
 type kind string
 
 const (
@@ -33,21 +33,22 @@ const (
 	notSettled    kind = "tollkeeper: a settlement got no answer, so the client keeps trying"
 )
 
-// warnings logs the first failure of each kind at once, and then counts them for a line in warnEvery.
+// warnings is a rate-limited logger. The first failure of each kind is logged immediately, and
+// further failures are summarized once per warnEvery.
 type warnings struct {
 	logger *slog.Logger
 	api    string
-	// undecided is set from a line about a missing decision to the line that says they are back.
+	// undecided is set from when a missing decision is logged until the recovery is logged.
 	undecided atomic.Bool
-	// These mistakes of the setup are logged once, because they would recur with each request.
+	// These misconfigurations are logged only once, because they recur on every request.
 	proxy, twice atomic.Bool
 
 	mu      sync.Mutex
 	tallies map[kind]*tally
-	meters  []string // the unknown meters that were logged
+	meters  []string // unknown meters that have already been logged
 }
 
-// tally has the failures since the last line of a kind.
+// tally counts the failures of one kind since the last log line.
 type tally struct {
 	count  int
 	reason error
@@ -76,7 +77,7 @@ func (w *warnings) once(said *atomic.Bool, message string, details ...any) {
 	}
 }
 
-// unknownMeters says once for each meter that a reservation does not have it.
+// unknownMeters warns once for each meter in e that is not part of the reservation.
 func (w *warnings) unknownMeters(e Estimate, known []string) {
 	for _, costs := range []Costs{e.Costs, e.AtLeast} {
 		for meter := range costs {
@@ -120,7 +121,7 @@ func (w *warnings) write(k kind, t *tally) {
 	}
 }
 
-// flush writes what is counted, so that the next failure of each kind is logged at once.
+// flush logs and resets all tallies, so that the next failure of each kind is logged immediately.
 func (w *warnings) flush() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -132,7 +133,7 @@ func (w *warnings) flush() {
 	clear(w.tallies)
 }
 
-// decided notes that a server has decided a request.
+// decided records that a server made a decision, and logs the recovery if decisions were missing.
 func (w *warnings) decided() {
 	if w.undecided.Load() && w.undecided.Swap(false) {
 		w.log().Info("tollkeeper: decisions are back")

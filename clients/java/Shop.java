@@ -11,11 +11,16 @@ import java.util.List;
 import java.util.Map;
 import java.util.concurrent.Executors;
 
-/** An application with limits. Its arguments are its port, and the URL of each node. */
+/** An example application that is rate limited by Tollkeeper. */
 public final class Shop {
   private Shop() {}
 
-  /** Serves until the process is ended. */
+  /**
+   * Serves HTTP requests until the process is terminated.
+   *
+   * @param arguments the port to listen on, followed by the URL of each Tollkeeper node
+   * @throws IOException if the port cannot be bound
+   */
   public static void main(String[] arguments) throws IOException {
     List<URI> nodes = Arrays.stream(arguments).skip(1).map(URI::create).toList();
     Tollkeeper tollkeeper = new Tollkeeper(nodes, "shop", true);
@@ -43,7 +48,7 @@ public final class Shop {
         send(exchange, answer.status(), answer.body());
         return;
       }
-      // The application's work. This one reads an upload, and lets nobody log in.
+      // Application logic goes here. This example reads the upload and rejects every login.
       exchange.getRequestBody().transferTo(OutputStream.nullOutputStream());
       int status = path.equals("/login") ? 401 : 200;
       answer.report(status);

@@ -16,7 +16,7 @@ import java.util.concurrent.Future;
 import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 
-/** Asks Tollkeeper over HTTP. All threads share one. */
+/** An HTTP client for Tollkeeper. This class is thread-safe; share one instance between threads. */
 public final class Tollkeeper {
   private static final Duration TIMEOUT = Duration.ofMillis(Long.getLong("tollkeeper.ms", 2000));
   private static final ObjectMapper JSON = new ObjectMapper();
@@ -34,7 +34,13 @@ public final class Tollkeeper {
   private final boolean allowWhenUnavailable;
   private volatile int current;
 
-  /** If no node answers, allowWhenUnavailable says whether requests pass. */
+  /**
+   * Creates a client for one API.
+   *
+   * @param nodes the base URL of each Tollkeeper node
+   * @param api the name of an API in the policy
+   * @param allowWhenUnavailable true to fail open when no node responds, false to fail closed
+   */
   public Tollkeeper(List<URI> nodes, String api, boolean allowWhenUnavailable) {
     this.nodes = List.copyOf(nodes);
     this.api = api;
@@ -42,7 +48,14 @@ public final class Tollkeeper {
     renewals.setRemoveOnCancelPolicy(true);
   }
 
-  /** Decides a request, and charges it. Close the answer when the response has ended. */
+  /**
+   * Checks a request against the rate limits and charges it.
+   *
+   * @param method the request's HTTP method
+   * @param path the request's path
+   * @param attributes other attributes that the policy uses, such as {@code ip}
+   * @return the decision, which the caller must close when the response is complete
+   */
   public Answer check(String method, String path, Map<String, String> attributes) {
     Map<String, Object> request =
         Map.of("api", api, "method", method, "path", path, "attributes", attributes);
@@ -71,8 +84,8 @@ public final class Tollkeeper {
   }
 
   /**
-   * Asks for a node that is ready, and then for any. It tries the next node only if this one has
-   * not taken the request, so nothing counts twice.
+   * Posts to the first node that is ready, or to any node if none is ready. Fails over only if the
+   * previous node did not accept the request, so a retry never charges twice.
    */
   private HttpResponse<byte[]> post(String route, Map<String, Object> body) throws IOException {
     int first = current;
@@ -127,7 +140,7 @@ public final class Tollkeeper {
     return thread;
   }
 
-  /** The decision about one request. It renews the request's permit until it is closed. */
+  /** The decision for one request. Renews the request's permit, if any, until closed. */
   public final class Answer implements AutoCloseable {
     private final JsonNode answer;
     private final Map<String, Object> toReport;
@@ -146,17 +159,20 @@ public final class Tollkeeper {
       }
     }
 
-    /** Whether the request may pass. The status does not say so: a denial may have 200. */
+    /**
+     * Returns whether the request may proceed. Do not infer this from {@link #status()}, because a
+     * denial can have status 200.
+     */
     public boolean allowed() {
       return answer.path("decision").asText().equals("allow");
     }
 
-    /** The status of a denial. */
+    /** Returns the HTTP status to send if the request is denied. */
     public int status() {
       return answer.path("status").asInt();
     }
 
-    /** The headers for the caller, also if the request is allowed. */
+    /** Returns the headers to add to the response, whether the request is allowed or denied. */
     public Map<String, String> headers() {
       Map<String, String> headers = new HashMap<>();
       JsonNode found = answer.path("headers");
@@ -167,12 +183,17 @@ public final class Tollkeeper {
       return headers;
     }
 
-    /** The body of a denial. It may be empty. */
+    /** Returns the response body to send if the request is denied. The body may be empty. */
     public String body() {
       return answer.hasNonNull("body") ? answer.get("body").asText() : "";
     }
 
-    /** Reports the status of the response, if a limit waits for it. Call it before you send it. */
+    /**
+     * Reports the response status if a limit depends on it. Call this method before sending the
+     * response.
+     *
+     * @param status the HTTP status of the application's response
+     */
     public void report(int status) {
       if (toReport != null && allowed()) {
         Map<String, String> withStatus = new HashMap<>(attributes);
@@ -183,7 +204,7 @@ public final class Tollkeeper {
       }
     }
 
-    /** Releases the permit, if the request has one. */
+    /** Stops renewing and releases the request's permit, if any. */
     @Override
     public void close() {
       if (renewal != null && renewal.cancel(false)) {

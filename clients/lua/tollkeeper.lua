@@ -1,71 +1,71 @@
--- A client for the Tollkeeper protocol, version 1 (protocol/SPEC.md), for nginx's cosockets and HAProxy's core.tcp.
+-- A Tollkeeper client for nginx cosockets and HAProxy's core.tcp. Implements protocol version 1 (protocol/SPEC.md).
 --
 --   local tollkeeper = require "tollkeeper"
 --   local client = tollkeeper.new { host = "127.0.0.1", port = 7440, socket = ngx.socket.tcp }
 --   local answer = client:check("media", { method = "POST", path = "/v1/images", team = "t1" })
 --   -- answer.allowed, answer.status, answer.headers { {name, value}, ... }, answer.body, answer.content_type
---   -- answer.from_memory: a node of a cluster allowed it before the log had it
---   -- answer.is_local: a node decided by itself, because no exact decision was possible
+--   -- answer.from_memory: a cluster node allowed the request from its quota share, before replication
+--   -- answer.is_local: a node decided by local fallback, because an exact decision was unavailable
 --
---   -- answer.report: some limit counts how requests were answered. So when this one was answered:
+--   -- If answer.report is set, a limit depends on the response. Once the status is known:
 --   client:report("media", { method = "POST", path = "/v1/images", team = "t1", status = 401 })
---   -- answer.permit: a concurrency limit applies. So when the request has ended:
+--   -- If answer.permit is set, a concurrency limit applies. Once the request has finished:
 --   client:release(answer.permit)
 --
--- A third argument is the cost: a number for the meter `requests`, or one for each meter, as in
--- { tokens = 120 }. A meter that the policy does not have is ignored.
+-- The optional third argument is the cost: a number for the `requests` meter, or a table of units by meter, such as
+-- { tokens = 120 }. Meters that the policy does not define are ignored.
 --
--- `check` always returns an answer. If no node can be reached, the policy's
--- `when_unavailable` decides, and `answer.failed` says why. A request that lacks an attribute which
--- a limit needs is denied, and `answer.failed` names it. The client knows `when_unavailable`
--- only after it has prepared the API's handle; before that, the option `fail_open` decides. So call
--- `client:warm(api)` when a worker or thread starts: it prepares the handle, and returns whether
--- that succeeded.
+-- Errors: `check` always returns an answer. If no node is reachable, the client fails open or closed according to the
+-- policy's `when_unavailable`, and `answer.failed` holds the reason. A request that lacks an attribute required by a
+-- limit is denied, and `answer.failed` names the attribute. The client learns `when_unavailable` from the API's handle,
+-- and uses the `fail_open` option until then. Call `client:warm(api)` when a worker or thread starts, to fetch the
+-- handle early; the result says whether that succeeded.
 --
--- `report` and `release` return whether they succeeded, and if not, why.
+-- `report` and `release` return whether they succeeded, and an error message on failure.
 --
--- With several nodes, the client stays with one until it fails, and then tries each other one once.
--- Checks and reports then have request ids, so the log counts each once. A lost answer from memory may
--- count twice. If no node decides exactly, the first one that says so is asked for a
--- local answer. Later requests go straight there, and one check in each second tries another node first.
+-- Failover: with several nodes, the client uses one node until it fails, and then tries each other node once. Checks
+-- and reports then carry idempotency keys (request ids), so the Raft log counts each only once. A decision from a quota
+-- share may count twice if its response is lost. If no node can make an exact decision, the client requests local
+-- fallback from the first node that reported this. Subsequent requests go directly to that node, and one check per
+-- second tries another node first.
 --
--- While its answers come from the log, the client moves to the leader, by the rule in clients/BEHAVIOUR.md.
--- It stays with a much nearer node, and with a Unix socket. The search runs in a timer of nginx or a task
--- of HAProxy, and asks one node after the other with the usual `timeout`. Other hosts have no preference.
--- Calls that run at the same time have their own connections and no order, so none waits after a move.
+-- Leader affinity: while decisions go through the Raft log, the client switches to the leader (see
+-- clients/BEHAVIOUR.md), unless the current node has much lower latency or is a Unix socket. Leader discovery runs in
+-- an nginx timer or an HAProxy task, and probes the nodes one at a time with the configured `timeout`. Other Lua hosts
+-- have no leader affinity. Concurrent calls use separate connections and are unordered, so none waits after a switch.
 --
--- The protocol takes values of up to 1,024 bytes. A longer one, such as a token, is sent as its two ends
--- with a checksum of the whole between them, so it has a counter of its own. That is not the counter
--- which the same value has over HTTP, and a rule that names the whole value does not match. A path loses
--- its query. If it is still too long in normal form, checksums stand for its longest segments, and then
--- for its end.
+-- Long values: the protocol limits values to 1,024 bytes. A longer value, such as a token, is sent as its prefix, a
+-- checksum of the whole value, and its suffix, so the value still gets its own counter. That counter differs from the
+-- one that the same value gets over HTTP, and a rule that names the whole value does not match. The query is stripped
+-- from paths. If a normalized path is still too long, checksums replace its longest segments, and then its tail.
 --
 -- Options and their defaults:
---   host         "127.0.0.1", or "unix:/PATH" for a Unix socket, to which `port` does not apply
+--   host         "127.0.0.1", or "unix:/PATH" for a Unix socket, in which case `port` is ignored
 --   port         7440
---   nodes        none   in place of these two: { { host = "10.0.0.1", port = 7440 }, ... }. Without a
---                       port, a host may also be a socket in HAProxy's spelling, such as "unix@a.sock".
---                       A node with `tls = false` gets no TLS. A Unix socket of Tollkeeper speaks none
+--   nodes        none   replaces `host` and `port`: { { host = "10.0.0.1", port = 7440 }, ... }. A host without a
+--                       port may also be a socket in HAProxy's syntax, such as "unix@a.sock". Set `tls = false` on
+--                       a node to disable TLS for that node. Tollkeeper's own Unix sockets do not support TLS
 --   tls          none   true, or a table:
---     name         the node's host: the name that its certificate must have
---     verify       true. nginx verifies by `lua_ssl_trusted_certificate`. HAProxy's sockets cannot
---                  verify, and need false here; examples/gateways/haproxy shows a better way
---     certificate  none: the client's own, from ngx.ssl.parse_pem_cert
---     key          none: its key, from ngx.ssl.parse_pem_priv_key
---     directory    none: in place of these two, a folder with tls.crt and tls.key. It is read for each
---                  connection, so nginx's workers must be allowed to. If they cannot, the last ones stay
---   socket       none: a function that makes a socket
---   timeout      50     ms to wait for a connection or an answer, at each node
---   seconds      false  whether the socket takes timeouts in seconds, as HAProxy's does
---   idle         60000  ms to keep an unused connection
---   connections  64     unused connections to keep
---   token        none   from `tollkeeper principal add`, if the server asks for one
---   token_file   none   a file with that token, which is read like `directory`
---   fail_open    true   see above
---   prefer_leader true  whether to move to the leader
+--     name         the node's host: the name to verify in the server's certificate
+--     verify       true. nginx verifies against `lua_ssl_trusted_certificate`. HAProxy's sockets cannot
+--                  verify and require false; see examples/gateways/haproxy for a safer alternative
+--     certificate  none: the client certificate, from ngx.ssl.parse_pem_cert
+--     key          none: the client's private key, from ngx.ssl.parse_pem_priv_key
+--     directory    none: a directory with tls.crt and tls.key, instead of `certificate` and `key`. The files are
+--                  reloaded for each new connection, so nginx workers need read access. If reloading fails, the
+--                  previous certificate and key stay in use
+--   socket       none: a function that creates a socket
+--   timeout      50     connect and response timeout per node, in ms
+--   seconds      false  whether the socket takes timeouts in seconds, as HAProxy's sockets do
+--   idle         60000  how long to keep an idle connection, in ms
+--   connections  64     maximum number of idle connections
+--   token        none   a token from `tollkeeper principal add`, if the server requires one
+--   token_file   none   a file that contains the token, reloaded like `directory`
+--   fail_open    true   whether to allow requests during an outage, until the API's handle has been fetched
+--   prefer_leader true  whether to switch to the leader
 --
--- This client never calculates with the 64-bit numbers `layout` and `call id`. It keeps them as strings, so it works with
--- Lua 5.1.
+-- The 64-bit `layout` and `call id` fields are kept as byte strings and never used in arithmetic, so the client works
+-- with Lua 5.1.
 
 local tollkeeper = {}
 local Client = {}
@@ -81,34 +81,36 @@ local ANSWER, RENDERED, DEADLINE, LONG_VALUES = 0x8000, 0x0002, 0x0004, 0x4000
 local LAST_TRY, RETRIES = 0x8000, 0x8000
 local UNKNOWN_HANDLE, STALE_HANDLE, BAD_ATTRIBUTE, TABLE_FULL = 0x010A, 0x010B, 0x010C, 0x0203
 local TOO_LARGE, UNKNOWN_OUTCOME = 0x0105, 0x0110
--- DEADLINE_EXCEEDED, OVERLOADED, SHUTTING_DOWN and NO_QUORUM: nothing was charged, and another node may decide.
+-- DEADLINE_EXCEEDED, OVERLOADED, SHUTTING_DOWN and NO_QUORUM: nothing was charged, so a retry on another node is safe.
 local TRY_ANOTHER = { [0x010F] = true, [0x0204] = true, [0x0205] = true, [0x0206] = true }
--- OVERLOADED, NO_QUORUM and UNKNOWN_OUTCOME: the log does not decide for this node.
+-- OVERLOADED, NO_QUORUM and UNKNOWN_OUTCOME: the node cannot get a decision from the Raft log.
 local CANNOT_DECIDE = { [0x0204] = true, [0x0206] = true, [UNKNOWN_OUTCOME] = true }
 local UNMATCHED, FAILED_OPEN, PERMIT = 0x0100, 0x0200, 0x0800
 local MEMORY_POSITION, LOCAL_POSITION = 4294967295, 4294967294
 local ANSWER_BYTES_MAX = 262144
 local AT_SIGN = byte("@")
 local VALUE_BYTES_MAX, PART_BYTES_MAX = 1024, 8192
--- What is kept of each end of a longer value.
+-- Bytes kept from each end of an oversized value.
 local END_BYTES = 496
--- The longest segment that a long path keeps: the first of these with which the path fits.
+-- Maximum segment lengths for shortening an oversized path, tried in order until the path fits.
 local SEGMENT_BYTES_MAX = { VALUE_BYTES_MAX, 512, 128, 32 }
--- How many answers must come from the log, with none from memory between them, before a check has NO_FORWARD.
+-- Decisions from the Raft log, with none from a quota share in between, after which a check probes for the leader with
+-- NO_FORWARD.
 local LOG_ANSWERS_MIN = 16
--- The seconds between two such checks double with each NOT_LEADER.
+-- Bounds on the interval between leader probes, in seconds. The interval doubles after each NOT_LEADER.
 local ASK_PAUSE_MIN, ASK_PAUSE_MAX = 1, 32
 local PINGS = 5
--- The leader is near if its round trip is at most twice that of the node in use, plus these seconds.
+-- The client switches only if the leader's round-trip time is at most twice the current node's plus this many seconds.
 local NEAR_MARGIN = 0.002
--- A node says after this part of a deadline that it cannot decide.
+-- The fraction of a deadline after which a node reports that it cannot make an exact decision.
 local EXACT_PART = 0.75
--- The seconds without SESSION if the log is too slow for one, but answers come from memory.
+-- Seconds to stop sending SESSION when the Raft log is too slow to open a session but quota shares still give
+-- decisions.
 local SESSION_PAUSE = 10
 
--- Little-endian numbers.
+-- Little-endian encoding and decoding.
 
--- A table that grows is copied, and LuaJIT can make one with room for all fields.
+-- Answer tables are preallocated with this many fields on LuaJIT, because growing a table copies it.
 local ANSWER_FIELDS = 12
 local has_new_table, new_table = pcall(require, "table.new")
 if not has_new_table then new_table = function() return {} end end
@@ -126,13 +128,13 @@ end
 
 local function u32_at(data, at) return u16_at(data, at) + u16_at(data, at + 2) * 65536 end
 
--- Reads fields one after the other. An answer that ends within a field is an error.
+-- A sequential decoder for response fields. Raises an error if the response is truncated.
 local Reader = {}
 Reader.__index = Reader
 
 local function reader(data) return setmetatable({ data = data, at = 1 }, Reader) end
 
--- Goes past a field, and returns where that begins.
+-- Skips `count` bytes and returns their starting position.
 ---@param count integer
 ---@return integer
 function Reader:skip(count)
@@ -147,7 +149,7 @@ function Reader:raw(count)
   return self.data:sub(from, from + count - 1)
 end
 
--- A number of 1, 2 or 4 bytes.
+-- Reads an unsigned integer of 1, 2 or 4 bytes.
 function Reader:number(bytes)
   local from = self:skip(bytes)
   local a, b, c, d = byte(self.data, from, from + bytes - 1)
@@ -157,7 +159,7 @@ end
 function Reader:name() return self:raw(self:number(1)) end
 function Reader:counted() return self:raw(self:number(2)) end
 
--- Whether bit `n` of a number in little-endian bytes is set.
+-- Returns whether bit `n` is set in a little-endian byte string.
 local function bit_of(bytes, n)
   local of = byte(bytes, floor(n / 8) + 1) or 0
   return floor(of / 2 ^ (n % 8)) % 2 == 1
@@ -227,7 +229,7 @@ local function read_file(path)
   return text, path .. " cannot be read"
 end
 
--- Reads the token again. Returns nothing, or why the old one stays.
+-- Reloads the token file. On failure, keeps the previous token and returns the reason.
 ---@return string? why
 function Client:renew_token()
   if not self.token_file then return end
@@ -237,7 +239,7 @@ function Client:renew_token()
   self.token = token
 end
 
--- The same for the certificate and its key.
+-- Reloads the certificate and key. On failure, keeps the previous pair and returns the reason.
 ---@return string? why
 function Client:renew_certificate()
   local tls = self.tls
@@ -252,7 +254,7 @@ function Client:renew_certificate()
   self.pems, tls.certificate, tls.key = chain .. key, certificate, private
 end
 
--- Reads both again, and logs a failure at most once in ten seconds.
+-- Reloads the certificate and the token, and logs a failure at most once every ten seconds.
 function Client:renew()
   local no_certificate, no_token = self:renew_certificate(), self:renew_token()
   local why = no_certificate or no_token
@@ -263,6 +265,8 @@ function Client:renew()
   end
 end
 
+-- Creates a client without connecting. The options are listed at the top of this file. Raises an error if `nodes` is
+-- empty, or if `token_file` or `tls.directory` cannot be loaded.
 function tollkeeper.new(options)
   assert(not options.nodes or #options.nodes > 0, "`nodes` must have at least one node")
   local client = setmetatable({
@@ -292,7 +296,7 @@ function tollkeeper.new(options)
   return assert(not why, why) and client
 end
 
--- The answer if the server does not decide.
+-- Returns the fail-open or fail-closed answer to use when no server makes a decision.
 function Client:unavailable(api, why)
   local handle = self.handles[api]
   local denies = not self.fail_open
@@ -312,7 +316,7 @@ local function is_new(socket) return not socket.getreusedtimes or socket:getreus
 ---@return boolean
 local function is_unix(host) return host:sub(1, 6) == "unix:/" end
 
--- Sockets count their arguments, so a missing port must not be passed as nil.
+-- Calls `connect` without nil arguments. Sockets check their argument count, so a missing port must be omitted.
 local function dial(connect, socket, host, port, pool)
   if pool and port then return connect(socket, host, port, pool) end
   if pool then return connect(socket, host, pool) end
@@ -320,7 +324,7 @@ local function dial(connect, socket, host, port, pool)
   return connect(socket, host)
 end
 
--- Connects a socket to a node, with TLS if there are options for it. A Unix socket may lead to a tunnel.
+-- Connects a socket to a node, using TLS if configured. TLS also applies to Unix sockets, which may lead to a tunnel.
 ---@param socket table
 ---@param node { host: string, port: integer?, tls: false?, pool: table? }
 ---@param client table
@@ -328,7 +332,7 @@ end
 local function open(socket, node, client)
   local host, port, tls = node.host, node.port, node.tls ~= false and client.tls
   if is_unix(host) then
-    -- Only HAProxy's sockets have `connect_ssl`. The system reads `///PATH` as `/PATH`.
+    -- Only HAProxy's sockets have `connect_ssl`. The OS treats `///PATH` as `/PATH`.
     host, port = socket.connect_ssl and "unix@" .. host:sub(6) or host, nil
   elseif not (port or host:find("^unix[:@]")) then
     port = 7440
@@ -357,7 +361,7 @@ end
 ---@param ms number
 local function set_timeout(client, socket, ms) socket:settimeout(client.seconds and ms / 1000 or ms) end
 
--- Returns a socket, or nil and the reason. For a new connection, the third result is the node's number.
+-- Returns a connected socket, or nil and an error message. For a new connection, the third result is the Raft node id.
 function Client:connect(node)
   node = node or self.nodes and self.nodes[self.current] or self
   local socket = self.socket()
@@ -383,7 +387,7 @@ function Client:connect(node)
   return socket
 end
 
--- Sends a frame and reads its answer. Returns op, body and flags, or nil and the reason.
+-- Sends a frame and reads the response. Returns op, body and flags, or nil and an error message.
 function Client:call(socket, op, flags, body)
   self.calls = self.calls + 1
   local id = u64(self.calls)
@@ -399,12 +403,13 @@ function Client:call(socket, op, flags, body)
       body, why = socket:receive(length - 16)
       if not body or #body < length - 16 then return nil, why or "the server closed" end
     end
-    -- Ignore other frames: GOAWAY, or a late answer to an earlier request.
+    -- Skip unrelated frames: GOAWAY, or a late response to an earlier request.
     if head:sub(9) == id then return op, body, flags end
     if op == ERROR then return nil, "the server closes: " .. body:sub(17, 272) end
   end
 end
 
+-- Fetches and caches the API's handle. Returns the handle, or nil and an error message.
 function Client:prepare(socket, api)
   local op, body = self:call(socket, PREPARE, 0, name(api) .. name(""))
   if op ~= PREPARE + ANSWER then return nil, op and body:sub(19) or body end
@@ -413,7 +418,7 @@ function Client:prepare(socket, api)
   return handle
 end
 
--- The costs with their count. The `stamp` stands between these: the deadline and the request id, if any.
+-- Encodes the number of costs, then `stamp` (the deadline and the idempotency key, if any), then the costs.
 local function costs_of(handle, cost, stamp)
   if type(cost) == "number" then cost = { requests = cost } end
   if not cost then return u8(0) .. stamp end
@@ -424,8 +429,8 @@ local function costs_of(handle, cost, stamp)
   return u8(#costs) .. stamp .. table.concat(costs)
 end
 
--- 26 digits that stand for a text: two polynomial hashes, exact in Lua 5.1's numbers. Whoever makes
--- two values collide only gets one counter for both.
+-- Returns a 26-digit checksum: two polynomial hashes that are exact in Lua 5.1's floating-point numbers. Collision
+-- resistance is not needed, because a collision only makes two values share a counter.
 ---@param text string
 ---@return string
 local function checksum(text)
@@ -444,14 +449,14 @@ local function short_value(value)
   return value:sub(1, END_BYTES) .. checksum(value) .. value:sub(-END_BYTES)
 end
 
--- A part of the request, such as `@cookie`, is never shortened: that could lose the cookie.
+-- Replaces an oversized request part, such as `@cookie`, with a placeholder. Shortening could drop the relevant cookie.
 ---@param part string
 ---@return string
 local function whole_part(part)
   return #part <= PART_BYTES_MAX and part or "(unreadable value)"
 end
 
--- The segments of a path in the server's normal form (docs/reference/policy.md, "Routes").
+-- Splits a path into segments, normalized as on the server (see "Routes" in docs/reference/policy.md).
 ---@param path string
 ---@return string[]
 local function normal_segments(path)
@@ -470,7 +475,7 @@ local function normal_segments(path)
   return segments
 end
 
--- LuaJIT compiles a plain search, but no pattern.
+-- Returns the text before the first `sign`. Uses a plain search, because LuaJIT does not compile pattern matching.
 ---@param text string
 ---@param sign string
 ---@return string
@@ -479,8 +484,8 @@ local function before(text, sign)
   return at and text:sub(1, at - 1) or text
 end
 
--- A path that fits, and matches the same routes. The normal form comes first, or padding such as
--- `/x/../` would hide the route.
+-- Shortens a path to fit the protocol while still matching the same routes. The path is normalized first, because
+-- otherwise padding such as `/x/../` could hide the route.
 ---@param target string
 ---@return string
 local function short_path(target)
@@ -497,7 +502,7 @@ local function short_path(target)
   return path:sub(1, 2 * END_BYTES):match("^.*/") .. checksum(path)
 end
 
--- The body of a check or a report.
+-- Encodes the body of a CHECK or REPORT request.
 local function body_of(handle, values, cost, stamp)
   local presence, given = 0, ""
   for index, slot in ipairs(handle.slots) do
@@ -511,14 +516,14 @@ local function body_of(handle, values, cost, stamp)
   return u32(handle.number) .. u32(presence) .. handle.layout .. costs_of(handle, cost, stamp) .. given
 end
 
--- Request ids. All tries of a check or a report share one `call`. It has the `id`, and `may_be_charged`
--- once the outcome of a try is unknown.
+-- Idempotency keys (request ids). All attempts of a check or report share one `call` table. `call.id` is the key, and
+-- `call.may_be_charged` is set once the outcome of an attempt is unknown.
 
--- Gives a call the next id of a session, and puts the session into the client's list. HAProxy can
--- interrupt Lua anywhere, so the caller must have the session to itself until then.
+-- Assigns the session's next idempotency key to the call, and adds the session to the client's list. HAProxy can
+-- preempt Lua at any point, so the caller must own the session exclusively until then.
 --
--- The session is dropped if this id would push an unfinished call out of the server's window. So a slow
--- call keeps a valid id, and an aborted one blocks nothing.
+-- If the new key would push an unfinished call out of the server's deduplication window, drops the session and returns
+-- false. A slow call therefore keeps a valid key, and an aborted call blocks nothing.
 ---@param client table
 ---@param session table
 ---@param call table
@@ -533,21 +538,22 @@ local function take_id(client, session, call)
   return true
 end
 
--- Gives a call an id, and opens a session if it must. A server that offers this client no sessions gets
--- no id. If the node fails, returns why, and whether it runs but cannot decide.
+-- Assigns an idempotency key to the call, opening a session if necessary. The call gets no key if the server does not
+-- offer sessions to this client. On failure, returns the reason, and whether the node is up but cannot decide exactly.
 ---@param client table
 ---@param socket table
 ---@param call table
 ---@return string? why, boolean? cannot_decide
 local function identify(client, socket, call)
-  -- A worker of nginx must not use a session that it has inherited.
+  -- An nginx worker must not use a session inherited from its parent process.
   local pid = ngx and ngx.worker.pid()
   local session = table.remove(client.sessions)
   if session and session.pid == pid and take_id(client, session, call) then return end
   if session then return identify(client, socket, call) end
   if os.time() < client.open_at then return end
 
-  -- On a new connection the node has just answered HELLO, but knows no deadline. So the client keeps it.
+  -- On a new connection, the node has just responded to HELLO, so it is up. The node knows no deadline for SESSION, so
+  -- the client enforces one.
   local is_greeted = is_new(socket)
   if is_greeted then set_timeout(client, socket, math.ceil(EXACT_PART * client.timeout)) end
   local op, body = client:call(socket, SESSION, 0, "")
@@ -564,7 +570,7 @@ local function identify(client, socket, call)
   if TRY_ANOTHER[code] or CANNOT_DECIDE[code] then return r:counted(), CANNOT_DECIDE[code] end
 end
 
--- The preference for the leader.
+-- Leader affinity.
 
 ---@return number
 local function seconds_now()
@@ -576,13 +582,14 @@ local function seconds_now()
   return now.sec + now.usec / 1e6
 end
 
--- The shortest round trip to a node, if it answers and has the number `wanted`, which may be nil.
+-- Returns the minimum round-trip time to a node. Returns nil if the node does not respond, or if `wanted` is given and
+-- is not the node's Raft node id.
 ---@param client table
 ---@param node table
 ---@param wanted string?
 ---@return number? seconds
 local function round_trip(client, node, wanted)
-  -- Only a new connection tells the node's number, so this names a pool of nginx that stays empty.
+  -- Only a new connection reveals the node id, so use an nginx connection pool that is always empty.
   local pool = ngx and { pool = "tollkeeper-search" }
   local socket, _, number = client:connect { host = node.host, port = node.port, tls = node.tls, pool = pool }
   if not socket then return nil end
@@ -597,7 +604,7 @@ local function round_trip(client, node, wanted)
   return shortest
 end
 
--- Moves to the leader if it is in the list and near, unless requests fail over meanwhile.
+-- Switches to the leader if it is a configured node with low enough latency, unless the client fails over meanwhile.
 ---@param client table
 ---@param leader string
 local function follow(client, leader)
@@ -613,7 +620,7 @@ local function follow(client, leader)
   end
 end
 
--- Whether this check gets NO_FORWARD. That is true for one after each pause.
+-- Returns whether this check should probe for the leader with NO_FORWARD. True for one check per interval.
 ---@param client table
 ---@return boolean
 local function take_turn(client)
@@ -626,7 +633,7 @@ local function take_turn(client)
   return not (is_unix(host) or host:find("^unix@"))
 end
 
--- Like `Client:call`, with NO_FORWARD. After NOT_LEADER it starts the search, and calls again without the flag.
+-- Like `Client:call`, but sets NO_FORWARD. On NOT_LEADER, starts leader discovery and resends without the flag.
 ---@param client table
 ---@param socket table
 ---@param request integer
@@ -659,14 +666,17 @@ local function note_source(client, answer)
   end
 end
 
--- Sends a check or a report on a connection. Returns the answer (to a report just `true`), or nil and
--- the reason; then whether the connection can still be used, whether to try another node, and whether
--- this one cannot decide exactly. Unless `is_early`, this is the request's last try.
+-- Sends a check or report on a connection. Unless `is_early` is set, this is the request's last attempt. Returns:
+-- 1. the answer (`true` for a report), or nil on failure
+-- 2. the error message
+-- 3. whether the connection can be reused
+-- 4. whether to retry on another node
+-- 5. whether this node is unable to make an exact decision
 function Client:ask(socket, request, api, values, cost, is_early, call)
-  -- The first release has no argument `request`.
+  -- Backward compatibility: the first release had no `request` argument.
   if type(request) == "string" then return self:ask(socket, CHECK, request, api, values) end
   call = call or {}
-  -- Both the handle and the session may need to be replaced.
+  -- Three attempts, because both the handle and the session may be stale.
   for _ = 1, 3 do
     local handle, why = self.handles[api]
     if not handle then
@@ -702,19 +712,19 @@ function Client:ask(socket, request, api, values, cost, is_early, call)
     r:raw(13)
     local message = r:counted()
     if code == UNKNOWN_HANDLE or code == STALE_HANDLE then
-      -- The policy has changed, and nothing was charged. Prepare the handle again.
+      -- The policy changed and nothing was charged. Fetch the handle again.
       self.handles[api] = nil
     elseif code == UNKNOWN_SESSION then
-      -- The other sessions have been idle for longer.
+      -- Drop all sessions, because the others have been idle even longer.
       self.sessions, call.id = {}, nil
-      -- With a new id, a call that an earlier try has charged would count twice.
+      -- Retrying with a new idempotency key could charge twice.
       if call.may_be_charged then return nil, message, not closes, false end
     elseif code == UNKNOWN_OUTCOME then
       call.may_be_charged = true
       return nil, message, not closes, may_repeat, true
     elseif code == BAD_ATTRIBUTE or code == TOO_LARGE then
-      -- Not `when_unavailable`: nobody must evade a limit by leaving out an attribute, or by sending
-      -- a value that the server does not take.
+      -- Deny regardless of `when_unavailable`, so that a missing attribute or an invalid value cannot be used to bypass
+      -- a limit.
       local answer = { allowed = false, status = 400, headers = handle.static, failed = message }
       return answer, nil, not closes
     else
@@ -725,8 +735,8 @@ function Client:ask(socket, request, api, values, cost, is_early, call)
   return nil, "the policy or the session changes too often", true
 end
 
--- Calls `attempt` with one node after the other, from the current one on. It returns a result, or nil,
--- the reason and whether to go on.
+-- Calls `attempt` on each node in turn, starting with the current node. `attempt` returns a result, or else nil, an
+-- error message and whether to try the next node.
 ---@param attempt fun(node: table, index: integer, context: any): any, string?, boolean?
 ---@return any result, string? why
 function Client:at_any_node(attempt, context)
@@ -736,8 +746,8 @@ function Client:at_any_node(attempt, context)
     local index = (first + step - 1) % count + 1
     local node = nodes and nodes[index] or self
     local result, why, again = attempt(node, index, context)
-    -- An older node that is cut off from the others fails open. That request may have been charged,
-    -- so only later ones go to the next node. After a local answer, that one would grant the limit again.
+    -- A partitioned node of an older release fails open. The request may have been charged, so only later requests fail
+    -- over. Do not fail over after a local fallback decision: the next node would grant the quota again.
     local failed = not result or (type(result) == "table" and result.failed_open and not result.is_local)
     if failed and self.current == index then self.current = index % count + 1 end
     if result then return result end
@@ -748,6 +758,8 @@ function Client:at_any_node(attempt, context)
   return nil, table.concat(reasons, "; ")
 end
 
+-- Fetches the API's handle in advance, so that the policy's `when_unavailable` applies from the first check. Returns
+-- true, or false and an error message.
 function Client:warm(api)
   local handle, why = self:at_any_node(function(node)
     local socket, why = self:connect(node)
@@ -760,7 +772,7 @@ function Client:warm(api)
   return handle ~= nil, why or handle
 end
 
--- Makes one try at a node. Returns what `ask` does, except whether the connection can still be used.
+-- Makes one attempt on a node. Returns the same values as `ask`, except for whether the connection can be reused.
 ---@param node table
 ---@return any answer, string? why, boolean? again, boolean? cannot_decide
 function Client:try(node, ...)
@@ -776,7 +788,8 @@ function Client:try(node, ...)
   return answer, why, again, cannot_decide
 end
 
--- Sends a request to the node `self.alone`, which gives local answers until some node decides exactly.
+-- Sends a request to the local fallback node, `self.alone`. Local fallback lasts until any node makes an exact
+-- decision.
 ---@param call table
 ---@return any answer, string? why, boolean? again
 function Client:send_local(call)
@@ -795,13 +808,13 @@ function Client:send_local(call)
   return answer, why, again and not cannot_decide
 end
 
--- One try of `send`. It is no closure, because LuaJIT does not compile code that makes one.
+-- Makes one attempt for `send`. This is not a closure, because LuaJIT does not compile code that creates closures.
 local function try_to_send(node, index, call)
   local client = call.client
   local is_early = client.nodes and #client.nodes > 1
   local answer, why, again, cannot_decide =
     client:try(node, call.request, call.api, call.values, call.cost, is_early, call)
-  -- All clients with the same list choose the same node, and so meet in its private counters.
+  -- Pick the lowest index, so that all clients with the same node list share one node's local fallback counters.
   if cannot_decide and is_early then call.alone = math.min(index, call.alone or index) end
   call.may_repeat = again
   return answer, why, again
@@ -822,7 +835,7 @@ function Client:make_tries(call)
   return answer, why
 end
 
--- Connects and sends a check or a report. Returns the answer, or nil and the reason.
+-- Sends a check or report, with failover. Returns the answer, or nil and an error message.
 function Client:send(request, api, values, cost)
   local call = { client = self, request = request, api = api, values = values, cost = cost }
   local answer, why = self:make_tries(call)
@@ -830,15 +843,20 @@ function Client:send(request, api, values, cost)
   return answer, why
 end
 
+-- Decides whether a request is allowed and charges it. `values` maps attribute names to values, and `cost` is optional.
+-- Always returns an answer; the top of this file lists the fields.
 function Client:check(api, values, cost)
   local answer, why = self:send(CHECK, api, values, cost)
   return answer or self:unavailable(api, why)
 end
 
+-- Charges the limits that depend on the response. Pass the check's `values` plus `status`. Returns true, or nil and an
+-- error message.
 function Client:report(api, values, cost)
   return self:send(REPORT, api, values, cost)
 end
 
+-- Releases the permit from `answer.permit`. Returns true, or nil and an error message.
 ---@param permit string
 ---@return boolean? released, string? why
 function Client:release(permit)

@@ -1,4 +1,4 @@
-// Package tollkeepertest starts a real Tollkeeper server for the tests of an application.
+// Package tollkeepertest runs a real Tollkeeper server for an application's tests.
 package tollkeepertest
 
 import (
@@ -18,27 +18,27 @@ import (
 	"time"
 )
 
-// patience is the longest wait for the server.
+// patience is the timeout for server startup and for admin requests.
 const patience = time.Minute
 
 var readyLine = regexp.MustCompile(`binary (\S+) .*?admin http://(\S+)`)
 
-// Server is a server that ends with its test. Its methods fail the test if they fail.
+// Server is a Tollkeeper server that stops when its test finishes. Methods fail the test on error.
 type Server struct {
-	// Address is "HOST:PORT" of the binary protocol, and Admin that of the admin port.
+	// Address and Admin are the "HOST:PORT" addresses of the binary protocol and the admin API.
 	Address, Admin string
 
 	t testing.TB
 }
 
-// Start starts a server with a policy. Clients that are made afterwards use it, because it sets a
-// variable of the process. So the test cannot be parallel. The program is the one that
-// TOLLKEEPER_PROGRAM names, or tollkeeper on the PATH.
+// Start starts a server with the given policy. Start sets the environment variable
+// TOLLKEEPER_TEST_SERVER, so clients created afterwards connect to this server, and the test cannot
+// run in parallel. The binary is $TOLLKEEPER_PROGRAM if set, and otherwise tollkeeper on the PATH.
 func Start(t testing.TB, policy string) *Server {
 	t.Helper()
 	program := cmp.Or(os.Getenv("TOLLKEEPER_PROGRAM"), "tollkeeper")
 	command := exec.Command(program, "serve", "--for-tests", "--policy="+policy, "--listen=127.0.0.1:0", "--admin=127.0.0.1:0")
-	// The developer's own settings, such as a data directory, are not for this server.
+	// Do not inherit the developer's own settings, such as a data directory.
 	command.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool { return strings.HasPrefix(entry, "TOLLKEEPER_") })
 	var log bytes.Buffer
 	command.Stderr = &log
@@ -50,7 +50,7 @@ func Start(t testing.TB, policy string) *Server {
 		t.Fatalf("tollkeeper: %v: install the server, or set TOLLKEEPER_PROGRAM", err)
 	}
 	end := func() {
-		_ = command.Process.Kill() // This fails only if it has ended already.
+		_ = command.Process.Kill() // Fails only if the process has already exited.
 		_ = command.Wait()
 	}
 	timer := time.AfterFunc(patience, func() { _ = command.Process.Kill() })
@@ -68,19 +68,21 @@ func Start(t testing.TB, policy string) *Server {
 	return server
 }
 
-// Reset forgets all counters, identities and overrides. The clock goes to the start of the next minute.
+// Reset clears all counters, identities and overrides, and advances the server's clock to the start
+// of the next minute.
 func (s *Server) Reset() {
 	s.t.Helper()
 	s.Post("/v1/test/reset", struct{}{})
 }
 
-// Advance moves the clock forward.
+// Advance moves the server's clock forward by the given duration, truncated to milliseconds.
 func (s *Server) Advance(by time.Duration) {
 	s.t.Helper()
 	s.Post("/v1/test/advance", map[string]string{"by": fmt.Sprintf("%dms", by.Milliseconds())})
 }
 
-// Post calls a route of the admin port, such as /v1/identities, and returns the JSON of its answer.
+// Post sends body as JSON to an admin API path, such as /v1/identities, and returns the JSON
+// response.
 func (s *Server) Post(path string, body any) []byte {
 	s.t.Helper()
 	answer, err := s.post(path, body)
