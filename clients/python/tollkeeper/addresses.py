@@ -1,19 +1,23 @@
-"""Reads the address of a server. No I/O."""
+"""Server address parsing. No I/O."""
 
 import os
 import re
 
-# The longest path of a Unix socket that Linux takes.
+# The maximum length of a Unix socket path on Linux.
 SOCKET_PATH_BYTES_MAX = 107
 
-# A host with its port, or the path of a Unix socket.
+# A (host, port) pair, or the path of a Unix socket.
 Address = tuple[str, int] | str
 
 _UNIX = re.compile(r"unix:(?://)?(/[^/\0][^\0]*)")
 
 
 def parse_address(server: str) -> Address:
-    """`unix:7440` is a host with its port."""
+    """Parse a server address of the form `host:port` or `unix:/path`.
+
+    `unix:7440` means port 7440 on a host named `unix`. Raises `ValueError` if the address is malformed or the socket
+    path is too long.
+    """
     if match := _UNIX.fullmatch(server):
         path = match[1]
         if (length := len(os.fsencode(path))) > SOCKET_PATH_BYTES_MAX:

@@ -1,4 +1,4 @@
-"""The middleware for ASGI applications, such as FastAPI, Starlette and Django."""
+"""Rate-limiting middleware for ASGI applications, such as FastAPI, Starlette and Django."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from .gate import DELAYED_MAX, Check, Fields, Gate, HeldPermit, Servers, Tls, Ve
 from .incoming import HTTPRequest
 from .requests import Amounts, Attributes
 
-# The middleware stops reading ahead when the application has this much of a body left to read.
+# Read-ahead pauses once this many bytes are buffered for the application.
 READ_AHEAD_BYTES_MAX = 262_144
 MESSAGE_BYTES = body.MESSAGE_BYTES
 
@@ -28,13 +28,13 @@ Receive = body.Receive
 Send = Callable[[Message], Awaitable[None]]
 App = Callable[[Message, Receive, Send], Awaitable[None]]
 
-# The messages that begin a response, and the status of those that name none.
+# The message types that start a response, each with the status to assume if the message has none.
 _HEADS = {"http.response.start": 200, "websocket.http.response.start": 200, "websocket.accept": 101}
 _BODIES = ("http.response.body", "http.response.pathsend", "http.response.zerocopysend", "websocket.http.response.body")
 
 
 class ASGIMiddleware:
-    """Checks each request and each WebSocket handshake. The package's README explains the settings."""
+    """ASGI middleware that checks each HTTP request and WebSocket handshake against a Tollkeeper policy."""
 
     def __init__(
         self,
@@ -53,6 +53,14 @@ class ASGIMiddleware:
         on_denied: Callable[[HTTPRequest, Answer], Any] | None = None,
         prefer_leader: bool = True,
     ) -> None:
+        """Wrap `app` with the limits of `api`, which is `API` or `API/CLASS`.
+
+        The arguments are those of `WSGIMiddleware`, except that there is no `max_delayed` and the callbacks may be
+        async. The package's README describes each setting.
+
+        Invalid settings raise `ValueError`, `TypeError` or `OSError`. If Starlette constructs the middleware, the error
+        is deferred, and fails the application's startup.
+        """
         self.app, self._attributes, self._costs, self._on_denied = app, attributes, costs, on_denied
         root = getattr(app, "root_path", "")
         self._own_root = root if isinstance(root, str) else ""
@@ -64,13 +72,14 @@ class ASGIMiddleware:
                 api, servers, timeout, token, tls, when_unavailable, log, functions, token_file, prefer_leader
             )
         except (ValueError, TypeError, OSError) as error:
-            # Starlette builds its middleware in the lifespan call. A server would take an exception
-            # there for a lack of lifespan support, and start all the same.
+            # Starlette constructs middleware during the lifespan call. The web server would interpret an exception
+            # there as missing lifespan support, and start anyway.
             if all(frame.function != "build_middleware_stack" for frame in inspect.stack(0)):
                 raise
             self._wrong_settings = error
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        """Handle one ASGI connection."""
         if self._wrong_settings:
             if scope["type"] == "lifespan":
                 await receive()
@@ -114,7 +123,7 @@ class ASGIMiddleware:
         given: Attributes | None,
         costs: Amounts | None,
     ) -> None:
-        """Checks a request, and calls `app` if it passes."""
+        """Check the request, and call `app` if the request is allowed."""
         scope, check = request.scope, self._gate.begin(request, given, costs)
         if check.is_repeated:
             check.close()
@@ -158,7 +167,7 @@ class ASGIMiddleware:
                 inbox.close()
 
     async def _follow(self, check: Check, receive: Receive, send: Send, app: App, permit: HeldPermit | None) -> None:
-        """Calls the application for a request that holds a permit or needs a report."""
+        """Call `app` for a request that holds a permit or whose response status must be reported."""
         assert check.request and check.verdict
         scope, verdict, client = check.request.scope, check.verdict, self._client()
 
@@ -166,7 +175,7 @@ class ASGIMiddleware:
             if verdict.wants_report:
                 verdict.wants_report = False
                 reporting = client._spawn(self._gate.report(client, check.attributes, check.costs, status))
-                # The caller's next request may go to another process, so the report must have counted by then.
+                # Wait until the report is counted, because the caller's next request may reach another process.
                 if verdict.is_decided:
                     await asyncio.shield(reporting)
 
@@ -200,7 +209,7 @@ class ASGIMiddleware:
         await self.app(scope, receive, send_and_follow)
 
     def _client(self) -> AsyncClient:
-        """Each event loop has its own client, and so has each process that a server forks."""
+        """Return the running event loop's client. Clients are not shared between loops or forked processes."""
         loop = asyncio.get_running_loop()
         if loop not in self._clients:
             for other in list(self._clients):
@@ -212,7 +221,7 @@ class ASGIMiddleware:
 
 
 class _Inbox:
-    """Receives ahead of the application, which is the only way to notice that the caller has left."""
+    """A read-ahead buffer for ASGI messages. Reading ahead is the only way to detect a disconnect."""
 
     def __init__(self, scope: Message, receive: Receive, on_leave: Callable[[], None]) -> None:
         self._receive, self._on_leave = receive, on_leave
@@ -220,12 +229,13 @@ class _Inbox:
         self._bytes = 0
         self._last: Message | Exception | None = None
         self._arrived, self._has_room = asyncio.Event(), asyncio.Event()
-        # The first read makes the server send `100 Continue`. That is for the application to decide.
+        # The first read makes the web server send `100 Continue`, so leave that read to the application.
         if all(name != b"expect" for name, _ in scope["headers"]):
             self._has_room.set()
         self._reading = asyncio.create_task(self._read())
 
     async def receive(self) -> Message:
+        """Return the next message, in the order received."""
         while not self._messages:
             if isinstance(self._last, Exception):
                 raise self._last
@@ -243,12 +253,16 @@ class _Inbox:
         return message
 
     async def stays_until(self, due_at: float) -> bool:
-        """Waits, and returns False as soon as the caller has left. A timer can fire early, so the clock decides."""
+        """Wait until the monotonic time `due_at`. Return False as soon as the caller disconnects.
+
+        Timers can fire early, so the clock is checked after each wait.
+        """
         while not self._reading.done() and (left := due_at - time.monotonic()) > 0:
             await asyncio.wait([self._reading], timeout=left)
         return not self._reading.done()
 
     def close(self) -> None:
+        """Stop reading ahead."""
         self._reading.cancel()
 
     async def _read(self) -> None:
@@ -263,7 +277,7 @@ class _Inbox:
                 self._arrived.set()
                 if self._bytes >= READ_AHEAD_BYTES_MAX:
                     self._has_room.clear()
-        except Exception as error:  # noqa: BLE001 (the application gets it from `receive`)
+        except Exception as error:  # noqa: BLE001 (`receive` re-raises the error in the application)
             self._last = error
         finally:
             self._arrived.set()
@@ -274,7 +288,7 @@ async def _result(value: Any) -> Any:
 
 
 def _with_headers(message: Message, added: Fields) -> Message:
-    """A header that the application has set itself stays as it is."""
+    """Add headers to a message that starts a response. The application's own headers take precedence."""
     if message["type"] not in _HEADS or not added:
         return message
     headers, own = [*(message.get("headers") or ())], []

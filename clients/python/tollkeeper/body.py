@@ -1,4 +1,4 @@
-"""Lets the functions for attributes and costs read the body, and keeps it for the application."""
+"""Request body buffering, so that the `attributes` and `costs` callbacks can read a body without consuming it."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import io
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
-# The most that the functions can read. A caller who sends them more gets 413.
+# The maximum number of bytes that the callbacks can read. Reading more results in a 413 response.
 BODY_BYTES_MAX = 16 * 2**20
-# What a message counts for besides its body, so that empty ones are bounded too.
+# The overhead counted for each message, so that the number of empty messages is also bounded.
 MESSAGE_BYTES = 256
 
 Message = MutableMapping[str, Any]
@@ -16,28 +16,34 @@ Receive = Callable[[], Awaitable[Message]]
 
 
 class BodyTooLarge(BaseException):
-    """It is no `Exception`, because parsers of forms would take that for an empty form."""
+    """A callback read more than `BODY_BYTES_MAX` bytes of the request body.
+
+    This class does not derive from `Exception`, because form parsers would catch the error and return an empty form.
+    """
 
 
 class KeptInput(io.IOBase):
-    """Stands for `wsgi.input`. After `rewind`, it gives again what has been read."""
+    """A wrapper for `wsgi.input` that buffers the data read, and replays the data after `rewind`."""
 
     def __init__(self, source: Any) -> None:
         self.source, self.keeps, self._kept = source, True, io.BytesIO()
 
     def rewind(self) -> bool:
-        """Returns whether anything has been read."""
+        """Return to the start of the body, and return whether any data is buffered."""
         length = self._kept.seek(0, io.SEEK_END)
         self._kept.seek(0)
         return length > 0
 
     def readable(self) -> bool:
+        """Return True: the stream is always readable."""
         return True
 
     def read(self, size: int | None = -1) -> bytes:
+        """Read up to `size` bytes, or the rest of the body if `size` is negative or None."""
         return self._with_more(self._kept.read(size), size, self.source.read)
 
     def readline(self, size: int | None = -1, /) -> bytes:
+        """Read one line, of at most `size` bytes if `size` is given."""
         line = self._kept.readline(size)
         return line if line.endswith(b"\n") else self._with_more(line, size, self.source.readline)
 
@@ -56,7 +62,7 @@ class KeptInput(io.IOBase):
 
 
 class KeptMessages:
-    """The same for the `receive` of ASGI."""
+    """A wrapper for ASGI's `receive` that buffers the messages read, and replays the messages after `rewind`."""
 
     def __init__(self, receive: Receive) -> None:
         self.keeps, self._receive = True, receive
@@ -64,10 +70,12 @@ class KeptMessages:
         self._next = self._bytes = 0
 
     def rewind(self) -> bool:
+        """Return to the first message, and return whether any messages are buffered."""
         self._next = 0
         return bool(self._kept)
 
     async def receive(self) -> Message:
+        """Return the next buffered message, or else receive a new message."""
         if self._next == len(self._kept):
             message = await self._receive()
             if not self.keeps:
@@ -81,4 +89,5 @@ class KeptMessages:
 
 
 def size_of(message: Message) -> int:
+    """Estimate the memory that `message` occupies, in bytes."""
     return MESSAGE_BYTES + len(message.get("body") or message.get("bytes") or message.get("text") or "")

@@ -1,4 +1,4 @@
-"""Certificates and tokens. Their files are read for each connection, so that renewed ones are used."""
+"""TLS certificates and tokens. Their files are reloaded for each connection, to support credential rotation."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ TOKEN_BYTES_MAX = 2048
 File = str | os.PathLike[str]
 
 _FILES = ("ca.crt", "tls.crt", "tls.key")
-# What an application may have changed in a context after `certificates` made it.
+# The context settings that an application may change after calling `certificates`. A reload preserves these settings.
 _SETTINGS = ("check_hostname", "verify_mode", "verify_flags", "options", "minimum_version", "maximum_version")
 
 
@@ -28,7 +28,11 @@ _sources: weakref.WeakKeyDictionary[ssl.SSLContext, _Source] = weakref.WeakKeyDi
 
 
 def certificates(directory: str) -> ssl.SSLContext:
-    """The settings for TLS, from a directory that `tollkeeper cert client` made. Clients follow its changes."""
+    """Return a TLS context for a directory created by `tollkeeper cert client`.
+
+    The directory must contain `ca.crt`, `tls.crt` and `tls.key`. When these files change, clients use the new
+    certificates for new connections. Raises `OSError` if a file is unreadable or invalid.
+    """
     folder = Path(directory).absolute()
     contents = _contents(folder)
     context = ssl.create_default_context(cafile=folder / "ca.crt")
@@ -38,7 +42,10 @@ def certificates(directory: str) -> ssl.SSLContext:
 
 
 class Credentials:
-    """What a client shows to a server. The last that could be read stay in use."""
+    """The TLS context and token that a client authenticates with.
+
+    If a reload fails, the last good values stay in use.
+    """
 
     def __init__(self, tls: ssl.SSLContext | None, token: str | None, token_file: File | None) -> None:
         if token and token_file:
@@ -47,7 +54,7 @@ class Credentials:
         self.tls, self.token = tls, _read_token(self._token_file) if self._token_file else token
 
     def renew(self) -> Exception | None:
-        """Reads the files again. Returns why one cannot be used, as in the middle of a renewal."""
+        """Reload the files. Return the error if a file is unusable, as can happen during a rotation, or else None."""
         problem = None
         try:
             self.tls = self.tls and _renewed(self.tls)
@@ -65,7 +72,7 @@ def _contents(directory: Path) -> list[bytes]:
 
 
 def _renewed(old: ssl.SSLContext) -> ssl.SSLContext:
-    """Other threads may be using the old context, so it must not change."""
+    """Return a new context if the files have changed. Never modify `old`, which other threads may be using."""
     source = _sources.get(old)
     if not source or _contents(source.directory) == source.contents:
         return old

@@ -1,4 +1,4 @@
-"""What the ASGI and the WSGI middleware do with a request. All of it runs on a client's event loop."""
+"""Request handling shared by the ASGI and WSGI middleware. Calls to the server run on a client's event loop."""
 
 from __future__ import annotations
 
@@ -40,12 +40,13 @@ from .requests import CAN_WAIT, Amounts, Attributes, Request
 from .switches import OFF, is_off, server_for_tests
 
 NAME_BYTES_MAX, TOKEN_BYTES_MAX = 64, credentials.TOKEN_BYTES_MAX
-# While Tollkeeper is down, the client of a new event loop looks for it for this many seconds.
+# During an outage, the client of a new event loop probes the servers for this many seconds.
 GLANCE = 0.25
 RENEW_PAUSE_MIN, RENEW_PAUSE_MAX = 0.001, 3600.0
-# Seconds between two looks at a caller who can leave without an event.
+# The interval in seconds at which to poll for a disconnect, if the web server provides no disconnect event.
 WATCH_PAUSE = 0.05
-# The most requests that wait for their turn, or have told the server that they can. Under WSGI each takes a thread.
+# The maximum number of requests that are delayed, or have told the server that they can be delayed. The WSGI maximum is
+# lower because each delayed request occupies a thread.
 DELAYED_MAX, DELAYED_THREADS_MAX = 10_000, 64
 
 Fields = list[tuple[bytes, bytes]]
@@ -54,7 +55,7 @@ Tls = ssl.SSLContext | str | os.PathLike[str] | None
 WhenUnavailable = Literal["allow", "deny"]
 
 _CALLER_IS_WRONG = (Code.BAD_ATTRIBUTE, Code.BAD_COST, Code.TOO_LARGE)
-# The key in the scope or the environ under which the checks of a request are.
+# The key under which a request's checks are stored in the ASGI scope or WSGI environ.
 _CHECKS = "tollkeeper.checks"
 _TERSE, _NUMBERS_HEAD, _RENDERED_HEAD = map(struct.Struct, ("<BB2xI24xQ", "<8xH", "<HQ"))
 _NUMBERS_BYTES = 48
@@ -63,32 +64,39 @@ _CONTROL = re.compile(rb"[\0-\x08\n-\x1f\x7f]")
 
 @dataclass(slots=True)
 class Verdict:
-    """What becomes of a request. If it passes, only `headers` are for the response."""
+    """The middleware's decision for one request.
+
+    For a denied request, `status`, `headers` and `body` form the response. For an allowed request, only `headers` is
+    added to the application's response.
+    """
 
     passes: bool
     headers: Fields
     status: int = 200
     body: bytes = b""
     permit: Lease | None = None
-    is_decided: bool = False  # By the server's limits.
+    is_decided: bool = False  # True if the server decided from its limits, rather than failing open.
     wants_report: bool = False
-    due_at: float | None = None  # When a delayed request may start, by `time.monotonic`.
+    due_at: float | None = None  # When a delayed request may start, on the `time.monotonic` clock.
     is_local: bool = False
     source: tuple[Reader, Handle] | None = None
 
     @property
     def answer(self) -> Answer | None:
-        """All that the server has said. Few applications ask, so it is read only now."""
+        """The server's full response, if any. Decoded on demand, because few applications need it."""
         return self.source and Answer.read(self.source[0].from_start(), self.source[1])
 
     def policy_headers(self) -> Fields:
-        """The headers for a response whose body is the application's."""
+        """Return the policy's headers for a response whose body comes from the application."""
         if self.passes:
             return self.headers
         return [field for field in self.headers if field[0].lower() not in (b"content-type", b"content-length")]
 
     def replaced_by(self, response: Any) -> Verdict:
-        """The denial that a response of Django stands for. Those of other frameworks are applications."""
+        """Return a denial built from a Django response and the policy's headers.
+
+        Other frameworks need no conversion, because their responses are ASGI or WSGI applications.
+        """
         own = [*response.items(), *(("Set-Cookie", cookie.OutputString()) for cookie in response.cookies.values())]
         fields = [(name.encode(), value.encode("latin-1")) for name, value in own if name.lower() != "content-length"]
         fields += [field for field in self.policy_headers() if not response.has_header(field[0].decode())]
@@ -96,6 +104,7 @@ class Verdict:
 
     @staticmethod
     def refusal(status: int, headers: Fields, content_type: bytes, body: bytes) -> Verdict:
+        """Build a denial, with its `Content-Type` and `Content-Length` headers."""
         if content_type:
             headers = [field for field in headers if field[0].lower() != b"content-type"]
             headers.append((b"Content-Type", content_type))
@@ -103,7 +112,7 @@ class Verdict:
 
     @staticmethod
     def read(reader: Reader, handle: Handle) -> Verdict:
-        """Reads only what the middleware needs of an answer, and leaves the policy's bytes as they are."""
+        """Decode only the fields of a CHECK response that the middleware needs. Headers and body remain bytes."""
         decision, retry, position, delay = reader.unpack(_TERSE)
         if decision not in (1, 2) or retry > 3:
             raise BadAnswer(f"an answer has decision {decision} and retry kind {retry}")
@@ -138,25 +147,25 @@ class Verdict:
 
 @dataclass(slots=True)
 class Check:
-    """What one gate asks about one request. It is open until the application has answered."""
+    """One gate's check of one request. The check stays open until the application has responded."""
 
     gate: Gate
     request: HTTPRequest | None
     attributes: dict[str, Any]
     costs: Amounts
-    asked: dict[str, Any]  # The attributes before parts were added or a path was chosen.
-    is_repeated: bool = False  # The request has passed the same check before, or needs none.
+    asked: dict[str, Any]  # The attributes before request parts were added or a path was chosen.
+    is_repeated: bool = False  # True if the request already passed an identical check, or needs no check.
     verdict: Verdict | None = None
 
     def close(self) -> None:
-        """This also spares the garbage collector a cycle through the scope."""
+        """Mark the check as finished. This also breaks the reference cycle through the request's scope."""
         self.request = None
 
 
 def answer_of(request: Any) -> Answer | None:
-    """The decision about a request of FastAPI, Flask or Django, an ASGI scope or a WSGI environ.
+    """Return the decision of the request's most recent check, or None if no server made a decision.
 
-    It is that of the last check, or `None` if no server has decided.
+    `request` may be a FastAPI, Flask or Django request, an ASGI scope or a WSGI environ.
     """
     scope = getattr(request, "scope", None) or getattr(request, "environ", None) or getattr(request, "META", request)
     verdicts = [check.verdict for check in scope.get(_CHECKS, ()) if check.verdict]
@@ -164,12 +173,16 @@ def answer_of(request: Any) -> Answer | None:
 
 
 class Places:
-    """Counts the requests that may be delayed. Threads share it, and each step on a list is atomic."""
+    """A non-blocking semaphore that bounds the number of delayed requests.
+
+    The class is thread-safe because each list operation is atomic.
+    """
 
     def __init__(self) -> None:
         self._taken: list[None] = []
 
     def take(self, maximum: int) -> bool:
+        """Acquire a place without blocking. Return False if `maximum` places are already in use."""
         self._taken.append(None)
         has_room = len(self._taken) <= maximum
         if not has_room:
@@ -177,11 +190,12 @@ class Places:
         return has_room
 
     def free(self) -> None:
+        """Release a place that `take` acquired."""
         self._taken.pop()
 
 
 class Gate:
-    """The settings of a middleware, and what its clients in all event loops know of the policy."""
+    """A middleware's validated settings, and the policy state that its clients share across event loops."""
 
     def __init__(
         self,
@@ -221,7 +235,7 @@ class Gate:
         self.is_off = is_off()
         if self.is_off:
             self._log.once("off", f"{OFF} is set, so every request to `{api}` passes without a check")
-        # Why the last request without a decision found Tollkeeper down, and since when probes were short.
+        # The error that caused the current outage, and the time since which only short probes have been sent.
         self._down: Exception | None = None
         self._glances_since = 0.0
         self._handles: dict[str, Handle] = {}
@@ -236,12 +250,13 @@ class Gate:
                 raise ValueError(f"a server must be `host:port` or `unix:/path`, but is `{host}:{port}`")
 
     def new_client(self) -> AsyncClient:
+        """Create a client that shares this gate's handles, log and credentials."""
         client = AsyncClient(self._servers, timeout=self._timeout, fail_fast=True, prefer_leader=self._prefer_leader)
         client._handles, client._log, client._credentials = self._handles, self._log, self._credentials
         return client
 
     def begin(self, request: HTTPRequest, given: Attributes | None, costs: Amounts | None) -> Check:
-        """Takes what the application's functions have returned, and looks for earlier checks of the request."""
+        """Create a check from the callbacks' results, and detect whether the request was already checked."""
         if self.is_off:
             return Check(self, request, {}, {}, {}, is_repeated=True)
         attributes = request.attributes()
@@ -254,7 +269,7 @@ class Gate:
         return check
 
     def _compare(self, check: Check, known: Sequence[Check]) -> list[Check]:
-        """Returns the earlier checks that still matter."""
+        """Flag `check` if it duplicates an open check, and return the earlier checks that are still relevant."""
         earlier = [each for each in known if each.gate is not self or each.request]
         for each in earlier:
             if (each.gate._servers, each.gate.api.partition("/")[0]) == (self._servers, self.api.partition("/")[0]):
@@ -265,7 +280,7 @@ class Gate:
         return earlier
 
     async def admit(self, client: AsyncClient, check: Check, *, can_wait: bool) -> Verdict:
-        """Makes a check that has begun, and keeps its verdict for the application."""
+        """Decide a check created by `begin`, and store the verdict for `answer_of`."""
         assert check.request
         if self._down and not client._down and not client._connection:
             await self._pass_on_outage(client, self._down)
@@ -283,9 +298,10 @@ class Gate:
         return check.verdict
 
     async def _pass_on_outage(self, client: AsyncClient, why: Exception) -> None:
-        """A test client may have an event loop for each request, and none of them must wait for the timeout.
+        """Tell a new client about the current outage, so that its request does not wait for the full timeout.
 
-        Now and then a probe gets the whole timeout, or a slow server would never be found again.
+        This matters for test clients, which may create an event loop for each request. A probe periodically gets the
+        full timeout, because otherwise the recovery of a slow server would never be detected.
         """
         now = time.monotonic()
         is_due = 0 < self._glances_since <= now - PERIOD
@@ -303,7 +319,11 @@ class Gate:
         can_wait: bool,
         readings: paths.Readings = None,
     ) -> Verdict:
-        """The parts of `scope` that the policy reads are added to `attributes`, so that a report has them too."""
+        """Send a CHECK and return the verdict. Errors are converted to verdicts too.
+
+        The request parts that the policy reads are copied from `scope` into `attributes`, so that a later report
+        includes the same parts.
+        """
         flags = NUMBERS | RENDERED | (CAN_WAIT if can_wait else 0)
         if readings:
             await self._choose_path(client, scope, attributes, readings)
@@ -333,6 +353,7 @@ class Gate:
         return verdict
 
     async def report(self, client: AsyncClient, attributes: Attributes, costs: Amounts, status: int) -> None:
+        """Report the response status to the server. Errors are logged, not raised."""
         answered = {**attributes, "status": status}
         try:
             await client._perform(self.api, lambda handle: requests.report(handle, answered, costs))
@@ -347,16 +368,16 @@ class Gate:
         return await client._perform(self.api, request)
 
     async def _is_unmatched(self, client: AsyncClient, scope: Mapping[str, Any], attributes: dict[str, Any]) -> bool:
-        """Whether the server says that the policy has no limit and no rule for a request."""
+        """Return whether the server confirms that no limit or rule in the policy matches the request."""
         try:
             return (await self._peek(client, scope, attributes)).unmatched
         except (Error, ValueError, TypeError):
-            return False  # The check meets the same error, or is refused for its path.
+            return False  # The check will hit the same error, or be rejected because of its path.
 
     async def _choose_path(
         self, client: AsyncClient, scope: Mapping[str, Any], attributes: dict[str, Any], readings: tuple[bytes, bytes]
     ) -> None:
-        """A request counts without its prefix, unless the policy is stricter with it."""
+        """Set the `path` attribute to the path without its prefix, unless the policy is stricter with the prefix."""
 
         async def peek(path: bytes) -> Answer | None:
             try:
@@ -391,7 +412,7 @@ class Gate:
 
 
 class HeldPermit:
-    """Renews a permit until `release` is called, or until `has_left` says that the caller is gone."""
+    """A concurrency permit that is renewed until `release` is called or `has_left` reports a disconnect."""
 
     def __init__(self, client: AsyncClient, permit: Lease, has_left: Callable[[], bool] | None = None) -> None:
         self._client, self._id, self._is_held = client, permit.id, True
@@ -402,6 +423,7 @@ class HeldPermit:
             self._watch(has_left)
 
     def release(self) -> None:
+        """Release the permit in the background. This method is idempotent."""
         if self._is_held:
             self._is_held = False
             self._timer.cancel()
@@ -427,22 +449,29 @@ class HeldPermit:
 
 
 def abandoned() -> Verdict:
-    """For a caller who left while it waited. It may have closed only its sending side, and still read."""
+    """Return the 503 response for a caller that disconnected during a delay.
+
+    A response is needed because the caller may have only half-closed the connection, and may still be reading.
+    """
     return _plain(503, None, "Service Unavailable")
 
 
 def too_large() -> Verdict:
+    """Return the 413 response for a body that is too large to buffer."""
     return _plain(413, None, "Content Too Large")
 
 
 def merge(attributes: dict[str, Any], given: Attributes | None) -> None:
-    """Adds what the application's function has returned. Header bytes that are not UTF-8 stay as they came."""
+    """Copy the `attributes` callback's result into `attributes`, skipping values that are None.
+
+    Header bytes that are not valid UTF-8 are restored unchanged.
+    """
     for name, value in (given or {}).items():
         if isinstance(value, str) and not value.isascii():
             try:
                 value = value.encode(errors="surrogateescape")
             except UnicodeEncodeError:
-                pass  # The check fails in the same way, if the policy reads this attribute.
+                pass  # If the policy reads this attribute, the check fails with the same error.
         if value is not None:
             attributes[name] = value
 
@@ -453,10 +482,13 @@ def _plain(status: int, handle: Handle | None, text: str) -> Verdict:
 
 
 def _header_value(value: bytes) -> bytes:
-    """A value can repeat what the caller has sent. Web servers fail on control characters and outer spaces."""
+    """Replace control characters and strip surrounding whitespace, both of which web servers reject.
+
+    Header values need sanitizing because they can echo the caller's input.
+    """
     return _CONTROL.sub(b" ", value).strip()
 
 
 def given_costs(costs: Amounts | None) -> Amounts:
-    """What the application's function has returned, without the meters that have no value."""
+    """Return the `costs` callback's result without the meters whose value is None."""
     return {meter: cost for meter, cost in (costs or {}).items() if cost is not None}

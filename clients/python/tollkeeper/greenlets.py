@@ -1,4 +1,4 @@
-"""What a client needs under gevent, where its thread is a greenlet in the application's thread."""
+"""Support for gevent, where the client's background thread is a greenlet in the application's thread."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ import sys
 import weakref
 from typing import Any, cast
 
-# For the greenlet of each client: the loop and the task that run after it is next entered or left.
+# For each client greenlet, the running loop and task to install at the next switch into or out of the greenlet.
 _set_aside: weakref.WeakKeyDictionary[Any, tuple[Any, Any]] = weakref.WeakKeyDictionary()
 _traced_hubs: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def hide_loop() -> None:
-    """If the caller is a greenlet, no other one will see the event loop that it runs.
+    """Hide the current greenlet's event loop from all other greenlets. Do nothing outside a greenlet.
 
-    asyncio knows one running loop for each real thread. While there is one, Django refuses database
-    queries, and no second loop can start.
+    asyncio tracks one running loop per OS thread. While a loop is visible, Django rejects database queries and no
+    second loop can start.
     """
     greenlet = sys.modules.get("greenlet")
     if not greenlet or (hub := greenlet.getcurrent().parent) is None:
@@ -37,7 +37,10 @@ def hide_loop() -> None:
 
 
 def _swap_running(loop: Any, task: Any) -> tuple[Any, Any]:
-    """From Python 3.14, the current task belongs to the thread too."""
+    """Set the thread's running loop and current task, and return the previous pair.
+
+    Since Python 3.14, the current task is also per-thread state.
+    """
     old_loop = asyncio._get_running_loop()
     if old_task := old_loop and asyncio.current_task(old_loop):
         asyncio._leave_task(old_loop, old_task)
@@ -48,6 +51,6 @@ def _swap_running(loop: Any, task: Any) -> tuple[Any, Any]:
 
 
 def system_poll() -> select.poll:
-    """gevent's replacement of `select.poll` ignores `POLLRDHUP`."""
+    """Return an unpatched poll object, because gevent's replacement for `select.poll` ignores `POLLRDHUP`."""
     monkey = sys.modules.get("gevent.monkey")
     return cast("select.poll", monkey.get_original("select", "poll")()) if monkey else select.poll()

@@ -1,4 +1,4 @@
-"""A request to the application, as the functions for attributes and costs see it."""
+"""The incoming HTTP request, as seen by the `attributes` and `costs` callbacks."""
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
@@ -8,13 +8,14 @@ from .body import BODY_BYTES_MAX, Receive
 from .paths import Readings
 from .requests import PART_BYTES_MAX
 
-# The slots for the parts of a request from which a policy takes attributes.
+# The slots for the raw request parts from which a policy can extract attributes.
 _PARTS = frozenset(("@query", "@cookie", "@host", "@authorization"))
-# Stands for a part that is too long. The server refuses the request only if a limit needs it.
+# The placeholder for a part that is too long. The server rejects the request only if a limit needs the part.
 _UNREADABLE = b"(unreadable value)"
-# What the server would decode, cut or split at.
+# Characters at which the server would decode, truncate or split a path.
 _SPECIAL = re.compile(rb"[%?#;\\]")
-# A `;` that the server may cut at, because what stands before it stays a segment.
+# An escaped `;` at which the server may safely truncate a segment, because the text before the `;` is still an ordinary
+# segment.
 _PARAMETERS = re.compile(rb"(/(?!\.{0,2}%3B)[^/]*?)%3B")
 _DOT_SEGMENT = re.compile(rb"/(\.|%2[eE]){1,2}(?=/|\Z)")
 _FORWARDED = (b"x-forwarded-for", b"forwarded", b"x-real-ip")
@@ -23,7 +24,10 @@ _BETWEEN_ADDRESSES = re.compile(r'[\s,;="\[\]]+')
 
 
 class Headers(Mapping[str, str]):
-    """Names ignore case. Of a repeated header it has the value that the framework shows."""
+    """A read-only, case-insensitive mapping of request headers.
+
+    For a repeated header, the value is the one that the web framework exposes.
+    """
 
     def __init__(self, fields: Iterable[tuple[bytes, bytes]]) -> None:
         self._fields = list(fields)
@@ -43,9 +47,11 @@ class Headers(Mapping[str, str]):
 
 
 class HTTPRequest:
-    """`scope` is the ASGI scope or the WSGI environ. `path` is whole and decoded, without the query.
+    """The request that the middleware passes to the `attributes`, `costs` and `on_denied` callbacks.
 
-    The application still gets what you read from `wsgi.input`, or under ASGI from `receive`.
+    `scope` is the ASGI scope or WSGI environ, `method` is the HTTP method, and `ip` is the caller's address, if known.
+    Data that `attributes` or `costs` reads from `wsgi.input` (WSGI) or `receive` (ASGI) is buffered, so the application
+    still receives the whole body.
     """
 
     def __init__(
@@ -59,16 +65,18 @@ class HTTPRequest:
 
     @property
     def path(self) -> str:
+        """The full, percent-decoded path, without the query string."""
         return self._path.decode(errors="replace")
 
     @property
     def headers(self) -> Headers:
+        """The request headers, with case-insensitive names."""
         if self._headers is None:
             self._headers = Headers(_fields(self.scope) if "REQUEST_METHOD" in self.scope else self.scope["headers"])
         return self._headers
 
     def body(self) -> Any:
-        """The whole body as bytes. Under ASGI, await it."""
+        """Return the whole request body as bytes. Under ASGI, await the result."""
         if self.receive:
             return self._received(self.receive)
         if self._body is None:
@@ -78,7 +86,7 @@ class HTTPRequest:
         return self._body
 
     def attributes(self) -> dict[str, Any]:
-        """The attributes that the middleware sends by itself."""
+        """Return the attributes that the middleware sends by default: `method`, `path` and `ip`."""
         return {"method": self.method, "path": sendable_path(self._path), "ip": self.ip or None}
 
     async def _received(self, receive: Receive) -> bytes:
@@ -93,14 +101,14 @@ class HTTPRequest:
 
 
 def sendable_path(path: bytes) -> bytes:
-    """The framework has decoded the path. What is text now, such as `?` or `%`, must be text to the server too."""
+    """Escape a path that the framework has decoded, so that the server treats characters such as `?` as literals."""
     if _SPECIAL.search(path):
         return _PARAMETERS.sub(rb"\1;", _SPECIAL.sub(lambda found: b"%%%02X" % ord(found[0]), path))
     return path or b"/"
 
 
 def is_from_untrusted_proxy(scope: Mapping[str, Any], ip: str) -> bool:
-    """Whether a proxy names callers, and the address that the web server gives is none of them."""
+    """Return whether the request has forwarding headers that do not list `ip`, the address from the web server."""
     if "REQUEST_METHOD" in scope:
         named = [scope[key] for key in _FORWARDED_KEYS if key in scope]
     else:
@@ -112,16 +120,17 @@ def is_from_untrusted_proxy(scope: Mapping[str, Any], ip: str) -> bool:
 
 
 def add_parts(attributes: dict[str, Any], scope: Mapping[str, Any], slots: Iterable[str]) -> None:
-    """Adds the parts of a request that have a slot, unless they are there."""
+    """Add each request part that `slots` names (query, cookie, host, authorization), unless already present."""
     for slot in _PARTS.intersection(slots):
         if slot not in attributes and (part := _part(scope, slot[1:])):
             attributes[slot] = part if len(part) <= PART_BYTES_MAX else _UNREADABLE
 
 
 def dots_as_text(path: object) -> bytes | None:
-    """The server takes a segment `.` or `..` for a step, while a router may take it for a parameter.
+    """Return `path` with its `.` and `..` segments made literal, or None if there are no such segments.
 
-    If a path has such segments, this returns one that the server reads as that router does.
+    The server resolves dot segments, whereas an application's router may match them as path parameters. The server
+    interprets the returned path as such a router does.
     """
     if not isinstance(path, (str, bytes)):
         return None
@@ -130,12 +139,12 @@ def dots_as_text(path: object) -> bytes | None:
 
 
 def _part(scope: Mapping[str, Any], name: str) -> bytes:
-    """Without a header `Host`, frameworks take the name of the web server for the host."""
+    """Return one raw request part. Like web frameworks, use the web server's name if `Host` is missing."""
     if "REQUEST_METHOD" in scope:
         text = scope.get("QUERY_STRING" if name == "query" else f"HTTP_{name.upper()}", "")
         return wsgi_bytes(scope.get("SERVER_NAME", "") if name == "host" and not text else text)
     if name == "query":
-        query = scope.get("query_string", b"")  # Django's async test client has text here.
+        query = scope.get("query_string", b"")  # Django's async test client passes a str.
         return query.encode() if isinstance(query, str) else bytes(query)
     header = name.encode()
     values = [value for key, value in scope["headers"] if key.lower() == header]
@@ -151,7 +160,7 @@ def _fields(environ: Mapping[str, Any]) -> Iterator[tuple[bytes, bytes]]:
 
 
 def wsgi_bytes(text: str) -> bytes:
-    """WSGI has bytes as Latin-1. Test clients sometimes pass other text."""
+    """Convert a Latin-1 WSGI string to bytes. Fall back to UTF-8, because test clients may pass other text."""
     try:
         return text.encode("latin-1")
     except UnicodeEncodeError:

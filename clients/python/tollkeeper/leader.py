@@ -1,6 +1,6 @@
-"""Says when to ask the node in use whether it leads, and finds the leader's address.
+"""Leader discovery: when to ask whether the current node is the leader, and how to find the leader's address.
 
-No request waits for that. The rule is in clients/BEHAVIOUR.md.
+Requests never wait for the search. clients/BEHAVIOUR.md specifies the algorithm.
 """
 
 import asyncio
@@ -15,14 +15,14 @@ from .connection import Connection
 from .credentials import Credentials
 from .requests import CHECK, CHECK_INLINE, ERROR, HEADER, PING, RESERVE, Request
 
-# How many answers must come from the log, with none from memory between them.
+# Discovery starts after this many decisions from the Raft log, with no decision from a quota share in between.
 _LOG_ANSWERS_MIN = 16
-# The seconds between two checks with NO_FORWARD double with each NOT_LEADER.
+# Bounds on the backoff, in seconds, between checks with NO_FORWARD. The backoff doubles with each NOT_LEADER error.
 _ASK_PAUSE_MIN = 1.0
 _ASK_PAUSE_MAX = 32.0
 _SEARCH_SECONDS_MAX = 2.0
 _PINGS = 5
-# The leader is near if its round trip is at most twice that of the node in use, plus these seconds.
+# The leader counts as near if its round-trip time is at most twice the current node's, plus this many seconds.
 _NEAR_MARGIN = 0.002
 
 _POSITION_AND_LOG_INDEX = struct.Struct("<20xI8xQ")
@@ -35,6 +35,8 @@ class _Distance(NamedTuple):
 
 
 class Preference:
+    """The state that determines when a client looks for the leader, and whether the client switches to the leader."""
+
     def __init__(self, addresses: list[Address], *, is_on: bool) -> None:
         if not isinstance(is_on, bool):
             raise TypeError(f"`prefer_leader` must be True or False, but is {is_on!r}")
@@ -44,6 +46,7 @@ class Preference:
         self._pause = _ASK_PAUSE_MIN
 
     def note(self, decision: bytes) -> None:
+        """Record whether `decision` went through the Raft log or was made from a quota share."""
         position, log_index = _POSITION_AND_LOG_INDEX.unpack_from(decision)
         if log_index:
             self._log_answers += 1
@@ -51,7 +54,7 @@ class Preference:
             self._log_answers = 0
 
     def take_turn(self, op: int, address: Address, now: float) -> bool:
-        """Whether this request gets NO_FORWARD. That is true for one after each pause."""
+        """Return whether to set NO_FORWARD on this request. At most one request per backoff interval is chosen."""
         if now < self._ask_at or self._log_answers < _LOG_ANSWERS_MIN:
             return False
         is_unix = isinstance(address, str)
@@ -61,7 +64,7 @@ class Preference:
         return True
 
     def handle_reply(self, frame: bytes) -> int | None:
-        """Takes the reply to a request with NO_FORWARD. Returns the leader's number if it is NOT_LEADER."""
+        """Handle the response to a NO_FORWARD request. Return the leader's Raft node id on NOT_LEADER, or else None."""
         if HEADER.unpack_from(frame)[1] != ERROR:
             self._pause = _ASK_PAUSE_MIN
             return None
@@ -74,8 +77,8 @@ class Preference:
         return reader.number("4xQ")
 
     async def find(self, leader: int, in_use: Address, credentials: Credentials) -> Address | None:
-        """Returns the leader's address, if it is in the list and near."""
-        # If the files cannot be read, the next connection for requests logs that.
+        """Return the leader's address, or None if the leader is not a configured server or is not near."""
+        # A reload error is ignored here. The next regular connection logs the error.
         credentials.renew()
         measuring = (_measure_in_time(address, credentials) for address in self._addresses)
         outcomes = zip(self._addresses, await asyncio.gather(*measuring, return_exceptions=True), strict=True)
@@ -94,7 +97,7 @@ async def _measure_in_time(address: Address, credentials: Credentials) -> _Dista
 
 
 async def _measure(address: Address, credentials: Credentials) -> _Distance:
-    """Opens a connection of its own, because on a busy one a PING waits for the log."""
+    """Measure the round-trip time on a dedicated connection. On a busy connection, a PING waits for the Raft log."""
     connection = await Connection.open(address, credentials.tls, credentials.token)
     try:
         shortest = math.inf

@@ -1,4 +1,4 @@
-"""Warnings that say every failure, and never flood the log."""
+"""Rate-limited warnings, which account for every failure without flooding the log."""
 
 import asyncio
 import logging
@@ -7,7 +7,7 @@ import time
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
-# Each kind of warning gets one line in this many seconds.
+# The minimum interval, in seconds, between two warnings of the same kind.
 PERIOD = 10.0
 UNKNOWN_METERS_MAX = 64
 UNDECIDED, FAILED_OPEN = "undecided", "failed open"
@@ -21,8 +21,10 @@ class _Kind:
 
 
 class Log:
+    """A logger wrapper that rate-limits warnings, and tracks requests that got no exact decision."""
+
     def __init__(self, logger: logging.Logger | None) -> None:
-        self.undecided = 0  # Requests without a decision, since the log last said that decisions are back.
+        self.undecided = 0  # Requests without a decision since the last recovery message.
         self._logger = logger or logging.getLogger("tollkeeper")
         self._kinds: dict[str, _Kind] = {}
         self._owes_last_line = False
@@ -30,10 +32,11 @@ class Log:
         self._unknown_meters: set[str] = set()
 
     def always(self, text: str) -> None:
+        """Log a warning without rate limiting."""
         self._logger.warning("tollkeeper: %s", _printable(text))
 
     def unknown_meters(self, named: Iterable[str], known: Collection[str]) -> None:
-        """Logs each meter that a reservation does not have, once for each set of known meters."""
+        """Warn about each meter in `named` that the reservation lacks, once per set of `known` meters."""
         for meter in named:
             if meter in known or len(self._unknown_meters) >= UNKNOWN_METERS_MAX:
                 continue
@@ -44,13 +47,13 @@ class Log:
                 self.always(f"{text}; further unknown meters are not logged" if is_last else text)
 
     def once(self, name: str, text: str) -> None:
-        """Logs a mistake of the setup, which would recur with each request. Any thread may call it."""
+        """Log a configuration error once per `name`, instead of on every request. Safe to call from any thread."""
         if name not in self.said_once:
             self.said_once.add(name)
             self._logger.warning("tollkeeper: %s", _printable(text))
 
     def warn(self, name: str, text: str) -> None:
-        """Logs the text now, or counts it for the next line of its kind. Call it on an event loop."""
+        """Log `text` now, or count it towards the next warning of the kind `name`. Requires a running event loop."""
         kind = self._kinds.setdefault(name, _Kind())
         kind.unsaid, kind.text = kind.unsaid + 1, text
         self.undecided += name in (UNDECIDED, FAILED_OPEN)
@@ -61,9 +64,11 @@ class Log:
             asyncio.get_running_loop().call_later(wait, self._say, name, kind.said_at)
 
     def failed_open(self, api: str) -> None:
+        """Warn that the server failed open for `api`."""
         self.warn(FAILED_OPEN, f"the server could not decide for `{api}` and failed open, so the request passed")
 
     def answered(self, api: str, *, failed_open: bool, is_local: bool) -> None:
+        """Record a response: warn if the server failed open, and log the recovery on an exact decision."""
         if failed_open and is_local:
             self.warn(FAILED_OPEN, f"a node gave a local answer for `{api}`, so the request passed")
         elif failed_open:
@@ -72,11 +77,12 @@ class Log:
             self.decided()
 
     def outage_begins(self) -> None:
-        """The next request without a decision is logged at once, even if the last outage was just now."""
+        """Ensure that the first warning of a new outage is logged immediately, even right after another outage."""
         if not self._owes_last_line and UNDECIDED in self._kinds:
             self._kinds[UNDECIDED].said_at = -math.inf
 
     def decided(self) -> None:
+        """Record an exact decision, and log the recovery if an outage was logged."""
         if self._owes_last_line:
             self._logger.warning("tollkeeper: decisions are back, after %d requests without one", self.undecided)
             self._owes_last_line, self.undecided = False, 0
@@ -94,5 +100,5 @@ class Log:
 
 
 def _printable(text: str) -> str:
-    """The server's messages can repeat what a caller has sent."""
+    """Escape unprintable characters, because the server's messages can echo a caller's input."""
     return "".join(letter if letter.isprintable() else ascii(letter)[1:-1] for letter in text)

@@ -1,13 +1,12 @@
-"""The names of the first Python client, for programs that were written against it.
+"""Backward compatibility with the legacy API of the first Python client.
 
-New programs need nothing from here. That client has a socket of its own, sends no request twice
-after a failure, and counts time in nanoseconds. Four of its names are also today's names. The
-shape of the call says which is meant:
+New programs do not need this module. The legacy client uses its own socket, never retries after a failure, and measures
+time in nanoseconds. Four names exist in both APIs, and the arguments determine which API applies:
 
-| name | is the first client's if it gets |
+| Name | Uses the legacy API when given |
 | --- | --- |
-| `Client` | a port; its `check` and `peek` a `Handle`; its `check_inline` a list |
-| `Inline` | `window_ns`, or a window by position and is then sent in a list |
+| `Client` | a port; for `check` and `peek`, a `Handle`; for `check_inline`, a list |
+| `Inline` | `window_ns`, or a positional window if the limit is then sent in a list |
 | `Answer` | a `retry_kind` |
 | `Refused` | bytes |
 """
@@ -69,7 +68,7 @@ PING, PEEK_INLINE, SET_INLINE, BATCH = 0x0002, 0x0013, 0x0015, 0x0018
 BODY_OMITTED = 0x0400
 BUCKET, FIXED = Kind.BUCKET.value, Kind.FIXED.value
 ALL_LIMITS, UNLIMITED = NO_LIMIT, NO_SUCH_TIME
-MAX_IN_FLIGHT = 5  # Not a count, but the key of that maximum in `Hello.maxima`.
+MAX_IN_FLIGHT = 5  # A key in `Hello.maxima`, not a count.
 RETRY_KINDS = {0: "none", 1: "after", 2: "never", 3: "on others"}
 CODES = {code.value: code.name for code in Code}
 
@@ -80,34 +79,43 @@ _Values = Mapping[str, str | bytes]
 
 
 def name(value: str) -> bytes:
+    """Encode `value` as UTF-8 with a one-byte length prefix."""
     return struct.pack("<B", len(value.encode())) + value.encode()
 
 
 def counted(value: str | bytes) -> bytes:
+    """Encode `value` with a two-byte length prefix."""
     data = value.encode() if isinstance(value, str) else value
     return struct.pack("<H", len(data)) + data
 
 
 class Reader:
+    """A cursor over a response body. Reading past the end raises `BadAnswer`."""
+
     def __init__(self, data: builtins.bytes) -> None:
         self.data, self.at = data, 0
 
     def take(self, form: str) -> tuple[Any, ...]:
+        """Read the fields that the `struct` format `form` describes."""
         return struct.unpack(form, self.raw(struct.calcsize(form)))
 
     def raw(self, count: int) -> builtins.bytes:
+        """Read `count` bytes."""
         if not 0 <= count <= len(self.data) - self.at:
             raise answers.BadAnswer("an answer ends within a field")
         self.at += count
         return self.data[self.at - count : self.at]
 
     def name(self) -> str:
+        """Read a UTF-8 string with a one-byte length prefix."""
         return self.raw(*self.take("<B")).decode()
 
     def text(self) -> str:
+        """Read a UTF-8 string with a two-byte length prefix."""
         return self.bytes().decode()
 
     def bytes(self) -> builtins.bytes:
+        """Read bytes with a two-byte length prefix."""
         return self.raw(*self.take("<H"))
 
     def _each(self, count_form: str) -> range:
@@ -116,6 +124,8 @@ class Reader:
 
 @dataclass
 class Hello:
+    """The handshake response: the server's identity, the caller's capabilities and the protocol limits."""
+
     version: int
     capabilities: int
     features: int
@@ -126,8 +136,10 @@ class Hello:
 
     @classmethod
     def read(cls, r: Reader) -> Hello:
+        """Decode a HELLO response."""
         version, capabilities, features, instance = r.take("<H2xIQ16s")
-        # The first release's server sends no `node` here. An id fits 32 bits, and a name has no zero bytes.
+        # The first release's server omits the `node` field. The field can be detected because a node id fits in 32
+        # bits, whereas a name contains no zero bytes.
         if r.data[r.at + 4 : r.at + 8] == bytes(4):
             r.raw(8)
         principal, server = r.name(), r.name()
@@ -137,6 +149,8 @@ class Hello:
 
 @dataclass
 class Slot:
+    """An attribute that a handle accepts."""
+
     use: int
     required: bool
     attribute: str
@@ -144,6 +158,8 @@ class Slot:
 
 @dataclass
 class Limit:
+    """The description of one limit in a handle."""
+
     kind: int
     mode: int
     limit: int
@@ -153,6 +169,8 @@ class Limit:
 
 @dataclass
 class Handle:
+    """A prepared API or class: the attributes, meters, limits and headers that its checks use."""
+
     number: int
     allow_when_unavailable: bool
     denied_status: int
@@ -168,6 +186,7 @@ class Handle:
 
     @classmethod
     def read(cls, r: Reader) -> Handle:
+        """Decode a PREPARE response."""
         number, unavailable, status, layout, version = r.take("<IBxHQQ")
         api, class_name = r.name(), r.name()
         slots = [Slot(use, bool(bits & 1), r.name()) for use, bits in (r.take("<BB") for _ in r._each("<B"))]
@@ -180,13 +199,15 @@ class Handle:
         return cls(number, allow, status, layout, version, api, class_name, slots, meters, limits, headers, static)
 
     def values(self, attributes: _Values) -> tuple[int, bytes]:
-        """Returns the presence bits, and the values in the order of the slots."""
+        """Return the presence bitmap and the encoded values of `attributes`, in slot order."""
         given = {bit: slot.attribute for bit, slot in enumerate(self.slots) if slot.attribute in attributes}
         return sum(1 << bit for bit in given), b"".join(counted(attributes[slot]) for slot in given.values())
 
 
 @dataclass
 class LimitNumbers:
+    """The state of one limit after a decision. Durations are in nanoseconds."""
+
     index: int
     allowed: bool
     retry_kind: str
@@ -199,12 +220,15 @@ class LimitNumbers:
 
     @classmethod
     def read(cls, r: Reader) -> LimitNumbers:
+        """Decode one limit's entry in a response."""
         index, verdict, retry, bits, *numbers = r.take("<HBBIQQQQQ")
         return cls(index, verdict == 1, RETRY_KINDS.get(retry, "none"), bool(bits & 1), *numbers)
 
 
 @dataclass
 class Rendered:
+    """The HTTP response that the server rendered for a decision."""
+
     status: int
     headers: dict[str, bytes]
     content_type: str
@@ -212,6 +236,7 @@ class Rendered:
 
     @classmethod
     def read(cls, r: Reader, handle: Handle) -> Rendered:
+        """Decode the rendered section of a response, taking the header names from `handle`."""
         status, presence = r.take("<HQ")
         headers = {header: r.bytes() for bit, header in enumerate(handle.headers) if presence >> bit & 1}
         content_type, length = r.text(), r.take("<I")[0]
@@ -220,23 +245,29 @@ class Rendered:
 
 @dataclass
 class SetAnswer:
+    """The result of setting the used units of counters."""
+
     counters: int
     policy_version: int
     cluster_time_ns: int
 
     @classmethod
     def read(cls, r: Reader) -> SetAnswer:
+        """Decode a SET or SET_INLINE response."""
         return cls(*r.take("<I4xQ8xQ"))
 
 
 @dataclass
 class Pong:
+    """The response to a ping: the server's clocks and the echoed payload."""
+
     cluster_time_ns: int
     wall_time_ns: int
     payload: bytes
 
     @classmethod
     def read(cls, r: Reader) -> Pong:
+        """Decode a PING response."""
         cluster_time_ns, wall_time_ns = r.take("<QQ")
         return cls(cluster_time_ns, wall_time_ns, r.bytes())
 
@@ -245,7 +276,7 @@ class Pong:
 class _AnswerFields:
     allowed: bool
     retry_kind: str
-    binding_limit: Any  # The limit's index, or None.
+    binding_limit: Any  # The index of the binding limit, or None.
     policy_version: int
     cluster_time_ns: int
     retry_ns: int
@@ -258,8 +289,10 @@ class _AnswerFields:
 
 
 class Answer(_AnswerFields, answers.Answer):
+    """A decision in the legacy format. Test `allowed`, because the object is always truthy."""
+
     def __bool__(self) -> bool:
-        """A denial is true too: programs ask `if answer` to tell it from None."""
+        """Return True even for a denial, because legacy programs use `if answer` to test for None."""
         return True
 
 
@@ -285,6 +318,8 @@ def _read_answer(r: Reader, flags: int, handle: Handle | None) -> Answer:
 
 
 class Refused(answers.Refused):
+    """An error response, decoded from its body in the legacy format."""
+
     def __init__(self, body: bytes) -> None:
         r = Reader(body)
         self.code, closes, kind, offset, self.retry_ns = r.take("<HBBIQ")
@@ -312,9 +347,9 @@ def _read_detail(kind: int, r: Reader) -> Any:
 
 
 def _divert(today: Any, first: type, is_first: Callable[..., bool]) -> None:
-    """Lets `today(...)` make its subclass `first`, if the arguments are those of the first client.
+    """Make `today(...)` construct its legacy subclass `first` when `is_first` accepts the arguments.
 
-    The package cannot export the subclass instead: `except` and `isinstance` must accept both.
+    Exporting the subclass instead would not work, because `except` and `isinstance` must match both classes.
     """
 
     def new(cls: Any, /, *given: Any, **named: Any) -> Any:
@@ -336,14 +371,17 @@ answers.Answer.read = staticmethod(_read_either)  # type: ignore[method-assign]
 
 
 class _ByPosition(int):
-    """An argument of `Inline` whose meaning depends on the call that sends it."""
+    """A positional argument of `Inline` whose meaning depends on whether the current or legacy API sends the limit."""
 
 
 class Inline(requests.Inline):
-    """A limit that a request brings along. For `CONCURRENT`, `window` is the lease of a permit."""
+    """A limit that is defined in the request instead of in the policy.
 
-    # By position, today's order is seconds, kind, burst. The first client's is nanoseconds, burst,
-    # kind. So `Inline("k", 5, 2_000_000, 3)` is valid for both, and only `pack` reads it the first way.
+    For `CONCURRENT`, `window` is the lease duration of a permit. The legacy arguments are also accepted.
+    """
+
+    # The current positional order is seconds, kind, burst. The legacy order is nanoseconds, burst, kind.
+    # `Inline("k", 5, 2_000_000, 3)` is valid in both, and only `pack` applies the legacy order.
 
     @overload
     def __init__(
@@ -369,7 +407,7 @@ class Inline(requests.Inline):
         super().__init__(*values, **named)
 
     def __setattr__(self, attribute: str, value: Any) -> None:
-        """Today's limits are frozen, and the first client's are not."""
+        """Allow assignment to legacy limits only. Limits in the current API are frozen."""
         window: object = getattr(self, "window", None)
         if not (isinstance(window, Fraction) or (isinstance(window, _ByPosition) and window >= _WINDOW_NANOS_MIN)):
             return super().__setattr__(attribute, value)
@@ -380,9 +418,11 @@ class Inline(requests.Inline):
 
     @property
     def window_ns(self) -> int:
+        """The window length in nanoseconds."""
         return int(self.window) if isinstance(self.window, _ByPosition) else round(self.window * SECOND)
 
     def pack(self) -> bytes:
+        """Encode the limit for the wire, using the legacy interpretation of the arguments."""
         burst, kind = self._burst_and_kind()
         burst = (burst or self.units) if kind == BUCKET else 0
         numbers = self.cost, self.units, self.window_ns, burst, kind, self.from_first_charge
@@ -397,6 +437,8 @@ class Inline(requests.Inline):
 
 @dataclass
 class Request:
+    """An encoded request for `Client.send` or `Client.batch`."""
+
     op: int
     flags: int
     body: bytes
@@ -412,6 +454,7 @@ def check(
     deadline_ns: int | None = None,
     peek: bool = False,
 ) -> Request:
+    """Build a CHECK request, or a PEEK request if `peek` is true."""
     presence, values = handle.values(attributes)
     flags, deadline = _options(numbers, rendered, deadline_ns)
     head = struct.pack("<IIQB", handle.number, presence, handle.layout, len(costs))
@@ -422,6 +465,7 @@ def check(
 def check_inline(
     limits: Sequence[Inline], numbers: bool = False, deadline_ns: int | None = None, peek: bool = False
 ) -> Request:
+    """Build a CHECK_INLINE request, or a PEEK_INLINE request if `peek` is true."""
     flags, deadline = _options(numbers, False, deadline_ns)
     body = struct.pack("<B", len(limits)) + deadline + b"".join(limit.pack() for limit in limits)
     return Request(PEEK_INLINE if peek else CHECK_INLINE, flags, body)
@@ -446,9 +490,12 @@ def _has_handle(given: Sequence[object], named: Mapping[str, object]) -> bool:
 
 
 class Client(blocking.Client):
-    """Like `AsyncClient`, but its methods block. Threads may share it. After a fork, create a new one.
+    """The blocking equivalent of `AsyncClient`.
 
-    `Client(host, port)` connects at once. Its calls with a `Handle` or a list are for one thread.
+    The client is thread-safe. Create a new client after a fork.
+
+    The legacy form `Client(host, port)` connects immediately. The legacy calls, such as those that take a `Handle` or a
+    list, require that form and are not thread-safe.
     """
 
     __address: str | None = None
@@ -473,7 +520,7 @@ class Client(blocking.Client):
         self.received = bytearray()
         self.next_call_id = 1
         self.in_flight: dict[int, Request] = {}
-        self.answers: dict[int, tuple[int, int, bytes]] = {}  # The op, flags and body for each call id.
+        self.answers: dict[int, tuple[int, int, bytes]] = {}  # (op, flags, body) by call id.
         self.going_away: str | None = None
         self.closed_by: Refused | None = None
         self.window = 1
@@ -488,7 +535,7 @@ class Client(blocking.Client):
 
     @functools.cached_property
     def _inner(self) -> Any:  # type: ignore[override]
-        """Starts the thread of a `Client(host, port)`, when it gets the first of today's calls."""
+        """Start the background thread of a legacy `Client(host, port)` on the first call to the current API."""
         assert self.__address, "today's constructor sets `_inner` itself"
         blocking.Client.__init__(self, self.__address, timeout=self.timeout or 5.0)
         return self._inner
@@ -497,7 +544,7 @@ class Client(blocking.Client):
         return self
 
     def close(self) -> None:
-        """Waits for the requests of other threads, and closes the connection."""
+        """Wait for other threads' requests to finish, and close the connection."""
         if self.__address:
             self.socket.close()
         if "_inner" in vars(self):
@@ -510,7 +557,11 @@ class Client(blocking.Client):
     @overload
     def check(self, handle: Handle, attributes: _Values, **options: Any) -> Answer: ...
     def check(self, *given: Any, **named: Any) -> Any:
-        """Charges all limits that apply, or none. `requests` costs 1 by default, other meters 0."""
+        """Check a request, and atomically charge either all applicable limits or none.
+
+        The first argument is an API name or a legacy `Handle`. The default cost is 1 for the `requests` meter and 0 for
+        other meters.
+        """
         return self.__check(*given, **named) if _has_handle(given, named) else super().check(*given, **named)
 
     @overload
@@ -520,7 +571,7 @@ class Client(blocking.Client):
     @overload
     def peek(self, handle: Handle, attributes: _Values, **options: Any) -> Answer: ...
     def peek(self, *given: Any, **named: Any) -> Any:
-        """Returns the decision that a check would get, and charges nothing."""
+        """Return the decision that `check` would make, without charging."""
         return self.check(*given, peek=True, **named) if _has_handle(given, named) else super().peek(*given, **named)
 
     @overload
@@ -528,31 +579,35 @@ class Client(blocking.Client):
     @overload
     def check_inline(self, limits: Sequence[Inline], **options: Any) -> Answer: ...
     def check_inline(self, *given: Any, **named: Any) -> Any:
-        """Checks limits that are not in the policy."""
+        """Check and charge limits that are not in the policy, given as separate arguments or as a legacy list."""
         if named or (given and hasattr(given[0], "__len__")):
             return self.__call(check_inline(*given, **named))
         return super().check_inline(*given)
 
     def peek_inline(self, limits: Sequence[Inline], **options: Any) -> Answer:
+        """Return the decision that `check_inline` would make, without charging."""
         return self.check_inline(limits, peek=True, **options)
 
     def ping(self, payload: bytes = b"") -> Any:
+        """Send a ping, and return the `Pong`."""
         return self.__call(Request(PING, 0, counted(payload)))
 
     def prepare(self, api: str, class_name: str = "") -> Any:
+        """Return the `Handle` for an API, or for one class of the API."""
         return self.__call(Request(PREPARE, 0, name(api) + name(class_name)))
 
     def set(self, handle: Handle, attributes: _Values, used: int, limit: int = ALL_LIMITS) -> Any:
+        """Set the used units of one limit (by default, of all limits), and return a `SetAnswer`."""
         presence, values = handle.values(attributes)
         head = struct.pack("<IIQQH", handle.number, presence, handle.layout, used, limit)
         return self.__call(Request(SET, 0, head + values))
 
     def set_inline(self, limit: Inline) -> Any:
-        """Sets the used units to the limit's `cost`."""
+        """Set the used units of an inline limit to the limit's `cost`, and return a `SetAnswer`."""
         return self.__call(Request(SET_INLINE, 0, limit.pack()))
 
     def batch(self, requests: Sequence[Request]) -> list[Any]:
-        """Returns an answer or a `Refused` for each request."""
+        """Send `requests` in one frame, and return a response or a `Refused` for each request, in order."""
         items = (struct.pack("<IHH", 8 + len(item.body), item.op, item.flags) + item.body for item in requests)
         r = Reader(self.__call(Request(BATCH, 0, struct.pack("<I", len(requests)) + b"".join(items))))
         results = []
@@ -563,7 +618,11 @@ class Client(blocking.Client):
         return results
 
     def send(self, request: Request) -> int:
-        """Sends a request, and returns the call id for `wait`. It reads answers meanwhile."""
+        """Send `request`, and return the call id to pass to `wait`.
+
+        Responses that arrive while sending are buffered. Raises `TypeError` unless the client was created with
+        `Client(host, port)`.
+        """
         if not self.__address:
             raise TypeError("this call needs a client that was made with `Client(host, port)`")
         while len(self.in_flight) - len(self.answers) >= self.window:
@@ -582,6 +641,7 @@ class Client(blocking.Client):
         return call_id
 
     def wait(self, call_id: int) -> Any:
+        """Block until the response to `call_id` arrives, and return the response. Raise `Refused` on an error."""
         while call_id not in self.answers:
             self.__receive()
         (op, flags, body), request = self.answers.pop(call_id), self.in_flight.pop(call_id)
@@ -593,7 +653,7 @@ class Client(blocking.Client):
         return self.wait(self.send(request))
 
     def __check(self, handle: Handle, attributes: _Values, **options: Any) -> Any:
-        """If the policy has changed, this updates `handle` in place and checks once more."""
+        """Check a request. If the policy has changed, update `handle` in place and retry once."""
         try:
             return self.__call(check(handle, attributes, **options))
         except Refused as refused:

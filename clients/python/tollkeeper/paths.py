@@ -1,7 +1,8 @@
-"""The path by which an application routes a request. No I/O.
+"""Determination of the path by which an application routes a request. No I/O.
 
-With some prefixes, the caller chooses whether the path has one. Such a request has two *readings*, which are
-the same for all its spellings: the route alone, and the route behind the prefix. The policy may name either.
+In some setups, the caller controls whether the path includes a prefix. Such a request has two candidate paths
+(`Readings`): the route alone, and the prefix followed by the route. The candidates are the same however the caller
+writes the path, and the policy may match either one.
 """
 
 import os
@@ -15,8 +16,11 @@ Readings = tuple[bytes, bytes] | None
 
 
 def of_asgi(scope: Mapping[str, Any], own_root: str) -> tuple[bytes, Readings]:
-    """`own_root` is the `root_path` that the application will put into the scope."""
-    # Starlette's routes also match with a line feed at the end, and with or without the root path.
+    """Return the path of an ASGI request, and the two candidate paths if the prefix is ambiguous.
+
+    `own_root` is the `root_path` that the application will set in the scope.
+    """
+    # Starlette's routes also match a path with a trailing newline, and match with or without the root path.
     sent: str = scope["path"].removesuffix("\n")
     if not (own_root or scope.get("root_path") or "django.conf" in sys.modules):
         return sent.encode("utf-8", "replace"), None
@@ -30,7 +34,10 @@ def of_asgi(scope: Mapping[str, Any], own_root: str) -> tuple[bytes, Readings]:
 
 
 def of_wsgi(environ: Mapping[str, Any], prefix: bytes, route: bytes) -> tuple[bytes, Readings]:
-    """Gunicorn takes the prefix from a header `SCRIPT_NAME`, in place of the variable with that name."""
+    """Return the path of a WSGI request, and the two candidate paths if the prefix is ambiguous.
+
+    Gunicorn lets a `SCRIPT_NAME` request header override the prefix from the environment variable of that name.
+    """
     header = environ.get("HTTP_SCRIPT_NAME")
     if header is None:
         return prefix + route, None
@@ -41,13 +48,13 @@ def of_wsgi(environ: Mapping[str, Any], prefix: bytes, route: bytes) -> tuple[by
 
 
 def forced_script_name() -> str:
-    """Django's `FORCE_SCRIPT_NAME`, if this process has Django."""
+    """Return Django's `FORCE_SCRIPT_NAME`, or an empty string if the setting is unset or Django is not loaded."""
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
     return (settings is not None and settings.configured and settings.FORCE_SCRIPT_NAME) or ""
 
 
 def is_stricter(one: Answer | None, other: Answer | None) -> bool:
-    """Compares peeks at two readings. `None` stands for a request that lacks an attribute."""
+    """Return whether the peek result `one` is stricter than `other`. None means that an attribute was missing."""
     if other is None or _is_forbidden(other):
         return False
     if one is None or _is_forbidden(one):

@@ -1,6 +1,6 @@
-"""Keeps the settlements and cancellations that got no answer, and sends them again, one at a time.
+"""Background retries, one at a time, for settlements and cancellations that got no response.
 
-A repeat never charges twice, because the server ends a reservation only once.
+Retries are idempotent: the server ends a reservation only once, so nothing is charged twice.
 """
 
 import asyncio
@@ -17,15 +17,18 @@ from .log import Log
 from .requests import Request
 
 PENDING_MAX = 10_000
-# The longest life of a reservation, and the time for a late settlement. Only the server knows when a lease ends.
+# The maximum lifetime of a reservation, plus the grace period for a late settlement. The maximum is used because only
+# the server knows when a lease expires.
 PENDING_SECONDS_MAX = 12 * 3600 + 600
 PAUSE = 0.25
 
 
 @dataclass(eq=False)
 class Settlement:
+    """A request to settle or cancel a reservation."""
+
     request: Request[Receipt]
-    text: str  # What an operator needs to make up for it.
+    text: str  # The details that an operator needs to correct the charge manually.
     began_at: float = field(default_factory=time.monotonic)
 
 
@@ -33,13 +36,16 @@ Send = Callable[[Request[Receipt]], Awaitable[Receipt]]
 
 
 class Settlements:
+    """A client's bounded retry queue for settlements."""
+
     def __init__(self, log: Log) -> None:
         self._log = log
         self._pid = os.getpid()
-        self._pending: dict[Settlement, None] = {}  # The next to send is first.
+        self._pending: dict[Settlement, None] = {}  # An ordered set. The first entry is sent next.
         self._task: asyncio.Task[None] | None = None
 
     def keep(self, settlement: Settlement, send: Send, why: Error) -> None:
+        """Queue `settlement` for retries through `send`. If the queue is full, log and drop the settlement."""
         if settlement not in self._pending and len(self._pending) >= PENDING_MAX:
             self.give_up(settlement, f"{PENDING_MAX} settlements are pending already")
             return
@@ -50,19 +56,23 @@ class Settlements:
             self._task = background(self._send_all(send))
 
     def forget(self, settlement: Settlement) -> None:
+        """Remove `settlement` from the queue, if present."""
         self._pending.pop(settlement, None)
 
     def give_up(self, settlement: Settlement, reason: str) -> None:
+        """Stop retrying `settlement`, and log its details with `reason`."""
         self.forget(settlement)
         self._log.always(f"stopped sending `{settlement.text}`, which may have counted: {reason}")
 
     def give_up_all(self, reason: str) -> None:
-        # After a fork, the parent still sends them.
+        """Stop retrying all pending settlements, and log each one with `reason`."""
+        # A forked child logs nothing, because the parent process is still retrying the settlements.
         if self._pid == os.getpid():
             for settlement in list(self._pending):
                 self.give_up(settlement, reason)
 
     async def close(self, ends_at: float) -> None:
+        """Keep retrying until the monotonic time `ends_at`, then log and drop any remaining settlements."""
         if task := self._task:
             if self._pending:
                 await asyncio.wait([task], timeout=ends_at - time.monotonic())
@@ -80,13 +90,13 @@ class Settlements:
             self.give_up_all("the event loop has ended")
 
     async def _send_next(self, send: Send) -> bool:
-        """Returns whether to go on without a pause."""
+        """Retry the first pending settlement. Return True to continue immediately, or False to back off."""
         settlement = next(iter(self._pending))
         if time.monotonic() - settlement.began_at >= PENDING_SECONDS_MAX:
             self.give_up(settlement, "no server answered in time")
             return True
 
-        # It goes to the end, so that one which always fails does not hold up the others.
+        # Move the settlement to the back, so that one that always fails cannot block the others.
         self._pending[settlement] = self._pending.pop(settlement)
         try:
             receipt = await send(settlement.request)

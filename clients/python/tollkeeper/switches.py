@@ -1,4 +1,4 @@
-"""The variables by which tests and developers change what an application's settings say."""
+"""Environment variables that override an application's settings in tests and development."""
 
 import os
 
@@ -6,7 +6,7 @@ OFF, TEST_SERVER = "TOLLKEEPER_OFF", "TOLLKEEPER_TEST_SERVER"
 
 
 def is_off() -> bool:
-    """Whether the middleware lets every request pass."""
+    """Return whether `TOLLKEEPER_OFF` disables all middleware checks. Raise `ValueError` for an invalid value."""
     value = os.environ.get(OFF, "")
     if value not in ("", "0", "false", "1", "true"):
         raise ValueError(f"{OFF} must be 1, true, 0 or false, but is {value!r}")
@@ -14,5 +14,8 @@ def is_off() -> bool:
 
 
 def server_for_tests() -> str | None:
-    """The server that takes the place of those in the settings. It needs no token and no TLS."""
+    """Return the address in `TOLLKEEPER_TEST_SERVER`, or None.
+
+    This server replaces the configured servers, and is used without a token or TLS.
+    """
     return os.environ.get(TEST_SERVER) or None

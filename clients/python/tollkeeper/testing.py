@@ -1,4 +1,4 @@
-"""A real server for the tests of an application. docs/guides/testing.md in Tollkeeper's manual has examples."""
+"""A real Tollkeeper server for application tests. See docs/guides/testing.md in the manual for examples."""
 
 from __future__ import annotations
 
@@ -19,21 +19,26 @@ from typing import Any
 
 from .switches import TEST_SERVER
 
-# The longest wait for the server, in seconds.
+# The timeout in seconds for server startup and for admin requests.
 PATIENCE = 60.0
 
 
 class ServerError(Exception):
-    """The server did not start, or refused a request."""
+    """The test server failed to start or rejected a request."""
 
 
 class Server:
-    """Starts a server with a policy. Clients and middleware that are made from now on use it."""
+    """A Tollkeeper server process for tests, usable as a context manager.
+
+    Clients and middleware that are created while the server is running connect to it instead of their configured
+    servers. `address` is the `host:port` of the binary protocol, and `admin` is that of the admin API.
+    """
 
     def __init__(self, policy: str | os.PathLike[str]) -> None:
+        """Start a server with the policy at the path `policy`. Raise `ServerError` if the server fails to start."""
         ports = ["--listen=127.0.0.1:0", "--admin=127.0.0.1:0"]
         command = [_program(), "serve", "--for-tests", f"--policy={os.fspath(policy)}", *ports]
-        # The developer's own settings, such as a data directory, are not for this server.
+        # Keep the developer's own settings, such as a data directory, from affecting the test server.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("TOLLKEEPER_")}
         with tempfile.TemporaryFile() as log:
             self._process = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=log)
@@ -55,16 +60,19 @@ class Server:
         atexit.register(self.close)
 
     def reset(self) -> None:
-        """Forgets all counters, identities and overrides. The clock goes to the start of the next minute."""
+        """Clear all counters, identities and overrides, and advance the clock to the start of the next minute."""
         self.post("/v1/test/reset", {})
 
     def advance(self, time: float | timedelta) -> None:
-        """Moves the clock forward, by seconds or by a `timedelta`."""
+        """Advance the server's clock by a number of seconds or a timedelta."""
         seconds = time.total_seconds() if isinstance(time, timedelta) else time
         self.post("/v1/test/advance", {"by": f"{round(seconds * 1000)}ms"})
 
     def post(self, path: str, body: dict[str, Any]) -> Any:
-        """Calls a route of the admin port, such as `/v1/identities`, and returns its answer."""
+        """POST `body` to an admin API path, such as `/v1/identities`, and return the decoded JSON response.
+
+        Raises `ServerError` if the status is not 200.
+        """
         with closing(http.client.HTTPConnection(self.admin, timeout=PATIENCE)) as connection:
             connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
             response = connection.getresponse()
@@ -74,6 +82,7 @@ class Server:
         return answer
 
     def close(self) -> None:
+        """Stop the server, and restore the previous value of `TOLLKEEPER_TEST_SERVER`."""
         atexit.unregister(self.close)
         self._process.kill()
         self._process.wait()
@@ -88,9 +97,9 @@ class Server:
 
 
 def fixture(policy: str | os.PathLike[str]) -> Any:
-    """Starts a server, and returns a fixture of pytest that resets it before each test.
+    """Start a server, and return an autouse pytest fixture that resets the server before each test.
 
-    Call it in `conftest.py`, before the application is imported.
+    Call this function in `conftest.py`, before importing the application.
     """
     server = Server(policy)
 
@@ -102,7 +111,7 @@ def fixture(policy: str | os.PathLike[str]) -> Any:
 
 
 def _program() -> str:
-    # An environment that is not activated has the package's program, but not on the PATH.
+    # Search the scripts directory too, because a virtual environment that is not activated is not on the PATH.
     path = os.pathsep.join([sysconfig.get_path("scripts"), os.environ.get("PATH", "")])
     program = os.environ.get("TOLLKEEPER_PROGRAM") or shutil.which("tollkeeper", path=path)
     if not program:

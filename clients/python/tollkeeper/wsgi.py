@@ -1,4 +1,4 @@
-"""The middleware for WSGI applications, such as Flask and Django."""
+"""Rate-limiting middleware for WSGI applications, such as Flask and Django."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ App = Callable[[Environ, StartResponse], Iterable[bytes]]
 
 
 class WSGIMiddleware:
-    """Checks each request. The package's README explains the settings."""
+    """WSGI middleware that checks each request against a Tollkeeper policy."""
 
     def __init__(
         self,
@@ -63,6 +63,31 @@ class WSGIMiddleware:
         on_denied: Callable[[HTTPRequest, Answer], Any] | None = None,
         prefer_leader: bool = True,
     ) -> None:
+        """Wrap `app` with the limits of `api`. The package's README has more detail on the settings.
+
+        Args:
+            app: The WSGI application.
+            api: The name of an API in the policy, as `API` or `API/CLASS`.
+            attributes: A callback that returns a request's attributes. Values of None are ignored.
+            costs: A callback that returns a request's cost for each meter. Values of None are ignored.
+            servers: `host:port` or `unix:/path`. For a cluster, all nodes, as a list or comma-separated.
+            timeout: The time to wait for a decision, in seconds.
+            token: The authentication token.
+            tls: An `ssl.SSLContext`, or a directory created by `tollkeeper cert client`.
+            when_unavailable: Whether to fail open ("allow") or fail closed ("deny") until the policy is known.
+            log: The logger for warnings. Defaults to the `tollkeeper` logger.
+            max_delayed: The maximum number of delayed requests per process. Each one occupies a thread.
+                Defaults to 64, or to 0 if the web server is not multithreaded.
+            token_file: A file that contains the token. Cannot be combined with `token`.
+            on_denied: A callback that receives a denied request and its `Answer`, and returns a response,
+                or None to send the policy's response.
+            prefer_leader: Whether to switch to the cluster's leader if the leader is near.
+
+        Raises:
+            ValueError: A setting is invalid.
+            TypeError: A setting has the wrong type, or a callback is async.
+            OSError: A certificate or token file cannot be loaded.
+        """
         if max_delayed is not None and (type(max_delayed) is not int or max_delayed < 0):
             raise ValueError(f"`max_delayed` must be a whole number from 0, but is {max_delayed!r}")
         self._max_delayed = max_delayed
@@ -77,6 +102,7 @@ class WSGIMiddleware:
         self._threads: dict[int, LoopThread] = {}
 
     def __call__(self, environ: Environ, start_response: StartResponse) -> Iterable[bytes]:
+        """Check the request, and return the application's response or a denial."""
         request, app = self._request(environ), self.app
         try:
             passage = self._admit(request, *self._describe(request))
@@ -96,7 +122,7 @@ class WSGIMiddleware:
             passage.end(500)
             raise
         passage.check.close()
-        # The server can send a file faster if it gets the application's own iterable.
+        # Return the application's own iterable if possible, so that the web server can use its fast path for files.
         return response if passage.release or verdict.wants_report else response.body
 
     def _request(self, environ: Environ) -> HTTPRequest:
@@ -105,7 +131,7 @@ class WSGIMiddleware:
         return HTTPRequest(environ, environ["REQUEST_METHOD"].upper(), path, environ.get("REMOTE_ADDR"), readings)
 
     def _describe(self, request: HTTPRequest) -> tuple[Attributes | None, Amounts | None]:
-        """Calls the application's functions. Each of them, and then the application, finds the body unread."""
+        """Call the `attributes` and `costs` callbacks, rewinding the request body after each call."""
         if not self._attributes and not self._costs:
             return None, None
         body = request.scope["wsgi.input"] = KeptInput(request.scope.get("wsgi.input"))
@@ -119,7 +145,7 @@ class WSGIMiddleware:
                 request.scope["wsgi.input"] = body.source
 
     def _admit(self, request: HTTPRequest, given: Attributes | None, costs: Amounts | None) -> Passage:
-        """Checks a request, and waits for its turn."""
+        """Check the request, and block for any delay that the decision imposes."""
         environ, check = request.scope, self._gate.begin(request, given, costs)
         if check.is_repeated:
             return Passage(check, Verdict(True, []))
@@ -131,11 +157,11 @@ class WSGIMiddleware:
 
         async def report(status: int) -> None:
             reporting = thread.client._spawn(self._gate.report(thread.client, check.attributes, check.costs, status))
-            # The caller's next request may go to another process, so the report must have counted by then.
+            # Wait until the report is counted, because the caller's next request may reach another process.
             if verdict.is_decided:
                 await reporting
 
-        # Without threads, one caller that waits would stop all others.
+        # In a single-threaded web server, one delayed request would block all others.
         usual_max = DELAYED_THREADS_MAX if environ.get("wsgi.multithread") else 0
         can_wait = self._gate.places.take(usual_max if self._max_delayed is None else self._max_delayed)
         permit, has_turn = None, False
@@ -158,20 +184,23 @@ class WSGIMiddleware:
         return passage
 
     def _thread(self) -> LoopThread:
-        """Each process starts its own client at its first request, so a server may fork at any time."""
+        """Return this process's client thread.
+
+        The thread starts on first use, so the web server may fork at any time.
+        """
         pid = os.getpid()
         if pid not in self._threads:
             thread = LoopThread(self._gate.new_client())
             if self._threads.setdefault(pid, thread) is not thread:
                 thread.stop()
             else:
-                # This also runs at exit, so that the last permits and reports still reach the server.
+                # The finalizer also runs at exit, so that pending permit releases and reports reach the server.
                 weakref.finalize(self, thread.close)
         return self._threads[pid]
 
 
 class Passage:
-    """A request after its check, and what is left to do for it. Each step is done once."""
+    """A checked request, with its pending status report and permit release. Each step runs at most once."""
 
     def __init__(self, check: Check, verdict: Verdict) -> None:
         self.check, self.verdict = check, verdict
@@ -179,17 +208,21 @@ class Passage:
         self.send_report: Callable[[int], object] | None = None
 
     def headers_beside(self, own: Iterable[str]) -> list[tuple[str, str]]:
-        """The policy's headers. One that the application has set itself stays as it is."""
+        """Return the policy's headers, except for the names in `own`, which the application has already set."""
         names = {name.lower() for name in own}
         return [field for field in as_text(self.verdict.policy_headers()) if field[0].lower() not in names]
 
     def report(self, status: int) -> None:
+        """Report `status` if the policy counts responses. Only the first call has an effect."""
         send_report, self.send_report = self.send_report, None
         if send_report:
             send_report(status)
 
     def end(self, status: int) -> None:
-        """The report comes first, so that the next holder of the permit finds it counted."""
+        """Send any pending report, and release the permit. This method is idempotent.
+
+        The report is sent first, so that it is counted before another request acquires the permit.
+        """
         self.check.close()
         try:
             self.report(status)
@@ -200,7 +233,7 @@ class Passage:
 
 
 class _Response:
-    """The application's response on its way to the server."""
+    """A wrapper for the application's response that adds headers, reports the status and releases the permit."""
 
     def __init__(self, start_response: StartResponse, passage: Passage) -> None:
         self.body: Iterable[bytes] = ()
@@ -208,6 +241,7 @@ class _Response:
         self._status, self._unsent = 500, -1
 
     def start(self, status: str, headers: list[tuple[str, str]], *exc_info: Any, **named: Any) -> Write:
+        """Call `start_response` with the policy's headers added, and record the status and length."""
         def write_after_report(data: bytes) -> object:
             self._passage.report(self._status)
             return write(data)
@@ -221,11 +255,12 @@ class _Response:
     def __iter__(self) -> Iterator[bytes]:
         try:
             for chunk in self.body:
-                # The status is final now: the server sends the head with the first chunk.
+                # The status is now final, because the web server sends the headers with the first chunk.
                 self._passage.report(self._status)
                 self._unsent -= len(chunk)
                 if self._passage.release and chunk and self._unsent == 0:
-                    # With the last byte the caller may send its next request, which needs the permit.
+                    # Release the permit before sending the last byte, because the caller's next request may follow
+                    # immediately and need the permit.
                     yield chunk[:-1]
                     self._passage.end(self._status)
                     chunk = chunk[-1:]
@@ -236,6 +271,7 @@ class _Response:
         self._passage.end(self._status)
 
     def close(self) -> None:
+        """Close the application's response, send any pending report and release the permit."""
         try:
             if close := getattr(self.body, "close", None):
                 close()
@@ -244,6 +280,7 @@ class _Response:
 
 
 def as_text(fields: Fields) -> list[tuple[str, str]]:
+    """Decode header fields to the Latin-1 strings that WSGI requires."""
     return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in fields]
 
 
@@ -253,7 +290,7 @@ def _refuse(request: HTTPRequest, start_response: StartResponse, verdict: Verdic
 
 
 def _stays_until(due_at: float, has_left: Callable[[], bool] | None) -> bool:
-    """Blocks, and returns False as soon as the caller has left."""
+    """Block until the monotonic time `due_at`. Return False as soon as the caller disconnects."""
     while not (has_left and has_left()):
         if (left := due_at - time.monotonic()) <= 0:
             return True
@@ -262,7 +299,11 @@ def _stays_until(due_at: float, has_left: Callable[[], bool] | None) -> bool:
 
 
 def _watcher(environ: Mapping[str, Any]) -> Callable[[], bool] | None:
-    """WSGI does not say when a caller leaves. Some servers show their socket, and Linux tells without a read."""
+    """Return a function that tests whether the caller has disconnected, or None if detection is unsupported.
+
+    WSGI has no disconnect event. However, some web servers expose the socket, and Linux can report a hang-up without a
+    read.
+    """
     socket = environ.get("gunicorn.socket") or environ.get("werkzeug.socket")
     hang_up = getattr(select, "POLLRDHUP", None)
     if not socket or not hang_up:

@@ -1,4 +1,7 @@
-"""`Middleware` for Django's settings. Only its use imports Django, so tools can import this package without it."""
+"""The `Middleware` class for Django's `MIDDLEWARE` setting.
+
+The class is imported lazily, so that tools can import this package without Django installed.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -1,4 +1,7 @@
-"""The middleware for Django's `MIDDLEWARE`, which its test clients pass too. The package's README has an example."""
+"""Rate-limiting middleware for Django's `MIDDLEWARE` setting.
+
+The middleware also applies to requests from Django's test clients. See the package's README for an example.
+"""
 
 from __future__ import annotations
 
@@ -30,14 +33,16 @@ _CALLER_LEFT = 499
 
 
 class Middleware:
-    """Checks each request, under WSGI or ASGI. The setting `TOLLKEEPER` has the arguments of `WSGIMiddleware`.
+    """Django middleware that checks each request against a Tollkeeper policy, under WSGI or ASGI.
 
-    Its functions get Django's request. Each may be async, and may be named by its dotted path.
+    The `TOLLKEEPER` setting is a dict of `WSGIMiddleware` arguments. The `attributes`, `costs` and `on_denied`
+    callbacks receive Django's request. Each callback may be async, and may be given as a dotted import path.
     """
 
     sync_capable = async_capable = True
 
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
+        """Read `settings.TOLLKEEPER`, and raise ImproperlyConfigured if the settings are invalid."""
         self.get_response, self._is_async = get_response, iscoroutinefunction(get_response)
         try:
             options = _options()
@@ -52,6 +57,7 @@ class Middleware:
             markcoroutinefunction(self)
 
     def __call__(self, request: HttpRequest) -> Any:
+        """Check `request`, and return the view's response or a denial. In async mode, return a coroutine."""
         return self._serve_async(request) if self._is_async else self._serve(request)
 
     def _serve(self, request: HttpRequest) -> Any:
@@ -89,28 +95,29 @@ class Middleware:
 
 
 class _AsyncPassage(Passage):
-    """A passage whose steps never block.
+    """A non-blocking `Passage`.
 
-    Its client runs in the core's thread, because Django may end a request's event loop before the response.
+    The client runs in the `WSGIMiddleware`'s background thread, because Django may close a request's event loop before
+    the response is complete.
     """
 
     def __init__(self, core: WSGIMiddleware, check: Check) -> None:
         super().__init__(check, Verdict(True, []))
         self._thread = core._thread()
         self._max_delayed = DELAYED_MAX if core._max_delayed is None else core._max_delayed
-        # Only the client's thread uses these two.
+        # These two fields are accessed only from the client's thread.
         self._permit: HeldPermit | None = None
         self._has_ended = False
 
     async def admit(self) -> None:
-        """Checks the request, and waits for its turn. Django cancels this if the caller leaves."""
+        """Check the request, and wait for any delay. Django cancels this coroutine if the caller disconnects."""
         if self.check.is_repeated:
             return
         places = self.check.gate.places
         can_wait = places.take(self._max_delayed)
         self.release = functools.partial(self._thread.call_soon, self._release)
         try:
-            # A caller who leaves closes the check, so the other thread needs its own.
+            # A disconnect closes the check, so the client's thread needs a copy.
             deciding = self._thread.submit(self._decide(copy.copy(self.check), can_wait))
             self.verdict = self.check.verdict = await asyncio.shield(asyncio.wrap_future(deciding))
             while self.verdict.due_at and (left := self.verdict.due_at - time.monotonic()) > 0:
@@ -124,7 +131,10 @@ class _AsyncPassage(Passage):
             self.send_report = self._start_report
 
     async def report_and_wait(self, status: int) -> None:
-        """The caller's next request may go to another process, so the report must have counted by then."""
+        """Report `status` and wait until the report is counted. Do nothing if the request failed open.
+
+        Waiting is necessary because the caller's next request may reach another process.
+        """
         if self.send_report and self.verdict.is_decided:
             self.send_report = None
             await asyncio.shield(asyncio.wrap_future(self._start_report(status)))
@@ -159,12 +169,19 @@ def _options() -> dict[str, Any]:
 
 @functools.lru_cache(maxsize=8, typed=True)
 def _shared_core(_switches: object, **options: Any) -> WSGIMiddleware:
-    """Each test client makes the middleware anew. They share a connection, and what it knows of an outage."""
+    """Return a cached `WSGIMiddleware` for the given settings.
+
+    Each Django test client constructs a new `Middleware`. The cache lets these instances share one connection and the
+    outage state.
+    """
     return WSGIMiddleware(lambda *_: (), **options)
 
 
 def _function(name: str, given: Any, is_async: bool) -> Callable[..., Any] | None:
-    """A plain function may use the database, as `request.user` does, so it must not run on an event loop."""
+    """Resolve a callback, and adapt the callback to the middleware's sync or async mode.
+
+    A sync callback must not run on an event loop, because it may query the database, as `request.user` does.
+    """
     if given is None:
         return None
     function: Callable[..., Any] = import_string(given) if isinstance(given, str) else given
@@ -177,5 +194,5 @@ def _function(name: str, given: Any, is_async: bool) -> Callable[..., Any] | Non
 
 
 def _rendered(response: Any) -> Any:
-    """Django renders a `TemplateResponse` only if a view returns it."""
+    """Render a `TemplateResponse`. Django does so automatically only for responses that a view returns."""
     return response.render() if hasattr(response, "render") else response

@@ -1,5 +1,6 @@
-"""The parts of the adapter for LiteLLM. They are no public API: use `clients/litellm/tollkeeper_litellm.py`.
+"""Internals of the LiteLLM adapter. This package is not a public API: use `clients/litellm/tollkeeper_litellm.py`.
 
-`gate` sees each request, and `catalog` and `fields` say whether it can be metered. If it cannot, `probes` checks
-whether a limit needs its usage. `estimates` bounds its cost, and `call` adds up its `usage` and settles.
+`gate` intercepts each request, and `catalog` and `fields` determine whether the request can be metered. If not,
+`probes` checks whether any limit depends on the request's usage. `estimates` computes an upper bound on the cost, and
+`call` accumulates the actual `usage` and settles the reservation.
 """

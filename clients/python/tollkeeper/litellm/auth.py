@@ -1,4 +1,4 @@
-"""Observes LiteLLM's authentication, because many routes that cannot be metered call no hook that names the caller."""
+"""A hook into LiteLLM's authentication. Many unmetered routes call no other hook that identifies the caller."""
 
 import importlib
 from collections.abc import Awaitable, Callable
@@ -12,9 +12,10 @@ Listener = Callable[[Any, Data], Awaitable[None]]
 
 
 def watch(listener: Listener) -> bool:
-    """Calls `listener` with the key and the body of each authorized request. The listener may reject it by raising.
+    """Patch LiteLLM to call `listener` with the API key and body of each authorized request.
 
-    Returns False if this version of LiteLLM lacks the function to wrap.
+    The listener can reject a request by raising an exception. Returns False if this version of LiteLLM lacks the
+    function to patch.
     """
     module: Any = importlib.import_module("litellm.proxy.auth.user_api_key_auth")
     authorize = getattr(module, "_authorize_authenticated_request", None)
@@ -30,7 +31,7 @@ def watch(listener: Listener) -> bool:
         try:
             await listener(key, request_data)
         except Exception as error:
-            # This hook releases the budget that LiteLLM has reserved during authorization.
+            # The failure hook releases the budget that LiteLLM reserved during authorization.
             await proxy_server.proxy_logging_obj.post_call_failure_hook(
                 request_data={}, original_exception=error, user_api_key_dict=key
             )

@@ -1,7 +1,7 @@
-"""Adds up what the models have served for one request, and settles it when the request has ended.
+"""Usage accounting for one request: accumulate what the models served, and settle when the request ends.
 
-LiteLLM makes an attempt for each retry and fallback. A whole answer is booked as its attempt returns. The usage of a
-stream comes later, with LiteLLM's log of the call.
+LiteLLM makes a separate attempt for each retry and fallback. The usage of a non-streaming response is recorded when the
+attempt returns. The usage of a stream arrives later, in LiteLLM's log of the call.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from .probes import Obstacle
 from .streams import Transcript
 from .usage import Data, Usage
 
-# Seconds to wait for LiteLLM's log after a request has ended.
+# Timeouts, in seconds, for LiteLLM's log to arrive after a request ends.
 LOG_WAIT_MAX = 30
 FAILED_LOG_WAIT_MAX = 1
 
@@ -33,7 +33,7 @@ log = logging.getLogger("tollkeeper")
 
 @dataclass
 class Call:
-    """A reservation under the name of one model."""
+    """A reservation made for one model."""
 
     id: str | None
     reservation: tollkeeper.AsyncReservation
@@ -42,28 +42,33 @@ class Call:
 
 @dataclass
 class Attempt:
+    """One attempt to call a provider, which may be nested in another attempt."""
+
     call_type: object
     outer: Attempt | None
     is_booked: bool = False
 
 
-# An attempt that translates between APIs makes another within it, and both report the same answer.
+# The innermost attempt. An attempt that translates between APIs makes a nested attempt, and both report the same
+# response.
 _attempt: ContextVar[Attempt | None] = ContextVar("tollkeeper_attempt", default=None)
 
 
 @dataclass
 class Bill:
+    """The reservation and accumulated usage of one proxy request, across retries and fallbacks."""
+
     meters: Meters
     id: str
     call_type: str
     attributes: dict[str, str | None]
-    # False if the call passes although its usage may stay unknown.
+    # False if the call is allowed even though its usage may remain unknown.
     expects_usage: bool
     call: Call | None = None
     estimate: Usage = field(default_factory=Usage)
     failure: Exception | None = None
     is_closed: bool = False
-    # Checked again for each fallback, because other limits may apply to its model.
+    # Rechecked for each fallback, because different limits may apply to the fallback model.
     obstacles: list[Obstacle] = field(default_factory=list)
 
     _used: Usage = field(default_factory=Usage)
@@ -80,7 +85,7 @@ class Bill:
     _has_log: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def reserve(self, model: str, estimate: Usage, model_obstacles: Collection[Obstacle] = ()) -> None:
-        """Reserves for the first model or a fallback. The model before it is charged what it has served."""
+        """Reserve `estimate` for the first model or a fallback, after settling the previous model's actual usage."""
         if self.call:
             self._requests = 0 if self.call.is_answered else self._requests
             await self._settle()
@@ -93,15 +98,17 @@ class Bill:
         self.call = Call(self.id, await self.meters.reserve(dict(self.attributes), estimate, self._requests, obstacles))
 
     def owns(self, params: Data) -> bool:
+        """Return whether the LiteLLM call with `params` belongs to this request."""
         ids = (params.get("litellm_call_id"), usage.member(params.get("litellm_logging_obj"), "litellm_call_id"))
         if self.id in ids or (self._attempt_id and self._attempt_id in ids):
             return True
 
-        # The translation of Gemini's API into a chat gets a new id.
+        # LiteLLM assigns a new call id when translating a Gemini API call to a chat completion.
         is_within_gemini = "generate_content" in self.call_type and _attempt.get() is not None
         return is_within_gemini and "messages" in params and "proxy_server_request" in params
 
     def begin_attempt(self, params: Data, call_type: object) -> None:
+        """Record the start of an attempt, and cap the output length in `params`."""
         self._attempt_id = params.get("litellm_call_id")
         _attempt.set(Attempt(call_type, _attempt.get()))
         if self._is_pending and self._reply.is_stream:
@@ -118,13 +125,17 @@ class Bill:
             params["stream_options"] = params["stream_options"] | {"include_usage": True}
 
     def begin_reply(self) -> upstream.Reply | None:
-        """Requests between attempts or during a stream are not the model's. A guardrail may make them."""
+        """Start tracking a provider's response, or return None if the HTTP request is not a model call.
+
+        HTTP requests made between attempts or during a stream have another source, such as a guardrail.
+        """
         if not self._is_pending or self._reply.is_stream:
             return None
         self._reply = upstream.Reply()
         return self._reply
 
     def handle_answer(self, params: Data, response: object, call_type: object) -> None:
+        """Record the usage of a successful attempt, unless the response is a stream."""
         if hasattr(response, "__aiter__") or not self._end_attempt(call_type):
             return
 
@@ -132,7 +143,7 @@ class Bill:
         price = getattr(logging_object, "response_cost_calculator", None) or logging_object._response_cost_calculator
         used = usage.of_response(response, price(result=response) or 0)
 
-        # LiteLLM leaves out spaces, and ignores this price for some models.
+        # LiteLLM does not count spaces, and ignores the per-character price for some models.
         per_character = self._deployment.info.get("input_cost_per_character")
         if self.call_type == "aspeech" and per_character:
             used = replace(used, dollars=len(params["input"]) * float(per_character))
@@ -144,13 +155,14 @@ class Bill:
         self._book(used)
 
     def handle_error(self, error: Exception, call_type: object) -> None:
+        """Record a failed attempt, and charge the estimate if the provider may have billed the attempt."""
         if not self._end_attempt(call_type):
             return
 
         self._is_pending = False
         if isinstance(error, litellm.Timeout) or getattr(error, "status_code", None) == 408:
             self._timed_out = True
-            # The model goes on, so a short timeout with many retries must not be cheap.
+            # The model keeps generating after a timeout, so a short timeout with many retries must not be cheap.
             if self._caller_set_timeout:
                 self._book(self._estimated("has hit the caller's timeout"))
             else:
@@ -159,6 +171,7 @@ class Bill:
             self._book(self._estimated("has an answer that LiteLLM cannot read"))
 
     def handle_log(self, details: Data, response: object) -> None:
+        """Record the usage from LiteLLM's success log."""
         logged = details.get("standard_logging_object")
         if not logged or logged.get("status") == "failure":
             return
@@ -169,12 +182,13 @@ class Bill:
         if details.get("cache_hit"):
             self._logged = Usage()
         elif used != Usage():
-            # A stream that ends too early may lack the count of its prompt.
+            # A stream that ends early may have no prompt token count.
             uncounted = self._deployment.priced(0 if used.prompt else self.estimate.prompt, 0)
             self._logged = replace(used, cached=cached) + uncounted
         self._has_log.set()
 
     async def close(self, transcript: Transcript, status: int | None) -> None:
+        """Determine the final usage when the request ends, and settle the reservation."""
         is_served = status is not None and status < 400
         if self.expects_usage and is_served and not self._is_booked and not self.failure:
             self._is_pending = True
@@ -201,16 +215,16 @@ class Bill:
         log.warning("call %r has ended without the provider's usage, so its cost is counted, not reported", self.id)
 
     async def _await_log(self) -> None:
-        """LiteLLM logs in the background. A call that has failed gets a log only if its stream was complete."""
+        """Wait for LiteLLM's background log. A failed call is logged only if its stream completed."""
         with contextlib.suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self._has_log.wait(), FAILED_LOG_WAIT_MAX if self.failure else LOG_WAIT_MAX)
 
     def _unlogged(self, text: str) -> Usage | None:
-        """The cost of an attempt that has broken off, or None if it has served nothing."""
+        """Return the usage of an interrupted attempt, or None if the attempt served nothing."""
         details = getattr(self._logging, "model_call_details", {})
         partial = usage.of_counts(details.get("combined_usage_object"), details.get("response_cost") or 0)
 
-        # A caller can make LiteLLM drop a stream before its usage: by a timeout, or by an answer that repeats itself.
+        # A caller can make LiteLLM abort a stream before the usage arrives, with a timeout or with repetitive output.
         error = repr((details.get("exception"), self.failure))
         if "repeating the same chunk" in error or (self._caller_set_timeout and "Timeout" in error):
             log.warning("LiteLLM has dropped the stream of call %r, so it costs its estimate", self.id)
@@ -228,7 +242,7 @@ class Bill:
         return self._estimated("has ended without usage")
 
     def _end_attempt(self, call_type: object) -> bool:
-        """Returns whether the attempt still has to be booked. Those that returned a stream never end."""
+        """End the attempt, and return whether its usage is still unrecorded. Streaming attempts are never ended."""
         attempt = _attempt.get()
         while attempt and attempt.call_type != call_type:
             attempt = attempt.outer
@@ -264,6 +278,7 @@ class Bill:
 
 
 async def end(call: Call, used: dict[str, int] | None) -> None:
+    """Settle the reservation with `used`, or cancel the reservation if `used` is None. Log any client error."""
     try:
         state = await (call.reservation.cancel() if used is None else call.reservation.settle(used))
         if used and state == tollkeeper.State.UNKNOWN:

@@ -1,7 +1,7 @@
-"""Lists LiteLLM's routes and call types by kind.
+"""Classification of LiteLLM's routes and call types.
 
-A kind is METERED, FREE, or the name by which TOLLKEEPER_UNMETERED lets it pass. A route or call type that the lists
-lack cannot be metered.
+A kind is METERED, FREE, HEALTH, or the name of an unmetered feature that TOLLKEEPER_UNMETERED can allow. Any route or
+call type that is not listed here is treated as unmetered.
 """
 
 import os
@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 METERED = "metered"
 FREE = "free"
-# The operator's checks of the models. They call a model, but nobody gets its answer.
+# The operator's model health checks. A health check calls a model, but returns the output to no one.
 HEALTH = "health"
 
 UNMETERED = frozenset(os.environ.get("TOLLKEEPER_UNMETERED", "").replace(",", " ").split())
@@ -28,7 +28,7 @@ OBJECT_APIS = (
 
 
 class Unmeterable(Exception):
-    """A limit needs usage that the adapter cannot measure, and the operator has not let the call pass."""
+    """A limit depends on usage that the adapter cannot measure, and TOLLKEEPER_UNMETERED does not allow the call."""
 
     def __init__(self, kind: str, reason: str = "a limit depends on their usage") -> None:
         super().__init__(
@@ -38,16 +38,18 @@ class Unmeterable(Exception):
 
 
 def admit(kind: str) -> None:
+    """Raise `Unmeterable` if `kind` cannot be metered and is not listed in `TOLLKEEPER_UNMETERED`."""
     if is_unmetered(kind) and kind not in UNMETERED:
         raise Unmeterable(kind)
 
 
 def is_unmetered(kind: str) -> bool:
+    """Return whether calls of `kind` may incur usage that the adapter cannot measure."""
     return kind not in (METERED, FREE, HEALTH)
 
 
 def uses_no_model(kind: str, scope: Mapping[str, object]) -> bool:
-    """Returns whether the request only reads or deletes a stored object, such as a batch."""
+    """Return whether the request only reads or deletes a stored object, such as a batch."""
     return kind in OBJECT_APIS and scope["type"] == "http" and scope["method"] in ("GET", "HEAD", "DELETE")
 
 
@@ -55,7 +57,7 @@ def _by_name(kinds: dict[str, str]) -> dict[str, str]:
     return {name: kind for kind, names in kinds.items() for name in names.split()}
 
 
-# Each name also stands for its asynchronous twin, which begins with `a`.
+# Each name also covers its async variant, which has the prefix `a`.
 CALL_TYPES = _by_name(
     {
         METERED: """completion text_completion responses compact_responses anthropic_messages generate_content
@@ -90,7 +92,8 @@ CALL_TYPES = _by_name(
     }
 )
 
-# Routes go by the function that serves them, since one has many paths. These share a module with other kinds.
+# Routes are classified by handler function, because one handler can serve many paths. The handlers listed here share a
+# module with handlers of other kinds.
 FUNCTIONS = _by_name(
     {
         METERED: """chat_completion completion embeddings audio_speech audio_transcriptions responses_api
@@ -119,7 +122,7 @@ FUNCTIONS = _by_name(
     }
 )
 
-# Modules and packages, most of them below `litellm.proxy`. The longest name counts.
+# Modules and packages, mostly relative to `litellm.proxy`. The longest matching prefix wins.
 MODULES = _by_name(
     {
         FREE: """fastapi litellm_enterprise _lazy_features a2a agent_endpoints.endpoints analytics_endpoints
@@ -147,15 +150,17 @@ MODULES = _by_name(
     }
 )
 
-# Mounted applications, by the end of their path.
+# Mounted applications, by the last segment of the mount path.
 MOUNTS = _by_name({FREE: "_next ui swagger metrics", "mcp": "mcp"})
 
 
 def kind_of_call(call_type: str) -> str:
+    """Classify a LiteLLM call type. An unknown type yields `call:<type>`."""
     return CALL_TYPES.get(call_type) or CALL_TYPES.get(call_type.removeprefix("a")) or f"call:{call_type}"
 
 
 def kind_of_route(route: object) -> str:
+    """Classify a proxy route by its function, module or mount. An unknown route yields `route:<name>`."""
     endpoint = getattr(route, "endpoint", None)
     if endpoint is None:
         name = str(getattr(route, "path", "")).rpartition("/")[2]

@@ -1,4 +1,4 @@
-"""Estimates the cost of a call, and limits an answer whose length nobody else has limited."""
+"""Cost estimates for calls, and a default cap on output length for calls that have none."""
 
 import os
 import re
@@ -11,13 +11,13 @@ from litellm.proxy import proxy_server
 from .usage import Data, Usage, member
 
 DEFAULT_MAX_TOKENS = int(os.environ.get("TOLLKEEPER_MAX_TOKENS", "4096"))
-# The estimate for a picture, a sound or a file. The size of its encoding says little about its tokens.
+# The token estimate for an image, audio clip or file. The encoded size is a poor predictor of the token count.
 MEDIA_TOKENS = 1000
-# A model's tokenizer may count this many times more than ours.
+# The factor by which a model's tokenizer may exceed the adapter's token count.
 TOKENIZER_MARGIN = 1.5
 RESPONSE_TOKENS_MIN = 16
 
-# The calls that generate text, each with the field that limits the length of its answer.
+# The call types that generate text, each with the field that caps the output length.
 LENGTH_FIELDS = {
     "acompletion": "max_completion_tokens",
     "atext_completion": "max_tokens",
@@ -25,38 +25,43 @@ LENGTH_FIELDS = {
     "aresponses": "max_output_tokens",
 }
 TEXT_CALLS = (*LENGTH_FIELDS, "agenerate_content", "agenerate_content_stream", "acompact_responses")
-# The fields that a model reads besides `messages`.
+# The fields other than `messages` that contribute to the prompt.
 PROMPT_FIELDS = ("prompt", "input", "system", "instructions", "tools", "contents", "query", "documents")
 MEDIA_FIELDS = ("image_url", "video_url", "input_audio", "file_data", "inlineData", "inline_data")
 OPAQUE_FIELDS = ("encrypted_content", "signature", "thoughtSignature")
-# Anthropic's undated model names stand for a snapshot such as `claude-sonnet-4-5-20250929`.
+# Anthropic's undated model names are aliases for snapshots such as `claude-sonnet-4-5-20250929`.
 SNAPSHOT_SUFFIX = re.compile(r"[-@]\d{8}$")
 
 
 @dataclass
 class Deployment:
+    """The request parameters and model information, including prices, of one LiteLLM deployment."""
+
     params: Data
     info: Data
 
     @classmethod
     def of(cls, params: Data, model_info: Data | None) -> "Deployment":
+        """Build a deployment. Prices in `params` override `model_info`, which overrides LiteLLM's price list."""
         own = {name: value for name, value in (model_info or {}).items() if value is not None}
         prices = {name: value for name, value in params.items() if "_cost_" in name and value is not None}
-        # `get_model_info` would ask some providers over the network.
+        # Avoid `get_model_info`, which makes network requests for some providers.
         name = str(own.get("base_model") or params.get("model"))
         listed = litellm.model_cost.get(name.partition("/")[2], {})
         exact = {key: value for key, value in litellm.model_cost.get(name, {}).items() if value is not None}
-        # Some providers take a negative length to mean no limit.
+        # Some providers treat a negative length as unlimited.
         params = {field: value for field, value in params.items() if not is_negative_length(field, value)}
         return cls(params, listed | exact | own | prices)
 
     def priced(self, prompt: int, answer: int) -> Usage:
+        """Return the usage for the given prompt and output tokens at this deployment's prices."""
         dollars = prompt * float(self.info.get("input_cost_per_token") or 0)
         dollars += answer * float(self.info.get("output_cost_per_token") or 0)
         return Usage(prompt, answer, 0, dollars)
 
 
 def deployments(model: str, team: str | None = None) -> list[Deployment]:
+    """Return the deployments that can serve `model`, or a default deployment if the router has none."""
     router = proxy_server.llm_router
     listed = router.get_model_list(model, team) if router else []
     found = [Deployment.of(entry["litellm_params"], entry.get("model_info")) for entry in listed or []]
@@ -64,7 +69,10 @@ def deployments(model: str, team: str | None = None) -> list[Deployment]:
 
 
 def public_name(model: str) -> str:
-    """A caller may also name a deployment or its id, which must not escape the model's limits and weights."""
+    """Return the public model name for `model`, which may also be a deployment's model or id.
+
+    Naming a deployment directly must not let a caller bypass the model's limits and weights.
+    """
     router = proxy_server.llm_router
     if router and model not in router.model_names:
         for entry in router.model_list:
@@ -74,17 +82,18 @@ def public_name(model: str) -> str:
 
 
 def model_names() -> frozenset[str]:
-    """Returns every name in the config: model groups, their aliases, and the providers' names."""
+    """Return every model name in the config: model groups, their aliases and the providers' model names."""
     names = {name for group, _, real in _routes() for name in (group, real)}
     return frozenset(names | _group_aliases().keys())
 
 
 def has_wildcard_routes() -> bool:
+    """Return whether any model group's name contains a wildcard."""
     return any("*" in group for group, _, _ in _routes())
 
 
 def routed_names(model: str) -> frozenset[str]:
-    """Returns the model's public name and, if that is an alias, the names that LiteLLM resolves it to."""
+    """Return the model's public name and, for an alias, the names that LiteLLM resolves the alias to."""
     targets = _group_aliases()
     names = {public_name(model)}
     while model in targets:
@@ -94,14 +103,14 @@ def routed_names(model: str) -> frozenset[str]:
 
 
 def aliases(model: str) -> frozenset[str]:
-    """Returns the `routed_names`, and the public names of the deployments that the provider knows by this name."""
+    """Return `routed_names(model)`, plus the public names of the deployments whose provider model is `model`."""
     undated = SNAPSHOT_SUFFIX.sub("", model)
     groups = {group for group, _, real in _routes() if SNAPSHOT_SUFFIX.sub("", real) == undated}
     return routed_names(model) | _with_group_aliases(groups)
 
 
 def wildcard_names(model: str, route_provider: str = "") -> frozenset[str]:
-    """Returns the names under which wildcard routes serve a provider's model, such as `wild/o3` for `o3`."""
+    """Return the names under which wildcard routes serve a provider's model, such as `wild/o3` for `o3`."""
     names = set()
     for group, provider, real in _routes():
         match = "*" in real and re.fullmatch(re.escape(real).replace(r"\*", "(.*)"), model)
@@ -119,12 +128,12 @@ def _may_serve(provider: str, model: str, route_provider: str) -> bool:
     listed = litellm.model_cost.get(model, {}).get("litellm_provider")
     if listed == provider or f"{provider}/{model}" in litellm.model_cost:
         return True
-    # Any provider may have a model that neither LiteLLM nor the config knows.
+    # A model that is unknown to both LiteLLM and the config could belong to any provider.
     return not listed and model not in model_names()
 
 
 def _routes() -> list[tuple[str, str, str]]:
-    """Returns the public name, the provider (if stated) and the provider's model name of each deployment."""
+    """Return each deployment's public name, provider (empty if unspecified) and provider model name."""
     router = proxy_server.llm_router
     routes = []
     for entry in router.model_list if router else []:
@@ -144,7 +153,7 @@ def _with_group_aliases(groups: set[str]) -> frozenset[str]:
 
 
 def estimate(model: str, data: Data, call_type: str, team: str | None = None) -> Usage:
-    """The most that a call should cost, on any deployment of the model."""
+    """Return the maximum expected usage of a call across all deployments of `model`."""
     prompt = prompt_tokens(model, data)
     each = []
     for deployment in deployments(model, team):
@@ -162,14 +171,17 @@ def estimate(model: str, data: Data, call_type: str, team: str | None = None) ->
 
 
 def drop_empty_lengths(data: Data) -> None:
-    """A caller's `null` would replace the length that the operator has set."""
+    """Remove output length fields that are `null`, which would otherwise override the operator's setting."""
     for field in LENGTH_FIELDS.values():
         if field in data and data[field] is None:
             del data[field]
 
 
 def require_length(data: Data, team: str | None) -> None:
-    """LiteLLM refuses Anthropic's messages without a length before it has chosen a deployment."""
+    """Set a default `max_tokens` on an Anthropic messages call.
+
+    LiteLLM rejects a call without this field before choosing a deployment.
+    """
     lengths = []
     for deployment in deployments(str(data.get("model")), team):
         params = deployment.params | data
@@ -179,7 +191,7 @@ def require_length(data: Data, team: str | None) -> None:
 
 
 def bound(params: Data, deployment: Deployment, call_type: str, prompt: int) -> None:
-    """Adds a length to the parameters of one attempt, which include those of its deployment."""
+    """Add a default cap on output length to an attempt's `params`, which include the deployment's parameters."""
     for name in LENGTH_FIELDS.values():
         if is_negative_length(name, params.get(name)):
             del params[name]
@@ -188,11 +200,11 @@ def bound(params: Data, deployment: Deployment, call_type: str, prompt: int) -> 
     if not field or given_length(params, call_type):
         return
 
-    # The operator's length may have another name than this API reads.
+    # The operator may have set the length in a field that this API does not read.
     others = [params.pop(name, None) for name in LENGTH_FIELDS.values()]
     length = min([default_length(params, deployment), *(int(other) for other in others if other)])
 
-    # Providers refuse a length that does not fit into the context. Its end then bounds the answer.
+    # Providers reject a length that exceeds the context window. In that case the context window bounds the output.
     context = deployment.info.get("max_input_tokens")
     is_optional = call_type != "anthropic_messages" and not any(others)
     if is_optional and context and prompt * TOKENIZER_MARGIN + length > int(context):
@@ -206,10 +218,12 @@ def bound(params: Data, deployment: Deployment, call_type: str, prompt: int) -> 
 
 
 def is_negative_length(field: str, value: object) -> bool:
+    """Return whether `field` is an output length field and `value` is negative."""
     return field in LENGTH_FIELDS.values() and isinstance(value, int) and value < 0
 
 
 def given_length(params: Data, call_type: str) -> int:
+    """Return the maximum output tokens that `params` specifies, or 0 if there is no maximum."""
     if call_type not in LENGTH_FIELDS:
         config = params.get("config") or params.get("generationConfig")
         return count(config, "maxOutputTokens") if isinstance(config, dict) else 0
@@ -221,7 +235,10 @@ def given_length(params: Data, call_type: str) -> int:
 
 
 def default_length(params: Data, deployment: Deployment) -> int:
-    """Anthropic needs a length above the budget for thinking, so that comes on top."""
+    """Return the default maximum output tokens.
+
+    Any thinking budget is added to the default, because Anthropic requires the maximum to exceed that budget.
+    """
     budget = member(params.get("thinking"), "budget_tokens")
     effort = params.get("reasoning_effort") or params.get("reasoning")
     model = str(deployment.params.get("model"))
@@ -235,6 +252,7 @@ def default_length(params: Data, deployment: Deployment) -> int:
 
 
 def prompt_tokens(model: str, data: Data) -> int:
+    """Estimate the number of prompt tokens in a request body."""
     texts: list[str] = []
     tokens = _collect([data.get(field) for field in PROMPT_FIELDS], texts)
 
@@ -247,11 +265,15 @@ def prompt_tokens(model: str, data: Data) -> int:
 
 
 def text_tokens(model: str, text: str) -> int:
+    """Count the tokens in `text` with LiteLLM's tokenizer for `model`."""
     return int(litellm.token_counter(model, text=text)) if text else 0
 
 
 def count(data: Data, field: str) -> int:
-    """Forms send numbers as text, and some JSON libraries send `100.0`."""
+    """Return `field` as an integer, or 0 if the field is absent. Raise `ValueError` for an invalid value.
+
+    Strings and whole floats are accepted, because forms send numbers as text and some JSON libraries send `100.0`.
+    """
     value = str(data.get(field) or 0).removesuffix(".0")
     if not value.isdecimal():
         raise ValueError(f"`{field}` must be a whole number above 0")
@@ -273,7 +295,7 @@ def _is_plain(message: object) -> bool:
 
 
 def _collect(value: object, texts: list[str]) -> int:
-    """Appends the texts within `value`. Returns the tokens of the rest, which are media and token ids."""
+    """Append the strings in `value` to `texts`, and return the token estimate for the rest (media and token ids)."""
     if isinstance(value, list):
         return sum(_collect(item, texts) for item in value)
 

@@ -1,4 +1,4 @@
-"""Finds the fields by which a caller could hide usage, or get another service than LiteLLM prices."""
+"""Detection of request fields that could hide usage, or select a service other than the one that LiteLLM prices."""
 
 import re
 from collections.abc import Iterator
@@ -26,7 +26,7 @@ from .usage import Data, member
 
 FALLBACKS = ("fallbacks", "context_window_fallbacks", "content_policy_fallbacks")
 
-# LiteLLM reads its own options from the body too. These leave the count alone.
+# LiteLLM also reads its own options from the request body. The options listed here do not affect metering.
 HARMLESS = """api_key api_version headers request_timeout stream_timeout max_retries num_retries retry_policy
     allowed_openai_params fallbacks max_fallbacks caching cache ttl id metadata litellm_metadata tags litellm_call_id
     litellm_trace_id litellm_session_id no-log turn_off_message_logging guardrails prompt_id prompt_variables
@@ -35,14 +35,15 @@ HARMLESS = """api_key api_version headers request_timeout stream_timeout max_ret
 UNLISTED = "additional_drop_params user_config router_settings_override deployment_id combined_usage_object"
 OPTIONS = {*all_litellm_params, *UNLISTED.split()} - {*HARMLESS.split()}
 
-# `extra_body` goes to the provider as it is, and replaces what LiteLLM and the adapter have seen.
+# `extra_body` is sent to the provider unchanged, so it can override these fields after LiteLLM and the adapter have
+# read them.
 PRICED = """model models messages prompt input contents documents stream stream_options background n best_of size
     quality service_tier speed tools web_search_options max_tokens max_completion_tokens max_output_tokens"""
 MEDIA = ("image_generation", "aimage_edit", "transcription", "aspeech")
-# With this setting, LiteLLM compacts a conversation by a call of its own.
+# If this setting is present, LiteLLM makes an additional model call to compact a conversation.
 SUMMARY_MODEL = "context_management_summary_model"
 
-# These kinds can send a call to any model, in place of the model that it names.
+# Kinds that can redirect a call from the requested model to any other model.
 REROUTING = (
     "fallback_options",
     "user_config",
@@ -52,22 +53,22 @@ REROUTING = (
     "model_alias_map",
     "context_window_fallback_dict",
 )
-# These kinds can call any model in addition.
+# Kinds that can call any model in addition to the requested model.
 NESTED_CALLS = ("advisor", "summaries", "silent_model")
-# These kinds use the model that the request names. Others, such as batches, take it from a stored object.
+# Kinds that use the model named in the request. Other kinds, such as batches, take the model from a stored object.
 BOUND_TO_MODEL = ("pass_through", "realtime", "queue", "videos", "ocr", "decisions", "internal", "loops")
-# These kinds reach models only through LiteLLM's router. Others can use a provider's model that the config lacks.
+# Kinds that reach models only through LiteLLM's router. Other kinds can use provider models that are not in the config.
 ROUTED = (*NESTED_CALLS, "mcp", "search", "realtime")
 MONEY = frozenset(["microdollars"])
-# Pass-through routes of Gemini, Vertex AI, Bedrock and Azure name the model in the path.
+# The pass-through routes for Gemini, Vertex AI, Bedrock and Azure have the model name in the path.
 MODEL_IN_PATH = re.compile(r"/(?:models?|deployments)/([^/]+?)(?::[A-Za-z]+)?(?:/|$)")
 PROVIDER_IN_PATH = re.compile(r"/(openai|anthropic|gemini|vertex|bedrock|azure|cohere|mistral|vllm)[-_/]")
-# On these pass-through routes, a stored object selects the model, whatever the body says.
+# On these pass-through routes, a stored object selects the model, regardless of the request body.
 STORED_MODEL_PATH = re.compile(r"/(?:batches|threads)(?:/|$)")
 
 
 def obstacles(sent: Data, data: Data, call_type: str) -> Iterator[str]:
-    """The kinds that keep a call from being metered. `sent` is the part of `data` that came from the caller."""
+    """Yield the kinds that prevent a call from being metered. `sent` is the part of `data` that the caller sent."""
     yield from (name for name, value in sent.items() if name in OPTIONS and value is not None)
 
     if call_type == "acompletion" and "," in str(data.get("model")):
@@ -89,7 +90,7 @@ def obstacles(sent: Data, data: Data, call_type: str) -> Iterator[str]:
     if not all(_names_only_models(sent.get(name)) for name in FALLBACKS):
         yield "fallback_options"
 
-    # For these tools, LiteLLM itself calls models in a loop.
+    # For these tools, LiteLLM runs its own loop of model calls.
     tools = data.get("tools")
     for tool in tools if isinstance(tools, list) else []:
         if re.search("^litellm_proxy|/mcp/.", str(member(tool, "server_url"))):
@@ -101,7 +102,7 @@ def obstacles(sent: Data, data: Data, call_type: str) -> Iterator[str]:
 
 
 def call_obstacle(kind: str, data: Data, call_type: str) -> Obstacle:
-    """Describes which meters and models one of the `obstacles` of a call hides."""
+    """Describe the meters and models that are hidden by `kind`, one of the values from `obstacles`."""
     extra = data.get("extra_body")
     if kind == "several_models":
         models = frozenset(name for part in str(data["model"]).split(",") for name in routed_names(part.strip()))
@@ -121,9 +122,9 @@ def call_obstacle(kind: str, data: Data, call_type: str) -> Obstacle:
 
 
 def route_obstacle(kind: str, model: str, path: str) -> Obstacle:
-    """Describes a route that cannot be metered. Unless the call is bound to a model, it may use any model."""
+    """Describe an unmetered route. A call that is not bound to one model is assumed to use any model."""
     names = [name for name in (model, *MODEL_IN_PATH.findall(path)) if name]
-    # Each message on a WebSocket for responses names its own model.
+    # On a Responses API WebSocket, each message names its own model.
     if not names or kind not in BOUND_TO_MODEL or (kind == "realtime" and path.endswith("/responses")):
         return _any_model_obstacle(kind)
     if kind == "pass_through" and STORED_MODEL_PATH.search(path):
@@ -142,7 +143,7 @@ def _any_model_obstacle(kind: str, replaces_model: bool = False) -> Obstacle:
 
 
 def has_tokens(data: Data, call_type: str) -> bool:
-    """Other calls are priced by picture, character, second or search."""
+    """Return whether the call is priced by token, rather than by image, character, second or search."""
     if call_type in (*TEXT_CALLS, "aembedding"):
         return True
     prices = [deployment.info for deployment in _deployments(data)]
@@ -150,7 +151,10 @@ def has_tokens(data: Data, call_type: str) -> bool:
 
 
 def _is_intercepted(tool: Data) -> bool:
-    """Other loops of the operator show only when they call the model again."""
+    """Return whether LiteLLM intercepts `tool` to run a web search loop.
+
+    Other loops that the operator configures are detected only when they call the model again.
+    """
     intercepts = any(isinstance(callback, WebSearchInterceptionLogger) for callback in litellm.callbacks)
     return intercepts and bool(is_web_search_tool(tool) or is_web_search_tool_responses(tool))
 
@@ -159,12 +163,15 @@ def _has_metered_stream(data: Data, call_type: str) -> bool:
     stream = data.get("stream")
     if call_type in (*MEDIA, "aembedding", "rerank", "acompact_responses", "agenerate_content"):
         return stream in (None, False, "false")
-    # LiteLLM's parts disagree on whether `1` and `"true"` ask for a stream.
+    # LiteLLM is inconsistent about whether `1` and `"true"` request a stream.
     return stream is None or isinstance(stream, bool)
 
 
 def _names_only_models(fallback: object) -> bool:
-    """Accepts `["b"]`, `[{"model": "b"}]` and `[{"a": ["b"]}]`. Further fields would replace those of the call."""
+    """Return whether `fallback` contains only model names: `["b"]`, `[{"model": "b"}]` or `[{"a": ["b"]}]`.
+
+    Any other field would override the same field of the call.
+    """
     if isinstance(fallback, list):
         return all(map(_names_only_models, fallback))
     if isinstance(fallback, dict):
@@ -180,14 +187,18 @@ def _deployments(data: Data) -> list[Deployment]:
 
 
 def _hides_speech(deployment: Deployment) -> bool:
-    """Only Gemini says how much sound it has made."""
+    """Return whether speech is priced by an output amount that is not reported. Only Gemini reports the amount."""
     if deployment.info.get("input_cost_per_character") or "gemini" in str(deployment.params.get("model")):
         return False
     return any(price for name, price in deployment.info.items() if name.startswith("output_cost_per_"))
 
 
 def _reports_audio(data: Data) -> bool:
-    """A transcript in plain text has no usage. LiteLLM can then only price the seconds of a file that it can read."""
+    """Return whether the usage of a transcription can be determined.
+
+    A plain-text transcript carries no usage. LiteLLM can then price only by duration, and only if it can read the audio
+    file.
+    """
     if data.get("response_format") not in ("text", "srt", "vtt"):
         return True
     if any(deployment.info.get("output_cost_per_token") for deployment in _deployments(data)):

@@ -1,4 +1,7 @@
-"""Stands before all routes of the proxy, because some call no hook, and no hook marks the end of every request."""
+"""ASGI middleware in front of all the proxy's routes.
+
+LiteLLM's hooks are not sufficient: some routes call no hook, and no hook runs at the end of every request.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
@@ -23,7 +26,7 @@ POLICY_VIOLATION = 1008
 
 @dataclass
 class Rejection:
-    """An error response that the gate sends in place of the route's response."""
+    """An error response that the gate sends instead of the route's response."""
 
     status: int
     kind: str
@@ -33,7 +36,7 @@ class Rejection:
 
 @dataclass
 class Exchange:
-    """One request and its response."""
+    """The state of one HTTP request or WebSocket connection."""
 
     kind: str
     scope: Data
@@ -46,23 +49,27 @@ class Exchange:
     transcript: Transcript = field(default_factory=Transcript)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     key: Any = None  # Set once LiteLLM has authorized the caller.
-    # Decides on an unmetered route that is about to respond without having been checked.
+    # Checks an unmetered route that is about to respond and has not been checked yet.
     late_check: "Check | None" = None
     rejection: Rejection | None = None
 
     def sent_fields(self, data: Data) -> Data:
-        """The fields of `data` that came from the caller, and not from LiteLLM or its config."""
+        """Return the fields of `data` that came from the caller, rather than from LiteLLM or its config."""
         names, _ = self.scope.get("parsed_body") or (data.get("proxy_server_request", {}).get("body") or (), None)
         return {name: data[name] for name in names if name in data}
 
     async def receive(self) -> Any:
-        """Hides that a caller has left. LiteLLM would drop the stream, whose usage comes only at its end."""
+        """Receive an ASGI message, withholding a disconnect until a metered call ends.
+
+        Otherwise LiteLLM would abort the stream, and the usage arrives only at the end of the stream.
+        """
         message = await self.server_receive()
         if message["type"] == "http.disconnect" and self._must_finish():
             await self.ended.wait()
         return message
 
     async def send(self, message: Any) -> None:
+        """Forward an ASGI message, recording the status and streamed text. Drop the message after a rejection."""
         is_accepted = message["type"] == "websocket.accept"
         if self.late_check and (is_accepted or message.get("status", HTTPStatus.BAD_REQUEST) < HTTPStatus.BAD_REQUEST):
             await self.late_check(self)
@@ -100,11 +107,14 @@ class Exchange:
 
 Check = Callable[[Exchange], Awaitable[None]]
 
-# Not a table by call id: clients can choose that id, so one could cancel another's reservation.
+# A context variable is used instead of a map by call id, because callers can choose the call id and could cancel each
+# other's reservations.
 exchanges: ContextVar[Exchange | None] = ContextVar("tollkeeper_exchange", default=None)
 
 
 class Gate:
+    """ASGI middleware that classifies each request, and settles the request's reservation at the end."""
+
     def __init__(self, router: Any, late_check: Check | None = None) -> None:
         self._router = router
         self._late_check = late_check
@@ -127,7 +137,7 @@ class Gate:
             try:
                 await self._inner(scope, exchange.receive, exchange.send)
             except Exception:
-                # Routes translate a rejection into their own errors, which lack its status and headers.
+                # Routes convert a rejection to their own errors, which lose the rejection's status and headers.
                 if not exchange.rejection:
                     raise
             if exchange.rejection:
@@ -154,9 +164,10 @@ class Gate:
 
 
 def install(router: Any, late_check: Check | None = None) -> None:
-    """LiteLLM loads callbacks while it starts. By then only the router still takes middleware.
+    """Install the gate in `router`. This function is idempotent.
 
-    Without `late_check`, the gate refuses all unmetered routes that TOLLKEEPER_UNMETERED does not name.
+    LiteLLM loads callbacks during startup, when middleware can still be added to the router but not to the application.
+    Without `late_check`, the gate rejects all unmetered routes that TOLLKEEPER_UNMETERED does not list.
     """
     if not isinstance(router.middleware_stack, Gate):
         router.middleware_stack = Gate(router, late_check)
@@ -164,7 +175,8 @@ def install(router: Any, late_check: Check | None = None) -> None:
 
 
 def routes(router: Any) -> Iterable[Any]:
-    # Older versions of FastAPI keep a flat list.
+    """Return the routes of `router`, including nested routes."""
+    # Older FastAPI versions store the routes in a flat list.
     flatten: Callable[[Any], Iterable[Any]] = getattr(routing, "iter_route_contexts", iter)
     return flatten(router.routes)
 

@@ -1,4 +1,4 @@
-"""Reserves usage on those meters that the policy has."""
+"""Reservation of usage on the meters that the policy defines."""
 
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
@@ -13,45 +13,47 @@ from .probes import Attributes, Inconclusive, Obstacle
 from .sums import PEEK_FORBIDDEN, has_unit_weights, meters_by_limit
 from .usage import PARTS, TOTALS, USAGE_METERS, Usage
 
-# A call is decided again after each concurrent policy change, up to this many times in total.
+# The maximum number of attempts to decide a call. Each concurrent policy change causes a retry.
 ATTEMPTS_MAX = 4
 
 T = TypeVar("T")
 
 
 class UnknownMeters(Exception):
-    """The policy would bill nothing, because it has none of the adapter's meters."""
+    """The policy would bill nothing, because it uses none of the adapter's meters."""
 
 
 class MisnamedSum(Exception):
-    """The policy would bill wrongly, because a weighted sum has the name of a meter that the adapter sends."""
+    """The policy would bill incorrectly, because a weighted sum has the same name as a meter that the adapter sends."""
 
 
 @dataclass
 class Meters:
+    """The mapping from usage to the meters of one API, with checks that the policy can be enforced."""
+
     client: AsyncClient
     api: str
     lease: float
     always_sends_parts: bool
-    # False for calls that are charged only as a request.
+    # False for calls that are charged only on the `requests` meter.
     sends_usage: bool = True
 
     async def reserve(
         self, attributes: Attributes, usage: Usage, requests: int, obstacles: Collection[Obstacle] = ()
     ) -> AsyncReservation:
-        """Reserves the usage, unless a limit that applies to the call would be charged incorrectly."""
+        """Reserve `usage`. Raise an error instead if an applicable limit would be charged incorrectly."""
         return await self._with_current_handle(
             lambda handle: self._reserve(handle, attributes, usage, requests, obstacles)
         )
 
     async def check(self, attributes: Attributes, obstacles: Collection[Obstacle]) -> None:
-        """Raises if a limit needs missing usage, or if that cannot be ruled out. Charges nothing."""
-        # A handle without usage meters causes no peek, so nothing else would reveal that it is stale.
+        """Raise an error if a limit depends, or may depend, on usage that cannot be measured. Charge nothing."""
+        # A handle without usage meters triggers no peek, so only a refresh can reveal that the handle is stale.
         await self._refresh_handle()
         await self._with_current_handle(lambda handle: self._check(handle, attributes, obstacles))
 
     async def _with_current_handle(self, decide: Callable[[Handle], Awaitable[T]]) -> T:
-        """Repeats `decide` if it has worked with a stale handle, since costs and refusals depend on the handle."""
+        """Run `decide`, and retry if the handle was stale, because costs and rejections depend on the handle."""
         if self.api not in self.client._handles:
             await self._refresh_handle()
         for _ in range(ATTEMPTS_MAX):
@@ -61,7 +63,7 @@ class Meters:
             except _LayoutChanged:
                 continue
             except (catalog.Unmeterable, MisnamedSum, UnknownMeters):
-                # Cached results and forbidden peeks do not validate the handle.
+                # The handle may be stale, because cached results and forbidden peeks do not validate the handle.
                 with suppress(Error):
                     await self._refresh_handle()
                 if self.client._handles[self.api] == handle:
@@ -87,7 +89,7 @@ class Meters:
         reservation = await self.client._reserve(self.api, attributes, amounts, {}, self.lease, handle.layout)
 
         # Check again if the peeks predicted a denial or an outage that did not occur. Even if no limit applies to the
-        # call's own attributes, one may apply to another model that the call can use.
+        # call's own attributes, a limit may apply to another model that the call can use.
         if not is_checked and (reservation.answer.reservation or not reservation.answer.failed_open):
             try:
                 await self._check(handle, attributes, obstacles)
@@ -120,7 +122,7 @@ class Meters:
             )
 
     async def _is_blocking(self, attributes: Attributes, obstacle: Obstacle) -> bool:
-        # A policy that counts money can limit a model that reports no tokens.
+        # A policy that meters cost in dollars can still limit a model that reports no tokens.
         if obstacle.kind == "no_tokens" and "microdollars" in self.client._handles[self.api].meters:
             return False
         try:
@@ -135,14 +137,17 @@ class Meters:
         except Refused as refused:
             self._handle_probe_error(refused)
             return False
-        # A meter that also reacts to requests is a weighted sum of them.
+        # A meter that also reacts to the known meters, such as `requests`, is a weighted sum of those meters.
         if found.reads_missing - found.reads_known:
             return True
         await probes.resolve_silent_limits(self.client, self.api, attributes, meters, found)
         return bool(found.unlimited)
 
     def _handle_probe_error(self, refused: Refused) -> None:
-        """Returns only if peeks are forbidden. A missing attribute is left to the reservation, which the server logs."""
+        """Raise an error, unless the probe failed for lack of the `peek` permission.
+
+        A missing attribute raises `Inconclusive`, which leaves the error to the reservation, where the server logs it.
+        """
         if refused.code == Code.BAD_ATTRIBUTE:
             raise Inconclusive from refused
         if refused.code != Code.FORBIDDEN:
@@ -165,13 +170,14 @@ class Meters:
                 self.warn(f"the limit `{limit}` adds up {sorted(meters & ours)}, so it counts the same tokens twice")
 
     async def _is_plain_total(self, attributes: Attributes, meters: set[str]) -> bool:
-        """Returns whether the meters form an unweighted sum `tokens`, for which the total alone is the right charge."""
+        """Return whether `meters` form an unweighted sum named `tokens`, so that charging only the total is correct."""
         if meters - {"cached"} != {"tokens", "input", "output"}:
             return False
         sends_parts = self.amounts(Usage(), self.client._handles[self.api].meters).keys() & PARTS
         return not sends_parts and await has_unit_weights(self.client, self.api, attributes, meters & PARTS)
 
     def amounts(self, usage: Usage, meters: Collection[str]) -> dict[str, int]:
+        """Convert `usage` to an amount for each of `meters` that the adapter can send without double counting."""
         sent = set(meters)
         own = sent - TOTALS - PARTS - {"requests"}
         if own and not sent & PARTS:
@@ -179,7 +185,8 @@ class Meters:
                 f"the meters {sorted(own)} get nothing, unless they are sums of `requests`, `tokens` or `microdollars`"
             )
 
-        # No probe finds a sum on an unlimited quota. One that is named like a total would be charged twice.
+        # Probes cannot detect a sum on an unlimited quota. If such a sum had the name of a total, sending both the
+        # parts and the total would charge twice.
         if sent & PARTS and sent & TOTALS and not own and not self.always_sends_parts:
             self.warn(
                 "`input`, `output` and `cached` are not sent, because `tokens` or `microdollars` may be their sum; "
@@ -194,4 +201,5 @@ class Meters:
         return {meter: amount for meter, amount in usage.amounts().items() if meter in sent}
 
     def warn(self, text: str) -> None:
+        """Log `text` once per client."""
         self.client._log.once(text, text)

@@ -1,9 +1,10 @@
-"""Determines whether the limits that apply to a call depend on usage that the adapter cannot report.
+"""Probes that determine whether a call's limits depend on usage that the adapter cannot report.
 
-The protocol says which limits apply to a request, but not which meters they read. A probe therefore compares three
-peeks, which charge nothing: one without costs, one with a huge cost on the missing meters, and one with a huge cost on
-the other meters. A limit that reads a meter denies the huge cost, or passes it on to the next link of its chain.
-For a limit that reacts to no peek, the USAGE operation states the meter, provided that the counter is the caller's own.
+The protocol reveals which limits apply to a request, but not which meters the limits read. A probe therefore compares
+three peeks, which charge nothing: one with no cost, one with a huge cost on the missing meters, and one with a huge
+cost on the other meters. A limit that reads a meter either denies the huge cost or passes the cost to the next limit in
+its fallback chain. If a limit reacts to no peek, the USAGE operation reports the limit's meter, provided that the
+counter belongs to the caller.
 """
 
 import asyncio
@@ -20,7 +21,7 @@ from .usage import USAGE_METERS
 Attributes = dict[str, str | None]
 
 UNLIMITED = 2**64 - 1
-# Above any realistic request quota, and low enough that typical weights keep the cost in range.
+# Higher than any realistic request quota, but low enough that the cost stays in range with typical weights.
 KNOWN_METER_COST = COST_MAX >> 10
 UNUSED_CALLER: Attributes = dict.fromkeys(("key", "team", "org", "user"), "tollkeeper-probe")
 GENERIC_CALL: Attributes = {"method": "POST", "path": "/", "model": ""}
@@ -30,37 +31,37 @@ GENERIC_CALL: Attributes = {"method": "POST", "path": "/", "model": ""}
 class Obstacle:
     """A reason why a call cannot be metered."""
 
-    kind: str  # The name in TOLLKEEPER_UNMETERED.
+    kind: str  # The name to list in TOLLKEEPER_UNMETERED.
     missing_meters: frozenset[str] = USAGE_METERS
-    other_models: frozenset[str] = frozenset()  # Models that may serve the call, besides its `model` attribute.
-    replaces_model: bool = False  # True if even the request would be counted under the wrong model.
-    any_model: bool = False  # True if the call may also use models that `other_models` cannot enumerate.
+    other_models: frozenset[str] = frozenset()  # Models that may serve the call, other than its `model` attribute.
+    replaces_model: bool = False  # True if even the request count would be charged to the wrong model.
+    any_model: bool = False  # True if the call may also use models that `other_models` cannot list.
 
 
 @dataclass
 class Probe:
-    """The limits that apply to a request, grouped by their reaction to the peeks."""
+    """The limits that apply to a request, grouped by how they respond to probe costs."""
 
-    reads_missing: set[str]  # Enforced limits only.
+    reads_missing: set[str]  # Excludes limits in shadow mode.
     reads_known: set[str]
-    # Unlimited `fixed` and `calendar` quotas. They never deny, but they count and may be billed.
+    # Unlimited `fixed` and `calendar` quotas, which never deny but still count usage that may be billed.
     unlimited: set[str]
-    # Limits that ignore a peek's cost: they are free for this request, or are charged after the fact.
+    # Limits that ignore a peek's cost, because this request is free or is charged after the fact.
     unresponsive: set[str]
 
 
 class Inconclusive(Exception):
-    """The peeks reveal nothing, for example because the request is denied at any cost."""
+    """The peeks gave no information, for example because the request is denied at any cost."""
 
 
 class FailedOpen(Inconclusive):
-    """The server could not decide the peeks, and `when_unavailable` lets the request pass."""
+    """The server could not decide the peeks, and failed open according to `when_unavailable`."""
 
 
 async def is_blocking(client: AsyncClient, api: str, attributes: Attributes, obstacle: Obstacle) -> bool:
-    """Returns whether a limit would be undercharged if the call passed despite the obstacle.
+    """Return whether allowing the call despite `obstacle` would undercharge a limit.
 
-    Raises `Unmeterable`, which names the limits, if that can be neither confirmed nor ruled out.
+    Raises `Unmeterable`, naming the limits, if undercharging can be neither confirmed nor ruled out.
     """
     handle = client._handles[api]
     reads_model = "model" in handle.deciding_attributes
@@ -83,6 +84,7 @@ async def is_blocking(client: AsyncClient, api: str, attributes: Attributes, obs
 
 
 async def probe(client: AsyncClient, api: str, attributes: Attributes, missing: Collection[str]) -> Probe:
+    """Classify the request's limits by peeking with no cost, with the `missing` meters and with the known meters."""
     no_cost = {"requests": 0}
     known = {"requests", *USAGE_METERS}.difference(missing)
     costs = (no_cost, no_cost | dict.fromkeys(missing, COST_MAX), dict.fromkeys(known, KNOWN_METER_COST))
@@ -97,12 +99,12 @@ async def probe(client: AsyncClient, api: str, attributes: Attributes, missing: 
     finite = silent & _names([name for name, limit in baseline.limits.items() if limit.limit != UNLIMITED])
     windowed = silent & _names([name for name, limit in baseline.limits.items() if limit.reset_after != inf])
 
-    # The first link of a split chain still allows a cost that spills over into an unlimited link.
+    # With spillover billing (`split`), the first limit of a chain allows a cost that spills into an unlimited limit.
     if len(finite) == 1 and with_known.limits.keys() > baseline.limits.keys():
         reads_known |= finite
         silent -= finite
 
-    # A limit that denies while the request is allowed is in shadow mode.
+    # If a limit denies but the request is allowed, the limit is in shadow mode.
     if with_missing.allowed and with_missing.limits.keys() == baseline.limits.keys():
         reads_missing = set()
     return Probe(reads_missing, reads_known, silent & windowed - finite, silent & finite)
@@ -111,9 +113,9 @@ async def probe(client: AsyncClient, api: str, attributes: Attributes, missing: 
 async def resolve_silent_limits(
     client: AsyncClient, api: str, attributes: Attributes, missing: Collection[str], found: Probe
 ) -> None:
-    """Removes the limits from `found.unlimited` and `found.unresponsive` that do not need the missing meters.
+    """Remove the limits that do not need the `missing` meters from `found.unlimited` and `found.unresponsive`.
 
-    Such a limit may reveal its meter on a request that has another quota or cost.
+    A limit that ignored one probe may reveal its meter for a request with a different quota or cost.
     """
     if found.unlimited or found.unresponsive:
         counting_requests = await _request_limits(client, api, attributes)
@@ -132,12 +134,12 @@ async def resolve_silent_limits(
                 raise
             continue
         found.unlimited -= other.reads_known - other.reads_missing
-        # A finite quota that reacts elsewhere is not charged after the fact, so this request has a cost of 0.
+        # A finite quota that reacts to another request is not charged after the fact, so this request must be free.
         found.unresponsive -= other.reads_known | other.reads_missing
 
 
 async def _request_limits(client: AsyncClient, api: str, attributes: Attributes) -> set[str]:
-    """Returns the caller's own enforced limits on `requests`, the only meter that cannot be a weighted sum."""
+    """Return the caller's own enforced limits on `requests`, the only meter that cannot be a weighted sum."""
     try:
         usage = await client.usage(api, attributes)
     except Refused as refused:
@@ -148,7 +150,11 @@ async def _request_limits(client: AsyncClient, api: str, attributes: Attributes)
 
 
 async def _needs_meters(client: AsyncClient, api: str, requests: list[Attributes], obstacle: Obstacle) -> bool:
-    """Assumes that a limit with an unknown meter needs the usage: a refusal is visible, and a free call is not."""
+    """Return whether a limit reads one of the obstacle's missing meters.
+
+    Fails closed with `Unmeterable` if a limit's meter is unknown, because a rejected call gets noticed and an unbilled
+    call does not.
+    """
     missing = obstacle.missing_meters
     results = await asyncio.gather(*(probe(client, api, each, missing) for each in requests), return_exceptions=True)
     if any(isinstance(result, Probe) and result.reads_missing for result in results):
@@ -169,7 +175,7 @@ async def _needs_meters(client: AsyncClient, api: str, requests: list[Attributes
         if found.unresponsive:
             raise Unmeterable(obstacle.kind, f"cannot rule out that {_quoted(found.unresponsive)} needs their usage")
 
-    # A limit that no probe has met may apply to a model that is not among the candidates.
+    # A limit that no probe has matched may apply to a model that is not among the candidates.
     handle = client._handles[api]
     if obstacle.any_model and "model" in handle.deciding_attributes:
         unknown = handle.enforced_limits - harmless
@@ -179,13 +185,13 @@ async def _needs_meters(client: AsyncClient, api: str, requests: list[Attributes
 
 
 async def _needs_model(client: AsyncClient, api: str, requests: list[Attributes]) -> bool:
-    """Returns whether the model selects a limit, a quota or a counter."""
+    """Return whether the model determines which limit, quota or counter applies."""
     answers = await asyncio.gather(*(client.peek(api, request, {"requests": 0}) for request in requests))
     _require_decisions(answers)
     if not all(answers):
         raise Inconclusive
 
-    # A limit with `per = ["model"]` rejects or skips a request without a model.
+    # A limit with `per = ["model"]` rejects or skips a request that has no model.
     try:
         answers.append(await client.peek(api, requests[0] | {"model": None}, {"requests": 0}))
     except Refused as refused:
@@ -211,5 +217,5 @@ def _quoted(limits: Collection[str]) -> str:
 
 
 def _names(windows: Collection[str]) -> set[str]:
-    """Strips the window from names such as `plan.day`, because all windows of a limit read the same meter."""
+    """Strip the window suffix from names such as `plan.day`, because all windows of a limit read the same meter."""
     return {window.partition(".")[0] for window in windows}

@@ -1,34 +1,38 @@
-"""Reads the events that a caller gets, so that a stream without usage can be charged for its text."""
+"""Parsing of the events streamed to a caller, so that a stream that reports no usage can be charged for its text."""
 
 import contextlib
 import json
 
-# A longer line holds media. It is skipped.
+# Longer lines contain media, and are skipped.
 LINE_BYTES_MAX = 1 << 20
-# No model writes a longer answer.
+# Larger than any model's maximum output.
 TEXT_CHARACTERS_MAX = 1 << 23
 TEXT_FIELDS = ("delta", "text", "content", "reasoning_content", "thinking", "arguments", "partial_json", "refusal")
 
 
 class Transcript:
+    """The generated text of a streamed response, kept for counting tokens if the provider reports no usage."""
+
     def __init__(self) -> None:
         self._pieces: list[str] = []
         self._characters = 0
         self._line = b""
 
     def feed(self, chunk: bytes) -> None:
+        """Collect the text from the next chunk of the stream. A chunk may end in the middle of a line."""
         *lines, rest = (self._line + chunk).split(b"\n")
         self._line = rest if len(rest) <= LINE_BYTES_MAX else b""
 
         for line in lines:
-            # Comments, names of events and `[DONE]` are no JSON.
+            # Comments, event names and `[DONE]` are not JSON.
             with contextlib.suppress(ValueError):
                 event = json.loads(line.removeprefix(b"data:")) if b"{" in line else None
-                # Other typed events repeat what the deltas have said.
+                # Events of other types repeat the text of the deltas.
                 if isinstance(event, dict) and str(event.get("type", "delta")).endswith("delta"):
                     self._collect("", event)
 
     def text(self) -> str:
+        """Return the text collected so far."""
         return "".join(self._pieces)
 
     def _collect(self, name: str, value: object) -> None:

@@ -1,4 +1,4 @@
-"""Finds out which meters each limit adds up, because the server does not say which meter is a weighted sum."""
+"""Detection of the meters that each limit sums. The server does not reveal which meters are weighted sums."""
 
 import asyncio
 import time
@@ -10,7 +10,7 @@ from ..client import AsyncClient
 
 COST_MAX = 1 << 53
 COST_DIVISOR = 16
-# Weights have nine decimals, so any weight below 1 loses at least one unit of this amount.
+# Weights have nine decimal places, so any weight below 1 reduces this amount by at least one unit.
 WEIGHT_SCALE = 10**9
 CALLERS_MAX = 10_000
 AGE_SECONDS_MAX = 60
@@ -24,8 +24,9 @@ _unit_weights: dict[object, tuple[float, bool]] = {}
 
 
 async def meters_by_limit(client: AsyncClient, api: str, attributes: dict[str, str | None]) -> dict[str, set[str]]:
-    """A limit reads a meter if it has room, but would deny the greatest amount of that meter.
+    """Return the meters that each limit reads, by limit name.
 
+    A limit is considered to read a meter if the limit has capacity left but would deny the maximum cost on that meter.
     The result omits limits in shadow mode, and is empty if the client lacks the `peek` permission.
     """
     handle = client._handles[api]
@@ -64,9 +65,10 @@ async def meters_by_limit(client: AsyncClient, api: str, attributes: dict[str, s
 async def has_unit_weights(
     client: AsyncClient, api: str, attributes: dict[str, str | None], parts: Collection[str]
 ) -> bool:
-    """Returns whether each part has the weight 1 in the sum `tokens`.
+    """Return whether each of `parts` has weight 1 in the sum `tokens`.
 
-    The server rejects a sum above COST_MAX, so a part with the weight 1 fills the sum exactly to that boundary.
+    The server rejects a sum above COST_MAX. The probe costs are chosen so that a part with weight 1 brings the sum
+    exactly to that boundary.
     """
 
     async def is_in_range(part: str, excess: int) -> bool:
@@ -91,7 +93,7 @@ async def has_unit_weights(
 async def peek_within_range(
     client: AsyncClient, api: str, attributes: dict[str, str | None], costs: dict[str, int]
 ) -> Answer:
-    """Lowers the costs until their weighted sum is one that the server accepts."""
+    """Peek, scaling down `costs` until their weighted sum is within the range that the server accepts."""
     while True:
         try:
             return await client.peek(api, attributes, costs)

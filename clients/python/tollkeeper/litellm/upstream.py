@@ -1,6 +1,7 @@
-"""Watches the providers' answers as they arrive, and changes nothing in them.
+"""Read-only observation of the providers' HTTP responses.
 
-No hook of LiteLLM says whether an error followed a status of 200, or whether a stream's usage is the provider's own.
+No LiteLLM hook reveals whether an error occurred after a 200 status, or whether a stream's usage was reported by the
+provider.
 """
 
 import re
@@ -19,7 +20,7 @@ MARK_BYTES_MAX = 64
 
 @dataclass
 class Reply:
-    """What a provider has sent for one HTTP request."""
+    """The observed state of a provider's response to one HTTP request."""
 
     is_accepted: bool = False
     is_stream: bool = False
@@ -29,10 +30,11 @@ class Reply:
     _tail: bytes = b""
 
     def feed(self, chunk: bytes) -> None:
+        """Scan the next chunk of the response body for a final output token count."""
         text = self._tail + chunk
         self._tail = text[-MARK_BYTES_MAX:]
 
-        # Anthropic's first event has a count too, but only `message_delta` has the final one.
+        # Anthropic's first event also has a token count, but only `message_delta` has the final count.
         for mark in MARKS.finditer(text):
             if mark[1]:
                 self._is_preliminary = mark[1] == b"message_start"
@@ -41,7 +43,7 @@ class Reply:
 
 
 def watch(begin_reply: Callable[[], Reply | None]) -> None:
-    """Fills in a reply for each POST for which `begin_reply` returns one."""
+    """Patch `httpx.AsyncClient.send` to update the `Reply`, if any, that `begin_reply` returns for each POST."""
     send = httpx.AsyncClient.send
 
     async def watched_send(client: httpx.AsyncClient, request: httpx.Request, **options: Any) -> httpx.Response:

@@ -1,4 +1,4 @@
-"""What a model has served, and the amounts of the meters for it."""
+"""Model usage, and its conversion to meter amounts."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ USAGE_METERS = TOTALS | PARTS
 
 @dataclass(frozen=True)
 class Usage:
-    prompt: int = 0  # Cached tokens are included.
-    answer: int = 0  # Reasoning is included.
+    """The prompt tokens, output tokens (`answer`), cached tokens and cost in dollars of a call."""
+
+    prompt: int = 0  # Includes cached tokens.
+    answer: int = 0  # Includes reasoning tokens.
     cached: int = 0
     dollars: float = 0
 
@@ -30,15 +32,17 @@ class Usage:
         )
 
     def parts(self) -> dict[str, int]:
-        """Disjoint parts for a weighted sum."""
+        """Return the disjoint `input`, `output` and `cached` token counts, for use in a weighted sum."""
         cached = min(self.cached, self.prompt)
         return {"input": self.prompt - cached, "output": self.answer, "cached": cached}
 
     def amounts(self) -> dict[str, int]:
+        """Return the amount for every usage meter."""
         return costs(self.prompt + self.answer, self.dollars) | self.parts()
 
 
 def of_response(response: object, dollars: float) -> Usage:
+    """Extract the usage from a provider's response."""
     if gemini := member(response, "usageMetadata"):
         prompt = _number(gemini, "promptTokenCount") + _number(gemini, "toolUsePromptTokenCount")
         answer = max(_number(gemini, "totalTokenCount") - prompt, _number(gemini, "candidatesTokenCount"))
@@ -53,35 +57,38 @@ def of_response(response: object, dollars: float) -> Usage:
 
 
 def of_counts(counts: object, dollars: float) -> Usage:
-    """Reads the `usage` of OpenAI's or Anthropic's APIs."""
-    # Anthropic's own sums leave out steps such as a compaction.
+    """Convert the `usage` object of an OpenAI or Anthropic response."""
+    # Anthropic's totals omit steps such as compaction.
     steps = member(counts, "iterations")
     if steps and isinstance(steps, list) and not _number(counts, "total_tokens"):
         return sum((of_counts(step, 0) for step in steps), Usage(dollars=dollars))
 
-    # Anthropic counts the cache beside `input_tokens`, and OpenAI within.
+    # Anthropic reports cached tokens separately from `input_tokens`, whereas OpenAI includes them.
     read = _number(counts, "cache_read_input_tokens")
     beside = 0 if _number(counts, "total_tokens") else read + _number(counts, "cache_creation_input_tokens")
     prompt = _number(counts, "prompt_tokens") or _number(counts, "input_tokens") + beside
     answer = _number(counts, "completion_tokens") or _number(counts, "output_tokens")
 
-    # Some providers have reasoning only in the total, and some embeddings have nothing else.
+    # Some providers include reasoning tokens only in the total, and some embedding responses report only a total.
     total = max(_number(counts, "total_tokens"), prompt + answer)
     prompt = prompt or total - answer
     return Usage(prompt, total - prompt, cached_tokens(counts) or read, dollars)
 
 
 def costs(tokens: int, dollars: float) -> dict[str, int]:
-    # Without the first rounding, the error of a float could cost a whole micro-dollar.
+    """Return the `tokens` and `microdollars` amounts, rounding up."""
+    # Round first, so that floating-point error cannot add a whole microdollar.
     return {"tokens": tokens, "microdollars": math.ceil(round(dollars * 1e6, 3))}
 
 
 def cached_tokens(usage: object) -> int:
+    """Return the number of cached prompt tokens in an OpenAI usage object, or 0."""
     details = member(usage, "prompt_tokens_details") or member(usage, "input_tokens_details")
     return _number(details, "cached_tokens")
 
 
 def member(value: object, name: str) -> object:
+    """Return the key or attribute `name` of `value`, or None if there is none."""
     return value.get(name) if isinstance(value, Mapping) else getattr(value, name, None)
 
 

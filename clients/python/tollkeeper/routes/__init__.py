@@ -1,1 +1,1 @@
-"""Limits on single routes, which run after the login. Each module needs the framework of its name."""
+"""Per-route rate limits, which run after authentication. Each module requires the framework it is named after."""

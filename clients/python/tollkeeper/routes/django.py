@@ -1,4 +1,4 @@
-"""A limit on some views of Django, as a decorator. The package's README has an example."""
+"""A decorator that rate-limits individual Django views. See the package's README for an example."""
 
 from __future__ import annotations
 
@@ -31,9 +31,10 @@ def limit(
     on_denied: Callable[[HttpRequest, Answer], Any] | None = None,
     **settings: Any,
 ) -> Callable[[View], View]:
-    """Returns a decorator. Its functions get Django's request, and `on_denied` may return a response.
+    """Return a decorator that applies the limits of `api` to a sync or async Django view.
 
-    The other settings are those of `WSGIMiddleware`. Views that share the result share its connection.
+    The callbacks receive Django's request, and `on_denied` may return a custom response. `settings` are passed to
+    `WSGIMiddleware`. Views that use the same decorator object share one connection.
     """
     middleware = WSGIMiddleware(lambda *_: (), api, **settings)
 
@@ -66,7 +67,7 @@ def limit(
                 for passage in admitted:
                     passage.end(status)
 
-            # Django has one thread for each request, so a step that follows a cancelled one waits for it.
+            # Django runs a request's sync code in one thread, so `end` waits for a cancelled step to finish.
             try:
                 await sync_to_async(admit)()
                 if not admitted[0].verdict.passes:
@@ -92,7 +93,7 @@ def _described(request: HttpRequest) -> HTTPRequest:
 
 
 def _denial(request: HttpRequest, passage: Passage, own: Any) -> Any:
-    """The application's own response if it has one, and otherwise the policy's."""
+    """Return the application's response `own` if there is one, or else the policy's denial response."""
     if own is not None:
         return _follow(request, passage, own)
     passage.check.close()
@@ -111,7 +112,7 @@ def _follow(request: HttpRequest, passage: Passage, response: Any) -> Any:
         return response
     passage.report(response.status_code)
     passage.check.close()
-    # Django does not close a response that a middleware replaces, or whose caller leaves under ASGI.
+    # Django does not close a response if a middleware replaces it, or if the caller disconnects under ASGI.
     end = weakref.finalize(response, passage.end, response.status_code)
     response._resource_closers.append(end)
     if hasattr(request, "scope"):
@@ -128,7 +129,7 @@ def _stream(chunks: Iterator[bytes], end: Callable[[], object]) -> Iterator[byte
 
 
 async def _stream_async(chunks: AsyncIterator[bytes], end: Callable[[], object]) -> AsyncIterator[bytes]:
-    # If the task is cancelled while it sends a chunk, nothing resumes this generator.
+    # If the task is cancelled while sending a chunk, this generator is never resumed.
     if task := asyncio.current_task():
         task.add_done_callback(lambda done: done.cancelled() and end())
     try:
@@ -139,6 +140,6 @@ async def _stream_async(chunks: AsyncIterator[bytes], end: Callable[[], object])
 
 
 def _status_of(error: BaseException) -> int:
-    """The errors of Django REST framework name their status."""
+    """Return the HTTP status for an exception. Django REST framework's exceptions have a `status_code`."""
     usual = next((status for kind, status in _STATUSES.items() if isinstance(error, kind)), 500)
     return int(getattr(error, "status_code", usual))

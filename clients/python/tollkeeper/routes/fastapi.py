@@ -1,4 +1,4 @@
-"""A limit on some routes of FastAPI, as a dependency. The package's README has an example."""
+"""A dependency that rate-limits individual FastAPI routes. See the package's README for an example."""
 
 import asyncio
 import inspect
@@ -15,12 +15,17 @@ _RELAY = "tollkeeper.relay"
 
 
 class RouteLimits:
-    """Add this middleware once. A dependency cannot see the response, so this shows it to each `limit`."""
+    """ASGI middleware that gives each `limit` dependency access to the response.
+
+    FastAPI dependencies cannot observe the response on their own. Add this middleware once, with
+    `app.add_middleware(RouteLimits)`.
+    """
 
     def __init__(self, app: App) -> None:
         self.app = app
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        """Run the application, and wait for the request's checks to finish."""
         relay = scope[_RELAY] = _Relay(receive, send)
         try:
             await self.app(scope, lambda: relay.receive(), lambda message: relay.send(message))
@@ -30,7 +35,7 @@ class RouteLimits:
 
 
 class _Relay:
-    """The way between the application and the web server. Each check that passes puts itself into it."""
+    """The `receive` and `send` between the application and the web server, which each passing check wraps."""
 
     def __init__(self, receive: Receive, send: Send) -> None:
         self.receive, self.send = receive, send
@@ -45,9 +50,11 @@ def limit(
     costs: Callable[..., Any] | None = None,
     **settings: Any,
 ) -> Any:
-    """Returns a dependency. `attributes` and `costs` are dependencies too, so they can ask for the user.
+    """Return a dependency that applies the limits of `api` to a FastAPI route.
 
-    The other settings are those of `ASGIMiddleware`. Routes that share the result share its connection.
+    The application must have the `RouteLimits` middleware. `attributes` and `costs` are resolved as dependencies too,
+    so they can depend on the authenticated user. `settings` are passed to `ASGIMiddleware`. Routes that use the same
+    dependency object share one connection.
     """
     middleware = ASGIMiddleware(_discard, api, **settings)
     needs_attributes, needs_costs = Depends(_dependency(attributes)), Depends(_dependency(costs))
@@ -69,7 +76,7 @@ def limit(
         await asyncio.wait([checking, passed], return_when=asyncio.FIRST_COMPLETED)
         if not passed.done():
             checking.result()
-            # The caller has its answer. This only ends the route.
+            # The denial has already been sent. The exception only stops the route from running.
             relay.send = _discard
             raise HTTPException(429)
 
@@ -77,7 +84,7 @@ def limit(
 
 
 def _dependency(function: Callable[..., Any] | None) -> Callable[..., Any]:
-    """FastAPI would take the parameter of `lambda request: …` for one of the query."""
+    """Adapt a callback for `Depends`, which would treat the argument of `lambda request: ...` as a query parameter."""
 
     async def of_request(request: Request) -> Any:
         result = function and function(request)

@@ -1,4 +1,4 @@
-"""A limit on some views of Flask, as a decorator. The package's README has an example."""
+"""A decorator that rate-limits individual Flask views. See the package's README for an example."""
 
 from __future__ import annotations
 
@@ -25,9 +25,10 @@ def limit(
     on_denied: Callable[[flask.Request, Answer], Any] | None = None,
     **settings: Any,
 ) -> Callable[[View], View]:
-    """Returns a decorator. Its functions get Flask's request, and `on_denied` may return what a view does.
+    """Return a decorator that applies the limits of `api` to a Flask view.
 
-    The other settings are those of `WSGIMiddleware`. Views that share the result share its connection.
+    The callbacks receive Flask's request, and `on_denied` may return any value that a view can return. `settings` are
+    passed to `WSGIMiddleware`. Views that use the same decorator object share one connection.
     """
     middleware = WSGIMiddleware(lambda *_: (), api, **settings)
 
@@ -56,10 +57,10 @@ def limit(
 
 
 def _follow(passage: Passage, response: flask.Response) -> flask.Response:
-    """Gets the response of the view, or that of an error handler."""
+    """Add the policy's headers to the response of a view or error handler, and report the status."""
     response.headers.extend(passage.headers_beside(response.headers.keys()))
     passage.report(response.status_code)
-    # Werkzeug does not close a response that it passes through.
+    # Werkzeug does not close a response that has `direct_passthrough` set.
     if response.is_streamed and not response.direct_passthrough:
         flask.request.environ[_PASSAGES] = [each for each in _passages() if each is not passage]
         response.call_on_close(lambda: passage.end(response.status_code))
@@ -71,7 +72,7 @@ def _passages() -> list[Passage]:
 
 
 def _end(*_: object, **__: object) -> None:
-    """Without a response, as after an exception in debug mode, the status is 500."""
+    """Finish the request's checks. Report 500 if there was no response, as after an exception in debug mode."""
     for passage in _passages():
         passage.end(500)
 
