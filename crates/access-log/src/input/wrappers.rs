@@ -97,7 +97,7 @@ impl Wrappers {
             marker_finders,
         };
 
-        // The very first line may be split, so `has_line_ends` must be known in advance.
+        // The very first line may be split, so `has_newlines` must be known in advance.
         for line in sample {
             if wrappers.unwrap(line.number, &line.text).is_err() {
                 break;

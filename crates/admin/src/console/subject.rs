@@ -391,7 +391,7 @@ fn compound_keys_card(
     compound_key_offenders: &[Offender],
 ) -> Markup {
     html! {
-        section #compound_key_offenders .card hidden[compound_key_offenders.is_empty()] {
+        section #wider .card hidden[compound_key_offenders.is_empty()] {
             h3 { "Denied in the last hour, by keys with more parts" }
             ol .ranking {
                 @for denied in compound_key_offenders.iter().take(APIS_MAX) {

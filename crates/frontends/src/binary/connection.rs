@@ -375,6 +375,7 @@ impl Connection {
         let began_at = clock.now().time;
         let workspace = &mut state.workspace;
         let input = &state.input[..arrived];
+        let out = &mut state.out;
         let has_filled_buffer = arrived == state.input.len();
         if !self.has_unread_frames {
             self.arrived_at = began_at;
@@ -391,49 +392,37 @@ impl Connection {
             {
                 self.is_busy = false;
                 if ordering == ReadOrdering::Concurrent {
-                    self.session.write_share_replies(
-                        workspace,
-                        &mut pipeline,
-                        &mut clock,
-                        &mut state.out,
-                    );
+                    self.session.write_share_replies(workspace, &mut pipeline, &mut clock, out);
                     self.finish_read(&progress, has_filled_buffer, began_at);
                 }
                 self.pending_reads.reserve_exact(1);
                 let queue = workspace.take_queue();
                 let started_at = SystemClock::raw();
-                self.pending_reads.push(PendingRead {
-                    queue,
-                    pipeline,
-                    progress,
-                    ordering,
-                    started_at,
-                });
-                return Poll::Ready(self.send(&state.out));
+                let read = PendingRead { queue, pipeline, progress, ordering, started_at };
+                self.pending_reads.push(read);
+                return Poll::Ready(self.send(out));
             }
 
-            self.session.write_replies(workspace, &pipeline, &progress, &mut clock, &mut state.out);
+            self.session.write_replies(workspace, &pipeline, &progress, &mut clock, out);
             self.finish_read(&progress, has_filled_buffer, clock.now().time);
-            return Poll::Ready(self.send(&state.out));
+            return Poll::Ready(self.send(out));
         }
 
-        let progress = self.session.handle_bytes(workspace, &mut clock, input, &mut state.out);
+        let progress = self.session.handle_bytes(workspace, &mut clock, input, out);
         drop(clock);
         let ended_at = state.clock.now().time;
-        workspace
-            .decider
-            .cells
-            .record_duration(ended_at.since(began_at).get(), progress.frames as u64);
+        let nanos = ended_at.since(began_at).get();
+        workspace.decider.cells.record_duration(nanos, progress.frames as u64);
 
         self.store_unread(&input[progress.consumed..]);
         self.finish_read(&progress, has_filled_buffer, ended_at);
 
         self.pending_save = self.session.take_pending_save();
         if self.pending_save.is_some() {
-            self.unsent.extend_from_slice(&state.out);
+            self.unsent.extend_from_slice(out);
             return Poll::Ready(Ok(()));
         }
-        Poll::Ready(self.send(&state.out))
+        Poll::Ready(self.send(out))
     }
 
     #[inline(always)]

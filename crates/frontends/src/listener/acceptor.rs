@@ -238,14 +238,14 @@ async fn discard_head(stream: &mut Stream) -> bool {
     let mut head_scanner = HeadScanner::default();
     let mut bytes = [0; 1024];
     let first = timeout(REFUSAL_TIME_MAX, stream.read(&mut bytes)).await;
-    let Ok(Ok(workers @ 1..)) = first else { return false };
-    head_scanner.scan(&bytes[..workers]);
+    let Ok(Ok(count @ 1..)) = first else { return false };
+    head_scanner.scan(&bytes[..count]);
 
     let rest = async {
         while !head_scanner.is_complete()
-            && let Ok(workers @ 1..) = stream.read(&mut bytes).await
+            && let Ok(count @ 1..) = stream.read(&mut bytes).await
         {
-            head_scanner.scan(&bytes[..workers]);
+            head_scanner.scan(&bytes[..count]);
         }
     };
     let _ = timeout(REFUSAL_TIME_MAX, rest).await;

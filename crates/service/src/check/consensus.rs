@@ -350,6 +350,8 @@ fn submit<F: FnMut() -> Now>(
     clock: &mut DecisionClock<F>,
     log_health: LogHealth,
 ) -> Option<BatchReply> {
+    use DecisionPath::{DenialShortcut, LocalTable, Log, Share, Unavailable};
+
     let consensus = service.log()?;
     let version = loaded.policy.log_version();
     let table = service.state.table();
@@ -391,18 +393,14 @@ fn submit<F: FnMut() -> Now>(
         };
 
         requests.items[index].stage = match path {
-            Ok(DecisionPath::LocalTable) => continue,
-            Ok(DecisionPath::Share(allow)) => {
-                record_share_decision(requests, index, allow, &readings)
-            }
-            Ok(DecisionPath::DenialShortcut(decision)) => {
+            Ok(LocalTable) => continue,
+            Ok(Share(allow)) => record_share_decision(requests, index, allow, &readings),
+            Ok(DenialShortcut(decision)) => {
                 denied += 1;
                 record_decision(requests, decision, &readings)
             }
-            Ok(DecisionPath::Unavailable(cause)) => {
-                ItemStage::Rejected(CheckError::Undecided(cause))
-            }
-            Ok(DecisionPath::Log(command)) => {
+            Ok(Unavailable(cause)) => ItemStage::Rejected(CheckError::Undecided(cause)),
+            Ok(Log(command)) => {
                 requests.record_before_state(index, &pinned, clock);
                 deadline = requests.items[index].deadline.into_iter().chain(deadline).min();
                 let item = requests.item(index);

@@ -304,16 +304,11 @@ impl Decider {
         if let CheckError::Refused(refusal @ Refusal::TableFull { limit, .. }) = error
             && !service.is_in_cluster()
         {
-            let is_for_account = is_for_account(requests.item(index), loaded);
+            let item = requests.item(index);
+            let is_for_account = is_for_account(item, loaded);
             let budget = GrowthBudget { is_for_account, ..self.memory_gate.growth_budget };
-            let charges = requests.item(index).operands().charges;
-            service.state.record_refusal(
-                requests.item(index).command(),
-                charges,
-                refusal,
-                now,
-                &budget,
-            );
+            let charges = item.operands().charges;
+            service.state.record_refusal(item.command(), charges, refusal, now, &budget);
             if RefusedItem::new(requests, index)
                 .retry_without_full_limits(limit, view, now, service)
             {
