@@ -851,7 +851,7 @@ function Client:check(api, values, cost)
 end
 
 -- Charges the limits that depend on the response. Pass the check's `values` plus `status`. Returns true, or nil and an
--- error message.
+-- error message. If an attribute is missing or invalid, returns a table with the error message in `failed` instead.
 function Client:report(api, values, cost)
   return self:send(REPORT, api, values, cost)
 end

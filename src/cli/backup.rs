@@ -151,7 +151,7 @@ impl Backup {
         Ok(())
     }
 
-    /// Downloads the backup to `unfinished`, moves it into place, and returns the summary. On
+    /// Downloads the backup to `temp_path`, moves it into place, and returns the summary. On
     /// failure, the error has already been printed.
     fn save(&self, temp_path: &Path) -> Result<String, ExitCode> {
         let failed =
@@ -190,7 +190,7 @@ impl Backup {
     }
 }
 
-/// Returns the files named by a timestamp followed by `ending`, oldest first.
+/// Returns the files named by a timestamp followed by `suffix`, oldest first.
 fn list_backups(directory: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for entry in fs::read_dir(directory)? {

@@ -150,7 +150,7 @@ impl AdminClient {
         self.post_with_timeout(path, body, IDLE_TIMEOUT)
     }
 
-    /// Posts `body` as JSON. `time_max` is an idle timeout, which each successful liveness probe
+    /// Posts `body` as JSON. `timeout` is an idle timeout, which each successful liveness probe
     /// resets.
     pub(super) fn post_with_timeout<T: DeserializeOwned>(
         &self,

@@ -222,7 +222,7 @@ fn report_usage_error(error: &clap::Error) -> ExitCode {
     ExitCode::from(EXIT_FAILED)
 }
 
-/// The exit code for every failure other than a denial.
+/// The exit code for errors. Negative results, such as a denial or a failed test, exit with 1.
 const EXIT_FAILED: u8 = 2;
 
 /// Prints a connection error, with a hint for the common causes.

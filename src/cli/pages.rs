@@ -79,7 +79,7 @@ impl Page for OverrideList {
 }
 
 impl Paging {
-    /// Fetches and concatenates pages, up to `--limit` items. `select` holds the query parameters
+    /// Fetches and concatenates pages, up to `--limit` items. `filters` holds the query parameters
     /// that filter the list.
     pub(super) fn read<T: Page>(
         &self,

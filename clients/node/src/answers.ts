@@ -17,7 +17,8 @@ export type Header = [name: string, value: string];
  * - `open`: the lease restarted, and the requested totals were fully or partly granted.
  * - `denied`: the lease restarted, but the requested totals were not granted.
  * - `closed`: the reservation was settled or canceled.
- * - `expired`: the lease had already ended. `prolong` fails, but `settle` still takes effect.
+ * - `expired`: the lease had already ended. `prolong` has no effect, but `settle` and `cancel`
+ *   still take effect.
  * - `unknown`: nothing changed. The reservation was already closed, or the server has no record of
  *   the reservation.
  */

@@ -19,7 +19,7 @@ export interface CheckOptions {
   response?: boolean | undefined;
   /**
    * Lets a bucket limit with `delay` delay the request instead of denying it. The caller must then
-   * wait for `Decision.delayMs` before starting the work.
+   * wait for `Decision.delayMs` before starting the work. Applies only to `check` and `peek`.
    */
   canWait?: boolean | undefined;
 }
@@ -115,7 +115,8 @@ export class Client {
 
   /**
    * Waits for pending calls and settlements, logs any settlements that remain, and closes the
-   * connections. Optional, because an idle client does not keep the process alive.
+   * connections. An idle client does not keep the process alive, but neither do settlement retries:
+   * without `close`, pending settlements are logged and dropped when the process exits.
    */
   close(): Promise<void> {
     return this.calls.close();

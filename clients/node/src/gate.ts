@@ -47,8 +47,8 @@ export type MiddlewareOptions<Request> = (ClientOptions | { client: Client }) & 
 };
 
 /**
- * Framework-specific getters for the default attributes. Except for `path`, a getter is called only
- * if the policy uses the attribute.
+ * Framework-specific getters for the default attributes. Except for `path` and `method`, a getter
+ * is called only if the policy uses the attribute.
  */
 export type Defaults<Request> = Record<"method" | "path" | "ip", (request: Request) => unknown> &
   Record<Part, (request: Request) => string | undefined>;

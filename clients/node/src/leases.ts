@@ -33,7 +33,8 @@ export class Permit {
   /**
    * Restarts the lease. Resolves to `false` if the permit was no longer held.
    *
-   * @param leaseMs - The new lease duration, from 1 ms to 366 days. If omitted, the server chooses.
+   * @param leaseMs - The new lease duration, from 1 ms to 366 days. Defaults to the lease duration
+   * that the permit was granted with.
    */
   async renew(leaseMs?: number): Promise<boolean> {
     const nanoseconds = await change(this.calls, Op.renew, answers.held, this.id, lease(leaseMs));
@@ -50,7 +51,7 @@ export interface ReserveOptions {
    */
   atLeast?: Amounts | undefined;
   /**
-   * The lease duration, from 1 ms to 366 days. Defaults to 10 minutes for `reserve`, and to the
+   * The lease duration, from 1 ms to 12 hours. Defaults to 10 minutes for `reserve`, and to the
    * reservation's original lease duration for `prolong`.
    */
   leaseMs?: number | undefined;

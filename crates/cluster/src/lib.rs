@@ -8,13 +8,14 @@
 //! | `formats` | the [`entry`] and [`wire`] formats, and their [`versions`] |
 //! | `host` | the interface to the replicated application, the [`Host`] |
 //! | `stats` | measurements and flags that a node's tasks share |
-//! | `version_gate` | the apply version that all members support |
+//! | `version_gate` | the apply version (state machine semantics) that all members support |
 //! | `proposals` | this node's pending [`Proposals`] |
 //! | `batcher` | forwarding proposals, and batching them into entries on the leader |
 //! | [`peer`] | the transport between nodes |
 //! | `storage` | the log and the snapshots |
 //! | `state_machine` | applying entries, on a running node or in an offline replay |
-//! | `share_holder`, `early` | responding without waiting for the log |
+//! | `share_holder` | deciding from this node's quota shares, without waiting for the log |
+//! | `early` | early replies to Redis commands, before their effects are committed |
 //! | `node` | startup and background tasks |
 //! | `membership` | adding, replacing and removing nodes |
 //! | [`legacy`] | compatibility with older releases |
@@ -56,8 +57,8 @@
 //! **Every wait is bounded.** If no leader accepts a proposal within 0.3 s, there is no quorum and
 //! nothing was charged. If an accepted proposal's entry does not arrive within 3 s, the outcome is
 //! unknown. In both cases `when_unavailable` applies, which defaults to local fallback. Once a node
-//! has waited for 1 s, it falls back immediately (`proposals::progress`). These timeouts grow with
-//! the election timeout (`timing`).
+//! has waited 1 s for the log, later requests fall back immediately (`proposals::progress`). These
+//! timeouts grow with the election timeout (`timing`).
 //!
 //! The `sim` crate tests all of this on a simulated network, clock and disk. See
 //! `docs/operating/cluster.md` for running a cluster, and `docs/internals/formats/cluster.md` for
@@ -136,6 +137,7 @@ mod membership;
 pub mod legacy;
 
 #[cfg(any(test, fuzzing))]
+// Implements the fuzz targets that `fuzzing` exports.
 pub(crate) mod fuzz;
 
 #[cfg(any(test, fuzzing))]
@@ -145,6 +147,7 @@ pub use batcher::{Batcher, Inbox};
 pub use early::{EarlyReplies, EarlyReplyCounts};
 pub use formats::entry::ProposalId;
 pub use formats::{change, entry, stored_batches, versions, wire};
+// `HostReason` is an error message from the host, which is passed on to the operator.
 pub use host::{
     Audit, ChangeRefusal, Clocks, Host, HostReason, LoadedRecords, RestoreError, SavedRecords,
     SystemClocks,
@@ -167,9 +170,11 @@ pub use state_machine::replay::{EntryCounts, ReplayInput, ReplayReport, Term, re
 pub use stats::NodeStats;
 pub use stats::counts::{DurationHistogram, DurationSummary, NodeCounts};
 pub use stats::files::LocalSnapshot;
+// Reports that commits take longer than callers can wait.
 pub use stats::late_log::LateLogReport;
 pub use storage::capture::{LoadedSnapshot, SnapshotPoint, capture};
 pub use storage::log_budget::{DiskUsage, LogBudget};
+// Reads from a snapshot how far windows run ahead of wall time.
 pub use storage::section::saved_window_offset;
 pub use storage::shared::{SharedStorage, snapshot_meta};
 pub use timing::Timing;

@@ -2,8 +2,9 @@
 //!
 //! The simulation must run the same code as the binary, and reproduce a run from its seed. This
 //! runtime is therefore tokio, except for the two parts whose randomness cannot be seeded: the RNG
-//! and the watch channel.
+//! and the watch channel, which wakes its receivers in random order.
 
+// The deprecated item is the re-export `openraft::impls::TokioRuntime`.
 #![allow(deprecated, reason = "tokio's runtime goes by a name that openraft wants to drop")]
 
 pub(crate) mod blocking;
@@ -23,6 +24,7 @@ use openraft::rt::deterministic_rng::DeterministicRng;
 mod watch;
 
 std::thread_local! {
+    // The function that returns the next RNG seed. `None` unless the thread is deterministic.
     static SEEDS: Cell<Option<fn() -> u64>> = const { Cell::new(None) };
 }
 

@@ -28,7 +28,7 @@ pub enum DiskError {
          so no snapshot in the directory can be used without it"
     )]
     Identity { path: String, reason: IdentityError },
-    /// A snapshot belongs to another instance.
+    /// A snapshot or a log file belongs to another instance.
     #[error(
         "{path} belongs to instance {}, but the directory belongs to {}; move the file away",
         format_id(*.found), format_id(*.expected)

@@ -214,7 +214,8 @@ impl SectionKind {
     }
 }
 
-/// The number of records of each kind in a snapshot, as stored in its end section.
+/// The numbers of counters, sessions, sections and bytes in a snapshot, as stored in its end
+/// section.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotCounts {
     pub narrow: u64,

@@ -90,6 +90,7 @@ const REMEMBERED_CHAINS: usize = (u16::BITS / RANK_BITS) as usize;
 pub struct Payers(pub u16);
 
 impl Payers {
+    /// Returns the payers of an allowed check.
     pub fn from_readings(charges: &[Charge], readings: &[Reading]) -> Self {
         let paying = charges.iter().zip(readings).filter(|(_, reading)| !reading.is_on_standby());
         Self::from_charges(paying.map(|(charge, _)| charge))

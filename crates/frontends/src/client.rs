@@ -95,7 +95,8 @@ impl Client {
         Author { principal: Arc::clone(&self.access.name), address: self.address.ip() }
     }
 
-    /// Returns whether the client has no certificate, no token and no trusted address.
+    /// Returns whether the client has presented neither a certificate nor a token, on a port that
+    /// requires one. Clients of a Unix socket need neither.
     pub(super) fn is_unauthenticated(&self) -> bool {
         !self.port_access.trusts(self.address) && self.certificate.is_none() && self.token.is_none()
     }

@@ -72,7 +72,7 @@ pub(super) fn normalize_rule_set(
     Normalizer { origin, diagnostics }.normalize_table(root, TableKind::Root)
 }
 
-/// Whether `word` could be a misspelling of `key`.
+/// Whether `word` is `key`, or could be a misspelling of it.
 pub(super) fn resembles(word: &str, key: &str) -> bool {
     did_you_mean(word, [key]).is_some()
 }

@@ -1,10 +1,11 @@
 //! Keeps a cluster node's deferred writes across restarts.
 //!
 //! Deferred writes are the charges and refunds that a node has yet to replicate, for example after
-//! local fallback. They are queued in memory, so a crash would lose them and silently leave usage
-//! totals wrong. No request may wait for the disk, so the writes are not synced as they occur.
-//! Instead, a file tells the next incarnation which totals need a
-//! [gap](tollkeeper_engine::billing::totals::Gap):
+//! [local fallback](tollkeeper_engine::local). Log messages call them debts, corrections, or what
+//! the node owes the log. They are queued in memory, so a crash would lose them and silently leave
+//! usage totals wrong. No request may wait for the disk, so the writes are not synced as they
+//! occur. Instead, a file tells the next incarnation (process lifetime) which totals need a
+//! [gap](tollkeeper_engine::billing::totals::Gap), a period in which they may be wrong:
 //!
 //! | State of the node | Contents of the file |
 //! | --- | --- |
@@ -125,6 +126,8 @@ impl DeferredWriteTasks {
 
         self.flush_task.abort();
         let _ = self.flush_task.await;
+        // Stop waiting for the outcomes of requests that are still in flight to the log. They are
+        // reconciled as unknown.
         self.service.deferred_writes().abort_tracking().await;
 
         let _ = self.stop.send(());
@@ -162,8 +165,9 @@ impl DeferredWritesFile {
         }
     }
 
-    /// Returns the substitute for an unreadable file: a gap for every limit, going back at least to
-    /// this node's last applied entry, or to when the node lost contact.
+    /// Returns the substitute for an unreadable file: a gap for every limit. The gap starts at the
+    /// earliest of the last applied entry, the file's modification time, this node's
+    /// `MemberSyncState`, and any node's recorded loss of contact.
     fn unknown_writes_gap(&self) -> CommandBatch {
         logging::error!(
             target: LOG_TARGET,
@@ -183,7 +187,8 @@ impl DeferredWritesFile {
             .fold(head.last_applied_second.min(written).min(now), u32::min);
 
         let loaded = self.service.loaded();
-        // `LimitId::INLINE` stands in for limits that have since been removed from the policy.
+        // Limits that have since been removed from the policy cannot be listed. `LimitId::INLINE`,
+        // which belongs to no limit in a policy, stands in for them.
         let limits = loaded.policy.limits().iter().map(|limit| limit.id).chain([LimitId::INLINE]);
         self.service.deferred_writes().crash_recovery_batch(
             &limits.map(|limit| (limit, Span { from: since, to: now })).collect(),

@@ -48,8 +48,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the variants of `T` that no input of the corpus decodes to. An encoded message starts
-    /// with the index of its variant, and every variant accepts zeros as its fields.
+    /// Returns the variants of `T` that no input of the corpus decodes to. An encoded message
+    /// starts with the index of its variant, and every variant accepts zeros as its fields.
     fn missing_variants<T: DeserializeOwned>() -> BTreeSet<u8> {
         let decodes = |bytes: &[u8]| decode_host_message::<T>(bytes).is_some();
         let is_known = |variant: &u8| {

@@ -387,8 +387,8 @@ fn ready_line(setup: &Setup<'_>, core: &Core, addresses: &str) -> String {
     )
 }
 
-/// Drains the frontends and flushes deferred writes while the node leaves the cluster. Doing both
-/// in sequence could take too long.
+/// Drains the frontends and flushes deferred writes, concurrently with `prepare_shutdown` on a
+/// cluster node. Doing both in sequence could take too long.
 async fn drain_and_leave(
     frontends: &mut RunningFrontends,
     deferred_writes: Option<deferred_writes::DeferredWriteTasks>,

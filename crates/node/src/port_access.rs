@@ -11,7 +11,8 @@ use tollkeeper_policy::{Permissions, Principal, Principals, parse_token};
 use super::setup::Setup;
 use super::{StartError, text_file};
 
-/// What an unauthenticated client may do on a trusted port, other than the admin and Redis ports.
+/// What an admitted client without a token may do while no principals are defined. Applies to every
+/// port except the admin and Redis ports.
 const DEFAULT_PERMISSIONS: Permissions =
     Permissions::ALL.difference(Permissions::ADMIN).difference(Permissions::CREDITS);
 
@@ -35,7 +36,7 @@ impl Setup<'_> {
 
         let is_admin_exposed = is_trusted && !config.settings.admin.ip().is_loopback();
         let permissions = match (port, &config.settings.resp_password_file) {
-            // Unauthenticated clients are read-only if there is an admin token, or if anyone on the
+            // Anonymous clients are read-only if there is an admin token, or if anyone on the
             // network can connect.
             ("admin", _) if local_principals.have_tokens() || is_admin_exposed => Permissions::PEEK,
             ("admin", _) => Permissions::ALL,

@@ -96,7 +96,8 @@ pub(super) async fn run(service: Arc<Service>) {
             || (state.table().is_tight() && !is_idle)
             || state.table().is_shrinking()
             || (is_standalone && state.reservations().retained_count() > 0);
-        // The state must hold only counters, because Redis keys have a separate budget.
+        // The state counts as small only if it holds nothing but counters, because Redis keys have
+        // a separate budget.
         let is_small = activity.size <= keys && keys <= SMALL_KEYS_MAX;
 
         let ticks = if is_urgent {

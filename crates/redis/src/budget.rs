@@ -134,8 +134,8 @@ impl WorkBudget {
         }
     }
 
-    /// Advances the elapsed time to `now`. `thread_cpu_nanos` returns the thread's CPU time. That takes a
-    /// system call, so `thread_cpu_nanos` is called only once the limit appears to be exceeded.
+    /// Advances the elapsed time to `now`. `thread_cpu_nanos` makes a system call, so it is called
+    /// only once the limit appears to be exceeded.
     fn update_elapsed(&mut self, now: u64, thread_cpu_nanos: impl FnOnce() -> u64) {
         let last_reading = self.last_checked_at.replace(now).unwrap_or(now);
         self.elapsed_nanos += now.saturating_sub(last_reading);

@@ -8,7 +8,11 @@ pub type ConfirmFuture<'a> = Pin<Box<dyn Future<Output = CommitStatus> + Send + 
 /// A cluster node that, while it leads, evaluates requests on the calling thread and replicates the
 /// effects afterwards.
 pub trait EarlyReplyStore: Send + Sync {
-    /// Evaluates a prefix of the encoded `units`, and appends the response to `response`.
+    /// Evaluates a prefix of the encoded `units`, and appends the response to `response`. Each unit
+    /// is one command or transaction (`AtomicUnit`).
+    ///
+    /// `bytes_max` returns the memory that Redis keys may use. It is a closure so that the value is
+    /// computed only when needed, such as when the store grows.
     ///
     /// Returns `None` if the request had no effect and must go through the log instead. The caller
     /// must then discard whatever was appended.
@@ -41,7 +45,8 @@ pub struct CommitTicket {
 pub enum ReplyTiming {
     Now(CommitTicket),
     /// The reply must wait for the commit, because the bound on possible loss was reached during
-    /// the evaluation.
+    /// the evaluation. `tollkeeper_cluster` bounds the age and the bytes of unapplied effects, and
+    /// the age of the last quorum acknowledgement.
     AfterCommit(CommitTicket),
 }
 

@@ -189,8 +189,8 @@ impl Evaluator {
         Some(steps)
     }
 
-    /// Evaluates like [`Self::evaluate`], but appends the response to `response` and returns a record
-    /// without it. Always returns `None` on a standalone node.
+    /// Evaluates like [`Self::evaluate`], but appends the response to `response` and returns a
+    /// record without it. Always returns `None` on a standalone node.
     pub fn next_record(
         &mut self,
         state: &State,

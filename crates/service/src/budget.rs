@@ -45,7 +45,8 @@ const THREAD_BYTES: u64 = 300_000;
 /// The memory of an idle Raft node. Nearly all of it is openraft's histograms.
 const RAFT_BYTES: u64 = 28_000_000;
 
-/// From this percentage of the state's maximum, resident memory is sampled more often.
+/// Resident memory is sampled more often once usage reaches this percentage of the state's maximum,
+/// minus the memory withheld for reserves and billing.
 const WATCH_PERCENT: u64 = 50;
 
 /// The smallest state budget that a node can run with.
@@ -321,8 +322,8 @@ impl MemoryBudget<'_> {
     pub fn alarm(self) -> Option<String> {
         let stats = self.stats();
         let used = stats.used + stats.idle;
-        // Idle memory left by a past flood is no reason for an alarm, because new counters can
-        // reuse it.
+        // Idle memory counts, but what a past flood left behind must not raise the alarm by itself,
+        // because new counters of the same kind can reuse it.
         let is_near = used > stats.max / NEW_PERCENT * TIGHT_PERCENT && stats.used > stats.idle;
         is_near.then(|| {
             format!(

@@ -49,7 +49,8 @@ pub struct ServiceKind {
 
 /// Returns a service with empty state and capacity for `keys_max` counters.
 ///
-/// Building a service is slow, so each thread caches one per [`ServiceKind`] and resets it between inputs.
+/// Building a service is slow, so each thread caches one per [`ServiceKind`] and resets it between
+/// inputs.
 pub fn service(kind: ServiceKind, keys_max: u64) -> Arc<Service> {
     /// For each `ServiceKind`, the number of uses and the service.
     type Cache = [Option<(u32, Arc<Service>)>; 4];

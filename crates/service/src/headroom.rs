@@ -270,8 +270,8 @@ impl Capacity<'_> {
         refusals.map_or(0, |refusals| refusals.count.load(Ordering::Relaxed))
     }
 
-    /// Returns a warning if the memory budget is too small for the limits' reserves. The warning
-    /// names the limit with the smallest reserve.
+    /// Returns a warning if the memory budget is too small for the limits' reserves. Of the limits
+    /// whose reserve falls short, the warning names the one that keeps the fewest counters.
     pub fn reserve_shortfall_warning(self) -> Option<String> {
         let loaded = self.core.policy.load();
         let reserves = self.core.state.budget().reserves();

@@ -37,7 +37,8 @@ const KEYS_MAX: u64 = 2000;
 /// From this policy version on, the low byte is the apply version that the policy requires.
 const VERSIONED_POLICIES_FROM: u64 = 1 << 32;
 
-/// Returns a policy version that requires apply version `apply_version`. Versions increase with `serial`.
+/// Returns a policy version that requires apply version `apply_version`. Versions increase with
+/// `serial`.
 pub(super) fn policy_requiring(apply_version: u8, serial: u64) -> u64 {
     VERSIONED_POLICIES_FROM + (serial << 8) + u64::from(apply_version)
 }

@@ -1,8 +1,8 @@
 //! A simulated TCP network between the nodes.
 //!
 //! A connection is two pipes, each reliable and ordered. As with TCP, packet loss appears as delay,
-//! and a partition holds data back until it is repaired. Only a reset or a crash loses data. Times
-//! are in ticks.
+//! and a partition holds data back until it is repaired. Data is lost only in a reset or a crash,
+//! or if the receiver closes the connection first. Times are in ticks.
 
 use core::pin::Pin;
 use core::task::{Context, Poll, Waker};

@@ -263,7 +263,8 @@ impl ReplacementSim {
         }
     }
 
-    /// Returns whether all nodes are ready, and agree that they are the only members.
+    /// Returns whether all nodes are ready, and agree that they are the only members and are all
+    /// voters.
     fn is_converged(&self) -> bool {
         let numbers: BTreeSet<NodeId> = self.cluster.nodes.iter().map(|node| node.id).collect();
         (0..3).all(|node| {

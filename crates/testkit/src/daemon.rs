@@ -124,8 +124,8 @@ impl Daemon {
         self.log.as_ref().unwrap().text_so_far()
     }
 
-    /// Returns the next log line that contains `needle`. Later calls do not see that line or earlier
-    /// lines.
+    /// Returns the next log line that contains `needle`. Later calls do not see that line or
+    /// earlier lines.
     pub fn wait_for_log(&self, needle: &str) -> String {
         while let Ok(line) = self.log_lines.recv_timeout(WAIT_TIMEOUT) {
             if line.contains(needle) {

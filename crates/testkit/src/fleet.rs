@@ -353,8 +353,8 @@ impl Fleet {
         }
     }
 
-    /// Waits until `node` has applied every entry that `source_node` has applied now. Until then, `node`
-    /// may deny a check from its stale table although units were refunded.
+    /// Waits until `node` has applied every entry that `source_node` has applied now. Until then,
+    /// `node` may deny a check from its stale table although units were refunded.
     pub fn await_caught_up(&self, node: usize, source_node: usize) {
         let applied = |node| self.status(node)?["applied"].as_u64();
         let min_index = applied(source_node).unwrap();

@@ -8,6 +8,9 @@
 //! If a response carries a permit or a reservation and its caller has given up, the driver releases
 //! or cancels it. Requests with an idempotency key are exempt, because a retry gets the same permit
 //! or reservation.
+//!
+//! In names, an *answer* is a response, and the type `Answer` is the response to a check. A `reply`
+//! channel delivers a response to its caller.
 
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
@@ -53,6 +56,7 @@ pub(super) struct Command {
     pub(super) frame: Bytes,
     /// `None` if the request gets no response.
     pub(super) reply: Option<oneshot::Sender<Result<Bytes, ClientError>>>,
+    /// Also receives the response if it carries a permit or a reservation.
     pub(super) copies: Option<AnswerCopySender>,
 }
 
@@ -104,6 +108,7 @@ pub(super) async fn drive(
             }
         }
 
+        // The server's instance id changes when the server starts without its previous counters.
         let before = state.instance();
         let Some(fresh) = reconnect(&state, &mut queue).await else { return };
         connection = fresh;
@@ -149,8 +154,8 @@ fn jittered(pause: Duration) -> Duration {
 
 struct PendingCall {
     reply: oneshot::Sender<Result<Bytes, ClientError>>,
-    /// Whether the request has an idempotency key. If so, the caller may retry and get the same
-    /// permit.
+    /// Whether the request has an idempotency key (`REQUEST_ID`), which is unrelated to its call
+    /// id. If so, the caller may retry and get the same permit.
     has_id: bool,
     copies: Option<AnswerCopySender>,
 }

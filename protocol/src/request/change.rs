@@ -121,7 +121,8 @@ impl<'a> SetInline<'a> {
 
 /// An `ADJUST` request, which charges or refunds units after the fact.
 ///
-/// An adjustment is never denied. The resulting usage is clamped between 0 and twice the quota.
+/// An adjustment is never denied. The resulting usage is clamped between 0 and twice the limit: the
+/// burst of a bucket, or the quota of any other kind.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Adjust<'a> {
     /// The handle from `PREPARE`.

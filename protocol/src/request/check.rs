@@ -24,7 +24,7 @@ const FIXED_BYTES: usize = 4 + 4 + 8 + 1;
 pub struct Check<'a> {
     /// Whether to charge the limits if the request is allowed.
     pub intent: Intent,
-    /// The optional blocks to include in the response.
+    /// The optional blocks to include in the response, such as the rendered HTTP response.
     pub form: Form,
     /// Whether a granted permit is released when the connection closes. Ignored for a peek.
     pub tied: bool,
@@ -149,7 +149,9 @@ impl<'a> Check<'a> {
     }
 
     /// Appends the request like [`Check::encode`], and sets [`Flags::MAY_FORGET_ID`] if it is a
-    /// `CHECK` with an idempotency key. Use this only for the first attempt with that key.
+    /// `CHECK` with an idempotency key. The server may then decide from a quota share and ignore
+    /// the key. Use this only for the first attempt with that key, because a retry with the flag
+    /// could be charged again although the log has already charged the request.
     ///
     /// # Errors
     ///

@@ -14,7 +14,8 @@ pub struct Provenance {
     /// The position of the request within the log entry. Without an entry, this is 0,
     /// [`Provenance::MEMORY_POSITION`] or [`Provenance::LOCAL_POSITION`].
     pub position: u32,
-    /// The cluster time of the decision. Cluster time is monotonic, and is not Unix time.
+    /// The cluster time of the decision. Cluster time starts at an arbitrary value, so it is not
+    /// Unix time. In a cluster, a decision made outside the log has the deciding node's estimate.
     pub cluster_nanos: u64,
 }
 

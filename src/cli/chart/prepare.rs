@@ -174,8 +174,8 @@ fn keeps_quorum(ready: &[bool], staying: usize, restarts: bool) -> bool {
     count(ready) > staying / 2 && restarted.all(|pod| others(pod) > ready.len() / 2)
 }
 
-/// Removes the members with `stable_id`, after any unreachable members in `vacated`. If the leader
-/// is itself leaving, transfers leadership and returns a retryable error.
+/// Removes the members with `stable_id`, after any unreachable members in `retired_ids`. If the
+/// leader is itself leaving, transfers leadership and returns a retryable error.
 fn retire_node_id(old: &Revision, stable_id: u64, retired_ids: &[u64]) -> Result<(), ChartError> {
     let (leader, status) = old.leader()?;
     let must_leave = |node: u64| retired_ids.contains(&stable_node_id(node));

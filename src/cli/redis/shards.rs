@@ -25,7 +25,7 @@ const PASS_DELAY: Duration = Duration::from_millis(250);
 struct PendingSlot {
     slot: usize,
     /// Consecutive passes in which the slot's claims did not change and no scan of a claimant
-    /// failed.
+    /// failed with a retryable error.
     stable_passes: u8,
 }
 

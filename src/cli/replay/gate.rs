@@ -34,8 +34,9 @@ pub(super) fn check_denials(report: &Report, percent_max: f64) -> Result<(), Gat
     Ok(())
 }
 
-/// Fails if the logs cannot evaluate some limit, or if more than `percent_max` of the lines are
-/// unreadable or incomplete. `consequence` begins the error message.
+/// Fails if more than `percent_max` of the lines are unreadable or incomplete. Unless `percent_max`
+/// is 100, also fails if the logs cannot evaluate some limit. `consequence` begins the error
+/// message.
 pub(super) fn check_coverage(
     report: &Report,
     percent_max: f64,

@@ -45,7 +45,9 @@ impl Log {
         self.indexes(name).filter(|index| !self.extracted_fields[*index].is_amount)
     }
 
-    /// Returns the indexes of the fields that add up to a meter, as in `tokens=input+output`.
+    /// Returns the indexes of the fields that add up to a meter, as in `tokens=input+output`. A
+    /// meter is a quantity that limits count. Its fields have `is_amount` set, unlike an
+    /// attribute's.
     pub(super) fn meter_indexes(&self, name: &str) -> impl Iterator<Item = usize> {
         self.indexes(name).filter(|index| self.extracted_fields[*index].is_amount)
     }
@@ -66,6 +68,7 @@ impl Log {
     }
 
     fn has_all(&self, indexes: impl Iterator<Item = usize>) -> bool {
+        // `with_value` counts, for each field, the requests in which it is not empty.
         let counts = indexes.map(|index| self.stats.with_value[index]);
         counts.min().is_some_and(|count| count > 0)
     }

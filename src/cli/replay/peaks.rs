@@ -49,7 +49,7 @@ pub(super) struct Peaks {
     /// The widened charges of the current request.
     charges: Vec<Charge>,
     report: Vec<Charge>,
-    /// For each of `charges`, its index in the original call.
+    /// For each of `charges`, its index in the original request's charges.
     positions: Vec<usize>,
 }
 
@@ -147,8 +147,8 @@ impl Peaks {
         widest
     }
 
-    /// Charges `resolved_request` to the widened counters and updates the peaks. `owners` is parallel to
-    /// `call.charges`.
+    /// Charges `resolved_request` to the widened counters and updates the peaks. `owners` is
+    /// parallel to `resolved_request.charges`.
     pub(super) fn record(
         &mut self,
         handle: &Handle,

@@ -53,7 +53,8 @@ impl DenialRange {
         self.clustered.counters.prefetch(charges);
     }
 
-    /// Decides `resolved_request` at both estimated starts. `verdict` is the result at the logged start.
+    /// Decides `resolved_request` at both estimated starts. `verdict` is the result at the logged
+    /// start.
     pub(super) fn check(
         &mut self,
         starts: EstimatedStarts,

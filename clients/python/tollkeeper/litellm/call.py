@@ -155,7 +155,11 @@ class Bill:
         self._book(used)
 
     def handle_error(self, error: Exception, call_type: object) -> None:
-        """Record a failed attempt, and charge the estimate if the provider may have billed the attempt."""
+        """Record a failed attempt.
+
+        The attempt is charged its estimate if it hit the caller's own timeout, or if LiteLLM cannot read a response
+        with a success status. Any other timeout is charged in `close`, and only if no other usage was recorded.
+        """
         if not self._end_attempt(call_type):
             return
 

@@ -177,7 +177,10 @@ class Meters:
         return not sends_parts and await has_unit_weights(self.client, self.api, attributes, meters & PARTS)
 
     def amounts(self, usage: Usage, meters: Collection[str]) -> dict[str, int]:
-        """Convert `usage` to an amount for each of `meters` that the adapter can send without double counting."""
+        """Convert `usage` to amounts for `meters`.
+
+        The token parts are omitted if a total may be their sum, unless `always_sends_parts` is set.
+        """
         sent = set(meters)
         own = sent - TOTALS - PARTS - {"requests"}
         if own and not sent & PARTS:

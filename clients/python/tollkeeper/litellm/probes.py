@@ -46,7 +46,7 @@ class Probe:
     reads_known: set[str]
     # Unlimited `fixed` and `calendar` quotas, which never deny but still count usage that may be billed.
     unlimited: set[str]
-    # Limits that ignore a peek's cost, because this request is free or is charged after the fact.
+    # Limits that ignore a peek's cost, because they charge nothing for this request or are charged after the fact.
     unresponsive: set[str]
 
 

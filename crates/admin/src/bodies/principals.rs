@@ -17,6 +17,7 @@ pub struct PutPrincipal {
 
 #[derive(Serialize, Deserialize)]
 pub struct RemovePrincipal {
+    /// Required.
     pub name: Option<String>,
 }
 

@@ -107,7 +107,7 @@ pub struct MissingAttribute {
     /// The part of `denials` in which the attribute was present but invalid.
     #[serde(default)]
     pub invalid: u64,
-    /// The time since the last such denial.
+    /// The time since the last such denial, accurate to about a second.
     pub age_seconds: f64,
 }
 

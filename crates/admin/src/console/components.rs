@@ -41,7 +41,9 @@ pub fn stat_tile(class: &str, name: &str, value: &str, unit: &str) -> Markup {
     html! { div .(class) { dt { (name) } dd { (value) " " small { (unit) } } } }
 }
 
-/// Renders statistics on quota shares, if any limit uses them.
+/// Renders statistics on [quota shares](tollkeeper_engine::shares), if any limit uses them.
+/// `top.memory` describes decisions from shares (`answer = "memory"`), not RAM. A write-off counts
+/// a lost node's share as spent.
 pub(super) fn share_stats(top: &TopReport) -> Markup {
     html! {
         @if let Some(memory) = &top.memory {
@@ -180,6 +182,7 @@ pub(super) fn overrides(
     extra_ids: &[OverrideId],
     is_selected: &dyn Fn(&OverrideRecord) -> bool,
 ) -> Markup {
+    // `port` is the admin server's shared state.
     let loaded = request.port.service.loaded();
     let now = request.port.service.now().utc;
     let records = loaded.overrides().records();
@@ -192,6 +195,7 @@ pub(super) fn overrides(
             && !set.record.is_expired(now)
             && is_selected(&set.record)
     });
+    // `ColdSort` is a stable sort for rarely run code, which keeps the binary small.
     all.cold_sort_by_key(|set| set.sequence);
     all.dedup_by_key(|set| set.sequence);
 
@@ -215,6 +219,7 @@ pub(super) fn overrides(
 fn override_form(request: &PageRequest<'_>, loaded: &LoadedPolicy, set: &StoredOverride) -> Markup {
     let OverrideReport { api, limit, key, quota, mode, who: author, reason, problem, .. } =
         OverrideReport::new(loaded, set.clone());
+    // Layer 0 is the base override. Other layers are stacked on it, and shown as "on top".
     let layer = set.record.layer;
     let meter = find_meter(&loaded.policy, &format!("{api}.{limit}"));
     let quota = quota.map(|written| format_quota(&written, meter));

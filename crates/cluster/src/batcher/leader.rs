@@ -148,7 +148,8 @@ impl LeaderState {
         self.queue.get(queued).map_or(0, Proposal::callers)
     }
 
-    /// Queues a new proposal. `prev_sequence` is the previous sequence number from the same node, or 0.
+    /// Queues a new proposal. `prev_sequence` is the previous sequence number from the same node,
+    /// or 0.
     #[inline]
     fn push(&mut self, proposal: Proposal, prev_sequence: u64) {
         match proposal {

@@ -14,8 +14,8 @@
 //! integers and 8-byte lengths. Log entries, snapshot chunks and link frames are decoded without
 //! copying, as slices of the input.
 //!
-//! A `put_*` function appends a whole frame, and the matching `read_*` function takes that frame's
-//! body.
+//! A `put_*` function that is named after a kind of frame appends a whole frame, and the matching
+//! `read_*` function takes that frame's body. Helpers such as `put_text` write only part of a body.
 
 mod error;
 

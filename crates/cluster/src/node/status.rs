@@ -113,8 +113,8 @@ impl NodeStatus {
         out.freeze()
     }
 
-    /// Decodes a status that was received at `received_at_raw` on this node's raw clock. Trailing bytes are
-    /// ignored, so that later releases can add fields.
+    /// Decodes a status that was received at `received_at_raw` on this node's raw clock. Trailing
+    /// bytes are ignored, so that later releases can add fields.
     pub(super) fn decode(mut bytes: Bytes, received_at_raw: u64) -> Option<Self> {
         let mut next_word = || bytes.try_get_u64_le().ok();
         let mut status = Self {

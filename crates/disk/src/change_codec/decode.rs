@@ -244,7 +244,7 @@ impl<'a> FieldReader<'a> {
         let used = self.u64()?;
         let session = self.u64()?;
         let sequence = self.u64()?;
-        // Sequence number 0 means that the request had no idempotency key.
+        // Sequence number 0 means that the request had no `RequestId`.
         let id = (sequence != 0).then_some(RequestId::Numbered { session, sequence });
 
         let count = usize::from(u16::from_le_bytes(self.array()?));

@@ -121,8 +121,8 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &OperatorChange) -> u16 {
         OperatorChange::SetCounters(set) => {
             let (session, sequence) = match set.id {
                 Some(RequestId::Numbered { session, sequence }) => (session, sequence),
-                // Sequence number 0 means no idempotency key. No frontend sets counters with a
-                // string key.
+                // Sequence number 0 means no `RequestId`. No frontend sets counters with an
+                // idempotency key (`RequestId::Key`).
                 _ => (0, 0),
             };
             let Now { time, utc, .. } = set.now;

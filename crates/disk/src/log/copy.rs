@@ -1,5 +1,5 @@
-//! Copies a log while converting its entries, for format upgrades. Votes and positions are
-//! preserved.
+//! Copies a log while converting its entries, for format upgrades. The vote and the purged and
+//! committed log ids are preserved.
 
 use std::convert::Infallible;
 use std::io;
@@ -49,8 +49,11 @@ pub fn copy(
     drop(log);
 
     if old.tail_status() == TailStatus::MaybeLost {
-        // The copy is missing whatever the original is missing, so the node still must not vote.
+        // The original may have lost records that it acknowledged to peers, and so may the copy.
+        // The node therefore still must not vote. `may_have_lost_acks` is how the manifest stores
+        // `MaybeLost`.
         let storage = open()?;
+        // The list stands in for a directory listing, in which only the manifest matters.
         let manifest = files::read_manifest(&storage, &[MANIFEST_NAME.to_owned()], &path, id)?;
         if let Some(manifest) = manifest {
             let manifest = LogManifest { may_have_lost_acks: true, ..manifest };

@@ -145,7 +145,7 @@ impl Billing {
         }
     }
 
-    /// Decides and books a check that has payments and no idempotency key.
+    /// Decides and books a check that has payments and no request id.
     #[inline(never)]
     pub(crate) fn check_payments<F: FnMut() -> Now>(
         &self,
@@ -296,8 +296,8 @@ pub(crate) struct AmendContext<'a> {
 
 /// Reports, adjustments, refunds and late charges.
 impl Billing {
-    /// Adds the amendment of a plain charge to its total. For a refund, `wall_time_stepped` returns how far
-    /// wall time has stepped forward since the charge.
+    /// Adds the amendment of a plain charge to its total. For a refund, `wall_time_stepped` returns
+    /// how far wall time has stepped forward since the charge.
     #[inline]
     pub(crate) fn record_amendment(
         &self,
@@ -334,8 +334,9 @@ impl Billing {
     /// Applies a report, adjustment or refund that has payments. Returns the number of limits
     /// changed.
     ///
-    /// For a refund, `wall_time_stepped` returns how far wall time has stepped forward since the charge.
-    /// `amend_plain` amends the charges that are not payments, and runs with the customers locked.
+    /// For a refund, `wall_time_stepped` returns how far wall time has stepped forward since the
+    /// charge. `amend_plain` amends the charges that are not payments, and runs with the customers
+    /// locked.
     #[inline(never)]
     pub(crate) fn amend_payments(
         &self,

@@ -95,8 +95,8 @@ impl Quota {
     /// Refunds up to `units` of the charge `past`.
     ///
     /// Only units that still count against the limit are returned, because other requests may have
-    /// used the rest. `wall_time_step` is how far wall time has stepped forward since the charge, and
-    /// matters only if `past` does not name its window.
+    /// used the rest. `wall_time_step` is how far wall time has stepped forward since the charge,
+    /// and matters only if `past` does not name its window.
     pub(crate) fn refunded(
         &self,
         fill: Fill,

@@ -190,7 +190,7 @@ impl Quota {
         }
     }
 
-    /// Whether the quota's parameters rule out the narrow form.
+    /// Whether the quota's counters are rings or cells from their first charge on.
     #[inline]
     pub(crate) fn is_wide(&self) -> bool {
         match self {

@@ -35,6 +35,7 @@ pub enum Correction {
     Refund {
         /// One charge, or the links of a split chain.
         charges: Vec<Charge>,
+        /// When the log charged the request, in cluster time.
         charged_at: Timestamp,
         /// The period from the request to its charge in the log.
         span: Span,
@@ -200,7 +201,8 @@ impl Correction {
     }
 }
 
-/// The key under which deferred charges are summed: the same counters in the same windows.
+/// The key under which deferred charges without an idempotency key are summed: the same counters
+/// in the same calendar windows.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct MergeKey {
     counters: Vec<(CounterId, Option<Window>)>,

@@ -112,7 +112,7 @@ pub struct LocalCharge {
 pub enum CountMode {
     /// Decides without charging.
     Peek,
-    /// Charges all limits or none.
+    /// Charges as a check does. A denied request is charged only on limits that count denials.
     Check,
     /// Charges usage that has already happened, and never denies.
     Report,

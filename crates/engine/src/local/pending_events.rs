@@ -51,7 +51,8 @@ fn calendar_charges(charges: &[Charge]) -> impl Iterator<Item = &Charge> {
 }
 
 impl PendingEvents {
-    /// Counts units that will never be charged, and records a gap for them.
+    /// Counts units admitted in `span` that this node will not try to charge again. Records a gap
+    /// for them, unless the reason is `NoCapacity`.
     pub(super) fn record_lost(&mut self, reason: UnchargedReason, charges: &[Charge], span: Span) {
         self.stats.count_uncharged(reason, charges);
         let cause = match reason {

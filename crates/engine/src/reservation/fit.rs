@@ -16,8 +16,8 @@ use crate::time::Now;
 use super::amount::Amount;
 use super::part::ReservedPart;
 
-/// Reduces `amounts` to the free units of each enforced split chain. `parts` has one entry for each
-/// charge.
+/// Reduces `amounts` to the free units of each enforced split chain, but not below their minimums.
+/// `parts` has one entry for each charge.
 pub(super) fn fit_chains(
     charges: &[Charge],
     parts: &[ReservedPart],
@@ -37,8 +37,8 @@ pub(super) fn fit_chains(
     }
 }
 
-/// Reduces `amounts` to fit the parts outside split chains, and returns the remaining charge for
-/// each part.
+/// Reduces `amounts` to fit the parts outside split chains, but not below their minimums. Returns
+/// the remaining charge for each part.
 pub(super) fn fitted_charges<F: FnMut() -> Now>(
     parts: &[&mut ReservedPart],
     amounts: &mut [Amount],

@@ -3,9 +3,10 @@
 //! Reservations are split over reference-counted pages, so a snapshot copies only pointers and a
 //! later write copies one page.
 //!
-//! When an operator sets a counter or the clock, earlier charges stop being refundable. Visiting
-//! every reservation would be too slow, so each such event gets a serial number, and a reservation
-//! drops its stale refunds when it is next used or saved.
+//! When an operator sets a counter, earlier charges on it stop being refundable. Setting the clock
+//! has the same effect on charges in fixed and calendar windows. Visiting every reservation would
+//! be too slow, so each such event gets a serial number, and a reservation drops its stale refunds
+//! when it is next used or saved.
 
 use alloc::borrow::Cow;
 use alloc::collections::BTreeMap;

@@ -1,10 +1,11 @@
 //! Remembers the results of requests that carry a free-form idempotency key.
 //! `docs/guides/request-ids.md` is the user guide.
 //!
-//! A key is kept from its charge until its TTL ends, within a fixed part of the memory budget. When
-//! that part is full, the principal with the most keys of checks loses its oldest, so a flood
-//! shortens only the sender's own retention. Keys of [adjustments](crate::billing::adjustment) are
-//! never evicted: without capacity, the new adjustment is refused.
+//! A key is kept from its charge until its TTL ends. Keys may use a part of the memory budget,
+//! which shrinks under memory pressure. When that part is full, the principal with the most keys of
+//! checks loses its oldest, so a flood shortens only the sender's own retention. Keys of
+//! [adjustments](crate::billing::adjustment) are never evicted: without capacity, the new
+//! adjustment is refused.
 //!
 //! A key's *owner* is a 16-bit hash of its principal. Principals whose hashes collide can evict
 //! each other's keys, but the keys stay distinct.
@@ -398,7 +399,8 @@ impl IdempotencyKeys {
         }
     }
 
-    /// Removes a key whose request stays charged, and advances its owner's `forgotten_through`.
+    /// Removes a key whose request stays charged. Unless the key belongs to an adjustment, advances
+    /// its owner's `forgotten_through`.
     fn forget(&mut self, name: KeyHash) -> Option<IdempotencyRecord> {
         let record = self.remove(name)?;
         if !record.is_adjustment {

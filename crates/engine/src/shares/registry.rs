@@ -297,7 +297,8 @@ impl ShareRegistry {
         );
     }
 
-    /// Records the flush with sequence `number`, which confirms all suspensions up to `confirmed_suspension`.
+    /// Records the flush with sequence `number`, which confirms all suspensions up to
+    /// `confirmed_suspension`.
     fn record_flush(
         &mut self,
         index: usize,

@@ -70,8 +70,8 @@ impl Share {
         }
     }
 
-    /// Returns the smallest quota of this kind and period that has a share, or `None` if the kind
-    /// does not support shares.
+    /// Returns the smallest quota of this kind and period that has a share, or `None` if no number
+    /// of units is enough.
     pub fn quota_min(quota: &Quota) -> Option<u64> {
         refill_time_and_lifetime(quota).map(|(refill_time, _)| share_divisor(refill_time))
     }

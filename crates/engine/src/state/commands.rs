@@ -1,6 +1,6 @@
 //! Applies idempotent commands and amendments, on behalf of [`State::apply`].
 //!
-//! A command with an idempotency key takes effect once, however often the client sends it. The
+//! A command with a [`RequestId`] takes effect once, however often the client sends it. The
 //! [sessions](crate::session) store the completed requests and the permits issued to them.
 //!
 //! An *amendment* changes counters and usage totals after the fact. It is a
@@ -82,7 +82,7 @@ impl State {
         Ok((sessions, completed))
     }
 
-    /// Decides a check that has an idempotency key. A replay is not added to the usage totals.
+    /// Decides a check that has a request id. A replay is not added to the usage totals.
     pub(super) fn check_idempotent<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],

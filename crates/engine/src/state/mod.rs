@@ -4,7 +4,7 @@
 //! same results from the same commands. They therefore all use [`State::apply`],
 //! [`State::capture`], [`State::restore`] and [`State::hash`].
 //!
-//! A check may bypass `State` and use the table directly only if it has no idempotency key,
+//! A check may bypass `State` and use the table directly only if it has no [`RequestId`],
 //! involves no [payment](crate::billing::payment), and [`State::has_outstanding_shares`] is false.
 //!
 //! # Lock order
@@ -151,7 +151,7 @@ impl State {
 
     /// Applies one command. `pinned` must be a pin of [`State::table`].
     ///
-    /// A request with an idempotency key holds the sessions lock until it has been applied. A
+    /// A request with a [`RequestId`] holds the sessions lock until it has been applied. A
     /// duplicate on another connection therefore waits, and is then recognized as a replay.
     #[inline(always)]
     pub fn apply<F: FnMut() -> Now>(

@@ -23,7 +23,7 @@ use super::wall_time_steps::WallTimeSteps;
 
 /// Everything in a snapshot except the counters.
 pub struct SavedParts {
-    /// The id of the next permit to be issued.
+    /// The next serial number for a permit or reservation.
     pub next_permit: u64,
     /// The number of sessions ever opened.
     pub sessions_opened: u64,
@@ -211,11 +211,11 @@ impl State {
 }
 
 impl PendingHash {
-    /// Computes the hash. Returns `None` if `should_continue` returns false, or if too many counters
-    /// changed in the meantime.
+    /// Computes the hash. Returns `None` if `should_continue` returns false, or if too many
+    /// counters changed in the meantime.
     ///
-    /// `should_continue` is polled while the counters are read, and is dropped as soon as a snapshot can
-    /// start.
+    /// `should_continue` is polled while the counters are read, and is dropped as soon as a
+    /// snapshot can start.
     pub fn finish(self, mut should_continue: impl FnMut() -> bool) -> Option<u64> {
         let counters = self.counters.hash(self.now, self.hashes_limits, &mut should_continue)?;
         drop(should_continue);

@@ -1,8 +1,8 @@
 //! The sequence of byte strings that represents every value in the store.
 //!
-//! A short sequence is one *run*: a buffer of packed items. A long sequence is a copy-on-write
-//! B-tree of runs, so a change costs about the same at any length, and clones share unchanged
-//! nodes.
+//! A short sequence is one *run*: a buffer of packed items, which need not be equal. A long
+//! sequence is a copy-on-write B-tree whose leaves are runs, so a change costs about the same at
+//! any length, and clones share unchanged nodes.
 //!
 //! Some limiters add one item per unit of cost, so equal items that are inserted together are
 //! packed once, with a count. The packed bytes depend only on the splices applied, and not on the
@@ -30,7 +30,8 @@ const REPEAT_TAG: u8 = LONG_ITEM_TAG - 1;
 /// proportional to its packed size.
 pub const REPEATED_BYTES_MAX: usize = 32;
 
-/// The maximum length of a sequence.
+/// The maximum length of a sequence: 2⁴⁷ - 1 on a 64-bit target, so any repeat count fits in the
+/// six bytes after `REPEAT_TAG`.
 pub const ITEMS_MAX: usize = usize::MAX >> 17;
 
 /// An item and its count. The count may exceed 1 only if the item has at most
@@ -309,6 +310,7 @@ impl Items {
                 let offset = split_at_index(bytes, index);
                 let end = bytes.len();
                 if bytes.capacity() <= end + item.len() {
+                    // Grow by the item, its header and a little slack, instead of doubling.
                     bytes.reserve_exact(item.len() + 33);
                 }
                 pack(bytes, item, times);
@@ -377,6 +379,7 @@ impl Items {
                 let to = split_at_index(bytes, range.end);
                 bytes.drain(from..to);
                 self.size = bytes.len();
+                // Shrink only a mostly empty buffer, so that small removals do not reallocate.
                 if bytes.capacity() > 2 * self.size + 128 {
                     bytes.shrink_to_fit();
                 }

@@ -12,8 +12,8 @@
 //! | `charged_units` | charged if the check is allowed | 5 | 0 | 0 |
 //! | `retroactive_units` | charged whatever the verdict | 0 | 0 | 5 |
 //!
-//! Fallback chains add a fourth amount, `paid_units`. It is 5 for the link (a limit in the chain) that
-//! [`chain::choose_links`] selects, and 0 for the other links.
+//! Fallback chains add a fourth amount, `paid_units`. It is 5 for the link (a limit in the chain)
+//! that [`chain::choose_links`] selects, and 0 for the other links.
 //!
 //! Charges and readings are in the caller's order, and are indexed by `charge_index` or `first`.
 //! Counters are deduplicated and in key order, and are indexed by `index`.

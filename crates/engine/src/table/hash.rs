@@ -34,8 +34,8 @@ impl Table {
 impl<T: Deref<Target = Table>> Snapshot<T> {
     /// Like [`Table::hash`], but as of this snapshot's instant.
     ///
-    /// Calls `should_continue` before each step. Returns `None` if `should_continue` returns `false` or the
-    /// snapshot becomes void.
+    /// Calls `should_continue` before each step. Returns `None` if `should_continue` returns
+    /// `false` or the snapshot becomes void.
     pub(crate) fn hash(
         mut self,
         now: Now,

@@ -214,8 +214,8 @@ impl Connection {
         polled
     }
 
-    /// Accounts for the buffers that the connection holds while suspended. Fails if they exceed the
-    /// budget.
+    /// Accounts for the buffers that the connection holds while suspended. Fails only if a long
+    /// partial frame or unsent replies exceed the budget.
     fn account_memory(&mut self) -> io::Result<()> {
         let has_complete_frames = self.has_unread_frames || !self.pending_reads.is_empty();
         let complete_frame_bytes = if has_complete_frames { self.unread.capacity() } else { 0 };

@@ -52,6 +52,8 @@ const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// Only feeds the jitter, so relaxed ordering is enough.
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
+/// Returns the connection handler. A connection stays on one worker, so its future always returns
+/// `None` instead of a `Migration`.
 pub(super) fn serve(decider: Arc<SharedDecider>, lifetime: Duration) -> Box<dyn ConnectionHandler> {
     let hasher = RandomState::new();
     non_migrating(move |accepted| {
@@ -250,6 +252,7 @@ async fn ping_timeout(pings: Option<PingPong>) {
     }
 }
 
+/// Starts `run_call` for one stream, or refuses the stream if `CALLS_MAX` calls are running.
 fn start_call(
     state: &Rc<ConnectionState>,
     request: Request<RecvStream>,
@@ -294,6 +297,7 @@ async fn run_call(
         };
         let mut response = Response::new(());
         *response.status_mut() = status;
+        // One request, which got an error.
         state.decider.count_requests(1, 1);
         state.report(UnservedCause::WrongProtocol, &"a client speaks HTTP/2 without gRPC");
         let _ = responder.send_response(response, true);
@@ -323,6 +327,8 @@ async fn run_call(
         return;
     }
 
+    // A client that cancels during a limit's delay has not missed a decision, and an error was
+    // already handled above.
     if is_decided_without_delay {
         state.report_cancelled(head.uri.path());
     }
@@ -364,8 +370,8 @@ async fn handle_call(
             let from = state.client.borrow().address.ip();
             Some(session::dispatch(&state.decider, &access, from, path, &body, deadline).await)
         }
-        // Deny instead of failing. A proxy fails open, and its clients control the length of the
-        // values.
+        // Deny instead of failing. A proxy fails open, so its clients could otherwise bypass the
+        // limit by sending an oversized descriptor value.
         Err(Some(error)) if grpc::is_too_long(&error) => {
             let Some(body) = session::deny_too_long(path, &error) else { return Some(Err(error)) };
             state.report_error(path, &error);
@@ -384,6 +390,7 @@ async fn authenticate(
     let pause = |client, token| state.decider.auth_delay(client, token);
     let access = client::authenticate(&state.client, token, &principals, pause).await;
     let access = access.ok_or_else(|| CallError::new(Code::Unauthenticated, INVALID_TOKEN))?;
+    // For an unknown client, `permission_error` returns `UnknownClient` and ignores its argument.
     if !access.is_known() {
         return Err(CallError::new(
             Code::Unauthenticated,

@@ -1,7 +1,8 @@
 //! Turns the descriptors of a call into items of a [`RequestBatch`]. No I/O.
 //!
-//! Each adjustment and each release becomes its own item. The other descriptors become the parts of
-//! one all-or-nothing check, which is split only if it could exceed [`CHARGES_MAX`] charges.
+//! Each amendment ([`Amend`]) and each release becomes its own item. The other descriptors become
+//! the parts of one all-or-nothing check, which is split only if it could exceed [`CHARGES_MAX`]
+//! charges. The call's [`Handle`] is the compiled form of its API.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -33,7 +34,7 @@ pub(super) fn authorize(
 
         call.warning.get_or_insert(message);
         for descriptor in &mut call.descriptors {
-            // If the client may not set its own rate, the policy's rate applies.
+            // If the client may not set its own rate (`INLINE`), the policy's rate applies.
             if let Some(descriptor) =
                 descriptor.as_mut().filter(|_| !access.has_permission(Permissions::INLINE))
             {
@@ -132,12 +133,13 @@ pub(super) fn add(
     }
 
     let mut outcomes = vec![OutcomeIndex::Skipped; count];
-    // Add adjustments and releases first, so that the checks see their effects. Only checks stay in
+    // Add amendments and releases first, so that the checks see their effects. Only checks stay in
     // `planned`.
     planned.retain(|descriptor| {
         let index = match descriptor.action {
             DescriptorAction::Check => return true,
             DescriptorAction::Amend(amend) => {
+                // The amendment names no single limit, and has no idempotency key.
                 batch.amend(handle, &descriptor.part, None, amend, None)
             }
             DescriptorAction::Release(permit) => access.release(batch, permit),
@@ -149,8 +151,8 @@ pub(super) fn add(
         false
     });
 
-    // Adjustments, releases and costs that were already incurred have no deadline, because the
-    // proxy would not send them again.
+    // Amendments, releases and costs that were already incurred have no deadline, because the proxy
+    // would not send them again.
     let deadline = deadline.filter(|_| !call.may_charge_retroactively());
     add_checks(batch, handle, &planned, deadline, &mut outcomes);
     outcomes

@@ -273,8 +273,8 @@ fn binding_among(descriptor_readings: &[Reading], check: ItemOutcome<'_>) -> Opt
     descriptor_readings.element_offset(readings.get(decision.binding?)?)
 }
 
-/// Returns a descriptor's status, which shows its binding limit. `known_binding` is the index of that
-/// limit, if the decision names it.
+/// Returns a descriptor's status, which shows its binding limit. `known_binding` is the index of
+/// that limit, if the decision names it.
 fn status(
     handle: &Handle,
     limits: &[u16],

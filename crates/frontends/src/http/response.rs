@@ -22,7 +22,7 @@ use super::headers::Headers;
 #[derive(Debug)]
 pub struct HttpResponse {
     pub(super) status: StatusCode,
-    /// Excludes `content-length` and `date`, which the connection adds.
+    /// The connection adds `content-length`, and `date` unless it is already set.
     pub headers: Headers,
     pub(super) body: Bytes,
 }

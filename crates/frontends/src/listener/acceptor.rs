@@ -96,7 +96,8 @@ impl ConnectionAcceptor {
         }
     }
 
-    /// Runs the TLS handshake if the port has TLS, and reserves the connection's resources.
+    /// Runs the TLS handshake if the port has TLS and the client starts one, and reserves the
+    /// connection's resources.
     ///
     /// Returns `None` if the client was refused or the handshake failed.
     pub(super) async fn accept(&self, stream: Stream, peer: Peer) -> Option<AcceptedClient> {

@@ -56,7 +56,8 @@ struct Worker {
     handler: Box<dyn ConnectionHandler>,
     /// Connections that have not reached the handler yet.
     pending: ConnectionSlots,
-    /// Connections that have no certificate and have not sent a valid token yet.
+    /// Connections from untrusted peers that have no certificate and have not sent a valid token
+    /// yet.
     unauthenticated: ConnectionSlots,
 }
 

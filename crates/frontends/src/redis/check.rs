@@ -1,7 +1,7 @@
 //! Parses `TOLL.CHECK`, `TOLL.PEEK`, `TOLL.REPORT`, `TOLL.RELEASE` and `TOLL.RENEW`.
 //!
-//! The first three take `api method path [name value]...`. A name that starts with `@` is an
-//! option, and any other name is an attribute.
+//! The first three take `api method path [name value]...`. A name that starts with `@` is an option
+//! or one of the [`CARRIERS`], and any other name is an attribute.
 
 use core::ops::RangeInclusive;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ const CAN_WAIT: &[u8] = b"@can_wait";
 const REQUEST_ID: &[u8] = b"@request_id";
 
 /// Adds a check to `batch`, or a report if `intent` is `None`. The options `@cost` and
-/// `@cost.METER` give the costs.
+/// `@cost.METER` give the costs. `version` is the RESP version of the reply.
 pub(super) fn check(
     arguments: Arguments<'_>,
     access: &Access,
@@ -97,6 +97,7 @@ pub(super) fn with_request<'a>(
     batch: &mut RequestBatch,
     add: impl FnOnce(&mut RequestBatch, &Handle, Request<'_>) -> Result<QueuedReply, CommandError>,
 ) -> Result<QueuedReply, CommandError> {
+    // Clone the loaded policy's `Arc`, so that `handle` does not borrow `batch`.
     let loaded = Arc::clone(batch.loaded());
     let api = core::str::from_utf8(arguments.get(1)).ok();
     let handle = api.and_then(|api| loaded.policy.find_handle(api, None)).ok_or_else(|| {
@@ -109,6 +110,8 @@ pub(super) fn with_request<'a>(
         return Err(access.api_error(handle).into());
     }
 
+    // A slot is an attribute's position in the handle. The route slots take the method and the
+    // path, and the others take the pair with their name.
     let mut values = [None; SLOTS_MAX];
     for (value, slot) in values.iter_mut().zip(handle.slots()) {
         *value = match (slot.slot_use, &*slot.name) {
@@ -142,6 +145,8 @@ fn costs_and_id<'a>(
     for (name, value) in pairs {
         let meter = match parse_meter(name, "@cost") {
             Some(meter) => meter,
+            // Raw parts of an HTTP request, such as `@query`, are sources of attributes and not
+            // options. `with_request` reads them into their slots.
             None if CARRIERS.iter().any(|known| known.as_bytes() == name) => continue,
             None if name == REQUEST_ID => {
                 if !(1..=REQUEST_ID_BYTES_MAX).contains(&value.len()) {
@@ -216,7 +221,7 @@ pub(super) fn renew(
     Ok(QueuedReply::Number(access.renew(batch, permit, lease)))
 }
 
-/// Parses the permit id of a command that must have `count` words.
+/// Parses the permit id of a command that must have `count` arguments, including its name.
 fn parse_permit(
     arguments: Arguments<'_>,
     count: RangeInclusive<usize>,

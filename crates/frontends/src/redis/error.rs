@@ -1,7 +1,7 @@
 //! The error replies of the Redis frontend.
 //!
-//! An error's `Display` text is the whole reply. It starts with the error code that Redis uses for
-//! the same case, because clients react to these codes.
+//! An error's `Display` text is the whole reply. If Redis has an error code for the same case, the
+//! text starts with that code, because clients react to these codes.
 
 use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_engine::decision::Refusal;

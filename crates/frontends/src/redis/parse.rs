@@ -104,8 +104,8 @@ impl RedisCommand {
         Ok(Some(at))
     }
 
-    /// Parses up to `keys_remaining` keys of a long `DEL` as a `DEL` of their own. Returns the bytes
-    /// consumed, or `None` if no key is complete.
+    /// Parses up to `keys_remaining` keys of a long `DEL` as a `DEL` of their own. Returns the
+    /// bytes consumed, or `None` if no key is complete.
     pub(super) fn parse_keys(
         &mut self,
         input: &[u8],

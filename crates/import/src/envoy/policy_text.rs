@@ -13,7 +13,8 @@ use super::rule::{ImportedRate, Matcher, Rule};
 /// Returns the tables of the API for `domain`. A rule with a rate of 0 becomes an entry in `deny`,
 /// and any other rule becomes a limit.
 ///
-/// Fails at the first rule that makes the text exceed `POLICY_BYTES_MAX`.
+/// Fails at the first rule that makes the text exceed `POLICY_BYTES_MAX`. Each rule lists the
+/// values for which a sibling takes precedence, so the text can be much larger than the input.
 pub(super) fn write(
     rules: &[Rule],
     domain: &str,
@@ -25,6 +26,7 @@ pub(super) fn write(
             "",
             "A denied request costs nothing. If Envoy sends costs after the response, use `--debt`",
         ),
+        // The flag and the policy language call this mode `debt`.
         OverrunMode::Retroactive => (
             ", charge = \"debt\"",
             "A request passes while a unit is left. Each cost is charged, also into debt",
@@ -119,6 +121,8 @@ fn unique_names(rules: &[Rule]) -> Vec<String> {
 
 /// Returns an inline table that matches descriptors with exactly the rule's keys and values.
 fn condition(rule: &Rule) -> String {
+    // With `envoy.keys = "plain"`, no key has a special meaning, and a descriptor is identified by
+    // its keys, joined with commas.
     let keys = plain_descriptor(rule.levels.iter().map(|level| &*level.key));
     let mut on = format!("{{ {DESCRIPTOR} = {}", toml_string(&keys));
     for (attribute, level) in rule.attributes() {

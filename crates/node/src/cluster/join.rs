@@ -151,7 +151,7 @@ fn check_sockets(setup: &Setup<'_>) -> Result<(), StartError> {
 }
 
 /// Grants all permissions to the certificate named `init_by`, and read-only access to other
-/// clients.
+/// certificates.
 fn principals_for(init_by: &str) -> Principals {
     let principal = |name: &str, permissions| Principal {
         name: name.into(),

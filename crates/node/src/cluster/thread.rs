@@ -26,8 +26,8 @@ const FINAL_FLUSH_TIME_MAX: Duration = Duration::from_millis(2500);
 /// complete.
 const STOP_TIME_MAX: Duration = Duration::from_millis(300);
 
-/// The deadline for all of `prepare_shutdown`, whose last step is a snapshot. The process must exit within 4
-/// seconds of the signal.
+/// The deadline for all of `prepare_shutdown`, whose last step is a snapshot. The process must exit
+/// within 4 seconds of the signal.
 const SHUTDOWN_PREPARATION_TIME_MAX: Duration = Duration::from_millis(3300);
 
 /// A stopping node skips its snapshot if there is less log than this to replay, because replay is

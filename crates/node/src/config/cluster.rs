@@ -13,8 +13,9 @@ use super::settings::Settings;
 pub struct ClusterConfig {
     /// Nodes refuse peers whose cluster has another name.
     pub name: String,
-    /// The stable node id (`--node-id`), from 1. A removed node's id must not be reused, except
-    /// through `self_replace`.
+    /// The stable node id (`--node-id`), from 1. It is also the Raft node id until `self_replace`
+    /// gives the node a new one. A removed node's id must not be reused, except through
+    /// `self_replace`.
     pub node_id: u64,
     pub peer_listen: SocketAddr,
     pub peer_tls: PeerTls,
@@ -34,7 +35,8 @@ pub struct ClusterConfig {
     pub init_certificate_name: Option<String>,
 }
 
-/// When an unresponsive node's quota shares are forfeited and count as spent.
+/// When an unresponsive node's quota shares are written off, which counts them as spent. A share is
+/// quota that a node may admit without waiting for the log (`tollkeeper_engine::shares`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WriteOffMode {
     /// Once the node has been unresponsive for some time.

@@ -39,6 +39,7 @@ pub struct HistoryConfig {
 pub struct CapacityConfig {
     /// In bytes. `None` derives the budget from the process's memory limits.
     pub memory_max: Option<u64>,
+    /// The maximum number of counters. `RedisConfig::bytes_max` limits Redis keys.
     pub keys_max: u64,
     /// The maximum number of threads per frontend. The admin frontend always has one.
     pub workers: NonZeroUsize,

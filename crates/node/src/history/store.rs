@@ -59,6 +59,7 @@ const DENIAL_SPAN_BYTES: usize = 64;
 
 /// The maximum number of rows to scan for one page.
 const ROWS_SCANNED_MAX: usize = 100_000;
+/// A soft limit: a page ends with the span that exceeds it.
 const PAGE_BYTES_MAX: usize = 192 << 10;
 
 /// The maximum number of sums in a response. The largest sums are kept.
@@ -156,7 +157,8 @@ impl HistoryStore {
         Ok(Self { database, retention, last_pruned_hour: 0 })
     }
 
-    /// Adds spans and hourly totals in one transaction, and enforces the retention limits.
+    /// Adds spans and hourly totals in one transaction, and enforces the retention limits as of
+    /// `now`, in Unix seconds.
     pub(super) fn write(
         &mut self,
         denial_spans: &[PendingDenialSpan],

@@ -130,8 +130,8 @@ impl Outbox {
         Some((id, message))
     }
 
-    /// Ends the attempt with the id `attempt_id`. Queues its message for a retry if `should_retry` returns
-    /// true, and otherwise removes and returns the message.
+    /// Ends the attempt with the id `attempt_id`. Queues its message for a retry if `should_retry`
+    /// returns true, and otherwise removes and returns the message.
     pub(super) fn finish_attempt(
         &mut self,
         attempt_id: u64,

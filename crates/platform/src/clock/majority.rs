@@ -12,8 +12,8 @@
 //! - If it is more than a minute ahead, it is set back. Windows cannot follow, or they would grant
 //!   their quotas again, so they keep an [offset](tollkeeper_engine::time::WindowOffset).
 //!
-//! This module does no I/O. Times are nanoseconds since the Unix epoch, except for `received_at_raw`, which is
-//! a reading of this node's raw clock.
+//! This module does no I/O. Times are nanoseconds since the Unix epoch, except for
+//! `received_at_raw`, which is a reading of this node's raw clock.
 
 use tollkeeper_engine::time::{Now, SECOND};
 

@@ -81,13 +81,14 @@ impl SystemClock {
         Self::since_boot_nanos().saturating_sub(nanos(AWAKE))
     }
 
-    /// Reads the raw clock and then the system clock.
+    /// Reads the raw clock and then the system clock, which is the real-time clock `WALL`.
     pub fn read() -> ClockReading {
         ClockReading { raw: Self::raw(), wall: nanos(WALL) }
     }
 
     /// Reads both clocks like [`Self::read`], but retries if the thread was paused between the two
     /// reads. The system clock would otherwise appear to be ahead by the length of the pause.
+    /// Unlike [`Self::read`], this ignores [`Self::simulate_raw`].
     pub fn read_consistent() -> ClockReading {
         read_consistent(nanos)
     }

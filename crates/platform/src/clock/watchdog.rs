@@ -47,8 +47,8 @@ pub struct DriftWatchdog {
 }
 
 impl DriftWatchdog {
-    /// Records an entry of `term` with the cluster time `timestamp`, which this node applied at `raw`.
-    /// Both are in nanoseconds. Must be called about once a second.
+    /// Records an entry of `term` with the cluster time `timestamp`, which this node applied at
+    /// `raw`. Both are in nanoseconds. Must be called about once a second.
     pub fn record_entry(&mut self, term: u64, timestamp: u64, raw: u64) {
         if term != self.term {
             *self = Self { term, ..Self::default() };

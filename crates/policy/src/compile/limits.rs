@@ -369,8 +369,8 @@ impl Compiler<'_> {
     }
 
     /// Reports a limit whose quotas are all 0, and a cost that can never fit, because such requests
-    /// would always be denied. Chains are exempt because another link may pay. So are costs charged
-    /// after serving, because a report is never refused.
+    /// would always be denied. Chains are exempt because another link may pay. The cost check also
+    /// skips payment limits, and limits charged after serving, because a report is never refused.
     fn check_units(
         &mut self,
         text: &LimitText,

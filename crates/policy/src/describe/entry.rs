@@ -1,4 +1,6 @@
 //! The entries, settings and rows that make up a page, and the formatting of conditions.
+//!
+//! A *page* describes one API as text, for `policy show` and `policy diff`.
 
 use tollkeeper_engine::cold_sort::ColdSort;
 
@@ -18,6 +20,7 @@ pub(crate) enum PageSection {
     Bypass,
     Class,
     Header,
+    /// The named response templates under `text`.
     Text,
     Body,
 }
@@ -40,12 +43,13 @@ impl PageSection {
 /// One limit, rule, class, header or other part of an API.
 pub(super) struct PageEntry<'a> {
     pub(super) section: PageSection,
-    /// A rule without a code is named by its conditions.
+    /// A rule is named by its `code` setting, or by its conditions if it has none.
     pub(super) name: String,
     /// Includes defaults. Entries of one section list their settings in the same order, because the
     /// diff pairs settings by position.
     pub(super) settings: Vec<PageSetting>,
-    /// The windows of a limit. Empty for a cap, a limit that is off, and any other entry.
+    /// The windows of a limit. Empty for a cap (a limit on the cost of a single request), a limit
+    /// that is off, and any other entry.
     pub(super) windows: Vec<&'a Limit>,
 }
 
@@ -142,6 +146,7 @@ fn match_text(entry: &MatchText) -> String {
         MatchText::All(all) => {
             let mut clauses: Vec<String> =
                 all.iter().map(|(key, values)| clause_text(key, values)).collect();
+            // `ColdSort` is a stable sort for rarely run code, which keeps the binary small.
             clauses.cold_sort();
             clauses.join(" and ")
         }

@@ -140,8 +140,8 @@ impl OperatorChange {
         if let Self::Batch(changes) = self { changes } else { core::slice::from_ref(self) }
     }
 
-    /// Returns whether this stores a principal with the bit for `permission`. A permission that is only
-    /// implied by `admin` does not count.
+    /// Returns whether this stores a principal with the bit for `permission`. A permission that is
+    /// only implied by `admin` does not count.
     pub fn grants_permission(&self, permission: Permissions) -> bool {
         matches!(self, Self::PutPrincipal(principal) if principal.permissions.without_implied().contains(permission))
     }
@@ -201,8 +201,8 @@ impl OperatorRecords {
         }
     }
 
-    /// Returns the changes that rebuild these records when replayed. Beyond the number that data
-    /// format 3 allows, records are batched, which halves their size.
+    /// Returns the changes that rebuild these records when replayed. Overrides and identities after
+    /// the first [`FORMAT_3_OVERRIDES_MAX`] are batched, which halves their size.
     pub fn changes(&self) -> impl Iterator<Item = OperatorChange> {
         let overrides =
             self.overrides.oldest_first().map(|stored| OperatorChange::SetOverride(stored.record));

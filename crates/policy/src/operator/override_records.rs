@@ -32,7 +32,8 @@ pub struct OverrideRecord {
     pub author: String,
     pub reason: String,
     /// 0 for a base override, or up to [`LAYERS_MAX`] for a stacked override. Each limit and key
-    /// has at most one override per layer.
+    /// has at most one override per layer. The active override that was set last takes precedence,
+    /// whatever its layer.
     pub layer: u8,
 }
 
@@ -86,7 +87,7 @@ impl OverrideRecord {
     }
 
     /// Returns how many counters the override targets under `policy`. Each window counts
-    /// separately, and all keys together count as one.
+    /// separately. An override for all keys (`key` is `None`) counts as one per window.
     ///
     /// # Errors
     ///

@@ -122,7 +122,7 @@ impl fmt::Display for Permissions {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Principal {
-    /// A certificate with this name from the cluster's CA authenticates the principal.
+    /// A certificate with this name from the server's configured CA authenticates the principal.
     pub name: Box<str>,
     pub token: Option<TokenHash>,
     pub permissions: Permissions,

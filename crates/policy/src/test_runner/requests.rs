@@ -187,7 +187,8 @@ impl Buffers {
         }
     }
 
-    /// Returns the request's charges for `limit`, and for the limits after it in a split chain.
+    /// Returns the request's charges for `limit`, and for the limits after it in a split chain. In
+    /// such a [chain](tollkeeper_engine::chain), each limit (*link*) pays what it can of a cost.
     fn charges_with_fallbacks(
         &mut self,
         handle: &Handle,
@@ -233,6 +234,8 @@ impl Buffers {
                 continue;
             }
             let mut quota = charge.quota;
+            // A blocked quota has no window. If the limit keeps totals, substitute a quota that
+            // counts in the current window and never denies.
             if let Quota::Blocked(_) = quota {
                 let link = &handle.limits()[usize::from(*index)];
                 quota = handle.counting_quota(link, request, context, scratch).unwrap_or(quota);

@@ -53,8 +53,8 @@ pub(crate) fn check(attribute: &str, value: &str) -> Result<(), TextProblem> {
     }
 }
 
-/// Checks that an IP address or network is in canonical form. Any other value is accepted unless
-/// the attribute is `ip`.
+/// Rejects a value that looks like an IP address, network or address range, but is not an address
+/// or network in canonical form. Any other value is accepted unless the attribute is `ip`.
 fn check_address(attribute: &str, value: &str) -> Result<(), TextProblem> {
     if let Ok(address) = value.parse::<IpAddr>() {
         let canonical = address.to_canonical().to_string();

@@ -7,6 +7,9 @@
 //!
 //! A `read_*` function records each problem in `Errors`, returns `None` or a default, and lets
 //! parsing continue. A document may therefore be incomplete if any error was recorded.
+//!
+//! `value_tree` is not a parsing step. It represents settings that depend on the request, such as a
+//! quota per tier.
 
 pub(crate) mod amount;
 pub(crate) mod api;
@@ -49,10 +52,12 @@ use tree::TomlValue;
 pub(crate) fn parse(source: usize, text: &str, errors: &mut Errors) -> Document {
     let mut document = Document::default();
     let Some(root) = tree::read(source, text, errors) else { return document };
+    // The default help for an unknown top-level key. No key has its own help in `words`.
     let fallback = Some("settings belong to an API, as in `[api.shop.limit]`");
     let mut table_reader = TableReader::with_hints(&root, Hints { words: &[], fallback });
 
     let top = Span::new(source, 0..0);
+    // `lookup` marks a key as known, and `finish` reports all other keys.
     match table_reader.lookup("schema") {
         None => errors.push_with_help(
             ErrorCode::Schema,
@@ -61,6 +66,7 @@ pub(crate) fn parse(source: usize, text: &str, errors: &mut Errors) -> Document 
             "begin the policy with `schema = 1`",
         ),
         Some(entry) => {
+            // The only schema version is 1, so it is both the minimum and the maximum.
             read_integer(&entry.node, 1, 1, errors);
         }
     }

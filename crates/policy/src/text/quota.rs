@@ -443,7 +443,8 @@ mod tests {
     }
 
     proptest! {
-        /// Releases search the text for these words, and all nodes must agree on the rules of a change.
+        /// Releases search the text for these words, and all nodes must agree on the rules of a
+        /// change.
         #[test]
         fn a_valid_quota_has_a_long_period_if_it_has_such_a_word(
             rates in prop::collection::vec(

@@ -24,7 +24,8 @@ impl<'a> Glob<'a> {
         Self { pattern, steps: 0, steps_max: staged.budget.remaining() as usize }
     }
 
-    /// Charges the steps counted so far to the budget.
+    /// Charges the steps counted so far to the command's work budget (`budget.rs`). Fails with
+    /// `OVER_BUDGET` if the budget is exceeded.
     pub(super) fn spend_steps(&mut self, staged: &mut StagedWrites) -> RedisResult {
         spend(staged, core::mem::take(&mut self.steps))?;
         self.steps_max = staged.budget.remaining() as usize;
@@ -52,6 +53,7 @@ impl<'a> Glob<'a> {
                 (_, []) => return false,
                 (_, [byte, text_rest @ ..]) => {
                     let (is_match, rest) = match_one(pattern, *byte);
+                    // A `[...]` class can be long, so add one step per two pattern bytes scanned.
                     self.steps += (pattern.len() - rest.len()) / 2;
                     if is_match {
                         pattern = rest;

@@ -15,8 +15,8 @@ pub(super) struct UniqueTime {
 }
 
 impl UniqueTime {
-    /// Converts the clock reading `nanos` to microseconds later than the previous reply. An
-    /// identical reading gets the same reply.
+    /// Converts the clock reading `nanos` to microseconds. The result is later than the previous
+    /// reply, unless the reading is identical or `SKEW_MICROS_MAX` or more behind that reply.
     pub(super) fn next_micros(&mut self, nanos: u64) -> i64 {
         let micros = (nanos / 1000) as i64;
         let is_used = (micros..micros + SKEW_MICROS_MAX).contains(&self.last_reply_micros);

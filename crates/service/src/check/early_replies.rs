@@ -22,7 +22,8 @@ impl UnconfirmedReplies {
     ///
     /// A ticket covers all earlier tickets of its Raft term, and replaces them. It says nothing
     /// about earlier terms, so a ticket from an earlier term is kept unless it is known to be
-    /// committed.
+    /// committed. A ticket that is kept is in doubt, so `confirm` then reports the replies as a
+    /// whole as in doubt, and the newer ticket is not needed.
     pub(super) fn add(&mut self, ticket: CommitTicket, store: &dyn EarlyReplyStore) {
         let is_covered = |last: CommitTicket| {
             last.term == ticket.term || store.commit_status(last) == Some(CommitStatus::Committed)
@@ -47,6 +48,8 @@ pub(super) async fn confirm(
     within: Duration,
 ) -> Option<CommitStatus> {
     let mut confirming = store.confirm(ticket);
+    // Unlike a plain `await`, this sends the wakeup through the thread's relay, so that all tasks
+    // that one log entry completes share one system call (`relay.rs`).
     let mut relay_poller = RelayPoller::default();
     timeout(within, poll_fn(|context| relay_poller.poll(&mut confirming, context))).await.ok()
 }

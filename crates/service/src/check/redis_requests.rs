@@ -119,8 +119,8 @@ impl StoreRequest {
         }
         *replied_offset = units.len() - rest.len();
 
-        // Cleared keys are freed in steps. The reply waits for the last step, which yields the
-        // count.
+        // Cleared keys are freed in steps. A reply with a count waits for the last step of its own
+        // clear, which yields the count. Any other clear waits only for the previous one.
         let Some(awaited) = awaited else { return };
         let deleted = loop {
             if let Poll::Ready(deleted) = service.state.store().deleted_by(awaited) {
@@ -224,7 +224,8 @@ impl StoreRequest {
 
     /// Submits the units to the leader, and retries if nothing was evaluated.
     ///
-    /// Uses the calls of log format 3 while a member is too old for anything newer.
+    /// Uses format 3 calls while a member is too old for anything newer, but only until the first
+    /// effects record has been applied.
     async fn execute_via_log(
         &mut self,
         service: &Service,

@@ -57,7 +57,8 @@ pub(super) struct UnreconciledRequest {
     pub(super) admission: Option<LocalAdmission>,
     /// Whether the client will not retry automatically.
     pub(super) is_last_attempt: bool,
-    /// Whether the request was refused because the table was full.
+    /// Whether the request was refused because the table, or one of its limits, had no capacity for
+    /// a new counter.
     pub(super) lacks_memory: bool,
     /// The seconds from submission to response.
     pub(super) span: Span,
@@ -252,7 +253,8 @@ impl UnreconciledRequest {
         self.span = Span::at(system_second);
     }
 
-    /// Returns the window of each billable charge at `second`, or `None` where it is not known.
+    /// For each billable charge that has windows, returns its window at `second`, or `None` if that
+    /// window is not known.
     fn windows_at(&self, second: u32) -> impl Iterator<Item = Option<Window>> {
         let windowed = self.billable.iter().filter(|charge| Window::resolved_for(charge).is_some());
         windowed.map(move |charge| Window::charged_at(charge, second))

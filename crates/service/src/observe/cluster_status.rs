@@ -21,6 +21,8 @@ pub struct ClusterStatus {
     pub term: u64,
     /// The index of the last applied log entry.
     pub applied: u64,
+    /// Cluster time, which counts from the creation of the instance instead of the Unix epoch.
+    /// Steps of the system clock do not affect it while the node is running.
     pub cluster_time_ns: u64,
     /// The wall time that clients are told.
     pub wall_time: String,
@@ -42,9 +44,10 @@ pub struct ClusterStatus {
     pub purged_index: Option<u64>,
     /// Whether this node's counters have ever differed from another node's at the same log index.
     pub diverged: bool,
-    /// The nodes that hold quota shares, in ascending order.
+    /// The nodes that hold [quota shares](tollkeeper_engine::shares), in ascending order.
     pub holders: Vec<u64>,
-    /// How many share holders the cluster has ever written off.
+    /// How many share holders the cluster has ever written off. A write-off counts the share of an
+    /// unresponsive, restarted or removed holder as spent.
     pub write_offs: u64,
     pub nodes: Vec<MemberStatus>,
     pub counts: ClusterCounts,
@@ -70,7 +73,7 @@ pub struct MemberStatus {
     pub state_hash_at: Option<u64>,
     /// How far the member's wall clock is ahead of the reporting node's.
     pub clock_offset_ms: Option<f64>,
-    /// The number of counters.
+    /// The number of counters. `keys` is the released name in the admin API.
     pub keys: Option<u64>,
     pub holds_shares: bool,
     /// Whether the member runs with `--redis-reply early`.
@@ -83,17 +86,17 @@ pub struct MemberStatus {
 pub struct ClusterCounts {
     /// Log entries proposed as the leader.
     pub entries: u64,
-    /// Command batches in the proposed entries.
+    /// Command batches in the proposed entries. `groups` is the released name in the admin API.
     pub groups: u64,
     /// Commands applied from the log, whichever node proposed them.
     pub commands: u64,
     /// The total size of the proposed entries.
     pub entry_bytes: u64,
-    /// Command batches and operator changes forwarded to the leader.
+    /// Command batches and operator changes, such as overrides, forwarded to the leader.
     pub forwarded: u64,
     /// Entries proposed again because Raft had not appended them.
     pub resubmitted: u64,
-    /// Checks denied from this node's table, without a log entry.
+    /// Checks denied from this node's replica of the counters, without a log entry.
     pub shortcut_denials: u64,
     /// Entries proposed and then applied. The next three fields are percentiles of that latency.
     pub commits: u64,

@@ -76,8 +76,8 @@ impl<T> Mailboxes<T> {
         TallyHandle { mailbox, tally: None }
     }
 
-    /// Visits each worker's tally and replaces it, unless `should_skip` returns true. A tally that is
-    /// in use is visited by the next call.
+    /// Visits each worker's tally and replaces it, unless `should_skip` returns true. A tally that
+    /// is in use is visited by the next call.
     pub(super) fn collect(
         &self,
         should_skip: impl Fn(&T) -> bool,

@@ -22,7 +22,7 @@ const RECENT_SECONDS: u32 = 60;
 
 const DETAIL_CHARS_MAX: usize = 160;
 
-/// How many distinct details of one cause get their own log line.
+/// How many distinct details of one cause get their own log line at a time. The rest share a line.
 const DETAILS_MAX: usize = 16;
 
 /// The detail for a client that closed its connection or reset its stream before the response.

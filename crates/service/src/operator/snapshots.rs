@@ -78,8 +78,8 @@ impl Snapshots<'_> {
         )
     }
 
+    /// Requests a snapshot. Returns `None` if the node has no data directory.
     pub fn request(self) -> Option<SnapshotReply> {
-        // Requests a snapshot. Returns `None` if the node has no data directory.
         self.request.get().map(|request| request())
     }
 }

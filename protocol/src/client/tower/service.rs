@@ -68,7 +68,8 @@ where
 }
 
 impl<S> Limited<S> {
-    /// Checks and serves a request. If the request is allowed, its permit is sent to `permit_sender`.
+    /// Checks and serves a request. If the request is allowed, its permit is sent to
+    /// `permit_sender`.
     async fn serve<In, Out>(
         self,
         request: Request<In>,

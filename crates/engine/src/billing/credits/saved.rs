@@ -40,7 +40,8 @@ impl SavedCredits {
         pages.flat_map(|(_, page)| page.sorted()).map(|(key, balance)| (*key, &**balance))
     }
 
-    /// Returns the keys of one limit's balances. Scans the balances of all limits.
+    /// Returns the keys of the balances in `series`, which identifies one limit across policy edits
+    /// that keep its keys. Scans the balances of all limits.
     pub fn keys_of(&self, series: SeriesId) -> Vec<Key> {
         self.iter().filter(|(_, balance)| balance.series == series).map(|(key, _)| key).collect()
     }
@@ -49,14 +50,14 @@ impl SavedCredits {
         self.pages.entry(page_of(key)).or_default().insert(key, Arc::new(balance));
     }
 
-    /// Decodes a record written by [`Balance::encode_ages`]. The balance must already have been
-    /// inserted.
+    /// Decodes a record written by [`Balance::encode_ages`]: when the balance's next review is due,
+    /// and when each grant was exhausted. The balance must already have been inserted.
     pub fn decode_ages(&mut self, bytes: &mut &[u8]) -> Option<()> {
         self.get_mut(read_key(bytes)?)?.decode_ages(bytes)
     }
 
-    /// Decodes a record written by [`Balance::encode_revoked_parts`]. The balance must already have
-    /// been inserted.
+    /// Decodes a record written by [`Balance::encode_revoked_parts`]: the amount that partial
+    /// revocations have named for each grant. The balance must already have been inserted.
     pub fn decode_revoked_parts(&mut self, bytes: &mut &[u8]) -> Option<()> {
         self.get_mut(read_key(bytes)?)?.decode_revoked_parts(bytes)
     }

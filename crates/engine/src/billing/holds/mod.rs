@@ -156,7 +156,7 @@ impl<'h> LockedCustomers<'h> {
         self.customers.iter().filter_map(|customer| self.get(*customer))
     }
 
-    /// Returns `None` if `customer` has no holds. Panics if `customer` is not locked.
+    /// Returns the holds of `customer`, who must be locked, or `None` if there are none.
     #[inline]
     pub(crate) fn get(&self, customer: CustomerId) -> Option<&CustomerHolds> {
         self.pages[self.position_of(customer)].1.as_ref()?.get(&customer)

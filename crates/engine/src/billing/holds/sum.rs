@@ -1,5 +1,8 @@
 //! One customer's holds, grouped by their terms.
 //!
+//! A [hold](super) is a reservation's estimate on one split chain or balance. A *booking* takes an
+//! actual cost from counters and from [grants](crate::billing::credits) of prepaid credits.
+//!
 //! The cost of a check must not grow with the number of holds, so holds with equivalent terms form
 //! one *sum*, and a check reads only sums. For example, 500 open reservations of 10 units, on the
 //! same plan and in the same window, are one sum of 5,000. A reservation in the next window starts
@@ -23,6 +26,7 @@ use crate::quota::{Quota, UNITS_MAX};
 /// A customer with this many sums cannot get another hold.
 const SUMS_MAX: usize = 1024;
 
+/// The limits (*links*) of a [chain](crate::chain), each stored as a [`Charge`].
 pub(crate) type ChainLinks = SmallVec<[Charge; LINKS_MAX as usize]>;
 
 /// Everything that determines which links and grants would pay for a hold.
@@ -41,7 +45,7 @@ pub(crate) struct HoldTerms {
 #[derive(Clone, Debug)]
 pub(crate) struct HoldSum {
     pub(crate) terms: HoldTerms,
-    /// The units of each hold, by its number. Never empty.
+    /// The units of each hold, by hold id. Never empty.
     holds: BTreeMap<u64, u64>,
     /// The sum of the values of `holds`.
     units: u128,
@@ -131,7 +135,7 @@ impl CustomerHolds {
         self.sums.iter().find(|sum| sum.holds.contains_key(&hold_id)).map(|sum| &sum.terms)
     }
 
-    /// Adds a hold, and returns its number.
+    /// Adds a hold, and returns its id.
     pub(crate) fn add(&mut self, terms: HoldTerms, units: u64) -> u64 {
         let latest = self.sums.iter().filter_map(|sum| sum.holds.keys().next_back()).max();
         let hold_id = latest.map_or(0, |latest| latest.wrapping_add(1));
@@ -187,6 +191,7 @@ impl CustomerHolds {
         for HoldSum { terms, holds, .. } in &self.sums {
             put_u32s(&[terms.reserved_at, terms.last_expiry, terms.links.len() as u32], out);
             for link in &terms.links {
+                // `code` is the quota's kind, and `words` are its parameters.
                 let (code, words) = link.quota.to_words();
                 put_key(link.key, out);
                 out.push(code);
@@ -223,5 +228,6 @@ fn read_link(bytes: &mut &[u8]) -> Option<Charge> {
     let key = read_key(bytes)?;
     let [code] = read_array(bytes)?;
     let words = [read_u64(bytes)?, read_u64(bytes)?, read_u64(bytes)?];
+    // Only a link's key and quota matter, so the cost and the limit id are placeholders.
     Some(Charge::new(key, Quota::from_words(code, words)?, 0, LimitId::INLINE))
 }

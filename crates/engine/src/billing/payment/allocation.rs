@@ -297,7 +297,7 @@ impl Payments<'_> {
         links: &mut [LinkPart],
     ) {
         // A retroactive cost is booked whatever the verdict. The check passes while one unit is
-        // left.
+        // left after holds.
         let cost = if first_link.on.is_retroactive() { 1 } else { first_link.cost };
         let free = links.iter().fold(0, |sum, link| link.free.saturating_add(sum));
         let is_short = free < cost || (free == 0 && links.iter().any(|link| self.is_in_debt(link)));

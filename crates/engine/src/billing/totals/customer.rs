@@ -70,7 +70,7 @@ pub struct TotalsPosting {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Customer {
     pub series: SeriesId,
-    /// Which of the key's attributes `name` includes. `None` until the name is recorded.
+    /// One bit for each part of the key that `name` includes. `None` until the name is recorded.
     pub name_mask: Option<u16>,
     /// The name, in the policy crate's encoding.
     pub name: Box<[u8]>,

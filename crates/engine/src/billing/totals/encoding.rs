@@ -106,7 +106,7 @@ impl<'a> TotalsEvent<'a> {
 }
 
 impl SavedTotals {
-    /// Encodes the sweep position and the series, without their extensions.
+    /// Encodes the time of the last command, the sweep position and the series, without extensions.
     pub fn encode_head(&self, out: &mut Vec<u8>) {
         put_u32s(&[self.last_applied_second, self.next_page, self.series.len() as u32], out);
         for (id, series) in &self.series {

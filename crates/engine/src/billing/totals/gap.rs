@@ -56,7 +56,7 @@ pub enum GapCause {
     OldNoCapacity = 1,
     /// A share holder was lost, and may have admitted units that it never flushed.
     WriteOff = 2,
-    /// The state was restored from a backup.
+    /// An earlier state was restored, such as a backup or the previous snapshot.
     Restore = 3,
     /// A standalone node crashed, and lost the changes since its last snapshot.
     Crash = 4,

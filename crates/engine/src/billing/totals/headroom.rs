@@ -32,7 +32,7 @@ const AMPLE_DIVISOR: u64 = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ApiMemory {
     pub used: u64,
-    /// The part that other APIs cannot take.
+    /// The part that nothing else can take, neither other APIs nor the rest of the state.
     pub reserve: u64,
     /// The maximum that this API can use, given what the other APIs use or have reserved.
     pub capacity: u64,

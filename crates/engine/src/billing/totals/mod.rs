@@ -135,8 +135,8 @@ pub fn is_billed(charge: &Charge, verdict: Verdict) -> bool {
 #[derive(Clone, Debug, Default)]
 pub struct SavedTotals {
     pub series: BTreeMap<SeriesId, Series>,
-    /// A cache of the memory used by each API. Reset it to `None` whenever the set of series
-    /// changes.
+    /// A cache of the memory used by each API. Reset it to `None` whenever a series is added, ends,
+    /// resumes or is removed.
     pub api_sums: Option<ApiSums>,
     /// The next page to sweep for expired totals.
     pub next_page: u32,

@@ -48,7 +48,8 @@ pub struct Series {
     pub meter: String,
     /// The retention period in seconds, counted from the end of a window.
     pub keep: u32,
-    /// When the limit was removed or lost its `keep`. `None` while the policy retains its totals.
+    /// When the policy stopped retaining this series, for example because the limit was removed or
+    /// got another `per`. `None` while the policy retains it.
     pub ended_at: Option<u32>,
     /// Gaps recorded in format 5, sorted and disjoint. Each covers the whole of every window that
     /// it overlaps.

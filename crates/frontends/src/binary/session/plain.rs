@@ -38,7 +38,7 @@ pub(super) struct AuthorizedHandle<'w> {
     layout: u64,
     handle: &'w Handle,
     is_overridden: bool,
-    /// `None` if the handle has overrides, or needs more than one simple limit.
+    /// The result of [`Handle::single_limit`], or `None` if the handle has overrides.
     single_limit: Option<&'w SingleLimit>,
 }
 

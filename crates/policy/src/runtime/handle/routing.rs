@@ -30,7 +30,8 @@ impl Routing {
             .map_or(normalize_method(method), |router| router.normalize_method(method))
     }
 
-    /// Returns the endpoint of a request, such as `GET /users/:id`.
+    /// Returns the endpoint of a request, such as `GET /users/:id`: the normalized method and path,
+    /// with `:id` in place of each segment that looks like an id.
     pub fn endpoint(&self, method: &[u8], path: &[u8]) -> Vec<u8> {
         let mut endpoint = Vec::new();
         write_endpoint(

@@ -121,8 +121,8 @@ impl Handle {
     }
 
     /// Returns one missing slot for each limit that matches the request but lacks an attribute,
-    /// even if the limit skips such requests. The request's
-    /// [attributes](crate::Slots::with_attributes) must already be extracted.
+    /// even if the limit skips such requests. Fallbacks and limits that are off are ignored. The
+    /// request's [attributes](crate::Slots::with_attributes) must already be extracted.
     pub fn missing_slots(
         &self,
         request: &Request<'_>,

@@ -141,8 +141,8 @@ pub(crate) enum ChargeError {
     CostTooLarge(u64),
 }
 
-/// Returns `amount * each`, or `default_cost` without an amount. Fails with the amount if the cost
-/// exceeds [`UNITS_MAX`].
+/// Returns `amount * unit_cost`, or `default_cost` without an amount. Fails with the amount if the
+/// cost exceeds [`UNITS_MAX`].
 #[inline]
 pub(crate) fn cost_of(amount: Option<&u64>, unit_cost: u64, default_cost: u64) -> Result<u64, u64> {
     let Some(amount) = amount else { return Ok(default_cost) };

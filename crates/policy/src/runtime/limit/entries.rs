@@ -18,7 +18,8 @@ pub(crate) const ENTRY_SUFFIX: &str = "entry";
 pub(crate) struct Entries {
     /// The attribute that selects the entry.
     pub(crate) slot: u16,
-    /// The quota table, with each quota replaced by the name of its entry.
+    /// The limit's quota table, or its cost table if no quota table selects by the attribute, with
+    /// each value replaced by the name of its entry.
     pub(crate) names: Values<Arc<[u8]>>,
 }
 

@@ -34,7 +34,7 @@ pub(crate) enum KeyPart {
     Tier {
         slot: u16,
     },
-    /// The name of the quota table entry that the request selects.
+    /// The name of the entry that the request selects in a quota or cost table by an attribute.
     Entry(Box<Entries>),
     Method,
     Path,

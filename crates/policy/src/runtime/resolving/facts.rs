@@ -126,6 +126,7 @@ impl Handle {
         self.subject_facts(request, &context).value(slot as u16)
     }
 
+    /// Returns the request's account and tier, each only if the policy reads it.
     pub fn account_and_tier<'f>(
         &'f self,
         request: &Request<'f>,

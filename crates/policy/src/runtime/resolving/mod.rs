@@ -1,7 +1,7 @@
 //! Resolves a request into the charges that the engine decides.
 //!
-//! The engine knows only keys, quotas and costs, so that no policy code runs when a Raft entry is
-//! applied. Resolving derives the request's facts (route sets, account and tier), evaluates the
+//! The engine knows only keys, quotas and costs, so a request is resolved before it reaches the
+//! Raft log. Resolving derives the request's facts (route sets, account and tier), evaluates the
 //! rules, and builds a charge for each limit that applies. The entry points are in [`resolve`].
 
 pub(crate) mod resolve;

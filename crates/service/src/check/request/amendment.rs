@@ -153,11 +153,11 @@ impl<'a> Amendment<'a> {
         }
     }
 
-    /// Removes the charges of fallback limits, which an amendment changes only by name. Split
-    /// chains are exempt, because they know which limits to adjust.
+    /// Removes the charges of fallback limits, which an amendment changes only by name. In an
+    /// adjustment or a report, split chains are exempt, because they know which limits to adjust.
     ///
-    /// Except for a reset, fails if the caller named no limit, because any limit in the chain may
-    /// have paid.
+    /// Except for a reset, fails if there is such a charge and the caller named no limit, because
+    /// any limit in the chain may have paid.
     pub(super) fn drop_fallbacks(
         &mut self,
         resolved: Option<Resolved>,

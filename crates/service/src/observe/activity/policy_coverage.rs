@@ -258,7 +258,7 @@ impl Sampler<'_> {
         findings
     }
 
-    /// Returns this node's coverage of each API that has had checks.
+    /// Returns this node's coverage of each API that has had checks under the current policy.
     pub fn coverage(self) -> Vec<ApiCoverage> {
         let policy = &self.core.loaded_arc().policy;
         let mut all = Vec::new();

@@ -37,8 +37,8 @@ impl LowBalanceSendQueue {
         self.add(credits.drain_low_balance_events(), credits.low_balance_capacity());
     }
 
-    /// Like `collect`, but discards events whose balance is above its threshold in `thresholds` again.
-    /// In an import, an exhausted grant may be followed by an unused one.
+    /// Like `collect`, but discards events whose balance is above its threshold in `thresholds`
+    /// again. In an import, an exhausted grant may be followed by an unused one.
     pub(in crate::operator) fn collect_still_low(
         &self,
         credits: &mut Credits,

@@ -1,5 +1,5 @@
-//! Determines how close one request comes to being subject to a limit or rule, and which attributes
-//! that depends on.
+//! Determines how close one request comes to being subject to a *target* (a limit or rule), and
+//! which attributes that depends on.
 
 use crate::maxima::SLOTS_MAX;
 use crate::runtime::attributes::request::{Facts, Request};
@@ -14,8 +14,8 @@ use crate::runtime::matching::values::{Choice, Values};
 use crate::text::attribute::Origin;
 use crate::text::keywords::{Mode, RuleEffect};
 
-/// A bit set of attributes, indexed by the slots of the API's own handle even for the request of a
-/// class.
+/// A bit set of attributes, indexed by their slots (positions) in the [`Handle`] of the whole API.
+/// This holds even for a request of a route class, which has its own handle.
 pub(super) type AttributeSet = u32;
 
 const _: () = assert!(SLOTS_MAX <= AttributeSet::BITS as usize);
@@ -85,7 +85,8 @@ pub(super) struct ObservedRequest<'a> {
     pub(super) kind: SampleKind,
     /// The bit of each slot of `handle`.
     pub(super) bits: [AttributeSet; SLOTS_MAX],
-    /// The attributes that have a real value, as opposed to a dummy value.
+    /// The attributes that have a real value, as opposed to a dummy value such as `-` from a
+    /// misconfigured gateway (`dummy_value.rs`).
     pub(super) present: AttributeSet,
     /// The rule that decides the request, if any.
     pub(super) rule: Option<u16>,
@@ -95,7 +96,8 @@ pub(super) struct ObservedRequest<'a> {
 struct MatcherResult {
     level: MatchLevel,
     read: AttributeSet,
-    /// The attributes whose absence or value prevented a match.
+    /// The attributes whose absence or value prevented a match, except those that a condition
+    /// requires to be absent.
     required: AttributeSet,
     /// `required`, without conditions that are meant for atypical requests.
     typically_required: AttributeSet,
@@ -128,6 +130,8 @@ impl AttributeReads {
         self.has_table_entry |= other.has_table_entry;
     }
 
+    /// Records `attributes` as read and as `needed`. Callers pass a matcher's `required` or
+    /// `typically_required`, or the attributes of a key or table.
     fn require(&mut self, attributes: AttributeSet) {
         self.all |= attributes;
         self.needed |= attributes;
@@ -187,6 +191,8 @@ impl ObservedRequest<'_> {
     ) -> MatchLevel {
         let facts = self.facts;
         let looked_up = self.record_lookups(&limit.capacity.quotas, reads);
+        // `Ok(Some(Some(_)))` is a quota. `Ok(Some(None))` means that this window does not apply,
+        // `Ok(None)` that the table has no entry, and `Err` that the request has no known tier.
         let mut missing = match limit.capacity.quotas.find(facts) {
             Ok(Some(Some(_))) => 0,
             Ok(_) if looked_up & !self.present != 0 => {
@@ -197,7 +203,7 @@ impl ObservedRequest<'_> {
         };
 
         if let Some(scale) = &limit.capacity.scale {
-            // A scale accepts any number, so its value always counts as listed.
+            // A scale accepts any number, so its value always counts as having a table entry.
             reads.has_table_entry |= self.bit(scale.slot);
         }
 
@@ -362,6 +368,7 @@ impl ObservedRequest<'_> {
         let (Clause::Attribute(slot, patterns) | Clause::Claim(slot, patterns)) = clause else {
             return false;
         };
+        // A pattern that matches both an empty and an arbitrary value is taken to match any value.
         patterns.iter().any(|pattern| pattern.matches(b"") && pattern.matches(b"?"))
             || matches!(self.handle.slots.origin(usize::from(*slot)), Some(Origin::Query(_)))
     }
