@@ -242,6 +242,7 @@ class _Response:
 
     def start(self, status: str, headers: list[tuple[str, str]], *exc_info: Any, **named: Any) -> Write:
         """Call `start_response` with the policy's headers added, and record the status and length."""
+
         def write_after_report(data: bytes) -> object:
             self._passage.report(self._status)
             return write(data)
