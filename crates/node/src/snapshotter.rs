@@ -1,8 +1,9 @@
 //! The thread that writes a standalone node's snapshots: periodically, on request and at shutdown.
 //!
-//! A periodic snapshot is skipped if nothing has changed and the previous one is intact. When a
-//! limit starts to keep usage totals, a snapshot is written immediately. Otherwise a crash could
-//! lose the limit's whole series, and there would be nowhere to record the gap.
+//! A periodic snapshot is skipped if the last attempt succeeded, its file is intact, and only
+//! probes have been served since. When a limit starts to keep usage totals, a snapshot is written
+//! immediately. Otherwise a crash could lose the limit's whole series, and there would be nowhere
+//! to record the gap.
 //!
 //! The thread works in short steps, and sleeps after each for about as long as the step took (see
 //! [`pacer`]). On a busy machine, a worker therefore never waits for the CPU longer than one step.
@@ -242,8 +243,8 @@ impl SnapshotSaver {
     fn write(&mut self, pace: &mut dyn FnMut()) -> Result<SavedSnapshot, SnapshotFailure> {
         let service = &self.service;
         let point = || {
-            // The lock ensures that the snapshot includes the operator changes up to `last_change`,
-            // and no later ones.
+            // The lock ensures that the snapshot includes the counters set by operator changes up
+            // to `last_change`, and by no later ones.
             let lock = service.change_queue().lock();
             let last_change = lock.as_ref().map_or(0, ChangeLock::last);
             // A counter that is charged between this point and the capture is newer than the
@@ -258,7 +259,8 @@ impl SnapshotSaver {
         let last_change = snapshot.applied.index;
         let written = self.data_directory.write(snapshot, pace).map_err(write_failure)?;
 
-        // An operator change may be discarded only once every retained snapshot includes it.
+        // An operator's change to a counter may be dropped from the change file only once every
+        // retained snapshot includes it.
         self.last_changes.push_back(last_change);
         if self.last_changes.len() >= SNAPSHOTS_RETAINED {
             let oldest = self.last_changes.pop_front().unwrap_or_default();

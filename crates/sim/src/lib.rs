@@ -34,7 +34,7 @@
 //! # A few seeds.
 //! cargo test -p tollkeeper-sim
 //! # Many seeds, in an optimized build.
-//! TOLLKEEPER_SIM_SEEDS=1000 .ci/long campaign shares outages totals bills plans seats
+//! TOLLKEEPER_SIM_SEEDS=1000 .ci/long campaign shares outages totals bills plans replace
 //! # One seed, with its trace.
 //! TOLLKEEPER_SIM_SEED=7 cargo test -p tollkeeper-sim tests::seeds -- --nocapture
 //! ```

@@ -27,7 +27,7 @@ pub(super) enum OutcomeIndex {
     Skipped,
 }
 
-/// Builds the response, and returns it with the permit that the call acquired, if any.
+/// Builds the response, and returns it with the permit that its metadata contains, if any.
 ///
 /// If the call contains a check, a failed adjustment does not fail the call. The failure is stored
 /// in `warning` instead, unless a warning is already set.

@@ -5,8 +5,8 @@
 //! the status, headers and body to its client. The proxy may later report how the request ended,
 //! for example with `/v1/report/shop/401`.
 //!
-//! Errors also reach the proxy's client, so hints about missing or invalid headers are logged
-//! separately for the operator, as *advice*.
+//! Errors also reach the proxy's client, so hints about the setup, such as a missing header, are
+//! logged separately for the operator, as *advice*.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -117,7 +117,7 @@ pub struct CurrentWindow {
     pub unreadable: Vec<LimitId>,
     window: ProratedWindow,
     previous_transition: Option<Transition>,
-    /// The record that stores the transition, without its value.
+    /// The record that stores the transition, with its tier field still empty.
     blank_record: Identity,
 }
 
