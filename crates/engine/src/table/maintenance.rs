@@ -433,9 +433,9 @@ impl Table {
     }
 
     /// Removes refilled buckets and advances the horizon, unless another thread has already moved
-    /// it more than `precharged` beyond `time`.
+    /// it more than `ahead` beyond `time`.
     #[cold]
-    fn move_horizon(&self, time: Timestamp, precharged: Nanos) {
+    fn move_horizon(&self, time: Timestamp, ahead: Nanos) {
         let mut backoff = SpinWait::new();
         // Only one thread may walk at a time, because a second would decode new counters with the
         // old horizon. Acquire pairs with the Release store that clears the flag below.
@@ -443,7 +443,7 @@ impl Table {
             backoff.wait();
         }
 
-        if time.after(precharged) >= self.horizon.get() {
+        if time.after(ahead) >= self.horizon.get() {
             let until = Timestamp::from_nanos(time.as_nanos().saturating_sub(LAG.get()));
             self.for_each_slot(|pinned, slot| pinned.remove_if_refilled(slot, until));
             self.horizon.nanos.store(until.after(NARROW_PAST).as_nanos(), Ordering::Release);

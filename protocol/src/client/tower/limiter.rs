@@ -17,7 +17,7 @@ use super::health::CallTimeout;
 use super::state::LimiterState;
 use super::{Builder, HeldPermit};
 use crate::client::{
-    Answer, CheckArgs, ClientError, DecisionRequest, Description, Reservation, answer,
+    Answer, CheckArgs, ClientError, DecisionRequest, Description, Reservation, decode_answer,
 };
 use crate::request::Intent;
 
