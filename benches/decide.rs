@@ -325,7 +325,7 @@ fn moment() -> Now {
     at(1)
 }
 
-/// The processor's rate in MHz, from `/proc/cpuinfo`. It stands in for the nominal rate, but a
+/// The CPU's frequency in MHz, from `/proc/cpuinfo`. It stands in for the nominal frequency, but a
 /// machine with frequency scaling reports its current one.
 fn nominal_megahertz() -> f64 {
     let cpus = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();

@@ -16,8 +16,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fs, path::Path};
 
-/// Our crates from the bottom to the top. A crate may depend only on those of lower layers. So the
-/// program, which is `.`, has neither the simulation nor the test kit.
+/// Our crates from the bottom to the top. A crate may depend only on crates of lower layers. So the
+/// binary, which is `.`, includes neither the simulation nor the test kit.
 const LAYERS: &[&str] = &[
     "engine protocol",
     "policy platform",
@@ -189,7 +189,7 @@ const CRATES: &[(&str, &str)] = &[
     ("tower_layer", "protocol/src/client/tower/service.rs"),
     ("tower_service", "protocol/src/client/tower/service.rs"),
     ("tracing_subscriber", "src/cli/serve.rs src/cli/log_format.rs"),
-    // Commands ask the admin port, and the node calls webhooks.
+    // Commands call the admin port, and the node calls webhooks.
     ("ureq", "crates/node/src/webhook/delivery.rs"),
 ];
 
@@ -211,8 +211,9 @@ const WORDS: &[(&str, &str, &str, &str)] = &[
     (
         "Instant SystemTime UNIX_EPOCH clock_gettime",
         SOURCE,
-        // Commands and the client measure times for people. Raft has its own clock. A grid of
-        // timers needs an origin, and tells nobody the time. The header `date` converts a time that it is given.
+        // Commands and the client measure times for display. Raft has its own clock. A grid of
+        // timers needs an origin, and never exposes the time. The `date` header converts a time
+        // that it is given.
         "crates/platform/src/clock/os.rs src/cli crates/load protocol/src/client crates/testkit \
          crates/cluster/src/types.rs crates/cluster/src/timing/tick.rs crates/cluster/src/runtime.rs \
          crates/platform/src/clock/ticks.rs crates/frontends/src/http/date.rs",
@@ -233,7 +234,7 @@ const WORDS: &[(&str, &str, &str, &str)] = &[
     ),
 ];
 
-/// These would make tests run other code than the program does.
+/// These would make tests run different code from the shipped binary.
 const TEST_SWITCHES: [&str; 4] = ["cfg!(test", "cfg!(any(test", "cfg!(feature", "cfg(not(test"];
 
 /// File contents by path from the repository's root.
@@ -646,7 +647,7 @@ fn unused_dependencies(files: &Files) -> Vec<String> {
     findings
 }
 
-/// Checks that `SPEC.md` has all codes and maxima of the protocol, and no others.
+/// Checks that `SPEC.md` has all of the protocol's codes and limits, and no others.
 fn specification(files: &Files) -> Vec<String> {
     // Makes spellings equal: `TooLarge` and `TOO_LARGE`, `1_024` and `1,024`.
     let plain = |text: &str| {

@@ -98,7 +98,7 @@ impl Server {
         Self::start(command, address)
     }
 
-    /// Starts a program and waits until it listens on an address that its arguments name.
+    /// Starts a binary and waits until it listens on an address that its arguments name.
     pub(crate) fn start<'a>(
         command: impl IntoIterator<Item = &'a str>,
         address: SocketAddr,
@@ -210,7 +210,7 @@ pub(crate) fn free_addresses<const COUNT: usize>() -> [SocketAddr; COUNT] {
     reserve(COUNT).try_into().expect("as many as were asked for")
 }
 
-/// Plans three nodes of this program that run as in production, and log only errors.
+/// Plans three nodes of this binary that run as in production, and log only errors.
 pub(crate) fn plan_cluster(binary: &str, policy: &str) -> Fleet {
     let mut fleet = Fleet::plan("bench-cluster", policy, 3);
     fleet.is_full_size = true;
@@ -342,7 +342,7 @@ pub(crate) fn compare(servers: &[&str], rounds: u64, measure: impl Fn(&str, usiz
     }
 }
 
-/// The least, the median and the greatest.
+/// The minimum, the median and the maximum.
 pub(crate) fn spread(values: impl Iterator<Item = f64>) -> [f64; 3] {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);

@@ -56,7 +56,8 @@ pub(crate) struct Ports {
     pub(crate) binary: [SocketAddr; 3],
     pub(crate) http: [SocketAddr; 3],
     pub(crate) rls: [SocketAddr; 3],
-    /// Where the Unix sockets of the first node or of the primary are, if the gateway asks there.
+    /// The location of the Unix sockets of the first node or of the primary, if the gateway uses
+    /// them.
     sockets: Option<Directory>,
 }
 
@@ -73,7 +74,7 @@ impl Ports {
         Some(format!("{}/{port}.sock", self.sockets.as_ref()?.0.display()))
     }
 
-    /// An example as its `unix.sed` changes it, if the gateway asks on a socket.
+    /// An example as modified by its `unix.sed`, if the gateway uses a Unix socket.
     fn on_socket(&self, example: &str, file: &str) -> Option<String> {
         let sockets = self.sockets.as_ref()?.0.display().to_string();
         let example_dir =

@@ -8,7 +8,7 @@ use crate::stats::{Measured, Sample, Stats, number, print_table};
 
 pub(crate) const ROWS: &[&str] = &["node", "cluster", "increx-replicas", "increx-fsync"];
 
-/// In thousands a second.
+/// In thousands per second.
 const RATES: [u64; 9] = [1, 5, 10, 20, 40, 80, 160, 320, 640];
 
 pub(crate) const SATURATION: &str = "checks a second at saturation";

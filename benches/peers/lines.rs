@@ -12,7 +12,7 @@ const PANEL_WIDTH: f64 = 350.0;
 const TOP: f64 = 66.0;
 const BOTTOM: f64 = 326.0;
 
-/// From the least value of an axis to the greatest.
+/// From the minimum of an axis to its maximum.
 struct Axis([f64; 2]);
 
 impl Axis {

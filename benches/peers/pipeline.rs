@@ -31,7 +31,8 @@ const HEADLINE: &[&str] = &["bucket", "increx", "cluster-bucket", "increx-replic
 const KEYS: u64 = 1_000_000;
 const IN_FLIGHT: usize = 128;
 
-/// So many checks create 98 % of the counters. What they cost is the figure of a fresh server.
+/// The number of checks that creates 98 % of the counters. Their cost is the figure for a fresh
+/// server.
 const WARM_UP: StopCondition = StopCondition::Requests(4 * KEYS);
 
 /// Valkey's script would take most of a minute for as many.

@@ -40,7 +40,7 @@ impl<'a> Build<'a> {
 
 impl fmt::Display for Build<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Programs without this label are older than builds with a profile.
+        // Binaries without this label are older than builds with a profile.
         let build = if self.labels.contains("build=") { "" } else { ",build=\"plain\"" };
         write!(formatter, "{} ({}{build})", self.path, self.labels)
     }

@@ -123,7 +123,7 @@ pub(crate) fn has_increx(address: SocketAddr) -> bool {
     send_commands(address, &[&["INCREX", "probe", "EX", "60"]], 1) == ["*2"]
 }
 
-/// Sends commands on a new connection, and returns so many lines of their replies.
+/// Sends commands on a new connection, and returns the given number of reply lines.
 pub(crate) fn send_commands(
     address: SocketAddr,
     commands: &[&[&str]],

@@ -105,7 +105,7 @@ const REPLIES_EARLY: &str = "--redis-reply=early";
 
 const SYNCED: &[&str] = &["--appendonly", "yes", "--appendfsync", "always"];
 
-/// A row's id, its name without that of the program, and its other fields.
+/// A row's id, its name without the server's name, and its other fields.
 type Line<'a> = (&'static str, &'static str, Setup<'a>, Workload, Guarantee);
 
 impl<'a> Row<'a> {
@@ -138,7 +138,7 @@ pub(crate) fn echo() -> Row<'static> {
     Row { name: "echo server".into(), ..row }
 }
 
-/// The rows that this program of Tollkeeper can run.
+/// The rows that this Tollkeeper binary can run.
 pub(crate) fn tollkeeper_rows<'a>(build: &Build<'a>) -> Vec<Row<'a>> {
     use Workload::{Binary, Increx, Policy, Script, Throttle};
 

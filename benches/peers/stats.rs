@@ -28,7 +28,7 @@ impl Measured<'_> {
         self.rounds.iter().map(move |sample| Some(sample.iter().find(|cell| cell.0 == column)?.1))
     }
 
-    /// The ratio is computed in each round, and given as median, least and greatest.
+    /// The ratio is computed in each round, and given as median, minimum and maximum.
     fn ratio(&self, base: &Self, column: &str) -> Option<String> {
         let pairs = self.values(column).zip(base.values(column));
         let ratios: Vec<f64> =

@@ -35,7 +35,7 @@ pub(crate) struct Valkey {
 }
 
 impl Valkey {
-    /// The given program, or else `valkey-server` or `redis-server` on the PATH.
+    /// The given binary, or else `valkey-server` or `redis-server` on the PATH.
     pub(crate) fn find(custom_binary: Option<&str>) -> Option<Self> {
         let Some(binary) = custom_binary else {
             return PROGRAMS.into_iter().find_map(Self::at);
@@ -43,7 +43,7 @@ impl Valkey {
         Some(Self::at(binary).unwrap_or_else(|| panic!("{binary} is not Valkey or Redis")))
     }
 
-    /// The program that `REDIS8` names, or else the first on the PATH that has `INCREX`.
+    /// The binary that `REDIS8` names, or else the first on the PATH that has `INCREX`.
     pub(crate) fn find_with_increx() -> Option<Self> {
         if let Some(binary) = std::env::var("REDIS8").ok().filter(|name| !name.is_empty()) {
             let server = Self::find(Some(&binary)).filter(Self::has_increx);

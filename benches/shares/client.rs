@@ -10,13 +10,13 @@ use tollkeeper_protocol::client::{CheckArgs, Client, Handle, OnUnavailable, Opti
 
 use crate::traffic::Check;
 
-/// The single node gets each check so much later than the cluster.
+/// The single node gets each check this much later than the cluster.
 const SINGLE_NODE_DELAY: Duration = Duration::from_millis(500);
 
 /// Longer than any answer takes, so that the slowest is measured.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// How often a node is asked until it answers from memory, and the pause in between.
+/// How often a node is queried until it decides from its quota share, and the pause in between.
 const JOIN_ATTEMPTS_MAX: usize = 100;
 const JOIN_PAUSE: Duration = Duration::from_millis(100);
 
@@ -43,8 +43,8 @@ impl Outcome {
     }
 }
 
-/// Returns the outcomes of the cluster, and those of the single node. Each node of the cluster gets
-/// so many `connections`, and the single node three times as many.
+/// Returns the outcomes of the cluster and of the single node. Each node of the cluster gets
+/// `connections` connections, and the single node three times as many.
 pub(crate) fn send(
     checks: &[Check],
     (cluster, single): ([SocketAddr; 3], SocketAddr),

@@ -68,7 +68,7 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Prints the table of a part. Returns the most that a subject got in any window.
+/// Prints the table of a part. Returns the maximum that a subject got in any window.
 fn measure(part: Part, arguments: &Arguments) -> usize {
     let binary = arguments.binaries().pop().expect("a binary");
     let connections = arguments.number("--connections").unwrap_or(CONNECTIONS).max(1);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 const CHUNK_BYTES_MAX: usize = 16 * 1024;
 
-/// With so many chunks on their way in one direction, the proxy reads no more.
+/// The proxy stops reading when this many chunks are in flight in one direction.
 const CHUNKS_MAX: usize = 4096;
 
 /// Returns an address on loopback that leads to `target`, with this delay in each direction. The

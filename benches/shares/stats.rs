@@ -44,8 +44,8 @@ pub(crate) fn print(both: &[Vec<Outcome>; 2]) {
     }
 }
 
-/// The most allowed checks of one subject that were both sent and answered within one window. The
-/// client cannot know when, between these two times, a check was admitted.
+/// The maximum number of one subject's allowed checks that were both sent and answered within one
+/// window. The client cannot know when, between these two times, a check was admitted.
 pub(crate) fn max_in_window(outcomes: &[Outcome]) -> usize {
     let mut subjects: BTreeMap<usize, Vec<&Outcome>> = BTreeMap::new();
     for outcome in outcomes.iter().filter(|other| other.is_allowed()) {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-/// Each subject's limit is so many checks in any [`WINDOW`].
+/// Each subject's limit, in checks per [`WINDOW`]. It applies to any interval of that length.
 pub(crate) const QUOTA: usize = 60;
 pub(crate) const WINDOW: Duration = Duration::from_secs(60);
 
@@ -12,7 +12,7 @@ const SUBJECTS: usize = 50_000;
 /// The subject of [`greedy`].
 pub(crate) const GREEDY: usize = SUBJECTS;
 
-/// Checks a second of all ordinary customers, if none of them held back.
+/// Checks per second from all ordinary customers, if none of them held back.
 const RATE_MAX: f64 = 500.0;
 
 /// One arrival in five is a burst, which has four checks on average.
@@ -59,8 +59,8 @@ pub(crate) fn ordinary(span: Duration) -> Vec<Check> {
     checks.map(|((due_after, subject), node)| Check { due_after, subject, node }).collect()
 }
 
-/// Four times a second, one customer asks each node for four units at once. That is more than the
-/// node's share, which is three.
+/// Four times per second, one customer requests four units at once from each node. That is more
+/// than the node's share, which is three.
 pub(crate) fn greedy(span: Duration) -> impl Iterator<Item = Check> {
     let times = (0..).map(|step| step * Duration::from_millis(250));
     times.take_while(move |due_after| *due_after < span).flat_map(|due_after| {

@@ -659,7 +659,7 @@ async fn changes_keep_their_request_id_when_sent_again() {
         let session = SessionAnswer { session: 5, window: 1_024, idle_nanos: 3_600_000_000_000 };
         peer.answer(&received, &Response::Session(session)).await;
         let set_response = Response::Set(SetAnswer { counters: 1, provenance: ALLOW.provenance });
-        // A request with a stale handle is not performed, so the second try has the same id.
+        // A request with a stale handle is not applied, so the second attempt has the same id.
         for layout in [1, 2] {
             let received = peer.next().await.unwrap();
             received.request(|request| match request {
@@ -807,7 +807,7 @@ async fn a_check_without_an_answer_goes_to_the_next_node_with_the_same_id() {
     assert!(answer.unavailable.is_none());
     let id = RequestId { session: 100, sequence: 1 };
     assert_eq!([0, 1, 2].map(|node| nodes.seen(node)), [vec![id], vec![id], vec![id]]);
-    // From now on, the client asks the node that answered first.
+    // From now on, the client starts with the node that responded.
     cluster.check(&handle, &args).await.unwrap();
     assert_eq!([0, 1, 2].map(|node| nodes.seen(node).len()), [1, 1, 2]);
     assert_eq!(nodes.seen(2)[1], RequestId { session: 100, sequence: 2 });
@@ -949,11 +949,12 @@ async fn a_check_is_decided_after_many_answers_from_memory() {
     assert_eq!((answer.provenance.policy_version, answer.failed_open), (8, false));
 }
 
-/// A node that answers last tries locally, and all else with `code`. Without one it decides exactly.
+/// A node that decides last attempts locally, and responds to all other requests with `code`.
+/// Without a code, its decisions are exact.
 #[derive(Default)]
 struct PartitionedNode {
     code: Option<Code>,
-    /// Whether each last try had a request id.
+    /// Whether each last attempt had a request id.
     last_attempts: Vec<bool>,
     other_attempts: usize,
 }
@@ -1039,7 +1040,7 @@ async fn a_last_attempt_keeps_its_id_only_if_an_earlier_attempt_may_have_been_ch
         nodes.iter().for_each(|node| node.lock().unwrap().code = Some(code));
         assert!(is_local().await && is_local().await);
         assert!(nodes[1].lock().unwrap().other_attempts > 0);
-        // An exact answer to a last try ends the outage.
+        // An exact decision for a last attempt ends the outage.
         nodes[0].lock().unwrap().code = None;
         assert!(!is_local().await);
         let last_attempts = nodes[0].lock().unwrap().last_attempts.clone();

@@ -357,8 +357,7 @@ proptest! {
         prop_assert_eq!(Subject::decode(&frame.message()), Ok(kept));
     }
 
-    /// Every item of a batch's answer has its decision and its permit, even if there is no room for
-    /// anything else.
+    /// Every item of a batch's response has its decision and its permit, even if nothing else fits.
     #[test]
     fn a_batch_answer_keeps_all_permits(
         terse in terse(),

@@ -38,7 +38,7 @@ const ORIGIN: Provenance =
     Provenance { policy_version: 7, log_index: 0, position: 0, cluster_nanos: 1 };
 const LONG: Duration = Duration::from_secs(600);
 
-/// A request that the mock server leaves to the test, as text, and the way to answer it.
+/// A request that the mock server leaves to the test, as text, and the means to respond to it.
 struct PendingRequest {
     text: String,
     op: Op,
@@ -76,7 +76,7 @@ fn decision(decision: Decision, lease: Option<Duration>) -> Response<'static> {
     Response::Check(Answer { rendered: Some(rendered), permit, ..terse.into() })
 }
 
-/// Answers HELLO, PREPARE and SESSION by itself. Its policy denies if there is no decision.
+/// Responds to HELLO, PREPARE and SESSION automatically. Its policy fails closed.
 struct Mock {
     requests: mpsc::UnboundedReceiver<PendingRequest>,
     addr: String,
@@ -450,7 +450,7 @@ async fn a_truncated_damaged_or_huge_answer_is_requested_again_with_the_same_id(
 #[tokio::test]
 async fn a_permit_is_released_if_it_comes_after_its_call_has_failed() {
     let (mut slow, mut full) = (Mock::start(false).await, Mock::start(false).await);
-    // A try at one of two nodes takes half of the timeout.
+    // An attempt at one of two nodes takes half of the timeout.
     let builder = slow.builder().servers([&slow.addr, &full.addr]).timeout(Duration::from_secs(10));
     let limiter = builder.build().unwrap();
     let reply = get(&limiter, "/");
@@ -497,7 +497,7 @@ async fn a_local_answer_counts_as_usual_and_an_allow_is_logged() {
         answer.terse.failed_open = verdict == Decision::Allow;
         Response::Check(answer)
     };
-    // A node whose table is full may answer any try by itself.
+    // A node whose table is full may decide any attempt locally.
     let reply = get(&limiter, "/");
     mock.expect("check 1 ").await.answer(&local(Decision::Allow));
     let reported = Response::Set(SetAnswer { counters: 1, provenance: ORIGIN });

@@ -589,7 +589,7 @@ fn every_code_and_op_is_in_the_specification() {
     }
 }
 
-/// Each example in `SPEC.md` is a copy of a vector. The long answer to HELLO may be cut off.
+/// Each example in `SPEC.md` is a copy of a vector. The long response to HELLO may be truncated.
 #[test]
 fn every_example_of_the_specification_is_a_vector() {
     let spec = include_str!("../SPEC.md");

@@ -188,7 +188,7 @@ fn a_check_over_http_gets_the_same_answer_as_over_the_binary_protocol() {
             assert_eq!((&limit["name"], &limit["kind"]), (&json!(name), &json!("bucket")));
             assert_eq!(by_http["binding"], json!({ "name": name, "window": null }));
             assert_eq!(limit["limit"], numbers.limit);
-            // One unit returns per second, and the binary protocol was asked a little later.
+            // One unit returns per second, and the binary protocol was queried a little later.
             let remaining = limit["remaining"].as_u64().unwrap();
             assert!(
                 (remaining..=remaining + 1 + took.as_secs()).contains(&numbers.remaining),

@@ -29,7 +29,7 @@ fn serve(directory: &Directory, flags: &[&str]) -> Daemon {
     serve_policy(&directory.write("p.toml", POLICY), flags)
 }
 
-/// Sends a request of the account `acme`, with these further fields.
+/// Sends a request for the account `acme`, with these additional fields.
 fn post(daemon: &Daemon, route: &str, more: Value) -> http::Response {
     let mut body =
         json!({ "api": "shop", "method": "GET", "path": "/", "attributes": { "account": "acme" } });

@@ -22,7 +22,7 @@ fn memory(daemon: &Daemon) -> Value {
     http::get(daemon.admin, "/v1/status").json()["memory"].clone()
 }
 
-/// Sends more keys than there is room for. A customer who came before is still counted.
+/// Sends more keys than there is capacity for. An earlier customer is still counted.
 fn flood_and_count(daemon: &Daemon) {
     assert_eq!(check(daemon, "ada")["decision"], "allow");
     let keys = memory(daemon)["state_bytes"]["max"].as_u64().unwrap() / 150;

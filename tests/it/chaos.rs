@@ -78,7 +78,7 @@ struct Answers {
     slowest: AtomicU64,
 }
 
-/// Looks at all intervals, and at the admissions whose call and reply lie within each. Returns the
+/// Examines all intervals, and the admissions whose call and reply lie within each. Returns the
 /// largest number by which they exceed `rate` per second. For a bucket, this must not be above its
 /// burst.
 fn max_excess(admitted: &[Admitted], rate: u64) -> i64 {
@@ -158,7 +158,8 @@ impl MaxTree {
     }
 }
 
-/// The most admissions whose call and reply lie within an interval shorter than `window`.
+/// The maximum number of admissions whose call and reply lie within an interval shorter than
+/// `window`.
 fn max_within(admitted: &[Admitted], window: u64) -> usize {
     let mut by_reply = admitted.to_vec();
     by_reply.sort_unstable_by_key(|admission| admission.replied);

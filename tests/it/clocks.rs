@@ -136,7 +136,7 @@ fn a_calendar_that_is_ahead_stands_still_until_it_is_repaired() {
     world.set_clocks([0; 3]);
     world.assert_used_up_for(36);
     assert!(world.fleet.await_alarm(1, "clock").contains("calendar windows stand still"));
-    // One node has the lead from a snapshot, and the others from their logs.
+    // One node gets the window offset from a snapshot, and the others from their logs.
     world.fleet.admin_command(1, &["cluster", "snapshot"]).assert_success();
     world.restart(&[0, 1, 2]);
     world.assert_used_up_for(36);

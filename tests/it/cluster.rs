@@ -73,7 +73,8 @@ fn left(handle: &Handle, answer: &Answer) -> HashMap<String, u64> {
     named.collect()
 }
 
-/// Asks until there is a decision. Returns it, and the number of tries that may have been charged.
+/// Retries until there is a decision. Returns the decision, and the number of attempts that may
+/// have been charged.
 async fn check_until_decided(client: &Client, handle: &Handle, args: &CheckArgs) -> (Answer, u64) {
     let mut unknown = 0;
     let answer = eventually_async(async || {
@@ -248,7 +249,7 @@ fn answered_charges_survive_kills() {
     });
 }
 
-/// Asks until the cluster really decides, and does not fail open.
+/// Retries until the cluster really decides, and does not fail open.
 async fn decided_answer(client: &Client, handle: &Handle, args: &CheckArgs) -> Answer {
     eventually_async(async || {
         let (answer, _) = check_until_decided(client, handle, args).await;
@@ -571,8 +572,8 @@ fn a_cluster_of_one_node_survives_a_kill() {
     run(async {
         let client = connect(fleet.node_addresses[0].clients, ANSWERED_WITHIN).await;
         let handle = client.prepare("shop", None).await.unwrap();
-        // After this time without contact, a node of a larger cluster refuses requests. A node that
-        // is alone must not.
+        // After this time without contact, a node of a larger cluster refuses requests. A cluster's
+        // only node must not.
         tokio::time::sleep(Duration::from_millis(400)).await;
         let answer: Result<Answer, ClientError> = client.check(&handle, &post("/buy", "u")).await;
         assert!(answer.unwrap().is_allowed());

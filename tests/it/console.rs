@@ -23,7 +23,7 @@ const POLICY: &str = include_str!("../fixtures/console.toml");
 
 const PICTURES: &str = "TOLLKEEPER_TEST_PICTURES";
 
-/// Teams, what they ask for, and about how many milliseconds they wait between requests.
+/// Teams, their requests, and about how many milliseconds they wait between requests.
 const CUSTOMERS: [(&str, &str, u64); 12] = [
     ("pricebot", "GET /search", 12),
     ("pricebot", "POST /orders", 240),

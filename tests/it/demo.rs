@@ -57,7 +57,7 @@ impl Demo {
         line.expect(first).split_whitespace().collect()
     }
 
-    /// A customer's allowed and denied requests, and the most in ten seconds.
+    /// A customer's allowed and denied requests, and the maximum in ten seconds.
     fn counts(&self, customer: &str) -> [u64; 3] {
         [1, 2, 3].map(|column| self.row(customer)[column].parse().unwrap())
     }
@@ -70,7 +70,8 @@ impl Demo {
         self.process.stdin.as_mut().unwrap().write_all(&[key]).unwrap();
     }
 
-    /// Runs the line to paste that has this text. `None` if its program is missing.
+    /// Runs the suggested command line that contains this text. Returns `None` if its binary is
+    /// missing.
     fn paste(&self, text: &str) -> Option<String> {
         let line = self.printed.iter().find(|line| line.starts_with("  ") && line.contains(text));
         let output = run(Command::new("sh").env("no_proxy", "*").args(["-c", line.expect(text)]));

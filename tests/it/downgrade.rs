@@ -91,7 +91,7 @@ fn assert_fully_loaded(daemon: Daemon) {
     stop(daemon);
 }
 
-/// The program `client` takes the backup.
+/// The binary `client` takes the backup.
 fn store(name: &str, case: &str, client: &str) -> Stored {
     let directory = Directory::new(name);
     let [data, backup] =

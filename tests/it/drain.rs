@@ -111,8 +111,8 @@ fn a_silent_connection_does_not_delay_the_exit() {
     assert!(signalled_at.elapsed() < DRAINED_WITHIN);
 }
 
-/// A check with a deadline of 50 ms was charged after the process had stood still for 600 ms,
-/// because the server counted from when it read the bytes.
+/// Regression: a check with a deadline of 50 ms was charged after the process had been paused for
+/// 600 ms, because the server counted from when it read the bytes.
 #[test]
 fn a_check_that_waited_while_the_server_stood_still_is_not_charged() {
     let daemon = Daemon::start();

@@ -216,7 +216,7 @@ fn a_leader_that_fails_loses_only_its_last_writes() {
         fleet.restart(&[leader]);
     });
     lost_in(fleet, |fleet, leader| depose(fleet, leader));
-    // The leader is alone for longer than the bound, and the others never get its last entries.
+    // The leader is isolated for longer than the bound, and the others never get its last entries.
     lost_in(fleet, |fleet, leader| {
         others(leader).into_iter().for_each(|node| fleet.kill(node));
         sleep(3 * LOSS_MAX);

@@ -28,7 +28,7 @@ fn post(path: &str) -> Descriptor {
 }
 
 impl Connection {
-    /// Asks about one descriptor, with a deadline. Returns the answer or the gRPC status.
+    /// Checks one descriptor, with a deadline. Returns the response or the gRPC status.
     async fn check(
         &mut self,
         timeout: &'static str,
@@ -47,10 +47,10 @@ impl Connection {
     }
 }
 
-/// Envoy can ask any node, and clients of other protocols use the same counters. A permit can be
-/// released at any node. A call whose deadline has passed is not charged. A node without a majority
-/// answers checks by the limit's `when_unavailable`, and calls that give units back with
-/// UNAVAILABLE.
+/// Envoy can call any node, and clients of other protocols use the same counters. A permit can be
+/// released at any node. A call whose deadline has passed is not charged. A node without a quorum
+/// responds to checks according to the limit's `when_unavailable`, and to calls that refund units
+/// with UNAVAILABLE.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn three_nodes_count_envoys_calls_together() {
@@ -85,7 +85,7 @@ fn three_nodes_count_envoys_calls_together() {
         let permit = answer.metadata("permit").unwrap();
         assert!(!nodes[1].passes(post("/job")).await);
         let back = || descriptor(&[("permit", permit)]);
-        // A release is performed even after the deadline, because Envoy does not repeat it.
+        // A release is applied even after the deadline, because Envoy does not repeat it.
         assert_eq!(nodes[2].check("1n", back()).await.unwrap().code, OK);
         fleet.await_caught_up(1, 2);
         assert!(nodes[1].passes(post("/job")).await);

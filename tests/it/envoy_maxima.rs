@@ -27,7 +27,8 @@ const GOAWAY: u8 = 7;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 
-/// A client that can exceed the maxima. HTTP/2 libraries do not send more than the server allows.
+/// A client that can exceed the protocol limits. HTTP/2 libraries do not send more than the server
+/// allows.
 struct Raw(TcpStream);
 
 #[derive(Debug)]
@@ -130,7 +131,7 @@ fn a_call_above_the_maximum_is_refused_and_the_others_are_answered() {
     assert_eq!(other.check("media", &[image("other")]).code, OK);
     raw.end(1, "first");
     assert_passed(&raw.answered(1));
-    // The end of a call makes room for another.
+    // The end of a call frees capacity for another.
     raw.begin(past + 2);
     raw.end(past + 2, "late");
     assert_passed(&raw.answered(past + 2));
@@ -193,7 +194,7 @@ fn a_connection_above_the_maximum_is_closed_with_a_reason_and_the_others_are_ser
     for client in &mut clients {
         assert_eq!(client.check("media", &[image("t")]).code, OK);
     }
-    // When a connection closes, there is room for another.
+    // When a connection closes, there is capacity for another.
     drop(clients.pop());
     let began = Instant::now();
     while daemon.metric("tollkeeper_connections{protocol=\"envoy\"}") > 2 {

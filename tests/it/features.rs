@@ -166,7 +166,8 @@ impl Use {
         fleet.admin_command(node, &arguments)
     }
 
-    /// Whether it only prepares or follows another row, and needs nothing new without that one.
+    /// Returns whether this row only prepares or follows another row, and needs nothing new on its
+    /// own.
     fn is_step(self) -> bool {
         matches!(
             self,
@@ -183,7 +184,7 @@ fn write_policy(fleet: &Fleet, lines: &str) -> String {
     fleet.directory.write("feature.toml", &format!("{POLICY}{lines}\n"))
 }
 
-/// Three nodes, of which the third runs this program. There is room for a fourth.
+/// Three nodes, of which the third runs this binary. A fourth can be added.
 fn start_beside(name: &str, third: &str) -> Fleet {
     let mut fleet = Fleet::plan(name, POLICY, 4);
     // 0.1.0 would refuse the flag of `Fleet::with_long_election_timeout`, but ignores its variable.
@@ -399,7 +400,7 @@ fn assert_cannot_join(fleet: &mut Fleet, old: String) {
     assert_eq!(fleet.status(0).unwrap()["nodes"].as_array().unwrap().len(), 3);
 }
 
-/// Asks the release itself which of the policies it knows.
+/// Queries the release itself to learn which of the policies it supports.
 fn assert_table_is_true(fleet: &Fleet, old: &str, format: u8) {
     for (needed, uses) in FEATURES {
         for feature in uses.iter().filter(|feature| !feature.is_step()) {

@@ -61,7 +61,7 @@ impl Disk {
         StartingDaemon::spawn(&mut self.namespace.wrap_command(&serve)).wait_ready()
     }
 
-    /// Makes room, and waits until the node has saved everything.
+    /// Frees disk space, and waits until the node has saved everything.
     fn free_capacity(&self, daemon: &Daemon) {
         // A snapshot that has begun before the last charge must not be the one that succeeds.
         let failed = failed_snapshots(daemon);

@@ -35,7 +35,7 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 struct Gateway {
     directory: &'static str,
     binary: &'static str,
-    /// Modules of nginx that must exist besides the program.
+    /// The nginx modules that are required in addition to the binary.
     modules: &'static [&'static str],
     arguments: &'static [&'static str],
     environment: &'static [(&'static str, &'static str)],

@@ -56,8 +56,8 @@ const FRAMES: &str = "tollkeeper_decision_duration_seconds_count{protocol=\"bina
 const KIB: u64 = 1024;
 const MIB: u64 = 1024 * KIB;
 
-/// Highest latency of the good client at the 99th percentile. It is generous, because other tests
-/// use the same processors and the server is a debug build.
+/// The maximum p99 latency of the good client. It is generous, because other tests use the same
+/// CPUs and the server is a debug build.
 const PROMPT: Duration = Duration::from_millis(500);
 
 /// A received frame.
@@ -316,7 +316,7 @@ impl GoodClient {
                 let began = Instant::now();
                 let call = took.len() as u64;
                 let answer = peer.round_trip(&frame(CHECK, NUMBERS | RENDERED, call, &check));
-                // It is not the server's fault if other processes have the processors.
+                // It is not the server's fault if other processes occupy the CPUs.
                 took.push(
                     began
                         .elapsed()

@@ -15,7 +15,7 @@ use tollkeeper_testkit::{Daemon, Directory, Fleet, WAIT_TIMEOUT, connect, lock_e
 const SHOP: &str = "schema = 1\n[api.shop.limit]\n\
                     all = { per = ['user'], fixed = '1000000/day', when_unavailable = 'deny' }\n";
 
-/// A busy machine delays some answers by itself, so the policy is loaded up to so many times.
+/// A busy machine delays some responses anyway, so the policy is loaded up to this many times.
 const LOADS_MAX: usize = 10;
 
 /// The same with three more APIs, which take three fifths of the steps that a policy may take to

@@ -232,7 +232,7 @@ fn a_removed_node_deletes_its_own_files_only_and_only_when_a_leader_says_so() {
     site.assert_foreign_files_are_whole();
 }
 
-/// The signal was lost if it came just before the node started its program again.
+/// Regression: the signal was lost if it came just before the node re-executed its binary.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn sigterm_ends_a_node_at_any_moment_of_its_removal() {

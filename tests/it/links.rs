@@ -28,8 +28,9 @@ fn is_ready(fleet: &Fleet, node: usize) -> Option<bool> {
     (answers[0] == answers[1] && answers[1] == answers[2]).then_some(answers[0])
 }
 
-/// A firewall let nobody connect to the leader. It kept the lead by its own connections, while the
-/// others decided nothing for as long as it lasted. And their metrics said that all was well.
+/// Regression: a firewall blocked all connections to the leader. The leader stayed in office
+/// through its outbound connections, while the other nodes decided nothing for as long as the block
+/// lasted. Their metrics also reported them as healthy.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn one_direction_is_enough_and_the_log_tells_the_story() {
@@ -52,7 +53,7 @@ fn one_direction_is_enough_and_the_log_tells_the_story() {
         (serves(one) && serves(other) && fleet.leader() == leader).then_some(())
     });
     fleet.make_leader(one);
-    // A node looks who leads only now and then.
+    // A node checks who the leader is only periodically.
     fleet.node(one).wait_for_log("this node leads the cluster");
 
     // Without a majority, nothing names a leader.
@@ -118,8 +119,8 @@ fn await_story(fleet: &Fleet, node: usize, expected: [bool; 3]) {
     });
 }
 
-/// If one node did not answer, the others had joined a cluster that never began, and refused the next
-/// attempt. And whoever asked a node that waits was told that it has no such path.
+/// Regression: if one node did not respond, the others had joined a cluster that never started, and
+/// refused the next attempt. A waiting node also told clients that it has no such path.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn a_cluster_that_could_not_begin_begins_at_the_next_attempt() {

@@ -47,7 +47,7 @@ fn the_logs_of_all_nodes_replay_to_the_same_table() {
     let set =
         fleet.node(0).admin_command(&["override", "set", "shop.buy", "user=w", "90/day burst 90"]);
     assert_eq!(set.code, 0, "{set:?}");
-    // Each change is logged where it was asked for. The others name that node.
+    // Each change is logged on the node that received the request. The other nodes name that node.
     let begun = fleet.node(0).wait_for_log("\"changed\"");
     assert!(begun.contains("cluster test") && begun.contains("default"), "{begun}");
     fleet.node(0).wait_for_log("override of shop.buy for user=w");

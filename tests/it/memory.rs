@@ -143,8 +143,9 @@ impl Callers {
         }
     }
 
-    /// Takes all that a customer has left, and returns how much that was. Each node is first asked for
-    /// one unit, which it may give from memory. Then the costs fall from large to small.
+    /// Consumes all of a customer's remaining units, and returns their number. Each node first gets
+    /// a request for one unit, which it may allow from its quota share. The costs then decrease
+    /// from large to small.
     async fn take_rest(&self, limit: &str, user: &str) -> u64 {
         let (mut allowed, mut index) = (0, 0);
         for caller in &self.0 {
@@ -168,7 +169,8 @@ impl Callers {
         }
     }
 
-    /// Asserts that a customer gets exactly so many more units of each kind of limit.
+    /// Asserts that a customer gets exactly the given number of additional units of each kind of
+    /// limit.
     async fn assert_rest(&self, user: &str, units: u64) {
         for limit in KINDS {
             assert_eq!(self.take_rest(limit, user).await, units, "{limit}, {user}");

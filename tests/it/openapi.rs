@@ -77,7 +77,7 @@ fn send_and_validate(
     found
 }
 
-/// A node that runs alone, with a data directory and the APIs that the page's examples use.
+/// A standalone node, with a data directory and the APIs that the page's examples use.
 fn serve_examples(directory: &Directory) -> Daemon {
     directory.write("media.toml", MEDIA);
     directory.write("studio.toml", include_str!("../../examples/policies/studio.toml"));
@@ -355,7 +355,7 @@ fn the_page_names_the_rights_of_each_route() {
             let body = example(&page, operation);
             let is_let_in = |header: &str| {
                 let path = path.replace("{api}", "media");
-                // A backup is not text, so ask only for its head.
+                // A backup is not text, so request only its headers.
                 let method = if path == "/v1/backup" { "HEAD" } else { &method };
                 let request = format!(
                     "{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{JSON}\r\n\

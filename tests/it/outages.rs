@@ -15,7 +15,8 @@ closed = { on = "/closed", per = ["user"], calendar = "3/year", when_unavailable
 login = { on = "/login", per = ["user"], sliding = "3/hour", block = "2hour", clear = { status = "2*" } }
 "#;
 
-/// Asks for a path as a user. Returns whether that is allowed, and whether it is marked as not exact.
+/// Checks a path as a user. Returns whether the request is allowed, and whether the decision is
+/// marked as inexact.
 type Frontend = fn(&Daemon, &str, &str) -> (bool, bool);
 
 const FRONTENDS: [(&str, Frontend); 5] = [

@@ -45,7 +45,7 @@ const PEOPLE: [(&str, &str); 9] = [
     ("nobody", ""),
 ];
 
-/// A frontend, what is asked there, and the rights that it needs.
+/// A frontend, a request to it, and the permissions that the request needs.
 const REQUESTS: [(&str, &str, &str); 27] = [
     ("binary", "check", "check"),
     ("binary", "peek", "peek"),

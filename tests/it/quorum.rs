@@ -18,7 +18,7 @@ const UNKNOWN_WITHIN: Duration = Duration::from_millis(300 + 3000);
 /// The promise for a request that was not forwarded: an election timeout.
 const REFUSED_WITHIN: Duration = Duration::from_millis(300);
 
-/// Time allowed on top, because three nodes and their clients share two processors.
+/// Extra time allowed, because three nodes and their clients share two CPUs.
 const SLACK: Duration = Duration::from_millis(400);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -130,8 +130,8 @@ fn upgrade_single_node(format: u8) {
     }
 }
 
-/// Two nodes are upgraded, one of them goes back, and then all are upgraded. Each leads once it has
-/// restarted, and the other two serve a client all the while.
+/// Two nodes are upgraded, one of them is rolled back, and then all are upgraded. Each node leads
+/// once it has restarted, and the other two serve a client throughout.
 fn upgrade_cluster(format: u8) {
     let Some(old) = binary_of_format(format) else { return };
     let mut fleet = Fleet::plan(&format!("redis-upgrade-{format}"), POLICY, 3)
@@ -203,7 +203,7 @@ fn idle_user(address: SocketAddr) -> String {
     })
 }
 
-/// For each of one client's keys, the least and the most that it may have counted.
+/// For each of one client's keys, the minimum and maximum that it may have counted.
 #[derive(Default)]
 struct Counts {
     ranges: [[i64; 2]; 4],
@@ -308,7 +308,7 @@ fn assert_keys_of_lua(address: SocketAddr, user: &str, count: i64) {
     assert_eq!(counts.map(|command| number(command) as i64), expected);
 }
 
-/// Asks again while there is no leader.
+/// Retries while there is no leader.
 fn decided(fleet: &Fleet, node: usize, command: &str) -> String {
     fleet.wait_for(command, |fleet| {
         Some(send_command(fleet.node(node).address_for("resp"), command))

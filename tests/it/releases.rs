@@ -67,7 +67,7 @@ struct Stored {
     format: u8,
     /// The ids that the release gave out, by place and round.
     recorded: Value,
-    /// The program that opens a single node.
+    /// The binary that opens a standalone node.
     server: String,
     /// Whether it has grants, and reservations on split chains.
     has_credits: bool,

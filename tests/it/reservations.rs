@@ -33,13 +33,13 @@ const STREAM_TOKENS_MAX: u64 = 4_096;
 /// A stream produces its tokens in such chunks, and prolongs by as many.
 const CHUNK_TOKENS: u64 = 256;
 const CHUNK_TIME: Duration = Duration::from_millis(20);
-/// The leader is killed when so many streams have begun. The budget lasts for more than 1,000.
+/// The leader is killed once this many streams have started. The budget lasts for more than 1,000.
 const KILLS_AT: [u64; 2] = [250, 550];
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Strategy {
     EstimateAndSettle,
-    /// A stream asks for more before it exceeds its grant, and ends if it gets none.
+    /// A stream requests more before it exceeds its grant, and ends if it gets none.
     EstimateAndProlong,
     CheckThenCharge,
     ReserveTheMaximum,

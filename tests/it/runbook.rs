@@ -15,7 +15,7 @@ const PAGE: &str = concat!(
 
 struct Runbook {
     fleet: Fleet,
-    /// The commands of the page, without the program's name.
+    /// The page's commands, without the binary's name.
     commands: BTreeSet<String>,
     executed: BTreeSet<String>,
     /// The log entry that the page calls 48211.

@@ -80,7 +80,8 @@ fn a_removed_node_waits_until_its_stable_node_id_is_opened_again() {
     fleet
         .wait_for("the node waits", |fleet| (fleet.status(2)?["state"] == "waiting").then_some(()));
     fleet.wait_for("the seat is opened", |fleet| {
-        // It is refused during an election. If it ends early, the leader goes on by itself.
+        // The request is refused during an election. If it ends early, the leader continues
+        // automatically.
         let added = fleet.leader_command(&["cluster", "add", &fleet.member_arg(2)]);
         let is_done = added.stdout.ends_with("0000000003 has caught up and votes\n");
         (is_done || added.stderr.contains("is on seat 3 already")).then_some(())

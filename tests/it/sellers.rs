@@ -32,7 +32,7 @@ fn spend(daemon: &Daemon, units: &str) -> Output {
     daemon.client_command(&["check", "shop", "/", "account=acme", "--cost", units])
 }
 
-/// Sends a request of `acme` to the gateways' port, with these further fields.
+/// Sends a request for `acme` to the gateways' port, with these additional fields.
 fn post(daemon: &Daemon, route: &str, mut body: Value) -> http::Response {
     body["api"] = json!("shop");
     body["method"] = json!("GET");

@@ -121,7 +121,7 @@ fn a_restart_continues_where_the_last_incarnation_stopped() {
     assert_eq!((left(&third, "slow"), left(&third, "slots")), (2, 1));
     stop(daemon);
 
-    // A run without requests changes nothing, so it writes no snapshot.
+    // An incarnation without requests changes nothing, so it writes no snapshot.
     let before = place.snapshots();
     stop(place.start(&["--snapshot-interval", "100ms"]));
     assert_eq!(place.snapshots(), before);
@@ -319,7 +319,7 @@ fn operator_changes_that_were_answered_survive_a_kill() {
     assert_eq!(left(&daemon, "held", "account=a1"), 100);
     kill(daemon);
 
-    // An incomplete record at the end is cut off. Damage before the end is an error.
+    // An incomplete record at the end is truncated. Damage before the end is an error.
     let path = place.data.join("changes");
     let mut bytes = std::fs::read(&path).unwrap();
     bytes.extend_from_slice(b"CHNG torn");

@@ -45,7 +45,8 @@ impl Llm {
     }
 }
 
-/// Without a cost, `explain` once asked about 0 tokens, and said that the spent plan allows and pays.
+/// Regression: without a cost, `explain` checked 0 tokens, and said that the exhausted plan allows
+/// and pays.
 #[test]
 fn explain_needs_no_cost_to_see_that_a_limit_is_spent() {
     let llm = Llm::start("explain");

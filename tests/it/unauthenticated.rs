@@ -39,8 +39,8 @@ fn a_probe_gets_an_answer_however_many_clients_send_half_a_request() {
     drop(held);
 }
 
-/// Regression: a web page that an operator opened could switch off all limits. It pointed its own
-/// name to the operator's machine, and the server did not look at the name.
+/// Regression: a web page that an operator opened could switch off all limits. The page pointed its
+/// own host name at the operator's machine, and the server did not check the name.
 #[test]
 fn a_web_page_cannot_use_the_server() {
     let proxy = ["--http-trusted", "127.0.0.1", "--http-headers", "team=X-Team"];

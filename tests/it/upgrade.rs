@@ -46,11 +46,11 @@ fn a_cluster_of_format_7_is_upgraded_node_by_node_and_back() {
     upgrade_and_downgrade(7);
 }
 
-/// Under load, two nodes are upgraded and go back, and then all three are upgraded. Both builds lead,
-/// and read each other's snapshots and logs. Buckets change their quota meanwhile: with a node of format
-/// 3, all nodes convert them by the old rule. From format 5 on, the traffic is billed by [`plans`], and
-/// operators change them at each step. From format 6 on, a [`Customer`] buys and uses credits. From
-/// format 7 on, its reservations are holds.
+/// Under load, two nodes are upgraded and rolled back, and then all three are upgraded. Both builds
+/// lead, and read each other's snapshots and logs. Buckets change their quota meanwhile: with a
+/// node of format 3, all nodes convert them by the old rule. From format 5 on, the traffic is
+/// billed by [`plans`], and operators change them at each step. From format 6 on, a [`Customer`]
+/// buys and uses credits. From format 7 on, its reservations are holds.
 fn upgrade_and_downgrade(format: u8) {
     let Some(old) = binary_of_format(format) else { return };
     let plans = if format > 4 { plans::POLICY } else { "" };

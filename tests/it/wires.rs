@@ -29,7 +29,8 @@ pub(crate) enum Wire {
 /// connects.
 pub(crate) struct Wires([[Mutex<Wire>; NODES]; NODES]);
 
-/// The position of the connecting node's number in the greeting (see `cluster/formats/wire/handshake.rs`).
+/// The position of the connecting node's Raft node id in the handshake (see
+/// `cluster/formats/wire/handshake.rs`).
 const DIALLER: std::ops::Range<usize> = 40..48;
 const GREETING: usize = 48;
 

@@ -86,7 +86,7 @@ fn assert_keeps_its_units(old: &str) {
     };
     assert_eq!(serve(old, "free", 20), (true, 0));
     assert_eq!(serve(binary(), "pro", 980), (true, 4000));
-    // A single node can still go back.
+    // A standalone node can still be downgraded.
     assert_eq!(serve(old, "pro", 1000), (true, 3000));
 }
 

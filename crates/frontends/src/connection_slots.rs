@@ -123,7 +123,7 @@ mod tests {
         [10, 0, 0, host].into()
     }
 
-    /// Regression: under 4,000 connections a second, no handshake of 200 ms was ever finished.
+    /// Regression: at 4,000 connections per second, no handshake of 200 ms ever finished.
     #[test]
     fn a_flood_pushes_out_only_its_own_connections() {
         let slots = ConnectionSlots::default();

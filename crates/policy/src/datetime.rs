@@ -395,7 +395,7 @@ mod tests {
         );
     }
 
-    /// Walks through the days around `now`, and asks of each whether a window begins on it.
+    /// Iterates over the days around `now`, and checks whether a window begins on each.
     fn plain(zone: &Zone, period: Period, anchor: Anchor, now: i64) -> [i64; 3] {
         let (months, reach) = match period {
             Period::Day => (0, 4),

@@ -129,7 +129,7 @@ impl Log {
     }
 }
 
-/// It is node 0, so its answer to HELLO equals that of a node that runs alone.
+/// This is node 0, so its response to HELLO equals that of a standalone node.
 impl Peers for Log {
     fn upgrade_blocker(&self, change: crate::GatedChange) -> Option<String> {
         let is_unknown = change == crate::GatedChange::Override
@@ -170,8 +170,7 @@ impl Consensus for Log {
     fn count_shortcuts(&self, _: u64) {}
 }
 
-/// The time at which the log performs everything, unless a test sets another on the service's
-/// clock.
+/// The time at which the log applies everything, unless a test sets another on the service's clock.
 pub fn moment() -> Now {
     Now::new(Timestamp::from_nanos(5_000_000_000), UtcTime::from_nanos(1_714_752_900_000_000_000))
 }

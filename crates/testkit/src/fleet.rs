@@ -383,8 +383,8 @@ impl Fleet {
 
     /// Asks the leader for new state hashes, by sending the request to every running node.
     ///
-    /// Followers refuse. So does a leader from an older release, which triggers hashing by itself
-    /// within 30 seconds.
+    /// Followers refuse. So does a leader from an older release, which triggers hashing
+    /// automatically within 30 seconds.
     pub fn request_hash(&self) {
         for node in self.running() {
             let json = ["content-type: application/json"];

@@ -45,7 +45,7 @@ pub(super) struct Answered {
     reset_at: u64,
 }
 
-/// Asks one node about one limit, without request ids, until the test stops.
+/// Sends checks for one limit to one node, without request ids, until the test stops.
 pub(super) async fn send_checks_until_stopped(
     (node, address): (usize, SocketAddr),
     kind: &'static str,

@@ -109,7 +109,8 @@ fn only_admins_get_suggestions_and_none_is_a_secret() {
     assert!(!server.page(support, "subject", "globx").contains("globex"));
 }
 
-/// A search for `Globex` said in green that all limits had room, while `globex` was denied.
+/// Regression: a search for `Globex` said in green that all limits had capacity, while `globex` was
+/// denied.
 #[test]
 fn only_a_name_with_a_trace_is_shown_as_healthy() {
     let server = Server::start("console-unknown");

@@ -26,7 +26,8 @@ fn shows(daemon: &Daemon, page: &str, words: &str) {
     });
 }
 
-/// Sends checks to one node until another reports their way. Returns all ways that it reports.
+/// Sends checks to one node until another reports their decision path. Returns all paths that the
+/// other node reports.
 fn await_path(target: &Daemon, path: &str, reporting: &Daemon, decision_path: &str) -> Vec<Value> {
     eventually(|| {
         target.client_command(&["check", "shop", path, "user=ada", "--count", "5"]);

@@ -45,7 +45,8 @@ fn see(daemon: &Daemon, api: &str, who: &str, words: &[&str]) -> String {
     })
 }
 
-/// A search for a customer who was denied opened the first API, and said that all limits had room.
+/// Regression: a search for a denied customer opened the first API, and said that all limits had
+/// capacity.
 #[test]
 fn a_search_opens_the_api_that_denies_and_never_claims_capacity_that_it_has_not_seen() {
     let (_directory, daemon) = start("console-search");

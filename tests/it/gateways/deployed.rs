@@ -26,7 +26,7 @@ limit.visits = { on = "GET /visits", per = ["ip", "site"], bucket = "1/day" }
 limit.logins = { on = "POST /login", per = ["ip"], charge = { status = "401" }, sliding = "1/day" }
 "#;
 
-/// The guide's policy for browsers, with small quotas and further limits.
+/// The guide's policy for browsers, with small quotas and additional limits.
 fn policy() -> String {
     let browsers = block(GUIDE, "limit.preflights")
         .replace("[api.shop]\n", LIMITS)
@@ -210,7 +210,7 @@ fn a_page_can_read_a_denial(balancer: &Front) {
     }
 }
 
-/// It asks the gateway itself, because the balancer would hide a second such header.
+/// Queries the gateway directly, because the balancer would hide a duplicate of the header.
 fn a_denial_has_the_content_type_of_the_policy(gateway: &Front) {
     let [_, denied] = [(); 2].map(|()| Client::numbered(20).send(gateway, "GET /visits", &[]));
     let head = denied.head.to_lowercase();

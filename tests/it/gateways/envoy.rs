@@ -113,9 +113,10 @@ fn own_headers(gateway: &Gateway, binary: &Path) {
     let _ = std::fs::remove_file(path);
 }
 
-/// A request may lack a header that an action in Envoy's config names. By default Envoy then leaves
-/// out the whole descriptor. If no descriptor is left, it does not ask the server, and the request
-/// passes regardless of the policy. With `skip_if_absent` it does ask, and the request is denied.
+/// A request may lack a header that an action in Envoy's config names. By default Envoy then omits
+/// the whole descriptor. If no descriptor is left, Envoy does not call the server, and the request
+/// passes regardless of the policy. With `skip_if_absent`, Envoy does call the server, and the
+/// request is denied.
 fn missing_descriptors(gateway: &Gateway, binary: &Path) {
     const SENT: &str = "descriptor_key: team, skip_if_absent: true";
     const LEFT_OUT: &str = "descriptor_key: team";
@@ -208,7 +209,7 @@ fn random(seed: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Number of free slots, asked without Envoy.
+/// The number of free slots, queried without Envoy.
 fn free_slots(daemon: &Daemon) -> u64 {
     let body = r#"{"api":"media","method":"GET","path":"/","attributes":{"team":"t1"},"cost":0}"#;
     let peeked = http::post(daemon.address_for("http"), "/v1/peek", body).json();

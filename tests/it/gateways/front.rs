@@ -83,7 +83,7 @@ pub(super) fn installed(gateway: &Gateway) -> Option<PathBuf> {
     binary
 }
 
-/// The /usr of a program. It is elsewhere if the program's package was only unpacked.
+/// The /usr directory of a binary. It is elsewhere if the binary's package was only unpacked.
 fn usr(binary: &Path) -> &Path {
     binary.ancestors().nth(2).unwrap_or(binary)
 }

@@ -111,7 +111,8 @@ pub(super) fn ordinary() -> Vec<Post> {
     ]
 }
 
-/// Requests that a gateway may refuse. The sizes lie around the maxima of the gateways and the server.
+/// Requests that a gateway may refuse. Their sizes are near the maximum sizes of the gateways and
+/// the server.
 pub(super) fn extreme() -> Vec<Post> {
     let mut all = vec![Post::body(2048 * KIB, false), Post::body(2048 * KIB, true)];
     for size in [8, 15, 31, 59, 65, 130, 255, 257, 520, 1000, 1024].map(|size| size * KIB) {

@@ -70,7 +70,7 @@ fn gateways_prefer_a_ready_node_and_take_any_before_none() {
     if_ready_is_declined(&fleet);
     together(&mut endpoints, Endpoint::leaves_the_sick_node);
 
-    // Nodes that stand still take connections, so they are harder to pass over than dead ones.
+    // Paused nodes still accept connections, so they are harder to skip than dead ones.
     fleet.node(1).pause();
     fleet.node(2).pause();
     together(&mut endpoints, Endpoint::passes_on_local_answers);
@@ -85,7 +85,7 @@ fn together<'g>(endpoints: &mut [Endpoint<'g>], step: fn(&Endpoint<'g>)) {
     });
 }
 
-/// Asks the first node by forward-auth.
+/// Queries the first node through forward-auth.
 fn authorize(fleet: &Fleet, query: &str, target: &str, team: &str) -> Response {
     let (target, team) = (format!("x-forwarded-uri: {target}"), format!("x-team: {team}"));
     let headers = ["x-forwarded-method: POST", &target, &team];
@@ -133,7 +133,7 @@ impl Endpoint<'_> {
             .unwrap()
     }
 
-    /// Whether a new team gets its quota, and is then denied so many times in a row.
+    /// Returns whether a new team gets its quota, and is then denied `denials` times in a row.
     fn limits_a_new_team(&self, denials: usize) -> bool {
         let team = self.new_team();
         let status = || Post::default().send(self.address, team.as_bytes());

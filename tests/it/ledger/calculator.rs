@@ -104,7 +104,7 @@ impl Calculator {
         self.invoices.insert(month, invoice);
     }
 
-    /// Running calls that still have room get the larger quota of a call that takes from it.
+    /// Running calls that still have capacity get the larger quota of a call that takes from it.
     fn pass_on_quota(&mut self, taker: Terms, used: i64) {
         for terms in self.running.values_mut() {
             if month_of(terms.began) == month_of(taker.began) && used < terms.included {

@@ -62,7 +62,7 @@ impl Clock {
 /// What a caller may do next. All but `Check` have request ids.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Work {
-    /// Asks one node once about this limit, as a gateway does.
+    /// Sends one request for this limit to one node, as a gateway does.
     Check(&'static str),
     CheckWithId(&'static str),
     Report,
@@ -123,13 +123,13 @@ enum Retry {
     /// It takes a denial without the log, unless an earlier answer was lost.
     UntilAnswered,
     UntilDecided,
-    /// It asks one more node even then.
+    /// The caller tries one more node even after a decision.
     OnceTooOften,
 }
 
 struct Caller {
     nodes: Vec<SocketAddr>,
-    /// The node that it asks first.
+    /// The node that the caller tries first.
     preferred_node: usize,
     clock: Clock,
     random: Random,

@@ -193,7 +193,7 @@ fn long_a_month_of_planned_work_on_every_node_has_no_gap() {
     shop.fleet.assert_tables_are_equal();
 }
 
-/// Regression: the debts of a node made no row and no gap once their limit was removed.
+/// Regression: a node's deferred writes produced no row and no gap once their limit was removed.
 #[test]
 #[ignore = "takes seconds; .ci/run runs it"]
 fn deferred_writes_on_a_limit_that_is_removed_meanwhile_leave_a_gap() {
@@ -241,7 +241,7 @@ fn long_answers_of_a_node_that_is_lost_without_witnesses_lie_in_its_gap() {
     assert!(close.stderr.contains("0 can only be too low"), "{close:?}");
 }
 
-/// Regression: a node could store neither its debts nor their gap.
+/// Regression: a node could store neither its deferred writes nor their gap.
 #[test]
 #[ignore = "takes long; .ci/long runs it"]
 fn long_deferred_writes_outlast_a_stop_and_a_crash_on_a_full_disk() {

@@ -42,7 +42,7 @@ enum Fault {
     Cut,
     Stall,
     HungDisk,
-    /// The node is cut off, answers alone, and is killed.
+    /// The node is partitioned, decides locally, and is killed.
     KillInDebt,
     /// The node is partitioned, decides locally, and is shut down gracefully.
     StopInDebt,

@@ -40,7 +40,8 @@ pub(super) enum CallerOutcome {
     /// The request was allowed or acknowledged.
     Yes,
     No,
-    /// The answer was lost, and the caller had no id to ask again. This is outside the promise.
+    /// The response was lost, and the caller had no id with which to retry. The guarantee does not
+    /// cover this case.
     Nothing,
 }
 
@@ -205,7 +206,7 @@ impl Account<'_> {
     }
 }
 
-/// The fewest and the most units that the rows of a span may have for these entries.
+/// The minimum and maximum units that the rows of a span may have for these entries.
 fn expected<'a>(
     entries: impl Iterator<Item = &'a Entry>,
     span: Span,

@@ -67,7 +67,7 @@ impl Site {
         hung_disks::free(&self.fleet, node);
     }
 
-    /// Waits until no running node has anything left to tell the log.
+    /// Waits until no running node has anything left to replicate.
     pub(super) fn await_no_deferred_writes(&self) {
         for node in self.fleet.running() {
             for metric in ["tollkeeper_local_units_open", "tollkeeper_cluster_waiting"] {

@@ -144,7 +144,7 @@ struct Business {
     output_price: i64,
     /// When a trial that is granted now expires.
     trial_end: Timestamp,
-    /// It numbers calls and grants, and chooses the node to ask.
+    /// A counter that numbers calls and grants, and selects the node to call.
     step: u64,
     calls: Vec<Call>,
     /// The rows as they were last judged.
@@ -491,7 +491,8 @@ impl Business {
         self.send(&nodes, route, body).unwrap()
     }
 
-    /// Each node finds the terms of its requests by itself, so this waits until all have the change.
+    /// Each node resolves the terms of its requests locally, so this waits until all nodes have the
+    /// change.
     fn operate(&self, words: &[&str]) {
         eventually(|| {
             let output = self.site.fleet.leader_command(words);

@@ -142,7 +142,8 @@ impl Trial {
             .is_some_and(|(_, since)| since.contains(MEMBERSHIP_MESSAGE))
     }
 
-    /// The lines of a machine's file `node`: number, name, identity, and the members if it is a founder.
+    /// Returns the lines of a machine's `node` file: Raft node id, name, identity, and the members
+    /// if the node bootstrapped the cluster.
     fn node_file(&self, machine: usize) -> Vec<String> {
         let text = fs::read_to_string(self.site.data(machine).join("node")).unwrap_or_default();
         text.lines().map(String::from).collect()
@@ -292,7 +293,7 @@ impl Trial {
         recovers
     }
 
-    /// Runs one command that the leader's status asks for. Returns whether there was one.
+    /// Runs one command that the leader's status recommends. Returns whether there was one.
     fn repair_members(&mut self, leader: usize, statuses: &[Value], waited: Duration) -> bool {
         let members = statuses[leader]["nodes"].as_array().cloned().unwrap_or_default();
         let alarm = statuses[leader]["alarms"]["replace_node"].as_str().unwrap_or_default();

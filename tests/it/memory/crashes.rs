@@ -27,7 +27,8 @@ async fn spend(callers: &Callers) {
     }
 }
 
-/// Asserts that each customer has lost so many shares. Of the load, the log has `reported` units.
+/// Asserts that each customer has lost the given number of shares. The log has `reported` units of
+/// the load.
 async fn assert_written_off(callers: &Callers, shares: u64, reported: &RangeInclusive<u64>) {
     callers.assert_rest("ann", QUOTA - SPENT - shares * SHARE).await;
     callers.assert_rest("new", QUOTA - shares * SHARE).await;
@@ -35,7 +36,8 @@ async fn assert_written_off(callers: &Callers, shares: u64, reported: &RangeIncl
     assert!(reported.contains(&used), "{used} is not in {reported:?}");
 }
 
-/// What the log must have of a load, if so many holders were lost with their pending units.
+/// Returns how many units of a load the log must have if `lost` holders were lost with their
+/// pending units.
 fn reported(counted: &RangeInclusive<u64>, lost: u64) -> RangeInclusive<u64> {
     counted.start().saturating_sub(lost * LARGE_SHARE)..=*counted.end()
 }
@@ -73,7 +75,7 @@ fn a_killed_node_that_starts_again_costs_each_customer_one_share() {
 }
 
 /// This cluster has the default election timeout, so that the write-off comes after ten seconds. A
-/// holder that stalls may then cause a denial, so a customer asks again if it got too little.
+/// holder that stalls may then cause a denial, so a customer retries if it got too little.
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn a_killed_node_that_stays_away_costs_each_customer_one_share() {

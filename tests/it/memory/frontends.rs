@@ -26,8 +26,8 @@ impl Frontend {
     const ALL: [Self; 6] =
         [Self::Binary, Self::Cluster, Self::Redis, Self::Json, Self::ForwardAuth, Self::Envoy];
 
-    /// Sends a request that must be allowed. Returns what its customer gets to see. An answer that
-    /// can have the mark must have it if and only if the API is `shop`.
+    /// Sends a request that must be allowed. Returns what its customer sees. A response that can
+    /// have the `from_memory` flag must have it if and only if the API is `shop`.
     async fn send(self, fleet: &Fleet, node: usize, [api, limit, user]: [&str; 3]) -> String {
         let (daemon, path) = (fleet.node(node), format!("/{limit}"));
         let args = request(limit, user, 1).form(Form::RENDERED);

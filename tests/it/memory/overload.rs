@@ -14,7 +14,7 @@ class.read = ["GET *"]
 limit.calls = { on = "read", per = ["key"], bucket = "600000/min burst 1000000" }
 "#;
 
-/// Threads that only take CPU time, for each processor.
+/// The number of threads per CPU that only consume CPU time.
 const NEIGHBOURS: usize = 8;
 
 /// Lets the neighbours end, also if the test fails.
@@ -26,8 +26,8 @@ impl Drop for Stop<'_> {
     }
 }
 
-/// Regression: Raft's thread applied large entries at once, and waited for locks of frontends' threads that
-/// had lost their processor. Each such load caused several elections.
+/// Regression: Raft's thread applied large entries at once, and waited for locks held by frontend
+/// threads that had been preempted. Each such load caused several elections.
 #[test]
 #[ignore = "takes all processors for 20 seconds, and needs an optimized program; .ci/long runs it"]
 fn a_flood_on_a_busy_machine_causes_no_election() {

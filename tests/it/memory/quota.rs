@@ -63,7 +63,8 @@ impl Limit {
         test_effort((self.quota / 320).max(1), 1)
     }
 
-    /// The number of the window that a clock is in, if it is so many seconds ahead.
+    /// Returns the number of the window that a clock is in, if it is ahead by the given number of
+    /// seconds.
     #[allow(clippy::disallowed_methods, reason = "servers in other processes follow this clock")]
     fn window_number(self, ahead: i64) -> u64 {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs().saturating_add_signed(ahead);
@@ -208,8 +209,9 @@ fn remaining_is_within_a_share_and_exact_near_the_limit() {
     const SHARE: u64 = 20;
     run(async {
         let (_fleet, callers) = begin("memory-remaining", &format!("{POLICY}{LIMIT}"), &[]).await;
-        // A node knows all of a customer who asks no other. While it applies its own report, it may
-        // count those units twice. So `remaining` never rises by more than a share.
+        // A node knows all the usage of a customer who calls no other node. While the node applies
+        // its own report, it may count those units twice. So `remaining` never rises by more than a
+        // share.
         for node in 0..3 {
             let args = request("small", &format!("at{node}"), 1);
             for left in (0..320_u64).rev() {

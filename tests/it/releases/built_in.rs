@@ -47,7 +47,7 @@ fn version(daemon: &Daemon) -> String {
     http::get(daemon.admin, "/v1/status").json()["policy"]["version"].as_str().unwrap().to_owned()
 }
 
-/// The programs of the releases to which a node can go back.
+/// The binaries of the releases to which a node can be downgraded.
 fn old_programs() -> impl Iterator<Item = String> {
     RELEASES.into_iter().skip(1).filter_map(|(_, format)| binary_of_format(format))
 }
@@ -141,7 +141,8 @@ fn a_cluster_keeps_the_policy_of_its_log_whatever_is_built_into_its_nodes() {
     }
 }
 
-/// Restarts the first node with a program. All nodes must then have this version of the policy.
+/// Restarts the first node with the given binary. All nodes must then have this version of the
+/// policy.
 fn assert_kept(fleet: &mut Fleet, executable: &str, expected: &str) {
     fleet.stop(0);
     fleet.binaries[0] = executable.to_owned();

@@ -42,8 +42,8 @@ pub(super) fn with_client<T>(daemon: &Daemon, work: impl AsyncFnOnce(&Client) ->
         .block_on(async { work(&connect(daemon.address, WAIT_TIMEOUT).await).await })
 }
 
-/// Stores a round with the program `client`, and returns the ids that the server gave out. `session` has
-/// two requests so far.
+/// Stores a round with the binary `client`, and returns the ids that the server issued. `session`
+/// has two requests so far.
 pub(super) fn store_round(client: &str, daemon: &Daemon, round: &str, session: u64) -> Value {
     with_client(daemon, async |client| {
         let key = format!("inline-{round}");

@@ -42,8 +42,8 @@ fn payer(daemon: &Daemon, round: &str, session: u64) -> String {
     })
 }
 
-/// Stores a round with the program `client`, and returns the ids that the server gave out. `session` has
-/// three requests so far.
+/// Stores a round with the binary `client`, and returns the ids that the server issued. `session`
+/// has three requests so far.
 pub(super) fn store_round(client: &str, daemon: &Daemon, round: &str, session: u64) -> Value {
     assert_eq!(payer(daemon, round, session), "extra");
     // From now on the first link would pay, if the server forgot the payer.

@@ -32,9 +32,9 @@ pub(super) fn await_holders(fleet: &Fleet) {
     }
 }
 
-/// Gives the cluster a removed node, a repaired clock, a lead, a checksum, and holders that leave, are
-/// dismissed, fall silent and end. Returns the number of write-offs. The clocks are `ahead` by so many
-/// seconds.
+/// Gives the cluster a removed node, a repaired clock, a window offset, a checksum, and holders
+/// that leave, are dismissed, become unresponsive and exit. Returns the number of write-offs. The
+/// clocks are `ahead` seconds ahead.
 pub(super) fn live_through(fleet: &mut Fleet, format: u8, ahead: i64) -> u64 {
     fleet.join(3);
     fleet.await_ready();

@@ -351,7 +351,8 @@ impl Recording {
         let whole = policy(self.release.format);
         // The downtime would write off all holders.
         fleet.directory.write("policy.toml", &whole.replace("answer = \"memory\"", ""));
-        // The ids of this first run are soon forgotten. Releases before format 6 ignore the variable.
+        // The ids of this first incarnation expire soon. Releases before format 6 ignore the
+        // variable.
         let variables = fleet.environment.clone();
         for of_node in &mut fleet.environment {
             of_node.push(("TOLLKEEPER_REQUEST_ID_TTL".to_owned(), "1s".to_owned()));

@@ -139,7 +139,7 @@ fn check_once(daemon: &Daemon, round: &str, session: u64, sequence: u64) -> Answ
     })
 }
 
-/// Sends a command as Redis clients do, and returns so many lines of the reply.
+/// Sends a command as Redis clients do, and returns the given number of reply lines.
 fn redis(daemon: &Daemon, command: &str, lines: usize) -> Vec<String> {
     let mut stream = TcpStream::connect(daemon.address_for("resp")).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();

@@ -23,7 +23,7 @@ use crate::redis_upgrade::send_commands;
 pub(super) struct Steps<'a> {
     /// The data format whose file has the steps.
     pub(super) format: u8,
-    /// The program that sends the commands.
+    /// The binary that sends the commands.
     pub(super) client: &'a str,
     pub(super) daemon: &'a Daemon,
     pub(super) round: &'a str,
@@ -44,7 +44,7 @@ impl Steps<'_> {
                 && !line.starts_with("ask set")
                 && self.client == tollkeeper_testkit::binary()
             {
-                // This build stores an erasure in format 6, from which no node goes back.
+                // This build stores an erasure in format 6, from which no node can be downgraded.
                 continue;
             }
             let line = self.filled(line, &kept);

@@ -17,7 +17,7 @@ const SAMPLES: [(&str, &str); 4] =
 /// Each config file here ends with this key, so that no server starts.
 const NO_KEY: &str = "zz_no_such_key";
 
-/// Adds all that the program lists.
+/// Adds all names that the binary lists.
 pub(super) fn observe(binary: &str, directory: &Directory, found: &mut Surface) {
     read_help(binary, "", found);
     let refusal = serve(binary, directory, "", None).stderr;
@@ -74,7 +74,7 @@ fn read_help(binary: &str, command: &str, found: &mut Surface) {
     }
 }
 
-/// Whether the program accepts a name that it does not list.
+/// Returns whether the binary accepts a name that it does not list.
 pub(super) fn is_hidden(
     binary: &str,
     directory: &Directory,

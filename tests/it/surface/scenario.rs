@@ -25,14 +25,14 @@ const TIMED: &str = "alarms clock_lead_seconds forecast hashes state_hash state_
 const ENUMERATED: &str =
     "by change code counters decision direction effect kind mode outcome retry role what";
 
-/// Labels whose values are not the program's own words.
+/// Labels whose values are not defined by the binary.
 const FREE_LABELS: &str = "api attribute build le limit node origin peer rule version";
 
 const TOP_STEPS: [&str; 2] =
     [r#"admin POST /v1/top {"span":"hour","limit":"","filter":""}"#, "top | --last hour"];
 
 /// Runs all steps. Returns what they showed, and the steps that were refused. `known` has paths to
-/// try, besides those that the program lists.
+/// try in addition to the paths that the binary lists.
 pub(super) fn observe(binary: &str, known: &Surface) -> (Surface, String) {
     let directory = Directory::new("surface-scenario");
     directory.write("token", TOKEN);
@@ -81,7 +81,8 @@ pub(super) fn observe(binary: &str, known: &Surface) -> (Surface, String) {
     (user.found, user.refusals)
 }
 
-/// Writes `newest.toml`, with all parts that the program takes. Returns the data format of the last one.
+/// Writes `newest.toml`, with all parts that the binary accepts. Returns the data format of the
+/// last part.
 fn write_newest_policy(binary: &str, directory: &Directory) -> u8 {
     let mut policy = file("policy.toml");
     let mut format = 3;
@@ -100,7 +101,7 @@ fn write_newest_policy(binary: &str, directory: &Directory) -> u8 {
 
 struct User<'a> {
     binary: &'a str,
-    /// The last data format whose policy the program takes.
+    /// The last data format whose policy the binary accepts.
     format: u8,
     directory: PathBuf,
     /// What headings say about the server.
@@ -375,7 +376,8 @@ impl User<'_> {
         }
     }
 
-    /// A node is lost and replaced. Then all but one are lost, and that one decides by itself.
+    /// A node is lost and replaced. Then all nodes but one are lost, and the survivor decides
+    /// locally.
     fn lose_nodes(&mut self) {
         let mut fleet = self.plan("surface-three", 4);
         let starting = [0, 1, 2, 3].map(|node| fleet.start(node));
@@ -455,7 +457,7 @@ impl User<'_> {
         }
     }
 
-    /// Repeats a step until its answer is complete. Earlier answers are not noted.
+    /// Repeats a step until its response is complete. Earlier responses are not recorded.
     fn await_answer(&mut self, step: &str, is_complete: impl Fn(&Value) -> bool) {
         eventually(|| self.try_answer(step, &is_complete));
     }
@@ -539,7 +541,7 @@ impl User<'_> {
         } else if !body.is_empty() {
             record_fields(&mut self.found, &heading, "", &serde_json::from_str(body).unwrap());
         }
-        // The console answers with HTML, which is noted as a string.
+        // The console responds with HTML, which is recorded as a string.
         let answer = serde_json::from_str(&response.body).unwrap_or(Value::String(response.body));
         Ok((subject, vec![answer]))
     }

@@ -323,7 +323,8 @@ impl Client {
 
     async fn reserve_briefly(&self, api: &Handle, args: CheckArgs) -> Option<Reservation> {
         match self.cluster.reserve(api, &args.lease(Duration::from_millis(500))).await {
-            // The first answer was lost with its node, and the lease ended before the next try.
+            // The first response was lost with its node, and the lease ended before the next
+            // attempt.
             Err(error) if error_code(&error) == Some(Code::ReservationEnded) => None,
             outcome => outcome.unwrap().1,
         }

@@ -261,7 +261,7 @@ impl DuplicatePeer {
 mod tests {
     use super::*;
 
-    /// Node 2 connects in the run `incarnation`. Returns what it is told, and whether it is let in.
+    /// Connects node 2 as `incarnation`. Returns the response, and whether the node is accepted.
     fn call(
         incarnations: &IncarnationTracker,
         incarnation: u64,

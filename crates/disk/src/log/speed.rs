@@ -51,7 +51,8 @@ mod tests {
 
     const MS: u64 = 1_000_000;
 
-    /// Regression: a disk that stalled five times a second counted as quick, by its average.
+    /// Regression: a disk that stalled five times per second counted as fast, because of its
+    /// average.
     #[test]
     fn a_disk_is_not_quick_from_its_second_stall_until_it_has_been_calm() {
         let mut speed = DiskSpeed::default();

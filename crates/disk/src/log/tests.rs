@@ -555,7 +555,7 @@ fn lost_data_is_refused_and_an_unfinished_end_is_cut_off() {
     };
     assert_eq!(zeroed(end).unwrap().records, 8 - 1);
     assert_eq!(zeroed(at(6)).unwrap().records, 5);
-    // After the log was closed, the mark proves that all records were synced.
+    // After the log was closed, the manifest proves that all records were synced.
     harness.writer.close().unwrap();
     assert!(
         zeroed(at(7)).unwrap_err().contains("record 7 was synced, but is lost: there is nothing")

@@ -58,7 +58,7 @@ fn only_counters_of_a_year_raise_the_version() {
             assert_eq!(directory.identity(), super::identity());
             let after = load(&directory.restore(RestoreFrom::Latest).unwrap().unwrap());
             assert_eq!(remaining(&after, 2, time(2)), remaining(&before.table(), 2, time(2)));
-            // The directory never goes back.
+            // The directory's format is never downgraded.
             save(&mut directory, &state(), time(3)).unwrap();
             assert_eq!(version(&disk, "instance"), Some(versions[0]));
         }

@@ -156,7 +156,7 @@ fn a_refund_passes_over_a_total_that_was_opened_early() {
     assert_eq!(node.days(0), [(100, true), (6, true)]);
 }
 
-/// The node's time went back over midnight while the request waited for the log.
+/// The node's clock moved backwards across midnight while the request waited for the log.
 #[test]
 fn a_local_answer_is_billed_in_the_day_whose_quota_it_uses() {
     let mut node = Node::at_noon();
@@ -201,7 +201,7 @@ fn a_reservation_that_is_resolved_before_midnight_and_made_after_it_counts_in_th
     assert_eq!(node.days(0), [(1, true), (7, true)]);
 }
 
-/// Regression: each try of a denied check was billed.
+/// Regression: each attempt of a denied check was billed.
 #[test]
 fn the_debt_of_a_denied_check_is_billed_once() {
     let mut node = Node::at_noon();
@@ -339,7 +339,7 @@ proptest! {
             model.retain(|_, (_, ends_at, allows)| *ends_at > node.second() && *allows > 0);
             let id = IdempotencyKey { hash: [name; 12], request_hash: cost, ttl_secs: 60, owner: 0, is_adjustment: false };
             let check = Command::Check { charges: 1, id: Some(RequestId::Key(id)) };
-            // The first try is taken back first.
+            // The first attempt is revoked first.
             let is_replay = model.get(&name).is_some_and(|(first, ..)| revokes && *first == cost && !revoked.insert(name));
             let command = if revokes { Command::Revoke { charges: 1, id, is_replay } } else { check };
             match (model.get_mut(&name), node.apply(command, node.charge(0, cost.into()), None)) {
@@ -358,7 +358,7 @@ proptest! {
                 other => prop_assert!(false, "{other:?}"),
             }
             prop_assert_eq!(node.days(0).first().map_or(0, |day| day.0), i64::from(billed));
-            // A node that has denied some try leaves no gap while a repeat stands.
+            // A node that has denied an attempt leaves no gap while a replay remains in effect.
             if let Some(done) = node.state.completed_request(RequestId::Key(id)) {
                 prop_assert_eq!(u32::from(done.replays), model[&name].2 - u32::from(!revoked.contains(&name)));
             }

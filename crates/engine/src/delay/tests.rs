@@ -18,7 +18,7 @@ use crate::time::{Now, SECOND, Timestamp, UtcTime};
 
 const MILLI: u64 = 1_000_000;
 
-/// Units a second, the burst, and the delay in milliseconds.
+/// Units per second, the burst, and the delay in milliseconds.
 type Numbers = (u64, u64, u64);
 
 fn at(nanos: u64) -> Now {

@@ -38,7 +38,7 @@ fn charge(number: u64, quota: Quota, cost: u64) -> Charge {
     Charge::new(key(number), quota, cost, LimitId(1))
 }
 
-/// So many units on the day that has this time.
+/// Returns a quota of `units` for the day that contains `now`.
 fn daily(units: u64, now: Now) -> Quota {
     let opens_at = (now.utc.as_nanos() / SECOND / DAY * DAY) as u32;
     let [ends_at, next_ends_at] = [1, 2].map(|days| opens_at + days * DAY as u32);
@@ -87,7 +87,7 @@ impl Node {
         (decision, readings, admission)
     }
 
-    /// How many of so many checks it allows by itself.
+    /// Returns how many of `count` checks the node allows locally.
     fn passes(&mut self, charge: Charge, count: usize, resolution: Resolution, now: Now) -> usize {
         let mut passes = || {
             let (decision, _, admission) =
@@ -98,7 +98,7 @@ impl Node {
         (0..count).filter(|_| passes()).count()
     }
 
-    /// Performs its corrections. It hears the outcomes unless there is an `error`.
+    /// Applies the node's corrections. The node receives the outcomes unless there is an `error`.
     fn correct(&mut self, now: Now, error: Option<SubmitError>) {
         let deferred_batch = self.local.begin_flush(self.state.totals(), true, now, |_| None);
         let mut outcomes = Outcomes::default();
@@ -219,7 +219,8 @@ fn windows_are_charged_afterwards_and_other_units_only_expire() {
     assert_eq!([day, sliding].map(|charge| node.passes(charge, 9, resolution, at(3))), [2, 2]);
 }
 
-/// While a correction was on its way, its units were neither open, nor charged, nor uncharged.
+/// Regression: while a correction was in flight, its units were neither open, nor charged, nor
+/// uncharged.
 #[test]
 fn units_stay_open_until_the_log_has_answered() {
     let (mut node, day) = (Node::new(1 << 20), charge(0, daily(5, at(0)), 1));

@@ -46,7 +46,8 @@ fn quotas() -> [Quota; 6] {
     .map(Result::unwrap)
 }
 
-/// The most that a quota may admit from one second to another. `None`: it promises nothing.
+/// The maximum that a quota may admit from one second to another, or `None` if it guarantees
+/// nothing.
 fn promise(quota: Quota, from: u64, to: u64) -> Option<u64> {
     let is_one_window = match quota {
         Quota::Bucket(bucket) => {
@@ -106,7 +107,7 @@ impl Node {
         outcomes
     }
 
-    /// Performs a step as a replica does: encodes it, and decodes it first.
+    /// Applies a step as a replica does, after encoding and decoding it.
     fn step(&mut self, step: &Step, id: Option<RequestId>) -> Option<Receipt> {
         let (mut words, charges) = (Vec::<u64>::new(), self.charges);
         let charges = if matches!(step, Step::Reserve { .. }) { &charges[..] } else { &[] };

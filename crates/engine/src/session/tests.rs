@@ -105,7 +105,7 @@ proptest! {
     }
 }
 
-/// The sessions that stay when one is opened at `now`, by a look at all of them.
+/// The sessions that remain when one is opened at `now`, found by scanning all sessions.
 fn remaining_sessions(mut sessions: Vec<SavedSession>, now: Timestamp) -> Vec<SavedSession> {
     sessions.retain(|session| now.since(session.used_at) <= IDLE_TIMEOUT);
     if sessions.len() < FEW {
@@ -129,7 +129,7 @@ fn remaining_sessions(mut sessions: Vec<SavedSession>, now: Timestamp) -> Vec<Sa
 const FEW: usize = 20;
 
 proptest! {
-    /// Nodes of other versions take a look at all sessions, and must remove the same ones.
+    /// Nodes of other versions scan all sessions, and must remove the same ones.
     #[test]
     fn the_same_sessions_go_as_by_a_look_at_all(
         steps in prop::collection::vec((0..5_u8, 0..12_u64, 0..400_u64), 1..200),
@@ -164,8 +164,8 @@ proptest! {
     }
 }
 
-/// Regression: if there were as many sessions as there may be, each new one took a look at all
-/// of them. This test took minutes.
+/// Regression: at the maximum number of sessions, each new session scanned all of them. This test
+/// took minutes.
 #[test]
 fn a_new_session_takes_no_look_at_all_others() {
     let mut sessions = Sessions::new(&Seed::new([1; 16]));

@@ -367,7 +367,7 @@ mod tests {
         Load { per_milli: 400, keys: u64::MAX, report_millis: 10, queue_bytes: 64 << 20 };
 
     impl Load {
-        /// Returns the limit of the backlog after so many milliseconds.
+        /// Returns the limit of the backlog after `millis` milliseconds.
         fn run(&self, pending: &PendingUnits, millis: u64) -> u64 {
             let since_last = Nanos::from_millis(self.report_millis);
             for _ in 0..millis / self.report_millis {

@@ -117,8 +117,8 @@ fn a_mass_expiry_takes_small_steps_and_loses_no_low_balance_event() {
     assert_eq!((events.queue.len() as u64, events.dropped), (CUSTOMERS, 0));
 }
 
-/// Only the counters of the table counted. With few of them and a million keys of Redis clients,
-/// all nodes stood still for the hash every half minute.
+/// Regression: the size included only the table's counters. With few counters and a million Redis
+/// keys, all nodes paused for the hash every half minute.
 #[test]
 fn the_size_has_all_that_the_hash_reads() {
     let state = State::new(9, &SEED);

@@ -462,7 +462,7 @@ mod tests {
 
         #[test]
         fn items_change_as_a_vector_does_and_clones_stay(
-            // With the most, the tree has three levels of branches.
+            // At the maximum size, the tree has three levels of branches.
             first in prop_oneof![4 => Just(0), 4 => 0..200_usize, 1 => 2000..2200_usize],
             steps in vec((0..300_usize, prop_oneof![4 => 0..3_usize, 1 => 0..200_usize],
                 vec((any::<u8>(), prop_oneof![9 => 0..20_usize, 1 => 252..258_usize],

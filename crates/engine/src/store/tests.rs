@@ -64,7 +64,7 @@ proptest! {
                 _ => {}
             }
             prop_assert_eq!(one.apply_call(&call, now, bytes_max), other.apply_call(&call, now, bytes_max));
-            // The last call that finds room may add two keys.
+            // The last call that finds capacity may add two keys.
             prop_assert!(one.size().bytes < bytes_max + 400);
         }
         let now = at(millis).time;

@@ -31,9 +31,9 @@ use super::{CounterState, DecisionClock, Snapshot, SweepCursor, Table, WalkProgr
 
 const SEED: Seed = Seed::new([3; 16]);
 
-/// How many preemptions each execution may have. Two are usual, and a longer run raises the number.
-/// Two were enough to find a load that was too weak, where a thread saw a sealed slot but not the
-/// next array, and to find a search that goes on without sealing.
+/// How many preemptions each execution may have. Two is typical, and a longer run raises the
+/// number. Two were enough to find a load that was too weak, where a thread saw a sealed slot but
+/// not the next array, and to find a search that continues without sealing.
 fn preemption_bound() -> usize {
     std::env::var("LOOM_MAX_PREEMPTIONS").ok().and_then(|bound| bound.parse().ok()).unwrap_or(2)
 }
@@ -369,7 +369,7 @@ fn permits(units: u64) -> Quota {
     Quota::concurrent(units, Nanos::from_secs(1)).unwrap()
 }
 
-/// Asks for a permit. `read` is the clock, which is read once the counter is locked.
+/// Requests a permit. `read` is the clock, which is read once the counter is locked.
 fn acquire(table: &Table, units: u64, read: impl FnMut() -> Now) -> Option<PermitId> {
     let mut readings = Vec::new();
     let requested = [charge(1, permits(units))];
@@ -417,7 +417,7 @@ fn two_releases_give_a_permit_back_once() {
     check_property("release/release", release_and_release);
 }
 
-/// The permit has expired when another thread asks for one. Whether the release comes before or
+/// The permit has expired when another thread requests one. Whether the release comes before or
 /// after that, it must free no unit of the new permit.
 #[test]
 fn a_release_of_a_expired_permit_frees_no_other() {
@@ -435,8 +435,8 @@ fn a_release_of_a_expired_permit_frees_no_other() {
     });
 }
 
-/// The new permit gets the record of the expired one. x86 keeps loads in order, so only other
-/// processors could show the new expiry together with the old slot.
+/// The new permit gets the record of the expired one. x86 keeps loads in order, so only other CPUs
+/// could show the new expiry together with the old slot.
 fn holds_and_expiry() -> Result<(), &'static str> {
     let table = table(8);
     let permit = acquire(&table, 1, || moment(1)).unwrap();

@@ -540,7 +540,7 @@ mod tests {
         let pieces = 3 << 17;
         let first = memory::allocate_block::<Word>(pieces);
         assert_eq!(first.addr() % (2 << 20), 0);
-        // Safety: the block has so many pieces, and is not used after it is freed.
+        // Safety: the block has this many pieces, and is not used after it is freed.
         unsafe {
             assert_eq!((*first.add(pieces - 1)).0.swap(7, Ordering::Relaxed), 0);
             memory::free_block(first, pieces);

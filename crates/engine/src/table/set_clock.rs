@@ -99,7 +99,7 @@ mod tests {
                 .prop_map(|((period, length), units)| Self { period, length, units })
         }
 
-        /// Asks for the whole quota.
+        /// Requests the whole quota.
         fn allows(self, table: &Table, second: u32) -> bool {
             let Self { period, length, units } = self;
             let opens_at = second / length * length;

@@ -135,8 +135,7 @@ fn a_key_twice_in_a_check_is_charged_for_both() {
     assert_eq!(check(&many), Err(Refusal::TooManyCharges { found: CHARGES_MAX + 1 }));
 }
 
-/// Replicas stay equal, whatever each of them is asked to peek at, by whatever quota, and however
-/// late.
+/// Replicas stay equal, whatever each of them peeks at, with any quota and at any later time.
 #[test]
 fn a_peek_changes_nothing() {
     let permits = Quota::concurrent(5, Nanos::from_secs(10)).unwrap();

@@ -150,7 +150,7 @@ mod tests {
 
     const STEPS_A_SECOND: u32 = (1000 / INTERVAL.as_millis()) as u32;
 
-    /// A port whose connections each ask for a part of one worker's time.
+    /// A port whose connections each need a fraction of one worker's time.
     struct Port {
         balancer: Balancer,
         connections: Vec<(Arc<ConnectionGroup>, f64)>,

@@ -22,7 +22,7 @@ use super::*;
 
 const WORKERS: usize = 4;
 
-/// So many requests are sent without a wait.
+/// The number of requests that are sent without waiting.
 const PART: usize = 30;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -164,7 +164,7 @@ async fn a_redis_client_notices_no_move() {
         );
     }
     let mut requests: Vec<Vec<u8>> = requests.split_inclusive('\n').map(Vec::from).collect();
-    // So long a command is performed in parts.
+    // A command this long is executed in parts.
     requests.push(
         format!("*9003\r\n$3\r\nDEL\r\n$1\r\na\r\n{}$1\r\nb\r\n", "$1\r\nx\r\n".repeat(9000))
             .into(),

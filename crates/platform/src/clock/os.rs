@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn a_pause_at_any_point_of_a_reading_does_not_put_the_wall_clock_ahead() {
         const BOOTED: u64 = 1 << 60;
-        // Each bit says whether the process is paused before one look at a clock.
+        // Each bit says whether the process is paused before one clock read.
         for pauses in (0..256_u32).filter(|pauses| pauses.count_ones() < 4) {
             let (mut left, mut now) = (pauses, 0);
             let reading = read_consistent(|clock| {

@@ -148,7 +148,7 @@ mod tests {
         assert_eq!(detector.waited_nanos(1_752 * MS), 752 * MS);
     }
 
-    /// A container that exceeds its CPU limit is paused ten times a second.
+    /// A container that exceeds its CPU limit is paused ten times per second.
     #[test]
     fn pauses_that_never_end_do_not_add_up() {
         let detector = PauseDetector::default();

@@ -140,7 +140,7 @@ mod tests {
 
     proptest! {
         /// Whatever the wall clock does, cluster time is exactly the elapsed raw time. Neither
-        /// scale goes back, and wall time is at most 0.1 % too fast or too slow.
+        /// clock moves backwards, and wall time is at most 0.1 % too fast or too slow.
         #[test]
         fn a_step_of_the_wall_clock_does_not_change_cluster_time(
             steps in prop::collection::vec((0..10_000_000_000_u64, 0..20 * YEAR), 1..50),
@@ -173,7 +173,7 @@ mod tests {
 
     proptest! {
         /// Whichever node leads, and whatever the wall clocks say: cluster time never runs faster
-        /// than real time, each stamp is later than the last, and time never goes back.
+        /// than real time, each timestamp is later than the last, and time never moves backwards.
         #[test]
         fn a_change_of_leaders_never_adds_time(
             terms in prop::collection::vec(

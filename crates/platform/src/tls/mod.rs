@@ -203,7 +203,7 @@ mod tests {
     #[test]
     fn it_is_known_when_a_certificate_expires() {
         let now = Duration::from_secs(1_700_000_000);
-        // Certificates write years from 2050 on in another way.
+        // Certificates use a different encoding for years from 2050 on.
         for days in [1, 825, 36_500] {
             let validity = Validity { now, days };
             let ca = issue::generate_ca(validity).unwrap();

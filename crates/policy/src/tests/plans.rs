@@ -238,7 +238,7 @@ fn chains_that_could_not_be_exact_are_refused() {
     }
 }
 
-/// The percentage of its requests that the last tenant loses in so many seconds.
+/// Returns the percentage of its requests that the last tenant loses in `duration` seconds.
 fn loss_of_last(text: &str, rates: &[f64], duration: f64) -> f64 {
     let (mut shop, mut seed, mut seconds, mut answers) = (Shop::new(text), 7_u64, 0.0, Vec::new());
     let mut random = || {

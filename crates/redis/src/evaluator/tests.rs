@@ -328,7 +328,7 @@ fn each_call_of_time_gets_another_microsecond() {
     assert_eq!(replies(&answer), ":2\r\n*2\r\n:2\r\n:2\r\n:2\r\n");
 }
 
-/// Scripts took all the room of a small store, and no key could be added for a day.
+/// Regression: scripts took all the capacity of a small store, and no key could be added for a day.
 #[test]
 fn scripts_leave_capacity_for_keys() {
     let mut node = Node { bytes_max: 1_000_000, ..Node::new(Evaluator::standalone()) };

@@ -21,7 +21,8 @@ struct Node {
 }
 
 impl Node {
-    /// Its wall clock is so many microseconds past a whole second when its cluster time is at one.
+    /// Wall time is `phase` microseconds past a whole second when cluster time is at a whole
+    /// second.
     fn new(phase: u64) -> Self {
         let utc = UtcTime::from_nanos((1_800_000_000_000_000 + phase) * 1000);
         let now = Now::new(Timestamp::from_nanos(77_000_000_000), utc);

@@ -92,7 +92,7 @@ fn an_api_has_its_whole_reserve_when_memory_is_full() {
     assert_eq!(flood(&node, "b", ""), 1000);
 }
 
-/// Regression: an import took all room, and its customers then passed uncounted.
+/// Regression: an import took all the capacity, and its customers then passed uncounted.
 #[test]
 fn records_leave_capacity_for_counters() {
     let node = node();

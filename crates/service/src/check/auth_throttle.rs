@@ -85,8 +85,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whoever waits for each answer gets ten guesses a second. Whoever guesses on many
-        /// connections waits for the longest pause on each.
+        /// A client that waits for each response gets ten guesses per second. A client that guesses
+        /// on many connections waits for the longest delay on each.
         #[test]
         fn an_address_gets_ten_answers_a_second(
             gaps in prop::collection::vec(0..300_000_000_u64, 1..200),

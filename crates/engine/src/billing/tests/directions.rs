@@ -10,7 +10,7 @@ use super::*;
 enum Event {
     Check(u64, u64),
     Refund(u64, u64),
-    /// A node allows a request by itself.
+    /// A node allows a request locally.
     Admit(u64, u64),
     /// That node charges what it has allowed.
     Pay,
@@ -198,8 +198,8 @@ fn a_lost_node_marks_the_series_that_its_limit_had_then() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::test_effort::test_effort(1000, 100_000)))]
 
-    /// Regression: a missed refund left a row that was `too_low`, and the debts of a node left no
-    /// trace once their limit was removed.
+    /// Regression: a missed refund left a row that was `too_low`, and a node's deferred writes left
+    /// no trace once their limit was removed.
     #[test]
     fn a_total_differs_from_the_ledger_only_in_the_direction_of_its_gaps(events in events()) {
         let mut trial = Trial::shortly_before_midnight();

@@ -16,7 +16,7 @@ struct Holding {
     lease_ends_at: Timestamp,
     /// The seconds in which it has admitted units since it last sent a report.
     unsent: Vec<u32>,
-    /// Reports on their way: when each was sent, and the seconds of its units.
+    /// Reports in flight: when each was sent, and the seconds of its units.
     sent: VecDeque<(Timestamp, Vec<u32>)>,
 }
 

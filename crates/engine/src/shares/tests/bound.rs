@@ -11,7 +11,7 @@ impl Cluster {
         self.join(node, millis)
     }
 
-    /// What a key that has never asked lacks of this quota.
+    /// Returns how many units of `quota` are unavailable to a key that has never been checked.
     fn lost(&mut self, quota: Quota, millis: u64) -> u64 {
         let usual = core::mem::replace(&mut self.quota, quota);
         let lost = quota.limit() - self.remaining(99, millis);

@@ -62,7 +62,7 @@ fn reserve(state: &State, charge: Charge) -> Option<Verdict> {
     verdict(apply(state, (Command::Reservation { charges: 1, id: None }, operands)))
 }
 
-/// Sets a key of a Redis client, and returns whether there was room.
+/// Sets a Redis key, and returns whether there was capacity.
 fn set(state: &State, key: u64) -> bool {
     let (name, mut calls, mut details) = (key.to_le_bytes(), Vec::new(), CommandDetails::default());
     let (names, numbers) = ([&name[..], b""], [7, 1000, 0, 0, 0]);
@@ -181,7 +181,8 @@ proptest! {
     }
 }
 
-/// Regression: a new block took the state past the mark for reserves, which then could not use it.
+/// Regression: a new block took the state past the threshold for reserves, which then could not use
+/// the block.
 #[test]
 fn a_reserve_can_use_the_block_that_its_pool_has_begun() {
     let state = state();

@@ -163,7 +163,8 @@ fn a_check_sees_a_suspension_or_is_in_the_report() {
         let seen = replica.registry.last_suspension();
         replica.apply_report(&share_holder, seen, &share_holder.pending.drain());
         assert!(!replica.waits(2));
-        // A check from memory must fail by the mark, so the log's check only looks at the table.
+        // The flag must make a check from a quota share fail, so the log's check only reads the
+        // table.
         let fits = super::remaining(&replica.table, units(0), 1) == 2;
         require(fits != other.join().unwrap(), "the log may take a unit that was admitted")
     });

@@ -345,15 +345,15 @@ impl TableAndModel {
         let decision =
             pinned.check(&charges, &mut DecisionClock::new(|| now), &mut self.readings).unwrap();
         for &rule_index in costs.keys() {
-            // A look at a counter removes the permits that have expired.
+            // Reading a counter removes the permits that have expired.
             let spec = self.rules[rule_index].spec;
             if matches!(spec, QuotaSpec::Concurrent { .. }) {
                 self.models[rule_index] = self.models[rule_index].at(spec, now);
             }
         }
         let at = |rule_index: usize| self.models[rule_index].at(self.rules[rule_index].spec, now);
-        // A limit is asked for everything that the check takes from its counter. Charges without a
-        // counter do not add up.
+        // A limit is checked against everything that the check takes from its counter. Charges
+        // without a counter do not add up.
         let cost_at = |index: usize| {
             let Rule { spec, on, .. } = self.rules[rule_indexes[index]];
             let cost =
@@ -531,7 +531,7 @@ pub(super) fn a_snapshot_equals_the_model((before, meanwhile, after): Restart) -
     restored.end()
 }
 
-/// A limit and what is asked of it: the spans between checks, in thousandths of its window, and the
+/// A limit and its workload: the intervals between checks, in thousandths of its window, and the
 /// costs.
 type Demand = (QuotaSpec, Vec<(u64, u64)>);
 
@@ -560,8 +560,8 @@ fn sum_of(units: impl Iterator<Item = u64>) -> u128 {
     units.map(u128::from).sum()
 }
 
-/// In no interval are more units admitted than the limit allows, whatever is asked. This only adds
-/// up what was admitted, and knows nothing of how the engine counts.
+/// No interval admits more units than the limit allows, whatever the requests. The test only adds
+/// up the admitted units, and knows nothing of how the engine counts.
 pub(super) fn never_above_the_bound((spec, demand): Demand) -> PropertyResult {
     let table = Table::with_shape(100, &SEED, 1, 4);
     let mut now = moment(SECOND);
@@ -649,9 +649,9 @@ fn attempts() -> impl Strategy<Value = Attempts> {
     (1..=5_u64, 10..=40_u64, prop::collection::vec(attempt, 1..80))
 }
 
-/// After so many failures within ten minutes no attempt passes until the block has ended, whatever
-/// else happens. Failures are reported after the attempt was allowed. This only looks at the times,
-/// and knows nothing of how the engine counts.
+/// After the given number of failures within ten minutes, no attempt passes until the block has
+/// ended, whatever else happens. Failures are reported after the attempt was allowed. The test only
+/// checks the times, and knows nothing of how the engine counts.
 fn a_lockout_holds((units, minutes, attempts): Attempts) -> PropertyResult {
     let (window, block) = (600 * SECOND, minutes * 60 * SECOND);
     let quota = Quota::lockout(units, Nanos::new(window), Nanos::new(block)).unwrap();

@@ -144,7 +144,7 @@ fn a_snapshot_splits_no_check_and_keeps_their_order() {
                     let mut clock = DecisionClock::new(|| moment(SECOND));
                     let decision = table.pin().check(&charges, &mut clock, &mut readings).unwrap();
                     assert_eq!(decision.verdict, Verdict::Allow);
-                    // Also one level by itself, which takes the way of one swap.
+                    // Also check a single level, which takes the single-CAS path.
                     let single = level(key_of(thread, pair, 2));
                     assert!(table.pin().check_one(&single, &mut clock).unwrap().fits);
                     number += 1;

@@ -46,8 +46,8 @@ use crate::port_access::PortAccess;
 
 use super::*;
 
-/// The most bytes that one call may append: the write buffer may be almost full when the last
-/// replies, some of them long, are added.
+/// The maximum number of bytes that one call may append: the write buffer may be almost full when
+/// the last replies, some of them long, are added.
 const OUT_BYTES_MAX: usize = WRITE_BUFFER_BYTES_MAX
     + LONG_REPLIES_MAX * ANSWER_BYTES_MAX
     + IN_FLIGHT_MAX * (HEADER_BYTES + TERSE_BYTES);
@@ -744,7 +744,7 @@ enum TiedStep {
     Release(u64),
     /// Closes a connection, and connects again.
     Close(usize),
-    /// Lets so many seconds pass.
+    /// Advances time by the given number of seconds.
     Pass(u64),
 }
 
@@ -1015,10 +1015,10 @@ fn allowed_or_code(out: &[u8]) -> Vec<Result<bool, Code>> {
     answers
 }
 
-/// Regression: a connection with the most tied permits asks for one more, and then for something
-/// else. In a cluster, frames were once parsed a second time after the decision. If room for the
-/// permit had appeared by then, the first request took the outcome of the second. The second was
-/// reported as undecided, although it had been charged.
+/// Regression: a connection with the maximum number of tied permits requests one more, and then
+/// sends another request. In a cluster, frames were once parsed a second time after the decision.
+/// If there was capacity for the permit by then, the first request took the outcome of the second.
+/// The second was reported as undecided, although it had been charged.
 #[test]
 fn a_refused_request_does_not_take_the_outcome_of_the_next() {
     let service = service_for(10_000);
@@ -1030,7 +1030,8 @@ fn a_refused_request_does_not_take_the_outcome_of_the_next() {
     inline_check(InlineQuota::Level { units: 9 }, false, 2, &mut input);
     client.send(&input);
     assert_eq!(log.commands(), 1);
-    // The tied permits are released meanwhile. There is room now, but the first was refused before.
+    // The tied permits are released meanwhile. There is capacity now, but the first request was
+    // already refused.
     let table = service.state().table();
     for tied_permits in &client.session.tied_permits {
         table.pin().release(tied_permits.permit, &mut DecisionClock::new(moment));
@@ -1070,8 +1071,8 @@ fn a_deadline_applies_to_its_own_request_only() {
     assert_eq!(log.batches(), 1);
 }
 
-/// Regression: only a deadline of 0 ever passed. A check with 50 ms was charged although the
-/// process had stood still for longer since the check arrived.
+/// Regression: only a deadline of 0 ever expired. A check with a deadline of 50 ms was charged
+/// although the process had been paused for longer since the check arrived.
 #[test]
 fn a_check_is_not_charged_after_its_deadline() {
     for in_cluster in [false, true] {
@@ -1226,7 +1227,7 @@ async fn permits_granted_after_the_connection_closed_are_released() {
     assert_eq!(peeked.verdict, Verdict::Allow);
 }
 
-/// Regression: invalid checks took room for tied permits from the valid ones after them.
+/// Regression: invalid checks took capacity for tied permits from the valid checks after them.
 #[test]
 fn an_invalid_check_takes_no_capacity_for_tied_permits() {
     let service = service_for(10_000);
@@ -1242,8 +1243,9 @@ fn an_invalid_check_takes_no_capacity_for_tied_permits() {
     assert_eq!(client.session.tied_permits.len(), TIED_PERMITS_MAX);
 }
 
-/// While others at a client's address guess tokens, the answer to its own waits. If the requests
-/// behind it were performed meanwhile, whoever guesses could see that sooner than the answer.
+/// While others at a client's address guess tokens, the reply to the client's own token is delayed.
+/// If the requests behind it were applied meanwhile, a guesser could see their effects before the
+/// reply.
 #[test]
 fn nothing_is_applied_before_a_token_is_answered() {
     const TOKEN: &[u8] = b"0123456789abcdef";

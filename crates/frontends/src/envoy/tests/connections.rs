@@ -123,8 +123,8 @@ fn a_connection_ends_after_its_lifetime() {
     });
 }
 
-/// A check whose deadline has passed is not performed, and so costs nothing. An adjustment is
-/// performed however late it is.
+/// A check whose deadline has passed is not applied, and so costs nothing. An adjustment is applied
+/// however late it is.
 #[test]
 fn a_late_check_is_not_charged() {
     connect(&TestClient::new(POLICY), LONG, async |mut client| {
@@ -146,7 +146,7 @@ fn a_late_check_is_not_charged() {
     });
 }
 
-/// Regression: a release whose body arrived after the call's deadline was not performed, and Envoy
+/// Regression: a release whose body arrived after the call's deadline was not applied, and Envoy
 /// does not send it again.
 #[test]
 fn a_permit_is_released_however_late_the_body_arrives() {
@@ -202,7 +202,7 @@ fn a_permit_is_released_when_the_call_is_cancelled() {
         let _given_up = open(&service, LONG, &all).await;
         let mut peek = call_of_team("t");
         peek.descriptors[0].hits_addend = Some(UInt64Value { value: 0 });
-        // Asks often, so that the other call is read meanwhile.
+        // Calls repeatedly, so that the other call is read meanwhile.
         let mut free = 0;
         for _ in 0..100 {
             let (_, body) = client.call(SHOULD_RATE_LIMIT, "", &peek).await;
@@ -233,7 +233,7 @@ fn a_health_watch_lasts_until_the_frontend_shuts_down() {
         }
         let (status, _) = client.call(WATCH, "", &request("")).await;
         assert_eq!(status, Code::ResourceExhausted as u16);
-        // A watch that ends makes room for another.
+        // A watch that ends frees capacity for another.
         watching.pop();
         let again = loop {
             let response = client.start(WATCH, "", &request("")).await.await.unwrap();
@@ -287,7 +287,7 @@ fn cancel_calls() -> (u32, u32) {
         }
         let mut peek = call_of_team("t");
         peek.descriptors[0].hits_addend = Some(UInt64Value { value: 0 });
-        // Asks often, so that the calls in progress finish meanwhile.
+        // Calls repeatedly, so that the calls in progress finish meanwhile.
         let mut free = 0;
         for _ in 0..100 {
             let (_, body) = client.call(SHOULD_RATE_LIMIT, "", &peek).await;

@@ -200,8 +200,8 @@ impl Random {
     }
 }
 
-/// Arguments for `CL.THROTTLE` whose emission interval is a whole number of microseconds.
-/// redis-cell does not round those. They range from a million a second to one a year.
+/// Arguments for `CL.THROTTLE` whose emission interval is a whole number of microseconds, which
+/// redis-cell does not round. They range from a million per second to one per year.
 fn numbers(random: &mut Random) -> [i64; 3] {
     const COUNTS: [u64; 16] =
         [1, 2, 3, 5, 7, 10, 30, 60, 100, 120, 600, 1000, 1200, 10_000, 50_000, 1_000_000];
@@ -255,8 +255,8 @@ fn ten_thousand_calls_get_the_replies_of_redis_cell() {
     assert!(refilled > 500, "{refilled} of a full bucket");
 }
 
-/// redis-cell cuts the emission interval to whole nanoseconds, so a bucket of seven a second allows
-/// a little more than seven. Ours does not round, so a few replies differ by one.
+/// redis-cell truncates the emission interval to whole nanoseconds, so a bucket of seven per second
+/// allows a little more than seven. Ours does not round, so a few replies differ by one.
 #[test]
 fn where_redis_cell_rounds_the_interval_few_replies_differ() {
     let mut client = TestClient::new(None);

@@ -42,7 +42,7 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Compares a value with itself after one byte was changed or some were cut off.
+        /// Compares a value with a copy that has one byte changed or is truncated.
         #[test]
         fn short_comparisons_agree_with_equality(
             a in prop::collection::vec(any::<u8>(), 0..40),

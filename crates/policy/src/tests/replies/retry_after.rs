@@ -79,7 +79,8 @@ fn step() -> impl Strategy<Value = Step> {
     (pause, select(vec![0, 1, 1, 1, 2, 2, 3])).prop_map(|(pause, cost)| Step { pause, cost })
 }
 
-/// A caller who has sent these requests. A try may be charged, so each try needs its own caller.
+/// A caller that has sent these requests. An attempt may be charged, so each attempt needs its own
+/// caller.
 fn after<'p>(policy: &'p Policy, steps: &[Step], is_local: bool) -> Caller<'p> {
     let mut caller =
         Caller { local: is_local.then(|| LocalFallback::new(1 << 20)), ..Caller::new(policy) };

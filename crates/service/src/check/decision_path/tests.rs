@@ -113,7 +113,7 @@ impl Node {
         (0..requests.len()).map(path).collect()
     }
 
-    /// The ways of plain checks, one for each charge.
+    /// Returns the decision paths of plain checks, one for each charge.
     fn checks(&self, charges: &[Charge]) -> Vec<&'static str> {
         self.paths(|requests| charges.iter().for_each(|charge| _ = check(requests, *charge)))
     }

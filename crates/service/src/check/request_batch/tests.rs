@@ -93,8 +93,8 @@ fn outcomes_stay_while_another_batch_is_decided() {
     assert_eq!(rendered.status(), 200);
 }
 
-/// The log performs a request that the node has answered by itself, and the node never hears of
-/// that.
+/// The log applies a request that the node has decided locally, and the node never learns the
+/// outcome.
 #[tokio::test(start_paused = true)]
 async fn a_request_whose_outcome_never_comes_is_not_charged_again() {
     let service = service_of(&POLICY.replace("bucket = '3/min'", "calendar = '3/day'"));

@@ -213,7 +213,8 @@ impl DecisionSamples {
 mod tests {
     use super::*;
 
-    /// A node that has had so many checks a second, all in one bucket, for 30 seconds.
+    /// A node that has served the given number of checks per second, all in one bucket, for 30
+    /// seconds.
     fn steady(checks: u64, from_memory: u64, bucket: usize) -> RecentDecisions {
         let mut samples = DecisionSamples::default();
         for second in 0..30 {

@@ -90,8 +90,8 @@ fn zipf(keys: u64, mut seed: u64) -> impl Iterator<Item = u64> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(test_effort(12, 200)))]
 
-    /// This also holds if the node collects in the middle of a batch, and if a summary has less
-    /// room than there are limits.
+    /// This also holds if the node collects in the middle of a batch, and if a summary cannot hold
+    /// all limits.
     #[test]
     fn counts_are_never_too_low_and_their_errors_are_known(
         seed: u64,

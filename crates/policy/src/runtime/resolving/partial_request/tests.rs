@@ -114,7 +114,7 @@ impl Case {
         all
     }
 
-    /// Asks the evaluator as its callers do.
+    /// Queries the evaluator as its callers do.
     fn evaluate(&self, handle: &Handle, when: &Matcher, unless: &Matcher) -> Truth {
         let stand_in = match self.hidden {
             Hidden::Values(_) => Some(Indeterminate::Ambiguous.marker()),
@@ -162,7 +162,8 @@ fn agreed(handle: &Handle, requests: &[Vec<Value>], holds: impl Fn(&Facts<'_>) -
     if each.all(|other| other == first) { first.into() } else { Truth::Maybe }
 }
 
-/// The least and the most that a matcher can be if each open clause may hold or fail by itself.
+/// Returns the lower and upper bounds of a matcher's result if each open clause may hold or fail
+/// independently.
 fn bounds(matcher: &Matcher, truth: impl Fn(&Clause) -> Truth) -> [bool; 2] {
     [false, true].map(|if_open| {
         let passes = |clause: &Clause| match truth(clause) {

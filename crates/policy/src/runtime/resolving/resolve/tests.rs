@@ -207,7 +207,7 @@ fn requests_are_unmatched_only_if_no_limit_is_for_them() {
 }
 
 proptest! {
-    /// Whoever writes a path in another way, or in another case, is charged like everybody.
+    /// A path with a different spelling or letter case is charged like any other request.
     #[test]
     fn a_disguised_path_is_charged_like_the_plain_one(
         (method, path) in prop::sample::select(vec![
@@ -253,8 +253,7 @@ proptest! {
     }
 }
 
-/// Whatever an example's class is asked, it charges what the API's own handle would, and
-/// both without panicking.
+/// For any request, an example's class charges what the API's own handle would, and neither panics.
 #[test]
 fn a_class_charges_what_its_api_does() {
     const WITHIN: [(&str, &str, &str, &str); 12] = [
