@@ -923,6 +923,38 @@ async fn only_the_first_attempt_of_a_check_may_be_answered_from_a_share() {
     assert!(!may_forget);
 }
 
+/// Regression: `Cluster` replaced the caller's idempotency key with one of its own, so a repeated
+/// call was charged again.
+#[tokio::test]
+async fn a_cluster_sends_the_callers_idempotency_key_with_every_attempt() {
+    let (cluster, handle, mut peer) = cluster_with_peer().await;
+    let args = CheckArgs::new().value("team", "t1").once(RequestId { session: 5, sequence: 6 });
+    let (allow, sent) = (terse(7), (5, 6, false));
+    for _ in 0..2 {
+        let (answer, attempts) = tokio::join!(cluster.check(&handle, &args), async {
+            [peer.decide(&refusal(Code::UnknownOutcome)).await, peer.decide(&allow).await]
+        });
+        assert!(answer.unwrap().is_allowed());
+        assert_eq!(attempts, [sent; 2]);
+    }
+    let (_, seen) = tokio::join!(cluster.reserve(&handle, &args), peer.decide(&allow));
+    assert_eq!(seen, sent);
+
+    // A new key could charge the request a second time, so the caller gets the error.
+    let expired = refusal(Code::UnknownSession);
+    let (answer, _) = tokio::join!(cluster.check(&handle, &args), peer.decide(&expired));
+    assert!(matches!(answer, Err(ClientError::Refused(e)) if e.code == Code::UnknownSession));
+}
+
+#[tokio::test]
+async fn a_last_attempt_keeps_the_callers_idempotency_key() {
+    let (cluster, handle, [first, _]) = two_nodes(Some(Code::NoQuorum)).await;
+    let args = CheckArgs::new().once(RequestId { session: 5, sequence: 6 });
+    assert!(cluster.check(&handle, &args).await.unwrap().is_local());
+    assert!(cluster.peek(&handle, &args).await.unwrap().is_local());
+    assert_eq!(first.lock().unwrap().last_attempts, [true, false]);
+}
+
 /// The server has seen none of the ids, and has forgotten their session when a check needs the log.
 #[tokio::test]
 async fn a_check_is_decided_after_many_answers_from_memory() {

@@ -45,6 +45,9 @@ impl OutageState {
 impl Cluster {
     /// Retries `call` for an exact decision, and then makes a last attempt that accepts local
     /// fallback.
+    ///
+    /// An idempotency key in `args` goes with every attempt, because an earlier call with that key
+    /// may have been charged. Without one, the call allocates its own.
     pub(super) async fn exact_or_fallback<'c, T, F: Future<Output = Result<T, ClientError>>>(
         &'c self,
         args: &CheckArgs,
@@ -55,17 +58,17 @@ impl Cluster {
         let until = Instant::now() + deadline;
         let last_attempt_budget = Some(deadline / LAST_ATTEMPT_DIVISOR);
         let mut attempts = self.attempts(until).with_last_attempt(last_attempt_budget);
-        let needs_id = !matches!(decision_request, DecisionRequest::Check(Intent::Peek));
+        let is_peek = matches!(decision_request, DecisionRequest::Check(Intent::Peek));
+        let caller_id = args.id.filter(|_| !is_peek);
+        let needs_id = !is_peek && caller_id.is_none();
         let mut id_guard = None;
 
         loop {
             let id = id_guard.as_ref().map(IdGuard::id);
             let outcome = if let Some(node) = attempts.last_attempt_node() {
                 let after = attempts.remaining();
-                let last = args
-                    .clone()
-                    .for_last_attempt(id.filter(|_| attempts.may_have_charged))
-                    .deadline(after);
+                let id = caller_id.or(id.filter(|_| attempts.may_have_charged));
+                let last = args.clone().for_last_attempt(id).deadline(after);
                 let outcome =
                     timeout(after, call(&self.0.nodes[node], last, decision_request.for_retry()));
                 let outcome = outcome.await.unwrap_or(Err(ClientError::TimedOut { after }));
@@ -96,7 +99,7 @@ impl Cluster {
                     let again = decision_request.for_retry();
                     let decision_request = core::mem::replace(&mut decision_request, again);
                     let mut args = args.clone().deadline(within);
-                    args.id = id;
+                    args.id = caller_id.or(id);
                     call(node, args, decision_request)
                 })
             };
