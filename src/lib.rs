@@ -32,6 +32,6 @@ pub mod fuzzing {
     pub use crate::import::fuzzing::*;
     pub use crate::node::fuzzing::*;
     pub use crate::policy::fuzz::{policy, texts};
-    pub use crate::policy::fuzz_carried as extractors;
+    pub use crate::policy::fuzz_carried as carried;
     pub use crate::redis::fuzzing::*;
 }
