@@ -211,7 +211,7 @@ impl Trial {
         loop {
             self.start_all();
             let statuses: Vec<Value> = (0..MACHINES).map(|at| self.site.status(at)).collect();
-            assert!(began.elapsed() < 3 * WAIT_TIMEOUT, "the cluster is not mended: {statuses:#?}");
+            assert!(began.elapsed() < 3 * WAIT_TIMEOUT, "the cluster is unhealthy: {statuses:#?}");
 
             let waited = waits_since.elapsed();
             let has_acted = match self.site.leader() {
