@@ -71,12 +71,12 @@ impl<'a> Compiler<'a> {
             declared.is_normalized(sample.as_bytes()) || IpNetwork::parse(&host).is_some();
 
         if !is_host {
-            let message = format!("`{}` is not a host in normal form", text.value);
-            let help = "write it in ASCII and without scheme, port or brackets: `shop.example`";
+            let message = format!("`{}` is not a normalized host name", text.value);
+            let help = "write the host in ASCII, without scheme, port or brackets: `shop.example`";
             self.errors.push_with_help(ErrorCode::NoMatch, text.span, message, help);
         } else if host.starts_with('.') {
-            let message = format!("`{}` is compared as it is written", text.value);
-            let help = format!("its subdomains are `*{host}`");
+            let message = format!("`{}` is matched literally", text.value);
+            let help = format!("to match subdomains, write `*{host}`");
             self.errors.warn(ErrorCode::NoMatch, text.span, message, help);
         }
         host
@@ -97,7 +97,8 @@ impl<'a> Compiler<'a> {
 
             if parts.any(|part| part.value.strip_prefix(':') == Some(&name.value)) {
                 let message = format!(
-                    "`:{}` in `per` is a segment of the path, not this attribute, and keeps its case",
+                    "`:{}` in `per` is a path segment, not this attribute, and stays \
+                     case-sensitive",
                     name.value
                 );
                 let help = format!(
@@ -109,7 +110,7 @@ impl<'a> Compiler<'a> {
                 let known = self.attributes.iter().map(String::as_str);
                 let help = did_you_mean(&name.value, known)
                     .unwrap_or_else(|| format!("use it, as in `per = [\"{}\"]`", name.value));
-                let message = format!("nothing reads the attribute `{}`", name.value);
+                let message = format!("the attribute `{}` is never used", name.value);
                 self.errors.warn(ErrorCode::UnknownAttribute, name.span, message, help);
             }
         }
@@ -125,7 +126,7 @@ impl<'a> Compiler<'a> {
         for tier in
             text.tiers.iter().filter(|tier| !declared.is_normalized(tier.name.value.as_bytes()))
         {
-            let message = format!("no request has the tier `{}`", tier.name.value);
+            let message = format!("no request can match the tier `{}`", tier.name.value);
             let help = "the attribute `tier` ignores case, so write the tier in lower case";
             self.errors.push_with_help(ErrorCode::NoMatch, tier.name.span, message, help);
         }
@@ -141,10 +142,10 @@ impl<'a> Compiler<'a> {
             let is_identity = text.identities.iter().any(|known| known.value == name.value);
             if text.identities.is_empty() || is_identity {
                 let message = format!(
-                    "`{}` is of the account, so other attributes must identify accounts",
+                    "`{}` is an account attribute, so other attributes must identify the account",
                     name.value
                 );
-                let help = "name them: `subject.account = [\"api_key\"]`";
+                let help = "list the identifying attributes: `subject.account = [\"api_key\"]`";
                 self.errors.push_with_help(ErrorCode::Missing, name.span, message, help);
             }
 
@@ -171,7 +172,7 @@ impl<'a> Compiler<'a> {
             let Some(scale) = &limit.scale else { continue };
             if scale.by.value == name && scale.default.to_string() != default.value {
                 let message =
-                    format!("`scale` of limit `{}` has another default", limit.name.value);
+                    format!("`scale` of limit `{}` has a different default", limit.name.value);
                 self.errors.push(ErrorCode::Duplicate, default.span, message);
                 break;
             }
@@ -367,16 +368,22 @@ impl<'a> Compiler<'a> {
 
         match &compiled {
             Ok(regex) if regex.matches_all() => {
-                let help = "an expression may match any part of a value, unless it has `^` and `$`";
-                self.errors.warn(ErrorCode::NoMatch, source.span, "this matches every value", help);
+                let help = "a regular expression matches any part of a value, unless anchored with \
+                            `^` and `$`";
+                self.errors.warn(
+                    ErrorCode::NoMatch,
+                    source.span,
+                    "the regular expression matches every value",
+                    help,
+                );
             }
             Ok(_) => {}
             Err(error @ RegexError::Syntax(_)) => {
                 self.errors.push(ErrorCode::NoMatch, source.span, error.to_string());
             }
             Err(error @ RegexError::TooLarge) => {
-                let help =
-                    "begin it with `^`, write `+` for long repetitions, or split it into a list";
+                let help = "anchor the expression with `^`, use `+` for long repetitions, or \
+                     split it into a list";
                 self.errors.push_with_help(
                     ErrorCode::Maximum,
                     source.span,
@@ -402,9 +409,11 @@ impl<'a> Compiler<'a> {
         match known.binary_search_by(|limit| limit.name.value.cmp(&name.value)) {
             Ok(index) if !self.references_other_limits[index] => return Some(index as u16),
             Ok(_) => {
-                let message =
-                    format!("limit `{}` is itself for the requests of other limits", name.value);
-                let help = "name those limits here, too";
+                let message = format!(
+                    "cannot refer to limit `{}`, because it refers to other limits itself",
+                    name.value
+                );
+                let help = "list the limits that it refers to instead";
                 self.errors.push_with_help(ErrorCode::Misplaced, name.span, message, help);
             }
             // The name may belong to a limit that failed to parse.
@@ -430,7 +439,7 @@ impl<'a> Compiler<'a> {
         let help = did_you_mean(&name.value, self.classes.iter().copied()).unwrap_or_else(|| {
             match self.classes.as_slice() {
                 _ if Route::parse(&format!("{} *", name.value)).is_ok() => {
-                    format!("a route has a path, too: `{} *`", name.value)
+                    format!("a route also needs a path: `{} *`", name.value)
                 }
                 [] => "the API has no classes; a route begins with `/` or a method".to_owned(),
                 classes => format!("classes are {}", classes.join(", ")),
@@ -452,7 +461,9 @@ impl<'a> Compiler<'a> {
             let names = || self.tiers.list.iter().map(|tier| &*tier.name);
             let help = did_you_mean(&name.value, names()).unwrap_or_else(|| {
                 match names().collect::<Vec<_>>().as_slice() {
-                    [] => "the API has no tiers: `tiers = [\"free\", …]`".to_owned(),
+                    [] => {
+                        "the API has no tiers; declare them with `tiers = [\"free\", …]`".to_owned()
+                    }
                     tiers => format!("tiers are {}", tiers.join(", ")),
                 }
             });
@@ -493,7 +504,9 @@ impl Compiler<'_> {
             let message =
                 format!("customers send {origin}, so they could choose their own {label}");
             let help = if is_header {
-                format!("have the gateway set or remove it, and then add `{VERIFIED} = true`")
+                format!(
+                    "have the gateway set or remove the header, and then add `{VERIFIED} = true`"
+                )
             } else {
                 format!("write `account = true`, or a `claim` or `header` with `{VERIFIED} = true`")
             };

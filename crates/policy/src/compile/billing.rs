@@ -93,7 +93,7 @@ impl Compiler<'_> {
         let links = [number].into_iter().chain(later).take(shown_max);
         let names: Vec<&str> = links.map(|link| &*texts[usize::from(link)].name.value).collect();
         let (code, description) = match cycle_at {
-            Some(_) => (ErrorCode::Misplaced, "`otherwise` leads in a circle".to_owned()),
+            Some(_) => (ErrorCode::Misplaced, "`otherwise` forms a cycle".to_owned()),
             None => (ErrorCode::Maximum, format!("a chain may have at most {LINKS_MAX} limits")),
         };
         self.errors.push(code, name.span, format!("{description}: {}", names.join(", then ")));
@@ -103,7 +103,8 @@ impl Compiler<'_> {
         let Some(reason) = unchainable_reason(text) else { return };
 
         let message = format!("limit `{}` cannot be part of a chain: {reason}", text.name.value);
-        let help = "give that to a limit of its own beside the chain; a request must pass both";
+        let help =
+            "move that setting to a separate limit outside the chain; a request must pass both";
         self.errors.push_with_help(ErrorCode::Misplaced, text.name.span, message, help);
     }
 
@@ -121,7 +122,8 @@ impl Compiler<'_> {
             let name = &text.name.value;
             let next = &next.name.value;
             let message = format!(
-                "limit `{name}` has `{key} = \"{own}\"`, but falls back on `{next}`, which has \"{other}\""
+                "limit `{name}` has `{key} = \"{own}\"`, but falls back to `{next}`, which has \
+                 \"{other}\""
             );
             let span = text.otherwise.as_ref().map_or(text.name.span, |name| name.span);
             let help = format!("give all limits of a chain the same `{key}`");
@@ -155,7 +157,8 @@ impl Compiler<'_> {
                 let text = self.limit_texts[usize::from(first_link.number)];
                 let shared = self.limit_texts[usize::from(*shared)];
                 let message = format!(
-                    "limits `{}` and `{}` can be for one request, and both fall back on `{}`",
+                    "limits `{}` and `{}` can apply to the same request, and both fall back to \
+                     `{}`",
                     other.name, first_link.name, shared.name.value
                 );
                 let help = "give them different routes, tiers or values in `on`, or make them \

@@ -76,8 +76,8 @@ impl Budget {
         // Route comparisons add to `steps` directly, so they leave no `exceeded_at`.
         let (span, help) = self.exceeded_at.unwrap_or_else(|| {
             let help = format!(
-                "comparing the routes of API `{api}` takes most of them, because many have `:name` \
-                 where others have text; list fewer such routes"
+                "most steps are spent comparing the routes of API `{api}`, because many have \
+                 `:name` where others have a literal segment; use fewer such routes"
             );
             (span, help)
         });

@@ -165,8 +165,8 @@ impl Compiler<'_> {
         let nodes = self.routes.router().node_count();
         let routes_fit = self.budget.try_consume(nodes * NODE_STEPS, span, || {
             format!(
-                "the routes of API `{name}` have {nodes} segments, where equal beginnings count \
-                 once; end routes with `*` where the rest makes no difference"
+                "the routes of API `{name}` have {nodes} segments, counting shared prefixes once; \
+                 end routes with `*` where the rest of the path does not matter"
             )
         });
         if !routes_fit {
@@ -183,9 +183,9 @@ impl Compiler<'_> {
         self.budget.try_consume(steps.sum(), span, || {
             let copies: usize = limits.iter().skip(1).map(Vec::len).sum();
             format!(
-                "each class has a copy of all rules, and of each limit that may apply to it: \
-                     API `{name}` has {} classes, and {copies} such limits; say with `on` which \
-                     classes a limit is for, or put routes with the same limits into one class",
+                "each class has a copy of all rules, and of each limit that may apply to it: API \
+                 `{name}` has {} classes, and {copies} such limits; use `on` to restrict limits to \
+                 specific classes, or put routes with the same limits into one class",
                 limits.len() - 1
             )
         })

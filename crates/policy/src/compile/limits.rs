@@ -357,7 +357,7 @@ impl Compiler<'_> {
         let code = ErrorCode::UnreachableLimit;
         let span = text.name.span;
         let message = format!("no request can reach limit `{}`", text.name.value);
-        let help = "`except` leaves out everything in `on`";
+        let help = "`except` excludes everything in `on`";
         let is_class = |set| usize::from(set) < self.classes.len() && except.sets.contains(set);
         if on.conditions.is_empty() && on.sets.ids().all(is_class) {
             self.errors.push_with_help(code, span, message, help);
@@ -381,7 +381,7 @@ impl Compiler<'_> {
         let is_empty = |leaf: &QuotaText| matches!(leaf, QuotaText::Blocked | QuotaText::Zero);
         if !role.is_in_chain() && text.quotas.leaves().into_iter().all(is_empty) {
             let help = "to forbid requests, write a rule: `deny = [{ when = … }]`";
-            let message = "a limit of 0 units for everybody";
+            let message = "the quota is 0 for all requests";
             self.errors.push_with_help(ErrorCode::Quota, text.quota_span, message, help);
         }
 
@@ -398,8 +398,10 @@ impl Compiler<'_> {
 
         if largest_cost > units {
             let name = &text.name.value;
-            let message =
-                format!("a cost of {largest_cost} never fits: limit `{name}` has {units} units");
+            let message = format!(
+                "a cost of {largest_cost} can never be allowed: limit `{name}` has only \
+                     {units} units"
+            );
             self.errors.push(ErrorCode::Cost, text.quota_span, message);
         }
     }
@@ -425,8 +427,8 @@ impl Compiler<'_> {
 
         let help = || {
             format!(
-                "limit `{name}` has {} windows, and each has {values} values; give quotas with \
-                 other windows a limit of their own",
+                "limit `{name}` has {} windows, and each has {values} values; move quotas with \
+                 different windows to separate limits",
                 kinds.len()
             )
         };
@@ -450,7 +452,7 @@ impl Compiler<'_> {
                     "a request has one value for `{name}`, but this limit has {} periods",
                     periods.len()
                 );
-                let help = "give each period a limit of its own";
+                let help = "use a separate limit for each period";
                 self.errors.push_with_help(ErrorCode::Anchor, anchor.span, message, help);
             }
 
@@ -469,14 +471,15 @@ impl Compiler<'_> {
             && periods.contains(&Period::Month)
             && let Some(Anchor::Day(day)) = Anchor::parse(Period::Month, value)
         {
-            let message = format!("`{day}` does not say in which month a quarter or year begins");
+            let message =
+                format!("`{day}` does not specify the month in which a quarter or year begins");
             let help = format!("write \"january {day}\"");
             self.errors.push_with_help(ErrorCode::Anchor, anchor.span, message, help);
             return None;
         }
 
         if periods.iter().all(|period| Anchor::parse(*period, value).is_none()) {
-            let message = format!("`{value}` is not an anchor for these windows");
+            let message = format!("`{value}` is not a valid anchor for these windows");
             let help = "a month begins on a day 1 to 31, a week on a weekday such as \"monday\", \
                         a day at an hour 0 to 23 or a time such as \"13:40\", a quarter or year on \
                         a date such as \"april 6\"";
@@ -525,8 +528,8 @@ impl Compiler<'_> {
 
     fn read_zone(&mut self, text: &LimitText, name: &str) -> Option<Setting<Zone>> {
         const ABBREVIATION_BYTES_MAX: usize = 4;
-        const HELP: &str = "zones are called as in \"America/New_York\" and \"UTC\"; \"attr.NAME\" \
-                            takes it from the request";
+        const HELP: &str = "use an IANA name such as \"America/New_York\" or \"UTC\", or \
+                            \"attr.NAME\" to read the time zone from the request";
 
         if let Some(attribute) = name.strip_prefix(ATTRIBUTE_PREFIX)
             && is_name(attribute)
@@ -672,7 +675,8 @@ impl Compiler<'_> {
     /// Compiles a key part such as `ip/64`.
     fn read_network_part(&mut self, part: &Text, name: &str, bits: &str) -> Option<KeyPart> {
         if bits == "32" {
-            let message = format!("`{name}/32` counts all IPv6 addresses of a provider as one");
+            let message =
+                format!("`{name}/32` gives all IPv6 addresses of a provider one shared counter");
             let help = format!("write `{name}/64`, or `{name}/32/32` if you mean that");
             self.errors.warn_since_language_4(ErrorCode::AddressKey, part.span, message, help);
         }
@@ -695,17 +699,17 @@ impl Compiler<'_> {
             "path" => KeyPart::Path,
             ENDPOINT => {
                 if self.declaration(ENDPOINT).is_none() {
-                    let message = "`/search` and `/Search` get a counter each, though many servers \
-                                   take them for one route";
+                    let message = "`/search` and `/Search` get separate counters, although many \
+                                   servers treat them as one route";
                     let help = "add `attribute.endpoint.ignore_case = true` to the API, or `false` \
-                                if your server tells them apart";
+                                if your server's paths are case-sensitive";
                     self.errors.warn(ErrorCode::Key, part.span, message, help);
                 }
                 KeyPart::Endpoint
             }
             TIER => {
                 if self.tiers.list.is_empty() {
-                    let help = "name them: `tiers = [\"free\", …]`";
+                    let help = "declare tiers with `tiers = [\"free\", …]`";
                     self.errors.push_with_help(
                         ErrorCode::UnknownTier,
                         part.span,
@@ -748,7 +752,7 @@ impl Compiler<'_> {
             let message = format!("`{}` in `per` needs a table by `{name}`", part.value);
             let help = format!(
                 "write `{}.attr.{name} = {{ \"a-*\" = …, \"*\" = … }}`; for a table by tier, class \
-                 or route, put that word into `per`",
+                 or route, put `tier`, `class` or `route` in `per`",
                 text.kind.name()
             );
             self.errors.push_with_help(ErrorCode::Key, part.span, message, help);
@@ -768,7 +772,7 @@ impl Compiler<'_> {
         if sets.is_empty() {
             let name = &part.value;
             let message = format!("`{name}` in `per` needs a {name}, but there is none");
-            let help = "name routes in `on`, or define a class; \"endpoint\" needs neither";
+            let help = "list routes in `on`, or define a class; \"endpoint\" needs neither";
             self.errors.push_with_help(ErrorCode::Key, part.span, message, help);
             return None;
         }
@@ -790,8 +794,8 @@ impl Compiler<'_> {
         let name = &text.name.value;
         let help = || {
             format!(
-                "`per` of limit `{name}` tells {} classes or routes apart, and other limits do the \
-                 same; name in `on` those that the limit is for",
+                "`per` of limit `{name}` distinguishes {} classes or routes, and other limits do \
+                 the same; list in `on` only those that the limit applies to",
                 sets.len()
             )
         };
@@ -829,8 +833,8 @@ impl Compiler<'_> {
         }
 
         if segments.is_empty() {
-            let message = format!("`:{segment}` is a segment of a route, but the limit has none");
-            let help = format!("name the routes: `on = \"/things/:{segment}\"`");
+            let message = format!("`:{segment}` is a route segment, but the limit has no routes");
+            let help = format!("list the routes: `on = \"/things/:{segment}\"`");
             self.errors.push_with_help(ErrorCode::Segment, part.span, message, help);
             return None;
         }
@@ -924,20 +928,18 @@ fn key_bits(name: &str, text: &str) -> Result<KeyBits, TextProblem> {
         // Such a short prefix must be meant for IPv4. For IPv6 it would merge all customers of a
         // provider.
         [Some(v4 @ 1..=31)] => Err(TextProblem::new(format!(
-            "`{name}/{v4}` does not say how many bits of an IPv6 address count"
+            "`{name}/{v4}` does not specify a prefix length for IPv6 addresses"
         ))
         .with_help(format!(
             "write `{name}/{v4}/56` for {v4} bits of IPv4 addresses, and 56 of IPv6 addresses"
         ))),
         [Some(v6 @ 32..=128)] => Ok(KeyBits { v4: 32, v6 }),
         [Some(v4 @ 1..=32), Some(v6 @ 1..=128)] => Ok(KeyBits { v4, v6 }),
-        _ => {
-            Err(TextProblem::new(format!("`{name}/{text}` is not an address with its first bits"))
-                .with_help(format!(
-                    "`{name}/64` is all of an IPv4 address and 64 bits of an IPv6 address, and \
-                 `{name}/24/56` is 24 and 56 bits"
-                )))
-        }
+        _ => Err(TextProblem::new(format!("`{name}/{text}` does not have a valid prefix length"))
+            .with_help(format!(
+                "`{name}/64` uses all of an IPv4 address and 64 bits of an IPv6 address; \
+                     `{name}/24/56` uses 24 and 56 bits"
+            ))),
     }
 }
 

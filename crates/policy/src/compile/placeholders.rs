@@ -67,7 +67,7 @@ pub(super) fn resolve(
         },
         ["attr", name] => resolve_attribute(name, scope),
         ["tier", ..] if !scope.has_tiers => {
-            let help = "name them: `tiers = [\"free\", …]`".to_owned();
+            let help = "declare tiers with `tiers = [\"free\", …]`".to_owned();
             Err(TextProblem::new("the API has no tiers".to_owned()).with_help(help))
         }
         ["tier"] => Ok(Placeholder::Tier),
@@ -78,13 +78,13 @@ pub(super) fn resolve(
         }
         [limit, field] => resolve_limit_field(resolve_limit(limit, None, scope)?, field, scope),
         [field] if Field::from_name(field).is_some() => {
-            let help = format!("say of which limit: `{{LIMIT.{field}}}` or `{{binding.{field}}}`");
+            let help = format!("specify the limit: `{{LIMIT.{field}}}` or `{{binding.{field}}}`");
             Err(TextProblem::new(format!("unknown placeholder `{{{inner}}}`")).with_help(help))
         }
         _ => {
             let words = ["retry_after", "retry_after_ms", "retry_after_decimal", "tier"];
             let help = did_you_mean(inner, words).unwrap_or_else(|| {
-                "known are retry_after, binding.…, from.…, attr.…, tier, text.… and the limits"
+                "use retry_after, binding.…, from.…, attr.…, tier, text.… or the name of a limit"
                     .to_owned()
             });
             Err(TextProblem::new(format!("unknown placeholder `{{{inner}}}`")).with_help(help))
@@ -99,7 +99,7 @@ fn resolve_text(name: &str, scope: &PlaceholderScope<'_>) -> Result<Placeholder,
 
     let similar = did_you_mean(name, scope.texts.iter().map(String::as_str));
     let help = similar.unwrap_or_else(|| match scope.texts {
-        [] => "texts are written as `text.NAME = …`, and show no others".to_owned(),
+        [] => "define a text with `text.NAME = …`; a text cannot include other texts".to_owned(),
         texts => format!("texts are {}", texts.join(", ")),
     });
     Err(TextProblem::new(format!("unknown text `{name}`")).with_help(help))
@@ -158,9 +158,9 @@ fn resolve_from(
     let known: Vec<String> = scope.roles.iter().map(written).collect();
     let help = match known.as_slice() {
         [] => "set `headers.from`, or write `binding` for the binding limit".to_owned(),
-        known => format!("there is {}", known.join(", ")),
+        known => format!("use one of {}", known.join(", ")),
     };
-    Err(TextProblem::new(format!("there is no `{}`", written(&role))).with_help(help))
+    Err(TextProblem::new(format!("`{}` is not defined", written(&role))).with_help(help))
 }
 
 /// Parses a field name. `more` lists further names to suggest in the error.
@@ -183,7 +183,7 @@ fn resolve_attribute(
         return Err(TextProblem::new(format!("`{name}` is not a valid attribute name")));
     }
     if matches!(name, "method" | "path") {
-        return Err(TextProblem::new(format!("`{name}` is not shown in replies")));
+        return Err(TextProblem::new(format!("`{name}` cannot be used in a response template")));
     }
 
     let known = scope.attributes.iter().position(|known| known == name);
@@ -240,7 +240,7 @@ fn find_limit(
         [index] => Ok(*index as u16),
         [first, ..] => {
             let window = scope.limits[*first].window;
-            let help = format!("say which, as in `{name}.{window}`");
+            let help = format!("specify the window, as in `{name}.{window}`");
             Err(TextProblem::new(format!("limit `{name}` has several windows")).with_help(help))
         }
         [] => {
@@ -251,7 +251,7 @@ fn find_limit(
                 (Some(_), Some(_)) => {
                     let message = format!("several limits have a window `{name}`");
                     Err(TextProblem::new(message)
-                        .with_help(format!("say which, as in `LIMIT.{name}`")))
+                        .with_help(format!("specify the limit, as in `LIMIT.{name}`")))
                 }
                 (None, _) => Err(unknown_limit(name, scope)),
             }

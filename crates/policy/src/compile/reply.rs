@@ -44,8 +44,8 @@ impl Compiler<'_> {
         let denying = limits.len() + codes.len();
         let has_steps = self.budget.try_consume(texts * denying, text.name.span, || {
             format!(
-                "each text knows its words for each limit and rule: API `{}` has {texts} texts, and \
-                 {denying} limits and rules; leave texts out that no reply shows",
+                "each text is resolved for every limit and rule: API `{}` has {texts} texts, and \
+                 {denying} limits and rules; remove texts that no response uses",
                 text.name.value
             )
         });
@@ -80,7 +80,7 @@ impl Compiler<'_> {
 
         let constant = headers.iter().filter_map(ReplyHeader::constant_on_denial).count();
         report_if_too_many(
-            "headers of constant value",
+            "headers with a constant value",
             constant,
             STATIC_HEADERS_MAX,
             text.name.span,
@@ -139,7 +139,7 @@ impl Compiler<'_> {
             self.errors.push_with_help(
                 ErrorCode::Misplaced,
                 at.map_or(text.name.span, |at| at.span),
-                format!("nothing shows the limit in `{name}`"),
+                format!("no header or template uses the limit in `{name}`"),
                 help,
             );
         }
@@ -151,13 +151,16 @@ impl Compiler<'_> {
         let warning = text.limits.iter().find(|limit| limit.warn.is_some());
         match (warning, text.headers.warned.first()) {
             (Some(limit), None) => {
-                let message = format!("limit `{}` warns, but no header says so", limit.name.value);
+                let message = format!(
+                    "limit `{}` has `warn`, but there is no warning header",
+                    limit.name.value
+                );
                 let help = "add one, as in `headers.warned.X-Warning = \"…\"`";
                 self.errors.push_with_help(ErrorCode::Missing, limit.name.span, message, help);
             }
             (None, Some(header)) => {
-                let help = "say in a limit when it does, as in `warn = \"80%\"`";
-                let message = "headers in `warned`, but no limit warns";
+                let help = "set a warning threshold on a limit, as in `warn = \"80%\"`";
+                let message = "`headers.warned` is set, but no limit has `warn`";
                 self.errors.push_with_help(ErrorCode::Missing, header.name.span, message, help);
             }
             _ => {}
@@ -182,7 +185,8 @@ impl Compiler<'_> {
 
         for name in names {
             let message = format!("denials by `{}` have status 200, but no body", name.value);
-            let help = "write a `denied.body` that says what is wrong, or clients see a success";
+            let help =
+                "add a `denied.body` that describes the error, or clients will see a success";
             self.errors.push_with_help(ErrorCode::Missing, name.span, message, help);
         }
     }
@@ -192,8 +196,8 @@ impl Compiler<'_> {
         let headers = &self.text.headers;
         for HeaderText { name, value } in headers.always.iter().chain(&headers.warned) {
             if value.is_some() && name.value.eq_ignore_ascii_case(CONTENT_TYPE) {
-                let message =
-                    "allowed requests get this `Content-Type` too, whatever their body is";
+                let message = "this `Content-Type` also applies to allowed requests, regardless of \
+                     their body";
                 let help = "write `headers.denied.Content-Type`";
                 self.errors.warn(ErrorCode::Misplaced, name.span, message, help);
             }
@@ -227,7 +231,7 @@ impl Compiler<'_> {
         index: u16,
     ) -> Option<(String, &'static str)> {
         const NEVER_HELP: &str =
-            "write another text for such denials, as in `{ never = \"…\", \"*\" = \"…\" }`";
+            "use a separate text for such denials, as in `{ never = \"…\", \"*\" = \"…\" }`";
 
         for compiled in self.limits.iter().filter(|compiled| compiled.is_enforced()) {
             let limit = &compiled.limit;
@@ -238,19 +242,22 @@ impl Compiler<'_> {
             let lacks_wait = waits_on_others && limit.charging.retry_after.is_none();
             if lacks_wait && templates.by_limit[compiled.index] == Some(index) {
                 let help = "tell clients how long to wait: `retry_after = \"5s\"` in the limit";
-                return Some((format!("limit `{name}` denies"), help));
+                return Some((format!("limit `{name}` denies the request"), help));
             }
 
             let cost_varies = limit.kind() == Kind::Cap || compiled.meter != REQUESTS;
             if cost_varies && templates.never_by_limit[compiled.index] == Some(index) {
-                return Some((format!("a request costs more than limit `{name}` has"), NEVER_HELP));
+                return Some((
+                    format!("a request's cost exceeds the capacity of limit `{name}`"),
+                    NEVER_HELP,
+                ));
             }
         }
 
         let mut rules = self.rules.iter().zip(&templates.by_rule);
         let (rule, _) =
             rules.find(|(rule, used)| rule.effect == RuleEffect::Deny && **used == Some(index))?;
-        Some((format!("rule `{}` denies", rule.title()), NEVER_HELP))
+        Some((format!("rule `{}` denies the request", rule.title()), NEVER_HELP))
     }
 }
 
@@ -270,8 +277,8 @@ fn header_value(
     let name = text.name.value.as_str();
     let known = || headers.iter().map(|header| &*header.name).chain(DENIAL_HEADERS);
     if !known().any(|known| known.eq_ignore_ascii_case(name)) {
-        let help = suggest_or_list(name, "`false` leaves out one of", known());
-        let message = format!("no reply has the header `{name}`");
+        let help = suggest_or_list(name, "`false` can remove one of", known());
+        let message = format!("no response has the header `{name}`");
         errors.push_with_help(ErrorCode::UnknownName, text.name.span, message, help);
     }
     HeaderSetting::Omit

@@ -161,7 +161,7 @@ impl RouteSets {
             && !was_full
             && let Some(span) = span
         {
-            let message = format!("more than {ROUTES_MAX} routes in lists of this API");
+            let message = format!("more than {ROUTES_MAX} routes in the route lists of this API");
             errors.push(ErrorCode::Maximum, span, message);
         }
         !self.is_full()
@@ -265,8 +265,8 @@ impl RouteSets {
         let message = format!("`{}` and `{}` overlap", earlier.name, later.name);
         let request = self.common_request(later.set, earlier.set).unwrap_or_default();
         let help = format!(
-            "both match `{request}`, and neither contains the other, so it is unclear which value \
-             counts"
+            "both match `{request}`, and neither contains the other, so it is ambiguous which \
+             value applies"
         );
         errors.push_with_help(ErrorCode::Overlap, later.span, message, help);
     }
@@ -344,7 +344,7 @@ fn push_after_narrower(
 }
 
 fn report_same_requests(earlier: &RouteSetMention, later: &RouteSetMention, errors: &mut Errors) {
-    let message = format!("`{}` and `{}` are the same requests", later.name, earlier.name);
+    let message = format!("`{}` and `{}` match the same requests", later.name, earlier.name);
     errors.push(ErrorCode::Overlap, later.span, message);
 }
 
@@ -364,7 +364,7 @@ fn check_pair(first: &RouteText, second: &RouteText, errors: &mut Errors) {
         (first, b)
     } else if let Some(request) = first.route.overlap(&second.route) {
         let message = format!("routes `{a}` and `{b}` overlap");
-        let help = format!("both match `{request}`; routes of one list must not");
+        let help = format!("both match `{request}`; routes in one list must not overlap");
         errors.push_with_help(ErrorCode::Overlap, second.text.span, message, help);
         return;
     } else {

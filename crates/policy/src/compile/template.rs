@@ -111,7 +111,7 @@ impl Template {
     ) -> Self {
         warnings::check_template(text, errors);
         for (range, name) in foreign_placeholders(&text.value) {
-            let message = format!("`{}` has braces too many", &text.value[range.clone()]);
+            let message = format!("`{}` has too many braces", &text.value[range.clone()]);
             let help = format!("write `{{{name}}}`");
             errors.push_with_help(ErrorCode::Template, text.span_of(range), message, help);
         }
@@ -126,7 +126,7 @@ impl Template {
                 errors.push(
                     ErrorCode::UnclosedPlaceholder,
                     text.span_of(found.range),
-                    "the placeholder has no `}`",
+                    "the placeholder has no closing `}`",
                 );
                 break;
             };
@@ -173,7 +173,7 @@ fn read_placeholder(
     };
 
     if placement == Placement::JsonBare && !placeholder.is_number() {
-        let message = format!("`{{{inner}}}` is text and must be in quotes");
+        let message = format!("`{{{inner}}}` is a string and must be in quotes");
         let help = format!("write \"{{{inner}}}\"");
         errors.push_with_help(ErrorCode::UnquotedText, span, message, help);
     }
@@ -293,7 +293,7 @@ fn check_json(text: &Text, within: &[bool], errors: &mut Errors) {
     for found in placeholders(&text.value) {
         let is_quoted = within[found.range.start];
         if !is_quoted && !is_standalone(text.value.as_bytes(), &found.range) {
-            let message = "outside quotes a placeholder is a whole value";
+            let message = "a placeholder outside quotes must be a whole JSON value";
             errors.push(ErrorCode::Template, text.span_of(found.range), message);
             return;
         }
@@ -314,7 +314,7 @@ fn check_json(text: &Text, within: &[bool], errors: &mut Errors) {
         errors.push(
             ErrorCode::Json,
             text.span_of(at.min(end)..end),
-            format!("not JSON: {message}"),
+            format!("invalid JSON: {message}"),
         );
     }
 }
@@ -436,28 +436,34 @@ mod tests {
             (r#"{ "a": "{binding.nmae}" }"#, "unknown field `nmae`"),
             (r#"{ "a": "{bindings.name}" }"#, "unknown limit `bindings`"),
             (r#"{ "a": "{retry_afer}" }"#, "unknown placeholder `{retry_afer}`"),
-            (r#"{ "a": "{binding.name" }"#, "the placeholder has no `}`"),
-            (r#"{ "a": "{{retry_after}}" }"#, "`{{retry_after}}` has braces too many"),
-            (r#"{ "a": {{ login.used }} }"#, "`{{ login.used }}` has braces too many"),
-            (r#"{ "a": {binding.name} }"#, "`{binding.name}` is text and must be in quotes"),
-            (r#"{ "a": 1{retry_after} }"#, "outside quotes a placeholder is a whole value"),
+            (r#"{ "a": "{binding.name" }"#, "the placeholder has no closing `}`"),
+            (r#"{ "a": "{{retry_after}}" }"#, "`{{retry_after}}` has too many braces"),
+            (r#"{ "a": {{ login.used }} }"#, "`{{ login.used }}` has too many braces"),
+            (r#"{ "a": {binding.name} }"#, "`{binding.name}` is a string and must be in quotes"),
+            (
+                r#"{ "a": 1{retry_after} }"#,
+                "a placeholder outside quotes must be a whole JSON value",
+            ),
             (r#"{ "a": "{tier}" }"#, "the API has no tiers"),
             (r#"{ "a": "{text.tpye}" }"#, "unknown text `tpye`"),
-            (r#"{ "a": {text.type} }"#, "`{text.type}` is text and must be in quotes"),
+            (r#"{ "a": {text.type} }"#, "`{text.type}` is a string and must be in quotes"),
             (r#"{ "a": "{calls.limit}" }"#, "limit `calls` has several windows"),
             (r#"{ "a": "{calls.week.limit}" }"#, "limit `calls` has no window `week`"),
             (r#"{ "a": {calls.day.rate_s} }"#, "limit `calls` has no `rate_s`"),
-            (r#"{ "a": {from.limit} }"#, "there is no `from`"),
-            (r#"{ "a": {from.token.limit} }"#, "there is no `from.token`"),
+            (r#"{ "a": {from.limit} }"#, "`from` is not defined"),
+            (r#"{ "a": {from.token.limit} }"#, "`from.token` is not defined"),
             (
                 r#"{ "a": {from.tokens.name} }"#,
-                "`{from.tokens.name}` is text and must be in quotes",
+                "`{from.tokens.name}` is a string and must be in quotes",
             ),
-            (r#"{ "a": {retry_after_go} }"#, "`{retry_after_go}` is text and must be in quotes"),
-            (r#"{ "a": 1, }"#, "not JSON: key must be a string"),
-            (r#"{ "a": 1 } x"#, "not JSON: trailing characters"),
-            (r#"{ {retry_after}: 1 }"#, "not JSON: key must be a string"),
-            ("", "not JSON: EOF while parsing a value"),
+            (
+                r#"{ "a": {retry_after_go} }"#,
+                "`{retry_after_go}` is a string and must be in quotes",
+            ),
+            (r#"{ "a": 1, }"#, "invalid JSON: key must be a string"),
+            (r#"{ "a": 1 } x"#, "invalid JSON: trailing characters"),
+            (r#"{ {retry_after}: 1 }"#, "invalid JSON: key must be a string"),
+            ("", "invalid JSON: EOF while parsing a value"),
         ] {
             assert_eq!(read_json(body).unwrap_err(), [message], "{body}");
         }

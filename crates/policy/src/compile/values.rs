@@ -128,7 +128,7 @@ impl<'a> Compiler<'a> {
             self.errors.push(
                 ErrorCode::Tables,
                 table.selector_key.span,
-                "values by tier within values by tier",
+                "a table by tier cannot be nested in another table by tier",
             );
             return None;
         }
@@ -162,8 +162,8 @@ impl<'a> Compiler<'a> {
             let gap = &tier.name;
             let message = format!("tier `{gap}` has no value in {label}");
             let help = format!(
-                "give it one, for instance \"unlimited\", or a value for `\"*\"`; or deny it \
-                 the API: `deny = [{{ when = {{ tier = \"{gap}\" }} }}]`"
+                "add a value for the tier, such as \"unlimited\", or for `\"*\"`; or deny the tier \
+                 access to the API: `deny = [{{ when = {{ tier = \"{gap}\" }} }}]`"
             );
             self.errors.push_with_help(ErrorCode::TierGap, span, message, help);
         }
@@ -215,7 +215,7 @@ impl<'a> Compiler<'a> {
         if matches!(table.selector_key.value.as_str(), TIER | "method" | "path" | "route" | "class")
         {
             let name = &table.selector_key.value;
-            let message = format!("values by the attribute `{name}`");
+            let message = format!("`{name}` cannot be used as the attribute of a table");
             let help = match name.as_str() {
                 "method" | "path" => "write `.route`".to_owned(),
                 name => format!("write `.{name}`"),
@@ -225,8 +225,10 @@ impl<'a> Compiler<'a> {
         }
 
         if outer.attributes.contains(&attribute) {
-            let message =
-                format!("values by `{0}` within values by `{0}`", table.selector_key.value);
+            let message = format!(
+                "a table by `{0}` cannot be nested in another table by `{0}`",
+                table.selector_key.value
+            );
             self.errors.push(ErrorCode::Tables, table.selector_key.span, message);
             return None;
         }
@@ -235,9 +237,12 @@ impl<'a> Compiler<'a> {
         outer.attributes.push(attribute);
         let default = self.read_default_entry(table, label, &outer);
         if !table.entries.iter().any(|(key, _)| key.value == DEFAULT_KEY) {
-            let message =
-                format!("values by the attribute `{}` lack `\"*\"`", table.selector_key.value);
-            let help = "requests may say anything: `\"*\" = …` is for all other values, and none";
+            let message = format!(
+                "the table by the attribute `{}` has no `\"*\"` entry",
+                table.selector_key.value
+            );
+            let help = "requests can send any value: add `\"*\" = …` for all other values, and for \
+                        requests without the attribute";
             self.errors.push_with_help(ErrorCode::Missing, table.selector_key.span, message, help);
         }
 
@@ -271,8 +276,7 @@ impl<'a> Compiler<'a> {
     /// Records that the attribute is compared with ranges. Reports keys that are neither a range
     /// nor a word, overlapping ranges, and a table without any range.
     fn check_ranges<T>(&mut self, table: &ValueTable<T>) {
-        const HELP: &str =
-            "write `\"1..100\"`, `\"101..\"` or `\"7\"`; both ends belong to a range";
+        const HELP: &str = "write `\"1..100\"`, `\"101..\"` or `\"7\"`; both bounds are inclusive";
         self.range_attributes.insert(table.selector_key.value.clone());
 
         let errors_before = self.errors.len();
@@ -302,8 +306,10 @@ impl<'a> Compiler<'a> {
         ranges.cold_sort_by_key(|(range, _)| *range);
         for [(lower, first), (upper, second)] in ranges.array_windows() {
             if upper.min <= lower.max {
-                let message =
-                    format!("`{}` and `{}` both have {}", first.value, second.value, upper.min);
+                let message = format!(
+                    "ranges `{}` and `{}` both contain {}",
+                    first.value, second.value, upper.min
+                );
                 self.errors.push_with_help(ErrorCode::Overlap, second.span, message, HELP);
             }
         }
@@ -315,14 +321,15 @@ impl<'a> Compiler<'a> {
         let problem = if let Err(problem) = attribute_value::check(attribute, text) {
             problem
         } else if text.strip_suffix('*').unwrap_or(text).contains('*') {
-            let help = "`*` at the end of a key stands for any text, as in `\"claude-*\"`";
-            TextProblem::new(format!("`*` before the end of the key `{text}`")).with_help(help)
+            let help = "`*` at the end of a key matches any suffix, as in `\"claude-*\"`";
+            TextProblem::new(format!("`*` is only allowed at the end of the key `{text}`"))
+                .with_help(help)
         } else if IpNetwork::parse(text).is_some() {
             let help = format!(
-                "give its addresses a limit of their own: `on = {{ {attribute} = \"{text}\" }}`"
+                "use a separate limit for the network: `on = {{ {attribute} = \"{text}\" }}`"
             );
             TextProblem::new(format!(
-                "the key `{text}` is a network, and keys are compared as text"
+                "the key `{text}` is a network, but keys are compared as strings"
             ))
             .with_help(help)
         } else {
@@ -515,10 +522,11 @@ impl Compiler<'_> {
             self.declaration(&by.value).is_some_and(|known| known.is_account_attribute);
         if text.otherwise.is_some() && text.charge.is_charged_after_serving() && !is_recorded {
             let message = format!(
-                "a report without `{}` gets the default quota, so the next link would pay too early",
+                "a report without `{}` gets the default quota, so the next limit in the chain \
+                 would be charged too early",
                 by.value
             );
-            let help = "record the number for each account, with `account = true`";
+            let help = "store the number in each account's record, with `account = true`";
             self.errors.warn(ErrorCode::Misplaced, by.span, message, help);
         }
 

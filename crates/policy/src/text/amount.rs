@@ -158,7 +158,7 @@ impl Measure {
                 return (message, "write the number alone, as in \"60/min\"".to_owned());
             }
             Self::Count => {
-                "the name of a meter says if it has units, as in `meter = \"file_bytes\"`"
+                "a meter's name determines whether it has units, as in `meter = \"file_bytes\"`"
                     .to_owned()
             }
             Self::Bytes => match size {
@@ -326,7 +326,7 @@ impl<'t> Tokenizer<'t> {
             return Err(self.not_a_number(token.at, token.text.len() + 1 + digits).with_help(
                 match digits {
                     GROUP_DIGITS => "digits are grouped with commas, as in `10,000`",
-                    _ => "take a longer window or a smaller unit",
+                    _ => "use a longer window or a smaller unit",
                 },
             ));
         }
@@ -393,8 +393,8 @@ fn not_a_time_unit(token: Token<'_>) -> ValueTextError {
 
 fn no_fixed_length(token: Token<'_>, period: &str, days: u32) -> ValueTextError {
     let help = format!(
-        "write `{days}day` if {days} days are meant, or count by the calendar: \
-         `calendar = \"500/{period}\"`"
+        "write `{days}day` if you mean {days} days, or use a calendar window: `calendar = \
+         \"500/{period}\"`"
     );
     ValueTextError::new(token.range(), format!("a {period} has no fixed length")).with_help(help)
 }
@@ -411,7 +411,7 @@ fn number_length(text: &str) -> usize {
 }
 
 fn above_maximum(at: Range<usize>, found: &str) -> ValueTextError {
-    ValueTextError::new(at, format!("`{found}` is above {UNITS_MAX}"))
+    ValueTextError::new(at, format!("`{found}` exceeds the maximum of {UNITS_MAX}"))
 }
 
 #[cfg(test)]
@@ -443,7 +443,7 @@ mod tests {
             );
         }
         for (meter, text, message, help) in [
-            ("files", "20MB", "`MB` is not a unit of this meter", "the name of a meter says"),
+            ("files", "20MB", "`MB` is not a unit of this meter", "a meter's name determines"),
             ("x_bytes", "20mb", "`mb` is not a unit of this meter", "did you mean `MB`?"),
             (
                 "x_seconds",
@@ -452,7 +452,7 @@ mod tests {
                 "did you mean `min` or `month`?",
             ),
             ("x_seconds", "20ms", "`ms` is not a unit of this meter", "units of this meter are s"),
-            ("x_bytes", "9999999TB", "`9999999TB` is above 9007199254740992", ""),
+            ("x_bytes", "9999999TB", "`9999999TB` exceeds the maximum of 9007199254740992", ""),
             ("tokens", "150k", "`k` is not a unit of this meter", "write `150000`"),
             ("tokens", "2M", "`M` is not a unit of this meter", "write `2000000`"),
             ("files", "20 files", "`files` is not expected here", "write the number alone"),
@@ -461,7 +461,7 @@ mod tests {
                 "x_bytes",
                 "1.5GB",
                 "`1.5` is not a whole number",
-                "take a longer window or a smaller unit",
+                "use a longer window or a smaller unit",
             ),
         ] {
             let error = parse_amount_in(text, Measure::for_meter(meter)).unwrap_err();
@@ -490,7 +490,7 @@ mod tests {
             ("1", "a unit of time is missing; a unit of time is s, min, hour, day or week"),
             ("5m", "`m` is not a unit of time; did you mean `min` or `month`?"),
             ("1h30min", "`30` is not expected here; a duration is one number and one unit"),
-            ("1.5h", "`1.5` is not a whole number; take a longer window"),
+            ("1.5h", "`1.5` is not a whole number; use a longer window"),
         ] {
             let found = parse_duration(text).unwrap_err().to_string();
             assert!(found.starts_with(message), "{text}: {found}");

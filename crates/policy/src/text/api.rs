@@ -64,11 +64,12 @@ fn is_misplaced_setting(entry: &TomlEntry) -> bool {
 pub(super) fn read_api(entry: &TomlEntry, errors: &mut Errors) -> Option<ApiText> {
     check_name("API", &entry.key, errors);
     if entry.key.value == INLINE {
-        let message = format!("`{INLINE}` is the name of limits that callers bring themselves");
+        let message =
+            format!("`{INLINE}` is reserved for limits that callers define in the request");
         errors.push(ErrorCode::ReservedName, entry.key.span, message);
     }
     if is_misplaced_setting(entry) {
-        let message = format!("`{}` is a setting of an API, and not its name", entry.key.value);
+        let message = format!("`{}` is an API setting, not an API name", entry.key.value);
         let help = format!("give the API a name, as in `[api.shop.{}]`", entry.key.value);
         errors.push_with_help(ErrorCode::ReservedName, entry.key.span, message, help);
         return None;
@@ -184,7 +185,7 @@ fn read_reply(table_reader: &mut TableReader<'_>, api: &mut ApiText, errors: &mu
             read_table_with_help(&entry.node, "write `denied.body = '{}'`", errors)
     {
         let fallback =
-            Some("only `body` and `type` are here; headers of denials are in `headers.denied`");
+            Some("`denied` only accepts `body` and `type`; denial headers go in `headers.denied`");
         let mut table_reader = TableReader::with_hints(denied, Hints { words: &[], fallback });
         if let Some(entry) = table_reader.lookup("body") {
             api.body = reply::read_texts_by_denial(&entry.node, errors);
@@ -265,7 +266,10 @@ fn read_identities(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
             let is_repeated = found.iter().any(|known| known.value == name.value);
             let is_built_in = matches!(name.value.as_str(), "account" | "tier" | "method" | "path");
             if is_repeated || is_built_in {
-                let message = format!("`{}` cannot be one of the identities", name.value);
+                let message = format!(
+                    "`{}` cannot identify an account: the attribute is built in or listed twice",
+                    name.value
+                );
                 errors.push(ErrorCode::Misplaced, name.span, message);
             } else {
                 found.push(name.clone());
@@ -300,7 +304,7 @@ fn read_class(entry: &TomlEntry, errors: &mut Errors) -> ClassText {
 const RULE_HINTS: Hints = Hints {
     words: &[
         ("status", "only a rule in `deny` has a status"),
-        ("message body", "bodies are in `[api.NAME.denied]`, by the `code` of the rule"),
+        ("message body", "bodies go in `[api.NAME.denied]`, keyed by the rule's `code`"),
     ],
     fallback: Some("conditions go into `when`, as in `when = { tier = \"free\" }`"),
 };
@@ -350,7 +354,7 @@ fn read_rule(
     table_reader.finish(errors);
 
     if when.is_none() && unless.is_empty() {
-        let help = "`when = { tier = \"free\" }` is one way to say which requests it is for";
+        let help = "specify which requests the rule applies to, as in `when = { tier = \"free\" }`";
         let message = "a rule needs `when`, `unless` or both";
         errors.push_with_help(ErrorCode::Missing, node.span, message, help);
     }

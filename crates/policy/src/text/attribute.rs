@@ -204,7 +204,7 @@ fn check_origins(name: &Text, origins: &[Origin], is_verified: bool, errors: &mu
     match (origins, is_verified) {
         ([first, second, ..], _) => {
             let message = format!("`{}` comes from {first} and from {second}", name.value);
-            let help = "give each of them an attribute of its own";
+            let help = "use a separate attribute for each source";
             errors.push_with_help(ErrorCode::Misplaced, name.span, message, help);
         }
         ([Origin::Claim(_) | Origin::Header(_)], true) => {}
@@ -215,8 +215,8 @@ fn check_origins(name: &Text, origins: &[Origin], is_verified: bool, errors: &mu
                 name.value
             );
             let help = format!(
-                "have the gateway refuse requests with an invalid token before it asks Tollkeeper, \
-                 and then add `{VERIFIED} = true`"
+                "have the gateway reject requests with an invalid token before it calls \
+                 Tollkeeper, and then add `{VERIFIED} = true`"
             );
             errors.push_with_help(ErrorCode::Missing, name.span, message, help);
         }
@@ -235,11 +235,14 @@ fn check_not_built_in(entry: &TomlEntry, errors: &mut Errors) {
         if table.entries.iter().all(|entry| entry.key.value == "ignore_case"));
     let help = match &*name.value {
         ENDPOINT if is_only_case => return errors.require_language(8),
-        "ip" => "customers could forge it; the server takes it from the proxies in --http-trusted",
+        "ip" => {
+            "customers could forge the address; the server gets it from the proxies in \
+                 --http-trusted"
+        }
         name if BUILT_IN.contains(&name) => "choose another name",
         _ => return,
     };
-    let message = format!("`{}` has a meaning of its own", name.value);
+    let message = format!("`{}` is a reserved name", name.value);
     errors.push_with_help(ErrorCode::ReservedName, name.span, message, help);
 }
 
@@ -259,20 +262,27 @@ fn read_header(
             errors.push(ErrorCode::Name, span, format!("`{name}` is not a valid name in `header`"));
         }
         "host" => {
-            let message = "with forward-auth, the header `Host` may name this server";
+            let message =
+                "with forward-auth, the `Host` header may contain the name of this server";
             errors.push_with_help(ErrorCode::Misplaced, span, message, "write `host = true`");
         }
         "tollkeeper-token" => {
-            errors.push(ErrorCode::Misplaced, span, "this header has the gateway's own secret");
+            errors.push(ErrorCode::Misplaced, span, "this header contains the gateway's secret");
         }
         "x-forwarded-for" | "forwarded" => {
             let message = format!("customers can write any address into `{name}`");
-            let help = "use the attribute `ip`, which believes only trusted proxies";
+            let help = "use the attribute `ip`, which accepts forwarded addresses only from \
+                        trusted proxies";
             errors.warn(ErrorCode::Misplaced, span, message, help);
         }
         "cookie" => {
-            let message = "the value changes with each of the customer's cookies";
-            errors.warn(ErrorCode::Misplaced, span, message, "name one: `cookie = \"sid\"`");
+            let message = "the value changes whenever any of the customer's cookies changes";
+            errors.warn(
+                ErrorCode::Misplaced,
+                span,
+                message,
+                "select one cookie: `cookie = \"sid\"`",
+            );
         }
         _ => {}
     }
@@ -299,12 +309,12 @@ fn read_default(
 fn check_account_attribute(name: &Text, origin: Option<&Origin>, errors: &mut Errors) {
     if let Some(origin) = origin {
         let message = format!("`{}` comes from the account and from {origin}", name.value);
-        let help = "customers could choose their own value; give each an attribute of its own";
+        let help =
+            "customers could choose their own value; use a separate attribute for each source";
         errors.push_with_help(ErrorCode::Misplaced, name.span, message, help);
     }
     if RECORD_FIELDS.contains(&&*name.value) {
-        let message =
-            format!("`{}` has a meaning of its own in the records of accounts", name.value);
+        let message = format!("`{}` is a reserved field of account records", name.value);
         errors.push_with_help(ErrorCode::ReservedName, name.span, message, "choose another name");
     }
 }
@@ -335,9 +345,9 @@ fn read_source_name(
     let has_escape = name.value.as_bytes().windows(3).any(is_escape);
     let is_encoded = (has_escape && key != "claim") || (name.value.contains('+') && key == "query");
     if is_encoded {
-        let message = format!("the name `{}` in `{key}` is encoded", name.value);
-        let help = "write it decoded, as `a[]` for `a%5B%5D`, and in a query with a space for `+`; \
-                    that matches every spelling";
+        let message = format!("the name `{}` in `{key}` is URL-encoded", name.value);
+        let help = "write the decoded name, which matches every encoding: `a[]` for `a%5B%5D`, and \
+                    in a query a space for `+`";
         errors.push_with_help(ErrorCode::Name, name.span, message, help);
     }
     Some(name.value.as_str().into())

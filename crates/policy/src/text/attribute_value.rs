@@ -16,7 +16,7 @@ pub(crate) fn report_if_invalid(attribute: &str, value: &Text, errors: &mut Erro
     if let Err(problem) = check(attribute, &value.value) {
         errors.push_problem(ErrorCode::NoMatch, value.span, problem);
     } else if attribute == "ip" && is_noncanonical_glob(&value.value) {
-        let message = format!("`{}` misses these addresses in their usual spelling", value.value);
+        let message = format!("`{}` does not match addresses in their canonical form", value.value);
         let help = "write a network, such as `2001:db8::/32` or `10.0.0.0/8`";
         errors.warn(ErrorCode::NoMatch, value.span, message, help);
     }
@@ -36,13 +36,13 @@ fn is_noncanonical_glob(value: &str) -> bool {
 /// Checks that a request could have `value` for `attribute`.
 pub(crate) fn check(attribute: &str, value: &str) -> Result<(), TextProblem> {
     check_trimmed(value)?;
-    let literal = || TextProblem::new(format!("`{value}` is compared as it is written"));
+    let literal = || TextProblem::new(format!("`{value}` is matched literally"));
     if value.starts_with('^') {
         return Err(literal()
             .with_help(format!("in a condition, write `{attribute} = {{ regex = '{value}' }}`")));
     }
     if value.starts_with('!') {
-        return Err(literal().with_help("`except` and `unless` say what to leave out"));
+        return Err(literal().with_help("use `except` or `unless` to exclude requests"));
     }
 
     match attribute {
@@ -61,8 +61,10 @@ fn check_address(attribute: &str, value: &str) -> Result<(), TextProblem> {
         return if canonical == value {
             Ok(())
         } else {
-            Err(TextProblem::new(format!("requests never write an address as `{value}`"))
-                .with_help(format!("write `{canonical}`")))
+            Err(TextProblem::new(format!(
+                "`{value}` is not the canonical form of the address, so no request matches it"
+            ))
+            .with_help(format!("write `{canonical}`")))
         };
     }
 
@@ -100,8 +102,10 @@ fn check_network(address: &str, length: &str, problem: TextProblem) -> Result<()
     if let Some(IpAddr::V6(address)) = parsed
         && address.to_ipv4_mapped().is_some()
     {
-        return Err(TextProblem::new(format!("no request is in the network `{address}/{length}`"))
-            .with_help("IPv4 addresses within IPv6 count as IPv4: write the IPv4 network"));
+        return Err(TextProblem::new(format!(
+            "no request can match the network `{address}/{length}`"
+        ))
+        .with_help("IPv4-mapped IPv6 addresses are treated as IPv4: write the IPv4 network"));
     }
 
     match intended_network(address, length) {
@@ -113,7 +117,8 @@ fn check_network(address: &str, length: &str, problem: TextProblem) -> Result<()
             None => problem.with_help(format!("write `{network}/{bits}`")),
         }),
         None => Err(problem.with_help(
-            "a network has up to 32 or 128 bits, as in `10.0.0.0/8` and `2001:db8::/32`",
+            "a prefix length is at most 32 for IPv4 and 128 for IPv6, as in `10.0.0.0/8` and \
+             `2001:db8::/32`",
         )),
     }
 }
@@ -174,7 +179,7 @@ mod tests {
             ("ip", "10.0.0/24", "`10.0.0.0/24`"),
             ("ip", "10/8", "`10.0.0.0/8`"),
             ("ip", "10.0.0.0/255.0.0.0", "`10.0.0.0/8`"),
-            ("ip", "10.0.0.0/0.0.0.255", "32 or 128 bits"),
+            ("ip", "10.0.0.0/0.0.0.255", "32 for IPv4 and 128 for IPv6"),
             ("ip", "10.0.0.5/24", "`10.0.0.0/24`, or `10.0.0.5` alone"),
             ("ip", "10.0.0.0/8 ", "`10.0.0.0/8`"),
             (

@@ -11,15 +11,16 @@ use super::error::Errors;
 use super::table_reader::{Hints, TableReader, read_integer, read_text, report_if_too_many};
 use super::tree::{Text, TomlNode, TomlTable, TomlValue};
 
-const HELP: &str = "write a text, `{ regex = 'a|b' }`, or a range such as `{ min = 1, max = 100 }`";
+const HELP: &str =
+    "write a string, `{ regex = 'a|b' }`, or a range such as `{ min = 1, max = 100 }`";
 
 const HINTS: Hints = Hints {
     words: &[
-        ("gt gte ge above over from greater_than", "write `min`, which belongs to the range"),
-        ("lt lte le below under to less_than", "write `max`, which belongs to the range"),
+        ("gt gte ge above over from greater_than", "write `min`, which is inclusive"),
+        ("lt lte le below under to less_than", "write `max`, which is inclusive"),
         ("re regexp pattern match matches", "write `regex = 'a|b'`"),
-        ("prefix suffix contains exact", "write a text, in which `*` stands for any text"),
-        ("not", "`except` and `unless` say what to leave out"),
+        ("prefix suffix contains exact", "write a string, in which `*` is a wildcard"),
+        ("not", "use `except` or `unless` to exclude requests"),
     ],
     fallback: Some(HELP),
 };
@@ -65,10 +66,12 @@ pub(super) fn read_comparison(
     let found = read_table_comparison(node, table, errors)?;
     let (description, help) = match (&found.form, key) {
         (ComparisonForm::Range(_), "method" | "path" | "ip" | "route") => {
-            ("a range", "it is no number")
+            ("a range", "its value is not a number")
         }
-        (_, "route") => ("an expression", "write `path` in its place"),
-        (_, "class" | "tier" | "limit") => ("a range or an expression", "write a list of names"),
+        (_, "route") => ("a regular expression", "use `path` instead"),
+        (_, "class" | "tier" | "limit") => {
+            ("a range or a regular expression", "write a list of names")
+        }
         _ => return Some(found),
     };
     let message = format!("`{key}` cannot be compared with {description}");
@@ -110,7 +113,7 @@ fn read_table_comparison(
             (range.to_string(), ComparisonForm::Range(range))
         }
         _ => {
-            let message = "this needs either an expression or a range";
+            let message = "expected either a regular expression or a range";
             errors.push_with_help(ErrorCode::NoMatch, node.span, message, HELP);
             return None;
         }

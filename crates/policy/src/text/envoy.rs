@@ -30,7 +30,7 @@ pub(super) fn read_envoy(entry: &TomlEntry, errors: &mut Errors) -> EnvoyText {
     }
 
     if let Some(entry) = table_reader.lookup("replaces") {
-        let help = "name the limit that replaces, as in `envoy.replaces.vip = [\"usual\"]`";
+        let help = "use the replacing limit as the key, as in `envoy.replaces.vip = [\"usual\"]`";
         for entry in read_entries_with_help(&entry.node, help, errors) {
             let names = read_texts(&entry.node, errors);
             report_if_too_many("entries", names.len(), LIST_ENTRIES_MAX, entry.key.span, errors);

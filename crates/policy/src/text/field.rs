@@ -150,7 +150,7 @@ impl Field {
             (Self::Used, Kind::Cap) => Some("a `cap` has no counter"),
             (Self::Reset(_), Kind::Concurrent | Kind::Level | Kind::Cap | Kind::Prepaid)
             | (Self::Next(_), Kind::Level | Kind::Cap | Kind::Prepaid) => {
-                Some("time alone gives nothing back there")
+                Some("this kind of limit does not replenish over time")
             }
             _ => None,
         }

@@ -67,7 +67,8 @@ pub(super) fn read_limit(
     let name = &entry.key;
     check_name("limit", name, errors);
     if RESERVED_LIMIT_NAMES.contains(&name.value.as_str()) {
-        let message = format!("`{}` cannot be the name of a limit: templates use it", name.value);
+        let message =
+            format!("`{}` cannot be the name of a limit: it is reserved for templates", name.value);
         errors.push(ErrorCode::ReservedName, name.span, message);
     }
 
@@ -325,7 +326,7 @@ fn check_time_keys(table: &TomlTable, kind: Kind, charge: ChargeOn, errors: &mut
     only_for(
         "delay",
         charge == ChargeOn::Allow,
-        "only a limit with `charge = \"allowed\"` can give requests their turns",
+        "only a limit with `charge = \"allowed\"` can delay requests",
     );
 
     let waits_on_others = matches!(kind, Kind::Concurrent | Kind::Level | Kind::Prepaid);
@@ -351,14 +352,14 @@ fn check_counter_keys(
     only_for(
         "per",
         kind != Kind::Cap || per.is_empty(),
-        "a cap looks at one request alone, and has no `per`",
+        "a cap applies to a single request, so it cannot have `per`",
     );
     for key in ["warn", "notify"] {
         only_for(key, kind != Kind::Cap, "a cap has no counter that could fill up");
     }
 
     let accumulates = !matches!(kind, Kind::Concurrent | Kind::Cap);
-    only_for("clear", accumulates, "`clear` is not for `concurrent` and `cap`");
+    only_for("clear", accumulates, "`clear` cannot be used with `concurrent` or `cap`");
     let message = match kind {
         Kind::Concurrent => "permits are only given to requests that are allowed",
         _ => "a cap charges nothing",
@@ -368,12 +369,12 @@ fn check_counter_keys(
     only_for(
         "unsettled",
         accumulates && charge != ChargeOn::Report,
-        "a reservation holds no units of this limit, so it has no `unsettled`",
+        "`unsettled` does not apply, because a reservation holds no units of this limit",
     );
     only_for(
         "unsettled",
         kind != Kind::Level || unsettled != Some(UnsettledAction::Kept),
-        "a level cannot keep what nobody settles: an upload that died would hold it for ever",
+        "a level cannot keep unsettled reservations: a failed upload would hold its units forever",
     );
 }
 
@@ -386,7 +387,7 @@ fn check_lease_key(
 ) {
     let lease_entry = table.find("lease");
     if kind == Kind::Concurrent && lease_entry.is_none() {
-        let help = "if its release is lost, a permit ends after the lease: `lease = \"2min\"`";
+        let help = "a permit that is never released expires after the lease: `lease = \"2min\"`";
         let message = "`lease` is missing";
         errors.push_with_help(ErrorCode::MissingLease, quota_entry.key.span, message, help);
     }
@@ -431,8 +432,8 @@ fn read_quotas(
         .iter()
         .any(|leaf| matches!(leaf, QuotaText::Windows(windows) if windows.len() > 1));
     if has_several_windows && let Some(entry) = table.find("block") {
-        let message = "`block` beside several windows";
-        let help = "after a block all units are back, so give each window a limit of its own";
+        let message = "`block` cannot be combined with multiple windows";
+        let help = "the whole quota resets after a block, so use a separate limit for each window";
         errors.push_with_help(ErrorCode::Misplaced, entry.key.span, message, help);
     }
     Some(quotas)
@@ -558,7 +559,7 @@ fn check_unlimited(
     let leaves = quotas.leaves();
     let has_windows = leaves.iter().any(|leaf| matches!(leaf, QuotaText::Windows(_)));
     if windowed && !has_windows && leaves.contains(&&QuotaText::Unlimited) {
-        let help = "name its windows, as in \"unlimited/day\"";
+        let help = "specify the windows, as in \"unlimited/day\"";
         let message = "`unlimited` without a window";
         errors.push_with_help(ErrorCode::Unlimited, entry.node.span, message, help);
     }
@@ -583,7 +584,12 @@ fn read_final_after(node: &TomlNode, keep: Option<Nanos>, errors: &mut Errors) -
     } else {
         return Some(after);
     };
-    errors.push_with_help(ErrorCode::Range, node.span, message, "write it as in \"10min\"");
+    errors.push_with_help(
+        ErrorCode::Range,
+        node.span,
+        message,
+        "write a duration such as \"10min\"",
+    );
     None
 }
 
@@ -594,7 +600,12 @@ fn read_keep(node: &TomlNode, errors: &mut Errors) -> Option<Nanos> {
     let keep = read_duration(node, errors)?;
     if !(min_retention..=max_retention).contains(&keep) {
         let message = format!("`keep` must be from {KEEP_DAYS_MIN} to {KEEP_DAYS_MAX} days");
-        errors.push_with_help(ErrorCode::Range, node.span, message, "write it as in \"400day\"");
+        errors.push_with_help(
+            ErrorCode::Range,
+            node.span,
+            message,
+            "write a duration such as \"400day\"",
+        );
         return None;
     }
     Some(keep)
@@ -626,8 +637,13 @@ fn read_percent(node: &TomlNode, errors: &mut Errors) -> Option<u8> {
     let percent = percent.filter(|percent| (1..=100).contains(percent));
 
     if percent.is_none() {
-        let message = format!("expected a share from 1% to 100%, but found {found}");
-        errors.push_with_help(ErrorCode::Range, node.span, message, "write it as in \"80%\"");
+        let message = format!("expected a percentage from 1% to 100%, but found {found}");
+        errors.push_with_help(
+            ErrorCode::Range,
+            node.span,
+            message,
+            "write a percentage such as \"80%\"",
+        );
     }
     percent
 }

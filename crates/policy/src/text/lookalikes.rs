@@ -54,8 +54,8 @@ pub(super) fn check_value(key: &str, value: &Text, siblings: &BTreeSet<&str>, er
         Some(IntendedPattern::Range(range)) => format!("write `{key} = {range}`"),
         Some(IntendedPattern::List(values)) => format!("write a list: `{key} = {values:?}`"),
         Some(IntendedPattern::Glob(glob)) => format!(
-            "`*` alone stands for any text: `{key} = {glob:?}`; an expression is written as \
-             `{key} = {{ regex = '…' }}`"
+            "the only wildcard is `*`: `{key} = {glob:?}`; for a regular expression, write `{key} \
+             = {{ regex = '…' }}`"
         ),
         Some(IntendedPattern::Regex(regex)) => format!("write `{key} = {{ regex = '{regex}' }}`"),
         Some(IntendedPattern::Variable) => {
@@ -73,7 +73,7 @@ pub(crate) fn check_key(attribute: &str, key: &Text, errors: &mut Errors) {
             format!("write `.range.{attribute} = {{ \"{}\" = …, \"*\" = … }}`", range.as_key())
         }
         Some(_) => {
-            "give each value an entry; `*` at the end of a key stands for any text".to_owned()
+            "give each value an entry; `*` at the end of a key matches any suffix".to_owned()
         }
     };
     warn(key, help, errors);
@@ -109,19 +109,25 @@ pub(crate) fn check_regex(key: &str, regex: &Text, errors: &mut Errors) {
         "path" if start.starts_with(char::is_alphanumeric) => {
             "`path` begins with `/`, and has neither method nor host"
         }
-        "path" if source.ends_with("/$") && !source.ends_with("^/$") => "`path` has no final `/`",
-        "path" if !source.is_ascii() => "`path` has other bytes than ASCII as escapes: `%C3%A9`",
+        "path" if source.ends_with("/$") && !source.ends_with("^/$") => {
+            "`path` has no trailing `/`"
+        }
+        "path" if !source.is_ascii() => "non-ASCII bytes in `path` are percent-encoded: `%C3%A9`",
         "path" if !source.starts_with("/^") => return,
-        _ if between_slashes(source).is_some() => "leave out the slashes; `(?i)` ignores case",
-        _ if source.contains('\u{8}') => "write it in single quotes, so that `\\b` stays as it is",
+        _ if between_slashes(source).is_some() => {
+            "remove the enclosing slashes; use `(?i)` to ignore case"
+        }
+        _ if source.contains('\u{8}') => {
+            "use single quotes, so that TOML does not treat `\\b` as an escape"
+        }
         _ => return,
     };
-    errors.warn(ErrorCode::NoMatch, regex.span, "the expression may never match", help);
+    errors.warn(ErrorCode::NoMatch, regex.span, "the regular expression may never match", help);
 }
 
 fn warn(text: &Text, help: String, errors: &mut Errors) {
     let apart = if text.value.contains('*') { ", apart from `*`" } else { "" };
-    let message = format!("`{}` is compared as it is written{apart}", text.value);
+    let message = format!("`{}` is matched literally{apart}", text.value);
     errors.warn(ErrorCode::NoMatch, text.span, message, help);
 }
 

@@ -168,11 +168,13 @@ fn read_alternatives(
 fn check_absence(entry: &TomlEntry, has: bool, envoy_keys: DescriptorKeys, errors: &mut Errors) {
     let name = entry.key.value.as_str();
     if matches!(name, "class" | "route" | "method" | "path" | "limit") {
-        let message = format!("`{name}` is not an attribute that a request may have or lack");
-        let help = "`except` and `unless` say what to leave out";
+        let message =
+            format!("`{name}` is not an optional attribute, so it cannot be tested for presence");
+        let help = "use `except` or `unless` to exclude requests";
         errors.push_with_help(ErrorCode::NoMatch, entry.node.span, message, help);
     } else if has {
-        let help = "`\"*\"` fits any value, `\"true\"` that text, and `false` requests without it";
+        let help = "`\"*\"` matches any value, `\"true\"` matches that string, and `false` matches \
+                    requests without the attribute";
         report_expected_with_help(&entry.node, "a string or `false`", help, errors);
     } else if envoy_keys == DescriptorKeys::Special {
         warnings::check_condition(&entry.key, &[], errors);

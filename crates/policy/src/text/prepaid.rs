@@ -78,7 +78,7 @@ pub(super) fn check_balances(limits: &[LimitText], errors: &mut Errors) {
 
         for part in limit.per.iter().filter(|part| !is_stable_attribute(part)) {
             let message = format!("a balance cannot be per `{}`", part.value);
-            let help = "a grant names its customer by attributes, as in `per = [\"account\"]`";
+            let help = "a grant identifies its customer by attributes, as in `per = [\"account\"]`";
             errors.push_with_help(ErrorCode::Key, part.span, message, help);
         }
 
@@ -89,7 +89,8 @@ pub(super) fn check_balances(limits: &[LimitText], errors: &mut Errors) {
                 "limits `{}` and `{}` both derive their keys from `{}`",
                 limit.name.value, other.name.value, was.value
             );
-            let help = "only one limit can have the balances: remove `was`, or rename the other";
+            let help =
+                "only one limit can own the balances: remove `was`, or rename the other limit";
             errors.push_with_help(ErrorCode::Duplicate, was.span, message, help);
         }
     }
@@ -105,16 +106,29 @@ fn is_stable_attribute(part: &Text) -> bool {
 }
 
 fn check_settings(limit: &LimitText, errors: &mut Errors) {
-    const LOW: &str = "it has no quota to take a percentage of; `low = 100` sends a notice";
+    const LOW: &str =
+        "a balance has no quota to take a percentage of; `low = 100` sends a webhook event";
     let has_other_charge =
         limit.charge != ChargeOn::Allow && !limit.charge.is_charged_after_serving();
     let refused = [
-        (limit.mode == Mode::Shadow, "be in shadow mode", "try it with `grant` in a policy test"),
+        (
+            limit.mode == Mode::Shadow,
+            "be in shadow mode",
+            "test the limit with `grant` in a policy test",
+        ),
         (has_other_charge, "have this `charge`", "a denied request must cost no credits"),
         (!limit.notify.is_empty(), "have `notify`", LOW),
         (limit.warn.is_some(), "have `warn`", LOW),
-        (limit.clears.is_some(), "have `clear`", "only `tollkeeper credits grant` fills it"),
-        (limit.keys_max.is_some(), "have `max_keys`", "remove it: only grants make balances"),
+        (
+            limit.clears.is_some(),
+            "have `clear`",
+            "only `tollkeeper credits grant` adds to a balance",
+        ),
+        (
+            limit.keys_max.is_some(),
+            "have `max_keys`",
+            "remove `max_keys`: only grants create balances",
+        ),
     ];
     for (is_refused, description, help) in refused {
         if is_refused {

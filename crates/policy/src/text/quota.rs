@@ -177,7 +177,7 @@ impl QuotaContext {
             if next.text == "," {
                 let error = ValueTextError::new(next.range(), "a bucket has only one rate");
                 return Err(error.with_help(
-                    "write \"60/min burst 120\", and give each other rate a limit of its own",
+                    "write \"60/min burst 120\", and use a separate limit for each additional rate",
                 ));
             }
             Ok((rate, burst))
@@ -381,7 +381,8 @@ fn sort_windows<T: fmt::Display>(
             return Err(ValueTextError::new(at.clone(), message));
         }
         if units(long) < units(short) && units(short) != UNLIMITED {
-            let message = format!("the longer window allows less: `{long}` beside `{short}`");
+            let message =
+                format!("the longer window has a smaller quota: `{long}` is less than `{short}`");
             return Err(ValueTextError::new(at.clone(), message)
                 .with_help(format!("`{short}` could never be used up")));
         }
@@ -628,7 +629,10 @@ mod tests {
         }
         assert_eq!(bucket("60/m").unwrap_err().help.unwrap(), "did you mean `min` or `month`?");
         let error = windows(Kind::Fixed, "5/day, 50/min").unwrap_err();
-        assert_eq!(error.message, "the longer window allows less: `5/day` beside `50/min`");
+        assert_eq!(
+            error.message,
+            "the longer window has a smaller quota: `5/day` is less than `50/min`"
+        );
         let error = windows(Kind::Sliding, "5/min, 6/60s").unwrap_err();
         assert_eq!(error.message, "`5/min` and `6/60s` are the same window");
         let error = windows(Kind::Calendar, "5/month, 6/month").unwrap_err();

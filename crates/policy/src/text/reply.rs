@@ -20,14 +20,16 @@ use super::tree::{Text, TomlEntry, TomlNode, TomlValue};
 
 const BINDING: &str = "binding";
 
-const NO_LIMIT: &str = "an empty list names no limit";
+const NO_LIMIT: &str = "the list of limits is empty";
 
 pub(super) fn read_headers(node: &TomlNode, errors: &mut Errors) -> HeadersText {
     let mut headers = HeadersText::default();
     let help = "write `headers.preset = \"x-ratelimit\"`";
     let Some(table) = read_table_with_help(node, help, errors) else { return headers };
-    let fallback =
-        Some("a header of your own is `always.NAME`, or `denied.NAME` if only denials have it");
+    let fallback = Some(
+        "write a custom header as `always.NAME`, or as `denied.NAME` to send it only with \
+             denials",
+    );
     let mut table_reader = TableReader::with_hints(table, Hints { words: &[], fallback });
 
     let mut is_unknown_preset = false;
@@ -44,7 +46,7 @@ pub(super) fn read_headers(node: &TomlNode, errors: &mut Errors) -> HeadersText 
     let reset = table_reader.lookup("reset");
     let shows_reset = headers.preset.is_some_and(|preset| preset.shows_reset());
     if let Some(entry) = reset.filter(|_| !shows_reset && !is_unknown_preset) {
-        let message = "`reset` needs a preset that shows it";
+        let message = "`reset` needs a preset that has a reset header";
         errors.push(ErrorCode::Misplaced, entry.key.span, message);
     }
 
@@ -120,7 +122,7 @@ fn read_from(role: Option<Text>, node: &TomlNode, errors: &mut Errors) -> FromTe
             ErrorCode::Empty,
             node.span,
             NO_LIMIT,
-            "name a limit, or leave this out",
+            "name a limit, or remove this key",
         );
         let binding = role.is_none().then(|| Text::synthetic(BINDING.to_owned(), node.span));
         return FromText { role, pick: Pick::First, limits: binding.into_iter().collect() };

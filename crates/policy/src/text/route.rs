@@ -44,9 +44,9 @@ impl PathSegment {
             let is_beside_text = name.contains(['.', ':']) && !name.contains('(');
             let help = match with_braces(segment) {
                 intended if is_beside_text && SegmentTemplate::parse(&intended).is_some() => {
-                    format!("beside text, a parameter has braces: `{intended}`")
+                    format!("a parameter next to literal text needs braces: `{intended}`")
                 }
-                _ => "a segment that varies is written as `:id`".to_owned(),
+                _ => "a path parameter is written as `:id`".to_owned(),
             };
             let message = format!("`{segment}` needs a name of letters, digits and `_`");
             return Err(TextProblem::new(message).with_help(help));
@@ -57,19 +57,17 @@ impl PathSegment {
                 .with_help("write `*` for the rest of a path, or `:name` for one segment"));
         }
         if let Some(name) = segment.strip_prefix('*').filter(|name| is_parameter_name(name)) {
-            return Err(TextProblem::new(format!(
-                "the rest of a path cannot have the name `{name}`"
-            ))
-            .with_help(format!(
-                "write `*` alone, or `{{name}}{name}` for a segment that ends so"
-            )));
+            return Err(TextProblem::new(format!("a wildcard cannot have the name `{name}`"))
+                .with_help(format!(
+                    "write `*` alone, or `{{name}}{name}` for a segment with that suffix"
+                )));
         }
         if segment.contains('*') {
             let help = format!(
-                "`*` is the whole rest of a path, `:name` one segment; for a part of one, write \
-                 `{{name}}`, or `{{ path = \"{pattern}\" }}`"
+                "`*` matches the rest of a path, and `:name` one segment; to match part of a \
+                 segment, write `{{name}}`, or `{{ path = \"{pattern}\" }}`"
             );
-            let message = format!("`*` within the segment `{segment}`");
+            let message = format!("`*` is not allowed within the segment `{segment}`");
             return Err(TextProblem::new(message).with_help(help));
         }
 
@@ -126,8 +124,8 @@ impl Route {
         let mut ends_in_wildcard = false;
         for segment in pattern.split('/').filter(|segment| !segment.is_empty()) {
             if ends_in_wildcard {
-                return Err(TextProblem::new("`*` may only stand at the end of a pattern")
-                    .with_help("a single segment that varies is written as `:name`"));
+                return Err(TextProblem::new("`*` is only allowed at the end of a pattern")
+                    .with_help("to match a single segment, write `:name`"));
             }
             if segment == "*" {
                 ends_in_wildcard = true;
@@ -244,7 +242,7 @@ fn check_pattern(pattern: &str) -> Result<(), TextProblem> {
 
     if let Some(intended) = with_colons(pattern).filter(|_| !has_only_parameter_brackets(pattern)) {
         return Err(TextProblem::new(format!("`{pattern}` matches no request"))
-            .with_help(format!("a segment that varies is written as `:name`: `{intended}`")));
+            .with_help(format!("a path parameter is written as `:name`: `{intended}`")));
     }
     check_normalized(pattern)
 }
@@ -271,7 +269,7 @@ pub(super) fn check_method(method: &str) -> Result<(), TextProblem> {
         return Err(problem.with_help(help));
     }
     if matches!(method, "*" | "ANY" | "ALL") {
-        return Err(problem.with_help("a route without a method is for all of them"));
+        return Err(problem.with_help("omit the method to match all methods"));
     }
 
     let is_upper_case = method.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'-');
@@ -294,7 +292,7 @@ pub(super) fn check_path(text: &str) -> Result<(), TextProblem> {
     let route = with_colons(text).or_else(|| text.contains("/:").then(|| text.to_owned()));
     if let Some(route) = route {
         return Err(TextProblem::new(format!(
-            "`{text}` matches no path, since only `*` varies here"
+            "`{text}` matches no path, since `path` supports only `*` and no parameters"
         ))
         .with_help(format!("write `route = \"{route}\"`")));
     }
@@ -319,16 +317,17 @@ fn check_normalized(pattern: &str) -> Result<(), TextProblem> {
     let hint = if pattern.contains('?') && pattern.contains('=') {
         "; for the query, declare `attribute.NAME = { query = \"…\" }`".to_owned()
     } else if pattern.ends_with('/') {
-        format!(", and `{normal}/*` is for the paths below it")
+        format!(", and `{normal}/*` matches the paths below it")
     } else if !whole.starts_with('/') && pattern.contains('.') {
-        ", but a path has no host: for that, declare `attribute.NAME = { host = true }`".to_owned()
+        ", but a path has no host: to match the host, declare `attribute.NAME = { host = true }`"
+            .to_owned()
     } else {
         String::new()
     };
     Err(TextProblem::new(format!(
-        "`{pattern}` matches no request, since paths are compared in normal form"
+        "`{pattern}` matches no request, since paths are normalized before matching"
     ))
-    .with_help(format!("the normal form is `{normal}`{hint}")))
+    .with_help(format!("the normalized path is `{normal}`{hint}")))
 }
 
 /// Returns whether all brackets in `pattern` are valid `{name}` parameters.
@@ -353,8 +352,9 @@ fn check_no_foreign_syntax(pattern: &str) -> Result<(), TextProblem> {
         return Ok(());
     }
     let regex = as_regex(pattern);
-    Err(TextProblem::new(format!("`{pattern}` matches no request"))
-        .with_help(format!("an expression is written as `{{ path = {{ regex = '^{regex}$' }} }}`")))
+    Err(TextProblem::new(format!("`{pattern}` matches no request")).with_help(format!(
+        "for a regular expression, write `{{ path = {{ regex = '^{regex}$' }} }}`"
+    )))
 }
 
 /// Rewrites `{id}`, `<int:id>` and `[id]` as `:id`, and a catch-all parameter as `*`. Returns
@@ -386,12 +386,12 @@ mod tests {
         for (text, message) in [
             ("get /x", "`get` is not a method"),
             ("GET x", "`x` is not a path pattern"),
-            ("/a/*/b", "`*` may only stand at the end of a pattern"),
+            ("/a/*/b", "`*` is only allowed at the end of a pattern"),
             ("/a/.*", "`.*` is a regular expression"),
-            ("/a/b*", "`*` within the segment `b*`"),
+            ("/a/b*", "`*` is not allowed within the segment `b*`"),
             ("/a/:", "`:` needs a name of letters, digits and `_`"),
-            ("/a//b", "`/a//b` matches no request, since paths are compared in normal form"),
-            ("/a/b/", "`/a/b/` matches no request, since paths are compared in normal form"),
+            ("/a//b", "`/a//b` matches no request, since paths are normalized before matching"),
+            ("/a/b/", "`/a/b/` matches no request, since paths are normalized before matching"),
         ] {
             assert_eq!(Route::parse(text).unwrap_err().message, message);
         }
@@ -417,8 +417,8 @@ mod tests {
             ("/users;v=1", "`/users`"),
             ("/café", "`/caf%C3%A9`"),
             ("https://host/users", "`/users`"),
-            ("ANY /users", "without a method"),
-            ("* /users", "without a method"),
+            ("ANY /users", "omit the method"),
+            ("* /users", "omit the method"),
             ("PSOT /users", "`POST`"),
             ("GET,POST /users", "one method"),
         ] {

@@ -73,9 +73,10 @@ pub(super) fn link_split_chains(limits: &mut [LimitText], errors: &mut Errors) {
 
         for (index, link) in chain.into_iter().zip(links) {
             if *terms_by_link.entry(index).or_insert_with(|| terms.clone()) != terms {
-                let message = format!("limit `{}` is in two chains that differ", link.name.value);
-                let help = "give both the same `split`, window, `tz`, `anchor`, `charge` and \
-                            `unsettled`, or give each its own links";
+                let message =
+                    format!("limit `{}` is in two chains with different settings", link.name.value);
+                let help = "give both chains the same `split`, window, `tz`, `anchor`, `charge` \
+                            and `unsettled`, or use separate limits in each chain";
                 errors.push_with_help(ErrorCode::Misplaced, link.name.span, message, help);
             }
         }
@@ -111,11 +112,11 @@ fn check_split_key(links: &[&LimitText], errors: &mut Errors) {
     for (rank, link) in links.iter().enumerate() {
         let Some(span) = link.payment.split_span else { continue };
         if rank > 0 {
-            let message = "`split` is only for the first link of a chain";
+            let message = "`split` is only for the first limit of a chain";
             let help = format!("move it to limit `{}`", links[0].name.value);
             errors.push_with_help(ErrorCode::Misplaced, span, message, help);
         } else if link.otherwise.is_none() {
-            let help = "name the limit that pays the rest: `otherwise = \"overage\"`";
+            let help = "name the limit that is charged the remainder: `otherwise = \"overage\"`";
             errors.push_with_help(ErrorCode::Misplaced, span, "`split` needs `otherwise`", help);
         }
     }
@@ -151,28 +152,37 @@ fn check_chain_terms(links: &[&LimitText], errors: &mut Errors) -> Option<ChainT
 
 fn check_link(link: &LimitText, first_link: &LimitText, terms: &ChainTerms, errors: &mut Errors) {
     const SAME_SETTINGS_HELP: &str =
-        "write the same in all links, so that their units are interchangeable";
+        "use the same value for all limits in the chain, so that their units are interchangeable";
     let window = ChainWindow::from_limit(link);
     let is_calendar = link.kind == Kind::Calendar;
 
     let (reason, help) = if !is_calendar && link.kind != Kind::Prepaid {
         ("it is neither `calendar` nor `prepaid`", "change its kind, or remove `split`")
     } else if is_calendar && window.is_none() {
-        ("it does not have exactly one window", "give it one period, and some quota above 0")
+        (
+            "it does not have exactly one window",
+            "give it one period, and at least one quota above 0",
+        )
     } else if window.is_some_and(|window| window != terms.window) {
-        ("it has another window, `tz` or `anchor`", SAME_SETTINGS_HELP)
+        ("it has a different window, `tz` or `anchor`", SAME_SETTINGS_HELP)
     } else if !link.has_same_per(first_link) {
-        ("it has another `per`", SAME_SETTINGS_HELP)
+        ("it has a different `per`", SAME_SETTINGS_HELP)
     } else if !are_same_costs(&link.costs, &first_link.costs) {
-        ("it has another `cost`", SAME_SETTINGS_HELP)
+        ("it has a different `cost`", SAME_SETTINGS_HELP)
     } else if link.unsettled.is_some_and(|unsettled| unsettled != terms.unsettled) {
-        ("it has another `unsettled`", "write it once: it holds for the whole chain")
+        ("it has a different `unsettled`", "set `unsettled` once: it applies to the whole chain")
     } else if link.charge == ChargeOn::Retroactive && terms.charge != ChargeOn::Retroactive {
-        ("it makes debt, and the first link does not", "move `charge` to the first link")
+        (
+            "it has `charge = \"debt\"`, and the first limit does not",
+            "move `charge` to the first limit",
+        )
     } else if link.charge == ChargeOn::Report && !has_same_reports(link, first_link) {
-        ("it counts other reports than the first link", "write `charge` once, on the first link")
+        (
+            "it counts different reports than the first limit",
+            "set `charge` once, on the first limit",
+        )
     } else if is_calendar && link.clears.is_some() {
-        ("it has `clear`", "remove `clear`: a report must not erase what a link has paid")
+        ("it has `clear`", "remove `clear`: a report must not erase what a limit has been charged")
     } else {
         return;
     };

@@ -24,7 +24,7 @@ const HELP: &str = "a sum has a name and weights, as in `meter.price = { input =
 enum WeightError {
     #[error("a weight must be from 0 to 1000000000")]
     Range,
-    #[error("a weight must have at most 9 digits after the point")]
+    #[error("a weight must have at most 9 decimal places")]
     TooPrecise,
     #[error("a weight must be a plain decimal number such as 0.25")]
     NotDecimal,
@@ -70,7 +70,7 @@ fn read_summands(
 ) -> Option<Arc<[SummandText]>> {
     let entries = &read_table_with_help(&sum.node, HELP, errors)?.entries;
     if entries.is_empty() {
-        errors.push_with_help(ErrorCode::Empty, sum.key.span, "a sum without parts", HELP);
+        errors.push_with_help(ErrorCode::Empty, sum.key.span, "the sum is empty", HELP);
     }
     // The sum itself counts as one meter.
     if report_if_too_many("parts", entries.len(), METERS_MAX - 1, sum.key.span, errors) {
@@ -81,7 +81,7 @@ fn read_summands(
     for entry in entries {
         check_name("meter", &entry.key, errors);
         if sums.iter().any(|other| other.key.value == entry.key.value) {
-            let message = format!("`{}` is a sum, so it cannot be a part", entry.key.value);
+            let message = format!("`{}` is a sum, so it cannot be part of a sum", entry.key.value);
             errors.push(ErrorCode::Nesting, entry.key.span, message);
         }
         let weights = read_value_tree(&entry.node, NESTED_TABLES_MAX, &mut read_weight, errors);
@@ -107,7 +107,7 @@ fn check_table(table: &ValueTable<Weight>, errors: &mut Errors) -> bool {
     let others = table.entries.iter().find(|(key, _)| key.value == DEFAULT_KEY);
     if matches!(others, None | Some((_, ValueTree::Leaf(Weight(0))))) {
         let message = format!("weights by `{}` need a `\"*\"` above 0", table.selector_key.value);
-        let help = "it is the price for requests with an unknown value, or with none";
+        let help = "`\"*\"` is the price for requests whose value is unknown or missing";
         errors.push_with_help(ErrorCode::Missing, table.selector_key.span, message, help);
         return false;
     }

@@ -23,7 +23,7 @@ pub(super) fn read_value_tree<T>(
         return read_leaf(node, errors).map(ValueTree::Leaf);
     };
     if depth_left == 0 {
-        let message = format!("tables are nested at most {NESTED_TABLES_MAX} deep");
+        let message = format!("tables can be nested at most {NESTED_TABLES_MAX} deep");
         errors.push(ErrorCode::Nesting, node.span, message);
         return None;
     }
@@ -87,7 +87,7 @@ fn read_selector<'t>(
         word @ ("attr" | "range") => {
             let [attribute] = read_entries(&entry.node, errors) else {
                 let help = "as in `.attr.region = { eu = …, \"*\" = … }`";
-                let message = format!("`{word}` names one attribute");
+                let message = format!("`{word}` must name exactly one attribute");
                 errors.push_with_help(ErrorCode::Tables, entry.key.span, message, help);
                 return None;
             };
@@ -118,7 +118,7 @@ fn only_entry<'t>(
     match table.entries.as_slice() {
         [entry] => return Some(entry),
         [] => {
-            errors.push_with_help(ErrorCode::Empty, node.span, "a table without values", help);
+            errors.push_with_help(ErrorCode::Empty, node.span, "the table has no values", help);
         }
         [first, second, ..] => {
             let unknown = [first, second]
@@ -129,8 +129,9 @@ fn only_entry<'t>(
                 None => {
                     let a = &first.key.value;
                     let b = &second.key.value;
-                    let message = format!("values by `{a}` beside values by `{b}`");
-                    let help = format!("put one into the other, as in `.{a}.NAME.{b}`");
+                    let message =
+                        format!("a table cannot be by both `{a}` and `{b}` at the same level");
+                    let help = format!("nest one table in the other, as in `.{a}.NAME.{b}`");
                     errors.push_with_help(ErrorCode::Tables, second.key.span, message, help);
                 }
             }

@@ -54,7 +54,7 @@ fn read_start_time(node: &TomlNode, errors: &mut Errors) -> Option<UtcTime> {
     let start = datetime::parse_rfc3339(written);
     if start.is_none() {
         let help = "write a time as \"2024-05-03T15:28:20Z\"";
-        let message = format!("`{written}` is not a time");
+        let message = format!("`{written}` is not an RFC 3339 timestamp");
         errors.push_with_help(ErrorCode::Moment, node.span, message, help);
     }
     start
@@ -68,7 +68,7 @@ fn read_steps(test: &TomlNode, entry: Option<&TomlEntry>, errors: &mut Errors) -
     let nodes = match &entry.node.value {
         TomlValue::List(nodes) if !nodes.is_empty() => nodes,
         _ => {
-            let message = "`steps` is a list of at least one table";
+            let message = "`steps` must be a list of at least one table";
             errors.push(ErrorCode::Type, entry.node.span, message);
             return Vec::new();
         }
@@ -94,7 +94,7 @@ fn read_steps(test: &TomlNode, entry: Option<&TomlEntry>, errors: &mut Errors) -
 
 fn read_identities(node: &TomlNode, errors: &mut Errors) -> Vec<IdentityText> {
     let TomlValue::List(nodes) = &node.value else {
-        errors.push(ErrorCode::Type, node.span, "`identities` is a list of tables");
+        errors.push(ErrorCode::Type, node.span, "`identities` must be a list of tables");
         return Vec::new();
     };
     report_if_too_many("identities", nodes.len(), LIST_ENTRIES_MAX, node.span, errors);
@@ -352,7 +352,7 @@ fn read_action(
     if let Some(report) = report
         && (send.is_some() || release.is_some() || adjust.is_some())
     {
-        let message = "a step either sends, reports, releases or adjusts";
+        let message = "a step can have only one of `send`, `report`, `release` and `adjust`";
         errors.push(ErrorCode::Misplaced, report.key.span, message);
     }
     let request_keys = [("cost", cost.is_some()), ("permit", permit.is_some())];
@@ -365,7 +365,7 @@ fn read_action(
 
     if let Some(release) = release {
         if send.is_some() || adjust.is_some() {
-            let message = "a step either sends, releases or adjusts";
+            let message = "a step can have only one of `send`, `release` and `adjust`";
             errors.push(ErrorCode::Misplaced, release.span, message);
         }
         return Some(ActionText::Release(release));
@@ -380,8 +380,8 @@ fn read_action(
 
     if let Some(limit) = adjust {
         let Some(by) = by else {
-            let help = "`by = -5` gives back five units, `by = 5` takes five more";
-            let message = "the step does not say by how much";
+            let help = "`by = -5` refunds five units, `by = 5` charges five more";
+            let message = "the `adjust` step has no `by`";
             errors.push_with_help(ErrorCode::Missing, limit.span, message, help);
             return None;
         };

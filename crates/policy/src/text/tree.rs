@@ -222,7 +222,7 @@ fn syntax_help(message: &str, line: &str) -> Option<&'static str> {
         }
         _ if message.contains("duplicate") => Some("each name can be used only once"),
         _ if message.contains("must be quoted") => {
-            Some("text is in quotes, as in `mode = \"off\"`")
+            Some("strings need quotes, as in `mode = \"off\"`")
         }
         _ => None,
     }
@@ -240,8 +240,9 @@ fn check_inline_node(text: &str, node: &TomlNode, errors: &mut Errors) {
     match &node.value {
         TomlValue::Table(table) => {
             if is_inline_on_several_lines(text, node.span, table) {
-                let help = "use `[table]` with a line for each key, or close it on its line";
-                let message = "an inline table of several lines";
+                let help =
+                    "use `[table]` with a line for each key, or keep the inline table on one line";
+                let message = "an inline table cannot span multiple lines";
                 errors.push_with_help(ErrorCode::Syntax, node.span, message, help);
             }
             check_inline_tables(text, table, errors);

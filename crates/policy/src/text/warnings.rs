@@ -32,10 +32,10 @@ pub(super) fn check_condition(key: &Text, values: &[Comparison], errors: &mut Er
     for value in
         values.iter().filter_map(Comparison::as_text).filter(|value| is_range(&value.value))
     {
-        let message = format!("`{}` is compared as it is written", value.value);
+        let message = format!("`{}` is matched literally", value.value);
         let help = match intended_range(&value.value) {
             Some(range) => format!("write `status = {range}`"),
-            None => "write a list, in which `*` stands for any text: [\"401\", \"5*\"]".to_owned(),
+            None => "write a list, in which `*` is a wildcard: [\"401\", \"5*\"]".to_owned(),
         };
         errors.warn(ErrorCode::NoMatch, value.span, message, help);
     }
@@ -49,7 +49,7 @@ pub(super) fn check_on(on: &[MatchText], errors: &mut Errors) {
             if key.value == "status"
                 && values.iter().any(|value| matches_status_class(value, &['4', '5']))
             {
-                let message = "a check does not know the status of the answer";
+                let message = "the response status is not known at the time of a check";
                 let help = "to count only failures, write `charge = { status = \"401\" }`";
                 errors.warn(ErrorCode::NoMatch, key.span, message, help);
             }
@@ -70,7 +70,7 @@ pub(super) fn check_meter(meter: &Text, errors: &mut Errors) {
     if meter.value != "requests"
         && let Some(help) = did_you_mean(&meter.value, ["requests"])
     {
-        let message = format!("a check costs 0 of `{}` unless it names an amount", meter.value);
+        let message = format!("a check costs 0 of `{}` unless it specifies an amount", meter.value);
         errors.warn(ErrorCode::UnknownMeter, meter.span, message, help);
     }
 }
@@ -80,8 +80,8 @@ pub(super) fn check_meter(meter: &Text, errors: &mut Errors) {
 pub(super) fn check_route(route: &Text, errors: &mut Errors) {
     for name in route.value.split('/').filter_map(|segment| segment.strip_prefix('$')) {
         if name.to_ascii_lowercase().ends_with("id") {
-            let message = format!("`${name}` is compared as it is written");
-            let help = format!("a segment that varies is written as `:{name}`");
+            let message = format!("`${name}` is matched literally");
+            let help = format!("a path parameter is written as `:{name}`");
             errors.warn(ErrorCode::Route, route.span, message, help);
         }
     }
@@ -96,7 +96,7 @@ pub(crate) fn check_template(text: &Text, errors: &mut Errors) {
         let is_name = name.contains(['.', '_'])
             && name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c));
         let message = match (is_name, inner.starts_with(' ')) {
-            (true, true) => "with a space after `{`, this is sent as it is written",
+            (true, true) => "with a space after `{`, this is sent literally",
             (true, false) if is_dollar => "the `$` is sent too",
             _ => continue,
         };
@@ -126,16 +126,17 @@ fn check_other_delays(limit: &LimitText, earlier: &[LimitText], errors: &mut Err
 
     if let Some(other) = delaying.clone().find(|other| !other.has_same_per(limit)) {
         let message = format!(
-            "a request that waits at this limit or at `{}` holds up the queues of both",
+            "a request delayed by this limit or by `{}` holds up the queues of both",
             other.name.value
         );
-        let help = "they differ in `per`, so one caller can have others delayed or denied: give \
-                    only one a `delay`";
+        let help = "the limits differ in `per`, so one caller can cause others to be delayed or \
+                    denied: give only one limit a `delay`";
         errors.warn(ErrorCode::Misplaced, limit.name.span, message, help);
     } else if let Some(other) = delaying.find(|other| other.delay != limit.delay) {
         let (short, long) = if other.delay < limit.delay { (other, limit) } else { (limit, other) };
         let message = format!(
-            "while a request waits at `{}`, the shorter delay of `{}` can deny those behind it",
+            "while a request is delayed by `{}`, the shorter delay of `{}` can deny the requests \
+             behind it",
             long.name.value, short.name.value
         );
         let help = "give both the same `delay`, or give only one a `delay`";
@@ -150,8 +151,9 @@ fn check_leases(limit: &LimitText, delay: Nanos, limits: &[LimitText], errors: &
             && other.quota_context.lease <= delay
     });
     if let Some(other) = too_short {
-        let message = format!("a permit of `{}` can end while its request waits", other.name.value);
-        let help = "make its `lease` longer than the delay and the work";
+        let message =
+            format!("a permit of `{}` can expire while its request is delayed", other.name.value);
+        let help = "make its `lease` longer than the delay plus the processing time";
         errors.warn(ErrorCode::Range, limit.name.span, message, help);
     }
 }
@@ -169,11 +171,12 @@ pub(super) fn check_lockouts(limits: &[LimitText], errors: &mut Errors) {
     for limit in limits.iter().filter(|limit| is_reported_lockout(limit)) {
         if !limits.iter().any(|other| admits_one_at_a_time(other, limit)) {
             let message = format!(
-                "attempts that come together all pass `{}`, because it counts only their reports",
+                "concurrent attempts all pass `{}`, because it counts them only when they are \
+                 reported",
                 limit.name.value
             );
-            let help = "remove `charge`, so that each attempt counts at once, and let a good one \
-                        empty the counter: `clear = { status = \"2*\" }`";
+            let help = "remove `charge`, so that each attempt counts immediately, and reset the \
+                        counter on success: `clear = { status = \"2*\" }`";
             errors.warn(ErrorCode::Misplaced, limit.name.span, message, help);
         }
     }
@@ -185,16 +188,18 @@ pub(super) fn check_totals_are_named(api: &ApiText, errors: &mut Errors) {
     for limit in api.limits.iter().filter(|limit| limit.keep.is_some()) {
         for part in limit.per.iter().filter(|part| !is_always_named(part) && !api.logs(part)) {
             let attribute = part.value.split('/').next().unwrap_or_default();
-            let message =
-                format!("the totals of `{}` will have no name for `{attribute}`", limit.name.value);
+            let message = format!(
+                "the totals of `{}` will not record the value of `{attribute}`",
+                limit.name.value
+            );
             let is_path_derived =
                 matches!(attribute, "path" | "endpoint") || attribute.starts_with(':');
             let help = if is_path_derived {
                 "paths are never stored: count by `route` or `class`".to_owned()
             } else {
                 format!(
-                    "they can be found by its value, but an export shows only a hash; unless it is a \
-                     secret, add \"{attribute}\" to `log_attrs`"
+                    "totals can be looked up by the value, but an export shows only a hash; unless \
+                     the value is a secret, add \"{attribute}\" to `log_attrs`"
                 )
             };
             errors.warn(ErrorCode::Key, part.span, message, help);

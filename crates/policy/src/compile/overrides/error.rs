@@ -19,7 +19,8 @@ pub enum OverrideError {
     NoChange,
     /// An override of all limits has a key or a numeric quota.
     #[error(
-        "all limits together can only be off, shadow, enforce, unlimited or block, and only for `*`"
+        "an override of all limits can only be off, shadow, enforce, unlimited or block, and only \
+         for the key `*`"
     )]
     NotForAllLimits,
     /// The hash given in place of the key is malformed.
@@ -30,19 +31,21 @@ pub enum OverrideError {
     #[error("limit `{limit}` is per {}, and `{attribute}` is missing", per.join(", "))]
     MissingAttribute { limit: String, per: Vec<Box<str>>, attribute: String },
     /// The network covers only some of the addresses that share a counter.
-    #[error("limit `{limit}` is per {attribute}, so it cannot tell a narrower network apart")]
+    #[error("limit `{limit}` is per {attribute}, so an override cannot target a narrower network")]
     NetworkTooNarrow { limit: String, attribute: String },
     #[error("`{attribute}` is not an IP address")]
     NotAnAddress { attribute: String },
     #[error(
-        "`{attribute}` is a host, such as `shop.example`, and no request has the host `{value}`"
+        "`{attribute}` must be a host such as `shop.example`; no request can have the host \
+         `{value}`"
     )]
     NotAHost { attribute: String, value: String },
     #[error("`{attribute}` has no entry `{value}`, its entries are {}", entries.join(", "))]
     UnknownEntry { attribute: String, value: String, entries: Vec<String> },
     /// The omitted parts of the key have too many combinations of values.
     #[error(
-        "these are more than {OVERRIDE_COUNTERS_MAX} counters of limit `{limit}`; say `{attribute}`"
+        "the override covers more than {OVERRIDE_COUNTERS_MAX} counters of limit `{limit}`; \
+         specify `{attribute}`"
     )]
     TooManyCounters { limit: String, attribute: String },
 }
