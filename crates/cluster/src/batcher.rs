@@ -555,7 +555,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let unapplied_max = if self.has_backlog() { 1 } else { UNAPPLIED_MAX };
         let Some(leader_state) = &mut self.leader_state else { return false };
         let unapplied = leader_state.unapplied.len();
-        debug_assert!(unapplied <= UNAPPLIED_MAX, "too many entries are on their way");
+        debug_assert!(unapplied <= UNAPPLIED_MAX, "too many entries are in flight");
         let is_clock_changing = leader_state.awaits_clock && unapplied > 0;
         if unapplied >= unapplied_max || is_clock_changing {
             return false;

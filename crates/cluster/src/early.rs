@@ -295,14 +295,15 @@ impl EarlyReplies {
         let is_draining = state.term.as_ref().is_some_and(|term| term.is_draining);
         let is_stopping = state.drained_term == ALL_TERMS;
         if state.broken_term.is_some() || (is_draining && !is_stopping) {
-            let text = "early replies have ended for this term: if this node still \
-                        leads, run `tollkeeper cluster transfer`";
+            let text = "early replies are disabled for this term: if this node is still the \
+                leader, run `tollkeeper cluster transfer`";
             return Some(text.to_owned());
         }
         let percent = state.forwarded_ratio.majority_percent(self.clocks.raw())?;
         Some(format!(
-            "{percent} % of Redis' commands come through followers, and so get no early reply: \
-             let clients find the leader in Sentinel or cluster mode, or balancers by /leaderz"
+            "{percent} % of Redis commands are forwarded by followers, and so get no early reply: \
+             use Sentinel or cluster mode so that clients find the leader, or have load balancers \
+             check /leaderz"
         ))
     }
 

@@ -105,7 +105,9 @@ pub enum ChangeRefusal {
     #[error(transparent)]
     Invalid(HostReason),
     /// The change needs a higher apply version than that of its log entry.
-    #[error("a node runs an older version that does not know this change; upgrade all nodes first")]
+    #[error(
+        "a node runs an older version that does not support this change; upgrade all nodes first"
+    )]
     OutdatedNode,
     /// The host cannot decode the change.
     #[error(transparent)]

@@ -95,7 +95,7 @@ impl ClusterNode {
         let changed = self.raft.change_membership(change, KEEPS_REMOVED_VOTERS).await;
         changed.map_err(|error| self.map_raft_error(error))?;
 
-        logging::info!(node, in_place_of = old, "a node has caught up, and votes");
+        logging::info!(node, in_place_of = old, "a node has caught up and is now a voter");
         Ok(CatchUpStatus::Voter)
     }
 

@@ -188,7 +188,7 @@ impl StateMachine {
     pub(crate) async fn apply_entry(&mut self, entry: LogEntry) -> io::Result<()> {
         debug_assert!(
             !self.share_holder.is_behind(),
-            "the shareholder has not seen the entry before"
+            "the share holder has not seen the previous entry"
         );
 
         let log_id = entry.log_id;

@@ -13,9 +13,9 @@ use crate::runtime::Runtime;
 /// The error for a request that only the leader can serve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotLeader {
-    #[error("this node does not lead; ask node {0}")]
+    #[error("this node is not the leader; send the request to node {0}")]
     OtherLeader(NodeId),
-    #[error("no leader with a majority can be reached, so nothing can be changed")]
+    #[error("no leader with a quorum is reachable, so nothing can be changed")]
     NoLeader,
 }
 

@@ -70,7 +70,7 @@ impl LazyChunks {
     pub fn to_vec(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.write_to(&mut |chunk| io::Write::write_all(&mut bytes, chunk))
-            .expect("a `Vec` has room");
+            .expect("writing to a `Vec` cannot fail");
         bytes
     }
 }

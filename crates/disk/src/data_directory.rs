@@ -208,7 +208,7 @@ impl DataDirectory {
             .rename(&snapshot_name(number), &format!("{number:012}{QUARANTINE_SUFFIX}"));
         renamed
             .and_then(|()| self.storage.sync_directory())
-            .map_err(DiskError::io("set aside", self.snapshot_path(number)))
+            .map_err(DiskError::io("quarantine", self.snapshot_path(number)))
     }
 
     /// Deletes a snapshot, unless it is the latest.

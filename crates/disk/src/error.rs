@@ -12,7 +12,7 @@ use super::layout::Damage;
 /// An error that makes a data directory, or a file in it, unusable. No data has been loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
-    #[error("another process uses {path}; each instance needs its own directory")]
+    #[error("another process is using {path}; each instance needs its own directory")]
     Locked { path: String },
     /// The directory has files, but no instance file.
     #[error(
@@ -24,8 +24,8 @@ pub enum DiskError {
     NotEmpty { path: String, found: String },
     /// The instance file is damaged.
     #[error(
-        "{path} is damaged: {reason}; restore it from a copy. It has the seed of all keys, \
-         so no snapshot in the directory can be used without it"
+        "{path} is damaged: {reason}; restore it from a copy. The file holds the seed for all \
+         keys, so no snapshot in the directory can be used without it"
     )]
     Identity { path: String, reason: IdentityError },
     /// A snapshot or a log file belongs to another instance.
@@ -62,7 +62,10 @@ pub enum DiskError {
         detail: String,
     },
     /// A cluster member's snapshots and log together lack entries that the member once had.
-    #[error("{detail}, and the log cannot make up for it; {}", replacement_remedy(.node))]
+    #[error(
+        "{detail}, and the state cannot be recovered from the log; {}",
+        replacement_remedy(.node)
+    )]
     StateLost {
         /// What is wrong with the latest snapshot.
         detail: String,
@@ -71,8 +74,8 @@ pub enum DiskError {
     },
     /// The file was written by an incompatible release.
     #[error(
-        "{path} has format version {found}, but this program reads {supported}; start the \
-         program that wrote it"
+        "{path} has format version {found}, but this binary supports {supported}; run the release \
+         that wrote the file"
     )]
     UnsupportedVersion { path: String, found: u32, supported: u32 },
     #[error("cannot {operation} {path}: {source}")]
@@ -87,7 +90,7 @@ const DATA_LOSS_REMEDY: &str = "The log has lost records that this node had ackn
 pub fn replacement_remedy(node: impl fmt::Display) -> String {
     format!(
         "replace this node: start it with an empty --data and a --node-id NEW that was never used, \
-         and run `tollkeeper cluster replace {node} NEW` at the leader. With --self-replace, only \
+         and run `tollkeeper cluster replace {node} NEW` on the leader. With --self-replace, just \
          empty its --data and start it again"
     )
 }
@@ -119,7 +122,7 @@ impl DiskError {
             }
             Self::LogFileMissing { path, detail } => format!("{path} is missing: {detail}"),
             Self::StateLost { detail, .. } => {
-                format!("{detail}, and the log cannot make up for it")
+                format!("{detail}, and the state cannot be recovered from the log")
             }
             other => other.to_string(),
         }
@@ -140,7 +143,7 @@ fn remedy(previous: Option<&str>) -> String {
             "Start with `--restore previous` to use {previous}, which lacks all later charges, or \
              move the damaged file away"
         ),
-        None => "There is no snapshot before it; move the file away to start with fresh counters"
+        None => "There is no earlier snapshot; move the file away to start with fresh counters"
             .to_owned(),
     }
 }

@@ -41,7 +41,7 @@ pub enum IdentityError {
     Length(usize),
     #[error("the file does not begin with `TKINST`")]
     Magic,
-    #[error("format version is {0}, but this program reads {VERSION_MAX}")]
+    #[error("format version is {0}, but this binary supports {VERSION_MAX}")]
     Version(u32),
     #[error("{}", checksum_mismatch(*.expected, *.found))]
     Checksum { expected: u32, found: u32 },

@@ -82,7 +82,7 @@ impl UnservedReporter {
             (DetectedProtocol::Http1, _) => "HTTP/1",
             (DetectedProtocol::Http2, _) => "HTTP/2 or gRPC",
             (DetectedProtocol::Redis, _) => "the Redis protocol",
-            (DetectedProtocol::Proxy, _) => "the PROXY protocol, which no port does",
+            (DetectedProtocol::Proxy, _) => "the PROXY protocol, which no port supports",
         };
 
         let cause = match DetectedProtocol::detect(first) {

@@ -26,19 +26,19 @@ const GROUPS_FILE: &str = "/etc/group";
 pub enum SocketFileError {
     #[error("the path is too long: it may have at most {PATH_BYTES_MAX} bytes, but has {0}")]
     TooLong(usize),
-    #[error("its directory does not exist: create it first")]
+    #[error("the socket's directory does not exist: create it first")]
     NoDirectory,
-    #[error("this user must be able to write to its directory: {0}")]
+    #[error("this user must be able to write to the socket's directory: {0}")]
     Directory(io::Error),
-    #[error("a file that is not a socket is there: remove it, or choose another path")]
+    #[error("the path exists and is not a socket: remove it, or choose another path")]
     NotASocket,
-    #[error("the socket is in use: stop the server that has it, or choose another path")]
+    #[error("the socket is in use: stop the server that is using it, or choose another path")]
     InUse,
-    #[error("a socket is there that this user may not open: remove it if no server has it")]
+    #[error("a socket exists that this user may not open: remove it if no server is using it")]
     Foreign,
-    #[error("`socket-group` is `{0}`, which is not in {GROUPS_FILE}: give the group's number")]
+    #[error("`socket-group` is `{0}`, which is not in {GROUPS_FILE}: use the numeric group id")]
     UnknownGroup(String),
-    #[error("cannot give it to the group {0} of `socket-group`; is this user a member? {1}")]
+    #[error("cannot change the socket's group to {0} (`socket-group`); is this user a member? {1}")]
     Group(u32, io::Error),
     #[error(transparent)]
     System(#[from] io::Error),

@@ -104,7 +104,7 @@ pub(super) async fn drive(
             CloseReason::Dropped => return,
             CloseReason::Lost(reason) => state.emit(&Event::Disconnected { reason }),
             CloseReason::WentAway => {
-                state.emit(&Event::Disconnected { reason: "the server left".into() });
+                state.emit(&Event::Disconnected { reason: "the server is going away".into() });
             }
         }
 
@@ -413,7 +413,7 @@ impl<'s> Driver<'s> {
             return None;
         }
         if !self.pending.is_empty() {
-            return Some(CloseReason::Lost("the server is silent".into()));
+            return Some(CloseReason::Lost("the server is not responding".into()));
         }
 
         let ping = Ping { payload: &[] };

@@ -36,7 +36,9 @@ pub fn read_from(source: impl Read) -> Result<String> {
 pub(super) fn read_bytes(source: impl Read) -> Result<Vec<u8>> {
     let mut bytes = vec![];
     if source.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > BYTES_MAX {
-        return Err(Error::other(format!("it may have at most {BYTES_MAX} bytes, but has more")));
+        return Err(Error::other(format!(
+            "the file may have at most {BYTES_MAX} bytes, but has more"
+        )));
     }
 
     let bytes = match bytes[..] {
@@ -72,7 +74,7 @@ fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Vec<u8>> {
 }
 
 fn not_text_error() -> Error {
-    Error::new(ErrorKind::InvalidData, "it is neither UTF-8 nor UTF-16: save it as UTF-8")
+    Error::new(ErrorKind::InvalidData, "the file is neither UTF-8 nor UTF-16: save it as UTF-8")
 }
 
 #[cfg(test)]

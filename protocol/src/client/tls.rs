@@ -55,7 +55,7 @@ impl Credentials {
             (false, Some(key)) => Some((chain, key)),
             (true, None) if !ca.is_empty() => None,
             (true, None) => {
-                let reason = format!("there is neither {CERTIFICATE} nor {CA} in it");
+                let reason = format!("there is neither {CERTIFICATE} nor {CA} in the directory");
                 return Err(invalid_file_error(directory, &reason));
             }
             (true, Some(_)) => {
@@ -109,7 +109,7 @@ impl Credentials {
 /// ring compiles in seconds with the C compiler that Rust already needs for linking, and runs on
 /// any CPU. The drawback is that it has no post-quantum key exchange, which is why rustls advises
 /// against it.
-#[expect(deprecated, reason = "the others take minutes to compile, or need recent processors")]
+#[expect(deprecated, reason = "the others take minutes to compile, or need recent CPUs")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
@@ -138,17 +138,19 @@ pub async fn connect(
 pub fn explain(error: Error) -> Error {
     let tls = error.get_ref().and_then(|cause| cause.downcast_ref::<TlsError>());
     let text = match tls {
-        Some(TlsError::InvalidMessage(_)) => "it does not speak TLS".to_string(),
+        Some(TlsError::InvalidMessage(_)) => "the peer does not speak TLS".to_string(),
         Some(TlsError::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-            format!("its certificate is from another CA than the one in {CA}")
+            format!("the peer's certificate was not issued by the CA in {CA}")
         }
         Some(TlsError::InvalidCertificate(CertificateError::ExpiredContext { .. })) => {
-            "its certificate has expired".to_string()
+            "the peer's certificate has expired".to_string()
         }
         Some(TlsError::InvalidCertificate(reason)) => {
-            format!("its certificate is refused: {reason}")
+            format!("the peer's certificate was rejected: {reason}")
         }
-        Some(TlsError::AlertReceived(alert)) => format!("it refused this end: {alert:?}"),
+        Some(TlsError::AlertReceived(alert)) => {
+            format!("the peer refused the connection with a TLS alert: {alert:?}")
+        }
         _ => return error,
     };
 
@@ -181,7 +183,7 @@ fn read_optional(path: &Path) -> Result<Option<Vec<u8>>> {
 }
 
 fn missing_file_message(found: &str, missing: &str) -> String {
-    format!("it has {found}, but {missing} is missing or empty")
+    format!("{found} exists, but {missing} is missing or empty")
 }
 
 fn invalid_file_error(path: &Path, reason: &str) -> Error {
@@ -196,7 +198,8 @@ mod tests {
     #[test]
     fn a_file_above_the_maximum_is_refused() {
         let error = read_optional(Path::new("/dev/zero")).err().map(|error| error.to_string());
-        let expected = "cannot use /dev/zero: it may have at most 1048576 bytes, but has more";
+        let expected =
+            "cannot use /dev/zero: the file may have at most 1048576 bytes, but has more";
         assert_eq!(error.as_deref(), Some(expected));
     }
 }

@@ -76,7 +76,7 @@ pub(super) fn correct(
 
     if let Some(wall) = correction.step_to {
         let seconds = wall.saturating_sub(now.aligned().as_nanos()) / SECOND;
-        logging::info!(seconds, "wall time skips the time that this node has missed");
+        logging::info!(seconds, "stepping wall time forward by the time that this node missed");
         stamper.step_forward(ClockReading { raw, wall });
         return Some(Action::Fence);
     }

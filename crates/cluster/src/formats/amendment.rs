@@ -61,7 +61,7 @@ pub(super) fn decode_amendment(bytes: &mut &[u8]) -> Result<Amend, Malformed> {
             let charged_second = word()?;
             let charged_on = u32::try_from(charged_second).ok().and_then(NonZeroU32::new);
             let charged_on =
-                charged_on.ok_or_else(|| malformed("the second of a refund", charged_second))?;
+                charged_on.ok_or_else(|| malformed("the timestamp of a refund", charged_second))?;
             Amend::Refund { units: first_word, charged_at, charged_second: Some(charged_on) }
         }
         other => return Err(malformed("the kind of an amendment", other)),

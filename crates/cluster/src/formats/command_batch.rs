@@ -285,7 +285,7 @@ pub fn decode_batch(bytes: Bytes, batch: &mut CommandBatch) -> Result<(), Malfor
     }
 
     if tag != u16::from(version_tag(batch)) {
-        return Err(malformed("the mark for newer rules", tag));
+        return Err(malformed("the apply version tag", tag));
     }
     if bytes.is_empty() { Ok(()) } else { Err(Malformed::TrailingBytes(bytes.len())) }
 }
@@ -326,7 +326,7 @@ fn decode_command(
             let sequence = fields.get_u64_le();
             let words = [fields.get_u64_le(), fields.get_u64_le(), fields.get_u64_le()];
             let step = ShareHolderStep::from_words(code, words);
-            let step = step.ok_or_else(|| malformed("the step of a holder", code))?;
+            let step = step.ok_or_else(|| malformed("the step of a share holder", code))?;
             Command::ShareHolder { charges, holder: ShareHolderId(share_holder), sequence, step }
         }
         op @ OP_CALL..=OP_EFFECTS if count == 1 => {
@@ -404,8 +404,7 @@ fn decode_redis_command(
         }
         _ => {
             while let Some(&program) = calls.first() {
-                Call::decode(&mut calls)
-                    .ok_or_else(|| malformed("a call of the store", program))?;
+                Call::decode(&mut calls).ok_or_else(|| malformed("a Redis store call", program))?;
             }
             Ok(Command::Call { bytes: length, bytes_max })
         }
@@ -422,7 +421,8 @@ fn decode_totals_events(
     batch_calls.extend_from_slice(events);
 
     while let Some(&kind) = events.first() {
-        TotalsEvent::decode(&mut events).ok_or_else(|| malformed("a note about totals", kind))?;
+        TotalsEvent::decode(&mut events)
+            .ok_or_else(|| malformed("the kind of a totals event", kind))?;
     }
     Ok(Command::TotalsEvents { bytes: length })
 }

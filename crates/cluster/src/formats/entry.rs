@@ -185,7 +185,7 @@ impl EntryData {
         let action = match kind {
             KIND_BATCHES => {
                 if parts > BATCHES_MAX {
-                    return Err(malformed("the number of groups", parts as u64));
+                    return Err(malformed("the number of command batches", parts as u64));
                 }
                 let batches = (0..parts).map(|_| ProposedBatch::decode(&mut bytes));
                 Action::Batches(batches.collect::<Result<_, _>>()?)
@@ -302,7 +302,7 @@ impl ProposedBatch {
 
         let body_bytes_max = if policy == ANY_POLICY { ENTRY_BYTES_MAX } else { BATCH_BYTES_MAX };
         if body_bytes > body_bytes_max {
-            return Err(malformed("the bytes of a group", body_bytes as u64));
+            return Err(malformed("the size of a command batch", body_bytes as u64));
         }
         // Every command may be refused, and one more element may carry the growth budget.
         if refused > COMMANDS_MAX + 1 {

@@ -10,13 +10,14 @@ pub enum Malformed {
     /// The entry was written by a release with a format or apply version that this one does not
     /// support.
     #[error(
-        "it has format {format} and needs rules {apply_version}, but this version knows only format \
-         {FORMAT} and rules 1 to {APPLY_VERSION_MAX}; start the version that wrote it"
+        "the entry has format {format} and needs apply version {apply_version}, but this release \
+         supports only format {FORMAT} and apply versions 1 to {APPLY_VERSION_MAX}; run the \
+         release that wrote it"
     )]
     UnsupportedVersion { format: u8, apply_version: u8 },
-    #[error("the entry ends too early")]
+    #[error("the entry is truncated")]
     Truncated,
-    #[error("the entry has {0} bytes too many")]
+    #[error("the entry has {0} trailing bytes")]
     TrailingBytes(usize),
     #[error("{field} has the invalid value {found}")]
     InvalidField {

@@ -73,7 +73,7 @@ pub(super) fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> 
     let words = [template.get_u64_le(), template.get_u64_le(), template.get_u64_le()];
 
     let quota = Quota::from_words(code, words);
-    let quota = quota.ok_or_else(|| malformed("the kind or a number of a quota", code))?;
+    let quota = quota.ok_or_else(|| malformed("the kind or a parameter of a quota", code))?;
     let effect = if flags & SHADOW == 0 { Effect::Enforce } else { Effect::Shadow };
     let on = match flags & !SHADOW {
         ON_ALLOW => ChargeOn::Allow,

@@ -237,11 +237,11 @@ pub(crate) fn read_frame(
 fn name(kind: FrameKind) -> &'static str {
     match kind {
         FrameKind::Append => "an AppendEntries request",
-        FrameKind::Ask => "a question",
+        FrameKind::Ask => "a peer request",
         FrameKind::AskAnswer => "a reply",
-        FrameKind::Link => "a frame of a link",
-        FrameKind::SnapshotChunk => "a chunk of a snapshot",
-        FrameKind::Hello | FrameKind::Welcome | FrameKind::Refusal => "a hello or its answer",
+        FrameKind::Link => "a link frame",
+        FrameKind::SnapshotChunk => "a snapshot chunk",
+        FrameKind::Hello | FrameKind::Welcome | FrameKind::Refusal => "a handshake message",
         _ => "a frame",
     }
 }

@@ -42,15 +42,18 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplacementError {
     /// This node is not the leader, or another membership change is in progress.
-    #[error("only a leader whose last change of the members is committed can give out a number")]
+    #[error("only a leader whose last membership change is committed can assign a Raft node id")]
     MembershipUnstable,
     /// The member might reject the node's certificate once the node has a new Raft node id.
-    #[error("node {0} may run an older version, which knows no seats; upgrade it first")]
+    #[error(
+        "node {0} may run an older version, which does not support stable node ids; upgrade it \
+         first"
+    )]
     OutdatedMember(NodeId),
-    #[error("no empty node with --self-replace answers at {0}")]
+    #[error("no empty node with --self-replace responds at {0}")]
     NoTicket(String),
     /// The node did not confirm its new id, but may have adopted it.
-    #[error("the node at {0} has not confirmed its number")]
+    #[error("the node at {0} has not confirmed its new Raft node id")]
     Unconfirmed(String),
     #[error(transparent)]
     Refused(MembershipError),
@@ -97,7 +100,12 @@ impl ClusterNode {
                 ChangeMembers::AddNodes([(node, member)].into()),
             ]);
             replacer.change_membership(change).await?;
-            logging::info!(target: LOG_TARGET, seat = stable_id, node, "gives an empty node a new number");
+            logging::info!(
+                target: LOG_TARGET,
+                seat = stable_id,
+                node,
+                "assigning a new Raft node id to an empty node"
+            );
 
             let request = encode_replacement(ticket, node, identity);
             match self.peers.request_with_timeout(node, request, Some(within)).await {
@@ -189,7 +197,7 @@ impl<'a> Replacer<'a> {
         debug_assert!(
             next == NodeId::MAX
                 || self.members.get_node(&next).is_none() && !removed.contains(&next),
-            "a number is given out only once"
+            "a Raft node id is assigned only once"
         );
         next
     }

@@ -13,10 +13,10 @@ use crate::types::{NodeId, NotLeader, TypeConfig};
 pub enum TransferError {
     #[error(transparent)]
     NotLeader(#[from] NotLeader),
-    #[error("node {0} has no vote, so it cannot lead")]
+    #[error("node {0} is not a voter, so it cannot become the leader")]
     NotVoter(NodeId),
     /// This node is the only voter.
-    #[error("there is no other node to lead")]
+    #[error("there is no other node that can become the leader")]
     NoSuccessor,
     /// No other node is the leader yet. The successor may still take over.
     #[error("node {to} has not taken over within {} ms", within.as_millis())]

@@ -130,7 +130,7 @@ async fn invite_one(peers: &Peers, node: NodeId, identity: InstanceIdentity) -> 
     let request = [&[INVITATION][..], &identity.encode()].concat();
     match peers.request(node, request.into()).await? {
         answer if answer == ACCEPTED => Ok(()),
-        answer if answer.is_empty() => Err(io::Error::other("it does not take the invitation")),
+        answer if answer.is_empty() => Err(io::Error::other("the node rejected the invitation")),
         answer => Err(io::Error::other(read_text(&answer))),
     }
 }
@@ -192,13 +192,14 @@ impl WaitingState {
         let node = self.stable_node_id;
         self.problem.get_or_init(|| {
             let remedy = if self.accepts_new_id {
-                "a leader with --self-replace gives it a new number by itself".to_owned()
+                "a leader with --self-replace assigns it a new Raft node id automatically"
+                    .to_owned()
             } else {
                 replacement_remedy(node)
             };
             let problem = format!(
-                "node {peer} knows node {node} as a member, but this data directory is empty, so \
-                 the node takes no part; {remedy}. {NO_QUORUM_ADVICE}"
+                "node {peer} lists node {node} as a member, but this data directory is empty, so \
+                 the node does not participate in the cluster; {remedy}. {NO_QUORUM_ADVICE}"
             );
             logging::error!(target: LOG_TARGET, "{problem}");
             problem
@@ -206,7 +207,7 @@ impl WaitingState {
     }
 
     fn join(&self, peer: NodeId, invitation: Invitation) {
-        logging::info!(target: LOG_TARGET, peer, node = invitation.node, "joins a cluster");
+        logging::info!(target: LOG_TARGET, peer, node = invitation.node, "joining a cluster");
         let join = self.join.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(join) = join {
             // The receiver is gone if the node is shutting down.

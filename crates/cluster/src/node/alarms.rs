@@ -22,9 +22,9 @@ use crate::types::{MemberFault, NodeId};
 use super::ClusterNode;
 
 /// Appended to the advice to replace a node, in case there is no leader to do it.
-pub(crate) const NO_QUORUM_ADVICE: &str = "That needs a majority of the nodes, with their \
-    data. If most have lost it for good, stop all nodes, and run `tollkeeper cluster recover` at \
-    one that has its data";
+pub(crate) const NO_QUORUM_ADVICE: &str = "That needs a quorum of nodes with their data. If most \
+    have lost it permanently, stop all nodes, and run `tollkeeper cluster recover` on one that \
+    has its data";
 
 impl ClusterNode {
     /// Returns the name of every alarm, with a message if the alarm is raised.
@@ -39,8 +39,8 @@ impl ClusterNode {
         let slow_wait = self.stats.latency.slow_threshold(self.timing);
         let slow_commits = self.stats.latency.slow_commits().is_raised().then(|| {
             format!(
-                "requests keep waiting over {} ms for the log, so gateways may give up or get local \
-                 answers: check the disks, the network and the load of the nodes",
+                "requests keep waiting over {} ms for the log, so gateways may time out or get \
+                 local fallback decisions: check the disks, the network and the load of the nodes",
                 slow_wait.as_millis()
             )
         });
@@ -76,8 +76,8 @@ impl ClusterNode {
         };
         match self.leader().filter(lacks_flag) {
             Some(leader) => Some(format!(
-                "node {leader} leads without `--redis-reply early`, so all replies wait for the \
-                 log: set it at all nodes"
+                "node {leader} is the leader and runs without `--redis-reply early`, so all \
+                 replies wait for the log: set the flag on all nodes"
             )),
             None => early_replies.alarm(),
         }
@@ -149,13 +149,13 @@ impl ClusterNode {
         let self_replaces = self.peers.local().reuses_stable_node_ids.load(Ordering::Relaxed);
         let remedy = match fault {
             MemberFault::Empty if self_replaces => {
-                "the leader gives it a new number by itself, if it runs with --self-replace"
+                "a leader with --self-replace assigns it a new Raft node id automatically"
                     .to_owned()
             }
             _ => replacement_remedy(node),
         };
 
-        let text = format!("node {node} {description}, and takes no part any more; {remedy}");
+        let text = format!("node {node} {description}, and no longer participates; {remedy}");
         Some(if self.leader().is_some() { text } else { format!("{text}. {NO_QUORUM_ADVICE}") })
     }
 }
@@ -176,8 +176,8 @@ fn duplicate_alarm(FaultyMember { node, fault }: FaultyMember) -> Option<String>
 fn disk_low_alarm(disk: &DiskUsage) -> Option<String> {
     let free = disk.free.filter(|_| disk.is_low)?;
     Some(format!(
-        "the disk has {} MiB left, but the log and snapshots need {} MiB: make room, or lower \
-         --log-max-bytes",
+        "the disk has {} MiB left, but the log and snapshots need {} MiB: free disk space, or \
+         lower --log-max-bytes",
         free >> 20,
         disk.free_min() >> 20
     ))
@@ -186,8 +186,8 @@ fn disk_low_alarm(disk: &DiskUsage) -> Option<String> {
 fn log_full_alarm(disk: &DiskUsage) -> Option<String> {
     disk.is_stuck.then(|| {
         format!(
-            "the log has {} MiB and cannot grow, so this node takes no requests: make room on the \
-             disk, or raise --log-max-bytes",
+            "the log has {} MiB and cannot grow, so this node accepts no requests: free disk \
+             space, or raise --log-max-bytes",
             disk.log >> 20
         )
     })
@@ -210,8 +210,9 @@ fn write_off_alarm(host: &dyn Host, now: Now) -> Option<String> {
         more => format!(", and so do {more} other limits"),
     };
     Some(format!(
-        "after too many write-offs, `{name}` uses the log at {} of {} nodes until {}{others}: \
-         find out why nodes crash. `tollkeeper cluster forgive {name}` ends it sooner",
+        "after too many write-offs, `{name}` uses the log instead of quota shares on {} of {} \
+         nodes until {}{others}: find out why nodes crash. `tollkeeper cluster forgive {name}` \
+         restores the shares sooner",
         bound.voters - worst.shares,
         bound.voters,
         format_time(now.after(worst.until.since(now.time)).utc),
@@ -222,7 +223,7 @@ fn write_off_alarm(host: &dyn Host, now: Now) -> Option<String> {
 fn clock_alarm(now: Now, correction: ClockCorrection) -> Option<String> {
     let cluster_wall = now.aligned().as_nanos();
     let direction = if cluster_wall > correction.target { "ahead of" } else { "behind" };
-    let effect = if now.calendar() > now.utc { ", so calendar windows stand still" } else { "" };
+    let effect = if now.calendar() > now.utc { ", so calendar windows are paused" } else { "" };
 
     // A pending step raises no alarm. This node's time is stale while it catches up, but the
     // cluster's time may be correct.

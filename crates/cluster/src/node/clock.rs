@@ -29,7 +29,7 @@ pub enum ClockRepairError {
     #[error(transparent)]
     NotLeader(#[from] NotLeader),
     /// The leader cannot determine the correct time.
-    #[error("the nodes that answer do not agree on the time; set their clocks first")]
+    #[error("the reachable nodes do not agree on the time; set their clocks first")]
     NoAgreement,
     /// A member may not support the entry that sets the clock.
     #[error(transparent)]

@@ -127,7 +127,7 @@ async fn repair_log(node: &ClusterNode) {
         // A leader retains entries that a follower still needs, but it cannot send the damaged
         // entry.
         let error = node.transfer(None).await.err().map(|error| error.to_string());
-        logging::warn!(error, "this node's log is damaged, and it transfers the leadership");
+        logging::warn!(error, "this node's log is damaged; transferring leadership");
     }
 
     // More entries may have been appended to the segment before the rollover.

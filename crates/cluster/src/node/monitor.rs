@@ -184,7 +184,12 @@ impl Monitor {
             better.filter(|_| self.unavailable_rounds >= UNAVAILABLE_ROUNDS_MAX)
         {
             let error = running.transfer(Some(to)).await.err().map(|error| error.to_string());
-            logging::warn!(why, to, error, "this node cannot serve, and transfers the leadership");
+            logging::warn!(
+                why,
+                to,
+                error,
+                "this node cannot serve requests; transferring leadership"
+            );
         }
         check_fast_clock_reports(running, metrics, voters).await;
         check_early_replies(running).await;
@@ -215,7 +220,7 @@ fn better_leader(
     if !is_partitioned {
         return None;
     }
-    Some(("most nodes cannot send it requests", successor(&others)?))
+    Some(("a majority of nodes cannot forward requests to this node", successor(&others)?))
 }
 
 /// Opens and closes links to match the membership. Every node keeps a link to every member, so that
@@ -304,7 +309,7 @@ async fn check_early_replies(running: &ClusterNode) {
         let error = running.transfer(None).await.err().map(|error| error.to_string());
         logging::error!(
             error,
-            "the log has refused early replies, so this node transfers the leadership"
+            "writes with early replies were rejected when applied; transferring leadership"
         );
     }
 }
@@ -333,8 +338,8 @@ async fn check_fast_clock_reports(
 
     logging::error!(
         complaints = fast_clock_reports,
-        "most nodes find that this node's clock runs fast: it transfers the leadership; check \
-         the clock of this machine"
+        "a majority of nodes report that this node's clock runs fast; transferring leadership. \
+         Check this machine's clock"
     );
     match running.transfer(None).await {
         Ok(_) => _ = running.stats.counts.clock_handovers.fetch_add(1, Ordering::Relaxed),
@@ -379,7 +384,8 @@ mod tests {
             ("nor does a learner", &[(2, blocked), (3, fine), (4, ahead)], None),
         ] {
             let found = better_leader(&[1, 2, 3], others.iter().copied().collect());
-            let expected = successor.map(|node| ("most nodes cannot send it requests", node));
+            let expected = successor
+                .map(|node| ("a majority of nodes cannot forward requests to this node", node));
             assert_eq!(found, expected, "{case}");
         }
     }

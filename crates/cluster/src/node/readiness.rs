@@ -19,18 +19,18 @@ pub enum NotReady {
     #[error("its log is full")]
     LogFull,
     /// This node has not recently heard from a leader that has a quorum.
-    #[error("no leader with a majority can be reached")]
+    #[error("no leader with a quorum is reachable")]
     NoLeader,
     /// This node cannot forward proposals to the leader.
-    #[error("there is no connection to node {0}, which leads")]
+    #[error("there is no connection to the leader, node {0}")]
     NoLink(NodeId),
     #[error("the node has yet to catch up with the leader")]
     CatchingUp,
     /// The log is committing too slowly, or not at all.
-    #[error("its requests wait too long for the log: look at the disks")]
+    #[error("requests take too long to commit: check the disks")]
     SlowLog,
     /// This node is a replacement, and is still a learner.
-    #[error("the node has a new number, and no vote yet")]
+    #[error("the node has a new Raft node id, and is not a voter yet")]
     NotVoter,
 }
 

@@ -190,7 +190,7 @@ impl ClusterNode {
             logging::warn!(
                 target: LOG_TARGET,
                 node,
-                "the node has not given up its shares, so they will be written off"
+                "the node has not released its quota shares, so they will be written off"
             );
         }
     }
@@ -207,8 +207,8 @@ fn log_write_offs(registry: &ShareRegistry, known: &mut Option<u64>) {
         logging::warn!(
             target: LOG_TARGET,
             node,
-            "a node that answered from memory is gone without a last flush: each counter of its \
-             limits counts one share as spent"
+            "a node that held quota shares was lost without a final flush: one share is written \
+             off as spent on each counter of its limits"
         );
     }
 }

@@ -64,7 +64,7 @@ impl StatusLogger {
             (Ok(()), outage) => {
                 if let Some(Outage { since, is_logged: true }) = outage.take() {
                     let seconds = seconds_between(since, now);
-                    logging::info!(seconds, "this node decides requests again");
+                    logging::info!(seconds, "this node gets exact decisions again");
                 }
             }
             (Err(_), None) => self.outage = Some(Outage { since: now, is_logged: false }),
@@ -72,8 +72,8 @@ impl StatusLogger {
                 outage.is_logged = true;
                 logging::warn!(
                     why = not_ready.to_string(),
-                    "this node gets no exact decisions: requests get the answer of \
-                     `when_unavailable`. Only if most nodes are lost for good, see \
+                    "this node gets no exact decisions: requests are decided by \
+                     `when_unavailable`. Only if a majority of nodes is permanently lost, see \
                      `tollkeeper cluster recover`"
                 );
             }
@@ -87,12 +87,16 @@ impl StatusLogger {
                 self.unresponsive.entry(node).or_insert(UnresponsivePeer { since: now, missed: 0 });
             peer.missed += 1;
             if peer.missed == MISSED_MAX {
-                logging::warn!(node, "a node does not answer");
+                logging::warn!(node, "a node is not responding");
             }
         } else if let Some(UnresponsivePeer { since, missed }) = self.unresponsive.remove(&node)
             && missed >= MISSED_MAX
         {
-            logging::info!(node, seconds = seconds_between(since, now), "a node answers again");
+            logging::info!(
+                node,
+                seconds = seconds_between(since, now),
+                "a node is responding again"
+            );
         }
     }
 
@@ -107,7 +111,7 @@ impl StatusLogger {
             .is_some_and(|at| now.saturating_sub(*at) >= ALARM_CLEAR_NANOS)
         {
             self.alarms.remove(alarm);
-            logging::info!(alarm, "an alarm is over");
+            logging::info!(alarm, "an alarm has cleared");
         }
     }
 

@@ -168,7 +168,7 @@ impl AddressBook {
                     && new.iter().all(|address| known.contains(address)) =>
             {
                 if before.failure.is_some() {
-                    logging::info!(name, "the name of a peer can be looked up again");
+                    logging::info!(name, "the name of a peer resolves again");
                 }
                 Resolved { addresses: known, failure: None }
             }

@@ -304,7 +304,7 @@ where
         if matches_request {
             Ok(result)
         } else {
-            Err(invalid_response("the peer's answer names an entry that was not sent"))
+            Err(invalid_response("the peer's response refers to an entry that was not sent"))
         }
     }
 }

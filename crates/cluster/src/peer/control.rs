@@ -81,7 +81,7 @@ impl CallSender {
         let (response, answered) = oneshot::channel();
         self.calls.try_send(PendingCall { call, response }).map_err(|_| {
             let text = format!(
-                "{CALLS_MAX} questions already wait for this peer, which is the most allowed"
+                "{CALLS_MAX} requests are already queued for this peer, which is the maximum"
             );
             io::Error::new(io::ErrorKind::WouldBlock, text)
         })?;

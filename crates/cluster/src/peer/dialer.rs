@@ -101,7 +101,7 @@ impl Dialer {
         peer: Option<&Arc<Peer>>,
     ) -> io::Result<()> {
         let Some(peer) = peer else {
-            return Err(io::Error::other("this node already knows the most peers allowed"));
+            return Err(io::Error::other("this node already has the maximum number of peers"));
         };
         core::future::poll_fn(|cx| self.poll_connect(cx, environment, peer).map_ok(drop)).await
     }

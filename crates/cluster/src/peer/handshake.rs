@@ -177,7 +177,7 @@ pub(super) async fn connect(
     }
     if stable_node_id(node) == stable_node_id(local.node) {
         return Err(io::Error::other(
-            "that number is on this node's own seat, and has its address",
+            "that Raft node id has the same stable node id and address as this node",
         ));
     }
 
@@ -302,7 +302,7 @@ fn verify_introductions(
 }
 
 /// The refusal text for a dialer that may not belong to the cluster.
-const UNAUTHENTICATED_DETAIL: &str = "the log of the node that refused says why";
+const UNAUTHENTICATED_DETAIL: &str = "see the log of the refusing node for the reason";
 
 /// Performs the acceptor's side of the handshake. Afterwards, the caller must set the expected
 /// frame kinds.
@@ -389,7 +389,8 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Hands
 
     let expected_id = if local.is_waiting { stable_node_id(to) } else { to };
     if local.node != expected_id {
-        let detail = format!("node {from} wants node {to}, but has reached node {}", local.node);
+        let detail =
+            format!("node {from} tried to connect to node {to}, but reached node {}", local.node);
         return refuse(RefusalReason::WrongNode, detail);
     }
     if from == local.node {
@@ -406,7 +407,8 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Hands
         // This node may merely be behind, so the reason must not be `Removed`, which can make the
         // peer delete its data.
         let detail = format!(
-            "node {from} is on the seat of a removed node, and node {} runs without --self-replace",
+            "node {from} has the stable node id of a removed node, and node {} runs without \
+             --self-replace",
             local.node
         );
         return refuse(RefusalReason::WrongNode, detail);
@@ -427,8 +429,8 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Hands
 
 fn removed_refusal(node: NodeId, local: &LocalNode) -> HandshakeRefusal {
     let remedy = if local.reuses_stable_node_ids.load(Relaxed) {
-        "with --self-replace it deletes its data once it reaches the leader. If it knows no node \
-         that leads, empty its --data"
+        "with --self-replace it deletes its data once it reaches the leader. If none of its known \
+         peers is the leader, empty its --data"
     } else {
         "start it with an empty --data and a --node-id that was never used"
     };
@@ -451,8 +453,8 @@ fn check_apply_version(
 
     let detail = format!(
         "node {node} runs an older version, but all members have been upgraded: the log needs \
-         rules {needed}, and that node knows only rules {known}. Start it with the version of the \
-         others"
+         apply version {needed}, and that node supports only up to {known}. Upgrade it to the same \
+         release as the other nodes"
     );
     Err(HandshakeRefusal { reason: RefusalReason::Version, detail })
 }

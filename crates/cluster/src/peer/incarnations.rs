@@ -44,9 +44,9 @@ const DUPLICATE_EXPIRY_RESPONSES: u32 = 600;
 /// The end of a connection that failed the comparison of introductions.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FaultyEnd {
-    #[error("the peer knows that this node is not what it was")]
+    #[error("the peer reports that this node has lost data or is a duplicate")]
     Local(MemberFault),
-    #[error("the peer has lost entries, or another process has its number")]
+    #[error("the peer has lost entries, or another process uses its Raft node id")]
     Peer,
 }
 

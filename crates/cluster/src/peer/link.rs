@@ -30,7 +30,7 @@ pub const LINK_QUEUE_BYTES_MAX: usize = 8 << 20;
 pub enum LinkError {
     /// The peer is reading more slowly than this node sends.
     #[error(
-        "the link's queue is full: it takes {LINK_QUEUE_FRAMES_MAX} frames or \
+        "the link's queue is full: it holds at most {LINK_QUEUE_FRAMES_MAX} frames or \
          {LINK_QUEUE_BYTES_MAX} bytes"
     )]
     Full,

@@ -359,9 +359,8 @@ impl Peers {
     ) -> io::Result<Bytes> {
         if request.len() > REQUEST_BYTES_MAX {
             let found = request.len();
-            let text = format!(
-                "the question must have at most {REQUEST_BYTES_MAX} bytes, but has {found}"
-            );
+            let text =
+                format!("the request must have at most {REQUEST_BYTES_MAX} bytes, but has {found}");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
 
@@ -399,8 +398,7 @@ impl Peers {
                 Ok(Arc::clone(peer))
             }
             Entry::Vacant(_) if count >= PEERS_MAX => {
-                let text =
-                    format!("this node already knows {count} peers, which is the most allowed");
+                let text = format!("this node already has {count} peers, which is the maximum");
                 Err(io::Error::new(io::ErrorKind::QuotaExceeded, text))
             }
             Entry::Vacant(slot) => {

@@ -129,7 +129,7 @@ impl Tcp {
             if self.allows_plaintext {
                 return Ok(unauthenticated(stream));
             }
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "it does not speak TLS"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the peer does not speak TLS"));
         }
 
         let stream = tls.accept_peer(stream).await?;
@@ -156,7 +156,7 @@ pub(super) async fn with_timeout<T>(
 }
 
 pub(super) fn timed_out(time: Duration) -> io::Error {
-    let text = format!("no answer within {} ms", time.as_millis());
+    let text = format!("no response within {} ms", time.as_millis());
     io::Error::new(io::ErrorKind::TimedOut, text)
 }
 

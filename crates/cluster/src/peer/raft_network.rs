@@ -155,7 +155,7 @@ impl PeerNetwork {
     ) -> Result<T, RPCError<TypeConfig>> {
         let Some(peer) = &self.peer else {
             return Err(unreachable(io::Error::other(
-                "this node already knows the most peers allowed",
+                "this node already has the maximum number of peers",
             )));
         };
 
@@ -201,7 +201,7 @@ impl NetSnapshot<TypeConfig> for PeerNetwork {
             let answer = tokio::select! {
                 biased;
                 answer = snapshots::send(environment, connection, vote, meta, file) => answer?,
-                () = restarted => return Err(io::Error::other("the peer has started again")),
+                () = restarted => return Err(io::Error::other("the peer has restarted")),
             };
             check_answer(&vote, &answer).map(|()| answer)
         };

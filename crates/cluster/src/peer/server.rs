@@ -194,7 +194,7 @@ where
         };
         let greeted = select! {
             greeted = with_timeout(self.environment.timing.handshake_timeout(), greet) => greeted,
-            _ = evicted => Err(io::Error::other("newer connections took its place")),
+            _ = evicted => Err(io::Error::other("the connection was evicted by newer connections")),
         };
 
         let (connection, hello) = match greeted {
@@ -240,7 +240,9 @@ where
             Ok(connection) => {
                 self.serve_until_replaced(connection, peer.node, purpose, &peer.address()).await
             }
-            Err(error) => logging::debug!(peer = peer.node, %error, "cannot call back"),
+            Err(error) => {
+                logging::debug!(peer = peer.node, %error, "cannot connect back to the peer")
+            }
         }
     }
 

@@ -181,7 +181,7 @@ pub(super) async fn receive(
         let chunk_end = received + chunk.len() as u64;
         if offset != received || chunk.is_empty() || chunk_end > length {
             let text = format!(
-                "a chunk of {} bytes came for offset {offset} of {length}, expected {received}",
+                "received a chunk of {} bytes for offset {offset} of {length}, expected {received}",
                 chunk.len()
             );
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
@@ -200,8 +200,8 @@ pub(super) async fn receive(
 
     if received != length || checksum != expected {
         let text = format!(
-            "a snapshot of {received} bytes with checksum {checksum:#010x} came, expected {length} \
-             with {expected:#010x}"
+            "received a snapshot of {received} bytes with checksum {checksum:#010x}, expected \
+             {length} with {expected:#010x}"
         );
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }

@@ -36,7 +36,9 @@ impl LocalRaftState {
     pub(super) fn check_vote(&self, peer: NodeId, vote: &Vote) -> io::Result<()> {
         let named = vote.leader_id.node_id;
         if named != peer {
-            return Err(invalid(format!("node {peer} sent a request in the name of node {named}")));
+            return Err(invalid(format!(
+                "node {peer} sent a request that claims to be from node {named}"
+            )));
         }
         check_term(vote, self.vote.leader_id.term)
     }
@@ -81,7 +83,9 @@ impl LocalRaftState {
 pub(super) fn check_answer(sent: &Vote, received: &Vote) -> io::Result<()> {
     let is_for_this_node = received.leader_id.node_id == sent.leader_id.node_id;
     if is_for_this_node && received.leader_id > sent.leader_id {
-        return Err(invalid(format!("the answer has vote {received}, which this node never cast")));
+        return Err(invalid(format!(
+            "the response has vote {received}, which this node never cast"
+        )));
     }
     check_term(received, sent.leader_id.term)
 }

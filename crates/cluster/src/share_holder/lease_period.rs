@@ -232,7 +232,7 @@ impl LeasePeriod {
         pending: &PendingUnits,
         submitter: Submitter<'_>,
     ) {
-        debug_assert!(self.must_confirm(suspension), "each closing is confirmed once, in order");
+        debug_assert!(self.must_confirm(suspension), "each suspension is confirmed once, in order");
         self.confirmed_suspension = suspension;
         self.send(
             &[],

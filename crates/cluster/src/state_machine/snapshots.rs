@@ -93,8 +93,10 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotWriter {
 
 impl SnapshotWriter {
     async fn write(&mut self) -> io::Result<(u64, SnapshotCounts)> {
-        let pending =
-            self.pending.take().ok_or_else(|| io::Error::other("it is written already"))??;
+        let pending = self
+            .pending
+            .take()
+            .ok_or_else(|| io::Error::other("the snapshot is already written"))??;
         let storage = Arc::clone(&self.storage);
         let written = run_blocking(move || {
             let began = SystemClock::raw();

@@ -34,7 +34,8 @@ impl FileEvents {
         let DamagedFile { description, found_at, .. } = self.damage.borrow().clone()?;
         (clocks.raw().saturating_sub(found_at) < ALARM_NANOS).then(|| {
             format!(
-                "{description}. The node writes a new snapshot in its place, and goes on: check its disk"
+                "{description}. The node replaces the file with a new snapshot and keeps running: \
+                 check its disk"
             )
         })
     }

@@ -83,14 +83,14 @@ impl fmt::Display for LateLogReport {
         let log_latency = millis(self.log_latency);
         write!(
             out,
-            "the log takes {log_latency} ms, but callers wait only {} ms for it, so their checks get \
-             no exact decision. ",
+            "commit latency is {log_latency} ms, but callers wait only {} ms for a commit, so \
+             their checks get no exact decision. ",
             millis(self.caller_timeout)
         )?;
         if !self.is_from_distance() {
             return out.write_str(
                 "The distance between the nodes does not explain that: check their load and their \
-                 disks, or let callers wait longer",
+                 disks, or raise the callers' timeouts",
             );
         }
 
@@ -102,7 +102,8 @@ impl fmt::Display for LateLogReport {
             out,
             "The nodes are far apart, with a round trip of {} ms: raise `--answer-within` or \
              Envoy's `timeout` to {timeout} ms and a client's timeout to {} ms, give the limits \
-             `answer = \"memory\"`, or run a cluster in each region. Go by the slowest node",
+             `answer = \"memory\"`, or run a cluster in each region. Use the values from the \
+             slowest node",
             millis(self.round_trip),
             3 * timeout
         )
@@ -294,7 +295,7 @@ mod tests {
         let busy = LatencySample { round_trip: Duration::from_millis(5), ..FAR };
         for (usual, odd, words) in [(FAR, busy, "`timeout` to 650 ms"), (busy, FAR, "their load")] {
             let text = alarms(|second| if second == 9 { odd } else { usual })[&9].to_string();
-            assert!(text.starts_with("the log takes 210 ms, but callers wait only 15 ms"));
+            assert!(text.starts_with("commit latency is 210 ms, but callers wait only 15 ms"));
             // The console cuts longer sentences.
             assert!(text.contains(words) && text.len() < 390, "{text}");
         }

@@ -74,7 +74,7 @@ pub(crate) struct ClusterSection<'a> {
 }
 
 pub(crate) fn decode_cluster_section(bytes: &[u8]) -> io::Result<ClusterSection<'_>> {
-    let damaged = || io::Error::other("the snapshot's cluster section is cut off");
+    let damaged = || io::Error::other("the snapshot's cluster section is truncated");
     let (length, rest) = bytes.split_first_chunk::<4>().ok_or_else(damaged)?;
     let length_and_flags = u32::from_le_bytes(*length);
     let meta_length = (length_and_flags & !(HAS_REMOVED_NODES | HAS_WINDOW_OFFSET)) as usize;

@@ -28,7 +28,7 @@ pub fn snapshot_meta(storage: &DataDirectory, number: u64) -> io::Result<Snapsho
     if verified.cluster_section().is_empty() {
         // Earlier releases allowed a cluster member to be started as a standalone node.
         let path = storage.snapshot_path(number);
-        let message = format!("{path} was written while this node ran alone");
+        let message = format!("{path} was written while this node ran standalone");
         return Err(io::Error::other(message));
     }
     decode_cluster_section(verified.cluster_section()).map(|section| section.meta)

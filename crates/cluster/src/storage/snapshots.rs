@@ -68,7 +68,11 @@ pub(crate) fn startup_snapshot(
     }
 
     for (number, error) in unusable {
-        logging::error!(target: LOG_TARGET, %error, "a snapshot is set aside, and the log replays it: check the disk");
+        logging::error!(
+            target: LOG_TARGET,
+            %error,
+            "quarantining an unusable snapshot and replaying the log instead: check the disk"
+        );
         storage.quarantine(number).map_err(io::Error::other)?;
     }
     Ok(first)
@@ -89,8 +93,8 @@ struct IncomingFile {
 #[derive(Debug, thiserror::Error)]
 enum UnusableSnapshot {
     #[error(
-        "the snapshot needs more than {} MB, which the node that receives it does not have: raise \
-         its --max-memory",
+        "the snapshot needs more than {} MB, which the receiving node does not have: raise its \
+         --max-memory",
         bytes_min / 1_000_000
     )]
     TooLarge { bytes_min: u64 },
@@ -123,7 +127,8 @@ impl SnapshotStore for DiskSnapshotStore {
 
     fn receive(&self, meta: &SnapshotMeta, length: u64) -> io::Result<Box<dyn IncomingSnapshot>> {
         if !self.log.disk_usage().has_capacity_for_file(length) {
-            let message = format!("the disk has no room for a snapshot of {length} bytes");
+            let message =
+                format!("there is not enough disk space for a snapshot of {length} bytes");
             return Err(io::Error::new(io::ErrorKind::StorageFull, message));
         }
 
@@ -150,7 +155,7 @@ impl IncomingSnapshot for IncomingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         match &mut self.file {
             Some(file) => file.write_all(bytes),
-            None => Err(io::Error::other("the snapshot is whole already")),
+            None => Err(io::Error::other("the snapshot is already complete")),
         }
     }
 

@@ -22,15 +22,15 @@ use super::{KIND_BYTES, kind};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeChangeError {
-    #[error("the change is cut off")]
+    #[error("the change is truncated")]
     Truncated,
-    #[error("bytes follow after the end of the change")]
+    #[error("the change has trailing bytes")]
     TrailingBytes,
     #[error("the kind of change is unknown")]
     UnknownKind,
-    #[error("a yes-or-no field must be 0 or 1")]
+    #[error("a boolean field must be 0 or 1")]
     InvalidBool,
-    #[error("a text is not UTF-8")]
+    #[error("a string is not UTF-8")]
     InvalidText,
     #[error("a key has too many attributes")]
     TooManyAttributes,
@@ -40,20 +40,20 @@ pub enum DecodeChangeError {
     UnknownLayer,
     #[error("a batch may change only overrides and identities")]
     NotBatchable,
-    #[error("a change has too many orders for credits")]
+    #[error("a change has too many credit operations")]
     TooManyCreditChanges,
-    #[error("an order for credits is malformed")]
+    #[error("a credit operation is malformed")]
     MalformedCreditChange,
-    #[error("a right is unknown")]
+    #[error("a permission is unknown")]
     UnknownPermission,
     #[error("a principal has too many APIs")]
     TooManyApis,
     /// The units exceed `UNITS_MAX`, or the number of counters is not in `1..=CHARGES_MAX`.
-    #[error("one request cannot set so many units, or so many counters")]
+    #[error("the number of units or counters to set is out of range")]
     CountersOutOfRange,
     #[error("the kind of a limit is unknown")]
     UnknownLimitKind,
-    #[error("the numbers of a quota are not allowed")]
+    #[error("the parameters of a quota are invalid")]
     InvalidQuota,
 }
 

@@ -96,7 +96,7 @@ impl SnapshotHeader {
             0 | instance::KEY_DERIVATION_VERSION => Ok((header, checksum)),
             keys => {
                 let detail = format!(
-                    "its keys are of version {keys}, but this program has keys of version {}",
+                    "key derivation version is {keys}, but this binary uses version {}",
                     instance::KEY_DERIVATION_VERSION
                 );
                 Err(Damage { section: None, offset: KEY_DERIVATION_VERSION_OFFSET as u64, detail })
@@ -123,7 +123,7 @@ pub(crate) fn verify_header<'a, const N: usize>(
 
     let found = u32_at(header, VERSION_OFFSET);
     if found != version {
-        let detail = format!("format version is {found}, but this program reads {version}");
+        let detail = format!("format version is {found}, but this binary supports {version}");
         return damage(VERSION_OFFSET as u64, detail);
     }
 

@@ -27,11 +27,11 @@ const LIMIT_HEADER_BYTES: usize = 10;
 pub(super) enum CounterError {
     #[error("the kind of a limit is unknown")]
     UnknownLimitKind,
-    #[error("a sliding window is cut off")]
+    #[error("a sliding window is truncated")]
     RingTruncated,
     #[error("the counts of a sliding window must be 2, 4 or 8 bytes wide")]
     RingWidth,
-    #[error("the counts of a sliding window add up to too much")]
+    #[error("the counts of a sliding window add up to more than the maximum")]
     RingOverflow,
     #[error("the section holds no counters")]
     WrongSection,

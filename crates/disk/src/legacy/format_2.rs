@@ -133,7 +133,9 @@ impl Upgrade {
         let new = self.staging_directory();
         let old = self.data_dir.join(BACKUP_DIRECTORY);
         if list_names(&old).is_ok_and(|names| !names.is_empty()) {
-            let error = io::Error::other("it is left from an earlier upgrade; move it away");
+            let error = io::Error::other(
+                "the directory is left over from an earlier upgrade; move it away",
+            );
             return Err(io_error("keep the old files in", &old)(error));
         }
 

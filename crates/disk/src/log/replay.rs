@@ -259,7 +259,8 @@ fn check_start(path: &str, first: &SegmentHeader, state: &LogState) -> Result<()
         None => "no entry is purged".to_owned(),
     };
 
-    let detail = format!("entries up to {} were in it and before it, but {detail}", needed.index);
+    let detail =
+        format!("that segment and earlier ones held entries up to {}, but {detail}", needed.index);
     Err(missing_segment_error(path, first.number.saturating_sub(1), detail))
 }
 
@@ -300,7 +301,7 @@ fn read_headers<B: Deref<Target = [u8]>>(
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 enum InvalidRecord {
     /// The rest of the segment is zeros, which is the normal end of the log.
-    #[error("there is nothing")]
+    #[error("the rest of the segment is zeros")]
     OnlyZeros,
     #[error("the segment ends in the middle of a record header")]
     HeaderTruncated,

@@ -31,19 +31,19 @@ const THREADS_MAX: usize = 8;
 enum BadRecord {
     #[error("the names of a limit are malformed")]
     Limits,
-    #[error("the holders are malformed")]
+    #[error("the share holders are malformed")]
     ShareHolders,
     #[error("a customer's holds are malformed")]
     Holds,
-    #[error("the debts of a session are malformed")]
+    #[error("the retroactive charges of a session are malformed")]
     SessionRetroactive,
-    #[error("a skip is malformed")]
+    #[error("a wall time step is malformed")]
     WallTimeSteps,
-    #[error("a reservation is malformed, or one too many")]
+    #[error("a reservation is malformed, or exceeds the maximum number of reservations")]
     Reservations,
     #[error("a prepaid balance is malformed")]
     Balances,
-    #[error("the kept limits are malformed")]
+    #[error("the retained limits are malformed")]
     RetainedLimits,
     #[error("the totals of a key are malformed")]
     Customers,
@@ -53,11 +53,11 @@ enum BadRecord {
     CustomerGaps,
     #[error("a request id is malformed")]
     IdempotencyKeys,
-    #[error("the owner of ids is malformed")]
+    #[error("the watermark of an owner's request ids is malformed")]
     IdempotencyWatermarks,
-    #[error("the link of effects is too high")]
+    #[error("the serial number of the Redis store is too high")]
     RedisSerial,
-    #[error("the key is malformed")]
+    #[error("a Redis key is malformed")]
     RedisKeys,
 }
 

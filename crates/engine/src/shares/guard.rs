@@ -256,7 +256,7 @@ impl GuardOutcome {
         now: Now,
         apply: impl FnOnce() -> R,
     ) -> Result<R, Refusal> {
-        debug_assert!(self.flush_wait.is_none(), "a command that must wait is not performed");
+        debug_assert!(self.flush_wait.is_none(), "a command that must wait is not applied");
 
         let clock = &mut DecisionClock::at(now);
         let mut added = 0;

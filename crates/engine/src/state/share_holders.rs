@@ -277,7 +277,7 @@ impl State {
                         &mut Vec::new()
                     )
                     .is_ok_and(|guard_outcome| guard_outcome.is_unconstrained()),
-                "the short way must agree with the guard"
+                "the fast path must agree with the guard"
             );
             return self.apply_unguarded(
                 command,

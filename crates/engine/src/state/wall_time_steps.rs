@@ -48,7 +48,7 @@ impl WallTimeSteps {
             next.at = next.at.max(oldest.at);
             next.size = sum(next.size, oldest.size);
         }
-        debug_assert!(self.steps.len() <= STEPS_MAX, "too many skips are kept");
+        debug_assert!(self.steps.len() <= STEPS_MAX, "too many wall time steps are kept");
     }
 
     /// Records a step if one has occurred since the last call. Share holders may already have given

@@ -92,7 +92,7 @@ impl<'t> Loader<'t> {
         windows: &[Nanos],
     ) -> Result<Self, InvalidCounter> {
         if windows.len() > WindowLengths::MAX {
-            return Err(InvalidCounter("more lengths of windows than a table can have"));
+            return Err(InvalidCounter("more window lengths than a table can have"));
         }
 
         let mut numbered = Vec::with_capacity(windows.len());
@@ -178,7 +178,7 @@ impl<'t> Loader<'t> {
                 Ok((Meta::bucket(key, limit, Generation(detail)), None))
             }
             Kind::Bucket => {
-                Err(InvalidCounter("a bucket's generation that is no hash and no rate"))
+                Err(InvalidCounter("a bucket generation that is neither a hash nor a rate"))
             }
             Kind::Cap => Err(InvalidCounter("a counter of a cap, but caps have no counters")),
             _ => match self.windows.get(detail as usize) {
@@ -241,10 +241,10 @@ impl<'t> Loader<'t> {
         let serial = PermitSerial::from_word(serial);
         if meta.slot_kind() != SlotKind::Counter(Kind::Concurrent) || number >= serial.entry_count()
         {
-            return Err(InvalidCounter("a share that its permit does not have"));
+            return Err(InvalidCounter("an entry that its permit does not have"));
         }
         if !(1..=UNITS_MAX).contains(&units) || !(WINDOW_MIN..=WINDOW_MAX).contains(&lease) {
-            return Err(InvalidCounter("a permit's share whose units or lease are out of range"));
+            return Err(InvalidCounter("a permit entry whose units or lease are out of range"));
         }
 
         let table = self.pinned.table;

@@ -426,7 +426,7 @@ impl Pinned<'_> {
         debug_assert_eq!(
             heap.is_empty(),
             heap.used == 0,
-            "units are in use exactly while there are stakes"
+            "units are in use exactly while there are permit entries"
         );
 
         let cells = &self.table.cells;

@@ -168,7 +168,7 @@ impl<'t> Pinned<'t> {
                         #[cfg(not(table_model))]
                         debug_assert!(
                             self.table.permit_entries.expires_at(record_id) > now.time,
-                            "an expired share is neither renewed nor released"
+                            "an expired permit entry is neither renewed nor released"
                         );
                         each(&mut locked, &mut heap, record_id, now);
                     }
@@ -217,9 +217,9 @@ impl<'t> Pinned<'t> {
     ) {
         debug_assert!(
             new_permit.issued < new_permit.serial.entry_count(),
-            "`begin_permit` has counted this stake"
+            "`begin_permit` has counted this permit entry"
         );
-        debug_assert!(units > 0, "a share holds units");
+        debug_assert!(units > 0, "a permit entry holds units");
 
         let entries = &self.table.permit_entries;
         let mut heap = self.heap(locked);

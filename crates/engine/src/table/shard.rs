@@ -218,7 +218,7 @@ impl<'g> Search<'g> {
 
     fn advance(&mut self) {
         let next = self.array.next(self.guard);
-        self.array = next.expect("a slot is sealed or moved only when a next array stands");
+        self.array = next.expect("a slot is sealed or moved only when a next array exists");
     }
 
     /// Inserts the key into a vacant slot. Returns `false` if another thread claimed the slot first

@@ -508,7 +508,7 @@ impl Connection {
 
     fn report_overdue(&mut self, queue: &ReplyQueue, answered_at: Timestamp) {
         for _ in 0..queue.overdue_checks(answered_at) {
-            let detail = "the cluster has answered a check after its deadline";
+            let detail = "the cluster decided a check after its deadline";
             self.session.reporter().report(UnservedCause::CallerGone, &detail);
             // Avoid a second report if the client has also disconnected.
             self.has_just_replied = false;

@@ -393,7 +393,7 @@ impl Session {
         let reporter = &self.client.reporter;
         if self.state == SessionState::AwaitingHello {
             reporter.check_protocol(input);
-            reporter.report(UnservedCause::WrongProtocol, &"a client does not begin with HELLO");
+            reporter.report(UnservedCause::WrongProtocol, &"a client did not send HELLO first");
         } else {
             reporter.report(UnservedCause::BadRequest, &reason);
         }

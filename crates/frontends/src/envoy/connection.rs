@@ -182,7 +182,7 @@ where
         ended = start_calls(state, connection) => match ended {
             Ok(()) => return false,
             Err(error) if error.is_library() => {
-                let detail = format_args!("a client breaks HTTP/2: {error}");
+                let detail = format_args!("a client violated the HTTP/2 protocol: {error}");
                 state.report(UnservedCause::BadRequest, &detail);
             }
             Err(_) => {}

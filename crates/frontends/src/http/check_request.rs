@@ -230,7 +230,7 @@ fn parse_attribute<'b>(name: String, value: Value) -> Result<(Text<'b>, Text<'b>
     match attribute_text(value) {
         Ok(text) => Ok((name.into(), text.into())),
         Err(other) => {
-            let allowed = "a string, a boolean, or a number that loses no digit";
+            let allowed = "a string, a boolean, or a number that can be represented exactly";
             Err(invalid_field(&format!("attributes.{}", excerpt(&name)), &other, allowed))
         }
     }
@@ -344,7 +344,8 @@ mod tests {
             ),
             (
                 r#"{"api":"media","class":"read","attributes":{"team":[7]}}"#,
-                "BAD_REQUEST: field `attributes.team` must be a string, a boolean, or a number that loses no digit, but is [7]",
+                "BAD_REQUEST: field `attributes.team` must be a string, a boolean, or a number \
+                 that can be represented exactly, but is [7]",
             ),
             (
                 r#"{"api":"media","class":"read","cost":-1}"#,

@@ -85,7 +85,7 @@ pub(super) fn check_ready(port: &impl HasDecider, request: &HttpRequest) -> Resu
     if !requires_ready(request) || port.decider().with(|decider| decider.service.is_ready()) {
         return Ok(());
     }
-    let message = "this node is not ready, and has charged nothing: ask another one";
+    let message = "this node is not ready, and has charged nothing: try another node";
     Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "NOT_READY", message))
 }
 
@@ -286,7 +286,7 @@ pub(super) async fn adjust<P: HasDecider>(port: &P, request: HttpRequest) -> Htt
     let id = take_idempotency_key(&mut fields)?;
     let charged_at = take_charged_at(&mut fields)?;
     if fields.0.contains_key("cost") {
-        let message = "an adjustment has no field `cost`, but `by`";
+        let message = "an adjustment takes the field `by`, not `cost`";
         return Err(HttpError::bad_request("BAD_REQUEST", message));
     }
     let check = CheckRequest::from_fields(fields)?;
@@ -340,7 +340,7 @@ fn take_by(fields: &mut Fields) -> Result<i64, HttpError> {
 fn take_only(fields: &mut Fields, limit: Option<&str>) -> Result<bool, HttpError> {
     let is_set = take_flag(fields, "only")?;
     if is_set && limit.is_none() {
-        let message = "`only` needs `limit`: name the link to adjust";
+        let message = "`only` needs `limit`: name the limit in the chain to adjust";
         return Err(HttpError::bad_request("BAD_LIMIT", message));
     }
     Ok(is_set)

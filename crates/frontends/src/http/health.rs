@@ -18,11 +18,11 @@ pub enum NotReady {
     NotJoined { reason: String },
     #[error("{REPLAYING}")]
     Replaying,
-    #[error("the ports for clients are not open yet")]
+    #[error("the client ports are not open yet")]
     PortsClosed,
     #[error("the node is draining")]
     Draining,
-    #[error("node {leader} leads")]
+    #[error("node {leader} is the leader")]
     NotLeader { leader: u64 },
     #[error(transparent)]
     Cluster(ReadinessError),
@@ -33,7 +33,7 @@ pub const REPLAYING: &str = "the node is replaying its log: try again in a momen
 
 /// Responds to `/livez`, which passes whenever the process can respond.
 pub async fn live<P>(_: &P, request: HttpRequest) -> HttpResult {
-    Ok(report("livez", &[("http", Ok("this answer".to_owned()))], &request))
+    Ok(report("livez", &[("http", Ok("responding".to_owned()))], &request))
 }
 
 /// Responds to `/readyz` on a node that has started. `is_serving` says whether the client ports are
@@ -56,7 +56,7 @@ fn ready_checks(core: &Core, is_serving: bool) -> Vec<HealthCheck<'static>> {
     let policy = Ok(core.policy_origin());
     let serving = match core.is_draining() {
         false if !is_serving => Err(NotReady::PortsClosed),
-        false => Ok("the binary protocol is answered".to_owned()),
+        false => Ok("serving the binary protocol".to_owned()),
         true => Err(NotReady::Draining),
     };
     let cluster =

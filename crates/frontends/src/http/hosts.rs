@@ -64,8 +64,9 @@ impl AllowedHosts {
             let found = excerpt(host);
             let name = excerpt(strip_port(host));
             return Err(HttpError::forbidden(format!(
-                "the host `{found}` may be the name of a web page that has sent this request: if it \
-                 is a name of this server, start the daemon with --allowed-hosts {name}"
+                "the host `{found}` is not allowed, because the request may come from a web page \
+                 (DNS rebinding): if the host is a name of this server, start the daemon with \
+                 --allowed-hosts {name}"
             )));
         }
 
@@ -76,8 +77,8 @@ impl AllowedHosts {
             return Ok(());
         }
         Err(HttpError::forbidden(format!(
-            "the web page `{}` has sent this request: if you trust it, start the daemon with \
-             --allowed-hosts and its name",
+            "the origin `{}` is not allowed: if you trust that web page, start the daemon with its \
+             host name in --allowed-hosts",
             excerpt(origin)
         )))
     }

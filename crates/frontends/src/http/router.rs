@@ -135,9 +135,9 @@ fn find_route<P: Port>(head: &Head) -> Result<&'static HttpRoute<P>, HttpError> 
 fn redact_error(mut error: HttpError) -> HttpError {
     error.report.message = match error.status {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-            "the proxy may not ask the rate limiter"
+            "the proxy is not authorized to call the rate limiter"
         }
-        _ if error.report.code == "UNKNOWN_API" => "the proxy asks about an unknown API",
+        _ if error.report.code == "UNKNOWN_API" => "the proxy requested an unknown API",
         _ => return error,
     }
     .to_owned();
@@ -301,8 +301,8 @@ fn access_error<P: Port>(
         let header =
             if route.is_for_proxy() { "Tollkeeper-Token:" } else { "Authorization: Bearer" };
         return HttpError::unauthenticated(format!(
-            "this needs the right `{}`: send the token of a principal that has it, or the one in \
-             the daemon's --admin-token-file, as `{header} TOKEN`",
+            "this request needs the `{}` permission: send the token of a principal that has it, or \
+             the one in the daemon's --admin-token-file, as `{header} TOKEN`",
             route.permissions
         ));
     }

@@ -137,7 +137,7 @@ impl ConnectionAcceptor {
                     (UnservedCause::TooManyConnections, ConnectionRefusal::Full.message())
                 }
                 None => {
-                    (UnservedCause::OpenFiles, "the limit of open files allows no more connections")
+                    (UnservedCause::OpenFiles, "the open file limit allows no more connections")
                 }
             };
 
@@ -152,10 +152,12 @@ impl ConnectionAcceptor {
     /// Reports that a pending connection was evicted by a newer one. Always returns `None`.
     pub(super) fn report_evicted(&self, peer: Peer) -> Option<AcceptedClient> {
         let (cause, detail) = match self.pending_max {
-            PENDING_MAX => (UnservedCause::TooManyConnections, "too many clients connect at once"),
+            PENDING_MAX => {
+                (UnservedCause::TooManyConnections, "too many clients are connecting at once")
+            }
             _ => (
                 UnservedCause::OpenFiles,
-                "more clients connect at once than open files or memory allow",
+                "more clients are connecting at once than the open file limit or memory allows",
             ),
         };
         self.connections.unserved.record(cause, Some(peer.ip()), &detail);
@@ -174,7 +176,7 @@ impl ConnectionAcceptor {
         if matches!(speaks_tls, Ok(Ok(true))) {
             let accept = tls.accept(stream, self.alpn_names);
             let accepted = timeout(HANDSHAKE_TIME_MAX, accept).await;
-            let late = io::Error::new(io::ErrorKind::TimedOut, "the client did not finish it");
+            let late = io::Error::new(io::ErrorKind::TimedOut, "the handshake timed out");
             let accepted = accepted.unwrap_or(Err(late)).map_err(explain);
             return accepted.map_err(|reason| report_failed_handshake(reporter, &reason)).ok();
         }

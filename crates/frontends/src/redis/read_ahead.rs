@@ -17,8 +17,8 @@ use crate::buffer_memory::BufferMemoryGuard;
 const BYTES_MAX: usize = 32 << 20;
 
 /// The report for a connection that ends with a full read-ahead buffer.
-pub(super) const TOO_LONG: &str = "a client has sent a pipeline of over 32 MiB without reading. \
-    Only its start has run, and runs again in a retry: send shorter pipelines";
+pub(super) const TOO_LONG: &str = "a client has sent a pipeline of over 32 MiB without reading \
+    replies. Only the first commands ran, and a retry runs them again: send shorter pipelines";
 
 pub(super) struct ReadAhead {
     bytes: VecDeque<u8>,

@@ -68,7 +68,8 @@ async fn renew_until_released(
         && !confirmation.await
         && let Err(error) = state.call(state.cluster().release(permit.id)).await
     {
-        let text = format!("could not release a permit, which ends with its lease: {error}");
+        let text =
+            format!("could not release a permit, so it is held until its lease expires: {error}");
         state.warn(Warning::Permit, text);
     }
 }
@@ -87,7 +88,8 @@ async fn renew(state: &LimiterState, permit: Permit) {
         match renewed.map(|answer| answer.expires_nanos) {
             Ok(Some(nanos)) => lease_nanos = nanos,
             Ok(None) => {
-                return state.warn(Warning::Permit, "a permit has ended before its request".into());
+                return state
+                    .warn(Warning::Permit, "a permit expired before its request finished".into());
             }
             Err(error) => state.warn(Warning::Permit, format!("could not renew a permit: {error}")),
         }

@@ -83,7 +83,8 @@ impl<F: Future + Send + 'static> Drop for DetachOnDrop<F> {
         self.runtime.spawn(async move {
             let slot = state.abandoned_slots.try_acquire();
             if slot.is_err() || timeout(ABANDONED_TIMEOUT, work).await.is_err() {
-                let text = "could not send a report: the caller has left, and no status came";
+                let text = "could not send a report: the caller disconnected, and no response \
+                    status arrived";
                 state.warn(Warning::Report, text.into());
             }
         });

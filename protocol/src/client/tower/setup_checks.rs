@@ -51,8 +51,10 @@ impl LimiterState {
             } else {
                 "counts twice in each limit that applies both times"
             };
-            let text =
-                format!("a request to `{}` meets the layer twice, and {then}", own_settings.api);
+            let text = format!(
+                "a request to `{}` passes through the layer twice, and {then}",
+                own_settings.api
+            );
             self.warn_once(&self.has_warned_duplicate, &text);
         }
 

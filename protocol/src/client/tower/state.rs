@@ -197,7 +197,7 @@ fn log_events(state: Weak<LimiterState>, settings: &Builder) -> Arc<OnEvent> {
         let Some(state) = state.upgrade() else { return };
         match event {
             Event::SecretsNotRead { reason } => {
-                let text = "cannot read the certificates or the token, so the old ones stay";
+                let text = "cannot read the certificates or the token, so the old ones stay in use";
                 state.warn(Warning::Secrets, format!("{text}: {reason}"));
             }
             Event::SettlementDelayed { reason, .. } => {

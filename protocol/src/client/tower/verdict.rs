@@ -82,7 +82,8 @@ impl Limiter {
                 self.bad_request(&error.to_string())
             }
             _ if is_setup_error(error) => {
-                let text = format!("the server refuses the setup, so a request got 500: {error}");
+                let text =
+                    format!("the server rejected the configuration, so a request got 500: {error}");
                 self.state.warn(Warning::RefusedSetup, text);
                 plain_refusal(StatusCode::INTERNAL_SERVER_ERROR, HeaderMap::new())
             }

@@ -133,14 +133,14 @@ fn put_entry(entry: &LogEntry, out: &mut BytesMut) -> Result<(), WireError> {
 
 #[inline(always)]
 fn read_entry(rest: &mut Bytes) -> Result<LogEntry, WireError> {
-    let short = |_| invalid_body(LABEL, "it ends early");
+    let short = |_| invalid_body(LABEL, "the message is truncated");
     let term = rest.try_get_u64_le().map_err(short)?;
     let node_id = rest.try_get_u64_le().map_err(short)?;
     let index = rest.try_get_u64_le().map_err(short)?;
     let kind = rest.try_get_u8().map_err(short)?;
     let length = rest.try_get_u32_le().map_err(short)? as usize;
     if length > rest.len() {
-        return Err(invalid_body(LABEL, "an entry is longer than the rest of it"));
+        return Err(invalid_body(LABEL, "an entry extends past the end of the request"));
     }
 
     let bytes = rest.split_to(length);
@@ -164,13 +164,16 @@ pub(crate) fn read_append(
     let AppendHeader { sequence, vote, prev, commit, count } = head;
     // In openraft, a vote is `committed` once a quorum has granted it, so only a leader's vote is.
     if !vote.committed {
-        return Err(invalid_body(LABEL, "it does not come from a leader"));
+        return Err(invalid_body(LABEL, "the sender is not a leader"));
     }
 
     let mut rest = body.slice(consumed..);
     let count = count as usize;
     if count > rest.len() / ENTRY_HEADER_BYTES {
-        return Err(invalid_body(LABEL, format_args!("{count} entries cannot fit into it")));
+        return Err(invalid_body(
+            LABEL,
+            format_args!("{count} entries cannot fit into the request"),
+        ));
     }
 
     let mut entries = Vec::with_capacity(count);
@@ -196,7 +199,7 @@ pub(crate) fn read_append(
     }
 
     if prev.is_some_and(|prev| prev.leader_id > vote.leader_id) {
-        return Err(invalid_body(LABEL, "the entry before it has a later leader"));
+        return Err(invalid_body(LABEL, "the preceding entry is from a later leader"));
     }
     expect_end(LABEL, &rest)?;
     check_index(LABEL, prev)?;

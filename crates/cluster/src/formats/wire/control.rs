@@ -48,7 +48,7 @@ pub(crate) fn read_vote(
 ) -> Result<(u64, VoteRequest<TypeConfig>), WireError> {
     let (number, body) = decode::<RESPONSE_BYTES_MAX, (u64, VoteBody)>("a vote", body)?;
     if body.vote.committed {
-        return Err(invalid_body("a vote", "a candidate must ask for it, not a leader"));
+        return Err(invalid_body("a vote", "the sender must be a candidate, not a leader"));
     }
     check_index("a vote", body.last)?;
 
@@ -110,7 +110,7 @@ pub(crate) fn read_transfer(
 ) -> Result<(u64, TransferLeaderRequest<TypeConfig>), WireError> {
     let (number, body) = decode::<RESPONSE_BYTES_MAX, (u64, TransferBody)>("a transfer", body)?;
     if !body.from.committed {
-        return Err(invalid_body("a transfer", "it does not come from a leader"));
+        return Err(invalid_body("a transfer", "the sender is not a leader"));
     }
     check_index("a transfer", body.last)?;
     Ok((number, TransferLeaderRequest::new(body.from, body.to, body.last)))
@@ -174,7 +174,8 @@ pub fn put_numbered(
 }
 
 pub(crate) fn read_numbered(mut body: Bytes) -> Result<(u64, Bytes), WireError> {
-    let number = body.try_get_u64_le().map_err(|_| invalid_body("a frame", "it ends early"))?;
+    let number =
+        body.try_get_u64_le().map_err(|_| invalid_body("a frame", "the message is truncated"))?;
     Ok((number, body))
 }
 

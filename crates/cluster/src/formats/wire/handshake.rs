@@ -197,11 +197,14 @@ pub fn put_hello(hello: &Hello, out: &mut BytesMut) -> Result<(), WireError> {
 
 pub(crate) fn read_hello(mut body: &[u8]) -> Result<Hello, WireError> {
     const LABEL: &str = "a hello";
-    let short = |_| invalid_body(LABEL, "it ends early");
+    let short = |_| invalid_body(LABEL, "the message is truncated");
     let mut magic = [0; 8];
     body.try_copy_to_slice(&mut magic).map_err(short)?;
     if magic != MAGIC {
-        return Err(invalid_body(LABEL, "it does not begin as the hello of a node does"));
+        return Err(invalid_body(
+            LABEL,
+            "the message does not begin with the magic bytes of the peer protocol",
+        ));
     }
 
     let version_min = body.try_get_u16_le().map_err(short)?;
@@ -255,7 +258,7 @@ pub(crate) fn put_welcome(welcome: &Welcome, out: &mut BytesMut) -> Result<(), W
 }
 
 pub(crate) fn read_welcome(mut body: &[u8]) -> Result<Welcome, WireError> {
-    let short = |_| invalid_body("a welcome", "it ends early");
+    let short = |_| invalid_body("a welcome", "the message is truncated");
     let version = body.try_get_u16_le().map_err(short)?;
     let mut cluster = [0; 16];
     body.try_copy_to_slice(&mut cluster).map_err(short)?;
@@ -276,8 +279,10 @@ pub fn put_introduction(introduction: &Introduction, out: &mut BytesMut) -> Resu
 }
 
 pub(crate) fn read_introduction(mut body: &[u8]) -> Result<Introduction, WireError> {
-    let mut next =
-        || body.try_get_u64_le().map_err(|_| invalid_body("an introduction", "it ends early"));
+    let mut next = || {
+        body.try_get_u64_le()
+            .map_err(|_| invalid_body("an introduction", "the message is truncated"))
+    };
     Ok(Introduction {
         incarnation: next()?,
         last_index: next()?,

@@ -38,10 +38,10 @@ pub(crate) fn read_snapshot_begin(body: &[u8]) -> Result<SnapshotBegin, WireErro
     validate_stored(membership)?;
     check_index("a snapshot", last)?;
     if !begin.vote.committed {
-        return Err(invalid_body("a snapshot", "it does not come from a leader"));
+        return Err(invalid_body("a snapshot", "the sender is not a leader"));
     }
     if last.is_some_and(|last| last.leader_id > begin.vote.leader_id) {
-        return Err(invalid_body("a snapshot", "it is newer than its leader"));
+        return Err(invalid_body("a snapshot", "the snapshot is newer than its leader"));
     }
     if membership.log_id().index() > last.index() {
         return Err(invalid_body("a snapshot", "its membership is newer than its last entry"));
@@ -59,7 +59,8 @@ pub fn put_snapshot_end(checksum: u32, out: &mut BytesMut) -> Result<(), WireErr
 
 pub(crate) fn read_snapshot_end(mut body: &[u8]) -> Result<u32, WireError> {
     let checksum = body.try_get_u64_le().ok().and_then(|checksum| u32::try_from(checksum).ok());
-    let checksum = checksum.ok_or_else(|| invalid_body("a snapshot's end", "it ends early"))?;
+    let checksum =
+        checksum.ok_or_else(|| invalid_body("a snapshot's end", "the message is truncated"))?;
     expect_end("a snapshot's end", body)?;
     Ok(checksum)
 }

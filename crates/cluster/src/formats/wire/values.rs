@@ -39,7 +39,10 @@ pub(super) fn decode<const MAX: usize, T: DeserializeOwned>(
 ) -> Result<T, WireError> {
     let (value, consumed) = decode_front::<MAX, T>(what, bytes)?;
     if consumed != bytes.len() {
-        return Err(invalid_body(what, format_args!("{} bytes follow it", bytes.len() - consumed)));
+        return Err(invalid_body(
+            what,
+            format_args!("the message has {} trailing bytes", bytes.len() - consumed),
+        ));
     }
     Ok(value)
 }
@@ -48,11 +51,13 @@ pub(super) fn decode<const MAX: usize, T: DeserializeOwned>(
 /// large.
 pub fn encode_host_message(value: &impl Serialize) -> Option<Bytes> {
     let mut out = BytesMut::new();
-    encode::<LARGE_RESPONSE_BYTES_MAX>("a question", value, &mut out).ok().map(|()| out.freeze())
+    encode::<LARGE_RESPONSE_BYTES_MAX>("a peer request", value, &mut out)
+        .ok()
+        .map(|()| out.freeze())
 }
 
 pub fn decode_host_message<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    decode::<LARGE_RESPONSE_BYTES_MAX, T>("a question", bytes).ok()
+    decode::<LARGE_RESPONSE_BYTES_MAX, T>("a peer request", bytes).ok()
 }
 
 /// A writer that enforces a size limit, because bincode applies its own limit only when decoding.
@@ -64,7 +69,7 @@ struct BoundedWriter<'a> {
 impl std::io::Write for BoundedWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         if bytes.len() > self.remaining {
-            return Err(std::io::Error::other("it is too long"));
+            return Err(std::io::Error::other("the message is too long"));
         }
         self.remaining -= bytes.len();
         self.out.put_slice(bytes);
@@ -80,7 +85,7 @@ pub(super) fn expect_end(what: &'static str, rest: &[u8]) -> Result<(), WireErro
     if rest.is_empty() {
         return Ok(());
     }
-    Err(invalid_body(what, format_args!("{} bytes follow it", rest.len())))
+    Err(invalid_body(what, format_args!("the message has {} trailing bytes", rest.len())))
 }
 
 /// Appends `text`, truncated to `TEXT_BYTES_MAX` if necessary.

@@ -62,16 +62,16 @@ pub(super) enum Outcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error(
-        "node {by} of the existing cluster {} knows it as a member that has lost its data. Only if \
-         that cluster is gone for good, stop all its nodes, and start this node again",
+        "node {by} of the existing cluster {} lists this node as a member that has lost its data. \
+         Only if that cluster is permanently lost, stop all its nodes, and start this node again",
         format_id(*.cluster)
     )]
     AlreadyMember { cluster: [u8; 16], by: NodeId },
-    #[error("node {by} has just invited it to another cluster")]
+    #[error("node {by} has just invited the node to another cluster")]
     Invited { by: NodeId },
-    #[error("`cluster init` is running there; run it at only one node")]
+    #[error("`cluster init` is already running on the node; run it on only one node")]
     Bootstrapping,
-    #[error("it has just joined another cluster, or it is stopping")]
+    #[error("the node has just joined another cluster, or is stopping")]
     Done,
 }
 

@@ -80,7 +80,10 @@ where
             if session.responses.is_none()
                 && let Some(first) = next.take()
             {
-                debug_assert!(session.pending.is_empty(), "an ended session owes no answer");
+                debug_assert!(
+                    session.pending.is_empty(),
+                    "an ended session has no pending responses"
+                );
                 session = AppendSession::begin(self.raft()?, first.sequence.session);
                 session.append(first, &self.in_flight_token)?;
             }
@@ -343,7 +346,7 @@ impl AppendSession {
             // Raft has ended the stream with an error, which will be the next response.
             Err(mpsc::error::TrySendError::Closed(_)) => Ok(()),
             Err(mpsc::error::TrySendError::Full(_)) => {
-                Err(io::Error::other("more appends wait than are pending"))
+                Err(io::Error::other("more AppendEntries requests are queued than are pending"))
             }
         }
     }
@@ -361,7 +364,7 @@ impl AppendSession {
         let result = answer.map_err(io::Error::other)?.map_err(StreamAppendError::from);
         let Some(PendingAppend { sequence, bytes, has_entries, .. }) = self.pending.pop_front()
         else {
-            return Err(io::Error::other("an answer to no append"));
+            return Err(io::Error::other("a response matches no pending AppendEntries request"));
         };
         self.pending_bytes -= bytes;
         debug_assert_eq!(

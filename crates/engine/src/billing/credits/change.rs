@@ -101,8 +101,7 @@ pub enum CreditChangeError {
     )]
     TooManyOpen,
     #[error(
-        "a customer may have at most {GRANTS_MAX} grants that are remembered, until all \
-         nodes are upgraded"
+        "a customer may have at most {GRANTS_MAX} retained grants until all nodes are upgraded"
     )]
     TooManyRetained,
     /// A larger sum would not be exact in JSON.

@@ -103,9 +103,10 @@ impl RequestError {
                 encode(&ErrorAnswer::new(code, "HELLO must be sent once, as the first frame"))
             }
             Self::ChargeTime(error) => encode(&ErrorAnswer::new(code, &error.to_string())),
-            Self::OnlyWithoutLimit => {
-                encode(&ErrorAnswer::new(code, "ONLY needs a `limit`: name the link to adjust"))
-            }
+            Self::OnlyWithoutLimit => encode(&ErrorAnswer::new(
+                code,
+                "ONLY needs a `limit`: name the limit in the chain to adjust",
+            )),
             Self::Draining => encode(&ErrorAnswer::new(code, STOPPING)),
             Self::UnknownHandle(field) => {
                 let message = format!("there is no handle {field}: send PREPARE to get one");
@@ -139,7 +140,7 @@ impl RequestError {
                 )
             }
             Self::Forbidden(needed) => {
-                let message = format!("the principal needs the right `{needed}`");
+                let message = format!("the principal needs the `{needed}` permission");
                 let detail = Detail::Capability(convert::capabilities(needed));
                 encode(&ErrorAnswer::new(code, &message).with_detail(detail))
             }
@@ -147,7 +148,8 @@ impl RequestError {
                 encode(&ErrorAnswer::new(code, "the principal may not use the API of this handle"))
             }
             Self::NotLeader(leader) => {
-                let message = format!("node {leader} leads, and the request must not be forwarded");
+                let message =
+                    format!("node {leader} is the leader, and the request must not be forwarded");
                 let detail = Detail::Leader { node: leader };
                 encode(&ErrorAnswer::new(Code::NotLeader, &message).with_detail(detail))
             }
@@ -167,7 +169,7 @@ fn encode_stale_handle(
     number: u32,
     encode: &mut dyn FnMut(&ErrorAnswer<'_>),
 ) {
-    let message = "the policy changed what this handle needs: see the detail";
+    let message = "the handle is stale after a policy change: see the error detail";
     let error = ErrorAnswer::new(Code::StaleHandle, message);
     let Some(handle) = loaded.policy.handle(number) else { return encode(&error) };
 

@@ -20,7 +20,7 @@ use super::{Session, SessionContext, SessionState};
 /// The code of the connection limit in `Maxima`.
 const CONNECTIONS_CODE: usize = 7;
 
-const NEEDS_CREDENTIAL: &str = "the client must show a certificate or a token";
+const NEEDS_CREDENTIAL: &str = "the client must present a certificate or a token";
 
 const SERVER: &str = concat!("tollkeeper/", env!("CARGO_PKG_VERSION"));
 
@@ -131,7 +131,7 @@ fn handle_hello<'c, F>(
                 return refused(INVALID_TOKEN);
             }
         }
-        _ => return refused("`credential scheme` must be 0, without a credential, or 1: a token"),
+        _ => return refused("`credential scheme` must be 0 (no credential) or 1 (token)"),
     }
 
     let access = client.access(&context.view.loaded.principals);

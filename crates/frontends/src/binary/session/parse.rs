@@ -151,7 +151,7 @@ impl Session {
     ) {
         let code = error.code();
         if code == Code::Forbidden {
-            let detail = "a client lacks the right for a request, or for its API";
+            let detail = "a client lacks permission for a request, or for its API";
             self.client.reporter.report(UnservedCause::NotAllowed, &detail);
         } else if code.is_protocol_error() {
             let detail = format_args!("a frame was answered with the error {code:?}");

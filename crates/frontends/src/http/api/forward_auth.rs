@@ -152,9 +152,9 @@ fn advise_on_permits(port: &ApiPort, handle: &Handle, outcome: &ItemOutcome<'_>)
     {
         advise(port, AdviceTopic::Permits, &|| {
             format!(
-                "the limit `{}.{}` has no permit left, and no proxy has released one at this node, \
-                 so they may be held until their leases end: examples/gateways/nginx, nginx-lua and \
-                 envoy release them",
+                "the limit `{}.{}` has no permit left, and no proxy has released one on this node, \
+                 so permits may be held until their leases end: examples/gateways/nginx, nginx-lua \
+                 and envoy release them",
                 handle.api(),
                 limit.name
             )
@@ -315,8 +315,7 @@ pub(super) fn parse_request<'p, 'r>(
     let HttpRequest { head, peer, .. } = request;
     if !port.forwarded.trusts(*peer) {
         let message = format!(
-            "the peer {} is not trusted to say where requests come from: start the daemon with \
-             --http-trusted",
+            "the peer {} is not a trusted proxy: start the daemon with --http-trusted",
             peer.ip()
         );
         return Err(HttpError::new(StatusCode::FORBIDDEN, "FORBIDDEN", message));
@@ -361,7 +360,10 @@ fn find_api<'p>(policy: &'p Policy, path: &str, named: &str) -> Result<&'p Handl
     policy.find_handle(api, None).ok_or_else(|| {
         let known = policy.apis().collect::<Vec<_>>().join(", ");
         let message = match excerpt(api).as_str() {
-            "" => format!("ask {}/API, where API is one of {known}", path.trim_end_matches('/')),
+            "" => format!(
+                "use the path {}/API, where API is one of {known}",
+                path.trim_end_matches('/')
+            ),
             api => format!("the policy has no API `{api}`: choose one of {known}"),
         };
         HttpError::bad_request("UNKNOWN_API", message)

@@ -68,8 +68,8 @@ impl NginxConfig {
         }
         advise(AdviceTopic::Reply, &|| {
             format!(
-                "nginx would take a denial with the status {} for a failure, so it gets 429: \
-                 examples/gateways/nginx-lua passes on any status",
+                "nginx would treat a denial with status {} as an upstream failure, so 429 is sent \
+                 instead: examples/gateways/nginx-lua passes on any status",
                 status.as_u16()
             )
         });

@@ -25,7 +25,7 @@ pub(in crate::http) fn parse(body: &[u8]) -> Option<CheckRequest<'_>> {
 }
 
 fn unsupported<E: Error>() -> E {
-    E::custom("not a usual check")
+    E::custom("not supported by the fast path")
 }
 
 struct CheckVisitor;
