@@ -92,7 +92,7 @@ impl Sorter {
 
     fn spill(&mut self) -> io::Result<()> {
         if self.sorted.runs.len() == RUNS_MAX {
-            return Err(io::Error::other("there are too many; replay fewer logs at once"));
+            return Err(io::Error::other("too many requests; replay fewer logs at once"));
         }
 
         // The file is unnamed, so it is private and disappears however the process exits.

@@ -9,51 +9,52 @@ pub(super) const LINE_BYTES_MAX: usize = 1 << 20;
 /// The reason why a line yields no request. Reading normally continues with the next line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LineError {
-    #[error("it has no known format")]
+    #[error("unrecognized log format")]
     Format,
     /// The line starts like JSON, but does not parse.
-    #[error("it is no JSON object")]
+    #[error("not a valid JSON object")]
     Json,
-    #[error("it has another number of cells than the header")]
+    #[error("the row and the header have different numbers of columns")]
     CellCount,
     /// A CSV row never ends.
     #[error("a quote is not closed")]
     UnclosedQuote,
-    #[error("the array is not closed, so the file may be cut off")]
+    #[error("the array is not closed, so the file may be truncated")]
     UnclosedArray,
     /// The line holds an array of requests, lacks a line break between requests, or is syslog's
     /// summary of repeated lines.
-    #[error("it stands for several requests")]
+    #[error("the line represents several requests")]
     MultipleRequests,
     /// A log collector reports that it lost lines.
-    #[error("it says that lines were dropped, so requests may be missing")]
+    #[error("the log reports dropped lines, so requests may be missing")]
     DropNotice,
-    #[error("it has no time; name the field with --field time=NAME")]
+    #[error("no timestamp; specify the field with --field time=NAME")]
     NoTime,
-    #[error("its time cannot be read")]
+    #[error("invalid timestamp")]
     Time,
     /// The time has an unknown zone name, or an ambiguous one such as `CST`.
-    #[error("the name of its time zone is unknown or ambiguous; give one with --zone")]
+    #[error("unknown or ambiguous time zone name; specify a zone with --zone")]
     UnknownZone,
     /// The date shows that earlier dates were misread. This aborts the log.
     #[error(
-        "its date has the day first, but earlier ones were read with the month first; give --day-first"
+        "the date has the day first, but earlier dates were parsed with the month first; pass \
+         --day-first"
     )]
     DayFirst,
-    #[error("its duration cannot be read")]
+    #[error("invalid duration")]
     Duration,
-    #[error("its status is no HTTP status")]
+    #[error("invalid HTTP status")]
     Status,
     /// The method or path is missing, although the server did not reject the request.
-    #[error("its method and path cannot be read")]
+    #[error("cannot parse the method and path")]
     Request,
-    #[error("a cost is no whole number")]
+    #[error("a cost is not a whole number")]
     Cost,
     /// The server rejected the request as malformed, or the connection was not HTTP.
-    #[error("it has no valid HTTP request")]
+    #[error("not a valid HTTP request")]
     Malformed,
     /// The line is an error message or notice from the server.
-    #[error("it is a message of the server")]
+    #[error("a server message, not a request")]
     ServerMessage,
     /// An application line in a Heroku log whose requests are taken from the router's lines.
     #[error(
@@ -85,25 +86,31 @@ impl LineError {
 pub enum ReadError {
     #[error(transparent)]
     Io(io::Error),
-    #[error("it cannot be unpacked, and may be damaged or cut off: {0}")]
+    #[error("decompression failed, so the file may be corrupt or truncated: {0}")]
     Corrupt(io::Error),
-    #[error("it is packed as {0}, not with gzip, zstd, bzip2 or xz; unpack it, or save it as CSV")]
+    #[error(
+        "unsupported file format {0}, expected gzip, zstd, bzip2 or xz; extract the file, or save \
+         it as CSV"
+    )]
     UnsupportedCompression(&'static str),
     /// The compression is nested too deeply. Such a file might decompress to itself.
-    #[error("it is packed more than twice; unpack it")]
+    #[error("the file has more than two layers of compression; decompress it first")]
     TooManyLayers,
-    #[error("line {0} has more than {LINE_BYTES_MAX} bytes, so this is no access log")]
+    #[error("line {0} has more than {LINE_BYTES_MAX} bytes, so this is not an access log")]
     LineTooLong(u64),
     /// The output exceeds any plausible compression ratio for a log, and might never end.
     #[error(
-        "it unpacks to more than {ratio_max} times its size; if that is right, unpack it into a pipe"
+        "the file decompresses to more than {ratio_max} times its size; if that is expected, \
+         decompress it and pipe it to standard input"
     )]
     DecompressionBomb { ratio_max: u64 },
     /// An error in the line with this number means that the rest of the log cannot be read either.
-    #[error("line {0} cannot be read, and neither can the others: {1}")]
+    #[error("cannot parse line {0} or the rest of the log: {1}")]
     Line(u64, LineError),
     /// The requests do not fit in memory, and spilling them to disk failed.
-    #[error("cannot keep the requests in a temporary file: {0}; TMPDIR says where that is")]
+    #[error(
+        "cannot write the requests to a temporary file: {0}; set TMPDIR to use another directory"
+    )]
     TempFile(io::Error),
 }
 

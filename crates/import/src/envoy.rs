@@ -96,7 +96,7 @@ impl Importer {
 
     fn warn_unknown_key(&mut self, key: &YamlNode) {
         let text =
-            format!("`{}` is left out: policies have nothing like it", describe_value(&key.value));
+            format!("`{}` is ignored: policies have no equivalent", describe_value(&key.value));
         self.warn(key.line, text);
     }
 
@@ -126,7 +126,7 @@ impl Importer {
             if !known.insert((key.clone(), matcher.clone())) {
                 return Err(Diagnostic::warning(
                     node.line,
-                    format!("key `{key}` comes twice with one value"),
+                    format!("key `{key}` appears twice with the same value"),
                 ));
             }
             let matchers_for_key = by_key.entry(key.clone()).or_default();
@@ -157,13 +157,13 @@ impl Importer {
         let quota_mode = read_flag(&mut fields, "quota_mode")?;
         level.shares_counter = read_flag(&mut fields, "share_threshold")?;
         if level.shares_counter && !matches!(level.matcher(), Matcher::Pattern(_)) {
-            self.warn(line, "`share_threshold` is left out: it is only for values with `*`");
+            self.warn(line, "`share_threshold` is ignored: it applies only to values with `*`");
         }
 
         for name in ["detailed_metric", "value_to_metric"] {
             if read_flag(&mut fields, name)? {
-                let reason = "metrics are by limit, and show no values of requests";
-                self.warn(line, format!("`{name}` is left out: {reason}"));
+                let reason = "metrics are per limit, and do not include request values";
+                self.warn(line, format!("`{name}` is ignored: {reason}"));
             }
         }
 
@@ -180,7 +180,7 @@ impl Importer {
             self.read_rule(rate, &levels, RuleModes { shadow, quota_mode })?;
         } else if shadow {
             self.diagnostics
-                .push(Diagnostic::info(line, "`shadow_mode` without a rate does nothing"));
+                .push(Diagnostic::info(line, "`shadow_mode` without a rate has no effect"));
         }
 
         match nested {
@@ -232,8 +232,8 @@ impl Importer {
 
         let rate = match rate {
             ImportedRate::Fixed { units: 0, .. } if shadow => {
-                let text =
-                    "a rate of 0 in shadow mode lets everything pass, so it is unlimited here";
+                let text = "a rate of 0 in shadow mode allows every request, so it is imported as \
+                            unlimited";
                 self.diagnostics.push(Diagnostic::info(node.line, text));
                 ImportedRate::Unlimited
             }
@@ -263,12 +263,13 @@ impl Importer {
             self.rules.iter().filter(|rule| rule.rate.denies_all() == rate.denies_all()).count();
         let too_many = match rate.denies_all() {
             true if same_kind_count >= RULES_MAX => format!(
-                "more than {RULES_MAX} rules with a rate of 0, but an API may have at most so many \
-                 in `deny`; one of those can name many values: `when = {{ user = [\"a\", \"b\"] }}`"
+                "more than {RULES_MAX} rules with a rate of 0, which is the maximum for an API's \
+                 `deny` list; one `deny` rule can match many values: `when = {{ user = [\"a\", \
+                 \"b\"] }}`"
             ),
             false if same_kind_count >= HANDLE_LIMITS_MAX => format!(
-                "more than {HANDLE_LIMITS_MAX} rules with a rate, but an API may have at most so \
-                 many limits; where only a value differs, write one limit with a table: \
+                "more than {HANDLE_LIMITS_MAX} rules with a rate, which is the maximum number of \
+                 limits per API; where only a value differs, write one limit with a table: \
                  `fixed.attr.user = {{ a = \"5/s\", b = \"9/s\", \"*\" = \"1/s\" }}`"
             ),
             _ => return Ok(()),
@@ -283,7 +284,7 @@ impl Importer {
             self.rules.iter().filter_map(|rule| rule.name.as_deref()).collect();
         for ReplacedRule { line, name } in self.rules.iter().flat_map(|rule| &rule.replaces) {
             if !known.contains(&**name) {
-                let text = format!("`replaces` is left out: no rule is called `{name}`");
+                let text = format!("`replaces` is ignored: no rule is named `{name}`");
                 self.diagnostics.push(Diagnostic::info(*line, text));
             }
         }

@@ -60,8 +60,8 @@ impl<'a> EnvoyFiles<'a> {
                 error.message += "; if this is a template, import the output of `helm template`";
             }
             if near().any(|line| line.contains('\u{a0}')) {
-                error.message += "; this line or the one above has a no-break space (U+00A0), which \
-                               is no space to YAML";
+                error.message += "; this line or the one above has a no-break space (U+00A0), \
+                                  which YAML does not treat as whitespace";
             }
             error
         })
@@ -97,8 +97,8 @@ impl<'a> EnvoyFiles<'a> {
 
         let RuleSetFinder { sets, mut diagnostics, .. } = rule_set_finder;
         if sets.is_empty() {
-            let text = "found no rule set: no document, ConfigMap or value of a chart has `domain` \
-                        and `descriptors`";
+            let text = "found no rule set: no document, ConfigMap or chart value has `domain` and \
+                        `descriptors`";
             return Err(Diagnostic::warning(1, text));
         }
 
@@ -129,8 +129,8 @@ impl<'a> EnvoyFiles<'a> {
     fn comments(&self, diagnostics: &[Diagnostic]) -> String {
         let mut out = String::new();
         for (changes_rule, title) in [
-            (true, "WARNING: rules are left out, or do not mean what they say."),
-            (false, "Notes that change no decision:"),
+            (true, "WARNING: some rules are ignored, or do not behave as written."),
+            (false, "Notes that do not affect decisions:"),
         ] {
             let diagnostics: Vec<_> = diagnostics
                 .iter()
@@ -171,7 +171,7 @@ fn group_by_domain(
     let mut domain_indexes = HashMap::new();
     for set in sets {
         let Some(domain) = set.domain.as_deref().or(default).map(str::to_owned) else {
-            let text = "`domain` is missing; if a chart sets it, name it with `--domain`";
+            let text = "`domain` is missing; if a chart sets it, specify it with `--domain`";
             return Err(Diagnostic::warning(set.line, text));
         };
 
@@ -185,8 +185,8 @@ fn group_by_domain(
             }
             Some((_, first)) => {
                 let text = format!(
-                    "the domain `{domain}` comes again, and its rules are joined, as with \
-                     `MERGE_DOMAIN_CONFIG`"
+                    "the domain `{domain}` appears more than once, so its rules are merged, as \
+                     with `MERGE_DOMAIN_CONFIG`"
                 );
                 diagnostics.push(Diagnostic::info(set.line, text));
                 first.descriptors.extend(set.descriptors);

@@ -18,6 +18,6 @@ fn import_is_valid(input: &[u8]) {
     if let Err(errors) = fuzz::compile_and_check(&imported.policy) {
         let known_errors = ["allowed", "more than", "could never", "tables", "matches no"];
         let is_known = known_errors.iter().any(|known| errors.contains(known));
-        assert!(is_known, "what was imported is no policy:\n{errors}\n{}", imported.policy);
+        assert!(is_known, "the imported policy is invalid:\n{errors}\n{}", imported.policy);
     }
 }

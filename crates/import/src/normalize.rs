@@ -55,7 +55,7 @@ impl TableKind {
     /// Returns how messages refer to a place in this kind of table.
     fn location(self) -> &'static str {
         match self {
-            Self::Root => "at the top",
+            Self::Root => "at the top level",
             Self::Descriptor => "beside `key`",
             Self::Rate => "in `rate_limit`",
             Self::Replaces => "in `replaces`",
@@ -147,8 +147,8 @@ impl Normalizer<'_> {
         let has = |key| normalized.find(key).is_some();
         let unlimited = normalized.find("unlimited").and_then(YamlNode::text) == Some("true");
         if unlimited && has("unit") {
-            let text = "`unlimited` holds, and `unit` is left out; envoyproxy/ratelimit \
-                            refuses a rule with both";
+            let text = "`unlimited` takes precedence, and `unit` is ignored; envoyproxy/ratelimit \
+                        rejects a rule with both";
             self.diagnostics.push(Diagnostic::warning(normalized.line, text));
         } else if !unlimited && !has("requests_per_unit") {
             let text = "without `requests_per_unit` the rate is 0, which denies every request";
@@ -170,7 +170,7 @@ impl Normalizer<'_> {
             None => format!("a second `{key}` overrides the first, as in envoyproxy/ratelimit"),
             Some(_) => format!(
                 "`<<` overrides the `{key}` above it, as in envoyproxy/ratelimit; write `<<` first \
-                 if that `{key}` should hold"
+                 if that `{key}` should take precedence"
             ),
         };
         self.diagnostics.push(Diagnostic::warning(last.merged_at.unwrap_or(last.line), text));
@@ -207,7 +207,7 @@ impl Normalizer<'_> {
         };
 
         let text = format!(
-            "`{name}` is left out: envoyproxy/ratelimit ignores it {}, and reads it {}",
+            "`{name}` is ignored: envoyproxy/ratelimit does not read it {}, only {}",
             table.location(),
             owner.location()
         );
@@ -233,7 +233,7 @@ impl Normalizer<'_> {
 
         let value = match (key, &node.value) {
             ("metadata", _) => {
-                let text = "`metadata` is left out: replies to Envoy do not carry it";
+                let text = "`metadata` is ignored: responses to Envoy do not include it";
                 self.diagnostics.push(Diagnostic::info(line, text));
                 return Ok(None);
             }
@@ -261,9 +261,9 @@ impl Normalizer<'_> {
                     _ => return Ok(Some(node.clone())),
                 };
                 if flag && matches!(key, "detailed_metric" | "value_to_metric") {
-                    let reason = "metrics are by limit, and show no values of requests";
+                    let reason = "metrics are per limit, and do not include request values";
                     self.diagnostics
-                        .push(Diagnostic::info(line, format!("`{key}` is left out: {reason}")));
+                        .push(Diagnostic::info(line, format!("`{key}` is ignored: {reason}")));
                     return Ok(None);
                 }
                 YamlValue::Text(flag.to_string())
@@ -297,7 +297,7 @@ fn unknown_key_message(name: &str, table: TableKind, similar: Option<String>) ->
         format!("the keys {} are `{}`", table.location(), table.keys().join("`, `"))
     });
     let name: String = name.chars().take(64).collect();
-    format!("unknown key `{name}`, which envoyproxy/ratelimit refuses too; {help}")
+    format!("unknown key `{name}`, which envoyproxy/ratelimit also rejects; {help}")
 }
 
 /// Parses a YAML 1.1 integer, such as `1_000`, `+5`, `0x10` or the octal `010`. Also accepts a

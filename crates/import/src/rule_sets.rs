@@ -127,7 +127,7 @@ impl RuleSetFinder {
                 Ok(())
             }
             name if RATE_KEYS.contains(&name) && !entry.node.is_table() => {
-                let text = "left out: this rate is not in the `descriptors` of a domain";
+                let text = "ignored: this rate is not in the `descriptors` of a domain";
                 self.diagnostics.push(Diagnostic::warning(entry.line, text));
                 Ok(())
             }
@@ -142,7 +142,8 @@ impl RuleSetFinder {
             return Ok(());
         }
         if self.embedded_depth == EMBEDDED_DEPTH_MAX {
-            let text = format!("YAML is nested in more than {EMBEDDED_DEPTH_MAX} texts");
+            let text =
+                format!("YAML is embedded in strings more than {EMBEDDED_DEPTH_MAX} levels deep");
             return Err(Diagnostic::warning(node.line, text));
         }
 
@@ -163,8 +164,8 @@ impl RuleSetFinder {
         for (index, document) in documents.iter().enumerate() {
             if is_rule_set(document) || (has_rates && document.find("domain").is_some()) {
                 if index > 0 {
-                    let text = "this document is imported, but envoyproxy/ratelimit reads only \
-                                the first one of a file";
+                    let text = "this document is imported, but envoyproxy/ratelimit reads only the \
+                                first document in a file";
                     self.diagnostics.push(Diagnostic::warning(document.line, text));
                 }
                 self.add(document, RuleSetOrigin::File, None)?;
@@ -177,7 +178,7 @@ impl RuleSetFinder {
         let found_nothing =
             self.sets.len() == sets_before && self.diagnostics.len() == diagnostics_before;
         if found_nothing && text.contains("requests_per_unit:") {
-            let text = "left out: this text has rates, but is not the YAML of a rule set";
+            let text = "ignored: this string contains rates, but is not a YAML rule set";
             self.diagnostics.push(Diagnostic::warning(node.line, text));
         }
         Ok(())
@@ -197,7 +198,7 @@ impl RuleSetFinder {
                 Some(domain.text().ok_or_else(type_error)?)
             }
             (None, Some(name)) => {
-                let text = format!("`{name}` is taken as the domain; check that Envoy sends it");
+                let text = format!("`{name}` is used as the domain; check that Envoy sends it");
                 self.diagnostics.push(Diagnostic::info(node.line, text));
                 Some(name)
             }

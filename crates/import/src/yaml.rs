@@ -169,7 +169,7 @@ impl YamlReader {
 
         for event in Parser::new_from_str(text.trim_start_matches('\u{feff}')) {
             let (event, span) = event.map_err(|error| {
-                let text = format!("this is not YAML: {}", error.info());
+                let text = format!("invalid YAML: {}", error.info());
                 Diagnostic::warning(line_of(error.marker().line().max(1)), text)
             })?;
             let line = line_of(span.start.line().max(1));
@@ -236,7 +236,7 @@ impl YamlReader {
         let text = if self.is_exhausted() {
             format!("with all aliases expanded, the values take more than {TREE_BYTES_MAX} bytes")
         } else if depth + size.depth > DEPTH_MAX {
-            format!("lists and tables more than {DEPTH_MAX} deep")
+            format!("lists and tables are nested more than {DEPTH_MAX} levels deep")
         } else {
             return Ok(());
         };
@@ -299,8 +299,8 @@ mod tests {
         let nested: String = (0..70).map(|depth| format!("{}-\n", " ".repeat(depth))).collect();
         assert!(refused(&nested).contains("deep"), "{}", refused(&nested));
         // The parser has a maximum of its own.
-        assert!(refused(&"[".repeat(1000)).contains("not YAML"));
-        assert!(refused("a: [").contains("not YAML"));
+        assert!(refused(&"[".repeat(1000)).contains("invalid YAML"));
+        assert!(refused("a: [").contains("invalid YAML"));
     }
 
     proptest! {

@@ -106,7 +106,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
     }
 
     fn push_check(&mut self, due_at: Instant) {
-        let call = self.free_call_ids.pop().expect("a check is taken only if there is room");
+        let call = self.free_call_ids.pop().expect("a check is sent only if a call id is free");
         self.due_at[call as usize] = Some(due_at);
         let key = self.next_key();
         self.protocol.push_check(call, key, &mut self.output);
@@ -129,7 +129,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
                 LoadResponse::Continued => continue,
             };
             let Some(due_at) = self.due_at.get_mut(call as usize).and_then(Option::take) else {
-                return Err(io::Error::other("the server answered a call that was not made"));
+                return Err(io::Error::other("the server responded to a call that was not sent"));
             };
 
             *count += 1;
@@ -142,7 +142,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
             .fetch_add((self.free_call_ids.len() - idle_before) as u64, Ordering::Relaxed);
         self.input.drain(..bytes_read);
         if self.input.len() >= ANSWER_BYTES_MAX {
-            return Err(io::Error::other("the server's answer is too long"));
+            return Err(io::Error::other("the server's response is too long"));
         }
         Ok(())
     }

@@ -269,7 +269,8 @@ async fn drain_responses(
         if run.report.borrow().responses() == responses {
             let sent = run.pacer.sent();
             return Err(io::Error::other(format!(
-                "no answer for {IDLE_TIME_MAX:?}; {sent} checks were sent, and {responses} answered"
+                "no response for {IDLE_TIME_MAX:?}; {sent} checks were sent, and {responses} \
+                 answered"
             )));
         }
     }

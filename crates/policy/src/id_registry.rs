@@ -63,16 +63,20 @@ pub enum IdAllocationError {
     /// Ids have run out, and some cluster member may not support reusing them.
     #[error(
         "this cluster's policies have used more than {max} names of {what}: upgrade all nodes to \
-         version 0.5.0, which forgets old names"
+         version 0.5.0, which reclaims unused names"
     )]
     NeedsUpgrade { what: &'static str, max: usize },
     /// Too many of the limits that the policy removes can still be charged.
     #[error(
-        "this policy's limits and the old ones that are still in use are more than {LIMITS_MAX}: \
-         first apply a policy that only removes the old ones, and let their reservations end"
+        "this policy's limits plus the old limits still in use exceed the maximum of {LIMITS_MAX}: \
+         first apply a policy that only removes the old limits, and wait for their reservations to \
+         end"
     )]
     InUse,
-    #[error("the numbers of policies or of their APIs and classes have reached {}", u32::MAX)]
+    #[error(
+        "the ids of policies, or of their APIs and classes, have reached the maximum of {}",
+        u32::MAX
+    )]
     Exhausted,
 }
 

@@ -53,7 +53,7 @@ fn gateway_lines(gateway: Gateway, fields: &[String], headers: &[HeaderField<'_>
         }
         Gateway::Envoy => {
             let added = envoy_fields(headers);
-            vec![format!("Envoy, at the end of its format or as fields of JSON: {added}")]
+            vec![format!("Envoy, at the end of its format or as JSON fields: {added}")]
         }
         Gateway::Caddy => headers.iter().map(caddy_line).collect(),
         Gateway::Traefik => vec![traefik_line(headers)],
@@ -61,9 +61,13 @@ fn gateway_lines(gateway: Gateway, fields: &[String], headers: &[HeaderField<'_>
         Gateway::Alb => {
             vec!["ALB logs no headers: replay the log of the servers behind it".to_owned()]
         }
-        Gateway::Other if fields.is_empty() => vec!["Write times with milliseconds".to_owned()],
+        Gateway::Other if fields.is_empty() => {
+            vec!["Log timestamps with millisecond precision".to_owned()]
+        }
         Gateway::Other => {
-            let line = |name| format!("Add a field `{name}`, or name yours: --field {name}=FIELD");
+            let line = |name| {
+                format!("Add a field `{name}`, or map an existing one: --field {name}=FIELD")
+            };
             fields.iter().map(line).collect()
         }
     }

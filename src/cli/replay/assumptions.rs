@@ -15,8 +15,8 @@ pub(super) fn notes(policy_runs: &[PolicyRun<'_>], log: &Log) -> Vec<String> {
     let mut notes = Vec::new();
     if policy_runs.iter().any(|policy_run| policy_run.handle.limits().iter().any(Limit::is_prepaid))
     {
-        let note = "Prepaid balances are empty in a replay. The next link pays in their place, or \
-                    the request is denied.";
+        let note = "Prepaid balances are empty in a replay. The next limit in the fallback chain \
+                    is charged instead, or the request is denied.";
         notes.push(note.to_owned());
     }
 
@@ -31,17 +31,21 @@ fn log_assumptions(policy_run: &PolicyRun<'_>, log: &Log) -> Vec<String> {
 
     let is_method_missing = log.has_attribute("path") && !log.has_attribute("method");
     if is_method_missing && policy_run.handle.slot("method").is_some() {
-        let note = "The logs lack `method`, so every request is taken for a `GET`. --field \
-                    method=NAME names its field.";
+        let note = "The logs lack `method`, so every request is treated as a `GET`. Specify the \
+                    field with --field method=NAME.";
         notes.push(note.to_owned());
     }
 
     if stats.lacks_zone {
-        notes.push("Times without a zone are taken for UTC. --zone names another.".to_owned());
+        notes.push(
+            "Timestamps without a time zone are treated as UTC. Use --zone to change that."
+                .to_owned(),
+        );
     }
     if stats.has_guessed_date_order {
         notes.push(
-            "Dates such as 01/02/2027 are read with the month first. --day-first changes that."
+            "Dates such as 01/02/2027 are parsed with the month first. Use --day-first to change \
+             that."
                 .to_owned(),
         );
     }
@@ -51,7 +55,7 @@ fn log_assumptions(policy_run: &PolicyRun<'_>, log: &Log) -> Vec<String> {
         policy_run.handle.limits().iter().any(|limit| limit.kind() == Kind::Concurrent);
     if has_permits && without_duration > 0 && stats.with_duration > 0 {
         notes.push(format!(
-            "The logs have no duration for {}, whose permits are given back at once.",
+            "The logs have no duration for {}, whose permits are released immediately.",
             pluralize(without_duration, "request")
         ));
     }
@@ -62,7 +66,7 @@ fn customer_assumptions(policy_run: &PolicyRun<'_>) -> Vec<String> {
     let mut notes = Vec::new();
     if policy_run.customers.foreign_keys > 0 {
         notes.push(format!(
-            "The export has {} that only its own cluster can match. Also give a --backup of that \
+            "The export has {} that only its own cluster can match. Also pass a --backup of that \
              cluster, or a file with the keys themselves.",
             pluralize(policy_run.customers.foreign_keys, "hashed key")
         ));
@@ -71,7 +75,9 @@ fn customer_assumptions(policy_run: &PolicyRun<'_>) -> Vec<String> {
     let (_, incompatible) = policy_run.customers.overrides.incompatible();
     let incompatible = incompatible.filter(|stored| stored.record.api == policy_run.handle.api());
     for limit in BTreeSet::from_iter(incompatible.map(|stored| stored.record.limit)) {
-        notes.push(format!("Some overrides of `{limit}` do not fit the policy, and are left out."));
+        notes.push(format!(
+            "Some overrides of `{limit}` are incompatible with the policy, and are ignored."
+        ));
     }
     notes
 }

@@ -10,7 +10,8 @@ pub(super) enum GateFailure {
     #[error("{percentage} of the requests are denied, and --max-denied allows {percent_max} %")]
     Denied { percentage: String, percent_max: f64 },
     #[error(
-        "{consequence}, because the logs say nothing about `{limit}`; --max-unread 100% allows that"
+        "{consequence}, because the logs lack the data to evaluate `{limit}`; pass --max-unread \
+         100% to ignore this"
     )]
     Omission { consequence: &'static str, limit: String },
     #[error(

@@ -156,8 +156,8 @@ fn unknown_format_help(files: &[String], read_stats: &ReadStats) -> String {
 
     let hints = warnings::hints(files, read_stats);
     if hints.is_empty() {
-        let help = "Name another format with --log-format, or the column with the time with --field \
-                    time=NAME.";
+        let help =
+            "Specify the format with --log-format, or the timestamp column with --field time=NAME.";
         lines.push(help.to_owned());
     }
     lines.iter().chain(&hints).map(|line| format!("\n{}", printable(line))).collect()

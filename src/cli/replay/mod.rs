@@ -77,11 +77,13 @@ use report::Report;
 /// The exit code when `--max-denied` or `--max-unread` is exceeded.
 const EXIT_GATE_FAILED: u8 = 1;
 
-/// Shows whom a policy would have denied in your access logs. It needs no server.
+/// Replay access logs against a policy to see which requests it would have denied
 ///
-/// It recognizes the default logs of the usual gateways, servers and clouds, JSON and CSV. They may be
-/// packed, be within the logs of containers, come in any order, and be of several gateways. Exits 0, 1 if
-/// --max-denied or --max-unread is exceeded, and 2 on an error.
+/// Runs offline, without a server. Detects JSON, CSV and the default log formats of common
+/// gateways, web servers and cloud providers. Logs may be compressed, wrapped in container logs,
+/// out of order, and from several gateways.
+///
+/// Exits with 0 on success, 1 if --max-denied or --max-unread is exceeded, and 2 on an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper replay --policy policy.toml access.log access.log.1.gz
@@ -90,22 +92,22 @@ const EXIT_GATE_FAILED: u8 = 1;
   tollkeeper replay --suggest --per ip access.log
   tollkeeper replay --show-fields --trusted 10.0.0.0/8 /var/log/nginx")]
 pub(super) struct Replay {
-    /// Access logs, or directories of them; `-` is standard input
+    /// Access log files or directories; `-` reads standard input
     #[arg(value_name = "LOG", default_value = "-")]
     logs: Vec<PathBuf>,
-    /// The policy: a file, or a directory of them
+    /// Policy file, or directory of policy files
     #[arg(long, value_name = "FILE", required_unless_present_any = ["per", "show_fields"])]
     policy: Option<PathBuf>,
-    /// The API that the logs are of [default: the only one]
+    /// API that the logs belong to [default: the policy's only API]
     #[arg(long, value_name = "API")]
     api: Option<String>,
-    /// Show only what has changed since this policy
+    /// Compare with this baseline policy, and show only the differences
     #[arg(long, value_name = "OLD", conflicts_with = "per")]
     against: Option<PathBuf>,
-    /// Also find the smallest quotas that would have been enough
+    /// Also suggest the smallest quotas that would have allowed the logged traffic
     #[arg(long)]
     suggest: bool,
-    /// Print a first policy, with a limit for each value of these attributes
+    /// Print a starter policy with one limit, keyed by these attributes
     #[arg(
         long,
         value_name = "ATTRIBUTE",
@@ -114,52 +116,53 @@ pub(super) struct Replay {
         conflicts_with = "policy"
     )]
     per: Vec<String>,
-    /// Exit with 1 if a larger percentage of the requests is denied, such as 0.5%. With --against, only
-    /// new denials count
+    /// Exit with 1 if more than this percentage of requests is denied, such as 0.5%. With
+    /// --against, only new denials count
     #[arg(long, value_name = "PERCENT", value_parser = parse_percent)]
     max_denied: Option<f64>,
-    /// --max-denied and --suggest fail if a larger percentage of the lines cannot be read, or lacks what
-    /// a limit needs
+    /// With --max-denied or --suggest, exit with 1 if more than this percentage of lines cannot be
+    /// parsed or lacks a field that a limit needs
     #[arg(long, value_name = "PERCENT", value_parser = parse_percent, default_value = "1%")]
     max_unread: f64,
-    /// Only print the first lines of each log as they are understood
+    /// Print the parsed fields of the first requests in each log, and exit
     #[arg(long, conflicts_with_all = ["max_denied", "html", "decisions"])]
     show_fields: bool,
-    /// Proxies whose clients are in X-Forwarded-For, as in the server's --http-trusted: 10.0.0.0/8,::1
+    /// Proxies whose X-Forwarded-For is trusted, as in the server's --http-trusted, such as
+    /// 10.0.0.0/8,::1
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     trusted: Vec<ProxyNetwork>,
-    /// What the log calls an attribute, a meter, `time`, `end`, `duration`, `duration_ms`, `request` or
-    /// `forwarded`. A meter may be a sum: tokens=input+output
+    /// Read NAME from this log field. NAME is an attribute, a meter, `time`, `end`, `duration`,
+    /// `duration_ms`, `request` or `forwarded`. A meter may be a sum: tokens=input+output
     #[arg(long, value_name = "NAME=FIELD", value_delimiter = ',')]
     field: Vec<Attribute>,
-    /// The format of the lines, as in nginx's log_format
+    /// Log line format, in the syntax of nginx's log_format
     #[arg(long, value_name = "FORMAT")]
     log_format: Option<Pattern>,
-    /// The zone of times that name none, such as Europe/Berlin [default: UTC]
+    /// Time zone for timestamps that have none, such as Europe/Berlin [default: UTC]
     #[arg(long, value_name = "ZONE")]
     zone: Option<Zone>,
-    /// Read 01/02/2027 as the first of February
+    /// Parse dates with the day first, so that 01/02/2027 is 1 February
     #[arg(long)]
     day_first: bool,
-    /// A file as for `identity import`
+    /// Load identities from this file, in the format of `identity import`
     #[arg(long, value_name = "FILE")]
     identities: Option<PathBuf>,
-    /// A file as for `override import`
+    /// Load overrides from this file, in the format of `override import`
     #[arg(long, value_name = "FILE")]
     overrides: Option<PathBuf>,
-    /// Take identities and overrides from this backup. The two files above come on top of it
+    /// Load identities and overrides from this backup, before applying --identities and --overrides
     #[arg(long, value_name = "FILE")]
     backup: Option<PathBuf>,
-    /// How many customers and endpoints the text and the page list
+    /// Maximum number of customers and endpoints to list in the text and HTML reports
     #[arg(long, value_name = "N", default_value_t = 20)]
     top: usize,
-    /// Also write the result as one page of HTML
+    /// Also write the report to this file, as a self-contained HTML page
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
-    /// Also write the decision of each request, as CSV
+    /// Also write each request's decision to this file, as CSV
     #[arg(long, value_name = "FILE")]
     decisions: Option<PathBuf>,
-    /// Print one JSON object
+    /// Print the report as one JSON object
     #[arg(long)]
     json: bool,
 }
@@ -182,14 +185,15 @@ enum ReplayError {
     NoFiles(String),
     #[error("there are more than {} files; replay fewer at once", files::FILES_MAX)]
     TooManyFiles,
-    #[error("{0} is named twice, so its requests would count twice")]
+    #[error("{0} is specified twice, so its requests would count twice")]
     DuplicateFile(String),
     #[error("{0} is also an input, so it is not overwritten")]
     OutputIsInput(String),
-    #[error("the logs have no request that can be read{0}")]
+    #[error("the logs contain no readable requests{0}")]
     NoRequests(String),
     #[error(
-        "no request of the logs has `{attributes}`; name the field with --field, or log it:{advice}"
+        "no request in the logs has `{attributes}`; specify the field with --field, or log \
+         it:{advice}"
     )]
     NoCustomers { attributes: String, advice: String },
     #[error(transparent)]
@@ -200,14 +204,14 @@ enum ReplayError {
     TempFile(#[from] io::Error),
     #[error("cannot write {0}: {1}")]
     Write(String, io::Error),
-    #[error("the engine has refused a request: {0}")]
+    #[error("the engine rejected a request: {0}")]
     Refused(Refusal),
-    #[error("the logs have more than {} customers; replay a shorter time", tally::CUSTOMERS_MAX)]
+    #[error("the logs have more than {} customers; replay a shorter period", tally::CUSTOMERS_MAX)]
     TooManyCustomers,
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("write a percentage from 0% to 100%, such as 0.5%")]
+#[error("expected a percentage from 0% to 100%, such as 0.5%")]
 struct PercentError;
 
 /// Parses a percentage such as `0.5%`. Only 0 may omit the `%`, because a bare `0.5` could also
@@ -221,7 +225,7 @@ fn parse_percent(text: &str) -> Result<f64, PercentError> {
 fn find_api<'p>(policy: &'p Policy, api: Option<&str>) -> Result<&'p Handle, ReplayError> {
     api.and_then(|api| policy.find_handle(api, None)).ok_or_else(|| ReplayError::Api {
         problem: api
-            .map_or("name an API with --api".to_owned(), |api| format!("unknown API `{api}`")),
+            .map_or("specify an API with --api".to_owned(), |api| format!("unknown API `{api}`")),
         known: policy.apis().collect::<Vec<_>>().join(", "),
     })
 }

@@ -58,7 +58,7 @@ pub(super) fn find(policy_run: &PolicyRun<'_>, log: &Log) -> Vec<Omission> {
     for (meter, name) in (0..).zip(handle.meters()) {
         let mut limits = handle.limits().iter().filter(|limit| limit.pricing.meter == meter);
         if limits.any(|limit| !has_amounts(handle, limit, log)) {
-            let effect = "Requests cost nothing there.";
+            let effect = "Requests are treated as having a cost of 0 on this meter.";
             omissions.push(Omission::new(
                 name,
                 handle,
@@ -69,7 +69,7 @@ pub(super) fn find(policy_run: &PolicyRun<'_>, log: &Log) -> Vec<Omission> {
     }
 
     if log.stats.with_duration == 0 {
-        let effect = "Permits are given back at once.";
+        let effect = "Permits are released immediately.";
         let omission =
             Omission::new(DURATION, handle, |limit| limit.kind() == Kind::Concurrent, effect);
         if !omission.limits.is_empty() {
@@ -81,7 +81,7 @@ pub(super) fn find(policy_run: &PolicyRun<'_>, log: &Log) -> Vec<Omission> {
         let needs_path =
             |limit: &Limit| reached.is_unreached(limit) && !is_skipped(policy_run, limit);
         let omission =
-            Omission::new("path", handle, needs_path, "Every request is taken for `GET /`.");
+            Omission::new("path", handle, needs_path, "Every request is treated as `GET /`.");
         if !omission.limits.is_empty() {
             omissions.push(omission);
         }
@@ -108,9 +108,10 @@ impl ReachedLimits {
 
 fn omitted_attribute(policy_run: &PolicyRun<'_>, reached: &ReachedLimits, name: &str) -> Omission {
     let effect = if comes_from_identities(policy_run.handle, name) {
-        "It has its default, if there is one. --identities or --backup give each key its own."
+        "The default value is used, if there is one. Pass --identities or --backup to load each \
+         key's value."
     } else {
-        "Conditions and rules see requests without it."
+        "Conditions and rules treat the attribute as missing."
     };
     Omission::new(
         name,

@@ -55,8 +55,8 @@ fn content(report: &Report, top: usize) -> Markup {
                 (distribution(suggestion))
             }
         }
-        (card("Customers who are hit", &text::customers(report, top)))
-        (card("Quotas that would have been enough", &text::suggestions(report)))
+        (card("Affected customers", &text::customers(report, top)))
+        (card("Suggested quotas", &text::suggestions(report)))
         (card("Requests without a limit", &text::endpoints(report, top)))
 
         @for caveat in &caveats {
@@ -80,7 +80,7 @@ fn stat_tiles(report: &Report) -> Markup {
 }
 
 fn timeline(report: &Report) -> Markup {
-    let label = format!("Requests in each {}", duration(report.step_seconds * SECOND));
+    let label = format!("Requests per {}", duration(report.step_seconds * SECOND));
     let steps: Vec<Bar> = report.timeline.iter().map(timeline_bar).collect();
     html! {
         (bar_chart(&label, &steps, [html! { (report.from) }, html! { (report.to) }]))
@@ -121,7 +121,7 @@ fn distribution(suggestion: &Suggestion) -> Markup {
                 }
             }
             p .muted.caption {
-                "The most that each has needed, on logarithmic scales. "
+                "Peak usage per customer, on logarithmic scales. "
                 strong { (suggestion.nobody.quota) } " denies nobody."
             }
         }

@@ -80,7 +80,7 @@ fn policy_text(api: &str, per: &[String], rate: u64, suggestion: &Suggestion, lo
     let smaller_bursts = [&suggestion.one_in_1000, &suggestion.one_in_100];
     for choice in smaller_bursts.into_iter().filter(|choice| choice.customers > 0) {
         text += &format!(
-            "# A burst of {} would have touched {}.\n",
+            "# A burst of {} would have affected {}.\n",
             choice.units,
             pluralize(choice.customers as u64, "customer")
         );

@@ -45,7 +45,7 @@ impl<const N: usize> Table<N> {
 
         let mut text = format!("\n{}", table(&self.rows, self.number_columns));
         if self.omitted_rows > 0 {
-            text += &format!("… and {} more; --top shows them\n", self.omitted_rows);
+            text += &format!("… and {} more; raise --top to show them\n", self.omitted_rows);
         }
         text
     }
@@ -145,11 +145,11 @@ pub(super) fn suggestions(report: &Report) -> Table<7> {
 pub(super) fn change_summary(report: &Report, comparison: &BaselineComparison) -> String {
     match comparison {
         BaselineComparison { newly_denied: 0, newly_allowed: 0, .. } => {
-            "Both policies decide every request alike.".to_owned()
+            "Both policies make the same decision for every request.".to_owned()
         }
         BaselineComparison { denied, newly_denied, newly_allowed, .. } => format!(
-            "The old policy denies {}. The new one denies {} that had passed ({}), and allows {} \
-             that had not.",
+            "The old policy denies {}. The new one denies {} that the old one allowed ({}), and \
+             allows {} that the old one denied.",
             thousands(*denied),
             pluralize(*newly_denied, "request"),
             percentage(*newly_denied, report.requests),
@@ -164,14 +164,14 @@ pub(super) fn caveats(report: &Report) -> Vec<String> {
     let mut all: Vec<String> = report.omissions.iter().map(describe_omission).collect();
     if let Some([min_denied, max_denied]) = report.denied_range {
         all.push(format!(
-            "The logs have only whole seconds, so the true number of denials may be anywhere from \
-             {} to {}.",
+            "The logs have only whole-second timestamps, so the true number of denials may be \
+             anywhere from {} to {}.",
             thousands(min_denied),
             thousands(max_denied)
         ));
     }
     if !report.advice.is_empty() {
-        all.push(format!("To log what is missing:{}", indented(&report.advice)));
+        all.push(format!("To log the missing fields:{}", indented(&report.advice)));
     }
 
     all.extend(report.notes.iter().map(|note| printable(note).into_owned()));
@@ -189,7 +189,7 @@ fn describe_omission(Omission { lacks: missing, limits, effect }: &Omission) -> 
     match &limits[..] {
         [] => format!("The logs lack `{missing}`. {effect}"),
         _ => format!(
-            "The logs lack `{missing}`, so this says nothing about the limit `{}`. {effect}",
+            "The logs lack `{missing}`, so the replay cannot evaluate the limit `{}`. {effect}",
             limits.join("` or `")
         ),
     }
@@ -203,7 +203,7 @@ fn skipped_lines(report: &Report) -> Vec<String> {
         let lines: Vec<String> =
             examples.map(|line| printable(&line.to_string()).into_owned()).collect();
         caveats.push(format!(
-            "{} cannot be read, and {} left out:{}",
+            "{} cannot be read, and {} skipped:{}",
             pluralize(unread, "line"),
             if unread == 1 { "is" } else { "are" },
             indented(&lines)
@@ -213,7 +213,7 @@ fn skipped_lines(report: &Report) -> Vec<String> {
     if report.harmless > 0 {
         let first = report.unreadable_lines.iter().find(|line| line.harmless);
         caveats.push(format!(
-            "The server's own messages and malformed requests are left out: {}.{}",
+            "The server's own messages and malformed requests are skipped: {}.{}",
             pluralize(report.harmless, "line"),
             indented(first.map(|line| printable(&line.to_string()).into_owned()).as_slice())
         ));

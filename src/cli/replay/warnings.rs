@@ -37,7 +37,7 @@ pub(super) fn collect(policy_run: &PolicyRun<'_>, log: &Log) -> Vec<String> {
     }
     if log.has_trusted_proxies && read_stats.with_forwarded == 0 {
         let warning = "--trusted has no effect, because the logs have no X-Forwarded-For. Log that \
-                     header, or name its field with --field forwarded=NAME.";
+                       header, or specify its field with --field forwarded=NAME.";
         warnings.push(warning.to_owned());
     }
 
@@ -45,15 +45,15 @@ pub(super) fn collect(policy_run: &PolicyRun<'_>, log: &Log) -> Vec<String> {
         && only.requests > 1
         && limits.iter().any(|limit| limit.keys.is_per_customer())
     {
-        let warning = "The logs have only one customer. If that is wrong, --show-fields shows what \
-                     was taken for it.";
+        let warning = "The logs have only one customer. If that is wrong, use --show-fields to see \
+                       which values identify the customer.";
         warnings.push(warning.to_owned());
     }
 
     let are_most_durations_long = read_stats.long_durations.requests * 2 > read_stats.with_duration;
     if are_most_durations_long {
         warnings.push(format!(
-            "Durations such as `{}` are taken for seconds. If they are milliseconds, give --field \
+            "Durations such as `{}` are treated as seconds. If they are milliseconds, pass --field \
              duration_ms=duration.",
             read_stats.long_durations.example
         ));
@@ -74,18 +74,18 @@ pub(super) fn collect(policy_run: &PolicyRun<'_>, log: &Log) -> Vec<String> {
 /// Returns the warnings about implausible values, which do not depend on the policy.
 pub(super) fn value_warnings(log: &Log) -> Vec<String> {
     let read_stats = &log.stats;
-    let how_to_check =
-        "--show-fields shows how lines are understood, and --log-format or --field changes it.";
+    let how_to_check = "Use --show-fields to see how lines are parsed, and --log-format or --field \
+                        to change that.";
     let mut anomaly_warnings = vec![
         AnomalyWarning {
             anomaly: &read_stats.text_addresses,
-            description: "`ip` is no IP address",
-            remedy: format!("Each such text counts as a customer. {how_to_check}"),
+            description: "`ip` is not an IP address",
+            remedy: format!("Each distinct value counts as a customer. {how_to_check}"),
         },
         AnomalyWarning {
             anomaly: &read_stats.hashed_addresses,
             description: "`ip` looks like a hashed address",
-            remedy: "Each hash counts as a customer, but is in no network.".to_owned(),
+            remedy: "Each hash counts as a customer, but matches no network.".to_owned(),
         },
         AnomalyWarning {
             anomaly: &read_stats.addresses_with_extra_fields,
@@ -94,16 +94,15 @@ pub(super) fn value_warnings(log: &Log) -> Vec<String> {
         },
         AnomalyWarning {
             anomaly: &read_stats.invalid_statuses,
-            description: "`status` is no HTTP status",
+            description: "`status` is not an HTTP status",
             remedy: how_to_check.to_owned(),
         },
         AnomalyWarning {
             anomaly: &read_stats.implausible_times,
-            description: "the time is before 1991",
-            remedy:
-                "Small numbers are read as seconds since 1970. If they are a spreadsheet's days, \
-                     format them as date and time."
-                    .to_owned(),
+            description: "the timestamp is before 1991",
+            remedy: "Small numbers are read as seconds since 1970. If they are spreadsheet serial \
+                     dates, format them as date and time."
+                .to_owned(),
         },
     ];
 
@@ -132,7 +131,9 @@ pub(super) fn value_warnings(log: &Log) -> Vec<String> {
         read_stats.time_range.filter(|(_, last)| *last > wall_now().as_nanos() + YEAR)
     {
         let last = format_time(UtcTime::from_nanos(last));
-        warnings.push(format!("The last time is {last}, which is in the future. {how_to_check}"));
+        warnings.push(format!(
+            "The latest timestamp is {last}, which is in the future. {how_to_check}"
+        ));
     }
     warnings.extend(hints(&log.files, read_stats));
     warnings
@@ -166,7 +167,7 @@ fn proxy_warning(read_stats: &ReadStats) -> Option<String> {
     let busiest: Vec<String> = proxies.iter().take(LISTED_MAX).map(ToString::to_string).collect();
     Some(format!(
         "{} came from {} address{}, but their X-Forwarded-For names at least {} clients. If your \
-         proxies sent them, give the list that the server has in --http-trusted: --trusted {}{}",
+         proxies sent them, pass the same list as the server's --http-trusted: --trusted {}{}",
         pluralize(proxy_stats.requests, "request"),
         thousands(proxies.len() as u64),
         if proxies.len() == 1 { "" } else { "es" },
@@ -205,8 +206,8 @@ fn mixed_file_warnings(log: &Log) -> Vec<String> {
             continue;
         };
         warnings.push(format!(
-            "{name} has lines of two programs: {one} and {other}. A request that both have logged \
-             counts twice."
+            "{name} has lines from two programs: {one} and {other}. A request that both have \
+             logged counts twice."
         ));
     }
     warnings

@@ -49,10 +49,11 @@ enum Terminator {
 #[derive(Debug, thiserror::Error)]
 pub enum PatternError {
     #[error(
-        "it has no variable, such as $remote_addr; put it in single quotes, so that the shell leaves `$` alone"
+        "the format has no variable, such as $remote_addr; put it in single quotes, so that the \
+         shell does not expand `$`"
     )]
     NoVariable,
-    #[error("nothing says where ${0} ends and the next variable begins")]
+    #[error("no delimiter between ${0} and the next variable")]
     NoDelimiter(String),
 }
 

@@ -37,7 +37,7 @@ const ABBREVIATIONS: [(i32, &str); 21] = [
 pub struct Zone(TimeZone);
 
 #[derive(Debug, thiserror::Error)]
-#[error("there is no such time zone; write it like Europe/Berlin")]
+#[error("unknown time zone; use a name such as Europe/Berlin")]
 pub struct UnknownZone;
 
 impl FromStr for Zone {

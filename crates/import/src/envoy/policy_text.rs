@@ -29,12 +29,13 @@ pub(super) fn write(
         // The flag and the policy language call this mode `debt`.
         OverrunMode::Retroactive => (
             ", charge = \"debt\"",
-            "A request passes while a unit is left. Each cost is charged, also into debt",
+            "A request is allowed while any quota remains. Its full cost is charged, even into \
+             debt",
         ),
     };
     let mut out = format!(
-        "# The domain `{}` of envoyproxy/ratelimit, imported.\n# {meaning}.\n\
-             [api.{api}]\nenvoy.keys = \"plain\"\n",
+        "# Imported from the envoyproxy/ratelimit domain `{}`.\n# \
+         {meaning}.\n[api.{api}]\nenvoy.keys = \"plain\"\n",
         domain.replace(|c: char| c.is_control(), " "),
     );
 
@@ -51,8 +52,8 @@ pub(super) fn write(
 
         if out.len() + denials.len() + limits.len() > POLICY_BYTES_MAX {
             let text = format!(
-                "up to this rule, the policy has more than {POLICY_BYTES_MAX} bytes, and no \
-                     policy may; many rules leave out what others beside them match"
+                "with this rule, the policy has more than {POLICY_BYTES_MAX} bytes, which is the \
+                 maximum; many rules must exclude the values that their sibling rules match"
             );
             return Err(Diagnostic::warning(rule.line, text));
         }

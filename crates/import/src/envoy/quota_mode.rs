@@ -19,8 +19,8 @@ const GROUP_KEYS: [&str; 2] = ["backend_name", "model_name_override"];
 const LABEL_KEYS: [&str; 5] =
     ["generic_key", "header_match", "query_match", "masked_remote_address", "remote_address_match"];
 
-const ONE_GROUP: &str = "rules with `quota_mode` become ordinary limits, which decide the same \
-    unless a call sends one key with several values";
+const ONE_GROUP: &str = "rules with `quota_mode` become ordinary limits, which make the same \
+                         decisions unless a call sends one key with several values";
 
 const SEVERAL_MODELS: &str = "`quota_mode` does not fail over here: a call that names several \
     backends or models is denied once one of them has used its quota; give each its own route";
@@ -101,10 +101,10 @@ fn overlap_error(earlier: &Rule, later: &Rule) -> Diagnostic {
     let second = later.unique_name(&used_names);
 
     let text = format!(
-        "`quota_mode` lets a call pass while `{first}` or `{second}` has units, but here each limit \
-         can deny it; if no call matches both, remove `quota_mode`; if they count the same calls, \
-         keep only the larger; or else send their keys in one descriptor, and write a chain with \
-         `otherwise = \"{second}\"` on `{first}`, whose quotas add up \
+        "`quota_mode` allows a call while `{first}` or `{second}` has quota left, but here each \
+         limit can deny it; if no call matches both, remove `quota_mode`; if they count the same \
+         calls, keep only the larger; or else send their keys in one descriptor, and write a chain \
+         with `otherwise = \"{second}\"` on `{first}`, whose quotas add up \
          (docs/guides/envoy-migration.md#quota-mode)"
     );
     Diagnostic::warning(later.line, text)

@@ -59,19 +59,17 @@ impl fmt::Display for CounterEffect {
         match self {
             Self::Kept => f.write_str("usage is kept"),
             Self::Reset(Kind::Concurrent) => {
-                f.write_str("starts at 0: requests that run now are not counted")
+                f.write_str("starts at 0: requests in flight are not counted")
             }
-            Self::Reset(Kind::Level) => {
-                f.write_str("starts at 0: what is in use now is not counted")
-            }
+            Self::Reset(Kind::Level) => f.write_str("starts at 0: current usage is not counted"),
             Self::Reset(Kind::Prepaid) => f.write_str("every balance starts empty"),
-            Self::Reset(_) => f.write_str("everybody starts with a full quota"),
+            Self::Reset(_) => f.write_str("every key starts with a full quota"),
             Self::PartlyReset(windows) if windows.is_empty() => f.write_str("other usage is kept"),
             Self::PartlyReset(windows) => {
                 let windows = windows.join(", ");
-                write!(f, "usage is kept, but everybody starts with a full quota for {windows}")
+                write!(f, "usage is kept, but every key starts with a full quota for {windows}")
             }
-            Self::Removed => f.write_str("its counters vanish"),
+            Self::Removed => f.write_str("its counters are deleted"),
         }
     }
 }
@@ -186,7 +184,7 @@ fn compare(
             section: "rules",
             name: String::new(),
             kind: ChangeKind::Changed,
-            details: vec!["tried in another order".to_owned()],
+            details: vec!["evaluated in a different order".to_owned()],
             counters: None,
         });
     }
@@ -229,7 +227,7 @@ fn compare_entry(
     }
 
     if details.is_empty() && counter_effect == Some(CounterEffect::Reset(Kind::Prepaid)) {
-        details.push("an attribute in `per` is read in another way".to_owned());
+        details.push("an attribute in `per` is extracted differently".to_owned());
     }
     details.extend(moved_totals_warning(&before.windows, &entry.windows));
 
@@ -316,12 +314,14 @@ fn changed_keys(before: &Handle, after: &Handle, old: &Limit, new: &Limit) -> Ve
         let form = key_normalization(after, name);
         let is_attribute = matches!(new, KeyPart::Slot(_) | KeyPart::Entry(_));
         if is_attribute && key_normalization(before, name) != form {
-            found.push(format!("{name} now counts {form}, so some spellings get another counter"));
+            found.push(format!(
+                "{name} is now counted {form}, so some spellings map to a different counter"
+            ));
         }
 
         let old = names(old);
         let new = names(new);
-        for (effect, entries, other) in [("start anew", &new, &old), ("vanish", &old, &new)] {
+        for (effect, entries, other) in [("are reset", &new, &old), ("are deleted", &old, &new)] {
             let only: Vec<String> =
                 entries.difference(other).map(|entry| lossy_text(entry)).collect();
             if !only.is_empty() {
@@ -337,7 +337,7 @@ fn key_normalization(handle: &Handle, attribute: &str) -> &'static str {
     match handle.slots.declaration(attribute) {
         Some(declared) if declared.origin == Some(Origin::Host) => "as a host",
         Some(declared) if declared.ignores_case => "in lower case",
-        _ => "as it is written",
+        _ => "verbatim",
     }
 }
 
@@ -349,7 +349,7 @@ fn changed_defaults(before: &Handle, after: &Handle, limit: &Limit) -> Vec<Strin
     }
     let Some(calendar) = &limit.capacity.calendar else { return Vec::new() };
     let overlap =
-        if limit.retention.configured_keep().is_some() { ", and totals that overlap" } else { "" };
+        if limit.retention.configured_keep().is_some() { " and overlapping totals" } else { "" };
 
     let mut found = Vec::new();
     for (_, slot) in (0..).zip(after.slots()).filter(|(index, _)| calendar.reads(*index)) {
@@ -359,8 +359,8 @@ fn changed_defaults(before: &Handle, after: &Handle, limit: &Limit) -> Vec<Strin
             .is_some_and(|(old, new)| old != new)
         {
             found.push(format!(
-                "warning: the windows of accounts without their own {name} move at once, so they \
-                 may get a second quota{overlap}"
+                "warning: the windows of accounts without their own {name} shift immediately, so \
+                 those accounts may get a second quota{overlap}"
             ));
         }
     }
@@ -369,7 +369,8 @@ fn changed_defaults(before: &Handle, after: &Handle, limit: &Limit) -> Vec<Strin
 
 /// Warns if a limit that keeps totals gets a different anchor or time zone.
 fn moved_totals_warning(old: &[&Limit], new: &[&Limit]) -> Option<String> {
-    let warning = "warning: its windows move at once, so new totals overlap the running ones";
+    let warning =
+        "warning: the limit's windows shift immediately, so new totals overlap the current ones";
     let mut with_totals = new
         .iter()
         .filter(|limit| !limit.is_prepaid() && limit.retention.configured_keep().is_some());
@@ -411,29 +412,29 @@ mod tests {
             (
                 "per = ['u'], fixed = '60/min'",
                 "per = ['u', 'v'], fixed = '60/min'",
-                "a: ~ limit l: per u → u, v · everybody starts with a full quota",
+                "a: ~ limit l: per u → u, v · every key starts with a full quota",
             ),
             (
                 "fixed = '60/min'",
                 "per = ['u'], sliding = '60/min'",
                 "a: ~ limit l: fixed 60/min → sliding 60/min · all callers together → per u · \
-                 everybody starts with a full quota",
+                 every key starts with a full quota",
             ),
             (
                 "fixed = '5/min'",
                 "fixed = '5/min, 9/day'",
-                "a: ~ limit l: fixed 5/min → 5/min, 9/day · usage is kept, but everybody starts with \
-                 a full quota for day",
+                "a: ~ limit l: fixed 5/min → 5/min, 9/day · usage is kept, but every key starts \
+                 with a full quota for day",
             ),
             (
                 "calendar = '5/month'",
                 "calendar = '5/month', tz = 'Asia/Tokyo'",
-                "a: ~ limit l: tz UTC → Asia/Tokyo · everybody starts with a full quota",
+                "a: ~ limit l: tz UTC → Asia/Tokyo · every key starts with a full quota",
             ),
             (
                 "concurrent = 5, lease = '1min'",
                 "concurrent = 5, lease = '60 sec', per = ['u']",
-                "a: ~ limit l: all callers together → per u · starts at 0: requests that run now are \
+                "a: ~ limit l: all callers together → per u · starts at 0: requests in flight are \
                  not counted",
             ),
             (
@@ -455,13 +456,12 @@ mod tests {
             (
                 "mode = 'off', fixed = '1/s'",
                 "fixed = '1/s'",
-                "a: ~ limit l: mode off → enforce · everybody starts with a full quota",
+                "a: ~ limit l: mode off → enforce · every key starts with a full quota",
             ),
             (
                 "fixed = '1/s'",
                 "mode = 'off', fixed = '1/s'",
-                "a: ~ limit l: mode enforce → off · its \
-              counters vanish",
+                "a: ~ limit l: mode enforce → off · its counters are deleted",
             ),
             ("cap = 7", "cap = 8", "a: ~ limit l: cap 7 → 8"),
         ] {
@@ -477,8 +477,8 @@ mod tests {
         let last = |new: &str| changes(old, new).pop().unwrap();
         assert_eq!(
             last(&old.replace("A-*", "A*")),
-            "a: ~ limit l: fixed + 1/s for m=A*, - 1/s for m=A-* · the counters of m=A* start anew · \
-             the counters of m=A-* vanish · other usage is kept"
+            "a: ~ limit l: fixed + 1/s for m=A*, - 1/s for m=A-* · the counters of m=A* are reset \
+             · the counters of m=A-* are deleted · other usage is kept"
         );
         assert_eq!(
             last(&old.replace("2/s", "3/s")),
@@ -486,13 +486,14 @@ mod tests {
         );
         assert_eq!(
             last(&format!("{old}\nattribute.m.ignore_case = true")),
-            "a: ~ limit l: m now counts in lower case, so some spellings get another counter · the \
-             counters of m=a-* start anew · the counters of m=A-* vanish · other usage is kept"
+            "a: ~ limit l: m is now counted in lower case, so some spellings map to a different \
+             counter · the counters of m=a-* are reset · the counters of m=A-* are deleted · other \
+             usage is kept"
         );
         assert_eq!(
             last(&format!("{old}\nattribute.u.host = true")),
-            "a: ~ limit u: u now counts as a host, so some spellings get another counter · other \
-             usage is kept"
+            "a: ~ limit u: u is now counted as a host, so some spellings map to a different \
+             counter · other usage is kept"
         );
         assert_eq!(changes(old, &format!("{old}\nattribute.u.query = 'u'")).len(), 1);
     }
@@ -526,7 +527,7 @@ mod tests {
             (
                 "{ when = '/b', code = 'b' }, { when = { plan = 'x' } }",
                 "{ when = { plan = 'x' } }, { when = '/b', code = 'b' }",
-                "a: ~ rules: tried in another order",
+                "a: ~ rules: evaluated in a different order",
             ),
             (
                 "headers.preset",

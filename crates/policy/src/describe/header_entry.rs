@@ -34,7 +34,7 @@ impl TemplateFormatter<'_> {
     fn format_setting(&self, setting: Option<&HeaderSetting>) -> String {
         match setting {
             None => NONE.to_owned(),
-            Some(HeaderSetting::Omit) => "left out".to_owned(),
+            Some(HeaderSetting::Omit) => "omitted".to_owned(),
             Some(HeaderSetting::Send(template)) => {
                 template.parts.iter().map(|part| self.format_part(part)).collect()
             }

@@ -92,7 +92,11 @@ pub(super) fn limit_entry<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEn
             [] => PageSetting::new("", "all callers together", ""),
             per => PageSetting::new("per", join_ordered(per, ""), ""),
         },
-        PageSetting::new("HEAD", if is_head_apart { "apart from GET" } else { "as GET" }, "as GET"),
+        PageSetting::new(
+            "HEAD",
+            if is_head_apart { "separate from GET" } else { "as GET" },
+            "as GET",
+        ),
         PageSetting::new("otherwise", value_or_none(otherwise.as_ref()), NONE),
         PageSetting::new("split", payment.split_span.is_some().to_string(), "false"),
         PageSetting::new("was", value_or_none(payment.was.as_ref()), NONE),

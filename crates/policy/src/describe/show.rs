@@ -108,11 +108,11 @@ fn write_page(page: &Page<'_>) -> String {
     let sections: [(&str, Rows); 8] = [
         ("", api_rows(page)),
         ("limits", limits),
-        ("rules, which come before all limits", rules),
+        ("rules, evaluated before all limits", rules),
         ("classes", classes),
-        ("headers of every reply", header_rows(page, "always")),
-        ("headers of replies close to a limit", header_rows(page, "warned")),
-        ("what a denied caller gets", denial_rows(page)),
+        ("headers on every response", header_rows(page, "always")),
+        ("headers on responses close to a limit", header_rows(page, "warned")),
+        ("denial response", denial_rows(page)),
         ("texts", texts),
     ];
 
@@ -178,7 +178,7 @@ fn header_rows(page: &Page<'_>, setting_name: &str) -> Rows {
 
 fn denial_rows(page: &Page<'_>) -> Rows {
     let mut rows =
-        vec![("status".to_owned(), "429, if the limit or rule names no other".to_owned())];
+        vec![("status".to_owned(), "429, unless the limit or rule sets another".to_owned())];
     rows.extend(header_rows(page, "denied"));
 
     rows.extend(page.entries_in(PageSection::Body).flat_map(|body| rows_by_denial(body, "body")));
@@ -329,20 +329,20 @@ limits
             pro   9/min, 100/day
   files   cap 10MB · meter file_bytes · status 413
 
-rules, which come before all limits
+rules, evaluated before all limits
   deny no_api          when auth=api_key and tier=free · status 403
   bypass when /health
 
 classes
   slow  /a, /b, /c, /d
 
-headers of every reply
+headers on every response
   X-RateLimit-Limit      {(orders or all.minute).limit}
   X-RateLimit-Remaining  {(orders or all.minute).remaining}
   X-RateLimit-Reset      {(orders or all.minute).reset_epoch}
 
-what a denied caller gets
-  status         429, if the limit or rule names no other
+denial response
+  status         429, unless the limit or rule sets another
   Retry-After    {retry_after}
   Cache-Control  no-store
   body           {\"error\": \"Please wait.\"}

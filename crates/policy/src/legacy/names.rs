@@ -68,19 +68,23 @@ fn windows<'p>(policy: &'p Policy, change: &Change) -> Vec<&'p Limit> {
 fn reset_reason(before: &[&Limit], new: &Limit) -> Option<String> {
     let old = before.first()?;
     if old.kind() != new.kind() {
-        return Some(format!("the kind was {}, and is {}", old.kind().name(), new.kind().name()));
+        return Some(format!(
+            "the kind changed from {} to {}",
+            old.kind().name(),
+            new.kind().name()
+        ));
     }
     if old.keys.names != new.keys.names {
         let per = |limit: &Limit| match &*limit.keys.names {
             [] => "nothing".to_owned(),
             names => names.join(", "),
         };
-        return Some(format!("it was per {}, and is per {}", per(old), per(new)));
+        return Some(format!("the key changed from per {} to per {}", per(old), per(new)));
     }
 
     let old = before.iter().find(|old| old.window == new.window)?;
     Some(format!(
-        "the window was {}, and is {}",
+        "the window changed from {} to {}",
         old.capacity.window_identity, new.capacity.window_identity
     ))
 }
@@ -92,7 +96,7 @@ fn changed_settings(old: &Limit, new: &Limit) -> Vec<String> {
     if was != is {
         found.push(format!("{was} becomes {is}"));
     } else if old.capacity.quotas.all() != new.capacity.quotas.all() {
-        found.push("the rate is another".to_owned());
+        found.push("the rate changes".to_owned());
     }
 
     if old.mode != new.mode {

@@ -34,11 +34,13 @@ pub enum CustomerError {
     /// The attributes do not match the limit's `per`.
     #[error("{0}")]
     Mismatch(OverrideError),
-    #[error("this is not one customer: give one value for each of {0}")]
+    #[error(
+        "the attributes do not identify exactly one customer: specify one value for each of {0}"
+    )]
     Ambiguous(String),
     #[error("`{0}` is empty")]
     Empty(String),
-    #[error("this `{0}` is not recorded for any account: name the account")]
+    #[error("this `{0}` is not recorded for any account: specify the account")]
     NotRecorded(String),
     /// A hash does not determine the whole key.
     #[error("a new grant needs the attributes of its customer, not `@hash`")]

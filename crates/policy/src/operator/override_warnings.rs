@@ -33,8 +33,9 @@ impl OverrideRecord {
                 .any(|later| later.is_billed() && api.limits.reaches(&[index], later));
             if leads_to_bill && self.may_lower(limit, policy, earlier) {
                 return Some(format!(
-                    "a lower quota of `{}` slows nobody: what exceeds it goes to `{}`, and the customer \
-                     pays. To slow a customer, override a limit outside the chain, or set `block`",
+                    "a lower quota of `{}` does not throttle requests: the excess spills over to \
+                     `{}`, and the customer is billed. To throttle a customer, override a limit \
+                     outside the chain, or set `block`",
                     limit.name, next.name
                 ));
             }
@@ -62,7 +63,7 @@ impl OverrideRecord {
     /// Warns if the override's mode would leave requests out of the usage totals.
     fn billing_warning(&self, policy: &Policy) -> Option<String> {
         let requests = match self.mode? {
-            Mode::Off => "while it is off, these requests",
+            Mode::Off => "while the limit is off, these requests",
             Mode::Shadow => "in shadow mode, requests beyond the quota",
             Mode::Enforce => return None,
         };
@@ -83,8 +84,8 @@ impl OverrideRecord {
             .or_else(|| with_totals.find(|(_, limit)| api.limits.reaches(&named, limit)))?;
 
         Some(format!(
-            "`{}` keeps totals: {requests} will not be billed. To let all pass and bill them, set \
-             the quota `unlimited` instead",
+            "`{}` keeps totals: {requests} will not be billed. To allow and bill all requests, set \
+             the quota to `unlimited` instead",
             limit.name
         ))
     }
@@ -94,8 +95,8 @@ impl OverrideRecord {
         let mut starred = self.key.iter().flatten().filter(|(_, value)| value.contains('*'));
         let (name, _) = starred.find(|(name, _)| self.comes_from_requests(name, policy))?;
         Some(format!(
-            "the `*` in `{name}` is no pattern: the override is only for exactly that value. Write a \
-             network as 198.51.100.0/24, and all keys as '*' alone"
+            "the `*` in `{name}` is not a wildcard: the override matches only that exact value. \
+             Write a network as 198.51.100.0/24, or use '*' alone for all keys"
         ))
     }
 

@@ -154,21 +154,22 @@ impl Principal {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PrincipalError {
-    #[error("a right must be one of {known}, but is `{0}`", known = Permissions::list_of_names())]
+    #[error("a permission must be one of {known}, but is \
+             `{0}`", known = Permissions::list_of_names())]
     UnknownPermission(String),
     #[error(
         "the name of a principal must have 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` or `.`"
     )]
     InvalidName,
     #[error(
-        "a principal may have at most {PRINCIPAL_APIS_MAX} APIs, but has {0}; without a list it \
-         may use all"
+        "a principal may have at most {PRINCIPAL_APIS_MAX} APIs, but has {0}; omit the list to \
+         allow all APIs"
     )]
     TooManyApis(usize),
     /// A new principal has [both `admin` and a list of APIs](Principal::is_admin_with_api_list).
     #[error(
-        "the right `admin`, which `all` includes, cannot be confined to an API; the rights that can \
-         are check, peek, permits, adjust and credits"
+        "the permission `admin`, which `all` includes, cannot be restricted to an API; only check, \
+         peek, permits, adjust and credits can"
     )]
     AdminWithApiList,
     #[error("a token must have at least {TOKEN_BYTES_MIN} bytes, but has {0}")]

@@ -81,8 +81,8 @@ pub(crate) fn compile(
         match &step.action {
             ActionText::Send { permit: Some(permit), .. } => permits.push(&permit.value),
             ActionText::Release(permit) if !permits.contains(&permit.value.as_str()) => {
-                let message = format!("no step above gets a permit called `{}`", permit.value);
-                let help = "a step gives its permit a name: `permit = \"a\"`";
+                let message = format!("no earlier step acquires a permit named `{}`", permit.value);
+                let help = "name the permit in the step that acquires it: `permit = \"a\"`";
                 errors.push_with_help(ErrorCode::UnknownPermit, permit.span, message, help);
             }
             _ => {}
@@ -136,7 +136,9 @@ fn record_identity(
         } else if !handle.identities().any(|known| known == name) {
             let message = format!("`{name}` does not identify an account");
             let help = match handle.identities().collect::<Vec<_>>().as_slice() {
-                [] => "the API says which do: `subject.account = [\"api_key\", …]`".to_owned(),
+                [] => "declare the API's identifying attributes: `subject.account = [\"api_key\", \
+                       …]`"
+                .to_owned(),
                 names => format!("identities are {}", names.join(", ")),
             };
             errors.push_with_help(ErrorCode::UnknownAttribute, attribute.span, message, help);
@@ -357,7 +359,7 @@ fn read_signed(node: &TomlNode, measure: Measure, errors: &mut Errors) -> Option
         let message = format!("expected an amount up to 2^53, but found {}", node.value.kind());
         match node.value {
             TomlValue::Table(_) => {
-                let help = "the name of a window is in quotes, as in `\"api.minute\" = 4`";
+                let help = "quote a name that includes a window, as in `\"api.minute\" = 4`";
                 errors.push_with_help(ErrorCode::Type, node.span, message, help);
             }
             _ => errors.push(ErrorCode::Type, node.span, message),

@@ -17,9 +17,9 @@ pub(super) enum StepError<'h> {
     RefusedAmendment(Refusal),
     #[error("no decision")]
     Undecided,
-    #[error("the request has no counter there")]
+    #[error("the request has no counter in that limit")]
     NoCounter,
-    #[error("nothing called {0}")]
+    #[error("no reservation named {0}")]
     UnknownReservation(String),
     #[error("{0} has ended")]
     EndedReservation(String),

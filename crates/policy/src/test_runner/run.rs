@@ -131,9 +131,11 @@ impl TestRun<'_> {
         let Some(step) = &step_checker.step.reservation else { return };
         match self.reservations.follow_up(step, self.handle, self.state, now) {
             Ok(_) => step_checker.check_granted(self.handle, &self.reservations),
-            Err(error) => {
-                step_checker.fail("reservation", error.to_string(), "an open one".to_owned())
-            }
+            Err(error) => step_checker.fail(
+                "reservation",
+                error.to_string(),
+                "an open reservation".to_owned(),
+            ),
         }
     }
 
@@ -184,7 +186,7 @@ impl TestRun<'_> {
                 match sent.decision.permit {
                     Some(permit) => drop(self.permits.insert(name.clone(), permit.id)),
                     None => {
-                        let expected = format!("a permit called {name}");
+                        let expected = format!("a permit named {name}");
                         return step_checker.fail("permit", "none".to_owned(), expected);
                     }
                 }

@@ -8,8 +8,9 @@ use crate::describe::entry::PageSection;
 
 use super::{Change, CounterEffect};
 
-const ORPHANED: &str = "warning: this orphans its balances, so a server that has some refuses the \
-                        policy; keep `per` and `meter`, and give a renamed limit `was`";
+const ORPHANED: &str = "warning: this orphans the limit's balances, so a server that has any \
+                        rejects the policy; keep `per` and `meter`, and set `was` on a renamed \
+                        limit";
 
 /// Marks each prepaid limit as keeping its balances if a new limit inherits them, and adds a
 /// warning otherwise.

@@ -166,7 +166,7 @@ impl IdentityHasher {
     /// for the operator.
     pub fn parse_id(&self, id: &str) -> Result<Box<[u8]>, &'static str> {
         let bytes: [u8; ID_BYTES] = hex::parse(id.as_bytes())
-            .ok_or("`id` must be 40 hexadecimal digits, as an export has them")?;
+            .ok_or("`id` must be 40 hexadecimal digits, as in an export")?;
         let (digest, checksum) = bytes.split_at(DIGEST_BYTES);
         let hash = [&[HASH_TAG], digest].concat();
 

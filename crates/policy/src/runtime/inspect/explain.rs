@@ -81,8 +81,8 @@ impl fmt::Display for Applicability {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Charged(_) => f.write_str("applies"),
-            Self::NotMatched => f.write_str("is for other requests"),
-            Self::Excepted => f.write_str("`except` leaves the request out"),
+            Self::NotMatched => f.write_str("does not match the request"),
+            Self::Excepted => f.write_str("`except` excludes the request"),
             Self::Off => f.write_str("is off"),
             Self::NoValue => f.write_str("its tables have no value for the request"),
             Self::Skipped(description) => write!(f, "is skipped: {description}"),
@@ -90,7 +90,7 @@ impl fmt::Display for Applicability {
             Self::FallbackNotReached => {
                 f.write_str("is a fallback that the request does not reach")
             }
-            Self::CostTooLarge => f.write_str("the cost is more than can be charged"),
+            Self::CostTooLarge => f.write_str("the cost exceeds the maximum that can be charged"),
         }
     }
 }
@@ -313,9 +313,7 @@ impl Handle {
             }
             ValueProblem::Missing => format!("attribute `{name}`{origin} is missing"),
             ValueProblem::Ambiguous => {
-                format!(
-                    "attribute `{name}`{origin} has several values, or can be read in several ways"
-                )
+                format!("attribute `{name}`{origin} has several values, or is ambiguous")
             }
             ValueProblem::Invalid if self.is_number(slot) => {
                 let record = if self.is_account_attribute(slot) {
@@ -409,13 +407,13 @@ impl Limits {
             (None, "`answer` makes no difference, because no counter is charged".to_owned())
         } else if reasons.is_empty() {
             let reason = format!(
-                "from memory, while each counter is far from its limit and the check has no request \
-                 id; a node's share is {}",
+                "from memory, while each counter is far from its limit and the check has no \
+                 request id (idempotency key); a node's quota share is {}",
                 shares.join(", ")
             );
             (Some(AnswerFrom::Memory), reason)
         } else {
-            (Some(AnswerFrom::Log), format!("through the log, because {}", reasons.join("; ")))
+            (Some(AnswerFrom::Log), format!("through the Raft log, because {}", reasons.join("; ")))
         };
         AnswerExplanation { from, reason }
     }
@@ -495,7 +493,7 @@ impl fmt::Display for ResolveErrorDisplay<'_> {
             }
             ResolveError::UnknownPayer { limit } => write!(
                 f,
-                "`{}` may have paid in place of another limit; name the limit to adjust",
+                "`{}` may have paid in place of another limit; specify the limit to adjust",
                 limit_name(limit)
             ),
         }

@@ -46,7 +46,7 @@ pub use unknown::UnknownCounter;
 /// The label of the counter for requests that are in none of the key's route sets.
 const NO_ROUTE: &str = "*";
 
-const OTHER_ROUTES: &str = "is for other methods and paths";
+const OTHER_ROUTES: &str = "applies to other methods and paths";
 
 /// One counter of a customer, or a limit whose counter could not be found.
 #[derive(Clone, Debug)]

@@ -43,7 +43,7 @@ impl Limit {
                 Some(_) => self.no_share_reason()?.reason,
                 None => "only its override has a quota".to_owned(),
             };
-            return Some(format!("limit `{name}` has no share: {reason}"));
+            return Some(format!("limit `{name}` has no quota share: {reason}"));
         };
 
         let units = measure.format_amount(share.units);
@@ -56,7 +56,9 @@ impl Limit {
             };
             let quota = self.format_quota(&charge.quota);
             let description = match Share::quota_min(&charge.quota).filter(|_| is_small) {
-                Some(parts) => format!("a share of {units}, which needs {parts} times as much"),
+                Some(parts) => {
+                    format!("a share of {units}, which needs a quota {parts} times that size")
+                }
                 None => format!("{nodes} nodes with a share of {units} each"),
             };
             return Some(format!(
@@ -66,7 +68,7 @@ impl Limit {
 
         (charge.cost > share.units).then(|| {
             let cost = measure.format_amount(charge.cost);
-            format!("the cost of {cost} exceeds the share of `{name}`, which is {units}")
+            format!("the cost of {cost} exceeds the quota share of `{name}`, which is {units}")
         })
     }
 
@@ -74,45 +76,50 @@ impl Limit {
     pub(crate) fn no_share_reason(&self) -> Option<NoShareReason> {
         const NEEDS_NOTHING: &str =
             "remove `answer`: the other limits can answer from memory without it";
-        const KINDS: &str = "only `bucket`, `sliding`, `fixed` and `calendar` can";
-        const CHARGE: &str = "only limits with `charge = \"allowed\"` can";
+        const KINDS: &str =
+            "only `bucket`, `sliding`, `fixed` and `calendar` limits can use quota shares";
+        const CHARGE: &str = "only limits with `charge = \"allowed\"` can use quota shares";
         if self.share.is_some() {
             return None;
         }
 
         let context = &self.capacity.quota_context;
         let (reason, help) = match (self.kind(), self.charging.on) {
-            (Kind::Cap, _) => ("a cap keeps no counter, and needs nothing", NEEDS_NOTHING),
-            (Kind::Concurrent, _) => ("it is of the kind `concurrent`", KINDS),
-            (Kind::Level, _) => ("it is of the kind `level`", KINDS),
+            (Kind::Cap, _) => ("a cap has no counter, so it needs no quota share", NEEDS_NOTHING),
+            (Kind::Concurrent, _) => ("it is a `concurrent` limit", KINDS),
+            (Kind::Level, _) => ("it is a `level` limit", KINDS),
             (Kind::Prepaid, _) => ("it is a prepaid balance", KINDS),
             (_, ChargeOn::Always) => ("it has `charge = \"always\"`", CHARGE),
             (_, ChargeOn::Retroactive) => ("it has `charge = \"debt\"`", CHARGE),
             (_, ChargeOn::Report) => ("it counts reports", CHARGE),
-            _ if self.chain.is_in_chain() => {
-                ("it is part of a chain", "units that a crash writes off must not become overage")
-            }
+            _ if self.chain.is_in_chain() => (
+                "it is part of a chain",
+                "units that are written off after a crash must not be billed as overage",
+            ),
             _ if self.capacity.scale.is_some() => {
-                ("it has `scale`", "a share needs a quota that is known")
+                ("it has `scale`", "a quota share requires a quota that is known in advance")
             }
             _ if self.charging.clears.is_some() => {
-                ("it has `clear`", "only the log can empty a counter")
+                ("it has `clear`", "clearing a counter must go through the Raft log")
             }
             _ if self.charging.delay.is_some() => {
-                ("it has `delay`", "only the log can give requests their turns in order")
+                ("it has `delay`", "delayed requests must be ordered by the Raft log")
             }
             _ if context.block != Nanos::ZERO => {
-                ("it has `block`", "only a sliding window without `block` can")
+                ("it has `block`", "only a sliding window without `block` can use quota shares")
             }
-            _ if context.align == Align::First => {
-                ("it has `align = \"first\"`", "only fixed windows with `align = \"clock\"` can")
-            }
+            _ if context.align == Align::First => (
+                "it has `align = \"first\"`",
+                "only fixed windows with `align = \"clock\"` can use quota shares",
+            ),
             _ if Share::for_limit(self.id, self.capacity.counted_quotas()).is_some() => {
                 ("it has `answer = \"log\"`", "write `answer = \"memory\"`")
             }
             _ => match self.capacity.counted_quotas().max_by_key(|quota| quota.limit()) {
                 Some(largest) => return Some(self.too_small_reason(largest)),
-                None => ("an unlimited quota keeps no counter, and needs nothing", NEEDS_NOTHING),
+                None => {
+                    ("an unlimited quota has no counter, so it needs no quota share", NEEDS_NOTHING)
+                }
             },
         };
         Some(NoShareReason { reason: reason.to_owned(), help: help.to_owned() })

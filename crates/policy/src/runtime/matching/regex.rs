@@ -56,7 +56,7 @@ impl Regex {
             .build()
             .parse(source)?;
         if syntax.properties().look_set().contains_word_unicode() {
-            return Err(RegexError::Syntax("`\\b` knows only ASCII".to_owned()));
+            return Err(RegexError::Syntax("`\\b` supports only ASCII".to_owned()));
         }
 
         let bytes_max = Some(REGEX_AUTOMATON_BYTES_MAX);

@@ -125,7 +125,7 @@ impl PolicyCoverage {
 
         Some(match (best_match, coverage_target) {
             (MatchLevel::OtherRoute, _) if lacks_routes => {
-                "requests come without a method and a path, and none had its class".to_owned()
+                "requests arrive without a method and path, and none had its class".to_owned()
             }
             (MatchLevel::ConditionForbids(set), _) => {
                 format!("all its requests had `{}`", api.slots[first_slot(set)].name)
@@ -137,7 +137,7 @@ impl PolicyCoverage {
                 )
             }
             (MatchLevel::OtherRoute, _) => {
-                format!("no request had its method and path{}", self.describe_common_route(api))
+                format!("no request matched its method and path{}", self.describe_common_route(api))
             }
             (
                 MatchLevel::ConditionNeeds(set)
@@ -158,27 +158,25 @@ impl PolicyCoverage {
             }
             (MatchLevel::OtherValue(set), _) => {
                 format!(
-                    "`{}` arrives, but no value has matched as it is spelled",
+                    "`{}` is present, but no value has matched (check the spelling)",
                     api.slots[first_slot(set)].name
                 )
             }
             (MatchLevel::Excepted, CoverageTarget::Rule(_)) => {
-                "`unless` has left out all its requests".to_owned()
+                "`unless` excluded all its requests".to_owned()
             }
-            (MatchLevel::Excepted, _) => "`except` has left out all its requests".to_owned(),
+            (MatchLevel::Excepted, _) => "`except` excluded all its requests".to_owned(),
             (MatchLevel::PreemptedByRule(rule), _) => {
                 format!(
-                    "{} has answered its requests",
+                    "{} decided its requests first",
                     CoverageTarget::Rule(rule.into()).describe(api)
                 )
             }
             (MatchLevel::NoEntry, _) => "its tables have no entry for its requests".to_owned(),
-            (MatchLevel::Off, _) => "an override has switched it off".to_owned(),
-            (MatchLevel::NoReport, _) => {
-                "it counts only reports, and none has come for it".to_owned()
-            }
+            (MatchLevel::Off, _) => "an override disabled it".to_owned(),
+            (MatchLevel::NoReport, _) => "it counts only reports, and has received none".to_owned(),
             (MatchLevel::OtherReport, _) => {
-                "reports come, but none has matched its `charge`".to_owned()
+                "reports arrive, but none has matched its `charge`".to_owned()
             }
             (MatchLevel::NoAmount, CoverageTarget::Limit(index))
                 if !api.limits[index].pricing.counts_requests =>
@@ -186,7 +184,7 @@ impl PolicyCoverage {
                 let meter = &api.meters[usize::from(api.limits[index].pricing.meter)];
                 format!("no request had an amount of `{meter}`")
             }
-            (MatchLevel::NoAmount, _) => "all its requests had the cost 0".to_owned(),
+            (MatchLevel::NoAmount, _) => "all its requests had a cost of 0".to_owned(),
             (MatchLevel::Applies, _) => return None,
         })
     }
@@ -279,7 +277,9 @@ impl PolicyCoverage {
         let stats = &self.attributes[slot];
         let fact = format!("requests to `{}` {}", api.api(), self.describe_missing(api, slot));
         if slot < ROUTE_SLOTS {
-            let message = format!("{fact}: have the gateway send that of its client's request");
+            let message = format!(
+                "{fact}: configure the gateway to send the value from the client's original request"
+            );
             return Some(Finding { kind: FindingKind::NoAttribute, message });
         }
 
@@ -303,9 +303,10 @@ impl PolicyCoverage {
         let identity = self.identity_for(api, slot);
         let sent = identity.filter(|at| self.attributes[*at].value_count == 0).unwrap_or(slot);
         let remedy = if api.is_recordable(&api.slots[sent].name) {
-            "record it with `tollkeeper identity put`, or have the gateway send it".to_owned()
+            "record it with `tollkeeper identity put`, or configure the gateway to send it"
+                .to_owned()
         } else {
-            remedy(sent).unwrap_or_else(|| "have the gateway send its value".to_owned())
+            remedy(sent).unwrap_or_else(|| "configure the gateway to send its value".to_owned())
         };
         let message = format!("{fact}, which {} {verb}: {remedy}", coverage_target.describe(api));
         Some(Finding { kind, message })
@@ -320,22 +321,22 @@ impl PolicyCoverage {
 
         if role == AddressRole::Trusted && last.is_some() {
             let message = format!(
-                "requests to `{api}` have clients within --http-trusted, who can choose their \
-                 `ip` for {target_name}: name only proxies there"
+                "requests to `{api}` have clients within --http-trusted, who can choose their `ip` \
+                 for {target_name}: list only proxies in that flag"
             );
             return Some(Finding { kind: FindingKind::Info, message });
         }
 
         let message = match role {
             AddressRole::Trusted => format!(
-                "requests to `{api}` have the trusted proxy {address} as their client, so {target_name} \
-                 cannot tell clients apart: have each proxy and balancer append to \
-                 X-Forwarded-For, and none replace it (docs/guides/forward-auth.md)"
+                "requests to `{api}` have the trusted proxy {address} as their client, so \
+                 {target_name} cannot tell clients apart: configure every proxy and load balancer \
+                 to append to X-Forwarded-For instead of replacing it (docs/guides/forward-auth.md)"
             ),
             _ => format!(
                 "requests to `{api}` have {address} as their client, which forwards for several \
-                 others, so {target_name} cannot tell those apart: if it is your balancer, add it to \
-                 --http-trusted"
+                 other clients, so {target_name} cannot tell them apart: if that address is your \
+                 load balancer, add it to --http-trusted"
             ),
         };
         Some(
@@ -358,7 +359,8 @@ impl PolicyCoverage {
         let anomaly = match keyed.map(|coverage_target| coverage_target.describe(api)) {
             Some(coverage_target) if name == "ip" && !self.clients.has_address => {
                 format!(
-                    "an `ip` that is no address, so {coverage_target} counts each such text apart"
+                    "an `ip` that is not an IP address, so {coverage_target} counts each distinct \
+                     value separately"
                 )
             }
             Some(coverage_target)
@@ -366,22 +368,27 @@ impl PolicyCoverage {
                     && let Some(address) = self.clients.likely_balancer() =>
             {
                 format!(
-                    "the private `ip` {address}{}: if that is a balancer, {coverage_target} counts its clients \
-                 as one; have the gateway trust it, or for forward-auth add it to --http-trusted, and \
-                     have proxies append to X-Forwarded-For",
+                    "the private `ip` {address}{}: if that is a load balancer, {coverage_target} \
+                     counts its clients as one; configure the gateway to trust it, or for \
+                     forward-auth add it to --http-trusted, and configure proxies to append to \
+                     X-Forwarded-For",
                     if stats.varies { " or one of a few others" } else { "" }
                 )
             }
             Some(coverage_target) if name == "ip" && !stats.varies => format!(
-                "the same `ip`, so {coverage_target} counts them as one client: see whether that is a \
-                 balancer's address"
+                "the same `ip`, so {coverage_target} counts them as one client: check whether that \
+                 is a load balancer's address"
             ),
             Some(coverage_target) if !stats.varies => {
-                format!("the same `{name}`, so {coverage_target} cannot tell them apart by it")
+                format!(
+                    "the same `{name}`, so {coverage_target} cannot tell them apart by that \
+                     attribute"
+                )
             }
             Some(coverage_target) if name != "ip" && stats.is_always_unique() => {
                 format!(
-                    "what seems a new `{name}` each: if that is the id of a request, {coverage_target} limits nobody"
+                    "an apparently unique `{name}`: if that is a per-request id, {coverage_target} \
+                     has no effect"
                 )
             }
             _ => format!("a value of `{name}` that no table of {} lists", unlisted?.describe(api)),
