@@ -21,7 +21,7 @@ pub(super) enum ArgumentError {
     CostAsAttribute(String),
     #[error("cannot read the value {0}: {1}")]
     UnreadableValue(String, io::Error),
-    #[error("must have 1 to 255 bytes")]
+    #[error("must be 1 to 255 bytes long")]
     RequestId,
     #[error("must be a whole number from -{COST_MAX} to {COST_MAX}")]
     Units,

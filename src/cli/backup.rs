@@ -29,15 +29,18 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// chronologically.
 const FILE_NAME_PATTERN: &str = "0000-00-00T000000Z.backup";
 
-/// Saves everything that a running server or cluster knows in one file: the policy, overrides,
-/// identities, principals, counters, permits, reservations, sessions and the keys of Redis clients.
-/// You can ask any node of a cluster. The file has every charge that was answered before the
-/// backup. The server goes on deciding meanwhile.
+/// Save the complete state of a running server or cluster to a file
 ///
-/// The file also has the secret from which all keys derive, so protect it like the data directory.
-/// It is written as FILE.tmp and verified, and only then replaces FILE. `tollkeeper restore` uses
-/// it, and `tollkeeper snapshot inspect` shows what is in it. Needs the right `admin` and a server
-/// with --data. Exits 0, or 2 on an error.
+/// The backup contains the policy, overrides, identities, principals, counters, permits,
+/// reservations, sessions and Redis keys, and includes every charge that was acknowledged before it
+/// started. Any node of a cluster can serve it, and keeps deciding requests meanwhile.
+///
+/// The backup also contains the secret from which all keys are derived, so protect it like the data
+/// directory. It is written to FILE.tmp, verified, and then renamed to FILE. Use `tollkeeper
+/// restore` to restore it, and `tollkeeper snapshot inspect` to view its contents.
+///
+/// Requires the `admin` permission and a server that runs with --data. Exits 0 on success and 2 on
+/// an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper backup shop.backup
@@ -45,40 +48,42 @@ const FILE_NAME_PATTERN: &str = "0000-00-00T000000Z.backup";
   kubectl exec tollkeeper-0 -- tollkeeper backup - > shop.backup
   tollkeeper backup shop.backup --admin 10.0.0.1:7442 --tls client --json")]
 pub(super) struct Backup {
-    /// The file to write. In a directory, the file is named by the time. `-` is standard output, where
-    /// the backup is not verified
+    /// File to write, or a directory in which to create a timestamped file. `-` writes to standard
+    /// output, without verifying the backup
     #[arg(value_name = "FILE")]
     backup: PathBuf,
-    /// In a directory: afterwards, delete all but the newest N backups [default: delete none]
+    /// After backing up to a directory, delete all but the newest N backups [default: delete none]
     #[arg(long, value_name = "N")]
     keep: Option<NonZeroUsize>,
     #[command(flatten)]
     node: AdminClient,
 }
 
-/// Prepares an empty data directory, from which a server continues with the state in a backup.
+/// Restore a backup into an empty data directory
 ///
-/// By default the server runs alone: start it with `--policy DIR/policy`. With --cluster, it is the
-/// first node of a new cluster, which needs no `cluster init`. Start it, and add the others with
-/// `tollkeeper cluster add`. So you can also move from one node to a cluster, and back.
+/// By default, the directory is for a standalone node: start it with `--policy DIR/policy`. With
+/// --cluster, it is for the first node of a new cluster, which needs no `cluster init`. Start that
+/// node, then add the others with `tollkeeper cluster add`. You can use this to migrate from a
+/// standalone node to a cluster, or the reverse.
 ///
-/// Clients notice that they talk to another server. Permits and request ids from before the backup
-/// stay valid, and new ones never equal an old one. Exits 0, or 2 on an error.
+/// Clients detect that the server is a new instance. Permits and request ids (idempotency keys)
+/// from before the backup stay valid, and new ones never collide with them. Exits 0 on success and
+/// 2 on an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper restore shop.backup --data data
   tollkeeper restore shop.backup --data data --cluster shop --member 1=10.0.0.1:7441")]
 pub(super) struct RestoreArgs {
-    /// The backup, a directory whose newest backup is taken, or any snapshot in a data directory
+    /// Backup file, directory of backups (the newest is used), or any snapshot in a data directory
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// The data directory, which must be empty or missing
+    /// Data directory to restore into; must be empty or not exist
     #[arg(long, value_name = "DIR", env = "TOLLKEEPER_DATA")]
     data: PathBuf,
     /// Name of the new cluster
     #[arg(long, value_name = "NAME", requires = "member")]
     cluster: Option<String>,
-    /// This node's number in the new cluster, and the address at which the others will reach it
+    /// This node's id in the new cluster, and the address at which its peers will reach it
     #[arg(long, value_name = "N=HOST:PORT", requires = "cluster", value_parser = parse_member)]
     member: Option<(u64, String)>,
     /// Print one JSON object instead of text
@@ -92,7 +97,7 @@ impl Backup {
         let directory = (!is_stdout && self.backup.is_dir()).then(|| self.backup.clone());
         if self.keep.is_some() && directory.is_none() {
             return fail(&format!(
-                "--keep needs a directory, but {} is none",
+                "--keep requires a directory, but {} is not a directory",
                 self.backup.display()
             ));
         }
@@ -121,7 +126,7 @@ impl Backup {
             && let Some(keep) = self.keep
             && let Err(error) = self.delete_old(&directory, keep)
         {
-            return fail(&format!("saved {text}, but cannot delete older ones: {error}"));
+            return fail(&format!("saved {text}, but cannot delete older backups: {error}"));
         }
         succeed(&text)
     }
@@ -170,7 +175,7 @@ impl Backup {
     fn finish(&self, file: &File, temp_path: &Path) -> io::Result<String> {
         file.sync_all()?;
         let verified = VerifiedSnapshot::verify(map_file(temp_path)?);
-        let damaged = |damage| io::Error::other(format!("it arrived damaged: {damage}"));
+        let damaged = |damage| io::Error::other(format!("the download is corrupt: {damage}"));
         let verified = verified.map_err(damaged)?;
         let limits = verified.limits().map_err(damaged)?;
         let counts = verified.outline().counts;
@@ -209,13 +214,13 @@ pub(super) fn newest_backup(path: &Path) -> io::Result<PathBuf> {
     if !path.is_dir() {
         return Ok(path.into());
     }
-    let none = || io::Error::other("the directory has no backup that is named by its time");
+    let none = || io::Error::other("the directory contains no timestamped backup");
     list_backups(path, "")?.pop().ok_or_else(none)
 }
 
-const MISSING_POLICY: &str = "tollkeeper: a single node's snapshot of data format 2 has no policy, \
-    overrides or identities. Serve it with your --policy. To keep overrides and identities too, \
-    serve the old data directory instead: the server upgrades it";
+const MISSING_POLICY: &str = "tollkeeper: a standalone node's snapshot in data format 2 has no \
+    policy, overrides or identities. Serve it with your --policy. To keep overrides and \
+    identities too, serve the old data directory instead: the server upgrades it";
 
 impl RestoreArgs {
     pub(super) fn run(self) -> ExitCode {
@@ -249,7 +254,7 @@ impl RestoreArgs {
             flags += &format!(" --policy {}", policy.display());
         }
         succeed(&format!(
-            "restored {} counters of {}; now run\n  tollkeeper serve {flags}",
+            "restored {} counters as of {}; now run\n  tollkeeper serve {flags}",
             new.counters,
             format_time(new.state_at)
         ))

@@ -15,23 +15,24 @@ use crate::build;
 use crate::load::{self, LoadPlan, LoadProgress, LoadReport, LoadTarget, StopCondition};
 
 #[derive(Debug, thiserror::Error)]
-#[error("must be a whole number of checks a second, from 1 to {}", load::RATE_MAX)]
+#[error("must be a whole number of checks per second, from 1 to {}", load::RATE_MAX)]
 struct RateError;
 
-/// Sends checks, at a fixed rate or as fast as they are answered, and prints throughput and latency.
+/// Measure a server's throughput and latency, at a fixed rate or at maximum load
 ///
-/// Without --rate, each connection keeps a fixed number of checks in flight and sends a new one for
-/// each answer (a closed loop). So the latency is that of a fully loaded server.
+/// Without --rate, the load is closed-loop: each connection keeps a fixed number of checks in
+/// flight, and sends a new check for each response. The reported latency is that of a saturated
+/// server.
 ///
-/// With --rate, checks are due at even intervals whatever the server does (an open loop). Each goes
-/// to a connection that has room, and its latency counts from when it was due. The report says so if
-/// the rate was not reached.
+/// With --rate, the load is open-loop: checks are scheduled at even intervals, regardless of how
+/// fast the server responds. Each check is sent on a connection that has capacity, and its latency
+/// is measured from its scheduled time. The report states whether the rate was reached.
 ///
-/// Exits 0, or 2 if any check was answered with an error, or let through without a decision.
+/// Exits 0 on success, and 2 if any check returned an error or was allowed without a decision.
 #[derive(Args)]
 pub(super) struct Bench {
-    /// Address of the server's binary protocol: HOST:PORT or unix:/PATH. With several (A,B,C), the
-    /// connections are spread over them
+    /// Address of the server's binary protocol: HOST:PORT or unix:/PATH. Give several (A,B,C) to
+    /// spread the connections across them
     #[arg(
         long,
         value_delimiter = ',',
@@ -47,20 +48,20 @@ pub(super) struct Bench {
     /// Name of the API to check
     #[arg(long, default_value = "media")]
     api: String,
-    /// Class to check; its first attribute gets the random key
+    /// Class to check; the random key is sent as its first attribute
     #[arg(long, default_value = "read")]
     class: String,
     /// Number of connections
     #[arg(long, value_name = "N", default_value_t = 50)]
     connections: usize,
-    /// Checks in flight on each connection, from 1 to 256. With --rate, the most that it may have
+    /// Checks in flight per connection, from 1 to 256. With --rate, this is the maximum
     #[arg(long, value_name = "N", default_value_t = 16)]
     in_flight: usize,
-    /// Send this many checks a second, on all connections together, from 1 to 100000000 [default: as
-    /// many as the server answers]
+    /// Checks per second across all connections, from 1 to 100000000 [default: as fast as the
+    /// server responds]
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = parse_rate)]
     rate: Option<NonZeroU64>,
-    /// Number of different keys, from 1 to 100000000, chosen at random with equal chance
+    /// Number of distinct keys, from 1 to 100000000, chosen uniformly at random
     #[arg(
         long,
         value_name = "N",
@@ -68,14 +69,16 @@ pub(super) struct Bench {
         value_parser = value_parser!(u64).range(1..=load::KEYS_MAX)
     )]
     keys: u64,
-    /// Make a few keys very busy, as in real traffic: the n-th has about 1/n of the chance of the first
+    /// Choose keys from a Zipf distribution, to simulate hot keys: the n-th key is about 1/n as
+    /// likely as the first
     #[arg(long)]
     zipf: bool,
-    /// Reserve 2 requests and settle 1, instead of each check. Both together count as one answer
+    /// Replace each check with a reservation of 2 requests that is settled at 1. The pair counts as
+    /// one response
     #[arg(long)]
     reserve: bool,
-    /// How long a caller waits, such as 250ms. A node whose log is later gives a local answer, and an
-    /// allowed one counts as an error [default: as long as it takes]
+    /// Deadline for each check, such as 250ms. A node that cannot commit in time uses local
+    /// fallback, and a check that it allows counts as an error [default: no deadline]
     #[arg(long, value_name = "DURATION", value_parser = super::permit::parse_lease)]
     deadline: Option<Duration>,
     /// Stop after this many checks
@@ -167,7 +170,7 @@ impl Bench {
     fn as_text(&self, report: &LoadReport) -> String {
         let micros = |nanos: u64| format!("{:.1} µs", nanos as f64 / 1e3);
         let text = format!(
-            "{} answers in {:.2} s · {:.0} a second\n\
+            "{} responses in {:.2} s · {:.0} per second\n\
              {} allowed · {} denied · {} errors\n\
              latency p50 {} · p99 {} · p99.9 {} · max {}\n\
              {} connections · {} in flight on each · {} keys\n\
@@ -193,13 +196,13 @@ impl Bench {
         let unsent = match report.unsent {
             0 => String::new(),
             unsent => format!(
-                "\n{unsent} checks were due but never sent · they count with their wait so far, so \
-                 the true latency is higher"
+                "\n{unsent} checks were scheduled but never sent · they are counted with their \
+                 wait so far, so the true latency is higher"
             ),
         };
         format!(
-            "{text}\nthe rate of {rate} a second {reached} · latency counts from when a check was \
-             due{unsent}"
+            "{text}\nthe rate of {rate} per second {reached} · latency is measured from each \
+             check's scheduled time{unsent}"
         )
     }
 }
@@ -229,7 +232,7 @@ fn show_progress(stop_condition: StopCondition, progress: Arc<LoadProgress>) -> 
                 StopCondition::Requests(_) => answered,
                 StopCondition::Elapsed(_) => began_at.elapsed().as_millis() as u64,
             });
-            progress_bar.set_message(format!("{answered} answers"));
+            progress_bar.set_message(format!("{answered} responses"));
             std::thread::sleep(Duration::from_millis(100));
         }
     });

@@ -28,39 +28,39 @@ const DEFAULT_NAMES: [&str; 4] = ["localhost", "127.0.0.1", "::1", "tollkeeper"]
 
 #[derive(Debug, thiserror::Error)]
 enum CertError {
-    #[error("a node's number must be 1 or more, but is `{0}`")]
+    #[error("a node id must be 1 or more, but is `{0}`")]
     NodeId(String),
     #[error("`{0}` is not a DNS name or IP address; leave out the port")]
     Host(String),
     #[error("must have 1 to 63 letters, digits and hyphens")]
     ClientName,
-    #[error("the nodes of a cluster need both --cluster NAME and their numbers, as in 1=10.0.0.1")]
+    #[error("the nodes of a cluster need both --cluster NAME and their node ids, as in 1=10.0.0.1")]
     IncompleteCluster,
     #[error("node {0} is listed twice")]
     DuplicateNode(u64),
     #[error(
-        "several servers, but no --cluster; if these are names of one server, write them with \
-         commas between, and if not, make one certificate at a time"
+        "several servers, but no --cluster; separate the names of one server with commas, or \
+         create one certificate at a time"
     )]
     MultipleServers,
-    #[error("{0} exists already, and is left as it is; move it away")]
+    #[error("{0} already exists and was not overwritten; move it away")]
     Exists(PathBuf),
-    #[error("cannot read {0}: {1}; `tollkeeper cert ca` makes a CA")]
+    #[error("cannot read {0}: {1}; `tollkeeper cert ca` creates a CA")]
     Read(PathBuf, io::Error),
     #[error(transparent)]
     Credentials(io::Error),
     #[error(transparent)]
     Ca(issue::Error),
-    #[error("cannot make the certificate: {0}")]
+    #[error("cannot create the certificate: {0}")]
     Issue(issue::Error),
     #[error("cannot write {0}: {1}")]
     Write(PathBuf, io::Error),
 }
 
-/// Makes certificates for TLS: a private CA, and certificates that it signs for servers and
-/// clients.
+/// Create a private CA, and issue TLS certificates for servers and clients
 ///
-/// Each certificate gets a new directory in the current one. Existing files are never overwritten.
+/// Each certificate is written to a new subdirectory of the current directory. Existing files are
+/// never overwritten.
 #[derive(Args)]
 pub(super) struct CertCommand {
     #[command(subcommand)]
@@ -69,16 +69,17 @@ pub(super) struct CertCommand {
 
 #[derive(Subcommand)]
 enum CertAction {
-    /// Make a CA, whose certificates your servers and clients will trust
+    /// Create a certificate authority (CA) for your servers and clients to trust
     ///
-    /// Whoever has its key can make certificates for everything. Keep the key off your servers.
+    /// Anyone with the CA's key can issue certificates for any server or client. Do not store the
+    /// key on your servers.
     Ca(Ca),
-    /// Make certificates for servers, one directory for each
+    /// Issue server certificates, each in its own directory
     #[command(after_help = "Examples:
   tollkeeper cert node limits.example.internal,10.0.0.1      for one server
   tollkeeper cert node --cluster shop 1=10.0.0.1 2=10.0.0.2 3=10.0.0.3")]
     Node(NodeArgs),
-    /// Make a certificate for a client
+    /// Issue a client certificate
     Client(ClientArgs),
 }
 
@@ -86,18 +87,18 @@ enum CertAction {
 struct Ca {
     #[command(flatten)]
     authority: Authority,
-    /// Days until the CA expires, and with it all its certificates
+    /// Days until the CA expires, which invalidates all of its certificates
     #[arg(long, value_name = "N", default_value_t = 3650, value_parser = days_parser())]
     days: u32,
 }
 
 #[derive(Args)]
 struct NodeArgs {
-    /// Names and addresses by which clients and other nodes reach the server. For a node of a
-    /// cluster, write its number before them
+    /// DNS names and IP addresses at which clients and peers reach the server. For a cluster node,
+    /// prefix them with the node id
     #[arg(required = true, value_name = "[N=]HOST[,HOST]")]
     servers: Vec<ServerHosts>,
-    /// The cluster's name, if the servers are its nodes
+    /// Name of the cluster, if the servers are cluster nodes
     #[arg(long, value_name = "NAME")]
     cluster: Option<String>,
     #[command(flatten)]
@@ -108,7 +109,7 @@ struct NodeArgs {
 
 #[derive(Args)]
 struct ClientArgs {
-    /// The client's name: letters, digits and hyphens
+    /// Name of the client: letters, digits and hyphens
     #[arg(value_parser = parse_client_name)]
     name: String,
     #[command(flatten)]
@@ -193,8 +194,8 @@ impl Ca {
         let directory = &self.authority.directory;
         write_directory(directory, &[(CA, &certificate), (CA_KEY, &key)])?;
         Ok(format!(
-            "made {0}/{CA} and {0}/{CA_KEY}; keep {CA_KEY} secret, and away from servers\n\
-             next, make certificates for your servers:\n  \
+            "created {0}/{CA} and {0}/{CA_KEY}; keep {CA_KEY} secret, and away from servers\n\
+             next, create certificates for your servers:\n  \
              tollkeeper cert node HOST                                  one server\n  \
              tollkeeper cert node --cluster NAME 1=HOST 2=HOST 3=HOST   a cluster",
             directory.display()
@@ -265,8 +266,8 @@ impl NodeArgs {
         }
 
         Ok(format!(
-            "made {} for {} days; copy each directory to its server, and start there:\n{text}\
-             clients need certificates too: tollkeeper cert client NAME",
+            "created {}, valid for {} days; copy each directory to its server, and run there:\n\
+             {text}clients need certificates too: tollkeeper cert client NAME",
             created.join(", "),
             self.expiry.days
         ))
@@ -278,7 +279,7 @@ impl ClientArgs {
         let Self { name, authority, expiry } = self;
         authority.load()?.issue(&CertificateSubject::Client(name), expiry.days, name.as_ref())?;
         Ok(format!(
-            "made {name} for {} days; copy the directory to the client\n\
+            "created {name}, valid for {} days; copy the directory to the client\n\
              `tollkeeper` commands use it with --tls {name}",
             expiry.days
         ))

@@ -30,11 +30,11 @@ const IN_FLIGHT_MAX: usize = 64;
 /// The smallest `--count` that shows a progress bar.
 const PROGRESS_CHECKS_MIN: u64 = 10_000;
 
-/// Asks a server whether a request may pass, and charges it if allowed.
+/// Check whether a request is allowed, and charge it if so
 ///
-/// Prints the limit that denied the request, or else the one with the smallest fraction left. Exits
-/// 0 if allowed, 1 if denied (with --count, if any check was denied), and 2 on an error or if the
-/// server could not decide.
+/// Prints the limit that denied the request or, if it is allowed, the limit with the smallest
+/// fraction remaining. Exits 0 if allowed, 1 if denied (with --count, if any check was denied), and
+/// 2 on an error or if the server could not decide.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper check media \"POST /v1/images\" team=t1
@@ -49,20 +49,21 @@ pub(super) struct Check {
     request: RequestArgs,
     #[command(flatten)]
     costs: Costs,
-    /// Send this many checks on one connection and print a summary; they are decided in order
+    /// Send N checks on one connection and print a summary. The checks are decided in order
     #[arg(long, value_name = "N", conflicts_with = "request_id")]
     count: Option<NonZeroU64>,
     #[command(flatten)]
     id: IdempotencyKeyArg,
-    /// Accept a delay from a bucket that has one, and print it; this command does not wait
+    /// Accept a delay instead of a denial from a bucket that allows delays. The command prints the
+    /// delay and does not wait
     #[arg(long)]
     can_wait: bool,
 }
 
-/// Asks a server whether a request may pass, without charging it.
+/// Check whether a request would be allowed, without charging it
 ///
-/// Prints the decision that `check` would get, and the units left now. Exits 0 if the request would
-/// be allowed, 1 if denied, and 2 on an error or if the server could not decide.
+/// Prints the decision that `check` would return, and the units that currently remain. Exits 0 if
+/// the request would be allowed, 1 if denied, and 2 on an error or if the server could not decide.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper peek media \"POST /v1/images\" team=t1
@@ -72,7 +73,8 @@ pub(super) struct Peek {
     request: RequestArgs,
     #[command(flatten)]
     costs: Costs,
-    /// Accept a delay from a bucket that has one, and print it; this command does not wait
+    /// Accept a delay instead of a denial from a bucket that allows delays. The command prints the
+    /// delay and does not wait
     #[arg(long)]
     can_wait: bool,
 }
@@ -199,7 +201,7 @@ fn exit_code(tally: &CheckTally) -> ExitCode {
 }
 
 fn as_json(report: &CheckReport) -> String {
-    serde_json::to_string(report).expect("the keys of all maps in a report are text")
+    serde_json::to_string(report).expect("the keys of all maps in a report are strings")
 }
 
 fn progress_bar(count: u64) -> ProgressBar {

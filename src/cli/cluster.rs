@@ -27,7 +27,7 @@ use super::{fail, succeed, warn};
 /// How long to wait for the first leader of a new cluster.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Creates a cluster, shows it, adds and removes nodes.
+/// Create, inspect and repair a cluster, and manage its members
 #[derive(Args)]
 pub(super) struct ClusterCommand {
     #[command(subcommand)]
@@ -36,79 +36,91 @@ pub(super) struct ClusterCommand {
 
 #[derive(Subcommand)]
 enum ClusterAction {
-    /// Create a cluster from nodes that wait to join
+    /// Create a cluster from nodes that are waiting to join one
     ///
     /// First start each node with `serve --cluster NAME --node-id N --data DIR` and an empty DIR.
-    /// Then run this command once, against any of them. If it fails, nothing has changed. The
-    /// cluster starts with the policy of its first leader, which is usually that node.
+    /// Then run this command once, against any of the nodes. If it fails, nothing is changed. The
+    /// cluster starts with the policy of its first leader, which is usually the node that you ran
+    /// the command against.
     #[command(after_help = "Examples:
   tollkeeper cluster init --admin 127.0.0.1:7442 \\
       --member 1=127.0.0.1:7441 --member 2=127.0.0.1:7541 --member 3=127.0.0.1:7641")]
     Init(Init),
-    /// Show each node's role, progress and clock
+    /// Show each node's role, replication progress and clock offset
     Status(AdminClient),
-    /// Add a node: it copies the log first, and votes once it has caught up
+    /// Add a node as a learner, and promote it to a voter once it has caught up
     ///
-    /// Run this command against the leader. The new node gets no vote while it is more than 64 log
-    /// entries behind, so the cluster never waits for it. If --timeout passes, or you stop this
-    /// command, the node remains a learner: it continues to copy the log, without a vote. Then run
-    /// the same command again to finish, or `cluster remove` to undo it. Exits 0 once the node
-    /// votes, and 2 on an error or after --timeout.
+    /// Run this command against the leader. The new node is not promoted while it is more than 64
+    /// log entries behind, so the cluster never waits for it. If --timeout expires or you interrupt
+    /// the command, the node remains a learner: it keeps replicating the log, but does not vote.
+    /// Run the same command again to finish, or `cluster remove` to undo it.
+    ///
+    /// Exits 0 once the node is a voter, and 2 on an error or timeout.
     #[command(after_help = "Examples:
   tollkeeper cluster add 4=127.0.0.1:7741
   tollkeeper cluster add 4=10.0.0.4:7441 --timeout 3600 --json")]
     Add(AddNodeArgs),
-    /// Remove a node; run it against the leader. Never reuse the node's number
+    /// Remove a node. Run this against the leader, and never reuse the node's id
     Remove(RemoveNodeArgs),
-    /// Put a new node in the place of one that has lost its data; run it against the leader
+    /// Replace a node that has lost its data. Run this against the leader
     ///
-    /// First start the new node with an empty --data and a --node-id that was never used. It may have
-    /// the old one's address. This command adds it, waits until it votes, and removes the old one. If it
-    /// ends early, run it again. Exits 0 once that is done, and 2 on an error or after --timeout.
+    /// First start the new node with an empty --data directory and a --node-id that has never been
+    /// used. It may reuse the old node's address. This command adds the new node, waits until it is
+    /// a voter, and removes the old node. If the command is interrupted, run it again.
+    ///
+    /// Exits 0 once the node is replaced, and 2 on an error or timeout.
     #[command(after_help = "Examples:
   tollkeeper cluster replace 3 4
   tollkeeper cluster replace 3 4=10.0.0.4:7441")]
     Replace(ReplaceNodeArgs),
-    /// Make another node the leader; run it against the current one
+    /// Transfer leadership to another node. Run this against the current leader
     Transfer(Transfer),
-    /// Have the node take a snapshot, and delete the log entries that it covers
+    /// Take a snapshot on the node, and compact its log by deleting the entries that the snapshot
+    /// covers
     Snapshot(AdminClient),
-    /// Compare the cluster's time with the clocks of its machines, and repair it
+    /// Compare the cluster's time with its machines' system clocks, or repair it
     ///
-    /// While the cluster runs, its windows follow the machines' clocks only gradually, because a
-    /// jump would grant quotas twice. After all nodes were down, its time jumps ahead by the
-    /// downtime that these clocks report, even if they are wrong. If its time is wrong, first make
-    /// sure that the clocks are right. Then run this command with --repair against the leader.
-    /// --repair also works for a node without a cluster.
+    /// A running cluster slews its windows gradually towards the system clocks, because a jump
+    /// would grant quotas twice. After all nodes have been down, its time jumps ahead by the
+    /// downtime that the system clocks report, even if they are wrong.
+    ///
+    /// If the cluster's time is wrong, first correct the system clocks, then run this command with
+    /// --repair against the leader. --repair also works on a standalone node.
     Clock(Clock),
-    /// Allow or deny an API's requests while this node cannot reach a majority
+    /// Set an outage override: allow or deny an API's requests while this node has no quorum
     ///
-    /// This replaces `when_unavailable` for a while, and works without a majority. Run it against each
-    /// node that clients ask. A restart ends it.
+    /// The override temporarily replaces `when_unavailable`, and can be set without a quorum. It
+    /// applies to one node, so run this command against each node that serves clients. Restarting
+    /// the node clears the override.
     #[command(after_help = "Examples:
   tollkeeper cluster emergency shop allow --for 30min
   tollkeeper cluster emergency shop off")]
     Emergency(OutageOverrideArgs),
-    /// Give all customers back what crashes of nodes have cost them on a limit
+    /// Restore the quota that all customers of a limit have lost to node crashes
     ///
-    /// When a node that answers from memory crashes, its share of each counter is written off: it counts
-    /// as spent. This command ends the write-offs that a limit has so far, in all its windows. A customer
-    /// whose requests were lost in those crashes can then exceed the limit by them. It also works for a
-    /// node without a cluster, which has write-offs if it was restored from a cluster's backup.
+    /// When a node crashes while it holds quota shares (`answer = "memory"`), its share of each
+    /// counter is written off: the share counts as spent. This command cancels the limit's existing
+    /// write-offs, in all of its windows. A customer can then exceed the limit by the requests that
+    /// went unrecorded in those crashes.
+    ///
+    /// This also works on a standalone node, which can have write-offs if it was restored from a
+    /// cluster's backup.
     #[command(after_help = "Examples:
   tollkeeper cluster forgive shop.month")]
     Forgive(Forgive),
-    /// Make a new cluster of the only node that is left
+    /// Recover from a permanent loss of quorum by creating a new cluster from one surviving node
     ///
-    /// For a cluster that has lost most of its nodes for good. Run this command on the machine of a
-    /// stopped node that is left. The new cluster has everything that this node had, and lacks what
-    /// the others have acknowledged without it. Unless --lost names all other nodes, this command
-    /// changes nothing and exits 2. It then says how much the node has, and which nodes must be
-    /// stopped for good. The only member of a cluster is recovered at once.
+    /// Stop the surviving node, and run this command on its machine. The new cluster has all of
+    /// that node's data, but loses any writes that the other nodes acknowledged without it.
     ///
-    /// Then start the node as before: it decides alone. Add new nodes with `cluster add`. The new
-    /// cluster has another id. So nodes of the old one are refused, and clients notice. The old files
-    /// move to DIR/before-recovery. Delete them once all is well. Exits 0, or 2 on an error.
+    /// Unless --lost lists all other nodes, this command changes nothing and exits 2, after
+    /// reporting how much data the node has and which nodes must be permanently stopped. The only
+    /// member of a cluster needs no --lost, and is recovered immediately.
+    ///
+    /// Then start the node as before: it runs as a one-node cluster. Add new nodes with `cluster
+    /// add`. The new cluster has a different id, so nodes of the old cluster are rejected, and
+    /// clients detect the change. The old files are moved to DIR/before-recovery; delete them once
+    /// you have verified the recovery. Exits 0 on success and 2 on an error.
     #[command(after_help = "Examples:
   tollkeeper cluster recover --data /var/lib/tollkeeper
   tollkeeper cluster recover --data /var/lib/tollkeeper --lost 2,3")]
@@ -117,7 +129,7 @@ enum ClusterAction {
 
 #[derive(Args)]
 struct Init {
-    /// A node's number, and the address at which the other nodes reach it; repeat it for each node
+    /// A node's id, and the address at which its peers reach it. Repeat for each node
     #[arg(long = "member", value_name = "N=HOST:PORT", required = true, value_parser = parse_member)]
     members: Vec<(u64, String)>,
     #[command(flatten)]
@@ -126,7 +138,7 @@ struct Init {
 
 #[derive(Args)]
 struct Transfer {
-    /// Number of the new leader [default: any node that has caught up]
+    /// Node id of the new leader [default: any node that has caught up]
     #[arg(value_name = "N")]
     node: Option<u64>,
     #[command(flatten)]
@@ -135,8 +147,8 @@ struct Transfer {
 
 #[derive(Args)]
 struct Clock {
-    /// Set the cluster's time to that of most machines. Windows that then lie in the future become the
-    /// current ones, and customers keep their usage
+    /// Set the cluster's time to that of the majority of machines. Windows that would then be in
+    /// the future become the current windows, and customers keep their usage
     #[arg(long)]
     repair: bool,
     #[command(flatten)]
@@ -147,10 +159,12 @@ struct Clock {
 struct OutageOverrideArgs {
     /// Name of the API
     api: String,
-    /// What its requests get; `off` goes back to the policy
+    /// Decision for the API's requests: `allow` fails open, `deny` fails closed, and `off` reverts
+    /// to the policy
     #[arg(value_parser = ["allow", "deny", "off"])]
     answer: String,
-    /// How long it lasts, at most a day: 90s, 30min. Required for `allow` and `deny`
+    /// Duration of the override, such as 90s or 30min, up to one day. Required for `allow` and
+    /// `deny`
     #[arg(long = "for", value_name = "DURATION")]
     span: Option<String>,
     #[command(flatten)]
@@ -159,7 +173,7 @@ struct OutageOverrideArgs {
 
 #[derive(Args)]
 struct Forgive {
-    /// The limit, with its API
+    /// Name of the limit, qualified by its API
     #[arg(value_name = "API.LIMIT")]
     limit: String,
     #[command(flatten)]
@@ -179,13 +193,14 @@ impl Forgive {
 
 #[derive(Args)]
 struct Recover {
-    /// The node's data directory
+    /// Data directory of the surviving node
     #[arg(long, value_name = "DIR", env = "TOLLKEEPER_DATA")]
     data: PathBuf,
-    /// Numbers or seats of all other nodes, to confirm that they are stopped for good
+    /// Raft node ids or stable node ids (--node-id) of all other nodes, to confirm that they are
+    /// permanently stopped
     #[arg(long, value_name = "N,N", value_delimiter = ',')]
     lost: Vec<u64>,
-    /// Leave out this log entry and all later ones. Use it if an entry makes every node fail
+    /// Discard this log entry and all later ones. Use this if an entry makes every node fail
     #[arg(long, value_name = "ENTRY")]
     before: Option<u64>,
     /// Print one JSON object instead of text
@@ -198,8 +213,8 @@ impl Recover {
         match node::recover(&self.data, &self.lost, self.before) {
             Ok(new) if self.json => succeed(&report(&new).to_string()),
             Ok(new) => succeed(&format!(
-                "created cluster {} with {} counters of {}; start the node as before, and add new \
-                 nodes with `tollkeeper cluster add`",
+                "created cluster {} with {} counters as of {}; start the node as before, and add \
+                 new nodes with `tollkeeper cluster add`",
                 new.id,
                 new.counters,
                 format_time(new.state_at)
@@ -247,7 +262,7 @@ impl ClusterCommand {
                 let body = SetOutageOverride { api, answer, span };
                 let set = client.post_with_timeout("/v1/cluster/emergency", &body, IDLE_TIMEOUT);
                 client.show(set, |SetOutageOverrideResponse { api, answer }| {
-                    format!("emergency answer of {api} at this node: {answer}")
+                    format!("outage override for {api} on this node: {answer}")
                 })
             }
             ClusterAction::Forgive(forgive) => forgive.run(),
@@ -291,8 +306,8 @@ fn await_leader(client: &AdminClient) {
     }
 
     warn(&format!(
-        "the cluster exists, but has shown no leader within {} s, and serves nobody without one: \
-         see `tollkeeper cluster status`",
+        "the cluster exists, but has reported no leader within {} s, and cannot serve requests \
+         without one: see `tollkeeper cluster status`",
         BOOTSTRAP_TIMEOUT.as_secs()
     ));
     for (name, text) in alarms {
@@ -311,7 +326,9 @@ fn clock_text(status: ClusterStatus) -> String {
         (None, Some(offset)) => {
             format!("the cluster is within {:.3} s of the clocks of most machines", offset.abs())
         }
-        (None, None) => "too few nodes answer to compare it with their clocks".to_owned(),
+        (None, None) => {
+            "too few nodes respond to compare the cluster's time with their clocks".to_owned()
+        }
     };
     let [wall, calendar] =
         [status.wall_time, status.calendar_time].map(|time| dash_if_empty(&time));
@@ -329,7 +346,7 @@ fn as_text(status: &ClusterStatus, admin: &str) -> String {
     let ClusterStatus { node, state, term, applied, policy, .. } = status;
     if state == "waiting" {
         let problem = status.problem.as_ref().map_or(String::new(), |reason| format!("\n{reason}"));
-        return format!("node {node} at {admin} waits to join a cluster{problem}");
+        return format!("node {node} at {admin} is waiting to join a cluster{problem}");
     }
 
     let leader = json!(status.leader);
@@ -350,7 +367,7 @@ fn as_text(status: &ClusterStatus, admin: &str) -> String {
     out.push_str(&format!("log {log} · budget {budget} · free on disk {free}\n"));
 
     if let Some(problem) = &status.problem {
-        out.push_str(&format!("node {node} gets no exact decisions: {problem}\n"));
+        out.push_str(&format!("node {node} cannot make exact decisions: {problem}\n"));
     }
     out.extend(status.alarms.iter().map(|(name, text)| format!("alarm {name}: {text}\n")));
     out

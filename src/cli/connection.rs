@@ -28,7 +28,7 @@ pub(super) enum CredentialsError {
     Token(PathBuf, io::Error),
 }
 
-/// The server to ask.
+/// Flags for connecting to a server over the binary protocol.
 #[derive(Args, Clone, Default)]
 pub(super) struct ServerArgs {
     /// Address of the server's binary protocol: HOST:PORT or unix:/PATH
@@ -40,10 +40,11 @@ pub(super) struct ServerArgs {
     token: TokenArgs,
 }
 
-/// How to speak TLS, if at all.
+/// The flag that enables TLS.
 #[derive(Args, Clone, Default)]
 pub(super) struct TlsArgs {
-    /// Speak TLS, with the certificates in this directory. `tollkeeper cert client` makes it
+    /// Connect over TLS, using the certificates in this directory (created by `tollkeeper cert
+    /// client`)
     #[arg(long = "tls", value_name = "DIR", env = "TOLLKEEPER_TLS")]
     pub(super) directory: Option<PathBuf>,
 }
@@ -59,11 +60,11 @@ impl TlsArgs {
     }
 }
 
-/// The token by which a server knows its client.
+/// The flag for the token that authenticates the client.
 #[derive(Args, Clone, Default)]
 pub(super) struct TokenArgs {
-    /// File with the token of a principal, if the server asks for one. `tollkeeper principal add`
-    /// makes it
+    /// File containing a principal's token, if the server requires one (created by `tollkeeper
+    /// principal add`)
     #[arg(
         long = "token-file",
         alias = "admin-token-file",

@@ -19,11 +19,11 @@ use super::connection::{CommandError, block_on};
 use super::request::{CheckSender, Costs, IdempotencyKeyArg, RequestArgs};
 use super::{succeed, text};
 
-/// Reports a request that was answered, so that limits can count it now.
+/// Report a completed request, for limits that charge after the response
 ///
-/// These are the limits with `charge = "reported"`, or with a condition such as `charge = { status =
-/// "401" }`. A report is never denied. Exits 0 on success, also if no limit counts the request, and
-/// 2 on an error.
+/// This charges the limits that have `charge = "reported"`, or a condition such as `charge = {
+/// status = "401" }`. A report is never denied. Exits 0 on success, even if no limit counts the
+/// request, and 2 on an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper report shop \"POST /login\" ip=192.0.2.1 status=401
@@ -38,12 +38,14 @@ pub(super) struct ReportArgs {
     id: IdempotencyKeyArg,
 }
 
-/// Charges more units to the limits of a request, or gives some back.
+/// Charge extra units to a request's limits, or refund units
 ///
-/// A charge may exceed a limit. Usage above a limit is debt, up to twice the limit; usage below zero
-/// counts as zero. A total takes the whole amount all the same. A prepaid balance refuses a charge
-/// if it has no grant, and takes back at most what it has paid. Concurrency limits and caps do not
-/// change. Exits 0 on success, also if no limit applies, and 2 on an error.
+/// A charge may exceed a limit. Usage above the limit becomes debt, and is capped at twice the
+/// limit; usage never drops below zero. Usage totals record the full amount regardless. A prepaid
+/// balance rejects a charge if it has no grant, and is refunded at most what it has paid.
+/// Concurrency limits and caps are not affected.
+///
+/// Exits 0 on success, even if no limit applies, and 2 on an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper adjust llm models org=o1 api_key=k1 tier=tier1 --limit tokens --by 731
@@ -52,25 +54,27 @@ pub(super) struct ReportArgs {
 pub(super) struct Adjust {
     #[command(flatten)]
     request: RequestArgs,
-    /// Units to charge, or to give back if negative: --by=-5
+    /// Units to charge, or to refund if negative: --by=-5
     #[arg(long, value_name = "UNITS", allow_hyphen_values = true, value_parser = parse_units)]
     by: i64,
-    /// When the units of a refund were charged: 2026-11-30T14:00:00Z. They come off the total of that time
+    /// When the refunded units were charged, such as 2026-11-30T14:00:00Z. They are deducted from
+    /// the usage total for that time
     #[arg(long, value_name = "TIME", value_parser = parse_wall_nanos)]
     charged_at: Option<u64>,
     #[command(flatten)]
     id: IdempotencyKeyArg,
     #[command(flatten)]
     limit: LimitArg,
-    /// Change the link that --limit names alone, and not its split chain from there on
+    /// Adjust only the limit named by --limit, and not the later limits in its split chain
     #[arg(long, requires = "limit")]
     only: bool,
 }
 
-/// Sets how many units of the limits of a request are used.
+/// Set the usage of a request's limits
 ///
-/// A number above the limit counts as the whole limit, except for a level, which is set to the
-/// number itself. Exits 0 on success, also if no limit applies, and 2 on an error.
+/// A value above the limit is capped at the limit, except for a `level` (a gauge-style quota, such
+/// as storage), which is set to the exact value. Exits 0 on success, even if no limit applies, and
+/// 2 on an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper set media \"POST /v1/images\" team=t1 --used 100
@@ -79,17 +83,17 @@ pub(super) struct Adjust {
 pub(super) struct SetArgs {
     #[command(flatten)]
     request: RequestArgs,
-    /// Units that count as used from now on
+    /// New usage, in units
     #[arg(long, value_name = "UNITS", value_parser = clap::value_parser!(u64).range(..=COST_MAX))]
     used: u64,
     #[command(flatten)]
     limit: LimitArg,
 }
 
-/// Resets the limits of a request to unused.
+/// Reset the usage of a request's limits to zero
 ///
-/// Only the counters of these attributes are reset; their permits are given back. Exits 0 on
-/// success, also if no limit applies, and 2 on an error.
+/// Resets only the counters for the given attributes, and releases their permits. Exits 0 on
+/// success, even if no limit applies, and 2 on an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper reset media \"POST /v1/images\" team=t1
@@ -103,7 +107,7 @@ pub(super) struct Reset {
 
 #[derive(Args)]
 struct LimitArg {
-    /// Change only this limit, or only this window of it [default: all limits that apply]
+    /// Change only this limit, or only one of its windows [default: all limits that apply]
     #[arg(long, value_name = "LIMIT[.WINDOW]")]
     limit: Option<String>,
 }
@@ -234,7 +238,7 @@ impl CheckSender {
     fn print(&self, answer: &SetAnswer, past: &str, verb: &str) -> ExitCode {
         let effects = self.take_effects();
         for SkippedLimitReport { limit, message, .. } in &effects.skipped {
-            super::warn(&format!("the report has skipped `{limit}`: {message}"));
+            super::warn(&format!("the report skipped `{limit}`: {message}"));
         }
         if self.json {
             let policy_version = version_text(answer.provenance.policy_version);
@@ -278,7 +282,7 @@ fn change_line(LimitChange { limit, quota, remaining, total }: &LimitChange) -> 
             .map_or("the next window".to_owned(), |from| format!("the window from {from}"));
         line += &format!(" · total {units:+} in {window}");
         if *carried {
-            line += ", carried from a final one";
+            line += ", carried over from a final window";
         }
     }
     line

@@ -23,7 +23,9 @@ use super::{fail, warn};
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Fills and shows the balances of limits with `prepaid = true`. Needs the right `credits`.
+/// Manage the credit balances of limits with `prepaid = true`
+///
+/// Requires the `credits` permission.
 #[derive(Args)]
 pub(super) struct CreditsCommand {
     #[command(subcommand)]
@@ -32,54 +34,60 @@ pub(super) struct CreditsCommand {
 
 #[derive(Subcommand)]
 enum CreditsAction {
-    /// Give a customer credits
+    /// Grant credits to a customer
     ///
-    /// The same grant again changes nothing, and exits 0 too. Exits 2 if the id belongs to a grant with
-    /// another customer, amount or expiry, and on any other error.
+    /// Grants are idempotent: repeating one changes nothing, and also exits 0. Exits 2 if the id
+    /// belongs to a grant with a different customer, amount or expiry, and on any other error.
     #[command(after_help = "Examples:
   tollkeeper credits grant shop.credits account=acme 5000 --id order-4711 --expires 2028-01-01")]
     Grant(GrantArgs),
-    /// Take back what is left of a grant, or a part of it
+    /// Revoke all or part of a grant's remaining credits
     ///
-    /// It is safe to repeat. If no grant has the id, it applies to one that comes later. Exits 0, or 2 on an error.
+    /// Revocations are idempotent. If no grant has the id yet, the revocation applies to a later
+    /// grant with that id. Exits 0 on success and 2 on an error.
     #[command(after_help = "Examples:
   tollkeeper credits revoke shop.credits --id order-4711
   tollkeeper credits revoke shop.credits --id order-4711 --refunded 2000")]
     Revoke(RevokeArgs),
-    /// Show a customer's statement; exits 1 if there was no grant
+    /// Show a customer's statement. Exits 1 if the customer has never had a grant
     #[command(after_help = "Examples:
   tollkeeper credits show shop.credits account=acme")]
     Show(StatementArgs),
     /// List the balances of all customers
     List(BalancesArgs),
-    /// Make many grants, from CSV or JSON lines
+    /// Import grants from CSV or JSON lines
     ///
-    /// The columns are limit (API.LIMIT), key (NAME=VALUE ...) or one for each attribute, id, amount, and
-    /// optionally expires, reason, used, revoked, refunded, debt and api. The whole file is checked before anything
-    /// changes, and it is safe to import it again. --replace is refused. Exits 0, or 2 on an error.
+    /// The required columns are limit (API.LIMIT), id, amount, and either key (NAME=VALUE ...) or
+    /// one column per attribute. The optional columns are expires, reason, used, revoked, refunded,
+    /// debt and api.
+    ///
+    /// The whole file is validated before anything changes, and importing it again is safe.
+    /// --replace is not supported. Exits 0 on success and 2 on an error.
     #[command(after_help = "Examples:
   tollkeeper credits import orders.csv --dry-run")]
     Import(ImportArgs),
-    /// Write all grants as CSV or JSON lines, with what they have paid
+    /// Export all grants and their usage as CSV or JSON lines
     Export(ExportArgs),
-    /// Drop all balances and ids of a limit, so that a policy may remove it; needs the right `admin`
+    /// Delete all balances and grant ids of a limit, so that it can be removed from the policy.
+    /// Requires the `admin` permission
     GiveUp(DeleteBalancesArgs),
 }
 
 #[derive(Args)]
 struct GrantArgs {
-    /// A prepaid limit: API.LIMIT
+    /// Name of the prepaid limit, as API.LIMIT
     limit: PrepaidName,
-    /// First the customer: a value for each attribute in the limit's `per`. Then the units
+    /// The customer (a value for each attribute in the limit's `per`), followed by the number of
+    /// units to grant
     #[arg(value_name = "NAME=VALUE ... AMOUNT", required = true)]
     words: Vec<String>,
-    /// What identifies the grant within the limit, such as the number of the order
+    /// Grant id, such as an order number. Must be unique within the limit
     #[arg(long, value_name = "ID")]
     id: String,
-    /// When what is left lapses: 2028-01-01 or 2028-01-01T12:00:00Z [default: never]
+    /// When unused credits expire, such as 2028-01-01 or 2028-01-01T12:00:00Z [default: never]
     #[arg(long, value_name = "TIME")]
     expires: Option<String>,
-    /// The reason, shown in statements
+    /// Reason for the grant, shown in statements
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     #[command(flatten)]
@@ -88,12 +96,13 @@ struct GrantArgs {
 
 #[derive(Args)]
 struct RevokeArgs {
-    /// A prepaid limit: API.LIMIT
+    /// Name of the prepaid limit, as API.LIMIT
     limit: PrepaidName,
-    /// The id of the grant
+    /// Id of the grant to revoke
     #[arg(long, value_name = "ID")]
     id: String,
-    /// For a partial refund: the units that are refunded in all so far. The largest number counts
+    /// Cumulative number of units refunded so far, for a partial refund. The largest value ever
+    /// given applies
     #[arg(long, value_name = "UNITS")]
     refunded: Option<u64>,
     #[command(flatten)]
@@ -102,9 +111,9 @@ struct RevokeArgs {
 
 #[derive(Args)]
 struct StatementArgs {
-    /// A prepaid limit: API.LIMIT
+    /// Name of the prepaid limit, as API.LIMIT
     limit: PrepaidName,
-    /// The customer as in `credits grant`, or @hash=HASH from a list or a notice
+    /// The customer, as in `credits grant`, or @hash=HASH from `credits list` or a webhook event
     #[arg(value_name = "NAME=VALUE")]
     words: Vec<String>,
     #[command(flatten)]
@@ -113,7 +122,7 @@ struct StatementArgs {
 
 #[derive(Args)]
 struct BalancesArgs {
-    /// Only the balances of this API or limit
+    /// List only the balances of this API or limit
     #[arg(value_name = "API|API.LIMIT")]
     only: Option<String>,
     #[command(flatten)]
@@ -124,9 +133,9 @@ struct BalancesArgs {
 
 #[derive(Args)]
 struct DeleteBalancesArgs {
-    /// A prepaid limit: API.LIMIT
+    /// Name of the prepaid limit, as API.LIMIT
     limit: PrepaidName,
-    /// Confirm that its customers lose their credits
+    /// Confirm that all customers of the limit lose their credits
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -144,12 +153,13 @@ struct PrepaidName {
 enum CreditsArgsError {
     #[error("write API.LIMIT, such as shop.credits")]
     Limit,
-    #[error("the last word must be the amount, a whole number such as 5000")]
+    #[error("the last argument must be the amount, a whole number such as 5000")]
     Amount,
     #[error("name the customer as NAME=VALUE, such as account=acme, and each attribute once")]
     Customer,
     #[error(
-        "this drops the credits of all customers of the limit for good. Save them with `tollkeeper credits export`, and confirm with --yes"
+        "this permanently deletes the credits of all customers of the limit. Save them with \
+         `tollkeeper credits export`, and confirm with --yes"
     )]
     Unconfirmed,
 }
@@ -243,7 +253,7 @@ impl DeleteBalancesArgs {
         let body = json!({ "api": self.limit.api, "limit": self.limit.name });
         let answer = self.node.post_with_timeout("/v1/credits/give-up", &body, IDLE_TIMEOUT);
         Ok(self.node.show(answer, |dropped: BalancesDeleted| {
-            format!("gave up {}", pluralize(dropped.customers, "balance"))
+            format!("deleted {}", pluralize(dropped.customers, "balance"))
         }))
     }
 }

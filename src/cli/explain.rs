@@ -16,11 +16,14 @@ use super::overrides::format_key;
 use super::request::{Attribute, Costs, RouteOrClass};
 use super::text::{dash_if_empty, duration, or_dash, table};
 
-/// Shows for each limit whether it applies to a request and why, its key, and its usage. The line
-/// with `>` is the limit that decides. If the API uses the key `answer`, the last line says whether a
-/// cluster would answer from memory or through its log, and why.
+/// Show which limits apply to a request and why, with each limit's key and usage
 ///
-/// If a limit is spent and --cost does not name its meter, the answer is for 1 of that meter.
+/// `>` marks the limit that determines the decision. If the API sets `answer`, the last line says
+/// whether a cluster would decide from a quota share (from memory) or replicate through its log
+/// before responding, and why.
+///
+/// If a limit is exhausted and --cost does not name its meter, the decision assumes a cost of 1 for
+/// that meter.
 ///
 /// Charges nothing. Exits 0 if the request would be allowed, 1 if denied, and 2 on an error or if
 /// the server could not decide.
@@ -43,12 +46,13 @@ pub(super) struct Explain {
     node: AdminClient,
 }
 
-/// Shows how much of each limit of an API one subject has used, what is left, when the quota is
-/// full again, and which override applies.
+/// Show one subject's usage of each limit of an API
 ///
-/// Some limits count by method, path or a segment of the path. Add `method=GET path=/v1/x` to see
-/// their counter for that request; otherwise they are listed with the values that they need.
-/// Charges nothing. Exits 0, or 2 on an error.
+/// Lists the units used and remaining, when the quota is full again, and which override applies.
+///
+/// Some limits are keyed by method, path or path segment. Add `method=GET path=/v1/x` to see their
+/// counters for that request; otherwise they are listed with the values that they require. Charges
+/// nothing. Exits 0 on success and 2 on an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper usage media team=t1
@@ -59,8 +63,8 @@ pub(super) struct Explain {
 pub(super) struct UsageArgs {
     /// Name of the API in the server's policy
     api: String,
-    /// Attributes of the subject's requests, such as team=t1; also `method` and `path`. Or @hash=HASH,
-    /// with a hash from `tollkeeper top`
+    /// Attributes of the subject's requests, such as team=t1, optionally with `method` and `path`;
+    /// or @hash=HASH, with a hash from `tollkeeper top`
     #[arg(value_name = "NAME=VALUE")]
     attributes: Vec<Attribute>,
     #[command(flatten)]
@@ -197,7 +201,7 @@ fn retry_text(limit: &LimitState) -> String {
         _ if limit.kind == "prepaid" && limit.quota.is_none() => {
             "needs a grant of credits".to_owned()
         }
-        (Some("on_others"), _) => "retry when others give back".to_owned(),
+        (Some("on_others"), _) => "retry when others release capacity".to_owned(),
         _ if limit.of == Some(0) => "blocked".to_owned(),
         _ => "never passes at this cost".to_owned(),
     }

@@ -21,22 +21,22 @@ const GROUPS: &[(&str, &[&str])] = &[
 
 /// The flags that `serve -h` shows, each with a one-line description.
 const COMMON_SETTINGS: &[(&str, &str)] = &[
-    ("config", "TOML file with settings, in place of flags"),
-    ("policy", "The limits to enforce [default: a built-in example]"),
+    ("config", "TOML file with settings, as an alternative to flags"),
+    ("policy", "Policy with the limits to enforce [default: a built-in example]"),
     ("listen", "IP:PORT for the binary protocol [default: 127.0.0.1:7440]"),
     ("admin", "IP:PORT for the console and the admin API [default: 127.0.0.1:7442]"),
     ("resp", "IP:PORT for Redis clients [default: off]"),
     ("http", "IP:PORT for checks over HTTP [default: off]"),
     ("http-trusted", "Proxies that may use forward-auth at --http: 10.0.0.0/8,::1"),
     ("rls", "IP:PORT for Envoy's rate limit service [default: off]"),
-    ("tls", "Speak TLS with the certificates in this directory"),
-    ("data", "Where counters survive a restart [default: none, they are lost]"),
+    ("tls", "Serve TLS with the certificates in this directory"),
+    ("data", "Directory that persists counters [default: none, they are lost on restart]"),
 ];
 
 const AFTER_COMMON_SETTINGS: &str = "Example:
   tollkeeper serve --policy policy.toml --data ./data --http 127.0.0.1:7443
 
-`tollkeeper serve --help` has all settings, including those for clusters, access and memory.";
+`tollkeeper serve --help` lists all settings, including clustering, access control and memory.";
 
 /// Returns the command-line parser. `arguments` affect only its help text.
 pub(super) fn parser(arguments: &[OsString]) -> Command {

@@ -30,7 +30,7 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The list was printed, but it lacks a node's denials or is not final.
 const EXIT_INCOMPLETE: u8 = 1;
 
-/// Shows what customers have used and when they were denied, or erases that.
+/// Show or erase customers' usage totals and denials
 #[derive(Args)]
 pub(super) struct HistoryCommand {
     #[command(subcommand)]
@@ -39,26 +39,27 @@ pub(super) struct HistoryCommand {
 
 #[derive(Subcommand)]
 enum Action {
-    /// Show what limits with `keep` have charged, for each customer and window
+    /// Show usage totals by customer and window, for limits with a retention period (`keep`)
     #[command(after_help = "Examples:
   tollkeeper history totals shop account=acme
   tollkeeper history totals shop --month 2026-11 --csv > november.csv
   tollkeeper history totals shop --ended-after 2026-11-15T00:00:00Z --json")]
     Totals(TotalsArgs),
-    /// Show who was denied, by what, and from when to when. Exits 1 if a node's denials are missing
+    /// Show which customers were denied, by what, and when. Exits 1 if a node's denials are missing
     #[command(after_help = "Example:
   tollkeeper history denials shop account=acme --from 2026-11-30T13:00:00Z")]
     Denials(ListArgs),
-    /// Show how many customers and requests limits in shadow mode would have denied, and which
+    /// Show the customers that limits in shadow mode would have denied, with request counts
     Shadow(ListArgs),
-    /// Erase a customer's totals and denials, and the name in their balances
+    /// Erase a customer's totals and denials, and remove the customer's name from balances
     ///
-    /// Balances also lose the reasons of their grants, and keep their units and the grants' ids.
-    /// Backups, and the log until it is purged, still have everything.
+    /// The reasons of the customer's grants are also erased, but the units and grant ids remain.
+    /// The erased data stays in backups, and in the log until it is compacted.
     Erase {
         #[command(flatten)]
         customer: CustomerArgs,
-        /// Erase nothing if the customer has units that are not final, and so cannot have been billed
+        /// Erase nothing if the customer has usage that is not final, and so cannot have been
+        /// billed yet
         #[arg(long)]
         only_if_final: bool,
     },
@@ -79,13 +80,13 @@ struct CustomerArgs {
 struct ListArgs {
     #[command(flatten)]
     customer: CustomerArgs,
-    /// Only what reaches this time or a later one: 2026-11-30T14:00:00Z, or a day in UTC
+    /// List only rows that extend to this time or later: 2026-11-30T14:00:00Z, or a date in UTC
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
-    /// Only what begins before this time
+    /// List only rows that begin before this time
     #[arg(long, value_name = "TIME")]
     to: Option<String>,
-    /// Print CSV, in which a spreadsheet takes names as text
+    /// Print CSV, escaped so that spreadsheets treat names as text
     #[arg(long, conflicts_with = "json")]
     csv: bool,
 }
@@ -143,7 +144,7 @@ impl ListArgs {
             if page.dropped > 0 {
                 let dropped = pluralize(page.dropped, "denial");
                 print_note(&format!(
-                    "dropped for lack of room: {dropped} of this API in these hours"
+                    "dropped because the history was full: {dropped} of this API in these hours"
                 ));
             }
             if query.from.is_some_and(|from| from < page.since) {
@@ -275,7 +276,7 @@ fn describe_erasure(erase_response: EraseResponse) -> (String, u8) {
     if erase_response.units_not_final > 0 {
         let units = pluralize(erase_response.units_not_final, "unit");
         text += &format!(
-            "\ndropped {units} that no final row had, and that will not be billed or credited"
+            "\ndropped {units} not included in any final row, which will not be billed or credited"
         );
     }
 

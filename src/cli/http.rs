@@ -41,7 +41,7 @@ pub(super) const EXIT_NOT_FOUND: u8 = 1;
 /// A parsed response, and its raw JSON for `--json`.
 pub(super) type AdminResult<T> = Result<(T, String), AdminError>;
 
-/// The server to ask, and the form of the output.
+/// Flags for connecting to a server's admin API, and for the output format.
 #[derive(Args)]
 pub(super) struct AdminClient {
     /// Admin address of the server
@@ -247,7 +247,9 @@ fn read_body(answer: Response, timeout: Duration) -> Result<String, AdminError> 
             format!("this is the port for checks (--http); {}", admin_address_hint())
         }
         Ok(ErrorResponse { error }) => error.message,
-        Err(_) => format!("answered {status}; is this the admin address of `tollkeeper serve`?"),
+        Err(_) => {
+            format!("responded with {status}; is this the admin address of `tollkeeper serve`?")
+        }
     }))
 }
 
@@ -259,13 +261,13 @@ fn request_error(error: ureq::Error, timeout: Duration) -> AdminError {
             AdminError::Unreachable(io::ErrorKind::ConnectionRefused.into())
         }
         ureq::Error::Timeout(_) => AdminError::Refused(format!(
-            "no answer within {}; if you asked for a change, it may still be made",
+            "no response within {}; if you requested a change, it may still be applied",
             duration(timeout.as_nanos() as u64)
         )),
         // Match on the message, because ureq does not export this error's type.
         ureq::Error::Protocol(cause) if cause.to_string().starts_with("http parse fail") => {
             AdminError::Refused(format!(
-                "the answer is not HTTP, so this may be the binary port, --resp or --rls; {}",
+                "the response is not HTTP, so this may be the binary port, --resp or --rls; {}",
                 admin_address_hint()
             ))
         }
@@ -275,7 +277,7 @@ fn request_error(error: ureq::Error, timeout: Duration) -> AdminError {
 }
 
 fn parse<T: DeserializeOwned>(json: String) -> AdminResult<T> {
-    let unreadable = |error| AdminError::Refused(format!("cannot read the answer: {error}"));
+    let unreadable = |error| AdminError::Refused(format!("cannot read the response: {error}"));
     Ok((serde_json::from_str(&json).map_err(unreadable)?, json))
 }
 
@@ -337,7 +339,7 @@ mod tests {
         let Err(AdminError::Refused(reason)) = answer else { panic!("it is called unreachable") };
         assert_eq!(
             reason,
-            "no answer within 50 ms; if you asked for a change, it may still be made"
+            "no response within 50 ms; if you requested a change, it may still be applied"
         );
     }
 }

@@ -21,7 +21,7 @@ pub(super) enum HeaderError {
     Duplicate(String),
     #[error("column {number} has the unknown name `{name}`; {help} To skip it, use --ignore")]
     Unknown { number: usize, name: String, help: String },
-    #[error("the header has no column `{0}`, which --column names")]
+    #[error("the header has no column `{0}`, which --column refers to")]
     MissingColumn(String),
 }
 

@@ -12,15 +12,15 @@ const SAVE_AS_HINT: &str = "save it as CSV UTF-8";
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum EncodingError {
-    #[error("it is a workbook or an archive; {SAVE_AS_HINT}")]
+    #[error("the file is a workbook or an archive; {SAVE_AS_HINT}")]
     Workbook,
-    #[error("it is compressed; unpack it first")]
+    #[error("the file is compressed; decompress it first")]
     Compressed,
-    #[error("it is UTF-32; {SAVE_AS_HINT}")]
+    #[error("the file is UTF-32; {SAVE_AS_HINT}")]
     Utf32,
     #[error("line {line} is not UTF-8; {SAVE_AS_HINT}")]
     NotUtf8 { line: u64 },
-    #[error("it is UTF-16, but damaged or cut off")]
+    #[error("the file is UTF-16, but is corrupt or truncated")]
     InvalidUtf16,
 }
 

@@ -23,14 +23,14 @@ use super::{STDIO_PATH, cell, key};
 
 #[derive(Args)]
 pub(in crate::cli) struct ExportArgs {
-    /// The file to write; `-` is standard output
+    /// File to write, or `-` for standard output
     #[arg(value_name = "FILE", default_value = STDIO_PATH)]
     path: PathBuf,
-    /// [default: jsonl for a file that ends in .jsonl, .ndjson or .json, and for standard output
-    /// with --json; otherwise csv]
+    /// Output format [default: jsonl for a file that ends in .jsonl, .ndjson or .json, and for
+    /// standard output with --json; otherwise csv]
     #[arg(long)]
     format: Option<Format>,
-    /// Only records of this API
+    /// Export only the records of this API
     #[arg(long, value_name = "API")]
     api: Option<String>,
     #[command(flatten)]

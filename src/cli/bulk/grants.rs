@@ -132,7 +132,8 @@ impl RecordKind for Grants {
 
         if unnamed > 0 {
             warn(&format!(
-                "the file has only a hash of {}, which no other instance can import: `log_attrs` did not list their attributes, or they were erased",
+                "the export identifies {} only by hash, which no other instance can import: \
+                 `log_attrs` did not list their attributes, or they were erased",
                 pluralize(unnamed, "customer")
             ));
         }
@@ -188,7 +189,8 @@ fn prepare_for_import(statement: &mut CreditStatement) -> Option<u64> {
         used_up.or_else(|| grants.iter().rposition(|grant| grant.breakdown.balance == 0))
     else {
         warn(&format!(
-            "the file lacks the debt of {debt} of {HASH}={hash}, because no grant can carry it"
+            "the export omits the debt of {debt} for {HASH}={hash}, because there is no grant to \
+             record it on"
         ));
         return None;
     };

@@ -46,8 +46,8 @@ enum ImportError {
     #[error(transparent)]
     Surplus(#[from] SurplusError),
     #[error(
-        "--replace would remove {removals} of {all} {what}, but may remove {allowed}. If the \
-         file is complete, allow more with --max-removals"
+        "--replace would remove {removals} of {all} {what}, but at most {allowed} may be removed. \
+         If the file is complete, allow more with --max-removals"
     )]
     TooManyRemovals { removals: usize, all: usize, what: String, allowed: usize },
     #[error("{0}")]
@@ -58,32 +58,32 @@ enum ImportError {
 
 #[derive(Args)]
 pub(in crate::cli) struct ImportArgs {
-    /// CSV with a header, or JSON lines; `-` is standard input
+    /// File to import (CSV with a header, or JSON lines), or `-` for standard input
     #[arg(value_name = "FILE")]
     path: PathBuf,
-    /// Check the file and say what would change, but change nothing
+    /// Validate the file and report what would change, without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Make the server equal to the file: also remove what the file lacks
+    /// Also remove records that are on the server but not in the file
     #[arg(long)]
     replace: bool,
-    /// The most records that --replace may remove [default: a tenth, or up to 10 if that is at most
-    /// half; none if the file has no rows]
+    /// Maximum number of records that --replace may remove [default: 10% of the records, or up to
+    /// 10 if that is at most half of them; 0 if the file has no rows]
     #[arg(long, value_name = "N", requires = "replace")]
     max_removals: Option<usize>,
-    /// The API of all rows. --replace then leaves other APIs alone
+    /// API that all rows belong to. --replace then does not affect other APIs
     #[arg(long, value_name = "API")]
     api: Option<String>,
     /// Columns to skip, such as name,email
     #[arg(long, value_name = "COLUMN", value_delimiter = ',')]
     ignore: Vec<String>,
-    /// Skip all columns that the import does not know
+    /// Skip all unrecognized columns
     #[arg(long)]
     ignore_others: bool,
-    /// What the file calls a column, such as account=customer_id,tier=plan
+    /// Map a column to its name in the file, such as account=customer_id,tier=plan
     #[arg(long, value_name = "COLUMN=NAME_IN_FILE", value_delimiter = ',')]
     column: Vec<ColumnMapping>,
-    /// Skip rows that lack an account or an identity, in place of refusing the file
+    /// Skip rows without an account or an identity, instead of rejecting the file
     #[arg(long)]
     skip_incomplete: bool,
     #[command(flatten)]
@@ -118,7 +118,7 @@ pub(super) fn read_text(path: &Path, name: &str) -> io::Result<String> {
 
     let mut bytes = Vec::new();
     if source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
-        return Err(io::Error::other(format!("it has more than {FILE_BYTES_MAX} bytes")));
+        return Err(io::Error::other(format!("the input is larger than {FILE_BYTES_MAX} bytes")));
     }
 
     let DecodedText { text, first_non_utf8_line } = decode(bytes).map_err(io::Error::other)?;
@@ -211,7 +211,7 @@ impl ImportArgs {
 
         let Surplus { records, tiers } = &import.surplus;
         self.check_removals(records, &format!("{} records", K::NOUN), plan)?;
-        self.check_removals(tiers, "tiers of accounts", plan)?;
+        self.check_removals(tiers, "account tiers", plan)?;
         let must_remove_first = must_remove_first(plan.growth(), &import.surplus, server)?;
         if self.dry_run {
             return Ok(());
@@ -301,8 +301,8 @@ impl ImportArgs {
 
         let rows = applied_to_line.map(|line| format!(", with all rows up to line {line}"));
         fail(&format!(
-            "{error}\nThe import stopped. {applied} of {} changes are made{}, and the next \
-             {in_doubt} may be. Run the same command again to finish it.",
+            "{error}\nThe import stopped. {applied} of {} changes were applied{}, and the next \
+             {in_doubt} may have been. Run the same command again to finish it.",
             import.change_count(),
             rows.unwrap_or_default()
         ))
@@ -331,7 +331,7 @@ impl ImportProgress<'_> {
             Count { json_name: "repeated", label: "repeated in the file", number: plan.duplicates },
             Count {
                 json_name: "ended",
-                label: "skipped because they have ended",
+                label: "skipped because they have expired",
                 number: plan.expired,
             },
             Count {

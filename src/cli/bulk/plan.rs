@@ -15,9 +15,9 @@ use super::server::{Batch, BatchClient, ROW_BYTES_MAX, ServerError, progress_bar
 /// A contradiction between a row and the earlier row on line `first`.
 #[derive(Debug, thiserror::Error)]
 enum RowConflict {
-    #[error("line {first} has the same {noun}, but says something else about it")]
+    #[error("line {first} has the same {noun} with different values")]
     Record { first: u32, noun: &'static str },
-    #[error("line {first} gives this account another tier; an account has only one")]
+    #[error("line {first} gives this account a different tier; an account has only one")]
     Tier { first: u32 },
 }
 
@@ -147,7 +147,7 @@ impl<'c> Plan<'c> {
     fn warn_of_absent_fields(&mut self, columns: &Columns) {
         for ColumnMapping { column, in_file } in &columns.mappings {
             if !self.columns.is_empty() && !self.columns.contains(column.as_str()) {
-                let warning = format!("no row has the field `{in_file}`, which --column names");
+                let warning = format!("no row has the field `{in_file}`, which --column refers to");
                 self.warnings.add(1, warning);
             }
         }

@@ -23,7 +23,7 @@ pub(in crate::cli) enum RecordError {
     Duplicate(String),
     #[error("the API is missing: write the limit as API.LIMIT, or add a column `api`")]
     NoApi,
-    #[error("the row is not for `{0}`, which --api names")]
+    #[error("the row's API does not match `--api {0}`")]
     ApiMismatch(String),
     #[error("the key is missing; for all keys, write `*` in a column `key`")]
     NoKey,
@@ -35,13 +35,13 @@ pub(in crate::cli) enum RecordError {
     WildcardInAttribute(String),
     #[error("`@hash` is from another cluster; name the subject instead")]
     ForeignHash,
-    #[error("`layer` must be empty, or a number as an export has it")]
+    #[error("`layer` must be empty or a number, as written by an export")]
     Layer,
     #[error("the customer is missing: fill a column for each attribute in the limit's `per`")]
     NoCustomer,
     #[error(
-        "without `amount`, a row revokes its id whoever has it: give the amount, or leave out \
-         the customer"
+        "a row without `amount` revokes its id for any customer: give the amount, or omit the \
+         customer"
     )]
     CustomerWithoutAmount,
     #[error("`{0}` must be a whole number without separators, such as 5000")]
@@ -54,7 +54,10 @@ pub(in crate::cli) enum RecordError {
 pub(in crate::cli) enum SurplusError {
     #[error(transparent)]
     Server(#[from] ServerError),
-    #[error("--replace is not for credits, which are customers' money: mark rows as `revoked`")]
+    #[error(
+        "--replace is not supported for credits, which are customers' money: mark rows as \
+         `revoked`"
+    )]
     Credits,
 }
 
@@ -197,5 +200,5 @@ pub(super) fn digest(value: impl Hash) -> u64 {
 }
 
 pub(super) fn json(row: &impl serde::Serialize) -> String {
-    serde_json::to_string(row).expect("the keys of all maps in a row are text")
+    serde_json::to_string(row).expect("the keys of all maps in a row are strings")
 }

@@ -28,22 +28,22 @@ enum CellError {
     NotAnObject { character: usize },
     #[error("a field has no name")]
     UnnamedField,
-    #[error("`{0}` must be a string or a whole number of 64 bits")]
+    #[error("`{0}` must be a string or a 64-bit integer")]
     NotAScalar(String),
-    #[error("the file ends in the middle of this row; is it cut off?")]
+    #[error("the file ends in the middle of this row; is it truncated?")]
     TruncatedRow,
     #[error(
-        "`{name}` is `{text}`, which programs write for no value. If the cell is right, begin \
-         it with an apostrophe"
+        "`{name}` is `{text}`, a common placeholder for a missing value. If the cell is correct, \
+         begin it with an apostrophe"
     )]
     Placeholder { name: String, text: String },
     #[error(
-        "a spreadsheet has ruined `{0}`: it is a number such as 1.23E+15, 42.0 or 1,234, an \
-         error, or has a lost character. Format the column as text and fill it again. If the \
-         cell is right, begin it with an apostrophe"
+        "a spreadsheet has corrupted `{0}`: the cell holds a reformatted number (such as \
+         1.23E+15, 42.0 or 1,234), a formula error or a replacement character. Format the column \
+         as text and fill it again. If the cell is correct, begin it with an apostrophe"
     )]
     Mangled(String),
-    #[error("`{0}` has a line break or another hidden character in it")]
+    #[error("`{0}` contains a line break or another control character")]
     ControlCharacter(String),
     #[error("column {0} has a value, but no name; a cell with a separator needs quotes")]
     UnnamedColumn(usize),

@@ -27,7 +27,7 @@ pub(in crate::cli) enum ServerError {
     NoRoute { admin: String },
     #[error("{admin}: {reason}")]
     Refused { admin: String, reason: String },
-    #[error("{admin}: the answer is not about the rows sent")]
+    #[error("{admin}: the response does not match the rows sent")]
     RowCountMismatch { admin: String },
     #[error("unknown API `{api}`; {help}")]
     UnknownApi { api: String, help: String },

@@ -8,13 +8,13 @@ const DISTANT_PAST: &str = "1970-01-01T00:00:01Z";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub(super) enum Ambiguity {
     #[error(
-        "this time has no zone, so it and all like it are read as UTC; for another zone, add an \
-         offset such as +02:00"
+        "this time has no zone, so it and all other such times are read as UTC; for another zone, \
+         add an offset such as +02:00"
     )]
     NoTimeZone,
     #[error(
-        "an attribute is `t` or `f`, and stays that text here and below; if the policy compares it \
-         with `true` or `false`, export the column as `NAME::text`"
+        "an attribute is `t` or `f`, which is imported as literal text in this and later rows; if \
+         the policy compares it with `true` or `false`, export the column as `NAME::text`"
     )]
     ShortBoolean,
 }

@@ -33,33 +33,35 @@ const POLICY_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Members {
     #[command(flatten)]
     release: HelmRelease,
-    /// Directory with the chart's ConfigMap
+    /// Directory where the chart's ConfigMap is mounted
     #[arg(long, value_name = "DIR")]
     installed: PathBuf,
-    /// Create the cluster if all pods are empty, and no node knows them
+    /// Create the cluster if all pods are empty and no node lists them as members
     #[arg(long)]
     create: bool,
-    /// Ignore --create and --policy if this file exists. A rollback to the first revision brings its job back
+    /// Ignore --create and --policy if this file exists. This guards against a rollback to the
+    /// first revision, which reruns the install job
     #[arg(long, value_name = "FILE")]
     unless: Option<PathBuf>,
-    /// Create it from this backup, or from the newest one in this directory
+    /// Create the cluster from this backup, or from the newest backup in this directory
     #[arg(long, value_name = "FILE|DIR", requires = "data")]
     backup: Option<PathBuf>,
-    /// The data directory of the first pod, for --backup
+    /// Data directory of the first pod, for --backup
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Put the policy in force, if the volumes hold a cluster
+    /// When to apply the chart's policy, if the volumes already contain a cluster
     #[arg(long, value_name = "WHEN", env = "TOLLKEEPER_CHART_POLICY")]
     policy: Option<PolicyMode>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum PolicyMode {
-    /// In place of any other
+    /// Always replace the active policy
     Always,
-    /// Unless the cluster was running already, with a policy of `policy apply`
+    /// Replace the active policy, unless the cluster was already running with one from `policy
+    /// apply`
     UnlessApplied,
-    /// In place of any other, and do nothing else
+    /// Replace the active policy, and do nothing else
     Only,
 }
 
@@ -75,10 +77,10 @@ struct JobState {
 
 #[derive(Args)]
 pub(super) struct RestoreStandalone {
-    /// The backup, or a directory whose newest backup is taken
+    /// Backup file, or a directory of backups (the newest is used)
     #[arg(long, value_name = "FILE|DIR")]
     backup: PathBuf,
-    /// The node's data directory
+    /// Data directory of the node
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
 }
@@ -195,7 +197,7 @@ impl Members {
             first.post("/v1/cluster/init", &json!({ "members": revision.members() }))?;
             succeed("created the cluster");
         }
-        Err(ChartError::Retryable("the new cluster elects its leader".to_owned()))
+        Err(ChartError::Retryable("the new cluster is electing a leader".to_owned()))
     }
 }
 
@@ -208,8 +210,9 @@ fn reconcile_policy(revision: &Revision, keeps_applied: bool) -> Result<(), Char
     }
     retry_for(POLICY_TIMEOUT, replace).map_err(|error| {
         ChartError::Refused(format!(
-            "the volumes hold a cluster, and the value `policy` cannot be put in force there: {error}. If \
-             it has principals, set `adminTokenSecret`. To keep its policy, leave `policy` empty"
+            "the volumes hold a cluster, and the value `policy` cannot be applied to it: {error}. \
+             If the cluster has principals, set `adminTokenSecret`. To keep its policy, leave \
+             `policy` empty"
         ))
     })
 }
@@ -249,9 +252,9 @@ fn add_voter(leader: &Pod, pod: &Pod) -> Result<(), ChartError> {
         leader.post("/v1/cluster/add", &json!({ "node": pod.stable_node_id, "peer": pod.peer }))?;
     let promoted = leader.post("/v1/cluster/promote", &json!({ "node": added["node"] }))?;
     if promoted["role"] != "voter" {
-        return Err(ChartError::Retryable(format!("{} catches up", pod.name)));
+        return Err(ChartError::Retryable(format!("{} is catching up", pod.name)));
     }
 
-    succeed(&format!("{} votes as node {}", pod.name, added["node"]));
+    succeed(&format!("{} is now a voter, as node {}", pod.name, added["node"]));
     Ok(())
 }

@@ -24,7 +24,9 @@ use super::{fail, succeed, warn};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Does the steps of the Helm chart's jobs. Each can be repeated. Exits 0, or 2 on an error.
+/// Run a step of the Helm chart's jobs
+///
+/// Every step is idempotent. Exits 0 on success and 2 on an error.
 #[derive(Args)]
 pub(super) struct ChartCommand {
     #[command(subcommand)]
@@ -33,13 +35,13 @@ pub(super) struct ChartCommand {
 
 #[derive(Subcommand)]
 enum Step {
-    /// Before an install, upgrade or rollback: refuse what would cost the majority, close the seats
-    /// of pods that go, and apply a policy that has changed
+    /// Prepare for an install, upgrade or rollback: reject changes that would lose quorum, remove
+    /// departing pods from the cluster, and apply the policy if it has changed
     Prepare(prepare::Prepare),
-    /// Make each pod a member. Only at the install, create the cluster first, or put the policy in
-    /// force in the one that the volumes hold
+    /// Add every pod to the cluster. On install only, first create the cluster, or apply the policy
+    /// if the volumes already contain one
     Members(members::Members),
-    /// Restore a backup for a single node, unless it has data
+    /// Restore a backup for a standalone node, unless the node already has data
     Restore(members::RestoreStandalone),
 }
 

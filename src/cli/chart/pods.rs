@@ -21,22 +21,22 @@ pub(super) const WAITING_STATE: &str = "waiting";
 pub(super) const QUORUM_LOSS_HINT: &str =
     "If most volumes are lost, restore a backup or recover the cluster";
 
-/// How to reach the pods of a release.
+/// Flags for connecting to the pods of a Helm release.
 #[derive(Args)]
 pub(super) struct HelmRelease {
     /// Name of the StatefulSet, and of the cluster
     #[arg(long)]
     pub(super) name: String,
-    /// What follows a pod's name in the address by which nodes know it
+    /// DNS suffix that follows a pod's name in its peer address
     #[arg(long, value_name = "SERVICE.NAMESPACE.svc")]
     service: String,
     /// DNS domain of the Kubernetes cluster
     #[arg(long, value_name = "DOMAIN")]
     cluster_domain: String,
-    /// Name of Helm's release, for the commands in messages [default: --name]
+    /// Name of the Helm release, used in suggested commands [default: --name]
     #[arg(long = "release", value_name = "NAME", env = "TOLLKEEPER_CHART_RELEASE")]
     helm_name: Option<String>,
-    /// Whether the chart's install creates the cluster. Otherwise empty pods wait for a person
+    /// Whether installing the chart creates the cluster. If false, empty pods wait for an operator
     #[arg(long, value_name = "BOOL", env = "TOLLKEEPER_CHART_CREATES")]
     #[arg(action = ArgAction::Set, default_value_t = false)]
     pub(super) chart_creates: bool,
@@ -116,8 +116,8 @@ impl HelmRelease {
     /// cluster.
     pub(super) fn empty_volumes_message(&self, revision: &Revision) -> String {
         format!(
-            "all pods are empty, so there is no majority. Lost volumes look like a first install that \
-             failed, so the chart creates no cluster. {}",
+            "all pods are empty, so there is no quorum. Lost volumes are indistinguishable from a \
+             failed first install, so the chart does not create a cluster. {}",
             self.recovery_hint(revision)
         )
     }
@@ -161,7 +161,7 @@ impl Revision {
                 Err(error) => reason = format!(" ({error})"),
             }
         }
-        Err(ChartError::Retryable(format!("no pod leads a majority{reason}")))
+        Err(ChartError::Retryable(format!("no pod is a leader with a quorum{reason}")))
     }
 }
 

@@ -53,7 +53,7 @@ pub(super) fn replace(revision: &Revision, keeps_applied: bool) -> Result<(), Ch
     let in_force = match pod.policy() {
         Ok(in_force) => in_force,
         Err(error) if keeps_applied && pod.is_ready() => {
-            warn(&format!("the policy in force stays, because this job cannot read it: {error}"));
+            warn(&format!("keeping the active policy, because this job cannot read it: {error}"));
             return Ok(());
         }
         Err(error) => return Err(error),
@@ -71,6 +71,6 @@ pub(super) fn replace(revision: &Revision, keeps_applied: bool) -> Result<(), Ch
 }
 
 fn ready_pod(revision: &Revision) -> Result<&Pod, ChartError> {
-    let no_ready_pod = || ChartError::Retryable("no pod is ready to take the policy".to_owned());
+    let no_ready_pod = || ChartError::Retryable("no pod is ready to accept the policy".to_owned());
     revision.pods.iter().find(|pod| pod.is_ready()).ok_or_else(no_ready_pod)
 }

@@ -30,13 +30,14 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(40);
 pub(super) struct Prepare {
     #[command(flatten)]
     release: HelmRelease,
-    /// Directory with the ConfigMap that is installed. It is empty before the install
+    /// Directory with the installed ConfigMap; empty before the first install
     #[arg(long, value_name = "DIR")]
     installed: PathBuf,
-    /// Directory with the ConfigMap that takes its place
+    /// Directory with the ConfigMap that will replace the installed one
     #[arg(long, value_name = "DIR")]
     next: PathBuf,
-    /// The file that exists if this is no install, and forbids the next job to create a cluster
+    /// Marker file that exists unless this is an install, and prevents the next job from creating a
+    /// cluster
     #[arg(long, value_name = "FILE", env = "TOLLKEEPER_CHART_UNLESS")]
     unless: Option<PathBuf>,
 }
@@ -57,7 +58,8 @@ impl Prepare {
 
         let is_standalone = old.pods.len() == 1;
         if is_standalone != (new.pods.len() == 1) {
-            let reason = "a single node cannot become a cluster, nor the reverse: restore a backup";
+            let reason =
+                "a standalone node cannot become a cluster, nor the reverse: restore a backup";
             return Err(ChartError::Refused(reason.to_owned()));
         }
         if is_standalone {
@@ -101,8 +103,8 @@ impl Prepare {
         }
         if self.is_install() {
             return Err(ChartError::Retryable(format!(
-                "no pod answers as a member, so there is no majority, and the job of the install \
-                 could create a second cluster. {}",
+                "no pod responds as a member, so there is no quorum, and the install job could \
+                 create a second cluster. {}",
                 self.release.recovery_hint(old)
             )));
         }
@@ -156,8 +158,8 @@ fn check_quorum(old: &Revision, new: &Revision, restarts: bool) -> Result<(), Ch
     let others = new.pods.iter().zip(ready).filter(|(_, is_ready)| !is_ready);
     let others: Vec<&str> = others.map(|(pod, _)| &*pod.name).collect();
     Err(ChartError::Retryable(format!(
-        "this change would cost the majority, because these pods are not ready members: {}. Mend them \
-         first. To change the pods all the same, run Helm with --no-hooks",
+        "this change would cost the majority (lose quorum), because these pods are not ready \
+         members: {}. Fix them first. To change the pods anyway, run Helm with --no-hooks",
         others.join(", ")
     )))
 }
@@ -186,7 +188,7 @@ fn retire_node_id(old: &Revision, stable_id: u64, retired_ids: &[u64]) -> Result
             "/v1/cluster/transfer",
             &json!({ "node": successor.map(|member| member.node) }),
         )?;
-        return Err(ChartError::Retryable(format!("{} hands over the leadership", leader.name)));
+        return Err(ChartError::Retryable(format!("{} is transferring leadership", leader.name)));
     }
 
     // Remove unreachable members first, or they could make up half of the remaining voters.

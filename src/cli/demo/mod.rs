@@ -48,34 +48,40 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The poll interval during an election, which sets the resolution of the reported failover time.
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-const NO_TRAFFIC: &str = "The demo sends no requests, because it finds none that this policy allows and limits.\n\
-    Send your own, or give the policy a [[test]] with such a request.";
+const NO_TRAFFIC: &str = "The demo sends no requests, because it found none that this policy \
+    both allows and limits.\n\
+    Send your own, or add a [[test]] with such a request to the policy.";
 
-/// Runs a cluster of three nodes on this machine, with requests from three example customers. It
-/// shows what they were told beside what the cluster has counted, and prints commands to try.
+/// Run a three-node cluster on this machine, with traffic from three simulated customers
 ///
-/// The key k kills the leader, which comes back after 3 s. The key q or Ctrl-C ends the demo. Without
-/// a terminal, it reads these keys from its standard input, and prints its figures every 5 s.
+/// Shows the decisions that the customers received next to the cluster's own counts, and prints
+/// commands to try.
 ///
-/// The nodes listen on free ports of 127.0.0.1, and keep their files in a temporary directory. Nodes
-/// and files go when the demo ends, even if it is killed. Exits 0, or 2 on an error.
+/// Press k to kill the leader, which restarts after 3 s. Press q or Ctrl-C to quit. Without a
+/// terminal, the demo reads these keys from standard input, and prints its statistics every 5 s.
+///
+/// The nodes listen on free ports of 127.0.0.1, and store their files in a temporary directory. The
+/// nodes and files are removed when the demo ends, even if it is killed. Exits 0 on success and 2
+/// on an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper demo
   tollkeeper demo --policy policy.toml
   tollkeeper demo --kill-every 5s --for 8s")]
 pub(super) struct Demo {
-    /// Policy file, or a directory whose *.toml files together form the policy. The customers send a
-    /// request from its tests, or else from its routes [default: the policy of a small shop]
+    /// Policy file, or a directory whose *.toml files together form the policy. The customers send
+    /// a request taken from the policy's tests, or else from its routes [default: an example policy
+    /// for a small shop]
     #[arg(long, value_name = "FILE|DIR")]
     policy: Option<PathBuf>,
-    /// Kill the leader this often, as the key k does: 10s. A kill waits until all nodes are back
+    /// Kill the leader at this interval, such as 10s, as if k were pressed. Each kill waits until
+    /// all nodes are ready
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_arg)]
     kill_every: Option<Duration>,
-    /// End after this long: 30s, 5min
+    /// Exit after this duration, such as 30s or 5min
     #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration_arg)]
     ends_after: Option<Duration>,
-    /// Only remove the directory of a demo that has died
+    /// Remove the directory of a demo that was killed, and exit
     #[arg(long, value_name = "DIR", hide = true, exclusive = true)]
     remove: Option<PathBuf>,
 }

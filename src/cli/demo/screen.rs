@@ -14,7 +14,7 @@ use super::input::is_in_foreground;
 
 const PRINT_INTERVAL: Duration = Duration::from_secs(5);
 
-const KEY_HELP: &str = "Press k to kill the leader, which comes back by itself, or q to quit.";
+const KEY_HELP: &str = "Press k to kill the leader, which restarts automatically, or q to quit.";
 
 const ERASE_LINE: &str = "\r\x1b[K";
 const ERASE_BELOW: &str = "\x1b[J";

@@ -36,7 +36,7 @@ pub(super) fn verdict(tallies: &[Tally]) -> String {
         None => format!("{limit} Callers and cluster both count {requests}."),
         Some(tally) => format!(
             "{limit} THE COUNTS DIFFER: {} counts {}, the cluster {}.\n\
-             They must, if you have asked in that name or changed its limits.",
+             This is expected if you sent requests as that customer or changed its limits.",
             tally.customer,
             tally.allowed,
             counted_units(tally),

@@ -32,7 +32,7 @@ pub(super) fn nodes(nodes: &[DemoNode]) -> String {
 
     let running = nodes.iter().filter_map(DemoNode::pid).count();
     if running <= nodes.len() / 2 {
-        text += "There is no majority, and so no exact decision, until the nodes come back.\n";
+        text += "There is no quorum, so there are no exact decisions until the nodes restart.\n";
     }
     text
 }

@@ -35,13 +35,14 @@ const COLUMNS: [&str; 12] = [
 pub(super) struct TotalsArgs {
     #[command(flatten)]
     list: ListArgs,
-    /// Only the rows whose last day is in this month: 2026-11. Exits 1 until all of them are final
+    /// List only rows whose last day is in this month, such as 2026-11. Exits 1 until all of them
+    /// are final
     #[arg(long, value_name = "YYYY-MM", conflicts_with = "ended_after")]
     month: Option<String>,
-    /// Only the final rows that ended after this time. Says which time to give in the next call
+    /// List only final rows that ended after this time, and print the time to pass in the next call
     #[arg(long, value_name = "TIME")]
     ended_after: Option<String>,
-    /// Only this limit, or only this window of it [default: all limits with `keep`]
+    /// List only this limit, or only one of its windows [default: all limits with `keep`]
     #[arg(long, value_name = "LIMIT[.WINDOW]")]
     limit: Option<String>,
 }
@@ -93,7 +94,7 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
     if estimated_rows > 0 && !is_polled {
         let rows = pluralize(estimated_rows as u64, "row");
         print_note(&format!(
-            "reservations that nobody settled count at their estimates in {rows}: see `estimated`"
+            "unsettled reservations are counted at their estimates in {rows}: see `estimated`"
         ));
     }
     if let Some(text) = summary.text().filter(|_| !is_polled) {
@@ -107,7 +108,8 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
     }
     for (node, since) in away {
         print_note(&format!(
-            "node {node} has been away since {since}, so rows of that time may still get gaps"
+            "node {node} has been out of contact since {since}, so rows for that period may still \
+             get gaps"
         ));
     }
     if let Some(time) = expired_before {
