@@ -28,20 +28,20 @@ const NO_AUTHOR: &str = "";
 
 #[derive(Debug, thiserror::Error)]
 enum IdentityArgsError {
-    #[error("name the account too, as in `api_key=KEY account=acme`")]
+    #[error("an account is required, as in `api_key=KEY account=acme`")]
     NoAccount,
     #[error("`{0}`: {1}")]
     InvalidArgument(String, ArgumentError),
-    #[error("`{0}` is a second identity; give one at a time")]
+    #[error("`{0}` is a second identity; specify only one")]
     MultipleIdentities(String),
     #[error(
-        "an identity is missing: name=value, such as api_key=k1; or {other} for the tier of \
-         an account"
+        "missing identity: expected name=value, such as api_key=k1, or {other} for an account's \
+         tier"
     )]
     Missing { other: &'static str },
 }
 
-/// Records which account an API key or session belongs to, and which tier and attributes an account has.
+/// Map API keys and sessions to accounts, and manage account tiers and attributes
 #[derive(Args)]
 pub(super) struct IdentityCommand {
     #[command(subcommand)]
@@ -50,46 +50,51 @@ pub(super) struct IdentityCommand {
 
 #[derive(Subcommand)]
 enum IdentityAction {
-    /// Record the account of an API key or session, and the tier and attributes of an account
+    /// Map an API key or session to an account, or set an account's tier and attributes
     ///
-    /// A tier is for all keys of the account, and so are the attributes that the policy declares with
-    /// `account = true`. An empty value removes an attribute. The next check uses it, but a calendar
-    /// window that the account has used keeps its anchor and zone to its end. A record survives a restart if the
-    /// server has a data directory (`serve --data`); in a cluster, all nodes use it. Exits 0 once it
-    /// is recorded, and 2 on an error.
+    /// The tier applies to all of the account's keys, as do attributes that the policy declares
+    /// with `account = true`. An empty value removes an attribute.
+    ///
+    /// Changes take effect on the next check, but a calendar window that the account has already
+    /// used keeps its anchor and time zone until it ends. Records survive a restart if the server
+    /// has a data directory (`serve --data`), and are replicated to all nodes of a cluster.
+    ///
+    /// Exits 0 once the change is recorded, and 2 on an error.
     #[command(after_help = "Examples:
   tollkeeper identity put api_key=@key.txt account=a7 tier=pro
   tollkeeper identity put studio session=s1 account=a7
   tollkeeper identity put account=a7 tier=free
   tollkeeper identity put account=a7 billing_day=15 zone=Europe/Berlin")]
     Put(IdentityArgs),
-    /// Show the account and tier of an API key or session, or the tier of account=…; exits 1 if it
-    /// is not recorded
+    /// Show the account and tier of an API key or session, or an account's tier (account=…). Exits
+    /// 1 if there is no such record
     Get(IdentityArgs),
-    /// List all recorded identities. Their values are not kept, only hashes
+    /// List all identities. Only hashes of their values are stored
     List(List),
-    /// Remove an identity, or the tier of account=…; exits 1 if it was not recorded
+    /// Remove an identity, or an account's tier (account=…). Exits 1 if there is no such record
     Remove(IdentityArgs),
-    /// Record many identities, from CSV or JSON lines
+    /// Import identities from CSV or JSON lines
     ///
-    /// The columns are an attribute such as api_key, account, and optionally tier, api and attributes of accounts. An export
-    /// of the same cluster works too. The whole file is checked before anything changes, and it is
-    /// safe to import it again. Exits 0, or 2 on an error.
+    /// The columns are an identity attribute (such as api_key), account, and optionally tier, api
+    /// and account attributes. An export from the same cluster is also accepted. The whole file is
+    /// validated before anything changes, and the import is idempotent.
+    ///
+    /// Exits 0 on success, and 2 on an error.
     #[command(after_help = "Examples:
   printf 'api_key,account,tier\\nk1,a7,pro\\n' | tollkeeper identity import -
   tollkeeper identity import keys.csv --ignore name,email --dry-run
   tollkeeper identity import billing.csv --column account=customer_id,tier=plan --ignore-others
   tollkeeper identity import keys.jsonl --replace")]
     Import(ImportArgs),
-    /// Write all identities and tiers as CSV or JSON lines, with hashes in the place of keys
+    /// Export all identities and tiers as CSV or JSON lines, with hashes instead of keys
     Export(ExportArgs),
 }
 
 #[derive(Args)]
 struct IdentityArgs {
-    /// The identity as name=value. The value `@FILE` is the text in a file, and `@-` that on
-    /// standard input, so that other users of this machine do not see it. `put` also takes account=…
-    /// and optionally tier=…. Put the API first if several APIs use the attribute
+    /// Identity, as name=value. To hide the value from other users of this machine, use `@FILE` to
+    /// read it from a file, or `@-` for standard input. `put` also takes account=… and optionally
+    /// tier=…. Specify the API first if several APIs use the attribute
     #[arg(value_name = "[API] NAME=VALUE", required = true)]
     words: Vec<String>,
     #[command(flatten)]
@@ -98,12 +103,12 @@ struct IdentityArgs {
 
 #[derive(Args)]
 struct List {
-    /// Only identities of this API
+    /// List only this API's identities
     api: Option<String>,
-    /// List the accounts that have a tier instead
+    /// List accounts that have a tier, instead of identities
     #[arg(long)]
     accounts: bool,
-    /// List the attributes of accounts instead
+    /// List account attributes instead of identities
     #[arg(long, conflicts_with = "accounts")]
     attributes: bool,
     #[command(flatten)]
@@ -244,7 +249,7 @@ impl IdentityArgs {
             answer,
             |response: RemoveResponse<Option<AccountReport>>| match response.removed {
                 Some(_) => (with_notes("removed", response.note), 0),
-                None => ("it was not recorded".to_owned(), EXIT_NOT_FOUND),
+                None => ("no such record".to_owned(), EXIT_NOT_FOUND),
             },
         ))
     }

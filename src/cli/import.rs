@@ -21,22 +21,22 @@ const INPUT_BYTES_MAX: u64 = 8 << 20;
 
 /// The rules do not say whether costs arrive after the response, so the user has to decide.
 const RETROACTIVE_NOTE: &str = "note: if the gateway sends tokens after the response, as \
-    agentgateway and Envoy AI Gateway do, these limits do not hold: import with `--debt`, \
-    or give each limit on tokens `charge = \"debt\"`";
+    agentgateway and Envoy AI Gateway do, these limits are not enforced: import with `--debt`, \
+    or set `charge = \"debt\"` on each token limit";
 
 #[derive(Args)]
 pub(super) struct ImportEnvoy {
-    /// YAML files, directories with such files, or `-` for standard input
+    /// YAML files, directories of YAML files, or `-` for standard input
     #[arg(value_name = "FILE", required = true)]
     paths: Vec<PathBuf>,
-    /// Charge costs that do not fit as debt. Use it if Envoy sends costs after the response, as
-    /// for the token limits of agentgateway and Envoy AI Gateway
+    /// Charge costs that exceed the remaining quota as debt. Use this if Envoy sends costs after
+    /// the response, as with the token limits of agentgateway and Envoy AI Gateway
     #[arg(long)]
     debt: bool,
-    /// The domain of rules that name none, as in the values of some charts
+    /// Domain for rules that do not specify one, as in the values of some Helm charts
     #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     domain: Option<String>,
-    /// Print no policy and exit 2 if a rule is left out or changes its meaning
+    /// Exit 2 without printing a policy if a rule would be skipped or change its meaning
     #[arg(long)]
     strict: bool,
 }
@@ -67,7 +67,8 @@ impl ImportEnvoy {
 
         if !warnings.is_empty() {
             let warnings = pluralize(warnings.len() as u64, "warning");
-            let summary = format!("{warnings}: rules are left out, or do not mean what they say");
+            let summary =
+                format!("{warnings}: some rules were skipped, or may not behave as written");
             if self.strict {
                 return Err(fail(&format!("{summary}; `--strict` prints no policy")));
             }
@@ -123,7 +124,7 @@ fn read_text(path: &Path, left: &mut u64) -> io::Result<String> {
     let mut bytes = Vec::new();
     input.take(*left + 1).read_to_end(&mut bytes)?;
     *left = left.checked_sub(bytes.len() as u64).ok_or_else(|| {
-        io::Error::other(format!("the files may have at most {INPUT_BYTES_MAX} bytes together"))
+        io::Error::other(format!("the input files exceed {INPUT_BYTES_MAX} bytes in total"))
     })?;
 
     let unit: fn([u8; 2]) -> u16 = match bytes[..] {

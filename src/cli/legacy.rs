@@ -24,7 +24,7 @@ pub(super) struct LegacyArgs {
 pub(super) enum LegacyFlagError {
     #[error("{0} needs a value")]
     NoValue(String),
-    #[error("--by is another name of --who, but their values differ: give only one --who")]
+    #[error("--by is an alias of --who, but their values differ: specify a single --who")]
     ConflictingAuthors,
 }
 

@@ -69,7 +69,7 @@ impl<T: Transport> Transport for ProbedTransport<T> {
                 return read;
             }
             if began.elapsed() >= TOTAL_TIMEOUT {
-                let reason = "it is alive, but has not answered this request for an hour";
+                let reason = "the server is alive, but the request timed out after one hour";
                 return Err(Error::Other(reason.into()));
             }
 

@@ -14,7 +14,7 @@ use crate::node::{self, IncompleteRecord, InspectOptions, InspectReport, Replaye
 use super::cluster::share_holders_text;
 use super::{fail, print_lines, succeed};
 
-/// Inspects the log of a cluster node.
+/// Inspect the Raft log of a stopped cluster node
 #[derive(Args)]
 pub(super) struct LogCommand {
     #[command(subcommand)]
@@ -23,20 +23,23 @@ pub(super) struct LogCommand {
 
 #[derive(Subcommand)]
 enum LogAction {
-    /// Replay the log of a stopped node and show what it did
+    /// Replay a stopped node's Raft log and summarize the results
     ///
-    /// The node must be stopped; this command locks its data directory. It changes nothing there,
-    /// except that it deletes unfinished snapshots, as a start does. The replay runs the same code
-    /// as a node. It begins at the first entry, or at the oldest snapshot if the entries before it
-    /// were deleted (`serve --keep-log` keeps them), and ends at the last entry that the node knew
-    /// to be committed. The totals cover the replayed entries only. The state hashes can be
-    /// compared with those of `cluster status`. Exits 0, or 2 if the log or a snapshot is damaged
-    /// or cannot be replayed.
+    /// The node must be stopped, because this command locks its data directory. The only change to
+    /// the directory is that incomplete snapshots are deleted, as at startup.
     ///
-    /// Checks that were answered from memory are not in the log, so `asked` and `allowed` lack them.
-    /// Their units are part of `units`, and `reported` says how many they are. A command that `waited`
-    /// for the holders decided nothing, and came again. A holder's command is `ignored` if it came twice
-    /// or out of order.
+    /// The replay runs the same code as a node. It starts at the first entry, or at the oldest
+    /// snapshot if the log was compacted (`serve --keep-log` retains all entries), and ends at the
+    /// last entry that the node knew to be committed. Totals cover only the replayed entries. The
+    /// state hashes can be compared with those in `cluster status`.
+    ///
+    /// Checks decided from a quota share (`answer = "memory"`) are not in the log, so `asked` and
+    /// `allowed` exclude them. Their units are included in `units`, and shown separately in
+    /// `reported`. `waited` counts commands that had to wait for share holders to flush, and were
+    /// resubmitted without a decision. `ignored` counts duplicate or out-of-order commands from
+    /// share holders.
+    ///
+    /// Exits 0 on success, and 2 if the log or a snapshot is corrupt or cannot be replayed.
     #[command(after_help = "Examples:
   tollkeeper log inspect --data n1
   tollkeeper log inspect --data n1 --json
@@ -52,8 +55,8 @@ struct Inspect {
     /// Replay up to this entry, committed or not [default: the last entry known to be committed]
     #[arg(long, value_name = "INDEX")]
     to: Option<u64>,
-    /// First print one JSON object for each command, in log order: index and position (as in the
-    /// answer to the client), the command and its outcome. Implies --json
+    /// Before the summary, print one JSON object per command, in log order, with its index and
+    /// position (as in the response to the client), the command and its outcome. Implies --json
     #[arg(long)]
     commands: bool,
     /// Print one JSON object instead of text

@@ -10,19 +10,19 @@ use clap_complete::Shell;
 
 use super::{Cli, fail};
 
-/// Prints a script that lets a shell complete commands and flags.
+/// Print a shell completion script for commands and flags
 #[derive(Args)]
 #[command(after_help = "Example:\n  source <(tollkeeper completions bash)")]
 pub(super) struct Completions {
-    /// The shell
+    /// Shell to generate completions for
     shell: Shell,
 }
 
-/// Writes a man page for each command.
+/// Generate a man page for each command
 #[derive(Args)]
 #[command(after_help = "Example:\n  tollkeeper man ~/.local/share/man/man1")]
 pub(super) struct Man {
-    /// The directory for the pages
+    /// Output directory
     directory: PathBuf,
 }
 

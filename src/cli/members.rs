@@ -19,15 +19,15 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, thiserror::Error)]
-#[error("`{0}` is not a node; write N=HOST:PORT, such as 1=10.0.0.1:7441")]
+#[error("`{0}` is not a valid node; expected N=HOST:PORT, such as 1=10.0.0.1:7441")]
 pub(super) struct MemberError(String);
 
 #[derive(Args)]
 pub(super) struct AddNodeArgs {
-    /// The node's number, and the address at which the other nodes reach it
+    /// Node id and peer address of the new node
     #[arg(value_name = "N=HOST:PORT", value_parser = parse_member)]
     member: (u64, String),
-    /// Seconds to wait until the node has caught up
+    /// Seconds to wait for the node to catch up
     #[arg(long, value_name = "S", default_value_t = 600)]
     timeout: u64,
     #[command(flatten)]
@@ -36,7 +36,7 @@ pub(super) struct AddNodeArgs {
 
 #[derive(Args)]
 pub(super) struct RemoveNodeArgs {
-    /// The node's number
+    /// Id of the node to remove
     #[arg(value_name = "N")]
     node: u64,
     #[command(flatten)]
@@ -45,13 +45,13 @@ pub(super) struct RemoveNodeArgs {
 
 #[derive(Args)]
 pub(super) struct ReplaceNodeArgs {
-    /// The number of the node that goes
+    /// Id of the node to replace
     #[arg(value_name = "OLD")]
     old: u64,
-    /// The new node's number, and its address for peers if that is not the old one's
+    /// Id of the new node, and its peer address if it differs from the old node's
     #[arg(value_name = "NEW[=HOST:PORT]", value_parser = parse_replacement)]
     new: ReplacementNode,
-    /// Seconds to wait until the new node has caught up
+    /// Seconds to wait for the new node to catch up
     #[arg(long, value_name = "S", default_value_t = 600)]
     timeout: u64,
     #[command(flatten)]
@@ -91,7 +91,7 @@ impl AddNodeArgs {
         let Self { member: (node, peer), timeout, ask: client } = self;
         match add(&client, node, peer, timeout) {
             Ok((_, answer)) if client.json => succeed(&answer),
-            Ok((node, _)) => succeed(&format!("node {node} has caught up and votes")),
+            Ok((node, _)) => succeed(&format!("node {node} has caught up and is now a voter")),
             Err(code) => code,
         }
     }
@@ -104,9 +104,9 @@ impl RemoveNodeArgs {
             client.post_with_timeout("/v1/cluster/remove", &NodeRequest { node }, IDLE_TIMEOUT);
         client.show(answer, |_: RemoveResponse<u64>| {
             format!(
-                "removed node {node}; stop it, and never reuse its number. If it is cut off, totals \
-                 assume that it has stopped"
-)
+                "removed node {node}; stop it, and never reuse its id. If the node is \
+                 partitioned, usage totals assume that it has stopped"
+            )
         })
     }
 }
@@ -119,7 +119,7 @@ impl ReplaceNodeArgs {
             Ok(()) if self.ask.json => {
                 succeed(&json!({ "removed": old, "added": new }).to_string())
             }
-            Ok(()) => succeed(&format!("node {new} has taken the place of node {old}, and votes")),
+            Ok(()) => succeed(&format!("node {new} has replaced node {old} and is now a voter")),
             Err(code) => code,
         }
     }
@@ -130,8 +130,8 @@ impl ReplaceNodeArgs {
         let Self { old, new: ReplacementNode { node: new, peer }, timeout, ask: client } = self;
         if old == new {
             return Err(fail(&format!(
-                "node {old} has forgotten its votes, so its number cannot be used again: start the new \
-                 node with another --node-id"
+                "node {old} has lost its Raft voting state, so its id cannot be reused: start the \
+                 new node with another --node-id"
             )));
         }
 
@@ -184,10 +184,10 @@ fn add(
             Ok((Promotion::Learns { lag: Some(lag), lag_max }, _)) => {
                 format!("{lag} entries behind; at most {lag_max} are allowed")
             }
-            Ok(_) => "it does not answer".to_owned(),
+            Ok(_) => "the node is not responding".to_owned(),
             Err(error) => {
                 let _ = error.print(client);
-                break Err("no answer".to_owned());
+                break Err("no response".to_owned());
             }
         };
 
@@ -206,9 +206,9 @@ fn add(
     }
     outcome.map_err(|progress| {
         fail(&format!(
-            "node {node} is still a learner without a vote ({progress}). It continues to catch up. \
-             Run the same command again to give it a vote, or \
-             `tollkeeper cluster remove {node}` to undo this"
+            "node {node} is still a non-voting learner ({progress}) and continues to catch up; \
+             rerun this command to promote it to voter, or run `tollkeeper cluster remove {node}` \
+             to undo this"
         ))
     })
 }

@@ -80,79 +80,79 @@ struct Cli {
 // command's struct.
 #[derive(Subcommand)]
 enum CliCommand {
-    #[command(about = "Watch a cluster of three keep a limit while its leader dies")]
+    #[command(about = "Watch a three-node cluster enforce a limit through a leader failover")]
     Demo(demo::Demo),
     #[command(about = "Run the server")]
     Serve(Box<serve::Serve>),
-    #[command(about = "Write a first policy, with comments and tests")]
+    #[command(about = "Create a starter policy with comments and tests")]
     Init(init::Init),
-    #[command(about = "Ask whether a request may pass, and charge it if allowed")]
+    #[command(about = "Check a request against its limits, and charge it if allowed")]
     Check(check::Check),
-    #[command(about = "Ask whether a request may pass, without charging it")]
+    #[command(about = "Check a request against its limits without charging it")]
     Peek(check::Peek),
-    #[command(about = "Report an answered request, for limits that charge after the response")]
+    #[command(about = "Report a completed request, for limits that charge after the response")]
     Report(counters::ReportArgs),
-    #[command(about = "Charge more units to a request's limits, or give some back")]
+    #[command(about = "Charge or refund units on a request's limits")]
     Adjust(counters::Adjust),
-    #[command(about = "Set how many units of a request's limits are used")]
+    #[command(about = "Set the current usage of a request's limits")]
     Set(counters::SetArgs),
-    #[command(about = "Reset a request's limits to unused")]
+    #[command(about = "Reset the usage of a request's limits to zero")]
     Reset(counters::Reset),
-    #[command(about = "Give back a permit of a concurrency limit")]
+    #[command(about = "Release a concurrency permit")]
     Release(permit::Release),
-    #[command(about = "Extend a permit of a concurrency limit")]
+    #[command(about = "Extend the lease of a concurrency permit")]
     Renew(permit::Renew),
-    #[command(about = "Set the estimated costs of a request aside")]
+    #[command(about = "Reserve quota for a request's estimated costs")]
     Reserve(reservation::Reserve),
-    #[command(about = "Extend a reservation, and ask for more units")]
+    #[command(about = "Extend a reservation, optionally with more units")]
     Prolong(reservation::Prolong),
-    #[command(about = "End a reservation with the real costs")]
+    #[command(about = "Finalize a reservation with the actual costs")]
     Settle(reservation::Settle),
-    #[command(about = "End a reservation, and give its units back")]
+    #[command(about = "Cancel a reservation and refund its units")]
     Cancel(reservation::Cancel),
     #[command(about = "Check, test, compare, import and apply policies")]
     Policy(policy::PolicyCommand),
-    #[command(about = "Show whom a policy would have denied in access logs, and suggest limits")]
+    #[command(about = "Replay access logs against a policy to preview denials and suggest limits")]
     Replay(Box<replay::Replay>),
     #[command(about = "Show which limits apply to a request, and why")]
     Explain(explain::Explain),
-    #[command(about = "Show how much of each limit one subject has used")]
+    #[command(about = "Show one subject's current usage of each limit")]
     Usage(explain::UsageArgs),
-    #[command(about = "Show what customers have used in the past, and when they were denied")]
+    #[command(about = "Show customers' past usage and denials")]
     History(history::HistoryCommand),
-    #[command(about = "Change or switch off a limit for some keys or for all", name = "override")]
+    #[command(about = "Change or disable a limit for specific keys or all keys", name = "override")]
     Override(overrides::OverrideCommand),
-    #[command(about = "Record which account and tier an API key or session has")]
+    #[command(about = "Map API keys and sessions to accounts and tiers")]
     Identity(identities::IdentityCommand),
     #[command(about = "Grant, revoke and show prepaid credits")]
     Credits(credits::CreditsCommand),
-    #[command(about = "Say which clients may do what, and make their tokens")]
+    #[command(about = "Manage clients, their permissions and their tokens")]
     Principal(principals::PrincipalCommand),
     #[command(about = "Show a server's policy, counters, rates and connections")]
     Status(status::StatusArgs),
-    #[command(about = "Watch rates, offenders, limits and nodes")]
+    #[command(about = "Monitor rates, top offenders, limits and nodes")]
     Top(top::Top),
     #[command(about = "Inspect a snapshot file, or take a snapshot now")]
     Snapshot(snapshot::SnapshotCommand),
-    #[command(about = "Save the state of a running server or cluster in a file")]
+    #[command(about = "Back up a running server or cluster to a file")]
     Backup(backup::Backup),
-    #[command(about = "Prepare a data directory from a backup, for a server or a new cluster")]
+    #[command(about = "Restore a backup to a data directory, for a server or a new cluster")]
     Restore(backup::RestoreArgs),
-    #[command(about = "Copy the keys of limiters from a Redis server")]
+    #[command(about = "Import rate-limiter keys from Redis")]
     Redis(redis::RedisCommand),
-    #[command(about = "Create a cluster, show it, add and remove nodes")]
+    #[command(about = "Create and inspect a cluster, and add or remove nodes")]
     Cluster(cluster::ClusterCommand),
-    #[command(about = "Do a step of the Helm chart's jobs", hide = true)]
+    #[command(about = "Run a step of the Helm chart's jobs", hide = true)]
     Chart(chart::ChartCommand),
-    #[command(about = "Make certificates for TLS")]
+    #[command(about = "Generate TLS certificates")]
     Cert(cert::CertCommand),
-    #[command(about = "Inspect the log of a stopped cluster node")]
+    #[command(about = "Inspect the Raft log of a stopped cluster node")]
     Log(log::LogCommand),
     #[command(about = "Measure a server's throughput and latency")]
     Bench(bench::Bench),
-    #[command(about = "Print completions for a shell")]
+    #[command(about = "Generate shell completions")]
     Completions(manual::Completions),
-    #[command(about = "Write man pages")]
+    #[command(about = "Generate man pages")]
     Man(manual::Man),
 }
 

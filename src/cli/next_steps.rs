@@ -13,13 +13,13 @@ const EXAMPLE_CHECK: &str = "check media 'POST /v1/images' team=t1 --count 150";
 
 /// The server cannot know where the client's certificate is, or which host name the client should
 /// use.
-const TLS_HINT: &str = "Replace CLIENT_DIR by a directory from `tollkeeper cert client`, and use a host \
-                         that the server's certificate names.\n";
+const TLS_HINT: &str = "Replace CLIENT_DIR with a directory from `tollkeeper cert client`, and \
+                        use a host name from the server's certificate.\n";
 
 pub(super) fn next_steps(node: &ReadyNode) -> String {
     let mut text = format!(
-        "\nThe example policy lets each team post 120 images at once. Try more in another terminal:\n\n  \
-         {} {EXAMPLE_CHECK}{}\n\n",
+        "\nThe example policy allows each team a burst of 120 image posts. Try exceeding it in \
+         another terminal:\n\n  {} {EXAMPLE_CHECK}{}\n\n",
         binary_command(),
         connection_flags(&node.binary),
     );

@@ -27,13 +27,13 @@ enum OverrideArgsError {
     InvalidArgument(String, ArgumentError),
     #[error("`{0}` is given twice")]
     Duplicate(String),
-    #[error("a key is missing: name=value, or '*' for all keys")]
+    #[error("missing key: expected name=value, or '*' for all keys")]
     NoKey,
     #[error("the quota is missing")]
     NoQuota,
 }
 
-/// Changes or switches off a limit for some keys or for all, until a date if you set one.
+/// Change or disable a limit for specific keys or all keys, optionally until a given time
 #[derive(Args)]
 pub(super) struct OverrideCommand {
     #[command(subcommand)]
@@ -42,12 +42,14 @@ pub(super) struct OverrideCommand {
 
 #[derive(Subcommand)]
 enum OverrideAction {
-    /// Give a key another quota, block it, or switch a limit off
+    /// Override a key's quota, block the key, or disable a limit
     ///
-    /// The next check uses it. It replaces earlier overrides of the same limit and key, unless it is set
-    /// --on-top. An address in the key may be a network, such as ip=198.51.100.0/24. It
-    /// survives a restart if the server has a data directory (`serve --data`); in a cluster, all
-    /// nodes use it. Exits 0 once it is set, and 2 on an error.
+    /// The override takes effect on the next check. It replaces existing overrides for the same
+    /// limit and key, unless it is stacked with --on-top. An IP address in the key may be a CIDR
+    /// range, such as ip=198.51.100.0/24. Overrides survive a restart if the server has a data
+    /// directory (`serve --data`), and are replicated to all nodes of a cluster.
+    ///
+    /// Exits 0 once the override is set, and 2 on an error.
     #[command(after_help = "Examples:
   tollkeeper override set media.images_post team=t9 \"600/min burst 1200\" --until 2027-01-01
   tollkeeper override set media.read team=t9 shadow --for 1h --on-top --reason \"a loop on their side\"
@@ -55,18 +57,20 @@ enum OverrideAction {
   tollkeeper override set media.images_post '*' off --for 1h --reason \"incident 7\"
   tollkeeper override set 'media.*' '*' off --for 10min")]
     Set(SetOverrideArgs),
-    /// List overrides: who they are for, until when, who set them, and why
+    /// List overrides with their keys, expiry times, authors and reasons
     List(ListArgs),
-    /// Remove an override; exits 1 if there is none. The next check no longer uses it
+    /// Remove an override, effective from the next check. Exits 1 if there is no such override
     #[command(after_help = "Examples:
   tollkeeper override remove media.images_post team=t9
   tollkeeper override remove media.images_post '*'")]
     Remove(RemoveOverrideArgs),
-    /// Set many overrides, from CSV or JSON lines
+    /// Import overrides from CSV or JSON lines
     ///
-    /// The columns are limit (API.LIMIT), key (NAME=VALUE ... or *) or one for each attribute, quota,
-    /// and optionally mode, until, reason, who, layer and api. The whole file is checked before anything
-    /// changes, and it is safe to import it again. Exits 0, or 2 on an error.
+    /// The columns are limit (API.LIMIT), key (NAME=VALUE ... or *) or one column per attribute,
+    /// quota, and optionally mode, until, reason, who, layer and api. The whole file is validated
+    /// before anything changes, and the import is idempotent.
+    ///
+    /// Exits 0 on success, and 2 on an error.
     #[command(after_help = "Examples:
   printf 'limit,team,quota\\nmedia.images_post,t9,600/min\\n' | tollkeeper override import -
   tollkeeper override import contracts.csv --replace --dry-run")]
@@ -76,7 +80,7 @@ enum OverrideAction {
         #[command(flatten)]
         by: AuthorArg,
     },
-    /// Write all overrides as CSV or JSON lines
+    /// Export all overrides as CSV or JSON lines
     Export(ExportArgs),
 }
 
@@ -90,24 +94,25 @@ struct ListArgs {
 
 #[derive(Args)]
 struct SetOverrideArgs {
-    /// A limit or one of its windows: API.LIMIT or API.LIMIT.WINDOW; API.* means all limits of the
-    /// API
+    /// Limit to override: API.LIMIT, API.LIMIT.WINDOW for one window, or API.* for all of the API's
+    /// limits
     limit: String,
-    /// First the key: a value for each attribute in the limit's `per`, or @hash=HASH from
-    /// `tollkeeper top`, or '*' for all keys. Then
-    /// the new quota as in a policy, or one of: block, unlimited, off, shadow, enforce
+    /// Key, followed by a quota or mode. The key is a value for each attribute in the limit's
+    /// `per`, @hash=HASH from `tollkeeper top`, or '*' for all keys. The last argument is a quota
+    /// in policy syntax, or one of: block, unlimited, off, shadow, enforce
     #[arg(value_name = "NAME=VALUE|'*' ... QUOTA|MODE", required = true, num_args = 2..)]
     words: Vec<String>,
-    /// When it ends: 2027-01-01 or 2027-01-01T12:00:00Z [default: when it is removed]
+    /// Expiry time, such as 2027-01-01 or 2027-01-01T12:00:00Z [default: no expiry]
     #[arg(long, value_name = "TIME", conflicts_with = "span")]
     until: Option<String>,
-    /// How long it lasts: 90s, 1h, 2 days
+    /// Time until the override expires, such as 90s, 1h or 2 days
     #[arg(long = "for", value_name = "DURATION")]
     span: Option<String>,
-    /// Keep the overrides that the limit and the key have. They are back when this one ends
+    /// Stack this override on the existing overrides for the limit and key, which apply again when
+    /// this one ends
     #[arg(long)]
     on_top: bool,
-    /// The reason, shown by `override list`
+    /// Reason for the override, shown by `override list`
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
     #[command(flatten)]
@@ -123,10 +128,11 @@ struct RemoveOverrideArgs {
     /// The key, as in `override set`
     #[arg(value_name = "NAME=VALUE|'*'", required = true)]
     words: Vec<String>,
-    /// Remove only the latest override that was set --on-top [default: all of the limit and the key]
+    /// Remove only the latest stacked override (set with --on-top) [default: all overrides for the
+    /// limit and key]
     #[arg(long)]
     on_top: bool,
-    /// Remove only the override in this layer, as `override list` shows it; 0 is the one below the others
+    /// Remove only the override in this layer, as shown by `override list`; 0 is the bottom layer
     #[arg(long, value_name = "N", conflicts_with = "on_top")]
     layer: Option<u8>,
     #[command(flatten)]
@@ -137,7 +143,7 @@ struct RemoveOverrideArgs {
 
 #[derive(Args)]
 struct AuthorArg {
-    /// Your name, for the audit log. `override list` shows who set an override
+    /// Author of the change, for the audit log. `override list` shows each override's author
     #[arg(
         long = "who",
         value_name = "NAME",
@@ -245,8 +251,8 @@ fn undo_hint(replaced: &OverrideReport) -> String {
 
     let words: Vec<String> = words.iter().map(|word| shell_quote(word)).collect();
     format!(
-        "this has replaced the override `{}`, which does not come back by itself; --on-top would have kept it. \
-         To get it back:\n  tollkeeper override set {}",
+        "replaced the override `{}`, which will not be restored automatically; --on-top would \
+         have kept it. To restore it:\n  tollkeeper override set {}",
         printable(&settings.join(" ")),
         printable(&words.join(" "))
     )
@@ -305,7 +311,7 @@ fn override_row(report: &OverrideReport) -> [String; 7] {
         report.quota.iter().chain(&report.mode).chain(&on_top).map(String::as_str).collect();
     let mut reason = report.reason.clone();
     if let Some(problem) = &report.problem {
-        reason = format!("{reason} (not in force: {problem})");
+        reason = format!("{reason} (not in effect: {problem})");
     }
     [
         format!("{}.{}", report.api, report.limit),

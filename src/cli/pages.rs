@@ -12,13 +12,14 @@ use super::http::{AdminClient, AdminResult};
 /// The server's maximum page size, in records.
 const PAGE_MAX: u64 = 10_000;
 
-/// Which part of a list to show.
+/// Pagination options.
 #[derive(Args)]
 pub(super) struct Paging {
-    /// Show at most so many, and say how to go on [default: all]
+    /// Maximum number of records to show. If more remain, a cursor for --after is printed [default:
+    /// all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    /// Go on where an earlier list has ended
+    /// Continue from the cursor that an earlier listing printed
     #[arg(long, value_name = "CURSOR")]
     after: Option<String>,
 }
@@ -124,8 +125,8 @@ impl Paging {
 /// Returns the footer of a partial list, or an empty string if the list is complete.
 pub(super) fn more_hint(shown_count: usize, all: usize, next: Option<&str>) -> String {
     match next {
-        Some(next) => format!("… {all} in all; go on with --after {next}"),
-        None if all > shown_count => format!("… {all} in all"),
+        Some(next) => format!("… {all} in total; continue with --after {next}"),
+        None if all > shown_count => format!("… {all} in total"),
         None => String::new(),
     }
 }

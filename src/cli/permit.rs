@@ -17,22 +17,21 @@ use super::{succeed, text};
 /// The exit code of `renew` if the permit was released or has expired.
 const EXIT_NOT_HELD: u8 = 1;
 
-/// Gives back a permit of a concurrency limit.
+/// Release a concurrency permit
 ///
-/// It is safe to release a permit twice. Exits 0, also if the permit was no longer held, and 2 on
-/// an error.
+/// Releasing is idempotent. Exits 0 even if the permit was no longer held, and 2 on an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper release 0100000000000001a1b2c3d4e5f60718
-      released · 1 unit given back")]
+      released · 1 unit returned")]
 pub(super) struct Release {
     #[command(flatten)]
     permit: PermitArgs,
 }
 
-/// Extends a permit of a concurrency limit.
+/// Extend the lease of a concurrency permit
 ///
-/// Exits 0 if the permit is extended, 1 if it was no longer held, and 2 on an error.
+/// Exits 0 if the lease was extended, 1 if the permit was no longer held, and 2 on an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper renew 0100000000000001a1b2c3d4e5f60718
@@ -41,14 +40,14 @@ pub(super) struct Release {
 pub(super) struct Renew {
     #[command(flatten)]
     permit: PermitArgs,
-    /// New lease, counted from now: 90s, 2min [default: the lease that the permit was granted with]
+    /// New lease duration from now, such as 90s or 2min [default: the permit's original lease]
     #[arg(long, value_name = "DURATION", value_parser = parse_lease)]
     lease: Option<Duration>,
 }
 
 #[derive(Args)]
 struct PermitArgs {
-    /// The permit's id, as `tollkeeper check` printed it
+    /// Permit id, as printed by `tollkeeper check`
     permit: PermitId,
     #[command(flatten)]
     server: ServerArgs,
@@ -74,7 +73,7 @@ impl Release {
             } else if units == 0 {
                 "nothing to release · the permit is not held".to_owned()
             } else {
-                format!("released · {} given back", text::pluralize(units, "unit"))
+                format!("released · {} returned", text::pluralize(units, "unit"))
             });
             Ok::<_, CommandError>(ExitCode::SUCCESS)
         })

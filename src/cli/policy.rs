@@ -31,7 +31,7 @@ const APPLY_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 const EXIT_TESTS_FAILED: u8 = 1;
 
-/// Checks, tests, compares, imports and applies policies.
+/// Check, test, compare, import and apply policies
 #[derive(Args)]
 pub(super) struct PolicyCommand {
     #[command(subcommand)]
@@ -40,13 +40,14 @@ pub(super) struct PolicyCommand {
 
 #[derive(Subcommand)]
 enum PolicyAction {
-    /// Compile policies and print a summary, or their errors
+    /// Validate policies and print a summary or their errors
     ///
-    /// Prints one line for each API. Below it are the attributes that the policy reads, whether
-    /// requests must have them, and the headers that bring them with forward-auth. An API with
-    /// `answer = "memory"` also gets a list of the limits that stay on the log. Errors show file,
-    /// line and column, and mark the place in the line. Warnings point at what probably was not
-    /// meant. Exits 0 if there are no errors, else 2.
+    /// Prints one line per API, followed by the attributes that the policy reads, whether each is
+    /// required, and its forward-auth header. For an API with `answer = "memory"`, also lists the
+    /// limits that cannot use quota shares and still replicate before responding.
+    ///
+    /// Errors show the file, line and column, and highlight the source. Warnings flag likely
+    /// mistakes. Exits 0 if there are no errors, and 2 otherwise.
     #[command(after_help = "Examples:
   tollkeeper policy check
   tollkeeper policy check media.toml
@@ -54,35 +55,39 @@ enum PolicyAction {
     Check {
         #[command(flatten)]
         sources: Sources,
-        /// Print the memory for this many customers of each API that keeps totals or credits
+        /// Number of customers to estimate memory for, per API that keeps usage totals or credits
         #[arg(long, value_name = "COUNT", default_value_t = 100_000)]
         customers: u32,
     },
-    /// Run the [[test]] blocks of a policy
+    /// Run a policy's [[test]] blocks
     ///
-    /// Each test starts without usage and runs the server's own code on simulated time. The last
-    /// line counts compared values, not tests. Exits 0 if all tests pass or there are none, 1 if one
-    /// fails, and 2 if a policy has errors.
+    /// Each test starts with zero usage, and runs the server's code on simulated time. The last
+    /// line counts assertions, not tests.
+    ///
+    /// Exits 0 if all tests pass or there are none, 1 if a test fails, and 2 if a policy has
+    /// errors.
     #[command(after_help = "Examples:
   tollkeeper policy test
   tollkeeper policy test media.toml
   tollkeeper policy test policies/ --json")]
     Test(Sources),
-    /// Show a policy as an API's page on rate limits
+    /// Show a policy as human-readable rate limit documentation
     ///
-    /// Shows for each API its limits with rate, window, key and routes, then the rules, the headers
-    /// of replies, and what a denied caller gets. Settings that are as by default are left out.
+    /// For each API, shows the limits with their rate, window, key and routes, then the rules, the
+    /// response headers and the denial response. Default settings are omitted.
     #[command(after_help = "Examples:
   tollkeeper policy show
   tollkeeper policy show policies/
   tollkeeper policy show --running
   tollkeeper policy show --admin 10.0.0.1:7442 --source > policy.toml")]
     Show(Show),
-    /// Show what changes for callers if a new policy replaces an old one
+    /// Compare two policies and show what changes for callers
     ///
-    /// Marks what is new (+), gone (-) or different (~). For limits it also says whether customers
-    /// keep their usage or start with a full quota. Prints nothing if only the order or the spelling
-    /// differs. Exits 0, or 2 if a policy has errors.
+    /// Marks items as added (+), removed (-) or changed (~). For each limit, also shows whether
+    /// customers keep their usage or start with a full quota. Prints nothing if the policies differ
+    /// only in order or notation.
+    ///
+    /// Exits 0 on success, and 2 if a policy has errors.
     #[command(after_help = "Examples:
   tollkeeper policy diff old.toml new.toml
   tollkeeper policy diff old/ new/ --json")]
@@ -97,17 +102,18 @@ enum PolicyAction {
         #[arg(long)]
         json: bool,
     },
-    /// Convert the rules of another rate limiter to a policy
+    /// Convert another rate limiter's rules to a policy
     Import {
         #[command(subcommand)]
         from: ImportFrom,
     },
-    /// Switch a server, or all nodes of a cluster at the same time, to a policy
+    /// Apply a policy to a server, or to all nodes of a cluster at once
     ///
-    /// Checks the policy first, and warns if it has no limits or if its tests fail. A policy for which
-    /// the smallest node has no memory is refused. A server outside a cluster keeps the applied policy
-    /// until its own files change; without --data, also no longer than it runs. Exits 0 once the policy
-    /// is in force, and 2 on an error.
+    /// Validates the policy first, and warns if it has no limits or its tests fail. The policy is
+    /// rejected if it does not fit in the smallest node's memory. A standalone node keeps the
+    /// applied policy until its own policy files change or, without --data, until it stops.
+    ///
+    /// Exits 0 once the policy is in effect, and 2 on an error.
     #[command(after_help = "Examples:
   tollkeeper policy apply media.toml --admin 127.0.0.1:7442
   tollkeeper policy apply policies/ --strict")]
@@ -115,7 +121,7 @@ enum PolicyAction {
         /// Policy file or directory
         #[arg(value_name = "FILE|DIR")]
         path: PathBuf,
-        /// Refuse a policy that has no limits, or whose tests fail
+        /// Reject a policy that has no limits or whose tests fail
         #[arg(long)]
         strict: bool,
         #[command(flatten)]
@@ -125,11 +131,13 @@ enum PolicyAction {
 
 #[derive(Subcommand)]
 enum ImportFrom {
-    /// Convert the rules of envoyproxy/ratelimit
+    /// Convert envoyproxy/ratelimit rules
     ///
-    /// Takes its YAML files, ConfigMaps and the values of Helm charts, and prints one policy with an
-    /// API for each domain. Rules that are left out or change their meaning are listed on stderr
-    /// and at the top of the policy. Exits 0, or 2 if a file has errors, such as an unknown key.
+    /// Reads YAML files, ConfigMaps and Helm chart values, and prints one policy with an API per
+    /// domain. Rules that are skipped or change their meaning are listed on stderr and at the top
+    /// of the policy.
+    ///
+    /// Exits 0 on success, and 2 if a file has errors, such as an unknown key.
     #[command(after_help = "Examples:
   tollkeeper policy import envoy ratelimit.yaml > policy.toml
   tollkeeper policy import envoy --strict config/ > policy.toml
@@ -142,10 +150,10 @@ struct Show {
     /// Policy file or directory [default: the built-in example]
     #[arg(value_name = "FILE|DIR")]
     path: Option<PathBuf>,
-    /// Show the policy that a server has in force; --admin says so too. Needs the right `admin`
+    /// Show the server's active policy. Implied by --admin. Requires the `admin` permission
     #[arg(long, conflicts_with = "path")]
     running: bool,
-    /// Print the text of its files
+    /// Print the policy's source files
     #[arg(long)]
     source: bool,
     #[command(flatten)]
@@ -154,11 +162,12 @@ struct Show {
 
 #[derive(Args)]
 struct Sources {
-    /// Policies: each is a file, or a directory whose *.toml files together form one policy
+    /// Policies to load. Each is a file, or a directory whose *.toml files form one policy
     /// [default: the built-in example]
     #[arg(value_name = "FILE|DIR")]
     paths: Vec<PathBuf>,
-    /// Print JSON instead of text: `check` one object per policy, `test` one object for all
+    /// Print JSON instead of text: one object per policy for `check`, and a single object for
+    /// `test`
     #[arg(long)]
     json: bool,
 }
@@ -362,7 +371,7 @@ fn apply(path: &Path, is_strict: bool, node: &AdminClient) -> ExitCode {
         }
     }
     node.show(answer, |PolicyApplied { version, .. }| {
-        format!("policy {version} is in force at all nodes that the leader can reach")
+        format!("policy {version} is in effect on all nodes that the leader can reach")
     })
 }
 

@@ -30,13 +30,14 @@ enum SecretError {
     Random(#[from] node::StartError),
 }
 
-/// Says which clients may do what.
+/// Manage clients, their permissions and their tokens
 ///
-/// A client is known by its token, or by a certificate with the principal's name
-/// (`tollkeeper cert client`). `anonymous` stands for all clients that show neither. While there
-/// are no principals, whoever may connect to a port may do all that it offers. To begin without an
-/// outage, add `anonymous` with `--rights all` first, and remove it once every client has its
-/// token.
+/// A client authenticates with its token, or with a certificate issued for the principal's name
+/// (`tollkeeper cert client`). The principal `anonymous` covers all unauthenticated clients. If
+/// there are no principals, any client that can connect to a port has full access to that port.
+///
+/// To enable access control without downtime, first add `anonymous` with `--rights all`, then
+/// remove it once every client has a token.
 #[derive(Args)]
 pub(super) struct PrincipalCommand {
     #[command(subcommand)]
@@ -45,8 +46,8 @@ pub(super) struct PrincipalCommand {
 
 #[derive(Subcommand)]
 enum PrincipalAction {
-    /// Add a client, or replace the one with this name. Prints its new token, which is shown only
-    /// once
+    /// Add a principal, or replace the one with this name. Prints the new token, which is shown
+    /// only once
     #[command(after_help = "Examples:
   tollkeeper principal add ops --rights all > ops.token
   tollkeeper principal add gateway --api media > gateway.token
@@ -56,8 +57,8 @@ enum PrincipalAction {
     Add(AddPrincipalArgs),
     /// List all principals
     List(AdminClient),
-    /// Remove a client; exits 1 if there is none. It loses its rights at once, also on open
-    /// connections
+    /// Remove a principal and revoke its permissions immediately, even on open connections. Exits 1
+    /// if there is no such principal
     Remove(RemovePrincipalArgs),
 }
 
@@ -65,20 +66,20 @@ enum PrincipalAction {
 struct AddPrincipalArgs {
     /// The client's name
     name: String,
-    /// What it may do, separated by commas: check, peek, inline (bring its own limits), permits
-    /// (release and renew them), adjust, scripts (send Lua scripts to the Redis port), credits
-    /// (grant, revoke and show them), admin (change the server; includes scripts and credits), all
+    /// Comma-separated permissions: check, peek, inline (use inline limits), permits (release and
+    /// renew permits), adjust, scripts (send Lua scripts to the Redis port), credits (grant, revoke
+    /// and show credits), admin (administer the server; includes scripts and credits), all
     #[arg(long, value_name = "RIGHTS", default_value = "check,peek,permits", value_parser = Permissions::parse)]
     rights: Permissions,
-    /// The only API that it may use; repeat it for several. It confines check, peek, permits, adjust
-    /// and credits, and is refused with admin. Inline limits and the keys of Redis clients belong to
-    /// no API: with the right `inline` it may use them all [default: all]
+    /// Restrict the principal to this API; repeat for several APIs. Applies to check, peek,
+    /// permits, adjust and credits, and cannot be combined with admin. Inline limits and Redis keys
+    /// belong to no API, so the `inline` permission gives access to all of them [default: all]
     #[arg(long = "api", value_name = "API")]
     apis: Vec<String>,
-    /// Use the token in this file, or `-` for standard input, instead of a new one
+    /// Read the token from this file (`-` for standard input) instead of generating one
     #[arg(long, value_name = "FILE")]
     secret: Option<PathBuf>,
-    /// Make no token: the client has a certificate with its name
+    /// Do not generate a token; the client authenticates with a certificate issued for its name
     #[arg(long, conflicts_with = "secret")]
     certificate: bool,
     #[command(flatten)]
@@ -148,7 +149,8 @@ impl RemovePrincipalArgs {
 
 fn list_text(PrincipalList { principals }: PrincipalList) -> String {
     if principals.is_empty() {
-        return "no principals: whoever may connect to a port may do all that it offers".to_owned();
+        return "no principals: any client that can connect to a port has full access to that port"
+            .to_owned();
     }
 
     let mut rows = vec![["name", "may", "apis", "token"].map(str::to_owned)];

@@ -14,7 +14,7 @@ use crate::policy::{REQUESTS, parse_amount};
 use super::argument_error::ArgumentError;
 use super::connection::{CommandError, ServerArgs};
 
-/// The request to ask about, and the server to ask.
+/// The request to check, and the server to send it to.
 #[derive(Args)]
 pub(super) struct RequestArgs {
     /// Name of the API in the server's policy
@@ -22,8 +22,8 @@ pub(super) struct RequestArgs {
     /// Method and path, such as "POST /v1/images" (a path alone means GET), or the name of a class
     #[arg(value_name = "\"METHOD PATH\"|CLASS")]
     target: RouteOrClass,
-    /// Attributes of the request, such as team=t1. The value `@FILE` is the text in a file, `@-` that
-    /// on standard input, and `@@x` is `@x`
+    /// Request attributes, such as team=t1. Use `@FILE` to read a value from a file, `@-` to read
+    /// it from standard input, and `@@x` for a literal `@x`
     #[arg(value_name = "NAME=VALUE")]
     attributes: Vec<Attribute>,
     #[command(flatten)]
@@ -35,7 +35,8 @@ pub(super) struct RequestArgs {
 
 #[derive(Args)]
 pub(super) struct IdempotencyKeyArg {
-    /// Any text of up to 255 bytes, such as a UUID. If the request comes again with it, it is charged once
+    /// Idempotency key of up to 255 bytes, such as a UUID. A request that is retried with the same
+    /// key is charged only once
     #[arg(long, value_name = "ID", value_parser = parse_request_id)]
     pub(super) request_id: Option<String>,
 }
@@ -57,7 +58,7 @@ impl IdempotencyKeyArg {
 
 #[derive(Args)]
 pub(super) struct Costs {
-    /// Units to charge [default: 1 of the meter `requests`]. Repeat it for several meters: --cost 1
+    /// Units to charge [default: 1 on the meter `requests`]. Repeat for several meters: --cost 1
     /// --cost tokens=500 --cost file_bytes=10MB
     #[arg(long = "cost", value_name = "N|METER=N", allow_negative_numbers = true)]
     costs: Vec<Cost>,

@@ -23,11 +23,12 @@ use super::{fail, succeed, text};
 /// step.
 const EXIT_NOT_APPLIED: u8 = 1;
 
-/// Sets the estimated costs of a request aside, on all its limits or on none.
+/// Reserve a request's estimated costs atomically on all of its limits
 ///
-/// Prints the decision, and the id that `prolong`, `settle` and `cancel` need. There is no id if no
-/// limit applies. Exits 0 if allowed, 1 if denied, and 2 on an error or if the server could not
-/// decide.
+/// Prints the decision and the reservation id for `prolong`, `settle` and `cancel`. There is no id
+/// if no limit applies.
+///
+/// Exits 0 if allowed, 1 if denied, and 2 on an error or if the server could not decide.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper reserve llm models org=o1 api_key=k1 --cost tokens=4000
@@ -39,17 +40,18 @@ pub(super) struct Reserve {
     costs: Costs,
     #[command(flatten)]
     id: IdempotencyKeyArg,
-    /// If a cost does not fit, take what is left, provided that it is at least this much
+    /// If a cost exceeds the remaining quota, reserve the remainder, provided that it is at least
+    /// this amount
     #[arg(long, value_name = "N|METER=N")]
     at_least: Vec<Cost>,
-    /// Time until the reservation expires: 90s, 2min [default: 10min]
+    /// Time until the reservation expires, such as 90s or 2min [default: 10min]
     #[arg(long, value_name = "DURATION", value_parser = parse_lease_nanos)]
     lease: Option<u64>,
 }
 
-/// Renews the lease of a reservation, and asks for more units.
+/// Extend a reservation's lease, and optionally reserve more units
 ///
-/// Exits 0 if they are granted, 1 if they are denied or the reservation is not open, and 2 on an
+/// Exits 0 on success, 1 if the extra units are denied or the reservation is not open, and 2 on an
 /// error.
 #[derive(Args)]
 #[command(after_help = "Examples:
@@ -58,21 +60,24 @@ pub(super) struct Reserve {
 pub(super) struct Prolong {
     #[command(flatten)]
     reservation: ReservationArgs,
-    /// The new total of a meter, including what is already reserved. Repeat it for several meters
+    /// New total for a meter, including the units already reserved. Repeat for several meters
     #[arg(long = "cost", value_name = "N|METER=N")]
     costs: Vec<Cost>,
-    /// If a total does not fit, take what is left, provided that the total is at least this much
+    /// If a total exceeds the available quota, reserve the remainder, provided that the resulting
+    /// total is at least this amount
     #[arg(long, value_name = "N|METER=N")]
     at_least: Vec<Cost>,
-    /// New lease, counted from now: 90s, 2min [default: the lease that it was reserved with]
+    /// New lease duration from now, such as 90s or 2min [default: the reservation's original lease]
     #[arg(long, value_name = "DURATION", value_parser = parse_lease_nanos)]
     lease: Option<u64>,
 }
 
-/// Ends a reservation, and charges what the request has really used.
+/// Finalize a reservation, and charge the request's actual costs
 ///
-/// An overrun that does not fit becomes debt. It is safe to settle twice. Exits 0 if this call has
-/// settled the reservation, 1 if it was closed before or is unknown, and 2 on an error.
+/// An overrun that exceeds the remaining quota is charged as debt. Settling is idempotent.
+///
+/// Exits 0 if this call settled the reservation, 1 if the reservation was already closed or is
+/// unknown, and 2 on an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper settle 2a000000000000005d1c07e9b3f8a641 --cost tokens=1234
@@ -80,15 +85,15 @@ pub(super) struct Prolong {
 pub(super) struct Settle {
     #[command(flatten)]
     reservation: ReservationArgs,
-    /// The real cost of a meter [default: what is reserved]. Repeat it for several meters
+    /// Actual cost for a meter [default: the reserved amount]. Repeat for several meters
     #[arg(long = "cost", value_name = "N|METER=N")]
     costs: Vec<Cost>,
 }
 
-/// Ends a reservation, and gives its units back.
+/// Cancel a reservation and refund its units
 ///
-/// It is safe to cancel twice. Exits 0 if this call has cancelled the reservation, 1 if it was closed
-/// before or is unknown, and 2 on an error.
+/// Cancelling is idempotent. Exits 0 if this call cancelled the reservation, 1 if the reservation
+/// was already closed or is unknown, and 2 on an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper cancel 2a000000000000005d1c07e9b3f8a641
@@ -100,7 +105,7 @@ pub(super) struct Cancel {
 
 #[derive(Args)]
 struct ReservationArgs {
-    /// The reservation's id, as `tollkeeper reserve` printed it
+    /// Reservation id, as printed by `tollkeeper reserve`
     id: ReservationId,
     #[command(flatten)]
     server: ServerArgs,

@@ -25,20 +25,22 @@ enum SettingsError {
     Invalid(#[from] ConfigError),
 }
 
-/// Runs the server until SIGTERM or SIGINT. It then tells clients to leave, answers the requests it
-/// has read, and exits 0 within 4 seconds. A second signal exits at once.
+/// Run the server until SIGTERM or SIGINT. On either signal, the server shuts down gracefully: it
+/// tells clients to disconnect, responds to the requests that it has read, and exits 0 within 4
+/// seconds. A second signal makes it exit immediately.
 ///
-/// Without arguments, the server uses a built-in example policy, listens on loopback addresses
-/// only, and keeps its counters in memory. With --data it writes snapshots to disk, and a restart
-/// continues from there. It writes the last one when it stops, which adds to the 4 seconds. A crash
-/// loses what was charged since the latest snapshot.
+/// Without arguments, the server uses a built-in example policy, listens only on loopback
+/// addresses, and keeps its counters in memory. With --data, it writes snapshots to disk and
+/// restores the latest one on restart. The final snapshot is written at shutdown, in addition to
+/// the 4 seconds. A crash loses all charges since the latest snapshot.
 ///
-/// Exits 1 on a second signal, and 2 if it cannot start. A cluster node exits 3 if it cannot write
-/// its log, 4 if its Raft ends with an error, and 5 if it must be replaced. Its log on stderr says
-/// what to do; the other nodes continue.
+/// Exits 1 on a second signal, and 2 if startup fails. A cluster node exits 3 if it cannot write
+/// its Raft log, 4 on a fatal Raft error, and 5 if it must be replaced. The node logs recovery
+/// steps to stderr, and the other nodes keep running.
 ///
-/// `TOLLKEEPER_LOG` sets the log levels, for example `debug` or `info,openraft=debug`. The Raft library
-/// is silent by default: the node itself logs who leads and which nodes answer.
+/// `TOLLKEEPER_LOG` sets the log levels, for example `debug` or `info,openraft=debug`. The Raft
+/// library's logging is off by default, because the node itself logs leader changes and peer
+/// reachability.
 #[derive(Args)]
 pub(super) struct Serve {
     #[command(flatten)]

@@ -18,7 +18,7 @@ use super::{fail, succeed};
 /// How long to wait for an unresponsive server. The snapshot itself may take longer.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Inspects a snapshot file, or has a server take a snapshot.
+/// Inspect a snapshot file, or take a snapshot now
 #[derive(Args)]
 pub(super) struct SnapshotCommand {
     #[command(subcommand)]
@@ -27,17 +27,17 @@ pub(super) struct SnapshotCommand {
 
 #[derive(Subcommand)]
 enum SnapshotAction {
-    /// Verify a snapshot file and show what is in it
+    /// Verify a snapshot file and summarize its contents
     ///
-    /// Checks every byte; needs no server. Exits 0 if the file is intact. Otherwise prints where it
-    /// is damaged, and exits 2.
+    /// Verifies every byte, and does not need a server. Exits 0 if the file is intact. Otherwise,
+    /// prints the location of the corruption and exits 2.
     #[command(after_help = "Examples:
   tollkeeper snapshot inspect data/000000000007.snap
   tollkeeper snapshot inspect data/000000000007.snap --json")]
     Inspect(Inspect),
-    /// Have a running server take a snapshot
+    /// Take a snapshot on a running server
     ///
-    /// Waits until the snapshot is on disk. Exits 0, or 2 on an error.
+    /// Waits until the snapshot is on disk. Exits 0 on success, and 2 on an error.
     #[command(after_help = "Examples:
   tollkeeper snapshot now
   tollkeeper snapshot now --admin 127.0.0.1:7442 --json")]
@@ -163,9 +163,9 @@ fn as_text(verified: &VerifiedSnapshot, limits: usize) -> String {
     let counts = verified.outline().counts;
     format!(
         "snapshot   {} of instance {} · format {VERSION} · whole\n\
-         taken at   {:.3} s of its own time, {:.3} s since 1970\n\
+         taken at   {:.3} s of cluster time, {:.3} s since 1970\n\
          policy     version {:016x} · {limits} limits\n\
-         counters   {} narrow, {} wide, {} sliding, {} permits; {} changed meanwhile\n\
+         counters   {} narrow, {} wide, {} sliding, {} permits; {} changed during the snapshot\n\
          redis      {} keys\n\
          sessions   {}\n\
          credits    {} balances and voided ids\n\

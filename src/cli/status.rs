@@ -15,11 +15,11 @@ use crate::tls::EXPIRY_WARNING_PERIOD;
 use super::http::AdminClient;
 use super::text::{or_dash, pluralize, table};
 
-/// Shows a server's policy, connections, and rates over the last ten seconds. Then shows for each
-/// limit how many counters it has, how many it may have, its denials, and the requests that it
-/// matched or skipped. Ends with the limits and rules that never applied, and the likely cause.
+/// Show a server's policy, connections, and rates over the last ten seconds. For each limit, shows
+/// the current and maximum number of counters, the denials, and the requests matched or skipped.
+/// Also lists limits and rules that never applied, with the likely cause.
 ///
-/// Exits 0, or 2 on an error.
+/// Exits 0 on success, and 2 on an error.
 #[derive(Args)]
 pub(super) struct StatusArgs {
     #[command(flatten)]
@@ -42,7 +42,7 @@ fn as_text(status: &Status) -> String {
         let state = memory.state_bytes;
         let source = &memory.source;
         let [now, max, budget] = [state.now, state.max, memory.budget_bytes].map(bytes);
-        let node = memory.smallest_node.map(|node| format!(", as node {node} allows"));
+        let node = memory.smallest_node.map(|node| format!(", limited by node {node}"));
         let node = node.unwrap_or_default();
         text += &format!("memory       {now} of {max}{node} · budget {budget}, by {source}\n");
     }
@@ -66,7 +66,7 @@ fn policy_lines(status: &Status) -> String {
         format!("policy       {} · version {} · {age} old\n", policy.origin, policy.version);
     if let Some(error) = &policy.last_error {
         let age = format_duration(error.age_seconds);
-        text += &format!("             not in force for {age}: {}\n", error.message);
+        text += &format!("             not in effect for {age}: {}\n", error.message);
     }
 
     let reloads = pluralize(policy.reloads, "reload");
@@ -135,7 +135,9 @@ fn never_applied(status: &Status) -> String {
 fn phase(status: &Status) -> &'static str {
     match status {
         Status { draining: true, .. } => "draining",
-        Status { starting: true, .. } => "starting: it takes no checks, and has no policy in force",
+        Status { starting: true, .. } => {
+            "starting: not accepting checks, and no policy is in effect yet"
+        }
         _ => "serving",
     }
 }
@@ -190,7 +192,7 @@ fn format_utilization(utilization: &Utilization) -> String {
 fn format_rate(rate: &CountAndRate) -> String {
     let per_second = rate.per_second;
     let decimals = if per_second < 100.0 { 1 } else { 0 };
-    format!("{} · {per_second:.decimals$} a second", rate.total)
+    format!("{} · {per_second:.decimals$} per second", rate.total)
 }
 
 /// Formats a duration in its two largest units, as in `3 h 20 min`.
@@ -290,11 +292,11 @@ mod tests {
         let expected = "\
 tollkeeper 0.1.0 · up 3 min 12 s · serving
 policy       built-in example \"media\" · version 00000000000000ab · 1 d 1 h old
-             not in force for 1 min 5 s: media.toml:7:3: unknown key `brust`
+             not in effect for 1 min 5 s: media.toml:7:3: unknown key `brust`
 changes      1 reload · 1 failed · 2 overrides · 3 identities
 keys         13 of 1000 · table 1.2 MB
-checks       121 · 12.1 a second
-denials      131 · 0.1 a second
+checks       121 · 12.1 per second
+denials      131 · 0.1 per second
              130 in media for lack of `mode` · the last 3 s ago
 connections  1 of 10000 · 3 wrong tokens refused
 certificates tls.crt expires in 1 d 1 h

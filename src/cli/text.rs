@@ -49,7 +49,7 @@ pub(super) fn decision_line(report: &CheckReport) -> String {
         line.push_str(" · from memory");
     }
     if report.local {
-        line.push_str(" · local answer");
+        line.push_str(" · local fallback");
     }
     if report.repeated {
         line.push_str(REPLAYED_SUFFIX);
@@ -58,7 +58,7 @@ pub(super) fn decision_line(report: &CheckReport) -> String {
 }
 
 /// Marks an idempotent replay.
-pub(super) const REPLAYED_SUFFIX: &str = " · a repeat, which has changed nothing";
+pub(super) const REPLAYED_SUFFIX: &str = " · idempotent replay, nothing changed";
 
 /// Appends the remaining quota, when to retry if the request was denied, and when the quota is full
 /// again.
@@ -71,11 +71,14 @@ fn push_numbers(limit: &LimitReport, denied: bool, line: &mut String) {
     let _ = match (limit.retry, limit.retry_after_ns) {
         _ if !denied => Ok(()),
         ("on_others", Some(nanos)) => {
-            write!(line, " · when others give back, the first at the latest in {}", duration(nanos))
+            write!(line, " · retry when units are released, the first within {}", duration(nanos))
         }
         // The binary protocol does not distinguish a prepaid balance from a level.
         ("on_others", None) => {
-            write!(line, " · when others give back, or after a grant if it is prepaid")
+            write!(
+                line,
+                " · retry when units are released, or after a grant if the limit is prepaid"
+            )
         }
         (_, Some(nanos)) => write!(line, " · retry in {}", duration(nanos)),
         (_, None) if limit.limit == Some(0) => write!(line, " · blocked"),

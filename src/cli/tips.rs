@@ -133,8 +133,8 @@ fn unknown_argument(command: &Command, word: &str) -> Option<String> {
 
     match command.get_name() {
         "serve" if is_address || port.is_some() => Some(format!(
-            "each protocol has a flag that takes IP:PORT: `--listen {LISTEN}` for the binary one, \
-             --http, --resp for Redis, --rls for Envoy, and --admin"
+            "each protocol has a flag that takes IP:PORT: `--listen {LISTEN}` for the binary \
+             protocol, --http, --resp for Redis, --rls for Envoy, and --admin"
         )),
         "serve" => unknown_setting(word),
         _ if is_address && has_argument(command, "admin") => Some(admin_address_hint()),
@@ -163,7 +163,10 @@ fn unknown_setting(word: &str) -> Option<String> {
         _ if word.contains('/') || Path::new(word).exists() => {
             format!("write `--policy {word}` for a policy, or `--data {word}` for the counters")
         }
-        _ => "each setting needs its flag, such as `--policy FILE`; a list has commas".into(),
+        _ => {
+            "each setting needs its flag, such as `--policy FILE`; separate list items with commas"
+                .into()
+        }
     })
 }
 
@@ -184,5 +187,8 @@ fn invalid_address(command: &Command, flag: &str, value: &str) -> Option<String>
         return Some(format!("write `{flag} {intended}`"));
     }
     let (_, port) = intended.rsplit_once(':')?;
-    Some(format!("a server listens at an IP address, not a name: write `{flag} 127.0.0.1:{port}`"))
+    Some(format!(
+        "the listen address must be an IP address, not a host name: write `{flag} \
+         127.0.0.1:{port}`"
+    ))
 }

@@ -45,7 +45,7 @@ impl OtherProtocol {
             Self::Http => "speaks HTTP, like the admin port and --http",
             Self::Grpc => "speaks gRPC, like --rls for Envoy",
             Self::Redis => "speaks the Redis protocol, like --resp",
-            Self::Unknown => "sent an answer that does not fit the binary protocol",
+            Self::Unknown => "sent a response that is not valid in the binary protocol",
         };
         super::fail(&format!("{server} {found}; {}", server_address_hint()))
     }

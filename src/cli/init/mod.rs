@@ -15,30 +15,31 @@ use super::{fail, succeed};
 /// The API name in the templates, which `--api` replaces.
 const API: &str = "shop";
 
-/// Writes a first policy, with comments and tests. It never overwrites a file. Exits 0, or 2 on an error.
+/// Create a starter policy with comments and tests. Never overwrites an existing file. Exits 0 on
+/// success, and 2 on an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper init
   tollkeeper init keys --api search --output search.toml")]
 pub(super) struct Init {
-    /// What the policy counts
+    /// Template for the policy
     #[arg(value_enum, default_value_t = PolicyTemplate::Address)]
     case: PolicyTemplate,
     /// Name of the API
     #[arg(long, value_name = "NAME", default_value = API)]
     api: String,
-    /// The file to write; `-` is standard output
+    /// Output file, or `-` for standard output
     #[arg(long, value_name = "FILE", default_value = "policy.toml")]
     output: PathBuf,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
 enum PolicyTemplate {
-    /// Requests of each client address
+    /// Limit requests per client IP address
     Address,
-    /// Requests of each account, with API keys, tiers and a monthly plan
+    /// Limit requests per account, with API keys, tiers and a monthly plan
     Keys,
-    /// Requests and tokens of a language model
+    /// Limit requests and tokens for a language model
     Tokens,
 }
 
@@ -75,11 +76,11 @@ impl Init {
         }
         match File::create_new(&self.output).and_then(|mut file| file.write_all(text.as_bytes())) {
             Ok(()) => succeed(&format!(
-                "wrote {name}; change its numbers, and then run\n  tollkeeper policy test {name}\n  \
+                "wrote {name}; adjust its limits, then run\n  tollkeeper policy test {name}\n  \
                  tollkeeper serve --policy {name}"
             )),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => fail(&format!(
-                "{name} exists already, and is left as it is; name another with --output"
+                "{name} already exists and was not changed; choose another file with --output"
             )),
             Err(error) => fail(&format!("cannot write {name}: {error}")),
         }

@@ -163,7 +163,8 @@ fn log_only_limits_text(api: &Handle) -> String {
         return String::new();
     }
 
-    let title = "these limits stay on the log, and so does every request that they apply to";
+    let title = "these limits cannot use quota shares, so every request that they apply to goes \
+                 through the Raft log";
     format!("  {title}:\n{}", table(&rows, &[]))
 }
 
@@ -209,15 +210,16 @@ fn billing_text(api: &Handle) -> String {
             && let Some(RetainedSize { bytes, .. }) = limit.retained_size()
         {
             lines.push(format!(
-                "  {name} remembers what it has paid in about {bytes} bytes for each customer\n"
+                "  {name} tracks the units charged to it in about {bytes} bytes for each customer\n"
             ));
         }
     }
 
     for name in api.limits().unsplit_billed_chains() {
         lines.push(format!(
-            "  advice: one link of the chain of {name} pays a whole request, so large costs and \
-             estimates change the bill; with `split = true` each link pays what it has\n"
+            "  advice: the fallback chain of {name} charges each request to a single limit, so \
+             large costs and estimates change the bill; with `split = true`, each limit is \
+             charged up to its remaining quota\n"
         ));
     }
     lines.concat()

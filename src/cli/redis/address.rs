@@ -23,18 +23,18 @@ const ADDRESS_BYTES_MAX: usize = 32 << 10;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum AddressError {
-    #[error("the address must have 1 to {ADDRESS_BYTES_MAX} bytes")]
+    #[error("the address must be 1 to {ADDRESS_BYTES_MAX} bytes long")]
     TooLong,
     #[error(
-        "the address has the scheme `{0}`; known are redis, rediss, valkey, valkeys, unix and \
-         sentinel, and combinations such as redis+sentinel"
+        "the address has the scheme `{0}`; supported schemes are redis, rediss, valkey, valkeys, \
+         unix and sentinel, and combinations such as redis+sentinel"
     )]
     Scheme(String),
     #[error("the address must be HOST[:PORT], or redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE]")]
     Host,
     #[error(
-        "the address is a connection string of .NET; write it as redis://HOST:PORT/DATABASE, or \
-         rediss:// for TLS, and put the password into the variable REDISCLI_AUTH"
+        "the address is a .NET connection string; write it as redis://HOST:PORT/DATABASE, or \
+         rediss:// for TLS, and put the password in the environment variable REDISCLI_AUTH"
     )]
     ConnectionString,
     #[error("the port in the address must be a number between 1 and 65535")]
@@ -46,8 +46,8 @@ pub(super) enum AddressError {
     #[error("the address gives different values for {0}")]
     Conflict(&'static str),
     #[error(
-        "the address has the option `{0}`, which is unknown and may change which keys are meant; \
-         remove it. A password goes before the host, and --pattern chooses keys"
+        "the address has the option `{0}`, which is unknown and may affect which keys are copied; \
+         remove it. Put a password before the host, and select keys with --pattern"
     )]
     UnknownOption(String),
     #[error("each option in the address must be NAME=VALUE; in a password, write & as %26")]

@@ -120,7 +120,7 @@ impl Client {
     pub(super) fn call(&mut self, words: &[&[u8]]) -> Result<Reply, Error> {
         let mut reply = match self.pipeline(&[words.to_vec()])?.pop().unwrap_or(Reply::Null) {
             Reply::Error(text) => text,
-            Reply::TooLarge => format!("its reply has more than {REPLIES_BYTES_MAX} bytes"),
+            Reply::TooLarge => format!("the reply exceeds {REPLIES_BYTES_MAX} bytes"),
             reply => return Ok(reply),
         };
         // A server that does not know `AUTH` quotes its arguments, which include the password.
@@ -163,7 +163,9 @@ impl Client {
 fn open(route: &Route, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Transport>> {
     let timeout = route.timeout;
     match &route.endpoint {
-        Endpoint::Unix(_) if tls.is_some() => Err(io::Error::other("a Unix socket has no TLS")),
+        Endpoint::Unix(_) if tls.is_some() => {
+            Err(io::Error::other("TLS is not supported on a Unix socket"))
+        }
         Endpoint::Unix(path) => {
             let stream = UnixStream::connect(path)?;
             stream.set_read_timeout(Some(timeout))?;
@@ -209,10 +211,10 @@ fn read_reply(
     depth: usize,
     budget: &mut Option<usize>,
 ) -> io::Result<Reply> {
-    let invalid = || io::Error::other("it does not speak the protocol of Redis");
+    let invalid = || io::Error::other("the reply is not in the Redis protocol");
     let mut line = Vec::new();
     if input.take(LINE_BYTES_MAX).read_until(b'\n', &mut line)? == 0 {
-        return Err(io::Error::other("it has closed the connection"));
+        return Err(io::Error::other("the server closed the connection"));
     }
     let (kind, text) =
         line.strip_suffix(b"\r\n").and_then(<[u8]>::split_first).ok_or_else(invalid)?;

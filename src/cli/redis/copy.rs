@@ -80,7 +80,7 @@ impl Copier {
         let listed = server.info.databases();
         if listed.is_none() && self.options.database.is_none() {
             self.tally.unscanned.insert(format!(
-                "{endpoint} does not list its databases, so only database 0 was read; name the \
+                "{endpoint} does not list its databases, so only database 0 was read; specify the \
                  database in the address"
             ));
         }
@@ -139,7 +139,9 @@ impl Copier {
             if let Err(error) = copied {
                 keys.retain(|key| !self.tally.is_finished(*key));
                 let reason = match error {
-                    Error::Target(_) => format!("{error}; the server may have a part of the key"),
+                    Error::Target(_) => {
+                        format!("{error}; the key may be partially written on the target")
+                    }
                     _ => error.to_string(),
                 };
                 for key in keys {
@@ -161,7 +163,7 @@ impl Copier {
         let selected = self.select_keys(keys)?;
         let names: Vec<&[u8]> = selected.iter().map(|selected| selected.key.name).collect();
         let results = read_keys(sources.scanned, &names, SlotRole::Owner)?;
-        assert_eq!(results.len(), selected.len(), "each key has a reading");
+        assert_eq!(results.len(), selected.len(), "each key has a read result");
 
         let mut values = Vec::new();
         let mut misses = Vec::new();
@@ -198,7 +200,7 @@ impl Copier {
         let (keys, too_long): (Vec<Key<'a>>, Vec<Key<'a>>) =
             keys.iter().partition(|key| key.name.len() <= NAME_BYTES_MAX);
         for key in too_long {
-            let reason = format!("its name has more than {NAME_BYTES_MAX} bytes");
+            let reason = format!("the key name exceeds {NAME_BYTES_MAX} bytes");
             self.tally.record(key, Outcome::Failed(reason));
         }
         let Some(first) = keys.first() else { return Ok(Vec::new()) };
@@ -267,7 +269,7 @@ impl Copier {
         {
             let node = &sources.scanned.client.route.endpoint;
             read_failure = ReadFailure::Failed(format!(
-                "it lies on {node}, which does not serve its slot {slot}"
+                "the key is stored on {node}, which does not serve its slot {slot}"
             ));
         }
         Ok(Err(read_failure))

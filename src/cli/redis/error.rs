@@ -29,7 +29,9 @@ pub(super) enum Error {
     /// A failure of the target during the copy.
     #[error(transparent)]
     Target(Box<Error>),
-    #[error("the import has stopped at {maximum} {what}; choose fewer with --pattern")]
+    #[error(
+        "the import stopped at the maximum of {maximum} {what}; select fewer keys with --pattern"
+    )]
     TooMany { maximum: usize, what: &'static str },
 }
 

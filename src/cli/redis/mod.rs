@@ -46,7 +46,7 @@ use target::Target;
 
 const EXIT_INCOMPLETE: u8 = 1;
 
-/// Works with the keys of limiters that were written for Redis.
+/// Import rate-limiter keys from Redis
 #[derive(Args)]
 pub(super) struct RedisCommand {
     #[command(subcommand)]
@@ -55,13 +55,15 @@ pub(super) struct RedisCommand {
 
 #[derive(Subcommand)]
 enum RedisAction {
-    /// Copy the live keys of Redis or Valkey, with their expiry
+    /// Copy live keys and their TTLs from Redis or Valkey
     ///
-    /// Limiters then go on where they were, so a move keeps monthly quotas. Redis is only read, and may
-    /// stay in use. What it counts after a key was copied is missing, so run the command again just before
-    /// you switch your applications over. A key that the server has already is replaced. Any node of a
-    /// cluster leads to all its shards, and a Sentinel to its master. Exits 0 if everything was copied, 1 if
-    /// keys or shards are missing, and 2 on an error.
+    /// Rate limiters keep their state, such as monthly quota usage, across the migration. The
+    /// source is only read, and can stay in use. Updates made after a key is copied are missed, so
+    /// run the command again just before you switch your applications over. Keys that already exist
+    /// on the target are replaced. All shards are discovered from any Redis Cluster node, and the
+    /// master from a Sentinel.
+    ///
+    /// Exits 0 if everything was copied, 1 if keys or shards were missed, and 2 on an error.
     #[command(after_help = "Examples:
   tollkeeper redis import 10.0.0.5:6379 --to 127.0.0.1:6380 --dry-run
   tollkeeper redis import redis://10.0.0.5/2 --to 127.0.0.1:6380 --pattern 'ratelimit:*'
@@ -71,34 +73,34 @@ enum RedisAction {
 
 #[derive(Args)]
 struct Import {
-    /// A server, a Sentinel or a node of a cluster: HOST[:PORT], or your client's URL, such as
-    /// redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE]. Without a database, all are copied. The
-    /// password may also be in the variable REDISCLI_AUTH
+    /// Source server, Sentinel or cluster node: HOST[:PORT], or your client's URL, such as
+    /// redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE]. Without a database, all databases are
+    /// copied. The password can also be set in the environment variable REDISCLI_AUTH
     #[arg(value_name = "ADDRESS")]
     address: String,
-    /// Speak TLS with Redis, with the certificates in this directory: ca.crt, and perhaps a client's.
-    /// Without it, rediss:// trusts the system's CAs
+    /// Connect to the source over TLS, with ca.crt and an optional client certificate from this
+    /// directory. Without this flag, rediss:// trusts the system's CAs
     #[arg(long, value_name = "DIR")]
     from_tls: Option<PathBuf>,
-    /// The name of the master, if a Sentinel watches several
+    /// Name of the master, if the Sentinel monitors several
     #[arg(long, value_name = "NAME")]
     master: Option<String>,
-    /// File with the Sentinel's password, if that differs from the master's
+    /// File with the Sentinel's password, if it differs from the master's
     #[arg(long, value_name = "FILE")]
     sentinel_password_file: Option<PathBuf>,
-    /// Copy only what this node has itself, and leave out the other shards of its cluster
+    /// Copy only the keys stored on this node, and skip the cluster's other shards
     #[arg(long)]
     only_this_node: bool,
-    /// Address of the server's port for Redis clients, as in `serve --resp`
+    /// Address of the target Tollkeeper server's Redis port (`serve --resp`)
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:6379", env = "TOLLKEEPER_RESP")]
     to: String,
-    /// Copy only the keys that match, as in Redis' SCAN
+    /// Copy only keys that match this pattern, as in Redis's SCAN
     #[arg(long, visible_alias = "match", value_name = "GLOB", default_value = "*")]
     pattern: String,
-    /// Say what would be copied, and change nothing
+    /// Show what would be copied, without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Leave the keys alone that the server has already
+    /// Skip keys that already exist on the target
     #[arg(long)]
     keep_existing: bool,
     #[command(flatten)]
@@ -187,8 +189,9 @@ impl Import {
         }
         if let Some(option) = &address.tls_file_option {
             return Err(Error::Flag(format!(
-                "the address has the option `{option}`, which is not read; put the certificates \
-                 into a directory as ca.crt, tls.crt and tls.key, and name it with --from-tls"
+                "the address has the option `{option}`, which is not supported; put the \
+                 certificates in a directory as ca.crt, tls.crt and tls.key, and pass it with \
+                 --from-tls"
             )));
         }
         let config = address.has_tls.then(config_with_system_roots).transpose();
@@ -220,7 +223,9 @@ impl Import {
             return fail(&error.to_string());
         }
         let copied = pluralize(tally.copied, "key");
-        fail(&format!("{error}; {copied} copied so far, and the same command copies all again"))
+        fail(&format!(
+            "{error}; {copied} copied so far, and rerunning the command copies all keys again"
+        ))
     }
 
     fn print(&self, tally: &KeyTally) {

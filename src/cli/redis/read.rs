@@ -195,20 +195,20 @@ fn parse_key_type(reply: Reply) -> Result<&'static KeyType, ReadFailure> {
     match TYPES.iter().find(|known| known.name == name) {
         Some(key_type) => Ok(key_type),
         None if name == "none" => Err(ReadFailure::NotFound),
-        None => Err(ReadFailure::Failed(format!("there is no type {name} here"))),
+        None => Err(ReadFailure::Failed(format!("Tollkeeper does not support the type {name}"))),
     }
 }
 
 /// Returns the failure for a value that exceeds the reply budget. The keys of a batch share that
 /// budget, so the key may fit when read alone.
 fn too_large(keys_read: usize) -> ReadFailure {
-    let reason = format!("it takes more than {REPLIES_BYTES_MAX} bytes");
+    let reason = format!("the value exceeds {REPLIES_BYTES_MAX} bytes");
     if keys_read == 1 { ReadFailure::Failed(reason) } else { ReadFailure::Temporary(reason) }
 }
 
 fn parse_value(key_type: &'static KeyType, reply: Reply, read_at: Instant) -> ReadResult {
     let malformed =
-        || ReadFailure::Failed("the reply to its transaction cannot be understood".to_owned());
+        || ReadFailure::Failed("malformed reply to the transaction that reads the key".to_owned());
     let mut texts = reply.into_texts().into_iter();
     let millis = texts.next().and_then(|text| String::from_utf8(text).ok()?.parse::<i64>().ok());
     let mut words: Vec<Vec<u8>> = texts.collect();
@@ -254,7 +254,7 @@ fn check_field_expiry(
             Err(read_failure) => return Ok(Some(read_failure)),
         };
         if times.iter().any(|millis| !millis.starts_with(b"-")) {
-            let reason = "its fields have an expiry of their own, which no hash has here";
+            let reason = "the hash has per-field TTLs, which Tollkeeper does not support";
             return Ok(Some(ReadFailure::Failed(reason.to_owned())));
         }
     }

@@ -20,9 +20,9 @@ pub(super) fn text(tally: &KeyTally, mode: CopyMode) -> String {
     let mut text = format!("{verb} {}", pluralize(tally.copied, "key"));
 
     let optional_counts = [
-        (tally.replaced, "in place of the server's"),
+        (tally.replaced, "replaced"),
         (tally.skipped_existing, "kept"),
-        (tally.not_found, "expired meanwhile"),
+        (tally.not_found, "expired during the import"),
         (failures.len() as u64, "not copied"),
     ];
     for (keys, label) in optional_counts.into_iter().filter(|(keys, _)| *keys > 0) {
@@ -63,7 +63,7 @@ pub(super) fn warnings(tally: &KeyTally) -> Vec<String> {
     let mut lines = Vec::new();
     for (number, keys) in tally.other_databases() {
         let keys = pluralize(keys, "key");
-        lines.push(format!("warning: the address leaves out database {number}, which has {keys}"));
+        lines.push(format!("warning: the address excludes database {number}, which has {keys}"));
     }
     for reason in &tally.unscanned {
         lines.push(format!("incomplete: {reason}"));

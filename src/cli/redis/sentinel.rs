@@ -17,10 +17,10 @@ pub(super) fn open_master(
         Some(name) => name.to_owned(),
         None => match &master_names(sentinel)?[..] {
             [only] => only.clone(),
-            [] => return Err(sentinel.unsuitable_error("this Sentinel watches no master")),
+            [] => return Err(sentinel.unsuitable_error("this Sentinel monitors no master")),
             names => {
                 let names = names.join(", ");
-                let reason = format!("this Sentinel watches {names}; choose one with --master");
+                let reason = format!("this Sentinel monitors {names}; choose one with --master");
                 return Err(sentinel.unsuitable_error(&reason));
             }
         },
@@ -30,11 +30,12 @@ pub(super) fn open_master(
     let [host, port] = &reply.into_strings()[..] else {
         // Do not echo the name: it may be the end of a password that contains `#`.
         let names = master_names(sentinel)?.join(", ");
-        let reason = format!("this Sentinel has no master of that name; it watches: {names}");
+        let reason = format!("this Sentinel has no master of that name; it monitors: {names}");
         return Err(sentinel.unsuitable_error(&reason));
     };
-    let port =
-        port.parse().map_err(|_| sentinel.unsuitable_error("this Sentinel names no valid port"))?;
+    let port = port
+        .parse()
+        .map_err(|_| sentinel.unsuitable_error("this Sentinel reported an invalid port"))?;
 
     dialer.is_behind_sentinel = true;
     let routes = dialer.routes(&[host], port);
@@ -45,7 +46,8 @@ pub(super) fn open_master(
     })?;
     if master.info.is_replica() || master.info.is_sentinel() {
         return Err(master.client.unsuitable_error(
-            "a Sentinel names this server, but it is no master; try again after the failover",
+            "a Sentinel reported this server as the master, but it is not a master; try again \
+             after the failover",
         ));
     }
     Ok(master)

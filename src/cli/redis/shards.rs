@@ -62,8 +62,10 @@ pub(super) fn copy_cluster(copier: &mut Copier, mut topology: Topology) -> Resul
 
         if !unreachable.is_empty() {
             let unscanned = &mut copier.tally.unscanned;
-            unscanned
-                .insert(format!("no master answers for the slots {}", format_ranges(&unreachable)));
+            unscanned.insert(format!(
+                "no master responded for the slots {}",
+                format_ranges(&unreachable)
+            ));
             unscanned.extend(after.errors.iter().map(ToString::to_string));
         }
         if pending.is_empty() {
@@ -76,7 +78,7 @@ pub(super) fn copy_cluster(copier: &mut Copier, mut topology: Topology) -> Resul
     copier.tally.unscanned.extend(failed_masters.values().map(ToString::to_string));
     copier.tally.unscanned.insert(format!(
         "in {PASSES_MAX} scans, the slots {} kept moving or their masters failed; import again \
-         when the cluster is at rest",
+         when the cluster is stable",
         format_ranges(&slots)
     ));
     Ok(())

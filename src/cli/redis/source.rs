@@ -30,13 +30,13 @@ fn open_endpoint(
         return sentinel::open_master(&mut server.client, address.master.as_deref(), dialer);
     }
     if address.needs_sentinel() {
-        let reason = "this is no Sentinel, but the address or a flag is meant for one";
+        let reason = "this server is not a Sentinel, but the address or a flag is meant for one";
         return Err(server.client.unsuitable_error(reason));
     }
     if address.endpoints.len() > 1 && !server.info.is_sharded() {
         return Err(server.client.unsuitable_error(
             "the address has several hosts, but this is neither a Sentinel nor a node of a \
-             cluster; import each server by itself",
+             cluster; import each server separately",
         ));
     }
     Ok(server)
@@ -48,8 +48,8 @@ pub(super) fn copy_all(copier: &mut Copier, mut server: Server) -> Result<(), Er
     if !server.info.is_sharded() {
         if server.info.is_master_link_down() {
             copier.tally.unscanned.insert(format!(
-                "{endpoint} is a replica without a link to its master, so its keys may be old or \
-                 missing; import the master, or accept that with --only-this-node"
+                "{endpoint} is a replica without a link to its master, so its keys may be stale \
+                 or missing; import the master, or accept that with --only-this-node"
             ));
         }
         return copier.copy_server(&mut server, None);

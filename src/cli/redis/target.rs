@@ -42,7 +42,7 @@ impl Target {
         }
         // Guards against overwriting the source, which often listens on the default `--to` address.
         if !Info::read(&mut client)?.is_tollkeeper() {
-            let reason = "this is no Tollkeeper; give its port for Redis clients with --to";
+            let reason = "this is not a Tollkeeper server; set --to to Tollkeeper's Redis port";
             return Err(client.unsuitable_error(reason));
         }
         Ok(Self(client))
@@ -57,7 +57,8 @@ impl Target {
         match self.0.select(database) {
             Ok(()) => {}
             Err(Error::Refused { reply, .. }) => {
-                let refusal = Refusal(format!("its database cannot be used here: {reply}"));
+                let refusal =
+                    Refusal(format!("cannot select the key's database on the target: {reply}"));
                 return Ok(vec![Err(refusal); names.len()]);
             }
             Err(error) => return Err(Error::Target(error.into())),
@@ -117,7 +118,7 @@ impl Target {
             if number > 0 {
                 let deletion = [vec![&b"MULTI"[..]], vec![b"DEL", name], vec![b"EXEC"]];
                 if find_refusal(&self.pipeline_and_wait(&deletion)?).is_some() {
-                    reason.push_str("; a part of the key is left on the server");
+                    reason.push_str("; a partial copy of the key remains on the target");
                 }
             }
             return Ok(Some(Refusal(reason)));
@@ -138,11 +139,13 @@ impl Target {
 /// Returns a refusal if an element is too large for one command.
 pub(super) fn too_large(name: &[u8], value: &Value) -> Option<Refusal> {
     if value.words.iter().any(|word| word.len() > ELEMENT_BYTES_MAX) {
-        return Some(Refusal(format!("it has an element of more than {ELEMENT_BYTES_MAX} bytes")));
+        return Some(Refusal(format!(
+            "the key has an element of more than {ELEMENT_BYTES_MAX} bytes"
+        )));
     }
     let mut elements = value.words.chunks(value.key_type.words_per_element);
     elements.any(|element| name.len() + total_bytes(element) > COMMAND_BYTES_MAX).then(|| {
-        Refusal(format!("its name and an element have more than {COMMAND_BYTES_MAX} bytes"))
+        Refusal(format!("the key name and one element together exceed {COMMAND_BYTES_MAX} bytes"))
     })
 }
 
@@ -216,6 +219,6 @@ fn find_refusal(replies: &[Reply]) -> Option<Refusal> {
     match (replies.iter().find_map(Reply::error), replies.last()) {
         (Some(error), _) => Some(Refusal(error.to_owned())),
         (None, Some(Reply::Array(_))) => None,
-        (None, _) => Some(Refusal("the server has not performed its transaction".to_owned())),
+        (None, _) => Some(Refusal("the target did not execute the transaction".to_owned())),
     }
 }

@@ -224,9 +224,9 @@ fn query_node(
     let mut client = dialer.open(routes)?.client;
     let (node, others) = read_nodes(&mut client)?;
     if node.id != id {
-        return Err(
-            client.unsuitable_error(&format!("the node {id} should be here, but another one is"))
-        );
+        return Err(client.unsuitable_error(&format!(
+            "expected node {id} at this address, but found a different node"
+        )));
     }
     Ok((Master { node, route: client.route }, others))
 }
@@ -234,7 +234,7 @@ fn query_node(
 /// Returns the server's own entry in `CLUSTER NODES`, and the other entries.
 fn read_nodes(client: &mut Client) -> Result<(Node, Vec<Node>), Error> {
     let text = client.call(&[b"CLUSTER", b"NODES"])?.into_strings().concat();
-    let malformed = || client.unsuitable_error("its reply to CLUSTER NODES cannot be understood");
+    let malformed = || client.unsuitable_error("malformed reply to CLUSTER NODES");
     let lines = text.lines().filter(|line| !line.is_empty());
     let mut nodes = lines.map(Node::parse).collect::<Option<Vec<_>>>().ok_or_else(malformed)?;
     let myself = nodes.iter().position(|node| node.is_myself).ok_or_else(malformed)?;

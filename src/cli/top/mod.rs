@@ -30,11 +30,11 @@ const RESIZE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const ENTER_ALT_SCREEN: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
 const LEAVE_ALT_SCREEN: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 
-/// Shows what is wrong, how many checks there are, who is denied most, who is nearest to a quota, and
-/// how limits and nodes are doing. In a cluster the figures are those of all nodes.
+/// Monitor current problems, check rates, the most denied keys, the keys nearest to their quota,
+/// and the status of limits and nodes. In a cluster, the figures cover all nodes.
 ///
-/// The bottom line lists the keys. Without a terminal it prints the figures once. Exits 0, or 2 on an
-/// error.
+/// The bottom line lists the keyboard shortcuts. If the output is not a terminal, prints the
+/// figures once. Exits 0 on success, and 2 on an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
   tollkeeper top
@@ -42,7 +42,7 @@ const LEAVE_ALT_SCREEN: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 pub(super) struct Top {
     /// Show only this limit: API.LIMIT, or API.LIMIT.WINDOW
     limit: Option<String>,
-    /// How far offenders are counted back
+    /// Time range for ranking the top offenders
     #[arg(long, value_name = "SPAN", default_value = "minute", value_parser = Lookback::ALL.map(Lookback::name))]
     last: String,
     #[command(flatten)]

@@ -144,7 +144,7 @@ impl Screen {
     }
 
     fn problem_lines(&self, width: usize) -> Vec<String> {
-        let old = self.last_error.iter().map(|reason| format!("these figures are old: {reason}"));
+        let old = self.last_error.iter().map(|reason| format!("these figures are stale: {reason}"));
         let all = old.chain(self.report.trouble.clone());
         let mut lines: Vec<_> = all.flat_map(|text| wrap(&printable(&text), width)).collect();
         if lines.len() > PROBLEM_LINES_MAX {
@@ -153,7 +153,7 @@ impl Screen {
         }
 
         let lines: Vec<_> = lines.into_iter().map(|line| style(line).red().to_string()).collect();
-        if lines.is_empty() { vec![style("nothing is wrong").green().to_string()] } else { lines }
+        if lines.is_empty() { vec![style("no problems").green().to_string()] } else { lines }
     }
 
     fn charts(&self, width: usize) -> Vec<String> {
@@ -221,12 +221,12 @@ impl Screen {
                 "no other key has passed half of its quota".to_owned()
             }
             Tab::Nodes if let Some(profile) = &self.report.alone => format!(
-                "this node runs alone · version {} · {}% full · counters {}",
+                "standalone node · version {} · {}% full · counters {}",
                 printable(&profile.version),
                 profile.percent_full(),
                 thousands(profile.keys)
             ),
-            Tab::Nodes if nodes.is_empty() => "this node runs alone".to_owned(),
+            Tab::Nodes if nodes.is_empty() => "standalone node".to_owned(),
             Tab::Denied => table_with_header(
                 ["  denials", "limit", "@hash", "subject"],
                 denied.iter().map(|row| offender(row.denials_text(), row)),
