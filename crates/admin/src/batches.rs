@@ -153,8 +153,7 @@ async fn run_batch<T: DeserializeOwned + 'static>(
 pub(super) fn reject_invalid_rows(rows: &[RowOutcome]) -> Result<(), HttpError> {
     for (row, number) in rows.iter().zip(1..) {
         if let Some(error) = &row.error {
-            let message =
-                format!("the batch has changed nothing, because of row {number}: {error}");
+            let message = format!("the batch was not applied because of row {number}: {error}");
             return Err(invalid_request(message));
         }
     }
@@ -191,8 +190,9 @@ pub(super) fn parse_batch<T: DeserializeOwned>(body: &[u8]) -> Result<Batch<T>, 
         )));
     }
 
-    let unreadable =
-        |error| invalid_request(truncate_message(format!("the body is not a batch: {error}")));
+    let unreadable = |error| {
+        invalid_request(truncate_message(format!("the request body is not a valid batch: {error}")))
+    };
     let Batch::<T> { rows, dry_run, room_for } =
         serde_json::from_slice(body).map_err(unreadable)?;
     if rows.len() > ROWS_MAX {

@@ -46,7 +46,8 @@ async fn while_ready<T>(
     tokio::select! {
         changed = change => Ok(changed?),
         reason = stuck => Err(refusal_error(format!(
-            "{reason}; the change may still be made later: `tollkeeper cluster status` shows the members"
+            "{reason}; the change may still be applied later: `tollkeeper cluster status` shows \
+             the members"
         ))),
     }
 }
@@ -59,7 +60,7 @@ pub(super) async fn status(port: &AdminPort, _: HttpRequest) -> HttpResult {
 pub(super) async fn init(port: &AdminPort, _: HttpRequest) -> HttpResult {
     port.service.cluster_control()?;
     let message =
-        "the node belongs to a cluster already; `tollkeeper cluster status` shows its members";
+        "the node already belongs to a cluster; `tollkeeper cluster status` shows its members";
     Err(HttpError::new(StatusCode::CONFLICT, "ALREADY", message))
 }
 
@@ -160,7 +161,9 @@ pub(super) async fn set_outage_override(port: &AdminPort, request: HttpRequest) 
             Some((answer, parse_duration(&span).map_err(invalid_request)?))
         }
         (Some(_), None) => {
-            return Err(invalid_request("say how long it lasts, such as `--for 30min`"));
+            return Err(invalid_request(
+                "an outage override needs a duration, such as `--for 30min`",
+            ));
         }
         (None, _) if answer == "off" => None,
         (None, _) => {
@@ -213,6 +216,6 @@ mod tests {
         };
         assert_eq!(while_ready(|| None, change()).await.ok(), Some(7));
         let error = while_ready(|| Some("no majority".to_owned()), change()).await.err().unwrap();
-        assert!(error.report.message.starts_with("no majority; the change may still be made"));
+        assert!(error.report.message.starts_with("no majority; the change may still be applied"));
     }
 }

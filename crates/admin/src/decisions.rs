@@ -45,8 +45,8 @@ impl DecisionReport {
         let nodes: Vec<String> = self.without.iter().map(u64::to_string).collect();
         match &nodes[..] {
             [] => None,
-            [node] => Some(format!("without node {node}")),
-            _ => Some(format!("without nodes {}", nodes.join(", "))),
+            [node] => Some(format!("excluding node {node}")),
+            _ => Some(format!("excluding nodes {}", nodes.join(", "))),
         }
     }
 }
@@ -54,14 +54,14 @@ impl DecisionReport {
 impl DecisionPathRow {
     pub fn title(&self) -> &'static str {
         match self.way {
-            DecisionPathLabel::Alone => "by this node",
-            DecisionPathLabel::Log => "through the log",
-            DecisionPathLabel::Memory => "from memory",
-            DecisionPathLabel::TableDenial => "denied at once",
-            DecisionPathLabel::Policy => "without a counter",
+            DecisionPathLabel::Alone => "standalone",
+            DecisionPathLabel::Log => "Raft log",
+            DecisionPathLabel::Memory => "quota shares",
+            DecisionPathLabel::TableDenial => "denied immediately",
+            DecisionPathLabel::Policy => "no counter",
             DecisionPathLabel::Redis => "Redis limiters",
             DecisionPathLabel::RedisEarly => "early Redis replies",
-            DecisionPathLabel::Local => "local answers",
+            DecisionPathLabel::Local => "local fallback",
             DecisionPathLabel::Undecided => "no decision",
         }
     }

@@ -208,7 +208,7 @@ impl PeekResult {
                 && counter.is_some_and(|reading| !reading.is_on_standby());
             limits.push(LimitState {
                 why: if is_decided_by_rule {
-                    "not asked: a rule answers first".to_owned()
+                    "not evaluated: a rule decides first".to_owned()
                 } else {
                     applicability_text(&explained.applicability, counter)
                 },
@@ -229,7 +229,7 @@ impl PeekResult {
 fn applicability_text(part: &Applicability, counter: Option<&Reading>) -> String {
     match counter.map(Reading::delay).filter(|delay| *delay != Nanos::ZERO) {
         Some(delay) => format!(
-            "{}; delays it by {} ms, or denies a caller that cannot wait",
+            "{}; delays the request by {} ms, or denies a caller that cannot wait",
             part,
             delay.get().div_ceil(1_000_000)
         ),

@@ -60,7 +60,7 @@ fn parse_identity_or_account(request: &HttpRequest) -> Result<IdentityName, Http
     match account {
         None => identity_name(api, attribute, value),
         Some(_) if attribute.is_some() || value.is_some() => Err(invalid_request(
-            "name an identity by `attribute` and `value`, or an `account`, but not both",
+            "specify either an identity (`attribute` and `value`) or an `account`, but not both",
         )),
         Some(account) => Ok(IdentityName::for_account(api, account)),
     }

@@ -58,7 +58,7 @@ pub(super) fn parse<T: DeserializeOwned>(
 /// field may be a mistake.
 pub(super) fn parse_key(found: Option<Value>) -> Result<OverrideKey, HttpError> {
     let wrong_key =
-        || invalid_request("field `key` must be an object of strings, or \"*\" for everybody");
+        || invalid_request("field `key` must be an object of strings, or \"*\" for all keys");
     let pair = |(name, value)| Some((name, attribute_text(value).ok()?));
     match found {
         Some(Value::String(text)) if text == ALL_KEYS => Ok(None),
@@ -74,5 +74,5 @@ pub(super) fn deserialize<T: DeserializeOwned>(request: &HttpRequest) -> Result<
 }
 
 pub(super) fn deserialize_error(error: &serde_json::Error) -> HttpError {
-    invalid_request(format!("the body does not fit: {error}"))
+    invalid_request(format!("invalid request body: {error}"))
 }

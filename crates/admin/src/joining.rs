@@ -64,8 +64,8 @@ impl Port for JoiningPort {
 
     fn admin_hint(&self) -> Option<&'static str> {
         (!self.principals.is_empty()).then_some(
-            "only the certificate that the node's --init-by names, or its admin token, has the right to \
-             create a cluster on it",
+            "creating a cluster on this node requires its admin token, or the certificate named \
+             by its --init-by",
         )
     }
 
@@ -77,9 +77,9 @@ impl Port for JoiningPort {
     fn record_request(&self, _: &Method, _is_probe: bool, _is_error: bool) {}
 }
 
-const NOT_JOINED: &str = "the node has not joined a cluster yet: if the cluster is new, create it with \
-                          `tollkeeper cluster init`. Otherwise add the node with `tollkeeper cluster \
-                          add`, unless it replaces itself";
+const NOT_JOINED: &str = "the node has not joined a cluster yet: if the cluster is new, create it \
+    with `tollkeeper cluster init`. Otherwise add the node with `tollkeeper cluster add`, \
+    unless it is replacing itself automatically";
 
 impl JoiningPort {
     fn not_joined_reason(&self) -> String {

@@ -383,7 +383,7 @@ async fn take_snapshot(port: &AdminPort) -> Result<TakenSnapshot, HttpError> {
             Err(HttpError::new(status, "SNAPSHOT_FAILED", failure.to_string()))
         }
         Err(_) => {
-            let message = "the node is stopping, and writes its last snapshot";
+            let message = "the node is stopping and is writing its final snapshot";
             Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "STOPPING", message))
         }
     }

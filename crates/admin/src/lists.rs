@@ -78,7 +78,7 @@ fn parse_cursor<const N: usize>(request: &HttpRequest) -> Result<([String; N], u
     let id = parts.pop().and_then(|id| hex::parse(id.as_bytes())).map(u128::from_be_bytes);
     parts.try_into().ok().zip(id).ok_or_else(|| {
         invalid_request(format!(
-            "`after` must be the `next` of a page, but is `{}`",
+            "`after` must be the `next` cursor of a previous page, but is `{}`",
             excerpt(&after)
         ))
     })

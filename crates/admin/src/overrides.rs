@@ -90,8 +90,8 @@ fn parse_expiry(
         (None, None) => Ok(None),
         (Some(until), None) => parse_time(&until).map(Some).ok_or_else(|| {
             invalid_request(format!(
-                "`until` must be a day or a time, such as 2027-01-01 or 2027-01-01T12:00:00Z, but \
-                 is `{until}`"
+                "`until` must be a date or a time, such as 2027-01-01 or 2027-01-01T12:00:00Z, \
+                 but is `{until}`"
             ))
         }),
         (None, Some(text)) => match parse_duration(&text) {

@@ -21,11 +21,11 @@ pub(super) fn current_problems(
 ) -> Vec<String> {
     let mut all = Vec::new();
     if rates.undecided > 0.0 {
-        all.push(format!("{} checks a second get no exact decision", rate(rates.undecided)));
+        all.push(format!("{} checks per second get no exact decision", rate(rates.undecided)));
     }
     for node in &reports.unresponsive {
         all.push(format!(
-            "node {node} does not answer, so its checks are missing in these figures"
+            "node {node} is not responding, so its checks are missing from these figures"
         ));
     }
     for (sentence, _) in reports.value.values().flat_map(|report| &report.trouble) {
@@ -43,7 +43,10 @@ pub(super) fn current_problems(
 
     let soon = port.service.now().utc.after(CERTIFICATE_WARNING_PERIOD);
     for (file, at) in port.monitor.certificates().into_iter().filter(|(_, at)| *at < soon) {
-        all.push(format!("`{file}` of this node is valid until {}: replace it", format_time(at)));
+        all.push(format!(
+            "the certificate `{file}` on this node is valid only until {}: replace it",
+            format_time(at)
+        ));
     }
 
     let mut seen = BTreeSet::new();

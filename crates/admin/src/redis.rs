@@ -116,7 +116,8 @@ impl KeyFilter {
                 _ => {
                     let name = excerpt(name);
                     return Err(wrong(format!(
-                        "`{API}` takes texts for `project`, `key` and `{HASH}`, not `{name}`"
+                        "`{API}` accepts only string values for `project`, `key` and `{HASH}`, \
+                         but got `{name}`"
                     )));
                 }
             }

@@ -35,7 +35,7 @@ pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult 
     });
     let Some((limit, charge)) = counter else {
         return Err(invalid_request(format!(
-            "`usage` shows no such counter of `{}`",
+            "no matching counter for limit `{}`; `tollkeeper usage` lists the subject's counters",
             excerpt(&name)
         )));
     };

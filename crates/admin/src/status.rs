@@ -125,14 +125,17 @@ fn idle_apis_warning(service: &Service, loaded: &LoadedPolicy) -> Option<String>
     let has_been_idle = service.uptime() >= Nanos::from_secs(IDLE_SECS_MIN)
         && OutcomeLabel::ALL.into_iter().all(|outcome| service.cells().total_checks(outcome) == 0);
     if has_been_idle && !service.is_in_cluster() {
-        let advice = "if there is traffic, see whether the gateway asks. Envoy does not if a request \
-                      lacks the header of an action without `skip_if_absent`";
-        return Some(format!("this node has had no check for any API: {advice}"));
+        let advice = "if there is traffic, check that the gateway calls this node. Envoy skips \
+            the call if a request lacks the header of an action without `skip_if_absent`";
+        return Some(format!("this node has received no checks for any API: {advice}"));
     }
 
     let only_some_idle = !idle_apis.is_empty() && idle_apis.len() < loaded.apis().count();
     only_some_idle.then(|| {
-        format!("this node has had no check for `{}`, but for other APIs", idle_apis.join("` or `"))
+        format!(
+            "this node has received checks for other APIs, but none for `{}`",
+            idle_apis.join("` or `")
+        )
     })
 }
 

@@ -189,7 +189,7 @@ impl TopQuery {
             (name, _) => {
                 let name = excerpt(name);
                 return Err(invalid_request(format!(
-                    "there is no limit `{name}`: write API.LIMIT, or API.LIMIT.WINDOW"
+                    "there is no limit `{name}`: use API.LIMIT or API.LIMIT.WINDOW"
                 )));
             }
         })

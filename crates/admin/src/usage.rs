@@ -79,11 +79,11 @@ async fn subjects_with_hash(
     }
 
     if let Some(node) = unresponsive.first() {
-        let message = format!("node {node} does not answer, and no other knows this hash");
+        let message = format!("node {node} is not responding, and no other node knows this hash");
         return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "NO_ANSWER", message));
     }
     let message = format!(
-        "no offender of `{}` has the hash {hash:016x} now: ask by the subject's attributes",
+        "no current offender of `{}` has the hash {hash:016x}: query by the subject's attributes",
         handle.api()
     );
     Err(HttpError::bad_request("BAD_ATTRIBUTE", message))

@@ -152,8 +152,8 @@ pub struct MemoryStats {
 /// The error for identities or overrides that do not fit in the memory budget.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "there is no memory for more identities and overrides{}: {} of {} are used, and they may take \
-     only five eighths; remove some, or raise {setting}",
+    "not enough memory for more identities and overrides{}: {} of {} are used, and these records \
+     may use at most five eighths; remove some, or raise {setting}",
     need_clause(*bytes),
     format_megabytes(*used),
     format_megabytes(*max)
@@ -327,8 +327,9 @@ impl MemoryBudget<'_> {
         let is_near = used > stats.max / NEW_PERCENT * TIGHT_PERCENT && stats.used > stats.idle;
         is_near.then(|| {
             format!(
-                "memory is nearly full: counters and other state take {} of {}, and at that new \
-                 keys get no exact decision: find out who makes up keys, or raise {}",
+                "memory is nearly full: counters and other state use {} of {}, and once it is \
+                 full, new keys get no exact decision: check for a flood of unique keys, or \
+                 raise {}",
                 format_megabytes(used),
                 format_megabytes(stats.max),
                 stats.setting()
@@ -378,7 +379,7 @@ impl MemoryStats {
     /// Names the setting that an operator must raise, for use in messages.
     pub fn setting(&self) -> String {
         match self.smallest_node {
-            Some(node) => format!("`--max-memory` at node {node}, which has the least"),
+            Some(node) => format!("`--max-memory` on node {node}, which has the lowest value"),
             None => "`--max-memory`".to_owned(),
         }
     }

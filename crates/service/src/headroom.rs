@@ -226,20 +226,21 @@ impl Capacity<'_> {
         let mut alarms = Vec::new();
         for (api, utilization) in self.totals_utilization() {
             let description = match utilization {
-                1.0.. => "there is no memory for the totals of new customers",
-                _ if near_capacity.contains(&api) => "there is little memory left for the totals",
-                NEARLY_FULL.. => "there is little memory left for the totals of new customers",
+                1.0.. => "no memory is left for the usage totals of new customers",
+                _ if near_capacity.contains(&api) => "memory is low for the usage totals",
+                NEARLY_FULL.. => "memory is low for the usage totals of new customers",
                 _ => continue,
             };
             let mut alarm = format!("{description} of `{api}`");
             if near_capacity.contains(&api) {
-                alarm += ", and those of the next window may not fit";
+                alarm += ", and the next window's totals may not fit";
             }
             let handle = loaded.policy.find_handle(&api, None);
             if handle.is_some_and(|handle| handle.limits().iter().any(fails_closed)) {
-                alarm += "; `when_unavailable = \"deny\"` denies whoever gets none";
+                alarm +=
+                    "; `when_unavailable = \"deny\"` denies customers whose total cannot be stored";
             }
-            alarms.push(alarm + ": find out who makes up keys, or raise `--max-memory`");
+            alarms.push(alarm + ": check for a flood of unique keys, or raise `--max-memory`");
         }
         alarms
     }
@@ -284,8 +285,9 @@ impl Capacity<'_> {
 
         (kept < wanted).then(|| {
             format!(
-                "the memory is too small for the reserves of counters, so in a flood {subject} sure \
-                 of only {kept} counters instead of {wanted}: lower `--max-keys`, or raise {}",
+                "the memory budget is too small for the counter reserves, so in a flood of unique \
+                 keys {subject} guaranteed only {kept} counters instead of {wanted}: lower \
+                 `--max-keys`, or raise {}",
                 self.memory.stats().setting()
             )
         })
@@ -315,14 +317,14 @@ impl Capacity<'_> {
             let setting = if is_at_own_max { "its `max_keys`" } else { &node_setting };
             let [kept, wanted] = self.core.state.budget().reserves().keys_of(*id);
             let reserve = if kept < wanted && keys < wanted {
-                format!(" (the memory is too small for its reserve of {wanted})")
+                format!(" (the memory budget is too small for its reserve of {wanted})")
             } else {
                 String::new()
             };
             let text = format!(
                 "the limit `{api}.{name}{dot}{window}` is full with {keys} counters{reserve}, so \
-                 its `when_unavailable` answers for new keys: find out who makes up keys, \
-                 or raise {setting}"
+                 its `when_unavailable` setting applies to new keys: check for a flood of unique \
+                 keys, or raise {setting}"
             );
             alarms.push((*id, text));
         }
@@ -330,8 +332,8 @@ impl Capacity<'_> {
         if is_full(LimitId::INLINE) {
             let keys = table.keys_of(LimitId::INLINE);
             let text = format!(
-                "inline limits are full with {keys} counters, and refuse new keys: find out who \
-                 makes up keys, or raise {node_setting}"
+                "inline limits are full with {keys} counters, and refuse new keys: check for a \
+                 flood of unique keys, or raise {node_setting}"
             );
             alarms.push((LimitId::INLINE, text));
         }

@@ -46,7 +46,7 @@ pub(super) async fn card(
 ) -> PageResult {
     if !request.has_permissions(Permissions::ADMIN) {
         let text =
-            "With the right `admin`, you see the keys of this account, and can change its tier.";
+            "Viewing this account's keys and changing its tier require the `admin` permission.";
         return Ok(html! { p .muted { (render_message(text)) } });
     }
 
@@ -70,7 +70,7 @@ pub(super) async fn card(
                     @match &tier {
                         Some(tier) if is_known => span .tag.good { "tier " (tier) },
                         Some(tier) => span .tag.bad {
-                            "tier " (tier) ", which the policy does not have"
+                            "tier " (tier) ", not defined in the policy"
                         },
                         None => span .tag { "no tier recorded" },
                     }
@@ -81,10 +81,10 @@ pub(super) async fn card(
                 @if api.tiers().next().is_some() {
                     details {
                         summary { "Change tier" }
-                        form .row data-post="v1/identities" data-done="The tier is changed."
+                        form .row data-post="v1/identities" data-done="Tier changed."
                             data-with=(json!({ "api": api.api(), "account": account })) {
                             label {
-                                "Tier, for requests that name none"
+                                "Tier (used if a request specifies none)"
                                 select name="tier" required {
                                     @if !is_known { option value="" { "Choose…" } }
                                     @for other in api.tiers() {
@@ -102,7 +102,7 @@ pub(super) async fn card(
                     data-with=(json!({ "page": "keys", "api": api.api(), "who": account })) {
                     div .heading {
                         span .muted {
-                            "To find its keys, this node reads " (thousands(identities as u64))
+                            "Listing this account's keys scans " (thousands(identities as u64))
                             " identities."
                         }
                         button .quiet { "Show keys" }
@@ -119,7 +119,7 @@ pub(super) async fn show_keys(request: &PageRequest<'_>) -> PageResult {
     let loaded = request.port.service.loaded_arc();
     let name = &request.query.api;
     let api = loaded.policy.handles().iter().find(|api| api.api() == name);
-    let api = api.ok_or_else(|| invalid_request(format!("there is no API `{}`", excerpt(name))))?;
+    let api = api.ok_or_else(|| invalid_request(format!("unknown API `{}`", excerpt(name))))?;
     request.http.authorize(Permissions::ADMIN, api)?;
     render_keys(request, name, &request.query.who).await
 }
@@ -147,11 +147,11 @@ async fn render_keys(
         }
         p .muted {
             @match count {
-                0 => "No key is recorded for this account.",
+                0 => "No keys are recorded for this account.",
                 1 => "1 key. Only its hash is stored.",
                 _ => { (thousands(count as u64)) " keys. Only their hashes are stored." },
             }
-            @if count > KEYS_MAX { " " code { "tollkeeper identity list" } " shows all." }
+            @if count > KEYS_MAX { " " code { "tollkeeper identity list" } " lists all keys." }
         }
     })
 }

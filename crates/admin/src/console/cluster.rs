@@ -37,16 +37,17 @@ pub(super) fn page(request: &PageRequest<'_>, top: &TopReport) -> Markup {
                 @for node in &top.nodes { (member_capacity_card(node)) }
             }
             p .muted {
-                "As node " (service.peers().node()) " sees it, at " (time(service.now().utc))
-                " by the cluster's clock. "
-                "Under load, a node may seem behind by the entries of one second."
+                "As seen by node " (service.peers().node()) " at " (time(service.now().utc))
+                " (cluster clock). "
+                "Under load, a node may appear to lag by up to one second of log entries."
             }
         } @else {
             @if let Some(own) = &top.alone {
                 (capacity_card(&format!("This node runs version {}", own.version), own))
             }
             p .card.empty {
-                (render_message("This node runs alone. To keep counting when a machine dies, start three nodes with `serve --cluster`."))
+                (render_message("This is a standalone node. To tolerate a machine failure, start \
+                    three nodes with `serve --cluster`."))
             }
         }
     }
@@ -62,7 +63,7 @@ fn row(node: &NodeRow, top: &TopReport) -> Markup {
                 span .tag.good[node.state == "leader"].bad[node.state == "unreachable"] {
                     (node.state)
                 }
-                @if is_share_holder { " " span .tag { "holds shares" } }
+                @if is_share_holder { " " span .tag { "share holder" } }
                 p .muted { (node.peer) }
             }
             @for (name, stat) in NodeRow::STAT_NAMES.iter().zip(node.stats()) {
@@ -83,9 +84,10 @@ fn member_capacity_card(node: &NodeRow) -> Markup {
             h3 { (title) }
             p .empty {
                 @if node.is_older {
-                    (render_message("It runs an older release. Ask it with `tollkeeper status`."))
+                    (render_message("This node runs an older release. Query it with `tollkeeper \
+                        status`."))
                 } @else {
-                    "It has not said how full it is."
+                    "This node has not reported its utilization."
                 }
             }
         }
@@ -99,7 +101,7 @@ fn capacity_card(title: &str, profile: &NodeProfile) -> Markup {
             (gauge(profile.percent_full()))
             dl {
                 div .heading {
-                    dt { "Memory for state" }
+                    dt { "State memory" }
                     dd { (bytes(profile.state_bytes)) " of " (bytes(profile.state_bytes_max)) }
                 }
                 div .heading {

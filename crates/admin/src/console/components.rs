@@ -48,9 +48,9 @@ pub(super) fn share_stats(top: &TopReport) -> Markup {
     html! {
         @if let Some(memory) = &top.memory {
             dl #memory .card.figures {
-                (stat_tile("plain", "From memory", &memory.percent_text(), "of allowed"))
-                (stat_tile("plain", "Hold shares", &memory.holders.len().to_string(), &format!("of {} nodes", top.nodes.len())))
-                (stat_tile("plain", "Write-offs", &thousands(memory.write_offs), "so far"))
+                (stat_tile("plain", "From quota shares", &memory.percent_text(), "of allowed"))
+                (stat_tile("plain", "Share holders", &memory.holders.len().to_string(), &format!("of {} nodes", top.nodes.len())))
+                (stat_tile("plain", "Write-offs", &thousands(memory.write_offs), "in total"))
             }
         }
     }
@@ -104,8 +104,9 @@ pub(super) fn problem_list(top: &TopReport) -> Markup {
             @for sentence in &top.trouble { p .notice.bad { (render_message(sentence)) "." } }
             @if top.trouble.is_empty() {
                 p .notice.good {
-                    strong { "Nothing is wrong." } " Every check gets a decision"
-                    @if top.nodes.len() > 1 { ", and all " (top.nodes.len()) " nodes answer" } "."
+                    strong { "No problems detected." } " Every check gets a decision"
+                    @if top.nodes.len() > 1 { ", and all " (top.nodes.len()) " nodes are \
+                        responding" } "."
                 }
             }
         }
@@ -134,7 +135,7 @@ pub(super) fn offenders(request: &PageRequest<'_>, top: &TopReport, count: usize
     html! {
         div .heading {
             h2 { "Offenders" }
-            div .choice role="group" aria-label="Span of time" {
+            div .choice role="group" aria-label="Time range" {
                 @for other in Lookback::ALL {
                     button name="span" value=(other.name()) aria-pressed=(other == span) {
                         "Last " (other.name())
@@ -144,7 +145,7 @@ pub(super) fn offenders(request: &PageRequest<'_>, top: &TopReport, count: usize
         }
         div .halves {
             section #denied .card {
-                h3 { "Denied most" }
+                h3 { "Most denied" }
                 ol .ranking {
                     @for row in top.denied.iter().take(count) {
                         @let percent = row.score.saturating_mul(100) / max_score;
@@ -153,23 +154,24 @@ pub(super) fn offenders(request: &PageRequest<'_>, top: &TopReport, count: usize
                     }
                 }
                 @if top.denied.is_empty() {
-                    p .empty { "No key stands out in the last " (span.name()) "." }
+                    p .empty { "No frequently denied keys in the last " (span.name()) "." }
                 }
             }
             section #nearest .card {
-                h3 { "Nearest to their quota" }
+                h3 { "Nearest to quota" }
                 ol .ranking {
                     @for row in top.nearest.iter().take(count) {
                         (offender(row, &format!("{}%", row.score), &gauge(row.score)))
                     }
                 }
                 @if top.nearest.is_empty() {
-                    p .empty { "No other key has passed half of its quota." }
+                    p .empty { "No other key has used more than half of its quota." }
                 }
             }
         }
         p .muted hidden[!has_hashes] {
-            (render_message("A hash stands for a name. You see names if the policy lists their attributes in `log_attrs`, and you have the right `admin`."))
+            (render_message("Some keys are shown as hashes. To see names, list their attributes \
+                in the policy's `log_attrs` and sign in with the `admin` permission."))
         }
     }
 }
@@ -209,7 +211,7 @@ pub(super) fn overrides(
             @if may_have_more {
                 p .muted {
                     code { "tollkeeper override list" }
-                    " shows all " (thousands(records.active_count(now) as u64)) "."
+                    " lists all " (thousands(records.active_count(now) as u64)) "."
                 }
             }
         }
@@ -219,7 +221,7 @@ pub(super) fn overrides(
 fn override_form(request: &PageRequest<'_>, loaded: &LoadedPolicy, set: &StoredOverride) -> Markup {
     let OverrideReport { api, limit, key, quota, mode, who: author, reason, problem, .. } =
         OverrideReport::new(loaded, set.clone());
-    // Layer 0 is the base override. Other layers are stacked on it, and shown as "on top".
+    // Layer 0 is the base override. Other layers are stacked on it, and shown as "stacked".
     let layer = set.record.layer;
     let meter = find_meter(&loaded.policy, &format!("{api}.{limit}"));
     let quota = quota.map(|written| format_quota(&written, meter));
@@ -231,15 +233,15 @@ fn override_form(request: &PageRequest<'_>, loaded: &LoadedPolicy, set: &StoredO
         // The id keeps a refresh from reusing the focused button for another override.
         form .heading id={ (api) "." (limit) "/" (key_label) @if layer > 0 { "/" (layer) } }
             data-post="v1/overrides/remove" data-with=(json!(selector))
-            data-done="The override is removed." {
+            data-done="Override removed." {
             div {
                 code { (api) "." (limit) } " for " code { (key_label) } ": "
                 strong { @for what in quota.iter().chain(&mode) { (what) " " } }
                 @if let Some(until) = set.record.until { "until " (time(until)) }
-                @if layer > 0 { " " span .tag { "on top" } }
+                @if layer > 0 { " " span .tag { "stacked" } }
                 p .muted { (reason) @if !author.is_empty() { " · set by " (author) } }
                 @if let Some(problem) = problem {
-                    p .text.bad { "It has no effect: " (render_message(&problem)) }
+                    p .text.bad { "This override has no effect: " (render_message(&problem)) }
                 }
             }
             button .quiet { "Remove" }

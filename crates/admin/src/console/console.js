@@ -21,11 +21,11 @@ async function post(path, fields) {
   if (sessionStorage.token) headers.authorization = `Bearer ${sessionStorage.token}`;
   const request = { method: "POST", headers, body: JSON.stringify(fields) };
   const answer = await fetch(path, { ...request, signal: AbortSignal.timeout(ANSWER_MS_MAX) }).catch(() => {
-    throw new Error("This node does not answer");
+    throw new Error("This node is not responding");
   });
   if (answer.ok) return answer.text();
   const body = await answer.json().catch(() => ({}));
-  throw new Error(body.error?.message ?? `The server answers ${answer.status}`, { cause: answer.status });
+  throw new Error(body.error?.message ?? `The server responded with HTTP ${answer.status}`, { cause: answer.status });
 }
 
 function parse(html) {
@@ -76,7 +76,7 @@ async function refresh() {
   main.classList.toggle("stale", hasFailed);
   // Do not ask again: each wrong token slows down all clients at this address.
   if (needsToken) return askForToken();
-  if (hasFailed) failure.textContent = `${answer.message}.${main.firstChild ? " The figures below are old." : ""}`;
+  if (hasFailed) failure.textContent = `${answer.message}.${main.firstChild ? " The data below is stale." : ""}`;
   else show(parse(answer));
   timer = setTimeout(() => document.hidden || refresh(), REFRESH_MS);
 }
@@ -107,7 +107,7 @@ function open() {
 }
 
 function askForToken() {
-  failure.textContent = sessionStorage.token ? "No principal has this token." : "Sign in to see this page.";
+  failure.textContent = sessionStorage.token ? "The token is not valid." : "Sign in to see this page.";
   dialog.showModal();
 }
 

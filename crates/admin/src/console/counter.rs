@@ -54,7 +54,7 @@ pub(super) fn stats(
                 }
             }
             div {
-                dt { "Left" }
+                dt { "Remaining" }
                 dd {
                     (counter.remaining.map_or("unlimited".to_owned(), |left| format_amount(left, counter)))
                 }
@@ -78,8 +78,8 @@ pub(super) fn stats(
                 dt { "At this rate" }
                 @match counter.forecast.unwrap_or_default() {
                     Forecast::Unknown => dd .muted { "measuring…" },
-                    Forecast::Lasts => dd { "it lasts" },
-                    Forecast::RunsOutNs(0) => dd .text.bad { "used up" },
+                    Forecast::Lasts => dd { "will not run out" },
+                    Forecast::RunsOutNs(0) => dd .text.bad { "exhausted" },
                     Forecast::RunsOutNs(nanos) => dd .text.warn {
                         "runs out in " (duration(nanos))
                     },
@@ -115,13 +115,14 @@ pub(super) fn forms(
                     summary { @if is_balance { "Block" } @else { "Override" } }
                     @if let Some(next) = counter.otherwise.as_ref().filter(|_| !is_balance) {
                         p .text.warn {
-                            "A lower quota slows nobody: what exceeds it goes to " (next)
-                            ". To slow this customer, "
+                            "Lowering this quota does not throttle the customer: the excess is \
+                             charged to " (next)
+                            ". To throttle this customer, "
                             "override a limit outside the chain, or enter " code { "block" } "."
                         }
                     }
                     form .row data-post="v1/overrides" data-with=(set)
-                        data-done="The override is in force." {
+                        data-done="Override set." {
                         @if is_balance {
                             input type="hidden" name="quota" value="block";
                         } @else {
@@ -131,7 +132,7 @@ pub(super) fn forms(
                             }
                         }
                         (reason)
-                        label .short { "For" input name="for" required value="1h"; }
+                        label .short { "Duration" input name="for" required value="1h"; }
                         button { "Set override" }
                     }
                 }
@@ -140,9 +141,9 @@ pub(super) fn forms(
                 details {
                     summary { "Reset" }
                     form .row data-post="v1/reset" data-with=(reset)
-                        data-done="The counter is reset." {
+                        data-done="Counter reset." {
                         (reason)
-                        button { "Reset to unused" }
+                        button { "Reset counter" }
                     }
                 }
             }

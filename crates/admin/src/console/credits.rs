@@ -66,7 +66,7 @@ fn card(statement: &CreditStatement) -> Markup {
     let has_more = statement.grants.len() > GRANTS_MAX;
     html! {
         section .card {
-            h3 { "Statement of " (statement.limit) }
+            h3 { "Statement for " (statement.limit) }
             table {
                 thead { tr {
                     th .wide { "Grant" }
@@ -87,7 +87,7 @@ fn card(statement: &CreditStatement) -> Markup {
                             }
                         }
                     }
-                    tr { td .wide { strong { "All" } } (cells(statement.breakdown)) td {} }
+                    tr { td .wide { strong { "Total" } } (cells(statement.breakdown)) td {} }
                 }
             }
             @if has_more { p .muted { code { "tollkeeper credits show" } " lists older grants." } }

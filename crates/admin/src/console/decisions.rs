@@ -18,17 +18,18 @@ pub(super) fn cards(answers: &DecisionReport) -> Markup {
     html! {
         div .halves {
             section #speed .card {
-                div .heading { h3 { "Time to answer" } (scope) }
+                div .heading { h3 { "Decision latency" } (scope) }
                 dl .figures {
                     (stat_tile("plain", "Median", &p50, ""))
                     (stat_tile("plain", "99th percentile", &p99, ""))
                 }
                 @if let Some(nanos) = answers.commit_p50_ns {
-                    p .muted { "A log entry takes " (duration(nanos)) " (the leader's median since its start)." }
+                    p .muted { "Commit latency: " (duration(nanos)) " (median since the leader \
+                        started)." }
                 }
             }
             section #ways .card {
-                div .heading { h3 { "Ways to an answer" } (scope) }
+                div .heading { h3 { "Decision paths" } (scope) }
                 ol .ranking {
                     @for row in &answers.ways {
                         li {
@@ -39,7 +40,7 @@ pub(super) fn cards(answers: &DecisionReport) -> Markup {
                         }
                     }
                 }
-                @if answers.ways.is_empty() { p .empty { "No check was counted." } }
+                @if answers.ways.is_empty() { p .empty { "No checks recorded." } }
             }
         }
     }
@@ -47,14 +48,14 @@ pub(super) fn cards(answers: &DecisionReport) -> Markup {
 
 fn describe_path(path: DecisionPathLabel) -> &'static str {
     match path {
-        DecisionPathLabel::Alone => "It waits for no other node",
-        DecisionPathLabel::Log => "Waits for a majority of nodes",
-        DecisionPathLabel::Memory => "Allowed from a node's share",
-        DecisionPathLabel::TableDenial => "Over the limit, so it needs no log",
+        DecisionPathLabel::Alone => "Decided without replication",
+        DecisionPathLabel::Log => "Waits for a quorum",
+        DecisionPathLabel::Memory => "Allowed from a node's preallocated quota",
+        DecisionPathLabel::TableDenial => "Over the limit, so no replication is needed",
         DecisionPathLabel::Policy => "A rule, or no matching limit",
-        DecisionPathLabel::Redis => "Their own commands and scripts",
-        DecisionPathLabel::RedisEarly => "Sent before the log has them",
-        DecisionPathLabel::Local => "Each node counts by itself",
+        DecisionPathLabel::Redis => "Redis commands and Lua scripts",
+        DecisionPathLabel::RedisEarly => "Sent before the write is committed",
+        DecisionPathLabel::Local => "Each node counts locally",
         DecisionPathLabel::Undecided => "An error, or when_unavailable",
     }
 }

@@ -48,7 +48,8 @@ pub(super) struct Period {
 }
 
 const LAST_DAY: Period = Period { name: "day", label: "Last day", bars: 24, hours_per_bar: 1 };
-const TWO_WEEKS: Period = Period { name: "weeks", label: "Two weeks", bars: 56, hours_per_bar: 6 };
+const TWO_WEEKS: Period =
+    Period { name: "weeks", label: "Last two weeks", bars: 56, hours_per_bar: 6 };
 
 pub(super) const PERIODS: [Period; 2] = [LAST_DAY, TWO_WEEKS];
 
@@ -132,19 +133,20 @@ fn totals_chart(rows: &[TotalRow]) -> Markup {
         section .card id={ "totals/" (last.limit) "/" (last.hash) } {
             div .heading {
                 h3 {
-                    "Used of " span .name { (last.limit) }
+                    "Usage of " span .name { (last.limit) }
                     @if last.key.len() > 1 { " " span .tag { (key_text(&last.key)) } }
                 }
                 span .muted { (format_signed(sum)) " " (last.meter) }
             }
-            (bar_chart(&format!("Totals of {}", last.limit), &chart_bars, axis_labels))
+            (bar_chart(&format!("Totals for {}", last.limit), &chart_bars, axis_labels))
             @if estimated > 0 {
                 p .muted {
-                    "Estimated: " (format_signed(estimated)) ", from reservations that nobody settled."
+                    "Estimated: " (format_signed(estimated)) ", from unsettled reservations."
                 }
             }
             p .muted hidden[gaps.is_empty()] {
-                "Yellow totals have gaps, in which they may differ from what was served."
+                "Yellow totals have gaps: periods in which recorded usage may differ from what \
+                 was served."
             }
             table hidden[gaps.is_empty()] {
                 thead { tr { th .wide { "Cause" } th .bound { "From" } th .bound { "To" } } }
@@ -158,7 +160,7 @@ fn totals_chart(rows: &[TotalRow]) -> Markup {
                 }
             }
             p .muted hidden[gaps.len() <= ROWS_MAX] {
-                code { "tollkeeper history totals" } " lists the earlier ones."
+                code { "tollkeeper history totals" } " lists earlier gaps."
             }
         }
     }
@@ -205,7 +207,7 @@ fn missing_nodes_warning(nodes: &[MissingNode]) -> Markup {
     html! {
         @for MissingNode { node, why } in nodes {
             p .notice.warn {
-                "The denials of node " (node) " are missing, because " (render_message(why)) "."
+                "Denials from node " (node) " are missing because " (render_message(why)) "."
             }
         }
     }
@@ -307,11 +309,11 @@ pub(super) async fn customer_history(
             @for rows in keys.iter().take(CHARTS_MAX) { (totals_chart(rows)) }
         }
         section #episodes .card hidden[denial_spans.is_empty() && nodes.is_empty()] {
-            h3 { "Denials in two weeks" }
+            h3 { "Denials in the last two weeks" }
             (missing_nodes_warning(&nodes))
             (denials_chart(first, TWO_WEEKS, denials))
             table {
-                thead { tr { th .wide { "By" } th { "From" } th { "To" } th { "Denials" } } }
+                thead { tr { th .wide { "Denied by" } th { "From" } th { "To" } th { "Denials" } } }
                 tbody { @for DenialSpan { id, last, count, .. } in denial_spans.iter().take(ROWS_MAX) { tr {
                     td .wide { (cause(id.denier, &id.by)) }
                     td data-label="From" { (time_markup(id.first)) }
@@ -320,7 +322,7 @@ pub(super) async fn customer_history(
                 } } }
             }
             p .muted hidden[!has_more && denial_spans.len() <= ROWS_MAX] {
-                code { "tollkeeper history denials" } " shows all."
+                code { "tollkeeper history denials" } " lists all denials."
             }
         }
     };
@@ -383,7 +385,7 @@ pub(super) async fn denial_history(request: &PageRequest<'_>, period: Period) ->
         }
         section #causes .card hidden[causes.is_empty()] {
             table {
-                thead { tr { th .wide { "By" } th { "Requests" } th { "Customers in shadow" } } }
+                thead { tr { th .wide { "Denied by" } th { "Requests" } th { "Customers (shadow mode)" } } }
                 tbody { @for ((api, denier, by), denials) in &causes { tr {
                     td .wide { (cause(*denier, &format!("{api}.{by}"))) }
                     td data-label="Requests" { (thousands(*denials)) }

@@ -44,12 +44,12 @@ fn list(request: &PageRequest<'_>, top: &TopReport) -> Markup {
                 } }
                 tbody { @for limit in &top.limits { (row(limit, policy)) } }
             }
-            @if top.limits.is_empty() { p .empty { "No limit has such a name." } }
+            @if top.limits.is_empty() { p .empty { "No limits match this filter." } }
         }
         p .muted {
-            "Headroom is what the fullest key had left in the last minute."
+            "Headroom is the remaining quota of the most heavily used key in the last minute."
             @if top.limits_total > top.limits.len() {
-                " These are the busiest " (top.limits.len()) " of "
+                " Showing the busiest " (top.limits.len()) " of "
                 (thousands(top.limits_total as u64)) " limits."
             }
         }

@@ -118,7 +118,7 @@ pub(super) async fn page(port: &AdminPort, request: HttpRequest) -> HttpResult {
         "policy" => return policy::page(&page_request).await,
         "explain" => policy::explain(&page_request)?,
         "cluster" => cluster::page(&page_request, &page_request.top().await?),
-        other => return Err(invalid_request(format!("there is no page `{}`", excerpt(other)))),
+        other => return Err(invalid_request(format!("unknown page `{}`", excerpt(other)))),
     };
     Ok(respond_html(page))
 }
@@ -154,14 +154,17 @@ pub(super) async fn index_page(_: &AdminPort, _: HttpRequest) -> HttpResult {
                 }
                 p #failure .notice.bad role="alert" hidden {}
                 main tabindex="-1" {
-                    noscript { "The console needs JavaScript. `tollkeeper top` does not." }
+                    noscript { "The console requires JavaScript. In a terminal, use `tollkeeper \
+                        top`." }
                 }
                 p #toast role="status" {}
                 dialog aria-labelledby="sign-in" {
                     form .stack {
                         h2 #sign-in { "Sign in" }
                         p .muted {
-                            (components::render_message("Looking needs the right `peek`, changing needs `admin`. This tab keeps the token until you close it."))
+                            (components::render_message("Viewing requires the `peek` permission, \
+                                and making changes requires `admin`. The token is stored until \
+                                you close this tab."))
                         }
                         label { "Token" input type="password" name="token" required; }
                         div .row {

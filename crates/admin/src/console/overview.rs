@@ -71,7 +71,7 @@ fn chart(history: &[Rates]) -> Markup {
         div .chart {
             div .y { @for mark in [top, top / 2, 0] { span { (thousands(mark)) } } }
             svg viewBox={ "0 0 " (seconds) " 100" } preserveAspectRatio="none" role="img"
-                aria-label={ "Checks a second in the last " (seconds) " seconds" } {
+                aria-label={ "Checks per second over the last " (seconds) " seconds" } {
                 path .grid d={ "M0 0H" (seconds) "M0 50H" (seconds) "M0 100H" (seconds) } {}
                 path .warn d=(area(Rates::total)) {}
                 path .bad d=(area(|rates| rates.allowed + rates.denied)) {}

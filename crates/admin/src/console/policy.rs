@@ -42,7 +42,7 @@ fn content(loaded: &LoadedPolicy, access: &Access) -> Markup {
         div .heading {
             h1 { "Policy" }
             span .muted {
-                "Version " (version_text(loaded.policy.version())) ", since "
+                "Version " (version_text(loaded.policy.version())) ", active since "
                 (time(loaded.loaded_at))
             }
         }
@@ -72,18 +72,18 @@ fn content(loaded: &LoadedPolicy, access: &Access) -> Markup {
         @if access.has_permission(Permissions::ADMIN) {
             @for (name, text) in sources {
                 section .card.stack {
-                    h3 title=(name) { "In force: " (name.rsplit('/').next().unwrap_or_default()) }
+                    h3 title=(name) { "Active: " (name.rsplit('/').next().unwrap_or_default()) }
                     pre tabindex="0" { (text.trim_start_matches('\u{feff}')) }
                 }
             }
             form #compare .card.stack data-post="v1/console/diff" {
                 h3 { "Compare with another policy" }
                 textarea name="text" rows="6" required spellcheck="false"
-                    aria-label="The other policy"
-                    placeholder="Paste a policy. It is not put in force." {}
+                    aria-label="Policy to compare"
+                    placeholder="Paste a policy. It will not be applied." {}
                 div .row {
                     label hidden[sources.len() == 1] {
-                        "It replaces" select name="file" {
+                        "File to replace" select name="file" {
                             @for (name, _) in sources { option { (name) } }
                         }
                     }
@@ -93,7 +93,8 @@ fn content(loaded: &LoadedPolicy, access: &Access) -> Markup {
             }
         } @else {
             p .card.empty {
-                (render_message("A policy may name customers, so reading it needs the right `admin`."))
+                (render_message("Viewing the policy requires the `admin` permission, because it \
+                    may contain customer names."))
             }
         }
     }
@@ -125,14 +126,14 @@ pub(super) fn explain(request: &PageRequest<'_>) -> PageResult {
     Ok(html! {
         p .notice.good[is_allowed].bad[!is_allowed] {
             @if let Some(rule) = &report.rule {
-                strong { "The rule " code { (rule) } " answers." }
+                strong { "The rule " code { (rule) } " decides this request." }
             } @else if is_allowed {
-                strong { "It would pass." } " Nothing was charged."
+                strong { "The request would be allowed." } " Nothing was charged."
             } @else if let Some(limit) = deciding_limit {
                 strong { "Denied by " (limit.limit) "." }
                 " " (retry_hint(request, limit)) (chain_summary(&report.limits, limit))
             } @else {
-                strong { "It would get no decision." }
+                strong { "The request would get no decision." }
             }
         }
         // The text starts with its own punctuation.
@@ -140,14 +141,14 @@ pub(super) fn explain(request: &PageRequest<'_>) -> PageResult {
             p .muted { "In a cluster" (render_message(&rest_of_sentence)) "." }
         }
         table {
-            thead { tr { th .wide { "Limit" } th { "Cost" } th { "Used" } th { "Left" } } }
+            thead { tr { th .wide { "Limit" } th { "Cost" } th { "Used" } th { "Remaining" } } }
             tbody {
                 @for limit in &report.limits {
                     tr .muted[!limit.applies && !limit.binds] {
                         td .wide {
                             span .name { (limit.limit) } (mode_badge(&limit.mode)) " " (render_message(&limit.why))
                         }
-                        @for (name, units) in [("Cost", limit.cost), ("Used", limit.used), ("Left", limit.remaining)] {
+                        @for (name, units) in [("Cost", limit.cost), ("Used", limit.used), ("Remaining", limit.remaining)] {
                             td data-label=(name) {
                                 @if limit.applies {
                                     (units.map_or("–".to_owned(), |units| format_amount(units, limit)))
@@ -184,7 +185,7 @@ fn render_diff(old: &Policy, new: Source<'_>) -> Markup {
     };
 
     html! {
-        @if changes.is_empty() { p .notice.good { "Callers would notice no difference." } }
+        @if changes.is_empty() { p .notice.good { "No changes that affect callers." } }
         @for change in &changes {
             div {
                 @match change.kind {

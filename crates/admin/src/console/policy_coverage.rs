@@ -64,9 +64,9 @@ impl CoverageWarnings {
                     h3 { "Never applied" }
                     @for unmatched in self.never_applied.iter().take(rows_max) { (row(unmatched)) }
                     p .muted {
-                        "This covers the checks of all nodes under the policy in force."
+                        "Based on the checks on all nodes under the active policy."
                         @for node in &self.unresponsive {
-                            " Node " (node) " does not tell, and is left out."
+                            " Node " (node) " did not report and is excluded."
                         }
                         @if more > 0 { " " a href="#limits" { (thousands(more as u64)) " more" } }
                     }

@@ -70,11 +70,12 @@ async fn render_keys(request: &PageRequest<'_>, typed: &str) -> PageResult {
                     }
                 }
             }
-            @if keys.is_empty() { p .empty { "There is no such key now." } }
+            @if keys.is_empty() { p .empty { "No matching keys." } }
             @if keys.len() == KEYS_MAX {
                 p .muted {
-                    "These are the fullest keys. " code { "tollkeeper usage redis key=PART" }
-                    " finds others."
+                    "Showing the most heavily used keys. "
+                    code { "tollkeeper usage redis key=PART" }
+                    " finds other keys."
                 }
             }
         }

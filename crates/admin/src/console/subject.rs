@@ -105,10 +105,10 @@ fn help(apis: &[&Handle]) -> Markup {
     html! {
         h1 { "Subject" }
         section .card.stack {
-            p { "See what one customer has used, why they are denied, and until when." }
+            p { "Look up a customer's usage, why their requests are denied, and until when." }
             form .row data-go="subject" {
                 label {
-                    "A name, attributes, or the hash of an offender" input name="who" required
+                    "Name, attributes or offender hash" input name="who" required
                         autocomplete="off" autocapitalize="off";
                 }
                 button { "Look up" }
@@ -392,7 +392,7 @@ fn compound_keys_card(
 ) -> Markup {
     html! {
         section #wider .card hidden[compound_key_offenders.is_empty()] {
-            h3 { "Denied in the last hour, by keys with more parts" }
+            h3 { "Denied in the last hour on keys with additional attributes" }
             ol .ranking {
                 @for denied in compound_key_offenders.iter().take(APIS_MAX) {
                     @if let Some(limit) = api.limit(denied.subject.limit()) {
@@ -444,7 +444,7 @@ fn unchecked_limits_card(unchecked: &[UncheckedLimit]) -> Markup {
 fn tiers(api: &Handle, usage: &UsageReport, can_choose: bool) -> Markup {
     html! {
         @if can_choose {
-            span .muted { "Show as" }
+            span .muted { "Show for tier" }
             div .choice role="group" aria-label="Tier" {
                 @for tier in api.tiers() {
                     button name="tier" value=(tier) aria-pressed=(usage.tier.as_deref() == Some(tier)) {

@@ -48,7 +48,8 @@ pub(super) async fn list(request: &PageRequest<'_>) -> PageResult {
     Ok(html! {
         @for suggestion in &found.best { (suggestion.link()) }
         @if found.is_partial {
-            p .muted { "There are too many customers to search all. A whole name always works." }
+            p .muted { "There are too many customers to search them all. Enter the full name for \
+                an exact match." }
         }
     })
 }

@@ -32,7 +32,8 @@ pub(super) fn unchecked_limits<'a>(
 ) -> Vec<UncheckedLimit> {
     let mut all = Vec::new();
     for rule in &usage.may_deny {
-        let reason = "denies some requests, by their route or by other attributes".to_owned();
+        let reason =
+            "denies some requests, depending on their route or other attributes".to_owned();
         all.push(UncheckedLimit { name: format!("rule {rule}"), reason, can_deny: true });
     }
 
@@ -51,7 +52,7 @@ pub(super) fn unchecked_limits<'a>(
     }
 
     if usage.limits.len() >= OVERRIDE_COUNTERS_MAX {
-        let reason = "there are too many counters to read all".to_owned();
+        let reason = "there are too many counters to read them all".to_owned();
         all.push(UncheckedLimit { name: "others".to_owned(), reason, can_deny: true });
     }
     all
@@ -78,7 +79,7 @@ pub(super) fn verdict(
     html! {
         @if let Some(rule) = &usage.denied_by {
             p #verdict .notice.bad {
-                strong { "Denied by the rule " (rule) "." } " Waiting does not help."
+                strong { "Denied by the rule " (rule) "." } " Retrying later will not help."
             }
         } @else if let Some(limit) = denying {
             p #verdict .notice.bad {
@@ -94,13 +95,14 @@ pub(super) fn verdict(
                     " in the last hour."
                 }
                 @if let Some(payer) = payer { (chain_summary(&usage.limits, payer)) }
-                @if may_be_denied { " The page could not check everything: see the list below." }
+                @if may_be_denied { " Some limits or rules could not be checked: see the list \
+                    below." }
                 @else if payer.is_none() { " Right now, each limit has at least one unit left." }
             }
         } @else if may_be_denied {
             p #verdict .notice.warn {
-                strong { "No denial was found," }
-                " but the page could not check everything: see the list below."
+                strong { "No denials were found," }
+                " but some limits or rules could not be checked: see the list below."
             }
         } @else if presence != Presence::Found {
             (unknown_subject_verdict(presence))
@@ -108,14 +110,14 @@ pub(super) fn verdict(
             p #verdict .notice.good { strong { "No limit applies." } }
         } @else if let Some((used_up, payer)) = active_fallback(usage) {
             p #verdict .notice.good {
-                strong { "Requests pass." }
-                " " (used_up.limit) " is used up, so " (payer.limit) " pays."
+                strong { "Requests are allowed." }
+                " " (used_up.limit) " is exhausted, so " (payer.limit) " is charged."
             }
         } @else {
             p #verdict .notice.good {
                 strong {
-                    "All limits have room"
-                    @if let Some(tier) = &usage.tier { " in the tier " (tier) } "."
+                    "All limits have capacity"
+                    @if let Some(tier) = &usage.tier { " in tier " (tier) } "."
                 }
             }
         }
@@ -127,10 +129,11 @@ fn unknown_subject_verdict(presence: Presence) -> Markup {
         p #verdict .notice.warn {
             @if presence == Presence::Absent {
                 strong { (NO_RECORDS) }
-                " Check its spelling and case. If it is right, the customer has all units left."
+                " Check the spelling and case. If the name is correct, the customer's quota is \
+                 unused."
             } @else {
                 strong { "No recent usage was found." }
-                " There are too many keys to tell at once whether this account has one."
+                " There are too many keys to check quickly whether any belongs to this account."
             }
         }
     }
@@ -144,7 +147,7 @@ pub(super) fn chain_summary(limits: &[LimitState], limit: &LimitState) -> Markup
     let absent = links.last().and_then(|link| link.otherwise.as_deref());
     html! {
         @if links.len() > 1 || absent.is_some() {
-            " Left in the chain:"
+            " Remaining in the fallback chain:"
             @for (index, link) in links.iter().enumerate() {
                 @if index > 0 { ";" } " " (link.limit) " " (remaining_text(link))
             }
@@ -209,12 +212,14 @@ pub(super) fn retry_hint(request: &PageRequest<'_>, limit: &LimitState) -> Marku
     html! {
         @match (limit.retry.as_deref(), limit.retry_after_ns) {
             (Some("after"), Some(nanos)) => {
-                "It allows " (format_counter_quota(limit)) ". The next request passes in "
+                "The limit allows " (format_counter_quota(limit))
+                ". The next request will be allowed in "
                 (duration(nanos)) ", at " (time_after(request, nanos)) "."
             },
-            _ if needs_grant => "Requests pass again after a grant of credits.",
-            (Some("on_others"), _) => "Requests pass again when some units are given back.",
-            _ => "Waiting does not help.",
+            _ if needs_grant => "Requests will be allowed again once credits are granted.",
+            (Some("on_others"), _) => "Requests will be allowed again once some units are \
+                released.",
+            _ => "Retrying later will not help.",
         }
     }
 }

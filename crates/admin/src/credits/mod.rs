@@ -36,9 +36,9 @@ const STEP_PAUSE_FACTOR: u32 = 2;
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 const EXPIRED_WARNING: &str =
-    "the grant has expired already, so the customer gets nothing; check its expiry";
+    "the grant has already expired, so the customer gets no credits; check its expiry";
 const VOID_WARNING: &str =
-    "this id was revoked before its grant came, so the customer gets nothing";
+    "this id was revoked before the grant arrived, so the customer gets no credits";
 const LARGE_REFUND_WARNING: &str =
     "`refunded` is more than the grant's amount; it counts units of credit, not money";
 
@@ -61,7 +61,7 @@ pub(super) async fn grant(port: &AdminPort, request: HttpRequest) -> HttpResult 
         CreditChangeOutcome::Void => ("void", "the grant is void".to_owned()),
         _ => (
             "repeated",
-            format!("this grant was made before, so nothing has changed; the balance is {balance}"),
+            format!("this grant was already applied, so nothing changed; the balance is {balance}"),
         ),
     };
     if let Some(warning) = grant_warning(&new, change_outcome, port.service.credits_time()) {
@@ -86,8 +86,8 @@ pub(super) async fn revoke(port: &AdminPort, request: HttpRequest) -> HttpResult
     let CreditBreakdown { granted, used, revoked, reserved, .. } =
         receipt.grant.as_ref().map(|grant| grant.breakdown).unwrap_or_default();
     let stats = format!(
-        "{revoked} of {granted} taken back, {used} used, {reserved} of those reserved; \
-         the balance is {balance}"
+        "{revoked} of {granted} revoked, {used} used (including {reserved} reserved); the balance \
+         is {balance}"
     );
     if row.refunded.is_some_and(|refunded| refunded > granted) {
         receipt.warning = Some(LARGE_REFUND_WARNING.to_owned());
@@ -96,17 +96,21 @@ pub(super) async fn revoke(port: &AdminPort, request: HttpRequest) -> HttpResult
     let (outcome, message) = match change_outcome {
         CreditChangeOutcome::Applied => ("revoked", format!("revoked: {stats}")),
         CreditChangeOutcome::Replayed if row.refunded.is_some() => {
-            ("repeated", format!("so much was revoked before, so nothing has changed: {stats}"))
+            ("repeated", format!("this amount was already revoked, so nothing changed: {stats}"))
         }
         CreditChangeOutcome::Replayed => {
-            ("repeated", format!("this grant was revoked before, so nothing has changed: {stats}"))
+            ("repeated", format!("this grant was already revoked, so nothing changed: {stats}"))
         }
         CreditChangeOutcome::Expired => ("expired", format!("the grant had expired: {stats}")),
         CreditChangeOutcome::UnknownId | CreditChangeOutcome::Void => {
-            receipt.warning = Some("nothing was taken back; check the id and the limit".to_owned());
-            let effect =
-                if row.refunded.is_some() { "lacks the refunded units" } else { "is void" };
-            ("unknown_id", format!("no grant has this id; one that comes later {effect}"))
+            receipt.warning =
+                Some("no credits were revoked; check the id and the limit".to_owned());
+            let effect = if row.refunded.is_some() {
+                "will be reduced by the refunded units"
+            } else {
+                "will be void"
+            };
+            ("unknown_id", format!("no grant has this id; a later grant with this id {effect}"))
         }
     };
     Ok(respond_json(&CreditReceipt { outcome: outcome.to_owned(), message, ..receipt }))
@@ -227,7 +231,7 @@ fn unknown_limit_error(policy: &Policy, access: &Access, title: &str) -> HttpErr
     let usable = policy.prepaid_limits().filter(|prepaid| access.allows_api(prepaid.api));
     let titles: Vec<String> = usable.map(|prepaid| prepaid.qualified_name()).collect();
     let help = if titles.is_empty() {
-        "give a limit `prepaid = true`".to_owned()
+        "set `prepaid = true` on a limit".to_owned()
     } else {
         format!("choose from {}", titles.join(", "))
     };
@@ -291,7 +295,7 @@ fn parse_expiry(text: &str) -> Result<u32, HttpError> {
     parse_time(text).map(to_epoch_secs).filter(|second| *second < u32::MAX).ok_or_else(|| {
         let text = excerpt(text);
         invalid_request(format!(
-            "`expires` must be a day or a time before 2106, such as 2028-01-01 or \
+            "`expires` must be a date or a time before 2106, such as 2028-01-01 or \
              2028-01-01T12:00:00Z, but is `{text}`"
         ))
     })

@@ -164,7 +164,7 @@ pub(crate) async fn list(port: &AdminPort, request: HttpRequest) -> HttpResult {
         None => 0,
         Some(after) => hex::parse(after.as_bytes()).map(u128::from_be_bytes).ok_or_else(|| {
             invalid_request(format!(
-                "`after` must be the `next` of a page, but is `{}`",
+                "`after` must be the `next` cursor of a previous page, but is `{}`",
                 excerpt(&after)
             ))
         })?,

@@ -28,9 +28,11 @@ impl MissingNode {
         let reason = match answer {
             Some(HistoryResponse::Unavailable(reason)) => reason,
             Some(HistoryResponse::Off) => {
-                "it keeps no denials: that needs --data, and --history-days above 0".to_owned()
+                "the node keeps no denial history, which requires --data and --history-days above \
+                 0"
+                .to_owned()
             }
-            _ => "it does not answer, or runs an older version".to_owned(),
+            _ => "the node is not responding, or runs an older version".to_owned(),
         };
         Self { node, why: reason }
     }
@@ -125,7 +127,7 @@ pub(crate) async fn find_denial_spans(
 
     match missing.first() {
         Some(MissingNode { why: reason, .. }) if pages.is_empty() => {
-            let message = format!("this node cannot say who was denied, because {reason}");
+            let message = format!("denial history is unavailable because {reason}");
             Err(HttpError::new(StatusCode::CONFLICT, "NO_HISTORY", message))
         }
         _ => Ok((DenialSpanPage::merged(pages, max_rows as usize), missing)),

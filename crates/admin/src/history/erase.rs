@@ -22,7 +22,7 @@ pub(crate) async fn erase(port: &AdminPort, request: HttpRequest) -> HttpResult 
     let handle = find_api(port, &request, Permissions::ADMIN, &loaded, &query.api)?;
     if is_partial_query(&query) {
         return Err(invalid_request(
-            "a customer is erased as a whole: give only `api` and `attributes`",
+            "a customer's history cannot be partially erased: specify only `api` and `attributes`",
         ));
     }
 

@@ -175,7 +175,7 @@ fn parse_time_field(field: &str, text: &str) -> Result<u32, HttpError> {
     parse_time(text).map(to_epoch_secs).ok_or_else(|| {
         let text = excerpt(text);
         invalid_request(format!(
-            "`{field}` must be a time such as 2026-11-30T14:00:00Z, or a day, but is `{text}`"
+            "`{field}` must be a time such as 2026-11-30T14:00:00Z, or a date, but is `{text}`"
         ))
     })
 }
@@ -190,5 +190,8 @@ pub(super) fn format_timestamp(second: u32) -> String {
 }
 
 fn bad_cursor(after: &str) -> HttpError {
-    invalid_request(format!("`after` must be the `next` of a page, but is `{}`", excerpt(after)))
+    invalid_request(format!(
+        "`after` must be the `next` cursor of a previous page, but is `{}`",
+        excerpt(after)
+    ))
 }

@@ -113,7 +113,9 @@ fn require_totals(core: &Core, scope: &QueryScope) -> Result<(), HttpError> {
             format!("no limit `{}` keeps totals: choose one of {}", excerpt(name), kept.join(", "))
         }
         _ => {
-            format!("no limit of `{api}` keeps totals: give a `calendar` limit `keep = \"400day\"`")
+            format!(
+                "no limit of `{api}` keeps totals: set `keep = \"400day\"` on a `calendar` limit"
+            )
         }
     }))
 }
@@ -127,7 +129,8 @@ pub(crate) fn find_totals(
     let close = BillingClose::new(service, scope, start.map(|start| start.through));
     let mut cursor = start.unwrap_or_default();
     if cursor.through > close.final_through {
-        let message = "this node is behind the one that gave the first page: ask again";
+        let message =
+            "this node lags behind the node that served the first page: retry the request";
         return Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "NOT_READY", message));
     }
 
@@ -227,7 +230,7 @@ fn ended_limits_message(close: &BillingClose, scope: &QueryScope, ended_at: u32)
     let help = if names.is_empty() {
         String::new()
     } else {
-        format!("; these do now: {}", names.join(", "))
+        format!("; limits that currently keep totals: {}", names.join(", "))
     };
     format!(
         "`{}` has kept no totals since {}, when it was renamed, removed or lost its `keep`{help}",

@@ -39,7 +39,7 @@ pub struct RawIdempotencyKey<'a> {
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub enum BadChargeTime {
     /// Caller: the adjustment adds units.
-    #[error("only a refund has the time of a charge: leave that out, or give negative units")]
+    #[error("a charge time is only valid for a refund: omit the time, or send negative units")]
     NotRefund,
     /// Caller: no total can contain that time.
     #[error("the time of the charge is in the future, or more than ten years ago")]

@@ -186,7 +186,7 @@ enum ParkingFailure {
 fn parking_advice(limit: &str, parking_failure: ParkingFailure) -> String {
     let reason = match parking_failure {
         ParkingFailure::NoSlot => {
-            "the node holds as many answers as it may for this key or its API"
+            "the node already holds the maximum number of delayed responses for this key or its API"
         }
         ParkingFailure::GatewayTimeout => {
             "the gateway is not known to wait that long: raise --http-hold, or Envoy's timeout"

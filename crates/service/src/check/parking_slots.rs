@@ -82,7 +82,7 @@ impl ParkingSlots {
 }
 
 fn decrement<K: Ord>(counts: &mut BTreeMap<K, u64>, key: &K) {
-    debug_assert!(counts.contains_key(key), "only a slot that was taken is given back");
+    debug_assert!(counts.contains_key(key), "only an acquired slot is released");
     match counts.get_mut(key) {
         Some(count) if *count > 1 => *count -= 1,
         _ => _ = counts.remove(key),

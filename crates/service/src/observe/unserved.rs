@@ -26,7 +26,7 @@ const DETAIL_CHARS_MAX: usize = 160;
 const DETAILS_MAX: usize = 16;
 
 /// The detail for a client that closed its connection or reset its stream before the response.
-pub const DISCONNECTED_EARLY: &str = "a client has left before its answer";
+pub const DISCONNECTED_EARLY: &str = "a client disconnected or cancelled before the response";
 
 /// The reason why a connection or call got no decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,14 +107,14 @@ impl UnservedCause {
     const fn help(self, protocol: Protocol) -> &'static str {
         match (self, protocol) {
             (Self::TlsHandshake, _) => {
-                "check that both ends have valid certificates of the same CA, and the client's TLS \
-                 settings"
+                "check that both ends have valid certificates from the same CA, and check the \
+                 client's TLS settings"
             }
             (Self::NeedsTls, _) => {
-                "turn TLS on in the client, or name the port in `--insecure` if its network is \
+                "enable TLS in the client, or list the port in `--insecure` if its network is \
                  trusted"
             }
-            (Self::UnexpectedTls, _) => "start with `--tls`, or turn TLS off in the client",
+            (Self::UnexpectedTls, _) => "start with `--tls`, or disable TLS in the client",
             (Self::WrongProtocol, Protocol::Envoy) => {
                 "this port speaks gRPC, so give Envoy's cluster `http2_protocol_options`, or the \
                  Kubernetes service `appProtocol: grpc`"
@@ -124,10 +124,11 @@ impl UnservedCause {
                  `--resp` for Redis, or `--listen` for the binary protocol"
             }
             (Self::TooManyConnections, _) => {
-                "raise `--max-connections` or `--max-memory`, or have the clients open fewer"
+                "raise `--max-connections` or `--max-memory`, or have the clients open fewer \
+                 connections"
             }
             (Self::OpenFiles, _) => {
-                "raise the hard limit of open files: `LimitNOFILE` in systemd, `--ulimit nofile` \
+                "raise the hard limit on open files: `LimitNOFILE` in systemd, `--ulimit nofile` \
                  in Docker, or `ulimit -Hn`"
             }
             (Self::ResetStream, Protocol::Envoy) => {
@@ -137,24 +138,24 @@ impl UnservedCause {
             (Self::ResetStream, _) => "send valid and smaller headers, or fewer requests at a time",
             (Self::NotFound, _) => "correct the name in the client's settings",
             (Self::NotAllowed, _) => {
-                "give the client a certificate or a token, and its principal the right"
+                "give the client a certificate or a token, and grant its principal the required \
+                 permission"
             }
-            (Self::BadRequest, _) => "correct what the client sends",
+            (Self::BadRequest, _) => "fix the client's request",
             (Self::CallerGone, Protocol::Http | Protocol::Resp) => {
                 "if this is frequent, raise the gateway's `timeout`, or set \
                  `--answer-within` below it"
             }
             (Self::CallerGone, _) => "if this is frequent, raise the gateway's `timeout`",
             (Self::UnknownCommand, _) => {
-                "a limiter that needs this command may let all requests pass, so check that it \
-                 still denies; docs/reference/redis-commands.md lists the commands"
+                "a limiter that needs this command may fail open, so check that it still denies; \
+                 docs/reference/redis-commands.md lists the commands"
             }
             (Self::RefusedScript, _) => {
-                "its limiter may let all requests pass, so allow or correct the script"
+                "the limiter that uses this script may fail open, so allow or fix the script"
             }
             (Self::FailedCommand, _) => {
-                "a limiter that hides this error may let all requests pass, so check that it still \
-                 denies"
+                "a limiter that hides this error may fail open, so check that it still denies"
             }
         }
     }

@@ -61,14 +61,16 @@ impl WallTime<'_> {
 
         if behind_nanos > ahead_nanos {
             let seconds = behind_nanos / SECOND;
-            return Some(format!("the system's clock is {seconds} s ahead of this node: check it"));
+            return Some(format!(
+                "the system clock is {seconds} s ahead of this node's wall time: \
+                check the system clock"
+            ));
         }
 
-        let effect =
-            if now.calendar() > now.utc { ", so calendar windows stand still" } else { "" };
+        let effect = if now.calendar() > now.utc { ", so calendar windows are paused" } else { "" };
         Some(format!(
-            "windows are {} s ahead of the system's clock{effect}: check that clock. If it is \
-             right, run `tollkeeper cluster clock --repair`",
+            "windows are {} s ahead of the system clock{effect}: check the system clock. If it is \
+             correct, run `tollkeeper cluster clock --repair`",
             ahead_nanos / SECOND
         ))
     }

@@ -17,7 +17,7 @@ pub enum CapacityError {
     Records { what: &'static str, count: usize, additional: u64, max: usize },
     #[error(transparent)]
     RecordMemory(NoMemoryForRecords),
-    #[error("there is no memory for more grants, which need {bytes} bytes; raise {setting}")]
+    #[error("not enough memory for more grants, which need {bytes} bytes; raise {setting}")]
     GrantMemory { bytes: u64, setting: String },
     #[error("there may be at most {PRINCIPALS_MAX} principals; remove one to add another")]
     Principals,

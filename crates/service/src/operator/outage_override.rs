@@ -18,7 +18,7 @@ const DURATION_MAX: Nanos = Nanos::from_secs(86_400);
 pub enum OutageOverrideError {
     #[error("the policy has no API `{api}`: choose one of {}", known.join(", "))]
     UnknownApi { api: String, known: Vec<String> },
-    #[error("an emergency answer may last at most {}, but not {}",
+    #[error("an outage override may last at most {}, but {} was requested",
         format_duration(DURATION_MAX), format_duration(*span))]
     TooLong { span: Nanos },
 }
@@ -54,7 +54,7 @@ impl OutageOverrides {
             let seconds = Nanos::new(expires_at.saturating_sub(now)).as_secs_ceil();
             answers.push(format!("`{}` for API {api}, for another {seconds} s", mode.name()));
         }
-        Some(format!("without a majority, this node answers {}", answers.join("; ")))
+        Some(format!("without a quorum, this node responds with {}", answers.join("; ")))
     }
 
     /// Removes the expired overrides, and returns the API and mode of each.

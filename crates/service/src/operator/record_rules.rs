@@ -16,12 +16,12 @@ pub enum RecordError {
     #[error("unknown API `{api}`; {help}")]
     UnknownApi { api: String, help: String },
     #[error(
-        "API `{api}` has no attribute that identifies an account; its policy can name some: \
-         `subject.account = [\"{attribute}\", …]`"
+        "API `{api}` has no attribute that identifies an account; declare identifying attributes \
+         in its policy: `subject.account = [\"{attribute}\", …]`"
     )]
     NoIdentities { api: String, attribute: String },
-    #[error("attribute `{attribute}` does not identify an account in API `{api}`; those that \
-        do are {}{}",
+    #[error("attribute `{attribute}` does not identify an account in API `{api}`; the identifying \
+        attributes are {}{}",
         identities.join(", "),
         accounts_clause(account_attributes))]
     NotAnIdentity {

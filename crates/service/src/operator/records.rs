@@ -71,11 +71,11 @@ pub enum InvalidChange {
     NotForBatches,
     #[error(transparent)]
     Principal(PrincipalError),
-    #[error("`{owner}` has this token already; choose another")]
+    #[error("`{owner}` already has this token; choose another")]
     TokenTaken { owner: Box<str> },
     #[error(
-        "one principal must keep the right `admin`, or nobody could change principals any more: \
-         add one with `--rights all` first"
+        "at least one principal must keep the `admin` permission, or principals could no longer \
+         be changed: add a principal with `--rights all` first"
     )]
     NoAdminLeft,
     #[error("a new policy has removed the prepaid limit")]

@@ -126,9 +126,9 @@ impl RowEffect {
 
 #[derive(Debug, thiserror::Error)]
 pub enum RowError {
-    #[error("`{attribute}` identifies accounts in no API of the policy")]
+    #[error("`{attribute}` does not identify accounts in any API of the policy")]
     NoApi { attribute: String },
-    #[error("`{attribute}` identifies accounts in {}: say which `api`", apis.join(", "))]
+    #[error("`{attribute}` identifies accounts in {}: specify `api`", apis.join(", "))]
     SeveralApis { attribute: String, apis: Vec<String> },
     #[error("{0}")]
     BadId(&'static str),
@@ -138,7 +138,7 @@ pub enum RowError {
     AccountAsIdentity,
     #[error("an attribute of an account needs a `value`, and no `hash`")]
     HashedAttribute,
-    #[error("{LAYERS_MAX} overrides are on top already; remove one with --on-top")]
+    #[error("{LAYERS_MAX} overrides are already stacked; remove one with --on-top")]
     NoFreeLayer,
     #[error(transparent)]
     Record(#[from] RecordError),

@@ -73,8 +73,8 @@ impl Snapshots<'_> {
         let has_billed_limits =
             self.core.loaded().policy.api_limits().any(|(_, limit)| limit.is_billed());
         has_billed_limits.then_some(
-            "totals and credits are only in memory, so a restart forgets them: start the server \
-             with `--data DIR`",
+            "totals and credits are only in memory, so they will be lost on restart: start the \
+             server with `--data DIR`",
         )
     }
 

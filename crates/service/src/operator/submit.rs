@@ -198,7 +198,7 @@ impl Submitter<'_> {
             identity.account.tier = account.account.tier.take();
             changes.pop();
             warning = Some(format!(
-                "the tier is only for this identity, not for its account: {obstacle}"
+                "the tier applies only to this identity, not to its account: {obstacle}"
             ));
         }
         check(&changes, 0).map_err(|cause| InvalidChange::RowNeedsUpgrade { cause, obstacle })?;

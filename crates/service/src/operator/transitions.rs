@@ -78,8 +78,8 @@ impl Transitions {
                 let limits = current.limits.join(", ");
                 if has_legacy_rules {
                     times.push(format!(
-                        "for {limits} at once, because not all nodes are upgraded: the account may \
-                         get a second quota, and totals that overlap"
+                        "for {limits} immediately, because not all nodes are upgraded: the \
+                         account may get a second quota, and totals that overlap"
                     ));
                 } else {
                     planned.record(current.transition_record(used_until), &loaded.identities);
@@ -119,10 +119,10 @@ impl Transitions {
 
 fn effective_time_text(current: Boundaries, used_until: u32) -> String {
     if used_until <= current.opens_at {
-        return "at once, because nothing was used in the running window".to_owned();
+        return "immediately, because nothing was used in the current window".to_owned();
     }
     let ends_at = UtcTime::from_nanos(u64::from(current.ends_at) * SECOND);
-    format!("at {}, when the running window ends", format_time(ends_at))
+    format!("at {}, when the current window ends", format_time(ends_at))
 }
 
 /// Returns the API and the attribute change, if `change` sets or removes an account attribute.

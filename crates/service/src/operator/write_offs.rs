@@ -24,7 +24,10 @@ pub enum ForgiveError {
     /// The cluster did not confirm the command, or a member does not support it.
     #[error("{}", .0.describe())]
     Undecided(SubmitError),
-    #[error("they are forgiven, but a restart would undo that: {0}; run `tollkeeper snapshot now`")]
+    #[error(
+        "the write-offs are forgiven, but a restart would undo that: {0}; run `tollkeeper \
+        snapshot now`"
+    )]
     NotSaved(SnapshotFailure),
 }
 
@@ -103,7 +106,7 @@ impl WriteOffs<'_> {
         if windows.is_empty() {
             let suggestion = did_you_mean(name, names.iter().map(String::as_str));
             let help =
-                suggestion.unwrap_or_else(|| "write API.LIMIT, such as `shop.search`".to_owned());
+                suggestion.unwrap_or_else(|| "use API.LIMIT, such as `shop.search`".to_owned());
             return Err(ForgiveError::NoLimit {
                 name: name.chars().take(NAME_CHARS_MAX).collect(),
                 help,

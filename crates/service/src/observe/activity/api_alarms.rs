@@ -182,8 +182,8 @@ impl ApiAlarms {
 
         streak.observe(checks, matches.sum(), now).then(|| {
             format!(
-                "requests to `{}` match no limit, so they all pass: give `tollkeeper explain` the \
-                 method and the path that the gateway sends",
+                "requests to `{}` match no limit, so all are allowed: run `tollkeeper explain` \
+                 with the method and path that the gateway sends",
                 api.api()
             )
         })
@@ -206,15 +206,16 @@ impl ApiAlarms {
             let (needs, consequence) = if limit.charging.counts_reports() {
                 ("counts only", "denies nothing")
             } else {
-                ("is cleared by", "counts good attempts too")
+                ("is cleared by", "also counts successful attempts")
             };
 
             let is_reported_elsewhere = is_charged_elsewhere && limit.charging.counts_reports();
             if streak.observe(checks, reports, now) && !is_reported_elsewhere {
                 messages.push(format!(
-                    "the limit `{}.{}` {needs} reports, but at this node its API has had checks \
-                     and no report: unless other nodes get them, it {consequence}; have the gateway \
-                     report each answered request with its status (docs/guides/reports.md)",
+                    "the limit `{}.{}` {needs} reports, but this node has received checks and no \
+                     reports for its API: unless other nodes receive the reports, the limit \
+                     {consequence}; have the gateway report each completed request with its \
+                     status (docs/guides/reports.md)",
                     api.api(),
                     limit.name
                 ));
@@ -258,11 +259,15 @@ fn dropped_costs(api: &Handle, dropping: &[LimitId]) -> Vec<String> {
         if !dropping.contains(&limit.id) || limit.charging.is_retroactive() {
             continue;
         }
-        let target = if limit.chain.is_in_chain() { "its chain `split = true` and" } else { "it" };
+        let target = if limit.chain.is_in_chain() {
+            "the limit, and `split = true` on its chain"
+        } else {
+            "the limit"
+        };
         messages.push(format!(
-            "the limit `{}.{}` drops costs that do not fit, and then lets the same subject pass at \
-             cost 0 or 1: if the gateway sends tokens after the response, the limit does not hold; \
-             give {target} `charge = \"debt\"` (docs/guides/envoy-migration.md)",
+            "the limit `{}.{}` drops costs that do not fit, and then allows the same subject at \
+             cost 0 or 1: if the gateway sends token counts after the response, the limit is not \
+             enforced; set `charge = \"debt\"` on {target} (docs/guides/envoy-migration.md)",
             api.api(),
             limit.name
         ));
@@ -281,8 +286,8 @@ fn switched_off(api: &Handle, overrides: &Overrides, now: UtcTime) -> Option<Str
 
     is_off.then(|| {
         format!(
-            "overrides have switched off all limits of `{}`, so they deny nothing: `tollkeeper \
-             override list` says who set them, and until when",
+            "overrides have disabled all limits of `{}`, so the limits deny nothing: `tollkeeper \
+             override list` shows who set the overrides, and until when",
             api.api()
         )
     })

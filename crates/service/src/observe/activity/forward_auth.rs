@@ -186,7 +186,7 @@ impl ForwardAuth {
                 apis.iter().find_map(|api| Some((api, api.slots().origin(api.slot(name)?)?)));
             let reason = match declared {
                 _ if self.header(name) != Some(header) => {
-                    format!("an earlier entry names `{name}`")
+                    format!("an earlier entry already maps `{name}`")
                 }
                 _ if known.contains(name) => continue,
                 Some((_, Origin::Header(same))) if **same == **header => continue,

@@ -11,9 +11,9 @@ const LOG_INTERVAL_SECONDS: u64 = 10;
 const RECENT_SECONDS: u64 = 60;
 
 /// The text of the alarm and the log line.
-pub const LOCAL_FALLBACK_MESSAGE: &str = "checks get local answers, so a limit may admit more than its \
-                                 quota: look for a lost majority, distant nodes, a slow disk or \
-                                 a full table";
+pub const LOCAL_FALLBACK_MESSAGE: &str = "checks are decided by local fallback, so a limit may \
+    admit more than its quota: look for quorum loss, high latency between nodes, a slow disk or \
+    a full counter table";
 
 #[derive(Default)]
 pub(super) struct FallbackMonitor {

@@ -83,7 +83,7 @@ impl Monitor<'_> {
             ),
             PeerRequest::Subject(hash) => PeerResponse::Offenders(offenders.find(hash)),
             PeerRequest::History(_) => PeerResponse::History(HistoryResponse::Unavailable(
-                "it cannot answer at once".to_owned(),
+                "the node cannot respond immediately".to_owned(),
             )),
         }
     }
@@ -103,7 +103,7 @@ impl Monitor<'_> {
         let mut problems = problems::current_problems(self.service);
         if problems.len() > MESSAGES_MAX {
             let more = problems.drain(MESSAGES_MAX - 1..).len();
-            problems.push((format!("{more} more problems do not fit here: read the log"), 0));
+            problems.push((format!("{more} more problems are not shown: see the log"), 0));
         }
         for (message, _) in &mut problems {
             message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));

@@ -250,7 +250,7 @@ impl Sampler<'_> {
             && !policy_coverage.has_costs()
         {
             let message = format!(
-                "all requests to `{}` had the cost 1: see whether the proxy sets `{header}`",
+                "all requests to `{}` had cost 1: check that the proxy sets `{header}`",
                 api.api()
             );
             findings.push(Finding { kind: FindingKind::Info, message });
@@ -314,7 +314,7 @@ impl Sampler<'_> {
 
         if warnings.len() > WARNINGS_MAX {
             let more = warnings.drain(WARNINGS_MAX - 1..).len();
-            warnings.push(format!("{more} more warnings about forward-auth are left out"));
+            warnings.push(format!("{more} more forward-auth warnings are not shown"));
         }
         warnings
     }

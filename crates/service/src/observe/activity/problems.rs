@@ -19,8 +19,9 @@ const NEARLY_FULL_PERCENT: u64 = 90;
 /// Returns the problems, most severe first. Each has a count of affected requests, or 0.
 pub(super) fn current_problems(service: &Service) -> Vec<(String, u64)> {
     let refused = service.reloads().last_failure();
-    let refused =
-        refused.map(|(reason, _)| format!("a new policy was refused, the old one stays: {reason}"));
+    let refused = refused.map(|(reason, _)| {
+        format!("a new policy was rejected, and the previous policy remains active: {reason}")
+    });
     let alarms = conditions(service).into_iter().chain(refused).map(|message| (message, 0));
     alarms.chain(missing_attributes(service)).chain(unserved(service)).collect()
 }
@@ -30,17 +31,17 @@ fn disk_alarm(service: &Service) -> Option<&'static str> {
     let changes = service.change_queue();
     if changes.is_disk_full() {
         Some(
-            "the disk of the data directory is full, so operator changes are refused, and a \
-             restart forgets new charges: make room",
+            "the disk of the data directory is full, so operator changes are refused, and new \
+             charges will be lost on restart: free up disk space",
         )
     } else if changes.is_failing() {
         Some(
-            "operator changes cannot be saved, so a restart forgets them: see whether the \
+            "operator changes cannot be saved, so they will be lost on restart: check whether the \
              disk is full",
         )
     } else if service.cells().snapshots.is_failing.load(Ordering::Relaxed) {
         Some(
-            "no snapshot can be saved, so a restart forgets new charges: see whether the \
+            "snapshots cannot be saved, so new charges will be lost on restart: check whether the \
              disk is full",
         )
     } else {
@@ -56,7 +57,7 @@ pub(super) fn conditions(service: &Service) -> Vec<String> {
 
     let mut alarms = Vec::new();
     if let Some(problem) = service.peers().unready_reason() {
-        alarms.push(format!("gets no exact decisions: {problem}"));
+        alarms.push(format!("cannot make exact decisions: {problem}"));
     }
     alarms.extend(service.peers().alarms());
     if lock(&activity.local_fallback).is_recent(uptime) {
@@ -70,8 +71,8 @@ pub(super) fn conditions(service: &Service) -> Vec<String> {
     for principal in loaded.principals.iter().filter(|principal| principal.is_admin_with_api_list())
     {
         alarms.push(format!(
-            "the principal `{}` has the right `admin`, so its `--api` does not confine it: add it \
-             again without one of the two",
+            "the principal `{}` has the `admin` permission, so `--api` does not restrict it: add \
+             the principal again without one of the two",
             principal.name
         ));
     }
@@ -79,7 +80,7 @@ pub(super) fn conditions(service: &Service) -> Vec<String> {
     let notifies = loaded.policy.handles().iter().any(|handle| handle.limits().has_notifications())
         || !loaded.policy.low_balance_thresholds().is_empty();
     if notifies && let Some(failure) = service.webhook_events().failure() {
-        alarms.push(format!("notices are not delivered: {failure}"));
+        alarms.push(format!("webhook events are not being delivered: {failure}"));
     }
     alarms.extend(lock(&activity.api_alarms).messages());
     alarms
@@ -95,15 +96,15 @@ fn capacity_alarms(service: &Service) -> Vec<String> {
 
     let mut alarms = service.capacity().totals_alarms();
     if service.state.idempotency_stats(service.now().time).evicted_after.is_some() {
-        let alarm = "request ids are forgotten early, so a late retry may be charged twice: raise \
-                     `--max-memory`, or lower `--request-id-ttl`";
+        let alarm = "request ids (idempotency keys) are being evicted early, so a late retry may \
+            be charged twice: raise `--max-memory`, or lower `--request-id-ttl`";
         alarms.push(alarm.to_owned());
     }
 
     let usage = table.usage();
     if is_nearly_full(usage.keys, usage.keys_max) {
         alarms.push(format!(
-            "the table has {} of at most {} counters, and has no room for new keys when it is \
+            "the counter table has {} of at most {} counters, and will refuse new keys once it is \
              full: raise `--max-keys`",
             usage.keys, usage.keys_max
         ));
@@ -112,8 +113,8 @@ fn capacity_alarms(service: &Service) -> Vec<String> {
     let redis_bytes_max = bytes_for_new_keys(service.memory().redis_bytes_max());
     if is_nearly_full(service.state.store().size().bytes, redis_bytes_max) {
         alarms.push(
-            "the keys of Redis clients have little room left, and new ones are refused when it is \
-             used up: raise `--resp-max-bytes` or `--max-memory`"
+            "memory for Redis keys is nearly full, and new keys will be refused once it is full: \
+             raise `--resp-max-bytes` or `--max-memory`"
                 .to_owned(),
         );
     }
@@ -127,8 +128,8 @@ fn capacity_alarms(service: &Service) -> Vec<String> {
         let max = limit.keys_max.unwrap_or(default_keys_max);
         if is_nearly_full(keys, max) && full.iter().all(|(id, _)| *id != limit.id) {
             alarms.push(format!(
-                "the limit `{}.{}` has {keys} of at most {max} counters, and has no room for new \
-                 keys when it is full: raise its `max_keys`",
+                "the limit `{}.{}` has {keys} of at most {max} counters, and will refuse new keys \
+                 once it is full: raise its `max_keys`",
                 limit.api, limit.name
             ));
         }
@@ -182,7 +183,7 @@ fn missing_attributes(service: &Service) -> Vec<(String, u64)> {
             let advice = if is_status {
                 "send the numeric HTTP status".to_owned()
             } else if tiers.is_empty() {
-                "`tollkeeper explain` says what is wrong with a value".to_owned()
+                "`tollkeeper explain` shows why a value is invalid".to_owned()
             } else {
                 format!("the policy has the tiers {}", tiers.join(", "))
             };

@@ -349,7 +349,7 @@ impl DenialSpans {
             match answer.await {
                 Ok(answer) => answer,
                 Err(_) if is_on => HistoryResponse::Unavailable(
-                    "its store of denials is busy, or has stopped".to_owned(),
+                    "the node's denial store is busy or has stopped".to_owned(),
                 ),
                 Err(_) => HistoryResponse::Off,
             }

@@ -20,7 +20,7 @@ pub enum EraseError {
     /// Settling the reservation would create a total without a name.
     #[error("a reservation can still be settled, so nothing was erased")]
     HasOpenHolds,
-    #[error("the totals are erased, but a restart would bring them back: {0}")]
+    #[error("the totals are erased, but a restart would restore them: {0}")]
     NotSaved(SnapshotFailure),
 }
 

@@ -6,10 +6,10 @@ use tollkeeper_policy::Policy;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the policy would orphan the prepaid balances of `{api}.{limit}` ({customers} in all). Keep \
-     that limit with its `per` and its meter; if it is only renamed, give the new one `was = \
-     \"{limit}\"`, or the `was` that it had. To drop the balances, run `tollkeeper credits \
-     give-up {api}.{limit} --yes` while the old policy is in force"
+    "the policy would orphan the prepaid balances of `{api}.{limit}` ({customers} in total). Keep \
+     that limit with its `per` and its meter; if it is only renamed, give the new limit `was = \
+     \"{limit}\"`, or the old limit's `was`. To delete the balances, run `tollkeeper credits \
+     give-up {api}.{limit} --yes` while the old policy is active"
 )]
 pub struct OrphanedBalances {
     api: String,
