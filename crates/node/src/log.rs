@@ -271,7 +271,8 @@ fn log_denial(service: &Service, denial: &Denial, logged: &mut HashMap<Cause, u6
                 policy,
                 denials,
                 attributes,
-                "refused: an attribute that the limit needs is missing or cannot be used"
+                "an attribute that the limit needs is missing or invalid: checks are denied, and \
+                 reports skip the limit"
             );
         }
     }
