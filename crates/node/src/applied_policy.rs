@@ -119,8 +119,8 @@ impl AppliedPolicy {
             StartError::Refused(format!("{path}: {reason}; delete the file to start with --policy"))
         };
         let bytes = fs::read(path).map_err(|error| unusable(error.to_string()))?;
-        let SavedAppliedPolicy { local_version, policy } =
-            SavedAppliedPolicy::decode(&bytes).ok_or_else(|| unusable("it is damaged".into()))?;
+        let SavedAppliedPolicy { local_version, policy } = SavedAppliedPolicy::decode(&bytes)
+            .ok_or_else(|| unusable("the file is corrupt".into()))?;
         if local_version != version {
             return Ok(applied);
         }
@@ -139,7 +139,9 @@ impl AppliedPolicy {
         if is_in_force || !self.file.as_ref().is_some_and(|path| path.exists()) {
             return Ok(());
         }
-        logging::info!("the policy's files have changed, and replace the applied policy");
+        logging::info!(
+            "the policy files have changed and replace the policy set by `policy apply`"
+        );
         self.save(None).map_err(|error| StartError::Refused(ApplyError::Disk(error).to_string()))
     }
 
@@ -223,7 +225,9 @@ impl AppliedPolicy {
         let mut local_files = lock(&self.local_files);
         let version = policy.version();
         if local_files.version == version && local_files.are_replaced {
-            logging::info!("the policy's files have not changed, so the applied policy stays");
+            logging::info!(
+                "the policy files are unchanged; keeping the policy set by `policy apply`"
+            );
             return Ok(());
         }
 

@@ -30,7 +30,8 @@ async fn warn_daily(tls: &Tls) {
             let left = expires_at.saturating_sub(now);
             if left.is_zero() {
                 logging::error!(
-                    "a certificate in {path} has expired: others refuse it; replace it"
+                    "a certificate in {path} has expired and will be rejected by clients and \
+                     peers; replace it"
                 );
             } else if left < EXPIRY_WARNING_PERIOD {
                 let days = left.as_secs() / DAY.as_secs();
@@ -56,7 +57,9 @@ async fn reload(tls: Arc<Tls>, hang_up: Signal) {
         };
         match replaced {
             Ok(()) => logging::info!("certificates in {} reloaded", tls.directory().display()),
-            Err(reason) => logging::error!("the old certificates stay in use: {reason}"),
+            Err(reason) => {
+                logging::error!("cannot reload certificates, keeping the previous ones: {reason}")
+            }
         }
     }
 }

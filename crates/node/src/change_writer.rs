@@ -64,8 +64,9 @@ impl ChangeWriter {
             Err(error) if is_disk_full(&error) => {
                 logging::error!(
                     %error,
-                    "the disk of the data directory is full: the node decides from what it has \
-                     stored, but refuses operator changes, and cannot save new charges; make room"
+                    "the data directory's disk is full: the node keeps deciding from its stored \
+                     state, but rejects operator changes and cannot persist new charges; free up \
+                     disk space"
                 );
                 service.change_queue().set_disk_full();
                 writer.on_disk_space = Some(on_disk_space);
@@ -84,7 +85,7 @@ impl ChangeWriter {
         self.service.change_queue().close();
         if self.thread.join().is_err() {
             logging::error!(
-                "the thread that writes operator changes has panicked: the last ones may be lost"
+                "the thread that writes operator changes panicked; the latest changes may be lost"
             );
         }
     }
@@ -155,12 +156,12 @@ impl WriterThread {
             Err(error) if !was_failing => {
                 logging::error!(
                     %error,
-                    "operator changes cannot be written to disk: a restart forgets them; see \
+                    "cannot write operator changes to disk, so they will be lost on restart; check \
                      whether the disk is full"
                 );
             }
             Ok(()) if was_failing => {
-                logging::info!("operator changes are written to disk again")
+                logging::info!("resumed writing operator changes to disk")
             }
             _ => {}
         }

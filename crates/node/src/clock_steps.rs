@@ -13,13 +13,13 @@ pub(super) fn sync_clock(service: &Service) {
     let Some(step) = service.wall_time().follow_system_clock() else { return };
     let (span, description) = match step {
         ClockStep::Suspend(span) => {
-            (span, "the machine was suspended, and this node's clock skips that time")
+            (span, "the machine was suspended; advancing this node's clock by the suspended time")
         }
         ClockStep::Forward(span) => {
-            (span, "the system's clock has jumped ahead, and this node follows it")
+            (span, "the system clock jumped forward; advancing this node's clock to match")
         }
         ClockStep::Backward(span) => {
-            (span, "the system's clock has gone back, but no window goes back with it")
+            (span, "the system clock moved backwards; windows are not moved back")
         }
     };
 

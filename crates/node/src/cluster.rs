@@ -102,8 +102,8 @@ fn ensure_empty(data: &Path, cluster: &ClusterConfig) -> Result<(), StartError> 
     let data = data.display();
     let ClusterConfig { name, node_id, .. } = cluster;
     Err(StartError::Refused(format!(
-        "{data} belongs to a node that runs alone: start it without `--cluster`. To move its counters \
-         to a cluster, restore its last snapshot to an empty directory: `tollkeeper restore \
+        "{data} belongs to a standalone node: start it without `--cluster`. To move its counters \
+         to a cluster, restore its latest snapshot to an empty directory: `tollkeeper restore \
          {data}/NUMBER.snap --data DIR --cluster {name} --member {node_id}=HOST:PORT`"
     )))
 }
@@ -121,7 +121,7 @@ pub(super) fn run(
 ) -> Result<(), StartError> {
     let config = setup.config;
     let Some(data) = &config.settings.data else {
-        let source = io::Error::other("a node of a cluster needs --data to store its log");
+        let source = io::Error::other("a cluster node needs --data to store its log");
         return Err(StartError::System { resource: "data directory", source });
     };
 
@@ -131,7 +131,7 @@ pub(super) fn run(
         .map_err(system_error("event loop"))?;
     if cluster.peer_tls == PeerTls::Accept {
         logging::warn!(
-            "this node trusts everybody who can reach its peer port; once all nodes have \
+            "this node trusts any client that can reach its peer port; once all nodes have \
              certificates, restart it without --peer-tls accept"
         );
     }
@@ -197,9 +197,10 @@ fn start_member(
     let data_directory =
         DataDirectory::open(data, node_file.identity).map_err(|error| match error {
             DiskError::Identity { .. } if cluster.self_replace => error.into(),
-            DiskError::Identity { .. } | DiskError::Foreign { .. } => {
-                StartError::Refused(format!("{error}. Or {}", replacement_remedy(node_file.node)))
-            }
+            DiskError::Identity { .. } | DiskError::Foreign { .. } => StartError::Refused(format!(
+                "{error}. Alternatively, {}",
+                replacement_remedy(node_file.node)
+            )),
             error => error.into(),
         })?;
     setup.memory.ensure_snapshot_fits(&data_directory)?;
@@ -230,7 +231,7 @@ fn start_member(
     let replay = std::thread::Builder::new().name("replay".to_owned());
     replay
         .spawn(|| drop(started.send(member.replay())))
-        .map_err(system_error("thread for the replay"))?;
+        .map_err(system_error("log replay thread"))?;
     Ok((service, starting))
 }
 
@@ -314,7 +315,11 @@ async fn warn_of_removal(node: Arc<ClusterNode>, service: Arc<Service>) {
     node.wait_removed().await;
     if service.state().totals().is_in_use() {
         let unbilled_units = service.local_fallback().stats().pending;
-        logging::warn!(unbilled_units, "this node was removed, and denies limits with totals");
+        logging::warn!(
+            unbilled_units,
+            "this node was removed from the cluster and now denies requests for limits with usage \
+             totals"
+        );
     }
 }
 

@@ -132,7 +132,10 @@ impl DeferredWriteTasks {
 
         let _ = self.stop.send(());
         if timeout(STORE_TIME_MAX, self.persist_task).await.is_err() {
-            logging::error!(target: LOG_TARGET, "the disk does not answer, so what this node owes the log may be lost");
+            logging::error!(
+                target: LOG_TARGET,
+                "timed out writing to disk; this node's unreplicated writes may be lost"
+            );
         }
     }
 }
@@ -171,7 +174,8 @@ impl DeferredWritesFile {
     fn unknown_writes_gap(&self) -> CommandBatch {
         logging::error!(
             target: LOG_TARGET,
-            "cannot read {}, so totals get a gap for what it may have had",
+            "cannot read {}; recording a gap in the usage totals for any deferred writes in that \
+             file",
             self.path.display()
         );
 
@@ -199,7 +203,12 @@ impl DeferredWritesFile {
     async fn run(mut self, mut stopped: oneshot::Receiver<()>) {
         let path = self.path.with_file_name(spare_file::FILE);
         if let Ok(Err(error)) = spawn_blocking(move || spare_file::allocate(&path)).await {
-            logging::warn!(target: LOG_TARGET, %error, "cannot reserve room for debts: make room, and restart this node");
+            logging::warn!(
+                target: LOG_TARGET,
+                %error,
+                "cannot reserve disk space for deferred writes: free up space and restart this \
+                 node"
+            );
         }
 
         loop {
@@ -234,10 +243,14 @@ impl DeferredWritesFile {
         } else if self.write(deferred_writes).await {
             logging::info!(
                 target: LOG_TARGET,
-                "this node owes the log some corrections, and sends them at its next start"
+                "this node has unreplicated corrections and will replicate them at its next start"
             );
         } else if !at_risk.is_empty() && self.write_gaps(at_risk).await {
-            logging::warn!(target: LOG_TARGET, "the disk has no room for what this node owes, so totals get a gap");
+            logging::warn!(
+                target: LOG_TARGET,
+                "no disk space for this node's unreplicated writes; recording a gap in the usage \
+                 totals"
+            );
         }
     }
 
@@ -272,7 +285,13 @@ impl DeferredWritesFile {
         if let Err(error) = &written
             && !self.is_failing
         {
-            logging::error!(target: LOG_TARGET, %error, "cannot write {}: if this node ends now, totals lack units and show no gap", self.path.display());
+            logging::error!(
+                target: LOG_TARGET,
+                %error,
+                "cannot write {}: if this node stops now, usage totals will be missing units with \
+                 no gap recorded",
+                self.path.display()
+            );
         }
         self.is_failing = written.is_err();
         written.is_ok()

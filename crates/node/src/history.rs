@@ -66,7 +66,7 @@ struct HistoryWorker {
 /// refuses to start from a directory that has a history and no instance.
 fn create_directory(directory: &Path) -> std::io::Result<()> {
     if !directory.parent().is_some_and(has_instance) {
-        return Err(std::io::Error::other("the data directory has no file `instance` yet"));
+        return Err(std::io::Error::other("the data directory has no `instance` file yet"));
     }
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }
@@ -97,7 +97,8 @@ impl HistoryThread {
         let stopped = Arc::clone(&stop_requested);
         let thread = std::thread::Builder::new().name("history".to_owned());
         let thread = thread.spawn(move || history_worker.run(&queries, &stopped));
-        let thread = thread.inspect_err(|error| logging::error!(%error, "cannot keep denials"));
+        let thread =
+            thread.inspect_err(|error| logging::error!(%error, "cannot record denial history"));
         Some(Self { stop_requested, thread: thread.ok()? })
     }
 
@@ -212,14 +213,19 @@ impl HistoryWorker {
         if let Err(error) = &result
             && error.is_corruption()
         {
-            logging::error!(%error, "replacing {} by an empty store: its denials are lost", self.path.display());
+            logging::error!(
+                %error,
+                "replacing {} with an empty store: its denial history is lost",
+                self.path.display()
+            );
             let _ = fs::remove_file(self.path.with_extension("sqlite-journal"));
             result = fs::remove_file(&self.path)
                 .map_err(StoreError::from)
                 .and_then(|()| self.with_open_store(&work));
         }
 
-        let failure = result.as_ref().err().map(|error| format!("denials are not kept: {error}"));
+        let failure =
+            result.as_ref().err().map(|error| format!("cannot record denial history: {error}"));
         if let Some(failure) = &failure
             && self.service.denial_spans().failure().is_none()
         {

@@ -173,8 +173,8 @@ fn run_standalone(
     let wall = UtcTime::from_nanos(started.wall);
     if wall.as_nanos() > clock::WALL_NANOS_MAX {
         logging::error!(
-            "the system's clock shows a date after 2099, and calendar windows end in 2106: set it \
-             right, and then run `tollkeeper cluster clock --repair`"
+            "the system clock shows a date after 2099, and calendar windows end in 2106: correct \
+             the clock, then run `tollkeeper cluster clock --repair`"
         );
     }
 
@@ -201,7 +201,7 @@ fn run_standalone(
 
     let clock = Clock::resume(restored.now(), started);
     if config.is_test_mode {
-        logging::warn!("this server is for tests: clients may reset it, and move its clock");
+        logging::warn!("running in test mode: clients can reset this server and move its clock");
         clock.enable_test_control();
     }
     let loaded = LoadedPolicy::new(policy, origin, wall);
@@ -238,8 +238,8 @@ fn run_in_cluster(
 ) -> Result<(), StartError> {
     if restore == RestoreFrom::Previous {
         return Err(StartError::Refused(
-            "`--restore previous` is only for a single node: start without it. If the snapshot of \
-             this node is damaged, remove the node with `tollkeeper cluster remove`, and add it \
+            "`--restore previous` is only for a standalone node: start without it. If this node's \
+             snapshot is damaged, remove the node with `tollkeeper cluster remove`, and add it \
              again with an empty data directory and a new --node-id"
                 .to_owned(),
         ));
@@ -308,7 +308,7 @@ async fn serve(
     ready(&ReadyNode { line, binary, admin: admin.port, runs_built_in_policy });
 
     shutdown.next().await;
-    logging::info!("draining; a second signal exits at once");
+    logging::info!("draining; send a second signal to exit immediately");
     service.drain();
     frontends.begin_drain();
     let mut admin = admin.frontend;
@@ -339,7 +339,7 @@ async fn await_replay(
     monitor: &admin::NodeMonitor,
 ) -> Result<Option<cluster::ClusterThread>, StartError> {
     let Some(starting) = cluster else { return Ok(None) };
-    let stopped = |_| StartError::Refused("the replay of the log has stopped".to_owned());
+    let stopped = |_| StartError::Refused("log replay stopped unexpectedly".to_owned());
     let cluster = starting.await.map_err(stopped)??;
     monitor.is_replaying.store(false, Ordering::Release);
 
@@ -460,6 +460,6 @@ mod tests {
             Config::resolve(RawSettings::default(), RawSettings::parse("f.toml", text).unwrap())
                 .unwrap();
         let error = run(&config, RestoreFrom::Previous, |_| {}).unwrap_err().to_string();
-        assert!(error.contains("only for a single node"), "{error}");
+        assert!(error.contains("only for a standalone node"), "{error}");
     }
 }

@@ -71,7 +71,12 @@ async fn log_full_limits(service: &Service) {
 pub(super) fn log_changes(service: &Service) {
     write_changes(service);
     for (Author { principal, address }, count) in service.audit().drain_suppressed() {
-        logging::info!(who = &*principal, from = %address, count, "changed more counters than have lines here");
+        logging::info!(
+            who = &*principal,
+            from = %address,
+            count,
+            "suppressed audit log lines for further counter changes"
+        );
     }
 }
 
@@ -86,8 +91,9 @@ pub(super) fn log_expired_outage_overrides(service: &Service) {
         let answer = answer.name();
         logging::warn!(
             api,
-            "an emergency answer has ended; to keep it, give the API's limits `when_unavailable = \
-             '{answer}'`, and run `tollkeeper policy apply FILE`"
+            "an outage override (`cluster emergency`) has expired; to make it permanent, set \
+             `when_unavailable = '{answer}'` on the API's limits and run `tollkeeper policy apply \
+             FILE`"
         );
     }
 }
@@ -163,7 +169,12 @@ async fn log_denials(service: &Service) {
                 let all = service.cells().sum(|worker| &worker.auth_failures);
                 let count = all.wrapping_sub(mem::replace(&mut wrong_tokens, all));
                 let protocol = protocol.name();
-                logging::warn!(%client, protocol, count, "wrong tokens; the last client is named");
+                logging::warn!(
+                    %client,
+                    protocol,
+                    count,
+                    "authentication failed with invalid tokens; showing the most recent client"
+                );
             }
         }
     }
@@ -199,10 +210,12 @@ fn log_policy(service: &Service, old: &Policy, new: &Policy) {
         let api = &set.record.api;
         let limit = &set.record.limit;
         let customer = set.record.describe_key();
-        logging::warn!("override of {api}.{limit} for {customer} is not in force: {problem}");
+        logging::warn!("override of {api}.{limit} for {customer} is inactive: {problem}");
     }
     if all > CHANGES_MAX {
-        logging::warn!("{all} overrides in all are not in force: `override list` says why");
+        logging::warn!(
+            "{all} overrides are inactive in total; run `override list` for the reasons"
+        );
     }
 }
 
@@ -271,8 +284,7 @@ fn log_denial(service: &Service, denial: &Denial, logged: &mut HashMap<Cause, u6
                 policy,
                 denials,
                 attributes,
-                "an attribute that the limit needs is missing or invalid: checks are denied, and \
-                 reports skip the limit"
+                "refused: an attribute required by the limit is missing or invalid"
             );
         }
     }

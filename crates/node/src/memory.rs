@@ -122,13 +122,14 @@ impl NodeBudget {
                 format_megabytes(min_bytes)
             )),
             (Some(limit), _) if is_lowered => Some(format!(
-                "--max-memory must be below {}, so the node keeps to {}: lower the setting, or raise \
-                 the limit",
+                "--max-memory must be below {}, so the node uses a budget of {}: lower the \
+                 setting, or raise the limit",
                 describe(limit),
                 format_megabytes(total)
             )),
             (_, Some(limit)) if total > limit.safe_bytes => Some(format!(
-                "--max-memory is so near {} that the node may run out of memory: set at most {}",
+                "--max-memory is so close to {} that the node may run out of memory: set at most \
+                 {}",
                 describe(limit),
                 format_megabytes(limit.safe_bytes)
             )),
@@ -322,7 +323,7 @@ async fn watch_members(service: &Service, path: Option<PathBuf>) {
             let path = path.clone();
             let written = tokio::task::spawn_blocking(move || write_budgets(&path, &members));
             if let Ok(Err(error)) = written.await {
-                logging::warn!(%error, "cannot save how much memory the other nodes have");
+                logging::warn!(%error, "cannot save the memory budgets of the other nodes");
             }
         }
     }
@@ -382,7 +383,7 @@ mod tests {
         assert!(error.starts_with("`max-memory` must be at least 20MB"), "{error}");
         for (setting, cgroup, total, begins) in [
             (Some(400 * MB), 400, 300, "--max-memory must be below a cgroup of 400 MB"),
-            (Some(390 * MB), 400, 390, "--max-memory is so near a cgroup of 400 MB"),
+            (Some(390 * MB), 400, 390, "--max-memory is so close to a cgroup of 400 MB"),
             (None, 16, 20, "a cgroup of 16 MB is too low"),
         ] {
             let (found, _, warning) = budget(setting, cgroup * MB).unwrap();

@@ -80,10 +80,10 @@ impl OpenFiles {
         let connections_max = setting.min((reserved + shared) as u64);
         if (client_connections as u64) < fd_requirements.ports as u64 * setting {
             logging::warn!(
-                "the limit of {limit} open files leaves room for {client_connections} connections of clients \
-                 at all ports together, although --max-connections allows {setting} at each: raise \
-                 the hard limit (`LimitNOFILE` in systemd, `--ulimit nofile` in Docker, `ulimit \
-                 -Hn`), or lower --max-connections"
+                "the open file limit of {limit} allows only {client_connections} client \
+                 connections across all ports, although --max-connections allows {setting} per \
+                 port: raise the hard limit (`LimitNOFILE` in systemd, `--ulimit nofile` in \
+                 Docker, `ulimit -Hn`), or lower --max-connections"
             );
         }
 
@@ -111,7 +111,7 @@ fn raise_limit() -> usize {
         .chain(tollkeeper_platform::macos::sysctl_u64("kern.maxfilesperproc"))
         .min();
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current, maximum }) {
-        logging::warn!(%error, "cannot raise the limit of open files");
+        logging::warn!(%error, "cannot raise the open file limit");
     }
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX).min(LIMIT_MAX as u64) as usize
 }

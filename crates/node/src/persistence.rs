@@ -41,7 +41,7 @@ impl PersistenceThreads {
             restore_outcome.counter_changes,
             on_disk_space,
         )
-        .map_err(failed("file of operator changes"))?;
+        .map_err(failed("operator changes file"))?;
 
         let snapshotter = Snapshotter::start(
             data_directory,
@@ -49,7 +49,7 @@ impl PersistenceThreads {
             config.snapshot_interval,
             &restore_outcome.series,
         )
-        .map_err(failed("thread for snapshots"))?;
+        .map_err(failed("snapshot thread"))?;
         if service.change_queue().is_disk_full() {
             // Attempt a snapshot, so that the full disk shows in the metrics even if no request
             // arrives.

@@ -202,7 +202,7 @@ pub(crate) fn open_port(
     }
 
     let listener = open(endpoints)
-        .map_err(|source| StartError::System { resource: "threads of a port", source })?;
+        .map_err(|source| StartError::System { resource: "worker threads", source })?;
     Ok((listener, bound_address))
 }
 

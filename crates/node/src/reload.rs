@@ -78,8 +78,8 @@ async fn warn_of_ignored_files(path: PathBuf, core: &Core, hang_up: Signal) {
     loop {
         if version(files.changed().await) != Some(core.loaded().policy.version()) {
             logging::warn!(
-                "{name} is not the policy in force, and is ignored: a cluster has its policy in its \
-                 log. `tollkeeper policy apply {name}` puts the file in force"
+                "{name} differs from the active policy and is ignored, because a cluster stores \
+                 its policy in the Raft log. Run `tollkeeper policy apply {name}` to apply it"
             );
         }
     }
@@ -101,7 +101,7 @@ fn reload(path: &Path, texts: PolicyTexts, applied: &AppliedPolicy, service: &Se
     let texts = match texts {
         Ok(texts) => texts,
         Err(error) => {
-            logging::error!("the policy in force stays: {error}");
+            logging::error!("policy reload failed, keeping the active policy: {error}");
             return failed(error.to_string());
         }
     };
@@ -113,7 +113,7 @@ fn reload(path: &Path, texts: PolicyTexts, applied: &AppliedPolicy, service: &Se
                 let help = error.help.as_ref().map_or(String::new(), |help| format!("; {help}"));
                 logging::error!(
                     code = error.code.name(),
-                    "the policy in force stays: {error}{help}"
+                    "policy reload failed, keeping the active policy: {error}{help}"
                 );
             }
             let first = errors.iter().next().map_or_else(String::new, ToString::to_string);
@@ -125,7 +125,7 @@ fn reload(path: &Path, texts: PolicyTexts, applied: &AppliedPolicy, service: &Se
     };
 
     if let Err(error) = applied.reload(service, policy, path.display().to_string()) {
-        logging::error!("the policy in force stays: {error}");
+        logging::error!("policy reload failed, keeping the active policy: {error}");
         failed(error.to_string());
     }
 }

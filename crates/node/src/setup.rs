@@ -48,9 +48,9 @@ impl<'c> Setup<'c> {
             && let Some(port) = config.ports().find(|port| needs_certificates(config, port.name))
         {
             return Err(StartError::Certificates(io::Error::other(format!(
-                "`{}` is {}, so its clients need certificates, but {} has no ca.crt that says \
-                 whose certificates count: add it, or start with `--insecure {}` to let in \
-                 everybody who can connect",
+                "`{}` is {}, so its clients need certificates, but {} has no ca.crt to verify them \
+                 against: add the file, or start with `--insecure {}` to accept any client that \
+                 can connect",
                 port.setting,
                 port.address,
                 directory.display(),
@@ -94,7 +94,8 @@ pub(super) fn warn_if_exposed(path: &Path) {
         let path = path.display();
         logging::warn!(
             target: LOG_TARGET,
-            "other users of this machine can read {path}, which has secrets: run `chmod o-rwx {path}`"
+            "other users of this machine can read {path}, which contains secrets: run `chmod o-rwx \
+             {path}`"
         );
     }
 }

@@ -49,7 +49,7 @@ impl ShutdownSignals {
             set_mask(libc::SIG_UNBLOCK);
             let _ = stopped.recv();
         });
-        let resource = "thread for signals";
+        let resource = "signal thread";
         let thread = thread.map_err(|source| StartError::System { resource, source })?;
         Ok(Self { terminate, interrupt, received: false, receiver: Some((stop, thread)) })
     }

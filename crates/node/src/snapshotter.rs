@@ -90,9 +90,7 @@ impl Snapshotter {
     pub(super) fn stop(self) -> bool {
         let _ = self.commands.send(SnapshotRequest::Final);
         self.thread.join().unwrap_or_else(|_| {
-            logging::error!(
-                "the thread that writes snapshots has panicked: there is no last snapshot"
-            );
+            logging::error!("the snapshot thread panicked; no final snapshot was written");
             false
         })
     }
@@ -179,7 +177,7 @@ impl SnapshotSaver {
             .map(|last| self.data_directory.verifier(last)(&mut std::thread::yield_now));
         let Some(Err(error)) = verified else { return false };
         logging::error!(
-            "{}. The node writes a new snapshot: check its disk",
+            "{}. Writing a new snapshot; check the disk",
             error.message_without_remedy()
         );
         true
@@ -209,7 +207,7 @@ impl SnapshotSaver {
         let cells = &self.service.cells().snapshots;
         let was_failing = cells.is_failing.swap(saved_snapshot.is_err(), Ordering::Relaxed);
         if was_failing && saved_snapshot.is_ok() {
-            logging::info!("snapshots are written again");
+            logging::info!("resumed writing snapshots");
         }
 
         match saved_snapshot {
@@ -233,7 +231,7 @@ impl SnapshotSaver {
                 cells.failed.fetch_add(1, Ordering::Relaxed);
                 logging::error!(
                     error = error.to_string(),
-                    "no snapshot was written; the last one is still valid"
+                    "cannot write a snapshot; the previous snapshot is still valid"
                 );
                 Err(error)
             }

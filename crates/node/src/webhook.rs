@@ -81,9 +81,7 @@ pub(super) fn start(config: &Config, service: &Arc<Service>) -> Result<(), Start
         None => drop_all(&service, &webhook_events),
     };
     let started = std::thread::Builder::new().name("webhook".to_owned()).spawn(run);
-    started
-        .map(drop)
-        .map_err(|source| StartError::System { resource: "thread for webhooks", source })
+    started.map(drop).map_err(|source| StartError::System { resource: "webhook thread", source })
 }
 
 /// Counts and discards all events, on a node without `--webhook`.
@@ -109,8 +107,8 @@ fn drop_all(service: &Service, webhook_events: &Receiver<WebhookEvent>) {
 /// recovers.
 fn report_delivery_status(service: &Service, failure: Option<String>) {
     match (service.webhook_events().failure(), &failure) {
-        (None, Some(why)) => logging::warn!(why, "notices are not delivered"),
-        (Some(_), None) => logging::info!("notices are delivered again"),
+        (None, Some(why)) => logging::warn!(why, "webhook event delivery is failing"),
+        (Some(_), None) => logging::info!("webhook event delivery has recovered"),
         _ => {}
     }
     service.webhook_events().set_failure(failure);
@@ -150,7 +148,7 @@ impl WebhookSender {
         let read = |file| io::read_to_string(std::fs::File::open(file)?.take(OUTBOX_BYTES_MAX));
         let text = file.as_deref().filter(|file| file.exists()).map(read);
         let text = text.transpose().unwrap_or_else(|error| {
-            logging::warn!(%error, "cannot read {OUTBOX_FILE}, so its notices are lost");
+            logging::warn!(%error, "cannot read {OUTBOX_FILE}, so its webhook events are lost");
             None
         });
 
@@ -169,9 +167,7 @@ impl WebhookSender {
         for line in text.iter().flat_map(|text| text.lines()) {
             match serde_json::from_str(line).ok().and_then(message_from_body) {
                 Some(message) => sender.enqueue(message),
-                None => {
-                    sender.record_dropped("their lines in the outbox's file are damaged", 1, None)
-                }
+                None => sender.record_dropped("corrupt lines in the outbox file", 1, None),
             }
         }
         sender
@@ -221,7 +217,7 @@ impl WebhookSender {
         match body(webhook_event, &self.service.loaded().policy).and_then(message_from_body) {
             Some(message) => self.enqueue(message),
             None => self.record_dropped(
-                "a new policy has removed their limit",
+                "the limit was removed by a new policy",
                 1,
                 Some(webhook_event.id),
             ),
@@ -239,7 +235,7 @@ impl WebhookSender {
         for event in &events.queue {
             match low_balance::body(&self.service, event).and_then(message_from_body) {
                 Some(message) => self.enqueue(message),
-                None => self.record_dropped("their balances were given up", 1, None),
+                None => self.record_dropped("the limit's balances were deleted", 1, None),
             }
         }
     }
@@ -277,7 +273,7 @@ impl WebhookSender {
             (None, _) => _ = webhook_events.failed.fetch_add(1, Ordering::Relaxed),
             (Some(_), Ok(())) => _ = webhook_events.delivered.fetch_add(1, Ordering::Relaxed),
             (Some(old), Err(_)) => {
-                self.record_dropped("they have failed for a day", 1, Some(old.id))
+                self.record_dropped("delivery has failed for a day", 1, Some(old.id))
             }
         }
         if outcome.is_err() || !self.outbox.has_failures() {
@@ -296,14 +292,18 @@ impl WebhookSender {
     fn run_maintenance(&mut self) {
         let now = SystemClock::raw();
         if let count @ 1.. = self.service.webhook_events().take_overflowed() {
-            self.record_dropped("they came faster than the outbox took them", count, None);
+            self.record_dropped(
+                "events arrived faster than they could be queued in the outbox",
+                count,
+                None,
+            );
         }
         if now >= self.log_at && !self.unlogged_drops.is_empty() {
             self.log_at = now + SECOND;
             for (why, DroppedEvents { count, last_id }) in core::mem::take(&mut self.unlogged_drops)
             {
                 let last_id = last_id.map(|id| format!("{id:032x}"));
-                logging::error!(count, last_id, why, "dropped notices");
+                logging::error!(count, last_id, why, "dropped webhook events");
             }
         }
         if now >= self.release_at {
@@ -339,7 +339,7 @@ impl WebhookSender {
         let Some(path) = &self.file else { return Ok(()) };
         // A node refuses to start from a directory that has this file and no `instance` file.
         if !path.parent().is_some_and(has_instance) {
-            return Err(io::Error::other("the data directory has no file `instance` yet"));
+            return Err(io::Error::other("the data directory has no `instance` file yet"));
         }
         let text: String =
             self.outbox.messages().flat_map(|message| [&*message.body, "\n"]).collect();

@@ -4,9 +4,11 @@ use std::io;
 use std::process::Command;
 
 /// The warning that a node logs when it starts on macOS.
-pub const DEVELOPMENT_ONLY_WARNING: &str = "macOS is for development, so run production on Linux: here \
-    the node keeps to --max-memory only by its own count, the `process_*` metrics are zero, and \
-    snapshots, exports and slow scripts get no lower priority than checks";
+pub const DEVELOPMENT_ONLY_WARNING: &str = "macOS is supported for development only; use Linux in \
+                                            production. On macOS, --max-memory is enforced only by \
+                                            the node's own accounting, the `process_*` metrics are \
+                                            zero, and snapshots, exports and slow scripts run at \
+                                            the same priority as checks";
 
 /// Queries a kernel value, such as `hw.memsize`.
 pub fn sysctl(name: &str) -> io::Result<String> {

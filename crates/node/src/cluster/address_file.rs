@@ -19,7 +19,10 @@ pub(super) fn open(data: &Path) -> AddressBook {
     let text = File::open(&path).and_then(|file| io::read_to_string(file.take(BYTES_MAX)));
     let text = text.unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound {
-            logging::warn!(%error, "cannot read the file `{FILE_NAME}`, so peers are found by DNS");
+            logging::warn!(
+                %error,
+                "cannot read the file `{FILE_NAME}`; resolving peers through DNS"
+            );
         }
         String::new()
     });

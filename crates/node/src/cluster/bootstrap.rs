@@ -31,11 +31,12 @@ enum InitError {
         "this is node {node}, but the members are {members:?}: send this command to one of them"
     )]
     NotAMember { node: NodeId, members: Vec<NodeId> },
-    #[error("this node creates no cluster: {0}")]
+    #[error("cannot create a cluster on this node: {0}")]
     Refused(#[from] Refusal),
     #[error(
-        "this node creates no cluster: it was a member of one, and has set its damaged files aside. \
-         Only if that cluster is gone for good, and you restore no backup, delete {}",
+        "cannot create a cluster on this node: it was a cluster member and has quarantined its \
+         damaged files. Only if that cluster is permanently lost and you are not restoring a \
+         backup, delete {}",
         .0.display()
     )]
     Quarantined(PathBuf),

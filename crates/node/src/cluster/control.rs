@@ -143,15 +143,15 @@ impl Consensus for ClusterBridge {
 /// The reason that an operator's cluster command failed.
 #[derive(Debug, thiserror::Error)]
 enum CommandError {
-    #[error("node {0} is a member already, and node ids cannot be used again; choose another")]
+    #[error("node {0} is already a member, and node ids cannot be reused; choose another id")]
     AlreadyMember(NodeId),
-    #[error("node {node} is on seat {stable_node_id} already")]
+    #[error("node {node} already uses --node-id {stable_node_id}")]
     StableNodeIdInUse { node: NodeId, stable_node_id: NodeId },
-    #[error("node {0} was removed, and node ids cannot be used again; choose another")]
+    #[error("node {0} was removed, and node ids cannot be reused; choose another id")]
     WasRemoved(NodeId),
     #[error(
-        "node {node} is a learner already, with address {address}; remove it first, and then add \
-         the node with another id"
+        "node {node} is already a learner, with address {address}; remove it first, then add the \
+         node with another id"
     )]
     AlreadyLearner { node: NodeId, address: String },
     #[error(transparent)]
@@ -170,7 +170,7 @@ enum CommandError {
     Clock(#[from] ClockRepairError),
     #[error(transparent)]
     Hash(#[from] TooLargeToHash),
-    #[error("the log has not taken the gap that this removal leaves in the totals; try again")]
+    #[error("cannot replicate the gap that this removal leaves in the usage totals; try again")]
     RemovalGapNotRecorded,
     #[error("the node is stopping")]
     Stopping,
@@ -390,7 +390,11 @@ impl ClusterControl for ClusterBridge {
                     return Err(CommandError::RemovalGapNotRecorded);
                 }
                 if !service.member_sync().request_leave(node).await {
-                    logging::warn!(node, "the node has not settled, so its removal leaves a gap");
+                    logging::warn!(
+                        node,
+                        "the node has not flushed its deferred writes, so removing it leaves a gap \
+                         in the usage totals"
+                    );
                 }
             }
             Ok(cluster_node.remove(node).await?)

@@ -166,11 +166,8 @@ pub(super) struct StoppedNode {
 impl StoppedNode {
     pub(super) fn open(data: &Path) -> Result<Self, StartError> {
         let Some(node_file) = NodeFile::read(data)? else {
-            let source = std::io::Error::other(format!("{} has no file `node`", data.display()));
-            return Err(StartError::System {
-                resource: "the data directory of a cluster's node",
-                source,
-            });
+            let source = std::io::Error::other(format!("{} has no `node` file", data.display()));
+            return Err(StartError::System { resource: "cluster node data directory", source });
         };
 
         let id = node_file.identity.id;
@@ -178,7 +175,7 @@ impl StoppedNode {
             SharedStorage::new(Mutex::new(DataDirectory::open(data, node_file.identity)?));
         let path = data.join(LOG_DIRECTORY);
         let lock = Directory::open(&path).map_err(|error| DiskError::Io {
-            operation: "open the log's directory",
+            operation: "open the log directory",
             path: path.display().to_string(),
             source: std::io::Error::other(format!("{error:?}")),
         })?;

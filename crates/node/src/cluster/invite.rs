@@ -19,19 +19,20 @@ pub(super) const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum InviteError {
-    #[error("name the node by its --node-id, which is {0}")]
+    #[error("specify the node by its --node-id, which is {0}")]
     NotStableNodeId(NodeId),
     #[error("the address of node {node} must be HOST:PORT, but is {address:?}")]
     Address { node: NodeId, address: String },
     #[error(
-        "node {node} at {address} did not join: {cause}; check that it runs with the same --cluster and \
-         with this --node-id, and that it has joined no cluster yet. Nodes in different regions \
-         need an --election-timeout of three round trips. Then run the same command again"
+        "node {node} at {address} did not join: {cause}; check that it is running with the same \
+         --cluster and with this --node-id, and that it has not already joined a cluster. Nodes in \
+         different regions need an --election-timeout of three round trips. Then rerun this \
+         command"
     )]
     NotAccepted { node: NodeId, address: String, cause: io::Error },
     #[error(
-        "node {node} has {} for the cluster's state, which takes {}: start it again with a higher \
-         --max-memory, and run the same command again",
+        "node {node} has {} of memory for the cluster's state, which needs {}: restart the node \
+         with a higher --max-memory, then rerun this command",
         format_megabytes(*.planned),
         format_megabytes(*.used)
     )]

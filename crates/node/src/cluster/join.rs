@@ -170,16 +170,17 @@ fn log_waiting(setup: &Setup<'_>, cluster: &ClusterConfig, data: &Path) {
     let config = setup.config;
     let what_next = match (quarantine_directory(data), cluster.self_replace) {
         (Some(directory), _) => format!(
-            "its damaged files are in {}, and a leader with --self-replace gives it a new number. If \
-             it was the only node, restore a backup",
+            "this node's damaged files are in {}, and a leader with --self-replace will assign it \
+             a new Raft node id. If this was the only node, restore a backup",
             directory.display()
         ),
-        (None, true) => "if it has lost its data as a member, it comes back by itself. If it was \
-                         removed or never added, run `tollkeeper cluster add` at the leader. Only \
-                         if the cluster is new, run `tollkeeper cluster init` at one node"
+        (None, true) => "if this node is a member that lost its data, it will rejoin \
+                         automatically. If it was removed or never added, run `tollkeeper cluster \
+                         add` on the leader. Only if the cluster is new, run `tollkeeper cluster \
+                         init` on one node"
             .to_owned(),
-        (None, false) => "if the cluster is new, run `tollkeeper cluster init` at one node, and \
-                          otherwise `tollkeeper cluster add` at the leader"
+        (None, false) => "if the cluster is new, run `tollkeeper cluster init` on one node; \
+                          otherwise run `tollkeeper cluster add` on the leader"
             .to_owned(),
     };
     logging::info!(
@@ -196,8 +197,8 @@ fn log_waiting(setup: &Setup<'_>, cluster: &ClusterConfig, data: &Path) {
         && config.settings.admin_token_file.is_none()
     {
         logging::warn!(
-            "any certificate of the CA may create a cluster on this node, and become its admin: name \
-             the operator's certificate with --init-by NAME"
+            "any certificate issued by the CA can create a cluster on this node and become its \
+             admin; restrict this to the operator's certificate with --init-by NAME"
         );
     }
 }

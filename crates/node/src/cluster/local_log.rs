@@ -49,15 +49,15 @@ pub(super) fn open_log(
         logging::error!(
             target: LOG_TARGET,
             %error,
-            "the log cannot be written; this node stops, and the others go on: check its disk (is \
-             it full?), and start the node again"
+            "cannot write the Raft log; stopping this node while the other nodes continue: check \
+             whether the disk is full or faulty, then restart the node"
         );
         std::process::exit(EXIT_LOG_FAILED.into());
     }));
 
     let storage = Directory::open(path).map_err(|error| {
         let source = io::Error::other(format!("cannot open {}: {error:?}", path.display()));
-        StartError::System { resource: "the log's directory", source }
+        StartError::System { resource: "log directory", source }
     })?;
     let (log, recovery_report) = Log::open(storage, settings)?;
     if let Some(torn_tail) = &recovery_report.torn_tail {
@@ -74,11 +74,11 @@ pub(super) fn open_log(
     if recovery_report.tail_status == TailStatus::MaybeLost {
         let node = cluster.node_id;
         let source = io::Error::other(format!(
-            "power was lost while --fsync was not `always`: node {node} had acknowledged votes and \
-             charges before they were on disk, and the end of its log may be missing. So it must \
-             not take part under its number again; {}. If most nodes report this, charges may be \
-             lost: run `tollkeeper cluster recover` at the one that has most. `tollkeeper log \
-             inspect` shows what a node still has",
+            "power was lost while --fsync was not `always`: node {node} acknowledged votes and \
+             charges before they were durable, and the end of its log may be missing. The node \
+             must not rejoin with the same Raft node id; {}. If a majority of nodes report this, \
+             charges may be lost: run `tollkeeper cluster recover` on the node with the most \
+             complete log. `tollkeeper log inspect` shows what a node's log still contains",
             replacement_remedy(node)
         ));
         return Err(StartError::System { resource: "the log", source });

@@ -143,7 +143,11 @@ pub(super) async fn propose_first_policy(
             if let Err(older) = check_language_supported() {
                 let why = older.to_string();
                 if logged_reason.as_ref() != Some(&why) {
-                    logging::warn!(target: LOG_TARGET, why, "the first policy waits for another node");
+                    logging::warn!(
+                        target: LOG_TARGET,
+                        why,
+                        "waiting for another node to support the initial policy"
+                    );
                 }
                 logged_reason = Some(why);
             } else if let Ok(Err(refusal)) = activate(&node, &host, policy.clone()).await
@@ -152,7 +156,7 @@ pub(super) async fn propose_first_policy(
                 logging::error!(
                     target: LOG_TARGET,
                     why = refusal.to_string(),
-                    "the first policy is not valid; apply another with `tollkeeper policy apply`"
+                    "the initial policy is not valid; apply another with `tollkeeper policy apply`"
                 );
                 return;
             }

@@ -219,7 +219,8 @@ pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInst
     let replayed = replay(input).map_err(system_error("the log"))?;
     if let Some(entry) = before.filter(|entry| replayed.to >= Some(*entry)) {
         let reason = format!(
-            "a snapshot of node {node} has entry {entry}; recover another node, or restore a backup"
+            "a snapshot of node {node} already includes entry {entry}; recover another node, or \
+             restore a backup"
         );
         return Err(StartError::Refused(reason));
     }
@@ -235,10 +236,10 @@ pub fn recover(data: &Path, lost: &[u64], before: Option<u64>) -> Result<NewInst
         let names = others.iter().map(|other| format!("node {} at {}", other.node, other.peer));
         let numbers = others.iter().map(|other| other.node.to_string());
         return Err(StartError::Refused(format!(
-            "node {node} has everything up to log entry {} of {}. The new cluster will lack what the \
-             other nodes have acknowledged without it. They must be stopped for good: {}. If they \
-             are only cut off, both clusters will grant every quota. If they are stopped, repeat the \
-             command with `--lost {}`",
+            "node {node} has all data up to log entry {} at {}. The new cluster will lack any \
+             writes that the other nodes acknowledged without this node. These nodes must be \
+             stopped permanently: {}. If they are only partitioned, both clusters will grant every \
+             quota. Once they are stopped, rerun the command with `--lost {}`",
             replayed.to.unwrap_or_default(),
             format_time(replayed.now.utc),
             names.collect::<Vec<_>>().join(", "),
@@ -259,11 +260,12 @@ fn ensure_no_earlier_recovery(data: &Path) -> Result<(), StartError> {
     let old = data.join(BACKUP_DIRECTORY);
     // A recovered node has no log until its first start.
     if has_instance(&old) && has_instance(data) && !has_log(data) {
-        let reason = format!("{} is recovered already: start the node", data.display());
+        let reason = format!("{} has already been recovered: start the node", data.display());
         return Err(StartError::Refused(reason));
     }
     if has_instance(&old) || old.join(disk::NODE_FILE).exists() {
-        let reason = format!("{} is left from an earlier recovery; move it away", old.display());
+        let reason =
+            format!("{} is left over from an earlier recovery; move it elsewhere", old.display());
         return Err(StartError::Refused(reason));
     }
     Ok(())
@@ -308,7 +310,7 @@ fn prepare(
 ) -> Result<NewInstance, StartError> {
     let LoadedState { host, now, wall } = state;
     let directory = data.join(STAGING_DIRECTORY);
-    remove_staging(data).map_err(system_error("the folder `unfinished`"))?;
+    remove_staging(data).map_err(system_error("the directory `unfinished`"))?;
     let wall_now = clock::wall_now();
     let seed = host.identity().seed;
     let identity = InstanceIdentity { id: random_bytes()?, seed, created_at: wall_now };

@@ -66,21 +66,22 @@ impl Retirement {
         let marker = match self {
             Self::Removed { by } => {
                 logging::warn!(
-                    "node {by}, which leads, says that this node was removed: it deletes its data, \
-                     and waits"
+                    "the leader, node {by}, reports that this node was removed; deleting local \
+                     data and waiting to be added again"
                 );
                 REMOVED_MARKER
             }
             Self::NeverSynced => {
                 logging::warn!(
-                    "no leader has sent this node its log: it gives up its number, and waits"
+                    "no leader has replicated its log to this node; discarding this Raft node id \
+                     and waiting to rejoin"
                 );
                 REMOVED_MARKER
             }
             Self::Damaged(error) => {
                 logging::error!(
-                    "{}. The node moves its files to {}, and comes back as an empty node: check its \
-                     disk, and delete that folder once the node is ready",
+                    "{}. The node will move its files to {} and rejoin as an empty node: check the \
+                     disk, and delete that directory once the node is ready",
                     error.message_without_remedy(),
                     data.join(QUARANTINE_DIRECTORY).display()
                 );
@@ -104,7 +105,10 @@ pub(super) fn reexec() -> ! {
         Ok(program) => process::Command::new(program).arg0(name).args(arguments).exec(),
         Err(error) => error,
     };
-    logging::error!(%error, "this node cannot start itself again, and stops: start it as before");
+    logging::error!(
+        %error,
+        "automatic restart failed, exiting; start the node again with the same settings"
+    );
     process::exit(EXIT_REPLACE.into());
 }
 
@@ -116,7 +120,7 @@ pub(crate) fn clear_if_retired(data: &Path) -> Result<(), StartError> {
     let marker = [REMOVED_MARKER, QUARANTINE_MARKER].into_iter().find(is_marker);
     let Some(marker) = marker.filter(|_| !data.join(NODE_FILE).exists()) else { return Ok(()) };
     let _lock = lock(data)?;
-    clear(data, marker).map_err(system_error("the files of this node's last number"))
+    clear(data, marker).map_err(system_error("files of this node's previous Raft node id"))
 }
 
 /// Returns the quarantine directory, if it holds a node's files.

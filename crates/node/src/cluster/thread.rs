@@ -73,12 +73,12 @@ impl ClusterThread {
                 let _ = failed.send(Err(error));
             }
         });
-        thread.map_err(system_error("thread of the cluster"))?;
+        thread.map_err(system_error("cluster thread"))?;
 
         let node = start.recv().map_err(|_| io::Error::other("the thread has panicked")).flatten();
         let node = node.map_err(|error| match error.downcast::<DiskError>() {
             Ok(error) => StartError::Data(error),
-            Err(error) => system_error("node of the cluster")(error),
+            Err(error) => system_error("cluster node")(error),
         })?;
         Ok(Self { node, runtime: handle, host, stop, ended })
     }
@@ -115,7 +115,10 @@ impl ClusterThread {
         let node = Arc::clone(&self.node);
         let result = self.runtime.spawn(async move { node.release_shares().await });
         if tokio::time::timeout(FINAL_FLUSH_TIME_MAX, result).await.is_err() {
-            logging::warn!("no majority took the last flush in time: shares may be written off");
+            logging::warn!(
+                "the final flush did not reach a quorum in time; this node's quota shares may be \
+                 written off"
+            );
         }
     }
 
@@ -132,7 +135,10 @@ impl ClusterThread {
             }
         };
         if tokio::time::timeout(SHUTDOWN_PREPARATION_TIME_MAX, leave).await.is_err() {
-            logging::info!("no time for a last snapshot: the next start replays the log instead");
+            logging::info!(
+                "timed out taking a final snapshot; the log will be replayed at the next start \
+                 instead"
+            );
         }
     }
 }
@@ -177,8 +183,8 @@ async fn run_node(
 fn exit_on_raft_failure(node: NodeId, why: &str) -> ! {
     logging::error!(
         why,
-        "Raft has ended with an error; this node stops, and the others go on: start it again. If \
-         that happens again, {}",
+        "Raft failed; stopping this node while the other nodes continue: restart the node. If the \
+         failure recurs, {}",
         replacement_remedy(node)
     );
     std::process::exit(EXIT_RAFT_ENDED.into());
@@ -188,12 +194,13 @@ fn exit_on_raft_failure(node: NodeId, why: &str) -> ! {
 fn exit_on_member_fault(node: NodeId, by: NodeId, fault: &MemberFault) -> ! {
     match fault {
         MemberFault::Duplicate(_) => logging::error!(
-            "this process is a clone: node {by} reaches another one with the number {node}. It stops: \
-             delete its data directory"
+            "this process is a clone: node {by} is connected to another process with Raft node id \
+             {node}. Stopping; delete this clone's data directory"
         ),
         MemberFault::Empty | MemberFault::Regressed => logging::error!(
-            "node {by} knows that node {node} had more of the log, so this data directory is an older \
-             copy, and the node stops. If node {node} runs elsewhere, delete this clone. Otherwise {}",
+            "node {by} reports that node {node} previously had a longer log, so this data \
+             directory is an older copy; stopping. If node {node} is running elsewhere, delete \
+             this clone. Otherwise {}",
             replacement_remedy(node)
         ),
     }

@@ -26,7 +26,7 @@ pub enum AddressError {
          is `{0}`"
     )]
     Path(String),
-    #[error("a port takes at most one TCP address and one Unix socket, but also has `{0}`")]
+    #[error("a port accepts at most one TCP address and one Unix socket, but also has `{0}`")]
     TooMany(String),
     // `rls` is the port of Envoy's rate limit service.
     #[error("this port needs IP:PORT: only `listen`, `resp`, `http` and `rls` take a Unix socket")]

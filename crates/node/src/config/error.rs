@@ -47,13 +47,18 @@ pub enum ConfigError {
     ScriptHash(String),
     #[error("`init-by` must name a certificate, but is `{name}`: {cause}")]
     InitByName { name: String, cause: PrincipalError },
-    #[error("`init-by` must name a certificate, but is `{0}`: that name stands for all clients")]
+    #[error(
+        "`init-by` must name a certificate, but is `{0}`, which is reserved for anonymous clients"
+    )]
     InitByAnonymous(String),
     #[error("`cluster` must have 1 to {CLUSTER_NAME_BYTES_MAX} bytes, but has {0}")]
     ClusterNameLength(usize),
     #[error("`insecure` must name {names}, but has `{0}`", names = PORT_NAMES.join(", "))]
     UnknownPort(String),
-    #[error("`{first}` and `{second}` have the same socket {}: give each its own", path.display())]
+    #[error(
+        "`{first}` and `{second}` use the same socket {}: give each its own path",
+        path.display()
+    )]
     SharedSocket { first: &'static str, second: &'static str, path: PathBuf },
     #[error("`peer-tls` needs `tls`, the certificates of this node")]
     PeerTlsWithoutTls,
@@ -68,12 +73,13 @@ pub enum ConfigError {
     #[error("`--for-tests` needs loopback addresses, and no `data`")]
     UnsafeForTestMode,
     #[error(
-        "`peer-tls` must be accept or require, because others can connect to `peer-listen` {0}"
+        "`peer-tls` must be accept or require, because `peer-listen` {0} is reachable from the \
+         network"
     )]
     PeerTlsOff(SocketAddr),
     #[error(
-        "`{setting}` is {address}, where others can connect, so it needs certificates. {}\n\n\
-         If you trust everybody in that network, start with `--insecure {}` instead",
+        "`{setting}` is {address}, which is reachable from the network, so it needs certificates. \
+         {}\n\nIf the network is fully trusted, start with `--insecure {}` instead",
         certificate_hint(member.as_ref()),
         ports.join(",")
     )]
@@ -86,9 +92,9 @@ pub enum ConfigError {
         member: Option<(String, u64)>,
     },
     #[error(
-        "`peer-listen` is {address}, where others can connect, so it needs certificates. {}\n\n\
-         If the cluster runs already, restart one node after the other with `--peer-tls accept` \
-         too, and then once more without it",
+        "`peer-listen` is {address}, which is reachable from the network, so it needs \
+         certificates. {}\n\nIf the cluster is already running, do a rolling restart with \
+         `--peer-tls accept` added, then another without it",
         certificate_hint(Some(member))
     )]
     ExposedPeerPort { address: SocketAddr, member: (String, u64) },
@@ -113,7 +119,7 @@ fn certificate_hint(member: Option<&(String, u64)>) -> String {
         }
     };
     format!(
-        "Make them, where HOST is the name or address of this server:\n\n    \
+        "Create them, where HOST is the name or address of this server:\n\n    \
          tollkeeper cert ca\n    tollkeeper cert node {node}\n    \
          tollkeeper serve --tls {directory} ..."
     )

@@ -36,176 +36,190 @@ use super::macros::settings;
 use super::size;
 
 settings! {
-    /// TOML file with any of the settings below except --restore and --for-tests, named with underscores: max_keys
-    /// = 1000. Flags and environment variables override it
+    /// TOML config file. Accepts every setting below except --restore and --for-tests, with
+    /// underscores in the key (`max_keys = 1000`). Flags and environment variables override the
+    /// file
     #[arg(long, value_name = "FILE", env = "TOLLKEEPER_CONFIG")]
     #[serde(skip)]
     pub(super) config: Option<PathBuf>,
 
-    /// Policy file, or a directory whose *.toml files together form the policy [default: a built-in
-    /// example]
+    /// Policy file, or a directory of *.toml files that together form the policy [default: a
+    /// built-in example]
     #[arg(long, value_name = "FILE|DIR", env = "TOLLKEEPER_POLICY")]
     pub policy: Option<PathBuf>,
 
-    /// Listen here for the binary protocol. Like --resp, --http and --rls, it takes IP:PORT, a Unix
-    /// socket as unix:/PATH, or both with a comma between them [default: 127.0.0.1:7440]
+    /// Listen address for the binary protocol. Like --resp, --http and --rls, accepts IP:PORT, a
+    /// Unix socket (unix:/PATH), or one of each separated by a comma [default: 127.0.0.1:7440]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_LISTEN")]
     pub listen: Option<ListenAddress> = LISTEN.into(),
 
-    /// Listen here for operators: the console, metrics, health checks and the JSON admin API
+    /// Listen address (IP:PORT) for the web console, metrics, health checks and the JSON admin API
     /// [default: 127.0.0.1:7442]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_ADMIN", value_parser = parse_tcp_address)]
     #[serde(deserialize_with = "deserialize_tcp_address")]
     pub admin: Option<SocketAddr> = ADMIN,
 
-    /// Listen here for Redis clients (limiters, CL.THROTTLE, TOLL.CHECK) [default: off]
+    /// Listen address for Redis clients (rate limiter libraries, CL.THROTTLE, TOLL.CHECK) [default:
+    /// off]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_RESP")]
     pub resp: Option<ListenAddress>,
 
-    /// File with the password that Redis clients must send [default: no password]
+    /// File containing the password that Redis clients must authenticate with [default: no
+    /// password]
     #[arg(long, value_name = "FILE", env = "TOLLKEEPER_RESP_PASSWORD_FILE")]
     pub resp_password_file: Option<PathBuf>,
 
-    /// Where Redis clients reach this node when they fail over [default: the --resp address; if
-    /// that is 0.0.0.0, the host by which other nodes reach this one]
+    /// Address of this node that is advertised to Redis clients for failover [default: the --resp
+    /// address; if that is 0.0.0.0, the host that peers use to reach this node]
     #[arg(long, value_name = "HOST:PORT", env = "TOLLKEEPER_RESP_ADVERTISE")]
     pub(super) resp_advertise: Option<String>,
 
-    /// Maximum memory for the keys of limiters that were written for Redis. Near it, new keys are
-    /// refused [default: 1GB]
+    /// Maximum memory for the keys of Redis clients. New keys are rejected when usage approaches
+    /// this size [default: 1GB]
     #[arg(long, value_name = "SIZE", env = "TOLLKEEPER_RESP_MAX_BYTES")]
     pub(super) resp_max_bytes: Option<String>,
 
-    /// The Lua scripts that Redis clients may load and run: all, none, or their SHA-1 hashes,
-    /// separated by commas. The known scripts need no Lua and always work [default: all]
+    /// Lua scripts that Redis clients may load and run: `all`, `none`, or a comma-separated list of
+    /// SHA-1 hashes. Scripts that Tollkeeper implements natively need no Lua and are always allowed
+    /// [default: all]
     #[arg(long, value_name = "SCRIPTS", env = "TOLLKEEPER_RESP_SCRIPTS")]
     pub(super) resp_scripts: Option<String> = "all".to_owned(),
 
-    /// Listen here for checks over HTTP: JSON, and forward-auth for proxies [default: off]
+    /// Listen address for checks over HTTP: the JSON API, and forward-auth for proxies [default:
+    /// off]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_HTTP")]
     pub http: Option<ListenAddress>,
 
-    /// Proxies that may call /v1/authorize, /v1/report and /v1/rate-limit, as addresses or networks:
-    /// 10.0.0.0/8,::1. Those on a Unix socket always may [default: none]
+    /// Trusted proxies that may call /v1/authorize, /v1/report and /v1/rate-limit, as IP addresses
+    /// or CIDR ranges, such as 10.0.0.0/8,::1. Clients on a Unix socket are always trusted
+    /// [default: none]
     #[arg(long, value_name = "LIST", env = "TOLLKEEPER_HTTP_TRUSTED", value_delimiter = ',')]
     pub http_trusted: Option<Vec<String>> = Vec::new(),
 
-    /// Headers in which those proxies send attributes and costs: team=X-Team,cost.tokens=X-Tokens.
-    /// `X-Toll-*` names a header for each, such as X-Toll-Team and X-Toll-Cost. `method=`, `uri=` and
-    /// `ip=` replace X-Forwarded-Method, -Uri and -For. The proxy must set or remove all of these, or
-    /// its clients can choose them [default: no attributes but `ip`]
+    /// Request headers in which trusted proxies send attributes and costs, such as
+    /// team=X-Team,cost.tokens=X-Tokens. The pattern `X-Toll-*` maps each attribute and cost to a
+    /// header, such as X-Toll-Team and X-Toll-Cost. `method=`, `uri=` and `ip=` replace
+    /// X-Forwarded-Method, X-Forwarded-Uri and X-Forwarded-For. The proxy must set or strip all of
+    /// these headers, or its clients can spoof them [default: no attributes except `ip`]
     #[arg(long, value_name = "LIST", env = "TOLLKEEPER_HTTP_HEADERS", value_delimiter = ',')]
     pub http_headers: Option<Vec<String>> = Vec::new(),
 
-    /// How long --http may hold an answer for a limit with `delay`: 5s. Your gateways must wait longer
-    /// than this, or they may let the request pass [default: none, so such requests are denied]
+    /// Maximum time that --http may hold a response for a limit with `delay`, such as 5s. Gateway
+    /// timeouts must be longer than this, or the gateway may fail open [default: none, requests
+    /// that need a delay are denied]
     #[arg(long, value_name = "DURATION", env = "TOLLKEEPER_HTTP_HOLD")]
     pub(super) http_hold: Option<String>,
 
-    /// How long a check on --http or --resp waits for the cluster: 150ms. Then `when_unavailable` answers
-    /// it. Your gateways must wait longer than this [default: none, so up to 3 s]
+    /// Decision timeout: how long a check on --http or --resp waits for the cluster before
+    /// `when_unavailable` applies, such as 150ms. Gateway timeouts must be longer than this
+    /// [default: none, a check waits up to 3s]
     #[arg(long, value_name = "DURATION", env = "TOLLKEEPER_ANSWER_WITHIN")]
     pub(super) answer_within: Option<String>,
 
-    /// How long the `request_id` of a check, a report or a reservation is remembered [default: 10min]
+    /// Retention period for the `request_id` (idempotency key) of a check, report or reservation
+    /// [default: 10min]
     #[arg(long, value_name = "DURATION", env = "TOLLKEEPER_REQUEST_ID_TTL")]
     pub(super) request_id_ttl: Option<String>,
 
-    /// How long the `request_id` of an adjustment is remembered [default: 7day]
+    /// Retention period for the `request_id` (idempotency key) of an adjustment [default: 7day]
     #[arg(long, value_name = "DURATION", env = "TOLLKEEPER_ADJUSTMENT_ID_TTL")]
     pub(super) adjustment_id_ttl: Option<String>,
 
-    /// Host names by which clients may address --http and --admin: toll.example.com. Other names
-    /// are refused, to keep web pages out. IP addresses, names without a dot, *.localhost,
-    /// *.internal and *.cluster.local are always allowed. Health checks and /metrics take every
-    /// name [default: none]
+    /// Host names that clients may use to address --http and --admin, such as toll.example.com.
+    /// Other names are rejected to prevent DNS rebinding. IP addresses, names without a dot,
+    /// *.localhost, *.internal and *.cluster.local are always allowed. Health checks and /metrics
+    /// accept any name [default: none]
     #[arg(long, value_name = "LIST", env = "TOLLKEEPER_ALLOWED_HOSTS", value_delimiter = ',')]
     pub allowed_hosts: Option<Vec<String>> = Vec::new(),
 
-    /// Listen here for Envoy's rate limit service v3 (gRPC), usually on port 8081
-    /// [default: off]
+    /// Listen address for Envoy's rate limit service v3 (gRPC), typically on port 8081 [default:
+    /// off]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_RLS")]
     pub rls: Option<ListenAddress>,
 
-    /// Permissions of Unix sockets, in octal. Whoever may write to one needs no TLS or certificate
-    /// [default: 660]
+    /// File permissions of Unix sockets, in octal. Any user with write access to a socket can
+    /// connect without TLS or a certificate [default: 660]
     #[arg(long, value_name = "MODE", env = "TOLLKEEPER_SOCKET_MODE")]
     #[serde(deserialize_with = "size::text_or_number")]
     pub(super) socket_mode: Option<String>,
 
-    /// Group of Unix sockets, by name or number. The server's user must be a member [default: the
-    /// server's group]
+    /// Group that owns Unix sockets, by name or GID. The server's user must be a member of the
+    /// group [default: the server's group]
     #[arg(long, value_name = "GROUP", env = "TOLLKEEPER_SOCKET_GROUP")]
     #[serde(deserialize_with = "size::text_or_number")]
     pub socket_group: Option<String>,
 
-    /// File with a token of at least 16 characters. Whoever sends it may do everything, at all
-    /// ports. Anonymous clients can then change nothing at the admin address.
-    /// `tollkeeper principal` makes tokens with fewer rights. An --insecure admin address that the
-    /// network can reach never accepts changes from anonymous clients
+    /// File containing the admin token (at least 16 characters), which grants all permissions on
+    /// all ports. When set, anonymous clients cannot make changes on the admin port. Use
+    /// `tollkeeper principal` to create tokens with fewer permissions. An --insecure admin port
+    /// that is reachable from the network never accepts changes from anonymous clients
     #[arg(long, value_name = "FILE", env = "TOLLKEEPER_ADMIN_TOKEN_FILE")]
     pub admin_token_file: Option<PathBuf>,
 
-    /// Send a POST here when a subject has used the percentage of a quota that `notify` in the
-    /// policy names
+    /// URL to POST webhook events to, for example when a customer's usage of a quota reaches a
+    /// percentage set by `notify` in the policy
     #[arg(long, value_name = "URL", env = "TOLLKEEPER_WEBHOOK", hide_env_values = true)]
     pub webhook: Option<String>,
 
-    /// File with the secret that signs webhooks, from `openssl rand -base64 32`
+    /// File containing the secret used to sign webhook events. Generate one with `openssl rand
+    /// -base64 32`
     #[arg(long, value_name = "FILE", env = "TOLLKEEPER_WEBHOOK_SECRET_FILE")]
     pub webhook_secret_file: Option<PathBuf>,
 
-    /// Speak TLS with the certificate in this directory. It has the PEM files tls.crt and tls.key,
-    /// and ca.crt: the CA of clients that may connect. `tollkeeper cert` makes it, and a Kubernetes
-    /// secret for TLS has the same names. Changed files are used from the next connection on. On
-    /// loopback addresses, clients may go on without TLS [default: no TLS]
+    /// Enable TLS with the PEM files in this directory: tls.crt, tls.key, and ca.crt (the CA that
+    /// client certificates are verified against). `tollkeeper cert` creates the directory, and a
+    /// Kubernetes TLS secret uses the same file names. Changed files are reloaded and apply to new
+    /// connections. TLS remains optional on loopback addresses [default: no TLS]
     #[arg(long, value_name = "DIR", env = "TOLLKEEPER_TLS")]
     pub tls: Option<PathBuf>,
 
     /// Ports that accept clients without TLS or a certificate: binary, admin, resp, http, rls. By
-    /// default only loopback addresses do. Use it only in a network where you trust everybody
+    /// default, only ports on loopback addresses accept such clients. Use only on a fully trusted
+    /// network
     #[arg(long, value_name = "PORTS", env = "TOLLKEEPER_INSECURE", value_delimiter = ',')]
     pub insecure: Option<Vec<String>> = Vec::new(),
 
-    /// Directory for everything that must survive a restart; created if missing [default: none, a
-    /// restart loses all counters]
+    /// Data directory for all state that must survive a restart; created if missing [default: none,
+    /// all counters are lost on restart]
     #[arg(long, value_name = "DIR", env = "TOLLKEEPER_DATA")]
     pub data: Option<PathBuf>,
 
-    /// For how many days this node keeps who was denied, in --data. 0 keeps nothing [default: 14]
+    /// Number of days of denial history that this node retains in --data. 0 disables the history
+    /// [default: 14]
     #[arg(long, value_name = "DAYS", env = "TOLLKEEPER_HISTORY_DAYS")]
     pub(super) history_days: Option<u64> = HISTORY_DAYS.into(),
 
-    /// Maximum size of those denials on disk [default: 256MB]
+    /// Maximum size of the denial history on disk [default: 256MB]
     #[arg(long, value_name = "SIZE", env = "TOLLKEEPER_HISTORY_MAX_BYTES")]
     pub(super) history_max_bytes: Option<String>,
 
-    /// Time between snapshots of a single node: 500ms, 60s, 5min. None is taken if there was no
-    /// request; probes and scrapes of --admin do not count. A cluster node ignores this; see
-    /// --log-max-bytes [default: 60s]
+    /// Interval between snapshots on a standalone node, such as 500ms, 60s or 5min. A snapshot is
+    /// skipped if there were no requests; probes and scrapes of --admin do not count. Ignored on a
+    /// cluster node; see --log-max-bytes [default: 60s]
     #[arg(long, value_name = "DURATION", env = "TOLLKEEPER_SNAPSHOT_INTERVAL")]
     pub(super) snapshot_interval: Option<String>,
 
-    /// Snapshot from which a single node starts. A cluster node refuses `previous`
+    /// Snapshot that a standalone node starts from. A cluster node rejects `previous`
     #[arg(long, value_name = "WHICH", value_enum, default_value = "latest")]
     #[serde(skip)]
     pub(super) restore: Option<StartSnapshot>,
 
-    /// Let clients reset this server and move its clock, for the tests of an application. It needs
-    /// loopback addresses, and no --data
+    /// Run in test mode, in which an application's tests can reset the server and move its clock.
+    /// Requires loopback addresses and cannot be used with --data
     #[arg(long)]
     #[serde(skip)]
     pub(super) for_tests: bool,
 
-    /// Maximum memory of this node: 512MB, 2GiB. Near it, `when_unavailable` answers for new keys, and
-    /// known ones are still counted. In a cluster the smallest holds for all [default: a safe part of what the
-    /// cgroup, ulimit and the machine allow]
+    /// Memory budget of this node, such as 512MB or 2GiB. When usage approaches the budget,
+    /// `when_unavailable` applies to new keys, and existing keys are still counted. In a cluster,
+    /// the smallest budget applies to all nodes [default: a safe fraction of the cgroup limit,
+    /// ulimit and physical memory]
     #[arg(long, value_name = "SIZE", env = "TOLLKEEPER_MAX_MEMORY")]
     #[serde(deserialize_with = "size::text_or_number")]
     pub(super) max_memory: Option<String>,
 
-    /// Maximum number of counters in memory. Once it is reached, requests with new keys are decided
-    /// by their limits' `when_unavailable` [default: 16777216]
+    /// Maximum number of counters in memory. At the maximum, each limit's `when_unavailable`
+    /// applies to requests with new keys [default: 16777216]
     #[arg(long, value_name = "N", env = "TOLLKEEPER_MAX_KEYS")]
     pub(super) max_keys: Option<u64> = KEYS_MAX,
 
@@ -213,54 +227,54 @@ settings! {
     #[arg(long, value_name = "N", env = "TOLLKEEPER_MAX_CONNECTIONS")]
     pub(super) max_connections: Option<u64> = CONNECTIONS_MAX,
 
-    /// Maximum number of threads for each of --listen, --resp, --http and --rls [default: one per
-    /// processor, or fewer with little memory]
+    /// Maximum number of worker threads for each of --listen, --resp, --http and --rls [default:
+    /// one per CPU, or fewer if memory is low]
     #[arg(long, value_name = "N", env = "TOLLKEEPER_WORKERS")]
     pub(super) workers: Option<usize>,
 
-    /// Join the cluster of this name, whose nodes enforce limits together. Needs --node-id and
-    /// --data. `tollkeeper cluster init` creates the cluster
+    /// Name of the cluster to join. The nodes of a cluster enforce limits together. Requires
+    /// --node-id and --data. Create the cluster with `tollkeeper cluster init`
     #[arg(long, value_name = "NAME", env = "TOLLKEEPER_CLUSTER", help_heading = "Cluster")]
     pub(super) cluster: Option<String>,
 
-    /// Number of this node in the cluster, from 1. Never reuse the number of a removed node
+    /// Id of this node in the cluster, 1 or higher. Never reuse the id of a removed node
     #[arg(long, value_name = "N", env = "TOLLKEEPER_NODE_ID", help_heading = "Cluster")]
     pub(super) node_id: Option<u64>,
 
-    /// Listen here for the other nodes. They use the address given to `cluster init` or `cluster add`
-    /// [default: 127.0.0.1:7441]
+    /// Listen address (IP:PORT) for traffic from other nodes. Peers connect to the address given to
+    /// `cluster init` or `cluster add` [default: 127.0.0.1:7441]
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_PEER_LISTEN", value_parser = parse_tcp_address, help_heading = "Cluster")]
     #[serde(deserialize_with = "deserialize_tcp_address")]
     pub(super) peer_listen: Option<SocketAddr> = PEER_LISTEN,
 
-    /// Whether nodes speak TLS with each other: off, accept or require. `accept` also takes nodes
-    /// without TLS, so that a running cluster can move to it, one node after the other [default:
+    /// TLS mode for connections between nodes: `off`, `accept` or `require`. `accept` also allows
+    /// peers without TLS, so that a running cluster can enable TLS in a rolling restart [default:
     /// require with --tls, otherwise off]
     #[arg(long, value_name = "WHEN", env = "TOLLKEEPER_PEER_TLS", help_heading = "Cluster")]
     pub(super) peer_tls: Option<String>,
 
-    /// When this node confirms a log entry. `always`: once it is on disk. `os`, or a time such as
-    /// `50ms`: once the operating system has it, to be on disk later; a power failure at a majority
-    /// of nodes can then lose the latest charges. A node that loses power in these two modes may
-    /// have forgotten votes, so it refuses to start: remove it, empty its data directory, and add
-    /// it with a new --node-id [default: always]
+    /// When this node syncs the Raft log to disk. `always`: before acknowledging each entry. `os`,
+    /// or an interval such as `50ms`: entries are acknowledged once written to the operating system
+    /// and synced later, so a power failure on a majority of nodes can lose the latest charges. In
+    /// these two modes, a node that loses power may also have lost votes, and refuses to start:
+    /// remove the node, empty its data directory, and add it with a new --node-id [default: always]
     #[arg(long, value_name = "WHEN", env = "TOLLKEEPER_FSYNC", help_heading = "Cluster")]
     pub(super) fsync: Option<String>,
 
-    /// The most disk space for the log: 500MB, 4GiB. The node takes snapshots and deletes old entries
-    /// to stay below it. Three snapshots must fit beside it [default: 1GiB, or a quarter of a smaller
-    /// disk]
+    /// Maximum disk space for the Raft log, such as 500MB or 4GiB. The node takes snapshots and
+    /// compacts the log to stay below this size. The disk also needs space for three snapshots
+    /// [default: 1GiB or a quarter of the disk, whichever is smaller]
     #[arg(long, value_name = "SIZE", env = "TOLLKEEPER_LOG_MAX_BYTES", help_heading = "Cluster")]
     pub(super) log_max_bytes: Option<String>,
 
-    /// Keep the whole log, for `tollkeeper log inspect`. The disk fills up over time. Otherwise the
-    /// node deletes the part of the log that a snapshot covers
+    /// Disable log compaction and retain the entire Raft log, for `tollkeeper log inspect`. The
+    /// disk fills up over time. By default, the node deletes log entries that a snapshot covers
     #[arg(long, env = "TOLLKEEPER_KEEP_LOG", help_heading = "Cluster")]
     pub(super) keep_log: bool,
 
-    /// How patient this node is with the others, from 150ms to 30s. Raise it, to 1s for example, if
-    /// nodes are in different regions or machines stall. A dead leader is replaced after three to four
-    /// times this long [default: 150ms]
+    /// Raft election timeout, from 150ms to 30s. Raise it (to 1s, for example) if nodes are in
+    /// different regions or machines stall. A failed leader is replaced after three to four times
+    /// this duration [default: 150ms]
     #[arg(
         long,
         value_name = "DURATION",
@@ -269,31 +283,34 @@ settings! {
     )]
     pub(super) election_timeout: Option<String>,
 
-    /// When the share that a silent node may have admitted from memory counts as spent.
-    /// `after-silence`: after 10 s, or longer with a longer --election-timeout. `on-restart`: only when
-    /// that node starts again or is removed; for machines that can be suspended while their clock
-    /// stands still [default: after-silence]
+    /// When to forfeit an unresponsive node's quota share (its preallocated quota for limits with
+    /// `answer = "memory"`) and count the share as spent. `after-silence`: after 10s without
+    /// contact, or longer with a higher --election-timeout. `on-restart`: only when that node
+    /// restarts or is removed; use this for machines whose clock stops while they are suspended
+    /// [default: after-silence]
     #[arg(long, value_name = "WHEN", env = "TOLLKEEPER_WRITE_OFF", help_heading = "Cluster")]
     pub(super) write_off: Option<String>,
 
-    /// When the leader answers Redis' commands and scripts: `committed`, or `early`, with which a
-    /// failover may lose the last 100 ms of them. Set it at all nodes [default: committed]
+    /// When the leader replies to Redis commands and scripts. `committed`: after their writes are
+    /// committed. `early`: before the commit, so a failover may lose the last 100ms of writes. Set
+    /// the same value on all nodes [default: committed]
     #[arg(long, value_name = "WHEN", env = "TOLLKEEPER_REDIS_REPLY", help_heading = "Cluster")]
     pub(super) redis_reply: Option<String>,
 
-    /// Let a node that starts with an empty --data come back by itself, with the same --node-id, while
-    /// the others have a majority. A node that is removed deletes its data, and waits to be added
-    /// again. One whose log is damaged sets it aside, and comes back too. Set it at all nodes
+    /// Let a node that starts with an empty --data rejoin automatically with the same --node-id, as
+    /// long as the other nodes have a quorum. A node with a damaged log quarantines its files and
+    /// rejoins in the same way. A removed node deletes its data and waits to be added again. Set
+    /// this on all nodes
     #[arg(long, env = "TOLLKEEPER_SELF_REPLACE", help_heading = "Cluster")]
     pub(super) self_replace: bool,
 
-    /// The name of the client's certificate that may run `cluster init` at this node while it is empty.
-    /// The admin token always may. It has no effect on an admin port on loopback [default: any
-    /// certificate of the CA, unless there is an admin token]
+    /// Name of the client certificate that may run `cluster init` on this node while the node is
+    /// empty. The admin token is always allowed. Has no effect if the admin port is on a loopback
+    /// address [default: any certificate issued by the CA, unless an admin token is set]
     #[arg(long, value_name = "NAME", env = "TOLLKEEPER_INIT_BY", help_heading = "Cluster")]
     pub(super) init_by: Option<String>,
 
-    /// Be a node of `tollkeeper demo`, which has this directory
+    /// Run as a node of the `tollkeeper demo` that uses this directory
     #[arg(long, value_name = "DIR", hide = true)]
     #[serde(skip)]
     pub(super) demo_directory: Option<PathBuf>,
@@ -302,9 +319,9 @@ settings! {
 /// The snapshot to start from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum StartSnapshot {
-    /// The latest one
+    /// The latest snapshot
     Latest,
-    /// The one before it; the latest is set aside
+    /// The snapshot before the latest; the latest is moved aside
     Previous,
 }
 
@@ -327,7 +344,7 @@ impl RawSettings {
         });
         settings.map_err(|mut error| {
             error.set_input(Some(text));
-            ConfigError::File { name: name.to_owned(), message: error_message(&error) }
+            ConfigError::File { name: name.to_owned(), message: error.to_string() }
         })
     }
 
@@ -335,30 +352,6 @@ impl RawSettings {
     pub fn has_key(text: &str, key: &str) -> bool {
         DeTable::parse(text).is_ok_and(|table| table.get_ref().contains_key(key))
     }
-}
-
-/// Keys that the error for an unknown key lists in a different order than `--help`, each with the
-/// key that precedes it there. A new setting needs no entry.
-const REORDERED_KEYS: [(&str, &str); 4] = [
-    ("`history_days`", "`resp_max_bytes`"),
-    ("`history_max_bytes`", "`history_days`"),
-    ("`policy`", "`insecure`"),
-    ("`keep_log`", "`fsync`"),
-];
-
-/// Formats `error`, applying `REORDERED_KEYS` to its list of expected keys.
-fn error_message(error: &toml::de::Error) -> String {
-    let unknown_key = error.message().strip_prefix("unknown field ");
-    let Some((_, list)) = unknown_key.and_then(|rest| rest.rsplit_once("expected one of ")) else {
-        return error.to_string();
-    };
-    let mut keys: Vec<&str> = list.split(", ").collect();
-    for (key, previous) in REORDERED_KEYS {
-        keys.retain(|other| *other != key);
-        let index = keys.iter().position(|other| *other == previous);
-        keys.insert(index.map_or(keys.len(), |index| index + 1), key);
-    }
-    error.to_string().replace(list, &keys.join(", "))
 }
 
 #[cfg(test)]
@@ -381,19 +374,6 @@ mod tests {
         for key in ["config", "restore", "for_tests", "demo_directory"] {
             let error = RawSettings::parse("f.toml", &format!("{key} = true")).unwrap_err();
             assert!(error.to_string().contains(&format!("unknown field `{key}`")), "{error}");
-        }
-    }
-
-    #[test]
-    fn the_error_for_an_unknown_key_keeps_its_order_of_keys() {
-        let error = RawSettings::parse("f.toml", "unknown = 1").unwrap_err().to_string();
-        for part in [
-            "expected one of `listen`",
-            "`resp_max_bytes`, `history_days`, `history_max_bytes`",
-            "`insecure`, `policy`",
-            "`fsync`, `keep_log`",
-        ] {
-            assert!(error.contains(part), "{part} is not in {error}");
         }
     }
 }

@@ -25,7 +25,7 @@ pub(super) fn text_or_number<'de, D: Deserializer<'de>>(
     from: D,
 ) -> Result<Option<String>, D::Error> {
     #[derive(Deserialize)]
-    #[serde(untagged, expecting = "expected a text in quotes, or a whole number")]
+    #[serde(untagged, expecting = "expected a quoted string or an integer")]
     enum RawSize {
         Text(String),
         Number(u64),

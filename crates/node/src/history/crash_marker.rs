@@ -60,7 +60,12 @@ pub(crate) fn mark_running(data: &Path) {
         .or_else(|_| create_directory(&directory))
         .and_then(|()| fs::File::create(&running).map(drop));
     if let Err(error) = result.and_then(|()| fs::File::open(&directory)?.sync_all()) {
-        logging::warn!(target: LOG_TARGET, %error, "cannot write to {}: a crash would not show in totals", directory.display());
+        logging::warn!(
+            target: LOG_TARGET,
+            %error,
+            "cannot write to {}: a crash would not be recorded as a gap in the usage totals",
+            directory.display()
+        );
     }
 }
 

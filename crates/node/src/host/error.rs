@@ -15,7 +15,9 @@ pub(crate) enum HostError {
     IncompleteSavedPolicy,
     #[error("a change in the snapshot is incomplete")]
     IncompleteSavedChange,
-    #[error("it has a later data format than this program reads: use the one that wrote it")]
+    #[error(
+        "the data format is newer than this binary supports: use the version that wrote the data"
+    )]
     UnsupportedFormat,
     #[error(transparent)]
     InvalidPolicy(#[from] LoadErrors),

@@ -28,7 +28,7 @@ const _: () = assert!(RESPONSE_TIME_MAX.as_nanos() < (ATTEMPTS_MAX as u64 * SLOW
 /// The minimum from the Standard Webhooks specification.
 const SECRET_BYTES_MIN: usize = 24;
 
-const SECRET_HELP: &str = "make one with `openssl rand -base64 32`";
+const SECRET_HELP: &str = "generate one with `openssl rand -base64 32`";
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WebhookSettingsError {
@@ -47,7 +47,7 @@ pub(super) enum WebhookSettingsError {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DeliveryError {
-    #[error("the webhook answers {0}")]
+    #[error("the webhook responded with {0}")]
     Status(ureq::http::StatusCode),
     #[error("cannot reach the webhook: {0}")]
     Unreachable(ureq::Error),
@@ -80,8 +80,9 @@ impl Webhook {
         if trusted.is_empty() && url.scheme_str() == Some("https") {
             logging::warn!(
                 target: LOG_TARGET,
-                "this system has no CA certificates, so no notice will reach the --webhook: install \
-                 the package ca-certificates, or name a PEM file with them in SSL_CERT_FILE"
+                "this system has no CA certificates, so webhook events cannot be delivered: \
+                 install the ca-certificates package, or set SSL_CERT_FILE to a PEM file of CA \
+                 certificates"
             );
         }
         let roots =

@@ -21,87 +21,93 @@ pub const INLINE: &str = "inline";
 pub const CHECKS: Metric<2> = counter(
     "tollkeeper_checks_total",
     ["api", "decision"],
-    "Checks by API and decision: allow, deny, unavailable (no exact decision was possible, so \
-     when_unavailable answered; a local denial counts as deny), error (the costs or the number of \
-     limits are too large). unavailable and error should not grow.",
+    "Number of checks, by API and decision (allow, deny, unavailable or error). unavailable: no \
+     exact decision was possible, so when_unavailable applied; a denial by local fallback counts \
+     as deny. error: the costs or the number of limits were too large. unavailable and error \
+     should not increase.",
 );
 pub const UNMATCHED: Metric<1> = counter(
     "tollkeeper_unmatched_total",
     ["api"],
-    "Checks that passed because no limit applies to them. Also counted as decision=\"allow\". If \
-     this grows, the policy may lack a route or a limit.",
+    "Number of checks allowed because no limit matched. Also counted as decision=\"allow\". An \
+     increase may mean that the policy is missing a route or a limit.",
 );
 pub const FROM_SHARE: Metric<1> = counter(
     "tollkeeper_checks_from_memory_total",
     ["api"],
-    "Checks that a node of a cluster allowed from memory, without waiting for the log. Also counted \
-     as decision=\"allow\".",
+    "Number of checks that this cluster node allowed from its quota share, without waiting for \
+     replication. Also counted as decision=\"allow\".",
 );
 pub const UNAVAILABLE: Metric<1> = counter(
     "tollkeeper_unavailable_total",
     ["api"],
-    "Checks without an exact decision, which when_unavailable answered, except for local denials. \
-     Should not grow: look for a full table, a slow disk, or a cluster without a leader.",
+    "Number of checks decided by when_unavailable because no exact decision was possible, \
+     excluding denials by local fallback. If this increases, check for a full counter table, a \
+     slow disk, or a cluster without a leader.",
 );
 pub const REPORTS: Metric<1> = counter(
     "tollkeeper_reports_total",
     ["api"],
-    "Reports of answered requests, whether a limit has counted them or not.",
+    "Number of reports received for completed requests, whether or not a limit counted them.",
 );
 pub const API_ALARM: Metric<2> = gauge(
     "tollkeeper_api_alarm",
     ["api", "alarm"],
-    "1 while limits of an API deny nothing: its requests match none (unmatched), overrides have \
-     switched all off (switched_off), one waits for reports that do not come (no_reports), \
-     one drops tokens that come after the call (dropped_costs), or an attribute does not arrive \
-     (no_attribute). Also while a proxy counts as the client of all requests (proxy_as_client).",
+    "1 while an alarm indicates that an API's limits are not enforced as intended, otherwise 0. \
+     unmatched: requests match no limit. switched_off: overrides have disabled all limits. \
+     no_reports: a limit depends on reports, but none arrive. dropped_costs: a limit drops token \
+     costs that are reported after the call. no_attribute: requests lack an attribute. \
+     proxy_as_client: a proxy is treated as the client of all requests.",
 );
 pub const DECISIONS: Metric<3> = counter(
     "tollkeeper_decisions_total",
     ["api", "limit", "outcome"],
-    "Checks of each limit: allow, deny, or shadow_deny (the limit is in shadow mode and would have \
-     denied). A check counts once for each limit that applies to it.",
+    "Number of checks evaluated against each limit, by outcome (allow, deny or shadow_deny). \
+     shadow_deny: the limit is in shadow mode and would have denied the check. A check counts once \
+     for each limit that applies to it.",
 );
 pub const UNITS: Metric<2> = counter(
     "tollkeeper_units_total",
     ["api", "limit"],
-    "Units that allowed checks and reports charged, for each limit.",
+    "Units charged to each limit by allowed checks and by reports.",
 );
 pub const RULES: Metric<3> = counter(
     "tollkeeper_rules_total",
     ["api", "effect", "rule"],
-    "Checks that a deny or bypass rule of the policy answered, before any limit.",
+    "Number of checks decided by a deny or bypass rule in the policy, before any limit was \
+     evaluated.",
 );
 pub const LIMIT_SKIPS: Metric<2> = counter(
     "tollkeeper_limit_skips_total",
     ["api", "limit"],
-    "Requests that a limit did not count because they lacked an attribute of its key, its condition \
-     or its tables. Under heavy traffic, this is an estimate.",
+    "Number of requests that a limit skipped because an attribute used in its key, condition or \
+     tables was missing. This is an estimate under heavy traffic.",
 );
 pub const RULE_SKIPS: Metric<3> = counter(
     "tollkeeper_rule_skips_total",
     ["api", "effect", "rule"],
-    "Checks that a rule could not match because they lacked an attribute. Under heavy traffic, this \
-     is an estimate.",
+    "Number of checks that a rule could not match because an attribute was missing. This is an \
+     estimate under heavy traffic.",
 );
 pub const MISSING_ATTRIBUTES: Metric<2> = counter(
     "tollkeeper_missing_attributes_total",
     ["api", "attribute"],
-    "Checks and reports that were refused because a limit needs this attribute, and it was missing or \
-     could not be used. Such checks are also counted as decision=\"deny\". If this grows, the gateway \
-     may send it under another name.",
+    "Number of checks and reports rejected because an attribute required by a limit was missing or \
+     invalid. These checks are also counted as decision=\"deny\". An increase may mean that the \
+     gateway sends the attribute under a different name.",
 );
 pub const KEYS: Metric<2> = gauge(
     "tollkeeper_keys",
     ["api", "limit"],
-    "Counters in the table, for each limit. Unused ones are removed after a while. A limit at its \
-     maximum (80 % of tollkeeper_keys_max, unless the policy says otherwise) takes no new keys.",
+    "Number of counters in the counter table, by limit. Idle counters are eventually removed. A \
+     limit at its maximum (80% of tollkeeper_keys_max, unless set in the policy) accepts no new \
+     keys.",
 );
 pub const REFUSED_KEYS: Metric<2> = counter(
     "tollkeeper_refused_keys_total",
     ["api", "limit"],
-    "Requests for whose new key a limit had no room. Its when_unavailable answers them: by default \
-     the node counts them in private counters.",
+    "Number of requests with a new key for which the limit had no capacity. The limit's \
+     when_unavailable applies to these requests; the default is local fallback.",
 );
 
 // Local fallback.
@@ -109,39 +115,40 @@ pub const REFUSED_KEYS: Metric<2> = counter(
 pub const FALLBACK_DECISIONS: Metric<1> = counter(
     "tollkeeper_local_answers_total",
     ["decision"],
-    "Checks that this node has decided by itself, because no exact decision was possible in time. \
-     While this grows, a limit may admit more than its quota.",
+    "Number of checks that this node decided by local fallback because no exact decision was \
+     possible in time. While this increases, a limit may admit more than its quota.",
 );
 pub const FALLBACK_CHARGED: Metric<0> = counter(
     "tollkeeper_local_units_charged_total",
     [],
-    "Units that local answers have admitted, and that the log has charged.",
+    "Units admitted by local fallback and later charged through the Raft log.",
 );
 pub const FALLBACK_UNCHARGED: Metric<1> = counter(
     "tollkeeper_local_units_uncharged_total",
     ["reason"],
-    "Units that local answers have admitted, and that the log will never charge, by reason.",
+    "Units admitted by local fallback that will never be charged through the Raft log, by reason.",
 );
 pub const FALLBACK_PENDING: Metric<0> = gauge(
     "tollkeeper_local_units_open",
     [],
-    "Units that local answers have admitted, and that still wait for the log.",
+    "Units admitted by local fallback that are still waiting to be replicated.",
 );
 pub const FALLBACK_UNREFUNDED: Metric<0> = counter(
     "tollkeeper_local_units_unrefunded_total",
     [],
-    "Units of requests that this node has denied, which the log has charged and may not have refunded.",
+    "Units of locally denied requests that were charged through the Raft log and may not have been \
+     refunded.",
 );
 pub const FALLBACK_COUNTERS: Metric<0> = gauge(
     "tollkeeper_private_counters",
     [],
-    "Counters in which this node remembers what its local answers have admitted.",
+    "Number of local fallback counters, which track the units that this node has admitted locally.",
 );
 pub const FALLBACK_EVICTED: Metric<0> = counter(
     "tollkeeper_private_counters_dropped_total",
     [],
-    "Private counters that were dropped for lack of room while their units still counted. Each \
-     such key may get its quota once more.",
+    "Number of local fallback counters evicted for lack of capacity before their units expired. \
+     Each evicted key may get one extra quota.",
 );
 
 // Memory usage.
@@ -149,167 +156,186 @@ pub const FALLBACK_EVICTED: Metric<0> = counter(
 pub const KEYS_MAX: Metric<0> = gauge(
     "tollkeeper_keys_max",
     [],
-    "The most counters that the table may hold (--max-keys). Raise it before the sum of \
-     tollkeeper_keys comes close: in a full table, new keys get no exact decision.",
+    "Maximum number of counters in the counter table (--max-keys). Raise it before the sum of \
+     tollkeeper_keys approaches this value: when the table is full, new keys get no exact \
+     decision.",
 );
-pub const MEMORY_BUDGET: Metric<0> =
-    gauge("tollkeeper_memory_budget_bytes", [], "The most memory of this node (--max-memory).");
+pub const MEMORY_BUDGET: Metric<0> = gauge(
+    "tollkeeper_memory_budget_bytes",
+    [],
+    "Memory budget of this node (--max-memory), in bytes.",
+);
 pub const MEMORY_STATE: Metric<0> = gauge(
     "tollkeeper_memory_state_bytes",
     [],
-    "Memory that counters, sessions, reservations, keys of Redis clients, identities and \
-     overrides count, with the copies that snapshots may need.",
+    "Memory accounted to counters, sessions, reservations, Redis keys, identities and overrides, \
+     including the copies that snapshots may need, in bytes.",
 );
 pub const MEMORY_STATE_MAX: Metric<0> = gauge(
     "tollkeeper_memory_state_bytes_max",
     [],
-    "From this value of tollkeeper_memory_state_bytes on, there is no room for new keys. In a cluster it \
-     follows the member with the least memory.",
+    "Value of tollkeeper_memory_state_bytes at which the node stops accepting new keys. In a \
+     cluster, the member with the least memory determines this value.",
 );
 pub const MEMORY_IDLE: Metric<0> = gauge(
     "tollkeeper_memory_idle_bytes",
     [],
-    "Memory that removed counters have left. Only counters of the same kind can use it again.",
+    "Memory that is still allocated for removed counters, in bytes. Only counters of the same kind \
+     can reuse this memory.",
 );
 pub const TOTALS_BYTES: Metric<0> = gauge(
     "tollkeeper_totals_bytes",
     [],
-    "Memory that the totals of limits with `keep` use, in bytes.",
+    "Memory used by the usage totals of limits with `keep` (a retention period), in bytes.",
 );
 pub const HISTORY_FAILING: Metric<1> = gauge(
     "tollkeeper_history_failing",
     ["store"],
-    "1 while there is no memory for the totals of new customers, or while denials cannot be written.",
+    "1 while there is no memory for new customers' totals (store=\"totals\") or the denial history \
+     cannot be written (store=\"denials\"), otherwise 0.",
 );
 pub const TOTALS_UTILIZATION: Metric<1> = gauge(
     "tollkeeper_totals_fill_ratio",
     ["api"],
-    "How full an API's room for totals is. From 1 on, only known customers get any.",
+    "Fraction of an API's capacity for usage totals that is in use. At 1 or above, totals are \
+     recorded only for existing customers.",
 );
 pub const IDEMPOTENCY_KEYS: Metric<0> = gauge(
     "tollkeeper_request_ids",
     [],
-    "Request ids that callers have chosen, and that are remembered.",
+    "Number of caller-supplied request ids (idempotency keys) currently stored.",
 );
-pub const IDEMPOTENCY_KEYS_BYTES: Metric<0> =
-    gauge("tollkeeper_request_ids_bytes", [], "Memory that those ids use, in bytes.");
+pub const IDEMPOTENCY_KEYS_BYTES: Metric<0> = gauge(
+    "tollkeeper_request_ids_bytes",
+    [],
+    "Memory used by stored request ids (idempotency keys), in bytes.",
+);
 pub const IDEMPOTENCY_KEYS_EVICTED: Metric<0> = counter(
     "tollkeeper_request_ids_displaced_total",
     [],
-    "Request ids that were forgotten early, for lack of memory.",
+    "Number of request ids (idempotency keys) evicted early for lack of memory.",
 );
 pub const IDEMPOTENCY_KEYS_EVICTED_AFTER: Metric<0> = gauge(
     "tollkeeper_request_ids_lasted_seconds",
     [],
-    "How long the last of those had lasted. 0 if none went early in the last minute.",
+    "Age at eviction of the last request id (idempotency key) that was evicted early, in seconds, \
+     or 0 if none was evicted in the last minute.",
 );
 pub const TABLE_BYTES: Metric<0> = gauge(
     "tollkeeper_table_bytes",
     [],
-    "Memory that the table of counters uses, in bytes. It grows with tollkeeper_keys.",
+    "Memory used by the counter table, in bytes. Grows with tollkeeper_keys.",
 );
 pub const REDIS_BYTES: Metric<0> = gauge(
     "tollkeeper_redis_bytes",
     [],
-    "Memory that the keys of Redis clients use, in bytes. Expired ones are removed after a while.",
+    "Memory used by the keys of Redis clients, in bytes. Expired keys are eventually removed.",
 );
 pub const REDIS_BYTES_MAX: Metric<0> = gauge(
     "tollkeeper_redis_bytes_max",
     [],
-    "The most memory for the keys of Redis clients (--resp-max-bytes). From seven eighths of it on, \
-     new keys are refused.",
+    "Maximum memory for the keys of Redis clients (--resp-max-bytes), in bytes. New keys are \
+     rejected once usage reaches 7/8 of this value.",
 );
 pub const REDIS_REQUESTS: Metric<2> = counter(
     "tollkeeper_redis_requests_total",
     ["project", "outcome"],
-    "Requests of limiters that were written for Redis, by project and outcome. If a limiter does \
-     not send its quota, all its requests count as allowed.",
+    "Number of requests from Redis rate limiter libraries, by project and outcome. If a library \
+     does not send its quota, all of its requests count as allowed.",
 );
 
 // Listeners, webhook events and reservations.
 
 pub const REQUESTS: Metric<1> =
-    counter("tollkeeper_requests_total", ["protocol"], "Requests answered, by protocol.");
+    counter("tollkeeper_requests_total", ["protocol"], "Number of requests handled, by protocol.");
 pub const REQUEST_ERRORS: Metric<1> = counter(
     "tollkeeper_request_errors_total",
     ["protocol"],
-    "Requests answered with an error, by protocol. A denial is not an error. If this grows, \
-     clients send invalid requests, or the server cannot decide.",
+    "Number of requests that got an error response, by protocol. A denial is not an error. An \
+     increase means that clients are sending invalid requests or that the server cannot make \
+     decisions.",
 );
 pub const AUTH_FAILURES: Metric<1> = counter(
     "tollkeeper_authentication_failures_total",
     ["protocol"],
-    "Wrong tokens and passwords, by protocol. If this grows, a client has an old token, or somebody \
-     guesses: the log names the address.",
+    "Number of authentication attempts with an invalid token or password, by protocol. An increase \
+     means that a client has an outdated token or is guessing credentials. The server log has the \
+     client's address.",
 );
 pub const FAILED_HANDSHAKES: Metric<1> = counter(
     "tollkeeper_tls_handshake_failures_total",
     ["protocol"],
-    "TLS handshakes that failed, by protocol. If this grows, a certificate has expired or is from \
-     another CA, or a stranger tries: the log says why, and names the address.",
+    "Number of failed TLS handshakes, by protocol. An increase means that a certificate has \
+     expired or was issued by another CA, or that an unauthenticated client is trying to connect. \
+     The server log has the reason and the client's address.",
 );
 pub const UNSERVED: Metric<2> = counter(
     "tollkeeper_unserved_total",
     ["protocol", "cause"],
-    "Connections and calls that reached a port and got no decision, by protocol and cause. If this \
-     grows, a gateway may let requests pass uncounted: the log says what helps.",
+    "Number of connections and calls that reached a port but got no decision, by protocol and \
+     cause. If this increases, a gateway may be failing open and passing requests uncounted. The \
+     server log suggests a fix.",
 );
 pub const CERTIFICATES: Metric<1> = gauge(
     "tollkeeper_certificate_expiration_timestamp_seconds",
     ["file"],
-    "When the first certificate in a file of --tls expires, in seconds since 1970. Replace it before: \
-     afterwards, nobody can connect.",
+    "Earliest expiry time of the certificates in each --tls file, in seconds since the Unix epoch. \
+     Renew the certificate before this time, or TLS connections will fail.",
 );
 pub const CONNECTIONS: Metric<1> = gauge(
     "tollkeeper_connections",
     ["protocol"],
-    "Open connections, by protocol. At tollkeeper_connections_max further clients wait or are \
-     refused.",
+    "Number of open connections, by protocol. At tollkeeper_connections_max, new connections wait \
+     or are refused.",
 );
 pub const CONNECTIONS_MAX: Metric<1> = gauge(
     "tollkeeper_connections_max",
     ["protocol"],
-    "The most connections that may be open at one time, by protocol. --max-connections sets it for \
-     all but admin.",
+    "Maximum number of concurrent connections, by protocol. Set by --max-connections for every \
+     protocol except admin.",
 );
 pub const WORKERS: Metric<1> = gauge(
     "tollkeeper_workers",
     ["protocol"],
-    "Threads in use, by protocol. For binary and resp it follows the load, from 1 to --workers.",
+    "Number of worker threads in use, by protocol. For binary and resp, the number scales with \
+     load from 1 to --workers.",
 );
 pub const CONNECTIONS_DROPPED: Metric<0> = counter(
     "tollkeeper_connections_dropped_total",
     [],
-    "Connections that the server closed because the client broke the protocol or missed a \
-     deadline. If this grows, look for a broken client or an attack.",
+    "Number of connections that the server closed because the client violated the protocol or \
+     timed out. If this increases, check for a faulty client or an attack.",
 );
 pub const WEBHOOK_EVENTS: Metric<1> = counter(
     "tollkeeper_notices_total",
     ["outcome"],
-    "Attempts to send a notice to the webhook, by outcome. One that failed is tried again. One that was \
-     dropped is lost: the log says why.",
+    "Number of webhook event delivery attempts, by outcome (delivered, failed or dropped). Failed \
+     deliveries are retried. Dropped events are lost, and the server log has the reason.",
 );
 pub const RESERVATIONS_OPEN: Metric<0> = gauge(
     "tollkeeper_reservations_open",
     [],
-    "Reservations that wait to be settled. In a cluster, every node has all of them.",
+    "Number of open reservations that are waiting to be settled (finalized). In a cluster, every \
+     node reports all reservations.",
 );
 pub const RESERVATIONS_UTILIZATION: Metric<0> = gauge(
     "tollkeeper_reservations_fill_ratio",
     [],
-    "How much of the room for reservations is used. At 1, when_unavailable answers new ones.",
+    "Fraction of the capacity for reservations that is in use. At 1, when_unavailable applies to \
+     new reservations.",
 );
 pub const RESERVATIONS: Metric<1> = counter(
     "tollkeeper_reservations_total",
     ["end"],
-    "Reservations by how they ended. If many expire, clients die or their leases are too short. In a \
-     cluster, every node counts all of them.",
+    "Number of reservations that have ended, by outcome (settled, cancelled or expired). Frequent \
+     expiry means that clients are crashing or their leases are too short. In a cluster, every \
+     node counts all reservations.",
 );
 pub const DURATION: Metric<1> = histogram(
     "tollkeeper_decision_duration_seconds",
     ["protocol"],
-    "Seconds from reading requests to deciding them, by protocol. Requests that arrive \
-     together each count with the time of all.",
+    "Time from reading a request to deciding it, in seconds, by protocol. Requests that arrive \
+     together are each recorded with the duration of the whole batch.",
 );
 
 // The policy, the build and the process.
@@ -317,32 +343,32 @@ pub const DURATION: Metric<1> = histogram(
 pub const POLICY_INFO: Metric<2> = gauge(
     "tollkeeper_policy_info",
     ["version", "origin"],
-    "The version and the origin of the policy in force, as labels. The value is always 1.",
+    "Version and origin of the active policy, as labels. The value is always 1.",
 );
 pub const POLICY_RELOADS: Metric<1> = counter(
     "tollkeeper_policy_reload_total",
     ["result"],
-    "Reloads of the policy, by result. After a failure the old policy stays in force: `tollkeeper \
-     status` says what is wrong with the new one.",
+    "Number of policy reloads, by result. After a failed reload, the previous policy remains \
+     active and `tollkeeper status` shows the error.",
 );
 pub const POLICY_LOADED: Metric<0> = gauge(
     "tollkeeper_policy_loaded_timestamp_seconds",
     [],
-    "When the policy in force was loaded, in seconds since 1970.",
+    "Time at which the active policy was loaded, in seconds since the Unix epoch.",
 );
 pub const BUILD_INFO: Metric<2> = gauge(
     "tollkeeper_build_info",
     ["version", "build"],
-    "The version of this program and how it was built, as labels. The value is always 1.",
+    "Version and build type of the binary, as labels. The value is always 1.",
 );
 pub const UPTIME: Metric<0> =
-    gauge("tollkeeper_uptime_seconds", [], "Seconds since this program started.");
+    gauge("tollkeeper_uptime_seconds", [], "Time since the server started, in seconds.");
 pub const WALL_OFFSET: Metric<0> = gauge(
     "tollkeeper_clock_wall_offset_seconds",
     [],
-    "Seconds by which the system clock is ahead of the clock for calendar windows. That clock \
-     corrects itself slowly, by at most 0.1 %. If this is over a second either way, calendar \
-     windows begin too late or too early: check NTP.",
+    "Seconds by which the system clock is ahead of the wall time used for calendar windows. Wall \
+     time is slewed towards the system clock at a rate of at most 0.1%. If the offset exceeds one \
+     second in either direction, calendar windows start late or early: check NTP.",
 );
 pub const RESIDENT: Metric<0> =
     gauge("process_resident_memory_bytes", [], "Resident memory size in bytes.");
@@ -362,168 +388,179 @@ pub const START_TIME: Metric<0> = gauge(
 pub const CLUSTER_IS_LEADER: Metric<0> = gauge(
     "tollkeeper_cluster_leader",
     [],
-    "1 if this node leads the cluster, else 0. The sum over all nodes should be 1, except for a \
-     few seconds after a failure.",
+    "1 if this node is the Raft leader, otherwise 0. The sum over all nodes should be 1, except \
+     for a few seconds during a failover.",
 );
 pub const CLUSTER_TERM: Metric<0> = gauge(
     "tollkeeper_cluster_term",
     [],
-    "The Raft term. It grows with each election. If it keeps growing, the nodes lose contact with \
-     each other.",
+    "Current Raft term, which increases with each election. A steady increase means that nodes \
+     keep losing contact with each other.",
 );
 pub const CLUSTER_APPLIED: Metric<0> = gauge(
     "tollkeeper_cluster_applied_index",
     [],
-    "Index of the last log entry that this node has applied. If it stands still while other nodes \
-     advance, this node is stuck.",
+    "Index of the last Raft log entry applied on this node. If the index stops increasing while \
+     other nodes advance, this node is stuck.",
 );
 pub const CLUSTER_CONTACT: Metric<0> = gauge(
     "tollkeeper_cluster_in_contact",
     [],
-    "1 if this node can decide requests, as /readyz and `tollkeeper cluster status` say: it is in \
-     contact with a leader that has a majority, and has caught up with it.",
+    "1 if this node is connected to a leader with a quorum and has caught up, otherwise 0. At 1, \
+     the node can decide requests, as also reported by /readyz and `tollkeeper cluster status`.",
 );
 pub const CLUSTER_DIVERGED: Metric<0> = gauge(
     "tollkeeper_cluster_diverged",
     [],
-    "1 if this node and another one had different counters at the same log entry. Must be 0. The \
-     log says which node: replace the one that differs from the majority, and report the bug.",
+    "1 if this node and a peer had different counters at the same Raft log index, otherwise 0. \
+     Must always be 0. The server log identifies the peer: replace the node that differs from the \
+     majority, and report the bug.",
 );
 pub const CLUSTER_CLOCK_LEADER_TRANSFERS: Metric<0> = counter(
     "tollkeeper_cluster_clock_handovers_total",
     [],
-    "How often this node gave up the lead because most nodes found its clock too fast. Must not \
-     grow: check the hardware of this node.",
+    "Number of times this node transferred leadership because a majority of nodes reported that \
+     its clock runs fast. If this increases, check this node's hardware.",
 );
 pub const CLUSTER_ENTRIES: Metric<0> = counter(
     "tollkeeper_cluster_entries_total",
     [],
-    "Log entries that this node has proposed as the leader.",
+    "Number of Raft log entries that this node proposed as leader.",
 );
 pub const CLUSTER_BATCHES: Metric<0> = counter(
     "tollkeeper_cluster_groups_total",
     [],
-    "Groups of requests in the log entries that this node has proposed. The checks of several \
-     connections may be one group, so tollkeeper_cluster_commands_total says more about the load.",
+    "Number of command batches in the Raft log entries that this node proposed. One batch can hold \
+     checks from several connections, so tollkeeper_cluster_commands_total is a better measure of \
+     load.",
 );
 pub const CLUSTER_ENTRY_BYTES: Metric<0> = counter(
     "tollkeeper_cluster_entry_bytes_total",
     [],
-    "Size of the log entries that this node has proposed, in bytes.",
+    "Total size of the Raft log entries that this node proposed, in bytes.",
 );
 pub const CLUSTER_COMMANDS: Metric<0> = counter(
     "tollkeeper_cluster_commands_total",
     [],
-    "Requests that this node has applied from the log, whichever node received them.",
+    "Number of requests that this node applied from the Raft log, regardless of which node \
+     received them.",
 );
 pub const CLUSTER_FORWARDED: Metric<0> = counter(
     "tollkeeper_cluster_forwarded_total",
     [],
-    "Groups of requests that this node has forwarded to the leader.",
+    "Number of command batches that this node forwarded to the leader.",
 );
 pub const CLUSTER_RESUBMITTED: Metric<0> = counter(
     "tollkeeper_cluster_resubmitted_total",
     [],
-    "Log entries that this node has proposed again, because Raft had not accepted them. A few at a \
-     change of leaders are normal.",
+    "Number of log entries that this node proposed again because Raft did not accept them. A few \
+     are normal during a leader change.",
 );
 pub const CLUSTER_SHORTCUTS: Metric<0> = counter(
     "tollkeeper_cluster_shortcut_denials_total",
     [],
-    "Checks that this node has denied by its own counters, without a log entry.",
+    "Number of checks that this node denied from its own replica of the counters, without a Raft \
+     log entry.",
 );
 pub const CLUSTER_EARLY_REPLIES: Metric<0> = counter(
     "tollkeeper_cluster_early_replies_total",
     [],
-    "Requests of Redis clients that got an early reply. Commands that arrive together count once. \
-     DEL and UNLINK count too, although they then wait for the log.",
+    "Number of Redis requests that got an early reply, before their writes were committed. \
+     Commands that arrive together count once. DEL and UNLINK are included, although their replies \
+     wait for the commit.",
 );
 pub const CLUSTER_EARLY_REPLIES_LOST: Metric<0> = counter(
     "tollkeeper_cluster_early_replies_lost_total",
     [],
-    "Early replies whose effects may be lost. A leader that is killed cannot count them.",
+    "Number of early replies to Redis clients whose writes may have been lost. Replies lost \
+     because the leader was killed are not counted.",
 );
 pub const CLUSTER_SHARE_HOLDERS: Metric<0> = gauge(
     "tollkeeper_cluster_holders",
     [],
-    "Nodes that hold shares, so that they may answer from memory. 0 if no limit has answer = \"memory\".",
+    "Number of nodes that hold quota shares, which let them allow checks without waiting for \
+     replication. 0 if no limit has answer = \"memory\".",
 );
 pub const CLUSTER_FROM_SHARE: Metric<0> = gauge(
     "tollkeeper_cluster_answers_from_memory",
     [],
-    "1 if this node answers from memory now. At 0, all its checks use the log.",
+    "1 if this node is currently deciding checks from its quota shares, otherwise 0. At 0, all of \
+     the node's checks go through the Raft log.",
 );
 pub const CLUSTER_WRITE_OFFS: Metric<0> = counter(
     "tollkeeper_cluster_write_offs_total",
     [],
-    "Holders that were gone without a last flush, so that their shares counted as spent. Every \
-     node counts all of them, since the cluster began. The log says which node it was.",
+    "Number of times a node's quota shares were forfeited (counted as spent) because the node was \
+     lost without a final flush. Every node counts all write-offs since the cluster was created. \
+     The server log identifies the lost node.",
 );
 pub const CLUSTER_FLUSH_WAITS: Metric<0> = counter(
     "tollkeeper_cluster_recalls_total",
     [],
-    "How often this node has waited for the flushes of the holders: for requests near a limit, and \
-     for changes by operators.",
+    "Number of times this node waited for quota share holders to flush, for a request close to a \
+     limit or for an operator change.",
 );
 pub const CLUSTER_WAITING: Metric<0> = gauge(
     "tollkeeper_cluster_waiting",
     [],
-    "Groups of requests from clients of this node that wait for their log entry. If it stays high, \
-     there is no leader, or disks or network are too slow.",
+    "Number of command batches from this node's clients that are waiting to be committed. A \
+     persistently high value means that there is no leader, or that the disks or the network are \
+     too slow.",
 );
 pub const CLUSTER_COMMIT: Metric<1> = gauge(
     "tollkeeper_cluster_commit_seconds",
     ["quantile"],
-    "Seconds from proposing a log entry to applying it on this node, as quantiles since the start. \
-     Most of it is disk syncs and network.",
+    "Latency from proposing a Raft log entry to applying it on this node, in seconds, as quantiles \
+     since startup. Dominated by disk syncs and network round trips.",
 );
 pub const CLUSTER_COMMITS: Metric<0> = counter(
     "tollkeeper_cluster_commits_total",
     [],
-    "Log entries that this node has proposed and then applied.",
+    "Number of Raft log entries that this node proposed and then applied.",
 );
 pub const CLUSTER_LAG: Metric<1> = gauge(
     "tollkeeper_cluster_peer_lag_entries",
     ["peer"],
-    "How many log entries another node is behind this one. If it keeps growing, that node is too \
-     slow or cannot be reached.",
+    "Number of Raft log entries by which a peer lags behind this node. A steady increase means \
+     that the peer is too slow or unreachable.",
 );
 pub const CLUSTER_CLOCK_OFFSET: Metric<1> = gauge(
     "tollkeeper_cluster_peer_clock_offset_seconds",
     ["peer"],
-    "Seconds by which the wall clock of another node is ahead of this node's. If it is over a \
-     second either way, check NTP on both.",
+    "Seconds by which a peer's wall clock is ahead of this node's. If the offset exceeds one \
+     second in either direction, check NTP on both nodes.",
 );
 pub const CLUSTER_SNAPSHOT: Metric<0> = gauge(
     "tollkeeper_cluster_snapshot_index",
     [],
-    "Index of the last log entry in the newest snapshot of this node.",
+    "Index of the last Raft log entry included in this node's latest snapshot.",
 );
 pub const CLUSTER_LOG: Metric<0> = gauge(
     "tollkeeper_cluster_log_bytes",
     [],
-    "Size of the files of this node's log. It stays below --log-max-bytes.",
+    "Size of this node's Raft log on disk, in bytes. Stays below --log-max-bytes.",
 );
 pub const CLUSTER_WINDOW_OFFSET: Metric<0> = gauge(
     "tollkeeper_cluster_clock_lead_seconds",
     [],
-    "Seconds by which the cluster's windows are ahead of the clocks of most machines. Above 60, \
-     calendar windows stand still: run tollkeeper cluster clock.",
+    "Seconds by which the cluster's windows are ahead of the system clocks of a majority of nodes \
+     (the window offset). Above 60, calendar windows are paused: run `tollkeeper cluster clock`.",
 );
 pub const CLUSTER_LATE_LOG: Metric<0> = gauge(
     "tollkeeper_cluster_late_log_seconds",
     [],
-    "How long the log takes, while it keeps taking longer than callers wait. Otherwise 0.",
+    "Commit latency in seconds while it persistently exceeds caller timeouts, otherwise 0.",
 );
 pub const CLUSTER_CALLER_WAIT: Metric<0> = gauge(
     "tollkeeper_cluster_caller_wait_seconds",
     [],
-    "How long callers wait for the log, while it keeps taking longer. Otherwise 0.",
+    "Caller timeout in seconds while commit latency persistently exceeds it, otherwise 0.",
 );
 pub const CLUSTER_ALARM: Metric<1> = gauge(
     "tollkeeper_cluster_alarm",
     ["alarm"],
-    "1 while an alarm is raised at this node. tollkeeper cluster status says what to do.",
+    "1 while the named alarm is raised on this node, otherwise 0. Run `tollkeeper cluster status` \
+     for the recommended action.",
 );
 
 // Snapshots of a standalone node.
@@ -531,30 +568,31 @@ pub const CLUSTER_ALARM: Metric<1> = gauge(
 pub const SNAPSHOTS: Metric<1> = counter(
     "tollkeeper_snapshots_total",
     ["outcome"],
-    "Snapshots by outcome: written, failed. After a failure the previous snapshot is still valid. \
-     The log says why it failed: often the disk is full.",
+    "Number of snapshot attempts on a standalone node, by outcome (written or failed). After a \
+     failure, the previous snapshot is still valid. The server log has the reason, which is often \
+     a full disk.",
 );
 pub const SNAPSHOT_AGE: Metric<0> = gauge(
     "tollkeeper_snapshot_age_seconds",
     [],
-    "Seconds since the last snapshot. A crash now would forget what was charged since then. Should \
-     not be far over --snapshot-interval while requests arrive.",
+    "Time since the last snapshot, in seconds. A crash loses all charges made since that snapshot. \
+     Should not be much higher than --snapshot-interval while the node is receiving requests.",
 );
 pub const SNAPSHOT_DURATION: Metric<0> = gauge(
     "tollkeeper_snapshot_duration_seconds",
     [],
-    "Seconds that it took to write the last snapshot. A crash forgets at most what was charged in \
-     --snapshot-interval plus this time.",
+    "Time taken to write the last snapshot, in seconds. A crash loses at most the charges made \
+     during --snapshot-interval plus this time.",
 );
 pub const SNAPSHOT_BYTES: Metric<0> = gauge(
     "tollkeeper_snapshot_bytes",
     [],
-    "Size of the last snapshot, in bytes. The data directory needs room for three.",
+    "Size of the last snapshot, in bytes. The data directory needs space for three snapshots.",
 );
 pub const SNAPSHOT_PRE_IMAGES: Metric<0> = gauge(
     "tollkeeper_snapshot_overlay_slots",
     [],
-    "Counters that changed before the last snapshot had reached them, so that their old values \
-     were kept in memory. If those that wait to be written exceed their part of the memory budget, \
-     the snapshot fails.",
+    "Number of counters whose old values were kept in memory because they changed while the last \
+     snapshot was being written. A snapshot fails if the old values waiting to be written exceed \
+     their part of the memory budget.",
 );

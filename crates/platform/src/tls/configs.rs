@@ -45,15 +45,15 @@ impl TlsConfigs {
         let client = match (node, credentials.ca.first()) {
             (None, _) => None,
             (Some(_), None) => {
-                return Err(wrong(&format!("a node of a cluster needs {CA}, to know the others")));
+                return Err(wrong(&format!("a cluster node needs {CA} to verify its peers")));
             }
             (Some(NodeName { cluster, node_id }), Some(ca)) => {
                 let name = peer_dns_name(ca, cluster, *node_id);
                 if !is_valid_for(&chain[0], &name) {
                     return Err(wrong(&format!(
-                        "{CERTIFICATE} is not for node {node_id} of the cluster {cluster}. Make one \
-                         with `tollkeeper cert node --cluster {cluster} {node_id}=HOST`, or have \
-                         your CA add the DNS name {name}"
+                        "{CERTIFICATE} is not for node {node_id} of the cluster {cluster}. Create \
+                         a certificate with `tollkeeper cert node --cluster {cluster} \
+                         {node_id}=HOST`, or have your CA add the DNS name {name}"
                     )));
                 }
                 Some(Arc::new(credentials.client_config().map_err(|reason| wrong(&reason))?))

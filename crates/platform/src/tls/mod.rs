@@ -77,7 +77,7 @@ impl Tls {
     /// Fails if the credentials are unusable. The old credentials then stay in use.
     pub fn replace(&self, credentials: Arc<Credentials>) -> io::Result<()> {
         if credentials.ca.is_empty() && self.has_client_ca() {
-            let reason = format!("{CA} is missing, so clients could not show who they are");
+            let reason = format!("{CA} is missing, so client certificates could not be verified");
             return Err(io::Error::other(reason));
         }
         let tls_configs =
@@ -135,7 +135,7 @@ impl Tls {
     pub async fn connect_to_peer(&self, node: u64, stream: TcpStream) -> io::Result<Stream> {
         let client = self.current().client.clone();
         let Some((client, name)) = client.zip(self.node_dns_name(node)) else {
-            return Err(io::Error::other("this server is not a node of a cluster with TLS"));
+            return Err(io::Error::other("this server is not a cluster node with TLS enabled"));
         };
         let stream = connect(client, &name, stream).await?;
         Ok(Encrypted(Box::new(stream.into())))
@@ -159,10 +159,13 @@ impl Tls {
 fn explain_handshake_error(error: io::Error, protocols: &[&str]) -> io::Error {
     io::Error::other(match error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()) {
         Some(Error::NoApplicationProtocol) => {
-            format!("its ALPN must offer {}, but does not", protocols.join(" or "))
+            format!("the client must offer {} in ALPN, but does not", protocols.join(" or "))
         }
         Some(Error::PeerIncompatible(reason)) => {
-            format!("it must offer TLS 1.3, or 1.2 with ECDHE and AES-GCM or ChaCha20 ({reason:?})")
+            format!(
+                "the client must offer TLS 1.3, or 1.2 with ECDHE and AES-GCM or ChaCha20 \
+                 ({reason:?})"
+            )
         }
         _ => return error,
     })

@@ -59,7 +59,7 @@ pub(crate) fn upgrade(data: &Path, policy: Option<&Path>) -> Result<(), StartErr
         log_entries = entries,
         old_files,
         "upgraded the data directory from format 2 to format 3; the old files have API keys in \
-         plain text, so remove them once you will not go back"
+         plain text, so remove them once you no longer need to downgrade"
     );
     Ok(())
 }
@@ -75,8 +75,9 @@ pub(crate) fn upgrade_unless_disk_full(
             logging::warn!(
                 %error,
                 old_files = data.join(BACKUP_DIRECTORY).display().to_string(),
-                "the data directory is upgraded from format 2 once there is room for a copy of it; \
-                 the old files have API keys in plain text, so remove them once you will not go back"
+                "the data directory will be upgraded from format 2 once there is disk space for a \
+                 copy of it; the old files have API keys in plain text, so remove them once you no \
+                 longer need to downgrade"
             );
             Ok(())
         }
@@ -158,9 +159,9 @@ fn convert_log(data: &Path, upgrade: &Upgrade) -> Result<u64, StartError> {
     match check.blocking_error() {
         None => Ok(entries),
         Some(errors) => Err(StartError::Refused(format!(
-            "{} is not upgraded, because its cluster has used a policy that this version refuses. \
-             Start the old version again, apply a policy without these errors, run `tollkeeper \
-             cluster snapshot` at each node, and then upgrade:\n{errors}",
+            "cannot upgrade {}: its cluster has used a policy that this version rejects. Start the \
+             old version again, apply a policy without these errors, run `tollkeeper cluster \
+             snapshot` on each node, and then upgrade:\n{errors}",
             data.display()
         ))),
     }
@@ -206,7 +207,7 @@ impl PolicyReplayCheck {
         let errors = match sources.compile(seed) {
             Err(errors) => errors.to_string(),
             Ok(policy) if policy.language() >= BRACES_LANGUAGE => {
-                "a route has `{name}`, which the old version compares as text: write `:name`"
+                "a route contains `{name}`, which the old version matches literally: use `:name`"
                     .to_owned()
             }
             Ok(_) => return,
