@@ -4,7 +4,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata: {name: gateway}
 data:
-  # With this file, Envoy takes a renewed certificate without a restart.
+  # This file lets Envoy reload a renewed certificate without a restart.
   certificate.yaml: |
     resources:
     - "@type": type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.Secret
@@ -32,7 +32,7 @@ data:
                   - actions:
                     - request_headers: { header_name: ":method", descriptor_key: method }
                     - request_headers: { header_name: ":path", descriptor_key: path }
-                    # Your authentication must set this header, or clients can choose it.
+                    # Your authentication must set this header, or clients can spoof it.
                     - request_headers: { header_name: x-user, descriptor_key: user, skip_if_absent: true }
                   routes:
                   - match: { prefix: / }
@@ -48,17 +48,17 @@ data:
                     grpc_service:
                       envoy_grpc: { cluster_name: tollkeeper }
                       retry_policy:
-                        # `reset` would repeat calls that a dying node may have charged already.
+                        # `reset` would retry calls that a failing node may already have charged.
                         retry_on: connect-failure,refused-stream,reset-before-request
                         num_retries: 5
-                        # `max_interval` is also the timeout of each try. Slow calls must not be repeated.
+                        # `max_interval` is also the per-try timeout. Slow calls must not be retried.
                         retry_back_off: { base_interval: 0.001s, max_interval: 60s }
                         host_selection_retry_max_attempts: 5
                         retry_host_predicate:
                         - name: envoy.retry_host_predicates.previous_hosts
                           typed_config:
                             "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate
-                        # After three tries, go on from the leader to the ready nodes.
+                        # After three attempts, fail over from the leader to the ready nodes.
                         retry_priority:
                           name: envoy.retry_priorities.previous_priorities
                           typed_config:
@@ -68,10 +68,10 @@ data:
                 typed_config:
                   "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
       clusters:
-      # Envoy asks the leader, or else a pod that is ready, or else one that is alive, which decides by itself.
+      # Envoy prefers the leader, then any ready pod, then any live pod, which uses local fallback.
       - name: tollkeeper
         lb_policy: CLUSTER_PROVIDED
-        # By default, Envoy repeats only three calls at a time, and the others fail.
+        # By default, Envoy allows only three concurrent retries, and fails the other calls.
         circuit_breakers: { thresholds: [{ max_retries: 1024 }] }
         cluster_type:
           name: envoy.clusters.aggregate
@@ -83,8 +83,8 @@ data:
         dns_refresh_rate: 1s
         ignore_health_on_host_removal: true
         connect_timeout: 1s
-        # Without this, Envoy would ask pods whose ports are closed once most of them are, and would act on
-        # a change of health up to a second late.
+        # Without this, Envoy would call pods with closed ports once most pods are unhealthy (panic mode), and
+        # would apply a health change up to a second late.
         common_lb_config: &no_panic { healthy_panic_threshold: { value: 0 }, update_merge_window: 0s }
         typed_extension_protocol_options: &http2
           envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
@@ -130,7 +130,7 @@ data:
         common_lb_config: *no_panic
         typed_extension_protocol_options: *http2
         load_assignment: *nodes
-        # All calls fail at a leader that stands still, so this check is quick. A false alarm only spreads the calls.
+        # A stalled leader fails all calls, so this check is aggressive. A false positive only spreads the calls.
         health_checks:
         - { grpc_health_check: { service_name: leader }, interval: 0.1s, no_traffic_interval: 0.1s, timeout: 0.1s, unhealthy_threshold: 1, healthy_threshold: 1 }
         transport_socket: *tls

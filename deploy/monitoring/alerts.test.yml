@@ -1,4 +1,4 @@
-# In each test, all is well for ten minutes, and then one thing goes wrong. Only its alert may fire.
+# Each test is healthy for ten minutes, and then has one fault. Only the alert for that fault may fire.
 rule_files: [alerts.yml]
 tests:
   - interval: 1m
@@ -94,7 +94,7 @@ tests:
       - *up
       - {series: 'tollkeeper_cluster_write_offs_total', values: 1x10 2x20}
       - {series: 'tollkeeper_cluster_write_offs_total{instance="b"}', values: 1x10 2x20}
-      # A node of another cluster restarts, and finds the earlier write-offs in its log.
+      # A node of another cluster restarts, and replays earlier write-offs from its log.
       - {series: 'tollkeeper_cluster_write_offs_total{job="other"}', values: 3x4 0 3x10 0 3x12}
     promql_expr_test:
       - *quiet
@@ -221,7 +221,7 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperCallersUnserved"}', value: 1}]
-  # Clients try a command on connecting. Then every call of a quiet limiter is unknown.
+  # Clients probe for a command on connect. Then every call from a low-traffic limiter is an unknown command.
   - interval: 1m
     input_series:
       - *up
@@ -231,7 +231,7 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperCallersUnserved"}', value: 1}]
-  # A monitor tries commands. Then one limiter fails beside others that are much busier.
+  # A monitoring tool probes for commands. Then one limiter fails while much busier ones keep working.
   - interval: 1m
     input_series:
       - *up
@@ -241,7 +241,7 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperCallersUnserved"}', value: 1}]
-  # A script fails once. Then another is refused at each of its few calls.
+  # A script fails once. Then every call of a rarely used script is rejected.
   - interval: 1m
     input_series:
       - *up
@@ -252,7 +252,7 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperCallersUnserved"}', value: 1}]
-  # An election costs a few local answers. Then a node stays alone, and only denies.
+  # An election causes a brief local fallback. Then a node stays partitioned, and denies every request.
   - interval: 1m
     input_series:
       - *up
@@ -271,7 +271,7 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperPrivateCountersDropped"}', value: 1}]
-  # A link is slow for a moment. Then a node moves to another region.
+  # A link is briefly slow. Then a node moves to another region.
   - interval: 1m
     input_series:
       - *up
@@ -292,10 +292,10 @@ tests:
           - exp_labels: {job: j, instance: a, severity: warning}
             exp_annotations:
               summary: >-
-                The log takes 210ms at a, but callers wait only 15ms, so their checks get no exact decision. The nodes are far apart.
-                Raise the timeouts as `tollkeeper status` says, give the limits `answer = "memory"`, or run a cluster in each region.
+                Commits take 210ms on a, but callers wait only 15ms, so their checks get no exact decision. Latency between the nodes is high.
+                Raise the timeouts as `tollkeeper status` recommends, set `answer = "memory"` on the limits, or run one cluster per region.
               runbook_url: docs/operating/outages.md#a-log-that-is-always-late
-  # The other nodes are far away for a moment, and then for good.
+  # Latency to the peers is high, first briefly and then permanently.
   - interval: 1m
     input_series:
       - *up
@@ -304,7 +304,7 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperElectionTimeoutTooShort"}', value: 1}]
-  # A disk is slow for a moment, and then for good.
+  # A disk is slow, first briefly and then permanently.
   - interval: 1m
     input_series:
       - *up
@@ -313,7 +313,7 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperCommitsSlow"}', value: 1}]
-  # A limit is at its bound for a moment. Then a node keeps crashing.
+  # A limit briefly reaches its write-off bound. Then a node keeps crashing.
   - interval: 1m
     input_series:
       - *up
@@ -322,7 +322,7 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperWriteOffsAtBound"}', value: 1}]
-  # For a few minutes nobody asks for a limited route. Then the gateway changes its paths.
+  # No request matches a limited route for a few minutes. Then the gateway changes its paths.
   - interval: 1m
     input_series:
       - *up
@@ -331,7 +331,7 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperRequestsMatchNoLimit"}', value: 1}]
-  # An operator switches an API off for a few minutes. The next time, nobody switches it on.
+  # An operator disables an API for a few minutes. The second time, the API stays disabled.
   - interval: 1m
     input_series:
       - *up
@@ -340,7 +340,7 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperApiSwitchedOff"}', value: 1}]
-  # A limit drops the tokens of one customer for a few minutes, and later for good.
+  # A limit drops the tokens of one customer for a few minutes, and later permanently.
   - interval: 1m
     input_series:
       - *up
@@ -349,7 +349,7 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperCostsDropped"}', value: 1}]
-  # An attribute does not arrive for a few minutes, and later for good.
+  # An attribute is missing for a few minutes, and later permanently.
   - interval: 1m
     input_series:
       - *up
@@ -358,7 +358,7 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperAttributeNeverArrives"}', value: 1}]
-  # A balancer hides its clients for a few minutes, and later for good.
+  # A load balancer hides client addresses for a few minutes, and later permanently.
   - interval: 1m
     input_series:
       - *up
@@ -367,7 +367,7 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperProxyCountsAsClient"}', value: 1}]
-  # One node gets the checks and another the reports, until these stop.
+  # One node receives the checks and another the reports, until the reports stop.
   - interval: 1m
     input_series:
       - *up

@@ -7,48 +7,48 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: Prometheus knows no node. The name of the job must contain "tollkeeper".
+          summary: Prometheus has no Tollkeeper targets. The job name must contain "tollkeeper".
           runbook_url: docs/operating/alerts.md
       - alert: TollkeeperNodeDown
         expr: up{job=~".*tollkeeper.*"} == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not answer. Read its log, and start it again."
+          summary: "{{ $labels.instance }} is down or unreachable. Check its log and restart it."
           runbook_url: docs/operating/troubleshooting.md#something-is-wrong
       - alert: TollkeeperNoLeader
         expr: sum by (job) (tollkeeper_cluster_leader) == 0
         for: 10s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} has no leader, so it makes no exact decisions."
+          summary: "{{ $labels.job }} has no leader and cannot make exact decisions."
           runbook_url: docs/operating/troubleshooting.md#when-a-majority-is-lost
       - alert: TollkeeperCannotDecide
         expr: tollkeeper_cluster_in_contact == 0
         for: 10s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot decide through the log. `tollkeeper cluster status` says why."
+          summary: "{{ $labels.instance }} is not connected to a leader with a quorum, or has not caught up. Run `tollkeeper cluster status` for the cause."
           runbook_url: docs/operating/troubleshooting.md#something-is-wrong
       - alert: TollkeeperChecksUndecided
         expr: sum by (job, api) (rate(tollkeeper_checks_total{decision="unavailable"}[2m])) > 0
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: Checks of {{ $labels.api }} get no exact decision. Look for a lost majority, distant nodes, a slow disk or a full table.
+          summary: Checks for {{ $labels.api }} are not getting exact decisions. Look for quorum loss, high latency between nodes, a slow disk or a full counter table.
           runbook_url: docs/operating/troubleshooting.md#something-is-wrong
       - alert: TollkeeperAnswersLocally
         expr: sum without (decision) (rate(tollkeeper_local_answers_total[2m])) > 0
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} decides checks by itself, so limits may admit more than their quotas. `tollkeeper top` says why."
+          summary: "{{ $labels.instance }} is in local fallback, so limits may exceed their quotas. Run `tollkeeper top` for the cause."
           runbook_url: docs/reference/metrics.md#local-answers
       - alert: TollkeeperPrivateCountersDropped
         expr: increase(tollkeeper_private_counters_dropped_total[5m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has no room for all keys that it decides by itself, so some get their quota again."
+          summary: "{{ $labels.instance }} is evicting local fallback counters because it is at capacity, so the quotas of some keys reset."
           runbook_url: docs/reference/metrics.md#local-answers
       - alert: TollkeeperNodesTooFarApart
         expr: tollkeeper_cluster_late_log_seconds and ignoring (alarm) tollkeeper_cluster_alarm{alarm="distant_nodes"} == 1
@@ -56,38 +56,38 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: >-
-            The log takes {{ $value | humanizeDuration }} at {{ $labels.instance }}, but callers wait only
+            Commits take {{ $value | humanizeDuration }} on {{ $labels.instance }}, but callers wait only
             {{ range printf "%s{job=%q,instance=%q}" "tollkeeper_cluster_caller_wait_seconds" $labels.job $labels.instance | query }}{{ value . | humanizeDuration }}{{ end }},
-            so their checks get no exact decision. The nodes are far apart. Raise the timeouts as `tollkeeper status` says,
-            give the limits `answer = "memory"`, or run a cluster in each region.
+            so their checks get no exact decision. Latency between the nodes is high. Raise the timeouts as `tollkeeper status` recommends,
+            set `answer = "memory"` on the limits, or run one cluster per region.
           runbook_url: docs/operating/outages.md#a-log-that-is-always-late
       - alert: TollkeeperElectionTimeoutTooShort
         expr: tollkeeper_cluster_alarm{alarm="election_timeout"} == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.instance }} is too far from the other nodes to be elected. Raise --election-timeout on all nodes.'
+          summary: 'Latency from {{ $labels.instance }} to its peers is too high for it to win an election. Raise --election-timeout on all nodes.'
           runbook_url: docs/operating/troubleshooting.md#alarms
       - alert: TollkeeperCommitsSlow
         expr: tollkeeper_cluster_alarm{alarm="slow_commits"} == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Requests at {{ $labels.instance }} wait so long for the log that gateways give up. Check the disks, the network and the load.
+          summary: Commits on {{ $labels.instance }} are so slow that gateways time out. Check the disks, the network and the load.
           runbook_url: docs/operating/troubleshooting.md#alarms
       - alert: TollkeeperRequestsMatchNoLimit
         expr: max by (job, api) (tollkeeper_api_alarm{alarm="unmatched"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Requests to {{ $labels.api }} match no limit, so they all pass. Compare the gateway's paths with the policy's routes.
+          summary: Requests to {{ $labels.api }} match no limit, so all of them are allowed. Compare the gateway's paths with the policy's routes.
           runbook_url: docs/operating/troubleshooting.md#limits-that-deny-nothing
       - alert: TollkeeperApiSwitchedOff
         expr: max by (job, api) (tollkeeper_api_alarm{alarm="switched_off"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Overrides have switched off all limits of {{ $labels.api }}. `tollkeeper override list` shows them.
+          summary: All limits of {{ $labels.api }} are disabled by overrides. Run `tollkeeper override list` to see the overrides.
           runbook_url: docs/operating/troubleshooting.md#limits-that-deny-nothing
       # A gateway may send its checks to one node and its reports to another.
       - alert: TollkeeperReportsMissing
@@ -97,28 +97,28 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A limit of {{ $labels.api }} counts only reports and gets none, so it denies nothing. Have the gateway send them.
+          summary: A limit of {{ $labels.api }} counts only reports but receives none, so it never denies. Configure the gateway to send reports.
           runbook_url: docs/operating/troubleshooting.md#limits-that-deny-nothing
       - alert: TollkeeperCostsDropped
         expr: max by (job, api) (tollkeeper_api_alarm{alarm="dropped_costs"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A gateway sends the tokens of {{ $labels.api }} after each call, and a limit drops them. Give it `charge = "debt"`.
+          summary: A limit of {{ $labels.api }} drops the token costs that a gateway sends after each call. Set `charge = "debt"` on the limit.
           runbook_url: docs/operating/troubleshooting.md#limits-that-deny-nothing
       - alert: TollkeeperAttributeNeverArrives
         expr: max by (job, api) (tollkeeper_api_alarm{alarm="no_attribute"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A limit or rule of {{ $labels.api }} needs an attribute that does not arrive. `tollkeeper status` names it.
+          summary: Requests to {{ $labels.api }} lack an attribute that a limit or rule needs. Run `tollkeeper status` to see which one.
           runbook_url: docs/operating/dead-limits.md#alarms
       - alert: TollkeeperProxyCountsAsClient
         expr: max by (job, api) (tollkeeper_api_alarm{alarm="proxy_as_client"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A proxy counts as the client of all requests to {{ $labels.api }}. Check X-Forwarded-For and --http-trusted.
+          summary: All requests to {{ $labels.api }} are attributed to a proxy's address instead of the client's. Check X-Forwarded-For and --http-trusted.
           runbook_url: docs/operating/dead-limits.md#alarms
       - alert: TollkeeperSevereAlarm
         expr: tollkeeper_cluster_alarm{alarm=~"log_full|diverged"} == 1
@@ -131,7 +131,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: After many crashes, a limit of {{ $labels.job }} uses the log and no longer memory. `tollkeeper cluster status` names it.
+          summary: A limit in {{ $labels.job }} has stopped using quota shares after repeated crashes, and now replicates before responding. Run `tollkeeper cluster status` to see which one.
           runbook_url: docs/operating/answers-from-memory.md#the-most-that-crashes-cost
       - alert: TollkeeperAlarm
         expr: tollkeeper_cluster_alarm{alarm!~"log_full|diverged|distant_nodes|election_timeout|slow_commits|write_offs"} == 1
@@ -144,21 +144,21 @@ groups:
         expr: max by (job) (changes(tollkeeper_cluster_term[10m])) > 3
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} keeps electing leaders. Check the network, the load and the disks."
+          summary: "{{ $labels.job }} has frequent leader elections. Check the network, the load and the disks."
           runbook_url: docs/operating/cluster.md#status
       - alert: TollkeeperNodeLags
         expr: max by (job, peer) (tollkeeper_cluster_peer_lag_entries) > 10000
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.peer }} of {{ $labels.job }} does not keep up with the log.
+          summary: Node {{ $labels.peer }} of {{ $labels.job }} has high replication lag.
           runbook_url: docs/operating/cluster.md#status
       - alert: TollkeeperClocksDiffer
         expr: max by (job) (abs(tollkeeper_cluster_peer_clock_offset_seconds)) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The clocks of {{ $labels.job }} differ by more than a second. Check NTP.
+          summary: Clock skew in {{ $labels.job }} exceeds one second. Check NTP.
           runbook_url: docs/operating/cluster.md#clocks
       - alert: TollkeeperClockRunsFast
         expr: increase(tollkeeper_cluster_clock_handovers_total[1h]) > 0
@@ -166,110 +166,110 @@ groups:
         annotations:
           summary: The clock of {{ $labels.instance }} runs fast. Check its hardware.
           runbook_url: docs/operating/cluster.md#clocks
-      # The count is the cluster's. A node that starts counts up to it again, which increase() would take for news.
+      # The counter is cluster-wide. A restarting node replays it from the log, which increase() would read as new write-offs.
       - alert: TollkeeperSharesWrittenOff
         expr: max by (job) (tollkeeper_cluster_write_offs_total) > max by (job) (max_over_time(tollkeeper_cluster_write_offs_total[1h] offset 15m))
         labels: {severity: warning}
         annotations:
-          summary: A node of {{ $labels.job }} that answered from memory was gone without a last flush, so its shares count as spent. The log names it.
+          summary: A node in {{ $labels.job }} was lost before its final flush, so its quota shares count as spent. The server log identifies the node.
           runbook_url: docs/operating/answers-from-memory.md
       - alert: TollkeeperLimitIsFull
         expr: sum by (job, api, limit) (increase(tollkeeper_refused_keys_total[5m])) > 0
         labels: {severity: critical}
         annotations:
-          summary: The limit {{ $labels.api }}.{{ $labels.limit }} has no room for new keys, so its `when_unavailable` answers for them.
+          summary: The limit {{ $labels.api }}.{{ $labels.limit }} has no capacity for new keys, so its `when_unavailable` setting applies to them.
           runbook_url: docs/operating/memory.md#counters
       - alert: TollkeeperTotalsFillUp
         expr: max by (job, api) (tollkeeper_totals_fill_ratio) > 0.8
         labels: {severity: warning}
         annotations:
-          summary: The API {{ $labels.api }} will soon have no room for the totals of new customers.
+          summary: The API {{ $labels.api }} is running out of capacity for the usage totals of new customers.
           runbook_url: docs/guides/history.md#what-totals-cost
       - alert: TollkeeperRequestIdsGoEarly
         expr: min by (job) (tollkeeper_request_ids_lasted_seconds > 0)
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Request ids last only {{ $value }} s in {{ $labels.job }}, so a later retry is charged twice.
+          summary: Request ids (idempotency keys) in {{ $labels.job }} are evicted after only {{ $value }} s, so a later retry is charged twice.
           runbook_url: docs/guides/request-ids.md#how-long-ids-last
       - alert: TollkeeperHistoryFails
         expr: max by (job, store) (tollkeeper_history_failing) == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Some {{ $labels.store }} are not kept in {{ $labels.job }}. The console says why.
+          summary: Some {{ $labels.store }} are not being recorded in {{ $labels.job }}. See the web console for the cause.
           runbook_url: docs/guides/history.md
       - alert: TollkeeperMemoryFillsUp
         expr: max by (job) (tollkeeper_memory_state_bytes / tollkeeper_memory_state_bytes_max) > 0.875
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Memory is nearly full in {{ $labels.job }}, and new keys get no exact decision once it is. Raise --max-memory.
+          summary: Memory is nearly full in {{ $labels.job }}. Once it is full, new keys get no exact decision. Raise --max-memory.
           runbook_url: docs/operating/memory.md#the-budget
       - alert: TollkeeperTableFillsUp
         expr: sum without (api, limit) (tollkeeper_keys) / tollkeeper_keys_max > 0.7
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The table of {{ $labels.instance }} is over 70 % full, and one limit may take 80 %. Raise --max-keys.
+          summary: The counter table on {{ $labels.instance }} is over 70% full, and a single limit can use at most 80%. Raise --max-keys.
           runbook_url: docs/operating/memory.md#counters
       - alert: TollkeeperReservationsFillUp
         expr: max by (job) (tollkeeper_reservations_fill_ratio) > 0.7
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Reservations take over 70 % of their room in {{ $labels.job }}. Look for clients that do not settle.
+          summary: Reservations in {{ $labels.job }} are at over 70% of capacity. Look for clients that do not settle their reservations.
           runbook_url: docs/operating/memory.md#reservations
       - alert: TollkeeperRedisKeysFillUp
         expr: max by (job) (tollkeeper_redis_bytes / tollkeeper_redis_bytes_max) > 0.7
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Keys of Redis clients take over 70 % of their room in {{ $labels.job }}, and new ones fail from 87.5 %. Raise --resp-max-bytes or --max-memory.
+          summary: Redis keys in {{ $labels.job }} are at over 70% of capacity, and new keys are rejected at 87.5%. Raise --resp-max-bytes or --max-memory.
           runbook_url: docs/operating/memory.md#counters-of-redis-clients
       - alert: TollkeeperSnapshotFailed
         expr: increase(tollkeeper_snapshots_total{outcome="failed"}[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} could not save its counters. Its log says why."
+          summary: "{{ $labels.instance }} failed to write a snapshot. See its log for the cause."
           runbook_url: docs/operating/node.md#a-full-disk
       - alert: TollkeeperPolicyRefused
         expr: increase(tollkeeper_policy_reload_total{result="failure"}[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has refused a new policy. `tollkeeper status` says why."
+          summary: "{{ $labels.instance }} rejected a new policy. Run `tollkeeper status` for the cause."
           runbook_url: docs/reference/policy-errors.md#errors
       - alert: TollkeeperNoticesFail
         expr: increase(tollkeeper_notices_total{outcome!="delivered"}[15m]) > 5
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot deliver notices. `tollkeeper top` says why."
+          summary: "{{ $labels.instance }} cannot deliver webhook events. Run `tollkeeper top` for the cause."
           runbook_url: docs/guides/notices.md
       - alert: TollkeeperCertificateExpires
         expr: tollkeeper_certificate_expiration_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.file }} of {{ $labels.instance }} expires within two weeks. Renew it."
+          summary: "The certificate {{ $labels.file }} on {{ $labels.instance }} expires within two weeks. Renew it."
           runbook_url: docs/operating/access.md#certificates
       - alert: TollkeeperHandshakesFail
         expr: increase(tollkeeper_tls_handshake_failures_total[1h]) > 100
         labels: {severity: warning}
         annotations:
-          summary: Many TLS handshakes fail at {{ $labels.instance }}. Its log says why.
+          summary: Many TLS handshakes are failing on {{ $labels.instance }}. See its log for the cause.
           runbook_url: docs/operating/access.md#certificates
       - alert: TollkeeperCallersGiveUp
-        # A gateway also leaves when its own client does. So a few such callers are normal.
+        # A gateway also cancels a call when its own client disconnects, so a few cancellations are normal.
         expr: >-
           sum by (job, protocol) (rate(tollkeeper_unserved_total{protocol!="admin",cause="given_up"}[2m]))
           > sum by (job, protocol) (rate(tollkeeper_requests_total[2m])) / 1000
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: Callers of {{ $labels.job }} leave before their answer over {{ $labels.protocol }}, so gateways may let requests pass. Look for slow commits, or raise their timeout.
+          summary: Callers of {{ $labels.job }} over {{ $labels.protocol }} time out or disconnect before the response, so gateways may fail open. Look for slow commits, or raise the callers' timeout.
           runbook_url: docs/operating/troubleshooting.md#callers-that-get-no-decision
       - alert: TollkeeperCallersUnserved
-        # Some Redis clients and monitors try a command and do without it. So unknown commands count
-        # only above one a second, or above a twentieth of the port's requests.
+        # Some Redis clients and monitoring tools probe for optional commands, so unknown commands count
+        # only above one per second, or above 5% of the port's requests.
         expr: >-
           sum by (job, protocol, cause) (rate(tollkeeper_unserved_total{protocol!="admin",cause!~"unknown_command|given_up"}[2m])) > 0
           or sum by (job, protocol, cause) (rate(tollkeeper_unserved_total{cause="unknown_command"}[2m]))
@@ -277,5 +277,5 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Callers of {{ $labels.job }} get no decision over {{ $labels.protocol }} ({{ $labels.cause }}), so gateways may let requests pass. The log says what helps.
+          summary: Callers of {{ $labels.job }} over {{ $labels.protocol }} get no decision ({{ $labels.cause }}), so gateways may fail open. See the server log for the fix.
           runbook_url: docs/operating/troubleshooting.md#callers-that-get-no-decision

@@ -1,5 +1,5 @@
 #!/usr/bin/env node
-// Runs the program, passes signals on to it, and ends as it does.
+// Runs the binary, forwards signals to it, and exits with its status.
 const { spawn } = require("node:child_process");
 
 function fail(why) {
@@ -13,17 +13,17 @@ try {
 } catch {
   fail(`no program is installed for ${process.platform} on ${process.arch}; did you omit optional packages?`);
 }
-// From Node 22.15 on, the program can take this process's place.
+// Since Node 22.15, the binary can replace this process.
 if (process.execve) {
   process.removeAllListeners("warning");
   process.execve(program, [program, ...process.argv.slice(2)], process.env);
 }
-// SIGKILL cannot be passed on, so `tollkeeper demo` watches this process.
+// SIGKILL cannot be forwarded, so `tollkeeper demo` watches this process.
 const env = { ...process.env, TOLLKEEPER_LAUNCHER_PID: String(process.pid) };
 const child = spawn(program, process.argv.slice(2), { stdio: "inherit", env });
 child.on("error", ({ message }) => fail(message));
 for (const signal of ["SIGTERM", "SIGHUP"]) process.on(signal, () => child.kill(signal));
-// A terminal sends this one to both processes, and a second one would end the server at once.
+// A terminal sends SIGINT to both processes, and a second SIGINT would stop the server immediately.
 process.on("SIGINT", () => process.stdin.isTTY || child.kill("SIGINT"));
 child.on("exit", (code, signal) => {
   if (!signal) process.exit(code);

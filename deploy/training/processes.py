@@ -1,4 +1,4 @@
-"""Runs the program for the training, and makes sure that each of its processes writes a profile."""
+"""Runs the binary for PGO training, and verifies that each of its processes writes a profile."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from protocols import TrainingError, expect
 WAIT_SECONDS_MAX = 60
 HOST = "127.0.0.1"
 CLIENT_PORTS = ["listen", "resp", "http", "rls"]
-# The system gives none of these to outgoing connections, so they stay free during a restart.
+# These ports are outside the ephemeral range, so they stay free during a restart.
 PORTS = iter(random.sample(range(20_000, 32_000), 1000))
 
 
@@ -59,7 +59,7 @@ class Program:
         return kept | {"LLVM_PROFILE_FILE": f"{self.profiles or Path.cwd()}/{name}.%m.profraw"}
 
     def expect_profile(self, name: str) -> None:
-        """A process writes its counts only when it exits by itself. A time of 0 marks what was there before it."""
+        """A process writes its profile only on a normal exit. An mtime of 0 marks the profiles of earlier processes."""
         if self.profiles:
             files = [file for file in self.profiles.glob(f"{name}.*") if file.stat().st_size and file.stat().st_mtime]
             expect(files, f"a profile of {name} in {self.profiles}", "none; is the program instrumented?")
@@ -90,7 +90,7 @@ class Node:
     def start(self, flags: str) -> None:
         command = [str(self.program.binary), "serve", f"--data={self.name}", f"--admin={self.address('admin')}"]
         command += [f"--{port}={self.address(port)},{self.address(port, 'unix')}" for port in CLIENT_PORTS]
-        # Threads add to the same counts without locks, so many workers would lose many of them.
+        # Threads update the profile counters without locks, so many workers would lose many increments.
         command += ["--workers=2", f"--http-trusted={HOST}", "--http-headers=team=X-Team", *flags.split()]
         with open(f"{self.name}.log", "a") as log:
             self.process = subprocess.Popen(command, env=self.program.environment(self.name), stdout=log, stderr=log)

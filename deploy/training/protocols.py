@@ -19,7 +19,7 @@ SCRIPT_HASH = hashlib.sha1(SCRIPT.encode()).hexdigest()
 
 
 class TrainingError(Exception):
-    """The program did not do what the training expects."""
+    """The binary behaved unexpectedly during training."""
 
 
 def expect(holds: object, what: str, found: object) -> None:
@@ -49,7 +49,7 @@ class Client(ABC):
 
     @abstractmethod
     def is_allowed(self) -> bool:
-        """Reads the next answer, which must be a decision."""
+        """Reads the next response, which must be a decision."""
 
     def close(self) -> None:
         self.input.close()
@@ -64,7 +64,7 @@ class Redis(Client):
         return (f"*{len(words)}\r\n" + "".join(f"${len(word)}\r\n{word}\r\n" for word in words)).encode()
 
     def reply(self) -> list[bytes]:
-        """The values of the next reply, without their nesting."""
+        """The values of the next reply, flattened."""
         values = []
         missing = 1
         while missing:
@@ -179,7 +179,7 @@ class Json(Http):
         return bool(json.loads(self.response()[1])["decision"] == "allow")
 
 
-# HTTP/2's types of frames, and their flags (RFC 9113).
+# HTTP/2 frame types, and their flags (RFC 9113).
 DATA, HEADERS, RESET, SETTINGS, PING, GO_AWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
 END_STREAM, ACK, END_HEADERS = 1, 1, 4
 FIRST_DYNAMIC_INDEX = 62
@@ -201,7 +201,7 @@ def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
 
 
 def sized(value: bytes) -> bytes:
-    """With its length in front. Below 127 bytes, HPACK and protobuf write it alike."""
+    """Adds a length prefix. Below 127 bytes, HPACK and protobuf use the same encoding."""
     return bytes([len(value)]) + value
 
 
@@ -211,10 +211,10 @@ def pair(first: bytes, second: bytes) -> bytes:
 
 
 class Envoy(Client):
-    """It has too few calls in flight to fill the server's window."""
+    """A client with too few calls in flight to fill the server's flow control window."""
 
     port = "rls"
-    # As Envoy does, it spells out the headers in the first call, and then refers to them.
+    # Like Envoy, send literal headers in the first call, and indexed headers afterwards.
     spelled = b"".join(b"\x40" + sized(name) + sized(value) for name, value in CALL_HEADERS.items())
     indexed = bytes(0x80 | FIRST_DYNAMIC_INDEX + age for age in reversed(range(len(CALL_HEADERS))))
 

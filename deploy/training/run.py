@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Runs the work for which deploy/build-profiled optimizes the program. It fails if an answer is wrong.
+"""Runs the workload for which deploy/build-profiled optimizes the binary. Fails if a response is wrong.
 
 The compiler optimizes for size whatever does not run here, so add each path whose speed matters. A load is a number
-of checks and not a time. So the mix is the same on every machine, and the fastest protocol does not drown the others.
+of checks rather than a duration, so the mix is the same on every machine, and the fastest protocol does not dominate.
 """
 
 import argparse
@@ -54,7 +54,7 @@ class Shape(NamedTuple):
     share: float
 
 
-# Mostly a gateway's pool. A check that comes alone takes other paths than one of a batch.
+# Mostly a gateway's connection pool. A single check takes different code paths from a batched one.
 SHAPES = [Shape(30, 1, 0.77), Shape(1, 1, 0.03), Shape(3, 16, 0.2)]
 
 
@@ -115,7 +115,7 @@ class Deployment:
                 node.await_exit()
 
     def expect_mode(self) -> None:
-        """A node that cannot answer from memory uses the log, and its answers do not show that."""
+        """A node that cannot use quota shares falls back to the log, which its responses do not reveal."""
         pages = "".join(node.get("/metrics") for node in self.nodes)
         count = sum(map(int, re.findall(r"tollkeeper_checks_from_memory_total\{.*\} (\d+)", pages)))
         expect(bool(count) == (self.mode == "memory"), f"the mode {self.mode}", f"{count} answers from memory")
@@ -184,7 +184,7 @@ class Deployment:
 
 
 def replay(program: Program, scale: float) -> None:
-    """Replays the same requests from nginx's log, from packed JSON, and from CSV."""
+    """Replays the same requests from nginx's log, from compressed JSON, and from CSV."""
     dice = random.Random(0)
     combined = []
     objects = []

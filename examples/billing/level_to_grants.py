@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Usage: level_to_grants.py API LEVEL PREPAID CUSTOMERS.csv
 
-Prints a grant on the limit PREPAID for what each customer has bought and used of the limit LEVEL.
-It changes nothing, and prints all grants or none. See docs/operating/upgrading.md.
+Prints one grant on the limit PREPAID per customer, with the units bought and used on the limit LEVEL.
+Changes nothing, and prints either all grants or none. See docs/operating/upgrading.md.
 """
 
 import csv
@@ -14,7 +14,7 @@ from typing import Any
 
 
 def read_level(api: str, level: str, customer: dict[str, str]) -> Any:
-    """The customer's line of `tollkeeper usage`. Exits if no grant can stand for it."""
+    """Returns the customer's `tollkeeper usage` entry. Exits if it cannot be converted to a grant."""
     if any(value.startswith("@") for value in customer.values()):
         sys.exit(f"{customer}: on the command line, @ names a file; write this grant by hand")
     attributes = [f"{name}={value}" for name, value in customer.items() if value]
@@ -26,7 +26,7 @@ def read_level(api: str, level: str, customer: dict[str, str]) -> Any:
     if not line or line["kind"] != "level" or line["of"] is None or line["used"] is None:
         sys.exit(f"{customer}: no level `{level}` with a quota applies")
     if line["overridden"] in ("block", "unlimited") or line["mode"] != "enforce":
-        sys.exit(f"{customer}: an override hides what was bought; set that sum again")
+        sys.exit(f"{customer}: an override hides the purchased amount; set that amount again")
     if line["reserved"]:
         sys.exit(f"{customer}: a reservation is open; wait until it has ended")
     if line["used"] and not line["of"]:

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Receives payment webhooks, and grants or revokes prepaid credits. See docs/guides/selling.md.
 
-It stores nothing. A grant has the id of its order, or of its payment intent at Stripe, and a refund names the sum
-so far. So events may come twice and in any order.
+The receiver is stateless and idempotent. A grant uses the id of its order or Stripe payment intent, and a refund
+carries the cumulative amount, so events may be duplicated and arrive in any order.
 """
 
 import argparse
@@ -25,7 +25,7 @@ SIGNATURE_AGE_SECONDS_MAX = 300
 TIMEOUT_SECONDS = 20
 NUMBER = re.compile(r"[0-9]{1,12}")
 ATTRIBUTES = ("account",)
-# A dispute with such a status holds none of the money.
+# A dispute with one of these statuses withholds no funds.
 HARMLESS_DISPUTES = ("warning_needs_response", "warning_under_review", "warning_closed", "prevented", "won")
 
 
@@ -34,7 +34,7 @@ def is_recent(sent_at: str) -> bool:
 
 
 def is_signed(secret: bytes, headers: Message, body: bytes) -> bool:
-    """Verifies a signature of Standard Webhooks. A sender that rotates its secret sends several."""
+    """Verifies a Standard Webhooks signature. A sender that rotates its secret sends several."""
     sent_at = str(headers.get("webhook-timestamp", ""))
     if not is_recent(sent_at):
         return False
@@ -57,7 +57,7 @@ def is_signed_by_stripe(secret: bytes, headers: Message, body: bytes) -> bool:
 
 
 def command_for(event: Any, limit: str, attributes: Sequence[str] = ATTRIBUTES) -> list[str] | None:
-    """The arguments of `tollkeeper credits` for an event, unless it does not concern credits."""
+    """Returns the `tollkeeper credits` arguments for an event, or None if the event does not affect credits."""
     if event["type"] == "order.paid":
         if any(text(event["data"], attribute).startswith("@") for attribute in attributes):
             raise ValueError("a customer's name must not begin with @")
@@ -101,7 +101,7 @@ def text(order: Any, field: str) -> str:
 
 
 class StripeEvents:
-    """Acts on Stripe's events. Each `handle` method returns a line for the log."""
+    """Handles Stripe events. Each `handle` method returns a log message."""
 
     def __init__(self, mode: str, limit: str, attributes: Sequence[str], token_file: Path) -> None:
         self.mode = mode
@@ -111,9 +111,9 @@ class StripeEvents:
 
     def handle(self, event: Any) -> str:
         if event["livemode"] is not (self.mode == "live"):
-            raise ValueError(f"the event is not of {self.mode} mode, which --stripe names")
+            raise ValueError(f"the event is not from {self.mode} mode, which --stripe selects")
         if event.get("account"):
-            raise ValueError("the event is of a connected account, which could give itself credits")
+            raise ValueError("the event is from a connected account, which could give itself credits")
 
         kind = text(event, "type")
         subject = event["data"]["object"]
@@ -131,7 +131,7 @@ class StripeEvents:
         if kind.startswith("charge.dispute."):
             return self.handle_dispute(kind, subject)
         if kind == "refund.failed":
-            return f"attention: a refund of {subject['payment_intent']} failed; repay it, or grant its credits anew"
+            return f"attention: a refund of {subject['payment_intent']} failed; repay it, or grant its credits again"
         return "ignored"
 
     def handle_payment(self, intent: Any) -> str:
@@ -145,7 +145,7 @@ class StripeEvents:
         if not credits_of(session):
             return "ignored: the metadata has no `credits`"
         if session["mode"] != "payment":
-            raise ValueError("a session with `credits` must have the mode `payment`, or no refund would find its grant")
+            raise ValueError("a session with `credits` must have the mode `payment`, or refunds cannot find its grant")
         if session["payment_status"] not in ("paid", "no_payment_required"):
             return "ignored: it is not paid yet"
 
@@ -162,8 +162,8 @@ class StripeEvents:
 
         bought = credits_of(charge)
         if not bought:
-            # A session's metadata does not reach its charge. Every refund takes at least one credit, and the
-            # receipt for that one says how many were bought.
+            # A session's metadata is not copied to its charge. Every refund revokes at least one credit, and the
+            # receipt for that revocation shows how many were bought.
             grant = self.revoke(charge, "--refunded=1")["grant"]
             if not grant:
                 return "ignored: the payment has bought no credits so far"
@@ -176,7 +176,7 @@ class StripeEvents:
         if kind == "charge.dispute.funds_withdrawn" or dispute["status"] not in HARMLESS_DISPUTES:
             return text(self.revoke(dispute), "message")
         if dispute["status"] == "won":
-            return f"attention: the dispute of {dispute['payment_intent']} is won; grant anew what it has revoked"
+            return f"attention: the dispute of {dispute['payment_intent']} is won; grant the revoked credits again"
         return "ignored: no money was taken"
 
     def grant(self, payment: str, subject: Any) -> str:
@@ -184,9 +184,9 @@ class StripeEvents:
         receipt = self.run(grant_command(order, self.limit, self.attributes))
 
         if receipt["outcome"] == "granted" and receipt["grant"]["expired"]:
-            return f"attention: the credits of {payment} have expired already; refund it, or grant them anew"
+            return f"attention: the credits of {payment} have expired already; refund it, or grant them again"
 
-        # That one credit may stand for a refund whose share `handle_refund` could not know.
+        # A single revoked credit may be a placeholder for a refund whose size `handle_refund` could not compute.
         if receipt["grant"] and receipt["grant"]["revoked"] == 1:
             return f"attention: a refund may have come before {payment}; resend its last charge.refunded"
         return text(receipt, "message")
@@ -200,7 +200,7 @@ class StripeEvents:
 
 
 def credits_of(subject: Any) -> int | None:
-    """The credits in the metadata of one of Stripe's objects, where all values are text."""
+    """Returns the credits in a Stripe object's metadata, where all values are strings."""
     value = (subject.get("metadata") or {}).get("credits")
     if value is None:
         return None
@@ -269,7 +269,7 @@ class Handler(BaseHTTPRequestHandler):
         return HTTPStatus.OK
 
     def place(self, arguments: list[str]) -> HTTPStatus:
-        """Only an order that is on disk gets a 200. The sender repeats all others."""
+        """Responds with 200 only once the order is durable. The sender retries on any other status."""
         command = ["tollkeeper", "credits", *arguments, f"--token-file={self.server.token_file}"]
         try:
             subprocess.run(command, check=True, timeout=TIMEOUT_SECONDS)
@@ -282,11 +282,11 @@ class Handler(BaseHTTPRequestHandler):
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("limit", metavar="API.LIMIT", help="the prepaid limit")
-    parser.add_argument("--port", type=int, required=True, help="the port on 127.0.0.1")
-    parser.add_argument("--secret-file", type=Path, required=True, help="the sender's signing secret")
-    parser.add_argument("--token-file", type=Path, required=True, help="a token with the right `credits`")
-    parser.add_argument("--stripe", choices=("live", "test"), help="take Stripe's events of this mode")
-    parser.add_argument("--per", action="append", metavar="ATTRIBUTE", help="each one in the limit's `per` (account)")
+    parser.add_argument("--port", type=int, required=True, help="the port to listen on at 127.0.0.1")
+    parser.add_argument("--secret-file", type=Path, required=True, help="file with the sender's signing secret")
+    parser.add_argument("--token-file", type=Path, required=True, help="a token with the `credits` permission")
+    parser.add_argument("--stripe", choices=("live", "test"), help="accept Stripe events from this mode")
+    parser.add_argument("--per", action="append", metavar="ATTRIBUTE", help="repeatable `per` key (default: account)")
     options = parser.parse_args()
 
     try:

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Sends each final total of one limit to a meter at Stripe, once. See docs/guides/billing.md.
+"""Sends each final usage total of one limit to a Stripe meter exactly once. See docs/guides/billing.md.
 
-Needs `tollkeeper` on the PATH, and the variables STRIPE_URL and STRIPE_API_KEY.
-Exits 0 if all is done, 1 if something waits for you, and 2 on an error.
+Requires `tollkeeper` on the PATH, and the environment variables STRIPE_URL and STRIPE_API_KEY.
+Exits with 0 on success, 1 if manual action is needed, and 2 on an error.
 """
 
 import argparse
@@ -24,10 +24,10 @@ from urllib.parse import urlencode, urlsplit
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 HOUR = 3600
-RETRY_WITHIN = 23 * HOUR  # Stripe knows an identifier for 24 hours.
-MARGIN = 600  # For retries, for clocks that differ, and for Stripe to add an event up.
+RETRY_WITHIN = 23 * HOUR  # Stripe deduplicates by identifier for 24 hours.
+MARGIN = 600  # Allows for retries, clock skew and Stripe's aggregation delay.
 UNITS_MAX = 10**15 - 1
-FAILURES_MAX = 3  # Each may leave a row in doubt, so an outage must not go through all rows.
+FAILURES_MAX = 3  # Each failure may leave a row in doubt, so stop early during an outage.
 CLOCK_CHANGE_MAX = timedelta(hours=2)
 DAY = timedelta(days=1)
 UTC = timezone.utc  # noqa: UP017, `datetime.UTC` needs Python 3.11.
@@ -51,15 +51,15 @@ SCHEMA = """
 
 
 class Stop(Exception):
-    """The run cannot go on."""
+    """A fatal error that ends the run."""
 
 
 class Held(Exception):
-    """A row waits. The message begins with a word that the guide explains."""
+    """A row is held back. The message begins with a reason code that the guide explains."""
 
 
 class Customers:
-    """The file of customers. Columns that are named after a row's attributes say which line is the row's."""
+    """The customer file. A row is matched to a line by the columns that are named after its attributes."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -72,7 +72,7 @@ class Customers:
         return self.index(tuple(name)).get(tuple(name.values()), {}) if name else {}
 
     def name(self, key: dict[str, str]) -> dict[str, str]:
-        """The attributes by which the file knows a row. An account needs no others."""
+        """Returns the attributes that identify a row in the file. `account` is sufficient by itself."""
         name = {attribute.lower(): value for attribute, value in key.items() if attribute.lower() in self.header}
         return {"account": name["account"]} if "account" in name else name
 
@@ -121,10 +121,10 @@ class Customers:
 
 
 class Period:
-    """When the period ends that invoices a row. Stripe repeats the day and time of a subscription's anchor in UTC.
+    """The end of the billing period that invoices a row. Stripe renews on the anchor's day and time in UTC.
 
-    So a period can end before the row's window. It lasts at least until `earliest_end`. The grace period
-    counts from `end`, which is the window's end unless the anchor tells of an earlier one.
+    A period can therefore end before the row's window. It lasts at least until `earliest_end`. The grace period
+    counts from `end`, which is the window's end unless the anchor implies an earlier one.
 
     `offset` is the UTC offset of the limit's time zone, if that offset is known to be constant.
     """
@@ -187,7 +187,7 @@ def parse_time(text: str) -> datetime:
 
 
 def read_customers(path: Path) -> dict[str, str]:
-    """Stripe's id for each account, for programs that import this script."""
+    """Returns each account's Stripe customer id, for programs that import this script."""
     customers = Customers(path)
     if "account" not in customers.header:
         raise Stop(f"{path}: the first line must name account once")
@@ -202,7 +202,7 @@ def read_customers(path: Path) -> dict[str, str]:
 
 
 def read_lines(path: Path) -> tuple[list[str], dict[int, dict[str, str]]]:
-    """The columns of the file of customers, and by their number the lines that name one."""
+    """Returns the customer file's columns, and the lines that have a customer id, by line number."""
     data = path.read_bytes()
     try:
         text = data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
@@ -223,12 +223,12 @@ def read_lines(path: Path) -> tuple[list[str], dict[int, dict[str, str]]]:
 
 def open_record(path: Path, may_create: bool) -> sqlite3.Connection:
     if not may_create and not path.exists():
-        raise Stop(f"there is no record {path}; if nothing was ever sent, make it with --start")
+        raise Stop(f"there is no record {path}; if nothing was ever sent, create it with --start")
     path.touch(0o600)
     record = sqlite3.connect(path, isolation_level=None, timeout=0)
     record.row_factory = sqlite3.Row
     try:
-        # The lock lasts until the process ends, and each later statement is on the disk when it returns.
+        # The lock lasts until the process ends, and each later statement is durable when it returns.
         record.executescript(f"PRAGMA locking_mode=EXCLUSIVE; PRAGMA synchronous=EXTRA; BEGIN EXCLUSIVE; {SCHEMA} END")
     except sqlite3.Error as error:
         raise Stop(f"{path}: {'another run is using it' if 'locked' in str(error) else error}") from None
@@ -236,7 +236,7 @@ def open_record(path: Path, may_create: bool) -> sqlite3.Connection:
 
 
 def list_totals(api: str, limit: str, start: str) -> tuple[list[Any], list[str]]:
-    """The final rows, and the command's remarks. There is no cursor, because an old row can gain a gap."""
+    """Returns the final rows and the command's warnings. There is no cursor, because an old row can gain a gap."""
     command = ["tollkeeper", "history", "totals", api, "--limit", limit, "--ended-after", start, "--json"]
     done = subprocess.run(command, capture_output=True, check=False)
     if done.returncode:
@@ -336,7 +336,7 @@ class Sender:
                 self.failures = 0
                 return
             if is_first and status in (400, 401, 403, 404, 429) and "identifier" not in why:
-                tried_at = None  # Stripe has refused the only attempt that it could have counted.
+                tried_at = None  # Stripe rejected the only attempt that it could have counted.
                 self.note(row_id, event=None, tried_at=None)
             if status in (401, 403):
                 raise Stop(f"Stripe refuses the key: {why}")
@@ -355,7 +355,7 @@ class Sender:
         return gaps(row) in ("", saved["accepted"]) or self.is_low_and_accepted(row)
 
     def send(self, row: Any, saved: sqlite3.Row, event_name: str) -> str:
-        """Sends a row that is not settled, and returns the word for what became of it."""
+        """Sends a row that is not settled, and returns its outcome."""
         cells = self.customers.find(row["key"])
         offset = timedelta(0) if self.zone is None and is_aligned_to_utc(row, self.starts) else self.offset
         period = Period(row, cells.get(ANCHOR), has_zone=self.zone != "UTC", offset=offset)
@@ -394,7 +394,7 @@ class Sender:
         return self.outcome(row, period, timestamp)
 
     def outcome(self, row: Any, period: Period, timestamp: int) -> str:
-        """A sent row is `unsure` if only the subscription's anchor could tell that an invoice takes it."""
+        """A sent row is `unsure` if only the subscription's anchor could confirm that an invoice includes it."""
         if timestamp >= period.end - 1:
             return "sent"
         is_days_early = period.end - timestamp > DAY.total_seconds()
@@ -407,7 +407,7 @@ class Sender:
         return "sent"
 
     def decide(self) -> None:
-        """Records the operator's decisions. They are about the rows as the last run showed them."""
+        """Records the operator's decisions. They apply to the rows as the previous run listed them."""
         for row_id in self.args.accept_gaps + self.args.next_invoice + self.args.resend + self.args.done:
             saved = self.record.execute("SELECT listed FROM totals WHERE id = ?", [row_id]).fetchone()
             if not saved:
@@ -421,7 +421,7 @@ class Sender:
         record, is_test = self.record, "_test_" in self.key
         setup = record.execute("SELECT * FROM setup").fetchone()
         if bool(setup) == bool(self.args.start):
-            raise Stop("a record needs --start in its first run, and only then")
+            raise Stop("--start is required on a record's first run, and not allowed afterwards")
         api, limit, event_name, start, was_test = setup or [*self.args.start, is_test]
         if "." not in limit:
             raise Stop(f"name one window, such as {limit}.month: all windows of a limit count the same requests")
@@ -463,7 +463,7 @@ class Sender:
                 outcome = self.send(row, saved, event_name)
                 self.note(row["id"], settled=summary(row))
                 if outcome == "unsure":
-                    print("sent", about, f"unsure: see that its invoice has it, and add {ANCHOR} to the file")
+                    print("sent", about, f"unsure: check that it was invoiced, and add {ANCHOR} to the file")
                     code = 1
                 else:
                     print(outcome, about)
@@ -471,7 +471,7 @@ class Sender:
                 print("held", about, why)
                 code = 1
             if self.failures == FAILURES_MAX:
-                raise Stop("Stripe keeps failing; the next run goes on from here")
+                raise Stop("Stripe keeps failing; the next run resumes from here")
         return code
 
 
@@ -485,20 +485,20 @@ def summary(row: Any) -> str:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("record", type=Path, help="file that remembers what was sent")
+    parser.add_argument("record", type=Path, help="database that records which rows were sent")
     parser.add_argument("customers", type=Path, help=f"CSV with the columns account (or your attribute) and {CUSTOMER}")
     parser.add_argument(
-        "--start", nargs=4, metavar=("API", "LIMIT", "EVENT", "TIME"), help="begin with the rows that end after TIME"
+        "--start", nargs=4, metavar=("API", "LIMIT", "EVENT", "TIME"), help="first run: send rows that end after TIME"
     )
     parser.add_argument(
-        "--grace-hours", type=int, choices=range(1, 73), default=1, metavar="1..72", help="as set at Stripe (1)"
+        "--grace-hours", type=int, choices=range(1, 73), default=1, metavar="1..72", help="Stripe's grace period (1)"
     )
-    parser.add_argument("--accept-too-low", action="store_true", help="bill all rows that can only be too low")
+    parser.add_argument("--accept-too-low", action="store_true", help="bill rows whose gaps can only undercount")
     for flag, text in {
-        "--accept-gaps": "bill these rows in spite of their gaps",
+        "--accept-gaps": "bill these rows despite their gaps",
         "--next-invoice": "put these rows on the next invoice if they are late",
-        "--resend": "Stripe does not have these rows, which were in doubt",
-        "--done": "you have dealt with these rows; never send them",
+        "--resend": "resend these in-doubt rows, after confirming that Stripe does not have them",
+        "--done": "mark these rows as handled manually, and never send them",
     }.items():
         parser.add_argument(flag, nargs="+", action="extend", default=[], metavar="ID", help=text)
     if isinstance(sys.stdout, io.TextIOWrapper):

@@ -1,21 +1,21 @@
 {{- define "tollkeeper.name" -}}
 {{- $suffix := contains "tollkeeper" .Release.Name | ternary "" "-tollkeeper" -}}
-{{- /* Each pod gets a label with this name and 11 more characters, and a label has at most 63. */ -}}
+{{- /* Each pod gets a label with this name plus 11 characters, and labels are limited to 63 characters. */ -}}
 {{- $lengthMax := sub 52 (len $suffix) -}}
 {{- if gt (len .Release.Name) $lengthMax -}}
-{{- fail (printf "the release name is too long: it has %d characters, but Kubernetes makes pods for at most %d. Choose a shorter name" (len .Release.Name) $lengthMax) -}}
+{{- fail (printf "the release name is too long: it has %d characters, but Kubernetes can create the pods only if it has at most %d. Choose a shorter name" (len .Release.Name) $lengthMax) -}}
 {{- end -}}
 {{- if contains "." .Release.Name -}}
-{{- fail "the release name has a dot, but the name of a service cannot have one. Choose another name" -}}
+{{- fail "the release name has a dot, which is not allowed in a service name. Choose another name" -}}
 {{- end -}}
 {{- /* Later versions can allow it, with the feature gate RelaxedServiceNameValidation. */ -}}
 {{- if and (regexMatch "^[0-9]" .Release.Name) (semverCompare "<1.34-0" .Capabilities.KubeVersion.Version) -}}
-{{- fail "the release name begins with a digit, but before Kubernetes 1.34 the name of a service cannot. Choose another name" -}}
+{{- fail "the release name begins with a digit, which is not allowed in a service name before Kubernetes 1.34. Choose another name" -}}
 {{- end -}}
 {{ .Release.Name }}{{ $suffix }}
 {{- end }}
 
-{{- /* The name of an object, which Helm may have read as a number. `toString` would give a long one an exponent. */ -}}
+{{- /* Formats an object name that Helm may have parsed as a number. `toString` would use an exponent for a long one. */ -}}
 {{- define "tollkeeper.text" -}}
 {{ toJson . | trimAll "\"" }}
 {{- end }}
@@ -24,7 +24,7 @@
 {app.kubernetes.io/name: tollkeeper, app.kubernetes.io/instance: {{ quote .Release.Name }}}
 {{- end }}
 
-{{- /* The ports for clients. A mesh speaks HTTP/2 only to a port that says it is for gRPC. */ -}}
+{{- /* The client ports. A service mesh uses HTTP/2 only for a port that is declared as gRPC. */ -}}
 {{- define "tollkeeper.ports" -}}
 {{- $isPlain := regexMatch "--insecure[= ]([a-z]+,)*http" (join " " .Values.extraArgs) -}}
 {{- $protocols := dict "rls" "grpc" "resp" "tcp" "http" (ternary "http" "https" $isPlain) -}}
@@ -34,7 +34,7 @@
 {{- end }}
 {{- end }}
 
-{{- /* Each way to write the names of both services, with commas between them. */ -}}
+{{- /* All DNS names of both services, comma-separated. */ -}}
 {{- define "tollkeeper.hosts" -}}
 {{- $name := include "tollkeeper.name" . -}}
 {{- $hosts := list -}}
@@ -45,14 +45,14 @@
 {{ join "," $hosts }}
 {{- end }}
 
-{{- /* Names of services and pods, as JSON. The last two are for gateways, and for any seat of the cluster. */ -}}
+{{- /* Service and pod names, as JSON. The last two are for gateways, and for any stable node id in the cluster. */ -}}
 {{- define "tollkeeper.certificateNames" -}}
 {{- $pods := printf "*.%s-nodes.%s.svc" (include "tollkeeper.name" .) .Release.Namespace -}}
 {{- $names := splitList "," (include "tollkeeper.hosts" .) -}}
 {{- concat $names (list $pods (printf "%s.%s" $pods .Values.clusterDomain) "localhost" "tollkeeper" "*.tollkeeper.internal") | uniq | toJson -}}
 {{- end }}
 
-{{- /* Fails if the pods would refuse the job's `cluster init`. Only certificates that the chart orders are known here. */ -}}
+{{- /* Fails if the pods would reject the job's `cluster init`. Only certificates that the chart requests can be checked. */ -}}
 {{- define "tollkeeper.checkInitBy" -}}
 {{- $values := include "tollkeeper.values" . | fromYaml -}}
 {{- if and $values.initBy (has $values.source (list "chart" "cert-manager")) (not .Values.adminTokenSecret) -}}
@@ -82,7 +82,7 @@ chart, so these may be missing.
 {{- end -}}
 source: {{ $source }}
 {{- if eq $source "secret" }}
-secret: {{ dig "tls" "secret" "" $given | required "`tls.source` is `secret`, so set `tls.secret` to its name" | include "tollkeeper.text" | quote }}
+secret: {{ dig "tls" "secret" "" $given | required "`tls.source` is `secret`, so set `tls.secret` to the name of the secret" | include "tollkeeper.text" | quote }}
 {{- else }}
 secret: {{ $name }}-tls
 {{- end }}
@@ -100,9 +100,9 @@ restore: {{ mergeOverwrite (dict "claim" "" "file" "") (dig "restore" dict $give
 {{- end }}
 
 {{- /*
-What earlier attempts have left, as YAML. Without `lookup`, only `isInstall` can be true.
+The state left by earlier install attempts, as YAML. Without `lookup`, only `isInstall` can be true.
 
-isInstall:    this is an install, or the upgrade that repeats one which failed at its hook and made nothing.
+isInstall:    this is an install, or an upgrade that retries an install that failed in its hook and created nothing.
 hasVolumes:   the install finds volumes on which pods of this release may have run.
 owesPolicy:   the install has found volumes, which may hold another policy, and no revision has succeeded since.
 */ -}}
@@ -130,7 +130,7 @@ owesPolicy:   the install has found volumes, which may hold another policy, and 
     {{- $claim := lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" $name $pod) -}}
     {{- if and $claim (dig "status" "phase" "" $claim | ne "Pending") -}}
       {{- $owesPolicy = true -}}
-      {{- /* A claim that somebody has prepared for the install lacks the StatefulSet's label. */ -}}
+      {{- /* A pre-provisioned claim lacks the StatefulSet's label. */ -}}
       {{- $hasVolumes = or $hasVolumes (dig "metadata" "labels" "app.kubernetes.io/name" "" $claim | eq "tollkeeper") -}}
     {{- end -}}
   {{- end -}}
@@ -150,7 +150,7 @@ template: {{ include "tollkeeper.pod" . | fromYaml | toJson | sha256sum | quote 
 {{- end }}
 {{- end }}
 
-{{- /* What all pods have in their spec. */ -}}
+{{- /* The spec fields common to all pods. */ -}}
 {{- define "tollkeeper.podBasics" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
@@ -164,7 +164,7 @@ securityContext:
   seccompProfile: {type: RuntimeDefault}
 {{- end }}
 
-{{- /* What all containers have. */ -}}
+{{- /* The fields common to all containers. */ -}}
 {{- define "tollkeeper.containerBasics" -}}
 image: {{ required "set `image` to an image that you have built from the Containerfile" .Values.image | quote }}
 terminationMessagePolicy: FallbackToLogsOnError
@@ -177,7 +177,7 @@ securityContext:
 {{- /*
 The pod of a job. It takes `root`, the chart's context, and `args`. `volumes` is a dictionary of volume
 sources, each of which is mounted at /NAME. With `besideFirstPod`, it runs on that pod's machine.
-`env` is a dictionary of variables. They hold the options that the image of 0.3.0 would refuse as arguments.
+`env` is a dictionary of environment variables, for options that the 0.3.0 image would reject as arguments.
 */ -}}
 {{- define "tollkeeper.jobPod" -}}
 {{- $name := include "tollkeeper.name" .root -}}
@@ -227,7 +227,7 @@ spec:
     {{- end }}
 {{- end }}
 
-{{- /* The arguments by which `tollkeeper chart` finds the pods, with spaces between them. */ -}}
+{{- /* The space-separated arguments that `tollkeeper chart` uses to find the pods. */ -}}
 {{- define "tollkeeper.releaseArgs" -}}
 {{- $name := include "tollkeeper.name" . -}}
 --name={{ $name }} --service={{ $name }}-nodes.{{ .Release.Namespace }}.svc --cluster-domain={{ .Values.clusterDomain }} --installed=/installed
@@ -239,7 +239,7 @@ spec:
 {{- dict "TOLLKEEPER_CHART_RELEASE" .Release.Name "TOLLKEEPER_CHART_CREATES" (not (empty $values.createCluster)) | toJson -}}
 {{- end }}
 
-{{- /* The commands that make the secret of one pod. It takes a list of the chart's context and the pod's index. */ -}}
+{{- /* The commands that create one pod's secret. Takes a list of the chart's context and the pod's index. */ -}}
 {{- define "tollkeeper.podSecret" -}}
 {{- $root := first . -}}
 {{- $name := include "tollkeeper.name" $root -}}

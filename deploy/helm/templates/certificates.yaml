@@ -6,7 +6,7 @@
 {{- $holders := dict $values.secret (include "tollkeeper.certificateNames" . | fromJsonArray) -}}
 {{- range $values.clients -}}
 {{- if not (regexMatch "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$" (toString .)) -}}
-{{- fail (printf "a name in `tls.clients` must have small letters, digits and hyphens, but is `%v`" .) -}}
+{{- fail (printf "a name in `tls.clients` must consist of lowercase letters, digits and hyphens, but is `%v`" .) -}}
 {{- end -}}
 {{- $_ := set $holders (printf "%s-client-%v" $name .) (list (toString .)) -}}
 {{- end -}}
@@ -17,7 +17,7 @@
 {{- $ca = buildCustomCert (get . "tls.crt") (get . "tls.key") }}
 {{- else }}
 {{- if and .Release.IsUpgrade (lookup "v1" "Secret" $namespace $values.secret) }}
-{{- fail (printf "the secret %s-ca is missing, and nodes would refuse certificates of another CA: put it back" $name) }}
+{{- fail (printf "the secret %s-ca is missing, and nodes would reject certificates from a new CA: restore the secret" $name) }}
 {{- end }}
 {{- $ca = genCAWithKey "Tollkeeper CA" 36500 (genPrivateKey "ecdsa") }}
 {{- end }}
@@ -27,7 +27,7 @@ type: kubernetes.io/tls
 metadata:
   name: {{ $name }}-ca
   labels: {{ $labels }}
-  # So that clients' certificates still hold after an uninstall and a restore.
+  # Keeps client certificates valid across an uninstall and a restore.
   annotations: {helm.sh/resource-policy: keep}
 data: {tls.crt: {{ b64enc $ca.Cert }}, tls.key: {{ b64enc $ca.Key }}}
 {{- range $secret, $names := $holders }}
@@ -100,7 +100,7 @@ spec:
   {{- else }}
   usages: [digital signature, client auth]
   {{- end }}
-  # Nodes warn 30 days before the end, so the renewal comes earlier.
+  # Nodes warn 30 days before expiry, so renew earlier than that.
   duration: 2160h
   renewBefore: 1080h
   privateKey: {algorithm: ECDSA}
@@ -108,10 +108,10 @@ spec:
 {{- end }}
 
 {{- else if and (eq $values.source "pods") .Release.IsUpgrade (lookup "v1" "Secret" $namespace (printf "%s-0" $name)) }}
-{{- /* Each pod mounts all secrets, so none could start again while one is missing. */}}
+{{- /* Each pod mounts all secrets, so no pod could restart while a secret is missing. */}}
 {{- range $pod, $_ := .Values.nodes }}
 {{- if not (lookup "v1" "Secret" $namespace (printf "%s-%d" $name $pod)) }}
-{{- fail (printf "pod %d has no certificate. Make it first, beside the directory of your CA:\n%s" $pod (include "tollkeeper.podSecret" (list $ $pod))) }}
+{{- fail (printf "pod %d has no certificate. Create it first, from the directory that contains your CA directory:\n%s" $pod (include "tollkeeper.podSecret" (list $ $pod))) }}
 {{- end }}
 {{- end }}
 {{- end }}

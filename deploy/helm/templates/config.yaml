@@ -1,6 +1,6 @@
 {{- $nodes := toStrings .Values.nodes -}}
 {{- if or (empty $nodes) (ne (len $nodes) (len (uniq $nodes))) (not (regexMatch "^( [1-9][0-9]*)+$" (printf " %s" (join " " $nodes)))) -}}
-{{- fail (printf "`nodes` must be a list of different numbers from 1, such as {1,2,3}, but is %v" .Values.nodes) -}}
+{{- fail (printf "`nodes` must be a list of distinct positive integers, such as {1,2,3}, but is %v" .Values.nodes) -}}
 {{- end -}}
 apiVersion: v1
 kind: ConfigMap

@@ -1,4 +1,4 @@
-{{- /* An ordinary job, because `helm --wait` runs later hooks only once the pods are ready. */ -}}
+{{- /* A regular job instead of a hook, because `helm --wait` runs later hooks only once the pods are ready. */ -}}
 {{- $name := include "tollkeeper.name" . -}}
 {{- $values := include "tollkeeper.values" . | fromYaml -}}
 {{- $attempt := include "tollkeeper.attempt" . | fromYaml -}}
@@ -31,7 +31,7 @@
 {{- end -}}
 {{- $pod := include "tollkeeper.jobPod" (dict "root" . "args" $args "env" $env "volumes" $volumes "isHook" false "besideFirstPod" (hasKey $volumes "volume")) -}}
 {{- /*
-After a refused upgrade, an uninstall leaves the job of the first install running. It must not create a
+After a rejected upgrade, an uninstall leaves the job of the first install running. It must not create a
 cluster where this install would not.
 */ -}}
 {{- if and $attempt.isInstall (or $restores (not (has "--create" $args))) -}}
@@ -39,25 +39,25 @@ cluster where this install would not.
 {{- $theirs := (first .spec.template.spec.containers).args | default list -}}
 {{- $hasEnded := regexMatch `"type":"(Complete|Failed)"` (toJson .status) -}}
 {{- if and (has (printf "--name=%s" $name) $theirs) (has "--create" $theirs) (not $hasEnded) -}}
-{{- fail (printf "the job of an earlier install still runs, and could create a cluster. Run `kubectl -n %s delete job %s --cascade=foreground`, and install again" $.Release.Namespace .metadata.name) -}}
+{{- fail (printf "the job of an earlier install is still running, and could create a cluster. Run `kubectl -n %s delete job %s --cascade=foreground`, and install again" $.Release.Namespace .metadata.name) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}
 apiVersion: batch/v1
 kind: Job
 metadata:
-  # A job cannot change, and runs once. Argo CD has no revisions, so the name has a hash too.
+  # A job is immutable and runs once. Argo CD has no revisions, so the name also includes a hash.
   name: {{ trunc 46 $name }}-members-{{ print .Release.Revision .Values.nodes $pod | sha256sum | trunc 8 }}
   labels: {{ include "tollkeeper.labels" . }}
-  # Flux would bring back a job that is gone, with its permission to create a cluster.
+  # Flux would recreate a deleted job, including its permission to create a cluster.
   annotations: {helm.toolkit.fluxcd.io/driftDetection: disabled}
 spec:
   backoffLimit: 8
   {{- if hasKey $volumes "volume" }}
-  # Even a pod that has ended keeps a claim from being deleted.
+  # Even a completed pod blocks the deletion of a claim.
   ttlSecondsAfterFinished: 10
   {{- end }}
-  # So that no permission to create a cluster outlasts the install for long.
+  # Bounds how long the permission to create a cluster outlives the install.
   activeDeadlineSeconds: 3600
   template:
     {{- $pod | nindent 4 }}

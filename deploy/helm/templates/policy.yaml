@@ -1,12 +1,12 @@
 {{- /*
-The hook after an install over kept volumes. The ordinary job puts the policy in force too, but Helm neither
+The hook that runs after an install on retained volumes. The regular job also applies the policy, but Helm neither
 waits for that job nor fails with it.
 */ -}}
 {{- $name := include "tollkeeper.name" . -}}
 {{- $attempt := include "tollkeeper.attempt" . | fromYaml -}}
 {{- $values := include "tollkeeper.values" . | fromYaml -}}
 {{- $restores := and $attempt.isInstall $values.restore.claim -}}
-{{- /* Pods wait for certificates of their own, and Helm prints how to make them only after this hook. */ -}}
+{{- /* Pods wait for per-pod certificates, and Helm prints how to create them only after this hook. */ -}}
 {{- $canStart := or (ne $values.source "pods") (lookup "v1" "Secret" .Release.Namespace (printf "%s-0" $name)) -}}
 {{- if and $attempt.owesPolicy .Values.policy (gt (len .Values.nodes) 1) $canStart (not $restores) -}}
 apiVersion: batch/v1
@@ -25,7 +25,7 @@ spec:
     {{- $args := printf "chart members %s" (include "tollkeeper.releaseArgs" .) | splitList " " }}
     {{- $env := include "tollkeeper.releaseEnv" . | fromJson }}
     {{- $_ := set $env "TOLLKEEPER_CHART_POLICY" "only" }}
-    {{- /* On volumes that somebody has prepared, empty pods are no fault: the ordinary job creates the cluster. */}}
+    {{- /* On pre-provisioned volumes, empty pods are not an error: the regular job creates the cluster. */}}
     {{- if not $attempt.hasVolumes }}{{ $_ := set $env "TOLLKEEPER_CHART_CREATES" false }}{{ end }}
     {{- $volumes := dict "installed" (dict "configMap" (dict "name" $name)) }}
     {{- include "tollkeeper.jobPod" (dict "root" . "args" $args "env" $env "volumes" $volumes "isHook" false) | nindent 4 }}

@@ -1,4 +1,4 @@
-{{- /* The hook that runs before Helm changes anything, and the ConfigMaps that tell the jobs what comes and what was. */ -}}
+{{- /* The hook that runs before Helm changes anything, and the ConfigMaps that give the jobs the new and the previous state. */ -}}
 {{- $name := include "tollkeeper.name" . -}}
 {{- $labels := include "tollkeeper.labels" . -}}
 {{- $attempt := include "tollkeeper.attempt" . | fromYaml -}}
@@ -14,12 +14,12 @@ metadata:
 data:
   {{- include "tollkeeper.config" . | nindent 2 }}
   {{- if not $attempt.isInstall }}
-  # The job of an install by the chart of 0.3.0 looks here, when a rollback without hooks brings it back.
+  # The install job of chart 0.3.0 checks this key when a rollback without hooks recreates that job.
   installed-before: ""
   {{- end }}
 ---
-# A rollback to the first revision brings back the job of the install. It leaves this ConfigMap as the last
-# upgrade wrote it, so `installed-before` forbids that job to create a cluster.
+# A rollback to the first revision recreates the install job, but leaves this ConfigMap as the last
+# upgrade wrote it, so `installed-before` prevents that job from creating a cluster.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -18,7 +18,7 @@ metadata:
   labels: {{ $labels }}
 spec:
   clusterIP: None
-  # Nodes must find each other before they can be ready. And gateways get local answers without a majority.
+  # Nodes must discover each other before they can be ready, and gateways need local fallback without a quorum.
   publishNotReadyAddresses: true
   selector: {{ $labels }}
   ports:

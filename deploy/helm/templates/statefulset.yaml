@@ -4,12 +4,12 @@
 {{- $values := include "tollkeeper.values" . | fromYaml -}}
 {{- $isCluster := gt (len .Values.nodes) 1 -}}
 {{- $restores := and (not $isCluster) $values.restore.claim -}}
-{{- /* The job shows the certificate of the first pod. Whatever its source, it is for that pod's address. */ -}}
+{{- /* The job presents the first pod's certificate, which covers that pod's address with every `tls.source`. */ -}}
 {{- $firstPod := printf "%s-0.%s-nodes.%s.svc.%s" $name $name .Release.Namespace .Values.clusterDomain -}}
 {{- $initBy := or $values.initBy (and $values.createCluster $firstPod) -}}
 metadata:
   labels: {{ $labels }}
-  # A node reads its number at the start, so it must restart if that changes.
+  # A node reads its node id at startup, so it must restart if the id changes.
   {{- $moved := list }}
   {{- range $pod, $node := .Values.nodes }}
   {{- if ne (int $node) (add1 $pod | int) }}{{ $moved = append $moved (printf "%d=%d" $pod (int $node)) }}{{ end }}
@@ -46,13 +46,13 @@ spec:
     - name: tollkeeper
       {{- include "tollkeeper.containerBasics" . | nindent 6 }}
       env:
-        # The root is read-only, and an emptyDir would make `kubectl drain` refuse the pod.
+        # The root filesystem is read-only, and an emptyDir would make `kubectl drain` refuse the pod.
         - {name: TMPDIR, value: /var/lib/tollkeeper}
         - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         # Commands in `kubectl exec` use this too.
         - {name: TOLLKEEPER_TLS, value: /tls{{ if eq $values.source "pods" }}/$(POD){{ end }}}
         {{- if and $isCluster $initBy }}
-        # A variable, because an image before 0.4.0 would refuse the argument.
+        # An environment variable, because images before 0.4.0 would reject the argument.
         - {name: TOLLKEEPER_INIT_BY, value: {{ quote $initBy }}}
         {{- end }}
       args:
@@ -98,7 +98,7 @@ spec:
       readinessProbe:
         httpGet: {scheme: HTTPS, port: 7442, path: /readyz}
         periodSeconds: 2
-      # New connections still arrive until the service has dropped the pod.
+      # New connections keep arriving until the pod is removed from the service's endpoints.
       lifecycle:
         preStop: {sleep: {seconds: 3}}
       resources: {{ toJson .Values.resources }}
@@ -109,7 +109,7 @@ spec:
   volumes:
     - name: config
       configMap: {name: {{ $name }}}
-    # Pods share one template, so each can read the keys of all. Nodes trust each other anyway.
+    # Pods share one template, so each pod can read every pod's key. Nodes trust each other anyway.
     - name: tls
       {{- if eq $values.source "pods" }}
       projected:
@@ -142,7 +142,7 @@ metadata:
 spec:
   replicas: {{ len .Values.nodes }}
   serviceName: {{ $name }}-nodes
-  # No node is ready until a majority runs. Upgrades still take one pod at a time.
+  # No node is ready until there is a quorum. Upgrades still restart one pod at a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{ $labels }}

@@ -27,6 +27,6 @@ def parse(text):
 
 
 def events(each):
-    """When Helm runs this hook. An ordinary object has no events."""
+    """The events on which Helm runs this hook. A regular object has none."""
     named = each["metadata"].get("annotations", {}).get("helm.sh/hook")
     return named.split(",") if named else []

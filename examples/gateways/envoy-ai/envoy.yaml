@@ -1,4 +1,4 @@
-# Limits on tokens, in the shape that Envoy Gateway generates for Envoy AI Gateway. The rule in the
+# Token limits, in the form that Envoy Gateway generates for Envoy AI Gateway. The rule in the
 # BackendTrafficPolicy counts by the header `x-tenant-id`. Its request costs 0, its response costs the
 # tokens, and metadata can replace its limit. `ratelimit.yaml` has the commands to run this.
 static_resources:
@@ -39,7 +39,7 @@ static_resources:
                       limit: *limit
           http_filters:
           # This filter stands in for two servers of a real gateway: the one that authenticates tenants
-          # and knows their limits, and the one that reads the tokens from the model's answer.
+          # and knows their limits, and the one that reads the tokens from the model's response.
           - name: envoy.filters.http.lua
             typed_config:
               "@type": type.googleapis.com/envoy.extensions.filters.http.lua.v3.Lua
@@ -69,20 +69,20 @@ static_resources:
                 transport_api_version: V3
                 grpc_service:
                   envoy_grpc: { cluster_name: ratelimit_cluster }
-                  # Until the health check has found a dead node, ask another one.
+                  # Until the health check detects a dead node, retry on another node.
                   retry_policy:
-                    # `reset` would repeat calls that a dying node may have charged already.
+                    # `reset` would retry calls that a failing node may already have charged.
                     retry_on: connect-failure,refused-stream,reset-before-request
                     num_retries: 5
-                    # Envoy takes `max_interval` as the timeout of each try too. If it were shorter than
-                    # `timeout`, Envoy would repeat slow calls, and they would be charged twice.
+                    # Envoy also uses `max_interval` as the per-try timeout. If it were shorter than
+                    # `timeout`, Envoy would retry slow calls, and they would be charged twice.
                     retry_back_off: { base_interval: 0.001s, max_interval: 60s }
                     host_selection_retry_max_attempts: 5
                     retry_host_predicate:
                     - name: envoy.retry_host_predicates.previous_hosts
                       typed_config:
                         "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate
-                    # After three tries, go on from the leader to the ready nodes.
+                    # After three attempts, fail over from the leader to the ready nodes.
                     retry_priority:
                       name: envoy.retry_priorities.previous_priorities
                       typed_config:
@@ -92,10 +92,10 @@ static_resources:
             typed_config:
               "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
   clusters:
-  # Envoy asks the leader, or else a node that is ready, or else one that is alive, which decides by itself.
+  # Envoy prefers the leader, then any ready node, then any live node, which uses local fallback.
   - name: ratelimit_cluster
     lb_policy: CLUSTER_PROVIDED
-    # By default, Envoy repeats only three calls at a time, and the others fail.
+    # By default, Envoy allows only three concurrent retries, and fails the other calls.
     circuit_breakers: { thresholds: [{ max_retries: 1024 }] }
     cluster_type:
       name: envoy.clusters.aggregate
@@ -117,7 +117,7 @@ static_resources:
         - endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 8081 } } }
         - endpoint: { address: { socket_address: { address: 127.0.0.2, port_value: 8081 } } }
         - endpoint: { address: { socket_address: { address: 127.0.0.3, port_value: 8081 } } }
-    # This check fails at a node that is dead or cut off from the others, or whose disk hangs or is full.
+    # This check fails on a node that is dead or partitioned, or whose disk hangs or is full.
     health_checks:
     - grpc_health_check: {}
       interval: 0.25s
@@ -125,7 +125,7 @@ static_resources:
       timeout: 0.2s
       unhealthy_threshold: 1
       healthy_threshold: 1
-    # By default, a change of health may take a second to have an effect.
+    # By default, a health change may take up to a second to apply.
     common_lb_config: &at_once { update_merge_window: 0s }
     transport_socket: &tls
       name: envoy.transport_sockets.tls
@@ -145,7 +145,7 @@ static_resources:
     typed_extension_protocol_options: *http2
     load_assignment: *nodes
     common_lb_config: *at_once
-    # This check fails only at a node that does not answer. If it fails at all, Envoy asks them all.
+    # This check fails only on an unresponsive node. If it fails on every node, Envoy uses all of them.
     health_checks:
     - grpc_health_check: { service_name: liveness }
       interval: 0.25s
@@ -159,7 +159,7 @@ static_resources:
     typed_extension_protocol_options: *http2
     load_assignment: *nodes
     common_lb_config: *at_once
-    # All calls fail at a leader that stands still, so this check is quick. A false alarm only spreads the calls.
+    # A stalled leader fails all calls, so this check is aggressive. A false positive only spreads the calls.
     health_checks:
     - grpc_health_check: { service_name: leader }
       interval: 0.1s

@@ -1,4 +1,4 @@
-# Envoy asks a cluster of Tollkeeper before it forwards a request, with the certificates in gateway/.
+# Envoy calls a cluster of Tollkeeper nodes before it forwards a request, with the certificates in gateway/.
 # `./run` next to this file starts both.
 #
 # One listener has two APIs with different hosts: `media` (examples/policies/media.toml) and
@@ -14,10 +14,10 @@ static_resources:
         typed_config:
           "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
           stat_prefix: front
-          # Without this, Envoy believes any client's X-Forwarded-For. Behind a load balancer, replace it
-          # by the lines of docs/guides/envoy.md#behind-a-load-balancer.
+          # Without this, Envoy trusts any client's X-Forwarded-For. Behind a load balancer, replace it
+          # with the settings in docs/guides/envoy.md#behind-a-load-balancer.
           use_remote_address: true
-          # Envoy gives all denials one status. This passes on the policy's 401, as for an unknown key.
+          # Envoy uses one status for all denials. This preserves the policy's 401, such as for an unknown key.
           local_reply_config:
             mappers:
             - status_code: 401
@@ -31,7 +31,7 @@ static_resources:
           # Your authentication must set the headers that identify the client (x-team, x-user,
           # x-tier). Here clients can set them, so that you can try the example with curl.
           route_config:
-            # The upstream server must not see another host than Tollkeeper.
+            # The upstream server must see the same host as Tollkeeper.
             request_headers_to_remove: [x-forwarded-host]
             virtual_hosts:
             - name: generate
@@ -44,7 +44,7 @@ static_resources:
                   - actions:
                     - request_headers: { header_name: ":method", descriptor_key: method }
                     - request_headers: { header_name: ":path", descriptor_key: path }
-                    # The action `remote_address` cannot call its entry `ip`.
+                    # The action `remote_address` cannot name its entry `ip`.
                     - &ip
                       extension:
                         name: ip
@@ -52,8 +52,8 @@ static_resources:
                           "@type": type.googleapis.com/envoy.extensions.rate_limit_descriptors.expr.v3.Descriptor
                           descriptor_key: ip
                           text: source.address
-                    # For policies that read the host, a cookie or a claim. Of a header that comes twice,
-                    # `request_headers` would send only the first line. An expression sends all.
+                    # For policies that read the host, a cookie or a claim. If a header is repeated,
+                    # `request_headers` sends only the first value, whereas an expression sends all.
                     - request_headers: { header_name: ":authority", descriptor_key: "@host" }
                     - &cookie
                       extension:
@@ -69,23 +69,22 @@ static_resources:
                           "@type": type.googleapis.com/envoy.extensions.rate_limit_descriptors.expr.v3.Descriptor
                           descriptor_key: "@authorization"
                           text: "'authorization' in request.headers ? request.headers['authorization'] : ''"
-                    # If a request lacks the header, `skip_if_absent` leaves out only this entry. The
-                    # request is denied if a limit needs it. Without `skip_if_absent`, Envoy leaves
-                    # out the whole descriptor and does not ask, so the request passes.
+                    # If a request lacks the header, `skip_if_absent` omits only this entry, and the
+                    # request is denied if a limit needs it. Without `skip_if_absent`, Envoy omits the
+                    # whole descriptor and does not call Tollkeeper, so the request is allowed.
                     - request_headers: { header_name: x-team, descriptor_key: team, skip_if_absent: true }
                     - request_headers: { header_name: x-user, descriptor_key: user, skip_if_absent: true }
                     - request_headers: { header_name: x-tier, descriptor_key: tier, skip_if_absent: true }
                     - request_headers: { header_name: x-request-id, descriptor_key: request_id, skip_if_absent: true }
-                  # When a request ends, in any way, Envoy releases its permit of concurrency
-                  # limits. A request without a permit has no such metadata, and Envoy sends
-                  # nothing.
+                  # When a request ends for any reason, Envoy releases its concurrency permit.
+                  # A request without a permit has no such metadata, and Envoy sends nothing.
                   - apply_on_stream_done: true
                     actions:
                     - metadata:
                         descriptor_key: permit
                         source: DYNAMIC
                         metadata_key: { key: envoy.filters.http.ratelimit, path: [{ key: permit }] }
-                  # If the policy counts how requests are answered, such as failed logins, Envoy
+                  # If the policy counts response statuses, such as failed logins, Envoy
                   # reports the status. Otherwise there is no such metadata, and Envoy sends nothing.
                   - apply_on_stream_done: true
                     actions:
@@ -125,12 +124,12 @@ static_resources:
             typed_config:
               "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimit
               domain: media
-              # Longest wait for an answer. Envoy's default is 20 ms. If the cluster has not decided after
-              # three quarters of it, the node decides by itself.
+              # The call timeout. Envoy's default is 20 ms. If the cluster has not decided after three
+              # quarters of the timeout, the node uses local fallback.
               timeout: 0.25s
-              # If there is no answer: false allows the request, true answers with 500.
+              # If the call fails: false fails open, and true fails closed with status 500.
               failure_mode_deny: false
-              # The client gets the headers that the policy defines. If it defines none, Envoy can make
+              # The client gets the headers that the policy defines. If it defines none, Envoy can generate
               # its own:
               # enable_x_ratelimit_headers: DRAFT_VERSION_03
               # enable_retry_after_header: true
@@ -138,20 +137,20 @@ static_resources:
                 transport_api_version: V3
                 grpc_service:
                   envoy_grpc: { cluster_name: tollkeeper }
-                  # Until the health check has found a dead node, ask another one.
+                  # Until the health check detects a dead node, retry on another node.
                   retry_policy:
-                    # `reset` would repeat calls that a dying node may have charged already.
+                    # `reset` would retry calls that a failing node may already have charged.
                     retry_on: connect-failure,refused-stream,reset-before-request
                     num_retries: 5
-                    # Envoy takes `max_interval` as the timeout of each try too. If it were shorter than
-                    # `timeout`, Envoy would repeat slow calls, and they would be charged twice.
+                    # Envoy also uses `max_interval` as the per-try timeout. If it were shorter than
+                    # `timeout`, Envoy would retry slow calls, and they would be charged twice.
                     retry_back_off: { base_interval: 0.001s, max_interval: 60s }
                     host_selection_retry_max_attempts: 5
                     retry_host_predicate:
                     - name: envoy.retry_host_predicates.previous_hosts
                       typed_config:
                         "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate
-                    # After three tries, go on from the leader to the ready nodes.
+                    # After three attempts, fail over from the leader to the ready nodes.
                     retry_priority:
                       name: envoy.retry_priorities.previous_priorities
                       typed_config:
@@ -161,10 +160,10 @@ static_resources:
             typed_config:
               "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
   clusters:
-  # Envoy asks the leader, or else a node that is ready, or else one that is alive, which decides by itself.
+  # Envoy prefers the leader, then any ready node, then any live node, which uses local fallback.
   - name: tollkeeper
     lb_policy: CLUSTER_PROVIDED
-    # By default, Envoy repeats only three calls at a time, and the others fail.
+    # By default, Envoy allows only three concurrent retries, and fails the other calls.
     circuit_breakers: { thresholds: [{ max_retries: 1024 }] }
     cluster_type:
       name: envoy.clusters.aggregate
@@ -186,7 +185,7 @@ static_resources:
         - endpoint: { address: { socket_address: { address: 127.0.0.1, port_value: 8081 } } }
         - endpoint: { address: { socket_address: { address: 127.0.0.2, port_value: 8081 } } }
         - endpoint: { address: { socket_address: { address: 127.0.0.3, port_value: 8081 } } }
-    # This check fails at a node that is dead or cut off from the others, or whose disk hangs or is full.
+    # This check fails on a node that is dead or partitioned, or whose disk hangs or is full.
     health_checks:
     - grpc_health_check: {}
       interval: 0.25s
@@ -194,7 +193,7 @@ static_resources:
       timeout: 0.2s
       unhealthy_threshold: 1
       healthy_threshold: 1
-    # By default, a change of health may take a second to have an effect.
+    # By default, a health change may take up to a second to apply.
     common_lb_config: &at_once { update_merge_window: 0s }
     transport_socket: &tls
       name: envoy.transport_sockets.tls
@@ -214,7 +213,7 @@ static_resources:
     typed_extension_protocol_options: *http2
     load_assignment: *nodes
     common_lb_config: *at_once
-    # This check fails only at a node that does not answer. If it fails at all, Envoy asks them all.
+    # This check fails only on an unresponsive node. If it fails on every node, Envoy uses all of them.
     health_checks:
     - grpc_health_check: { service_name: liveness }
       interval: 0.25s
@@ -228,7 +227,7 @@ static_resources:
     typed_extension_protocol_options: *http2
     load_assignment: *nodes
     common_lb_config: *at_once
-    # All calls fail at a leader that stands still, so this check is quick. A false alarm only spreads the calls.
+    # A stalled leader fails all calls, so this check is aggressive. A false positive only spreads the calls.
     health_checks:
     - grpc_health_check: { service_name: leader }
       interval: 0.1s

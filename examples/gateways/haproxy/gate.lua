@@ -1,21 +1,21 @@
--- The HAProxy part: sends the attributes of a request to Tollkeeper, and the answer to the client.
+-- The HAProxy integration: sends a request's attributes to Tollkeeper, and the response to the client.
 
 local tollkeeper = require "tollkeeper"
 
 -- HAProxy closes a Lua socket when its request ends, so each check opens a new connection.
 local client = tollkeeper.new {
-  -- These sockets of haproxy.cfg lead to the nodes, and add TLS.
+  -- haproxy.cfg proxies these sockets to the nodes, and adds TLS.
   nodes = { { host = "unix@node-1.sock" }, { host = "unix@node-2.sock" }, { host = "unix@node-3.sock" } },
   timeout = 1000, seconds = true,
   socket = function() return core.tcp() end,
 }
 
--- Prepare the handle at the start, so that `when_unavailable` is known if Tollkeeper goes away later.
+-- Prepare the handle at startup, so that `when_unavailable` is known if Tollkeeper becomes unreachable.
 core.register_task(function()
   while not client:warm("media") do core.msleep(1000) end
 end)
 
--- Checks begin at the leader. While the client takes local answers, it looks for a working node by itself.
+-- Checks go to the leader first. While the client gets local fallback decisions, it finds a healthy node itself.
 core.register_task(function()
   while true do
     core.msleep(500)
@@ -26,7 +26,7 @@ core.register_task(function()
   end
 end)
 
--- All lines of a header. HAProxy counts them from 0.
+-- All values of a header. HAProxy indexes them from 0.
 local function joined(lines)
   return lines and table.concat(lines, ",", 0, #lines)
 end
@@ -39,7 +39,7 @@ core.register_action("toll_check", { "http-req" }, function(txn, api)
     -- Your authentication must identify the client. Here it sets a header.
     team = txn:get_var("txn.team"),
     ip = txn.f:src(),
-    -- For policies that take attributes from these. Then remove such an attribute above.
+    -- For policies that derive attributes from these values. Remove any such attribute above.
     ["@query"] = (txn.f:pathq() or ""):match("%?(.*)"),
     ["@host"] = joined(headers.host),
     ["@cookie"] = joined(headers.cookie),
@@ -62,7 +62,7 @@ core.register_action("toll_answered", { "http-res" }, function(txn)
   local passed = txn:get_priv()
   if not passed then return end
   for _, header in ipairs(passed.headers) do txn.http:res_set_header(header[1], header[2]) end
-  -- Some policies count how requests were answered, such as failed logins, and some give permits. The
+  -- Some policies count response statuses, such as failed logins, and some issue permits. The
   -- client waits for neither. HAProxy does not tell Lua when the body has ended.
   if not (passed.report or passed.permit) then return end
   if passed.report then passed.report.status = txn.f:status() end

@@ -1,11 +1,11 @@
--- The ingress-nginx part: sends the attributes of a request to Tollkeeper, and the answer to the client.
+-- The ingress-nginx integration: sends a request's attributes to Tollkeeper, and the response to the client.
 
 local tollkeeper = require("tollkeeper.tollkeeper")
 
 local gate = {}
 
 local client = tollkeeper.new {
-  -- The release `tollkeeper` in the namespace `ingress-nginx`. nginx resolves only whole names.
+  -- The release `tollkeeper` in the namespace `ingress-nginx`. nginx resolves only fully qualified names.
   nodes = {
     { host = "tollkeeper-0.tollkeeper-nodes.ingress-nginx.svc.cluster.local", port = 7440 },
     { host = "tollkeeper-1.tollkeeper-nodes.ingress-nginx.svc.cluster.local", port = 7440 },
@@ -25,7 +25,7 @@ local function attributes()
     team = ngx.var.http_x_team,
     request_id = ngx.var.req_id,
     ip = ngx.var.remote_addr,
-    -- For policies that take attributes from these. Then remove such an attribute above.
+    -- For policies that derive attributes from these values. Remove any such attribute above.
     ["@query"] = ngx.var.request_uri:match("%?(.*)"),
     ["@host"] = ngx.var.best_http_host,
     ["@cookie"] = ngx.var.http_cookie,

@@ -1,4 +1,4 @@
-# Changes nginx.conf so that it asks one node, over a Unix socket. See ../README.md.
+# Changes nginx.conf to call a single node over a Unix socket. See ../README.md.
 
 # The workers open the socket, so their user must be in its group.
 /^worker_processes/i\

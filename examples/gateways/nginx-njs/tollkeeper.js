@@ -1,20 +1,20 @@
-// Asks Tollkeeper over HTTP before nginx forwards a request. nginx.conf names the nodes.
+// Calls Tollkeeper over HTTP before nginx forwards a request. nginx.conf lists the nodes.
 
-// From `tollkeeper principal add`, if the server asks for one.
+// From `tollkeeper principal add`, if the server requires a token.
 const TOKEN = '';
 
-// Whether to allow requests when Tollkeeper cannot be reached. Set it like `when_unavailable` in
-// your policy.
+// Whether to allow requests when Tollkeeper is unreachable. Keep this consistent with
+// `when_unavailable` in your policy.
 const FAIL_OPEN = true;
 
-// How often to send a call that gets no answer: once for each node.
+// The maximum attempts for a call that gets no response: one per node.
 const TRIES_MAX = 3;
 
-// How often to look for a node that is ready. Other requests take turns in between, so three tries
-// may not reach all nodes.
+// The maximum attempts to find a ready node. Concurrent requests also advance the round robin, so
+// three attempts may not reach all nodes.
 const READY_TRIES_MAX = 6;
 
-// Errors that a client might cause with an odd request. They never let it pass.
+// Errors that a client can cause with a malformed request. These never fail open.
 const CLIENT_ERRORS = [400, 413, 414, 431];
 
 /**
@@ -28,7 +28,7 @@ function escaped(target) {
 }
 
 /**
- * Sends the request to /v1/check or /v1/report. All tries have one id, so it is charged once.
+ * Sends the request to /v1/check or /v1/report. All attempts share an idempotency key.
  * @param {NginxHTTPRequest} r
  * @param {'check' | 'report'} route
  * @param {string} [status]
@@ -41,7 +41,7 @@ async function send(r, route, status) {
         // Bytes that are not UTF-8 become U+FFFD.
         attributes.team = r.rawVariables.http_x_team.toString();
     }
-    // For policies that take attributes from these. Then remove such an attribute above.
+    // For policies that derive attributes from these values. Remove any such attribute above.
     attributes['@host'] = r.variables.host;
     ['cookie', 'authorization'].forEach((name) => {
         const value = r.rawVariables['http_' + name];
@@ -50,7 +50,7 @@ async function send(r, route, status) {
     r.variables.toll_authorization = TOKEN && 'Bearer ' + TOKEN;
     const path = escaped(r.rawVariables.request_uri);
     const request = { api: 'media', method: r.method, path: path, attributes: attributes };
-    // nginx makes this id. Never take it from a header, or a client could repeat it and pay once.
+    // nginx generates this id. Never read it from a header, or a client could reuse it and be charged once.
     request.request_id = route + '-' + r.variables.request_id;
     const body = JSON.stringify(request);
 
@@ -62,7 +62,7 @@ async function send(r, route, status) {
 }
 
 /**
- * Asks a node that is ready, or else any node.
+ * Calls a ready node, or any node if none is ready.
  * @param {NginxHTTPRequest} r
  * @param {'check' | 'report'} route
  * @param {string} body
@@ -116,8 +116,8 @@ async function check(r) {
     r.return(answer.status, answer.body || '');
 }
 
-// Some policies count how requests were answered, such as failed logins, and some give permits.
-// The client has its answer by now.
+// Some policies count response statuses, such as failed logins, and some issue permits.
+// The client has already received its response.
 /** @type {(r: NginxHTTPRequest) => Promise<void>} */
 async function report(r) {
     const status = Number(r.variables.status);

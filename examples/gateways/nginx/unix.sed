@@ -1,11 +1,11 @@
-# Changes nginx.conf so that it asks one node, over a Unix socket. See ../README.md.
+# Changes nginx.conf to call a single node over a Unix socket. See ../README.md.
 
 # The workers open the socket, so their user must be in its group.
 /^worker_processes/i\
 user www-data;
 
 # There is no other node to prefer.
-/# nginx has no health checks/,/# has left out all three/d
+/# nginx has no health checks/,/# has marked all three as down/d
 s|ready-nodes\$toll_route&if_ready|all-nodes$toll_route|
 s|server 127\.0\.0\.1:7443;|server unix:/run/tollkeeper/http.sock;|
 /server 127\.0\.0\..:7443/d
