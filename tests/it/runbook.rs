@@ -1,4 +1,4 @@
-//! Runs the commands in the manual's pages on clusters, troubleshooting and backups, substituting
+//! Runs the commands in the manual's runbook and its pages on clusters and backups, substituting
 //! only addresses and paths.
 
 use std::collections::BTreeSet;
@@ -9,7 +9,9 @@ use crate::traffic::{POLICY, used};
 
 const PAGE: &str = concat!(
     include_str!("../../docs/operating/cluster.md"),
-    include_str!("../../docs/operating/troubleshooting.md"),
+    include_str!("../../docs/operating/runbook/cluster.md"),
+    include_str!("../../docs/operating/runbook/recovery.md"),
+    include_str!("../../docs/operating/runbook/storage.md"),
     include_str!("../../docs/operating/backups.md")
 );
 
