@@ -341,7 +341,7 @@ def urls_lead_to_their_database():
                 f"redis://ann@localhost:{source.port}/2?password={ESCAPED}", f"unix://:{ESCAPED}@{source.socket}?db=2"):
         report = copies(second, url)
         assert report["other_databases"] == [{"database": 0, "keys": len(keys) - len(second)}], report
-        assert "leaves out database 0" in report["said"]
+        assert "excludes database 0" in report["said"]
     copies(keys, host, variable=PASSWORD)
     copies(keys, f"redis://ann@{host}/", variable=PASSWORD)
     refuses("NOAUTH", host)
@@ -349,7 +349,7 @@ def urls_lead_to_their_database():
     refuses("keyPrefix", f"redis://:{ESCAPED}@{host}?keyPrefix=a")
     refuses("SELECT", f"redis://:{ESCAPED}@{host}/99")
     refuses("several hosts", f"redis://:{ESCAPED}@{host},{host}")
-    refuses("no Sentinel", f"sentinel://:{ESCAPED}@{host}")
+    refuses("not a Sentinel", f"sentinel://:{ESCAPED}@{host}")
     refuses("--from-tls", f"rediss://:{ESCAPED}@{host}?ssl_ca_certs=ca.pem")
     refuses("AUTH failed", f"redis://:{ESCAPED}@{Source('rename-command AUTH x').address}")
 
@@ -467,7 +467,7 @@ def a_sentinel_leads_to_its_master():
     refuses("--sentinel-password-file", f"redis://:{ESCAPED}@{both}#main")
     refuses("NOAUTH", lone)
     other("REPLICAOF", "127.0.0.1", free_port())
-    refuses("no master", f"redis://:hunter2s@{both}#other")
+    refuses("not a master", f"redis://:hunter2s@{both}#other")
     main.kill()
     refuses(main.address, lone, variable=PASSWORD)
 

@@ -296,7 +296,7 @@ fn an_error_about_damage_says_where_it_is_and_what_to_do() {
     assert_eq!(open(&disk).unwrap().next_number(), 3);
     assert!(open(&disk).unwrap().restore(RestoreFrom::Latest).unwrap().is_some());
     let error = open(&disk).unwrap().restore(RestoreFrom::Previous).err().unwrap().to_string();
-    assert!(error.contains("no snapshot before"), "{error}");
+    assert!(error.contains("no earlier snapshot"), "{error}");
 }
 
 #[test]
@@ -339,7 +339,7 @@ fn files_of_other_versions_are_not_called_damaged() {
     let checksum = crc32c::crc32c(&bytes[..124]).to_le_bytes();
     bytes[124..128].copy_from_slice(&checksum);
     let error = verify(&bytes).unwrap_err().to_string();
-    assert!(error.contains("keys are of version 4"), "{error}");
+    assert!(error.contains("key derivation version is 4"), "{error}");
 }
 
 /// Writes three snapshots, and returns how many of the writes succeeded. In snapshot `i`, each

@@ -16,7 +16,7 @@ fn import_is_valid(input: &[u8]) {
     let Ok(imported) = crate::envoy(text, OverrunMode::Deny) else { return };
 
     if let Err(errors) = fuzz::compile_and_check(&imported.policy) {
-        let known_errors = ["allowed", "more than", "could never", "tables", "matches no"];
+        let known_errors = ["are allowed", "more than", "could never", "tables", "matches no"];
         let is_known = known_errors.iter().any(|known| errors.contains(known));
         assert!(is_known, "the imported policy is invalid:\n{errors}\n{}", imported.policy);
     }

@@ -134,7 +134,7 @@ fn a_number_of_checks_is_sent_however_late() {
 fn a_server_that_stops_answering_ends_the_load_with_an_error() {
     for stop_condition in [seconds(3), StopCondition::Requests(300)] {
         let error = simulate(&plan(100, stop_condition), &[(0, 1..3600)]).unwrap_err();
-        assert_eq!(error.to_string(), "no answer for 10s; 100 checks were sent, and 99 answered");
+        assert_eq!(error.to_string(), "no response for 10s; 100 checks were sent, and 99 answered");
     }
 }
 

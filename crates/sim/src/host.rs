@@ -196,7 +196,7 @@ impl Host for SimHost {
         }
         let version = change
             .try_get_u64_le()
-            .map_err(|_| ChangeRefusal::Unreadable(HostReason::new("the change is cut off")))?;
+            .map_err(|_| ChangeRefusal::Unreadable(HostReason::new("the change is truncated")))?;
         if version <= self.policy_version() {
             return Err(ChangeRefusal::Invalid(HostReason::new("an older policy")));
         }

@@ -311,7 +311,13 @@ impl Fleet {
     pub fn leader_command(&self, arguments: &[&str]) -> Output {
         self.wait_for("the leader takes the command", |fleet| {
             let output = fleet.admin_command(fleet.leader(), arguments);
-            let refusals = ["this node does not lead", "no leader with a majority can be reached"];
+            let refusals = [
+                "this node is not the leader",
+                "no leader with a quorum is reachable",
+                // The wording of older releases.
+                "this node does not lead",
+                "no leader with a majority can be reached",
+            ];
             (!refusals.iter().any(|words| output.stderr.contains(words))).then_some(output)
         })
     }

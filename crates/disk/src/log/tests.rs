@@ -558,7 +558,9 @@ fn lost_data_is_refused_and_an_unfinished_end_is_cut_off() {
     // After the log was closed, the manifest proves that all records were synced.
     harness.writer.close().unwrap();
     assert!(
-        zeroed(at(7)).unwrap_err().contains("record 7 was synced, but is lost: there is nothing")
+        zeroed(at(7))
+            .unwrap_err()
+            .contains("record 7 was synced, but is lost: the rest of the segment is zeros")
     );
     assert!(flipped(7, 70).unwrap_err().contains("record 7"));
     let missing = recover(&copy(&disk, |name, bytes| (name == "mark").then_some(bytes)));

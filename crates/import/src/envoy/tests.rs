@@ -55,9 +55,9 @@ fn the_importer_reports_what_a_policy_cannot_say() {
                 - key: ip\n  value: 10.0.0.5/8\n  rate_limit: { unlimited: true }\n";
     let found = diagnostics(text);
     for expected in [
-        "2: `unit` is left out: envoyproxy/ratelimit ignores it at the top",
-        "5: `detailed_metric` is left out: metrics are by limit",
-        "`replaces` is left out: no rule is called `x`\n",
+        "2: `unit` is ignored: envoyproxy/ratelimit does not read it at the top level",
+        "5: `detailed_metric` is ignored: metrics are per limit",
+        "`replaces` is ignored: no rule is named `x`\n",
     ] {
         assert!(found.contains(expected), "{expected}\n{found}");
     }
@@ -83,7 +83,10 @@ fn import_errors_say_what_is_allowed() {
         ("- a\n", "1: found no rule set"),
         ("domain: a\ndescriptors: 1\n", "2: `descriptors` is not a list"),
         ("domain: a\ndescriptors:\n- value: x\n", "3: a descriptor without `key`"),
-        ("domain: a\ndescriptors:\n- key: x\n- key: x\n", "4: key `x` comes twice with one value"),
+        (
+            "domain: a\ndescriptors:\n- key: x\n- key: x\n",
+            "4: key `x` appears twice with the same value",
+        ),
         (
             "domain: a\ndescriptors:\n- key: x\n  rate_limit: { unit: day, replaces: x }\n",
             "4: `replaces` is not a list",
@@ -232,8 +235,8 @@ fn rules_beyond_what_an_api_may_have_are_refused_at_once() {
     assert!(policy.contains("_2 = {") && policy.contains("_512 = {"));
     compiled(&policy);
     for (units, expected) in [
-        (5, "515: more than 512 rules with a rate, but"),
-        (0, "1027: more than 1024 rules with a rate of 0, but"),
+        (5, "515: more than 512 rules with a rate, which is the maximum"),
+        (0, "1027: more than 1024 rules with a rate of 0, which is the maximum"),
     ] {
         let found = envoy(&descriptors(values(9_000), units)).unwrap_err().to_string();
         assert!(found.starts_with(expected), "{found}");

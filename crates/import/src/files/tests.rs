@@ -154,12 +154,12 @@ fn files_that_cannot_be_imported_say_why() {
     for (text, expected) in [
         (String::new(), "1: found no rule set"),
         (config_map("a: b"), "1: found no rule set"),
-        (config_map(&RULES.replace("16", "[16")), "this is not YAML"),
+        (config_map(&RULES.replace("16", "[16")), "invalid YAML"),
         (config_map(&RULES.replace("16", "{{ .Values.rate }}")), "`helm template`"),
         (RULES.replace("app", "''"), "1: `domain` is missing"),
         (RULES.replace("user", "~"), "3: a descriptor without `key`"),
         (RULES.replace("16", "1.5"), "6: requests_per_unit must be"),
-        (format!("{RULES}---\n{RULES}"), "10: key `user` comes twice"),
+        (format!("{RULES}---\n{RULES}"), "10: key `user` appears twice"),
         ("domain: a.b\n---\ndomain: a_b\n".to_owned(), "3: the domains `a.b` and `a_b`"),
     ] {
         assert!(refusal(&text).contains(expected), "{}", refusal(&text));
@@ -169,14 +169,14 @@ fn files_that_cannot_be_imported_say_why() {
 #[test]
 fn a_rule_that_does_not_mean_what_it_says_is_at_the_top_of_the_policy() {
     for (text, expected) in [
-        (format!("{RULES}    shadow_mode: true\n"), "7: `shadow_mode` is left out"),
+        (format!("{RULES}    shadow_mode: true\n"), "7: `shadow_mode` is ignored"),
         (format!("{RULES}  key: team\n"), "7: a second `key` overrides the first"),
         (format!("{RULES}    <<: {{unit: day}}\n"), "7: `<<` overrides the `unit`"),
-        (RULES.replace("    ", "  "), "5: `unit` is left out"),
+        (RULES.replace("    ", "  "), "5: `unit` is ignored"),
         (RULES.replace("16", "010"), "6: `010` is octal, as in envoyproxy/ratelimit: 8"),
         (RULES.replace("16", ""), "5: without `requests_per_unit`"),
         (RULES.replace("app", "${APP}"), "1: `domain` has a placeholder"),
-        (format!("{RULES}---\nother: {{requestsPerUnit: 5}}\n"), "8: left out: this rate"),
+        (format!("{RULES}---\nother: {{requestsPerUnit: 5}}\n"), "8: ignored: this rate"),
         (config_map(&format!("{RULES}---\ndomain: b\ndescriptors: []\n")), "12: this document"),
     ] {
         assert!(warnings(&text)[0].starts_with(expected), "{:?}", warnings(&text));
@@ -203,7 +203,7 @@ fn several_files_give_an_api_for_each_domain() {
     assert!(
         files
             .describe(&imported.diagnostics[0])
-            .starts_with("b.yaml:8: the domain `app` comes again")
+            .starts_with("b.yaml:8: the domain `app` appears more than once")
     );
     let policy = compile_text(&imported.policy);
     let mut limits: Vec<_> =

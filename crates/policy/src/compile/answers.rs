@@ -53,11 +53,11 @@ fn a_share_is_a_part_of_the_smallest_quota_that_has_one() {
 
 #[test]
 fn a_limit_without_a_share_is_an_error_or_stays_on_the_log() {
-    let kinds = "only `bucket`, `sliding`, `fixed` and `calendar` can";
-    let charge = "only limits with `charge = \"allowed\"` can";
+    let kinds = "only `bucket`, `sliding`, `fixed` and `calendar` limits can use quota shares";
+    let charge = "only limits with `charge = \"allowed\"` can use quota shares";
     for (limit, name, reason, help) in [
-        ("concurrent = 99, lease = '1min'", "l", "it is of the kind `concurrent`", kinds),
-        ("level = 999", "l", "it is of the kind `level`", kinds),
+        ("concurrent = 99, lease = '1min'", "l", "it is a `concurrent` limit", kinds),
+        ("level = 999", "l", "it is a `level` limit", kinds),
         ("bucket = '99/s', charge = 'always'", "l", "it has `charge = \"always\"`", charge),
         ("bucket = '99/s', charge = 'debt'", "l", "it has `charge = \"debt\"`", charge),
         ("bucket = '99/s', charge = { status = '401' }", "l", "it counts reports", charge),
@@ -65,13 +65,13 @@ fn a_limit_without_a_share_is_an_error_or_stays_on_the_log() {
             "sliding = '99/min', block = '1h'",
             "l.minute",
             "it has `block`",
-            "only a sliding window without `block` can",
+            "only a sliding window without `block` can use quota shares",
         ),
         (
             "fixed = '99/min, 999/day', align = 'first'",
             "l.minute",
             "it has `align = \"first\"`",
-            "only fixed windows with `align = \"clock\"` can",
+            "only fixed windows with `align = \"clock\"` can use quota shares",
         ),
         (
             "fixed = '60/min, 255/day'",
@@ -109,8 +109,8 @@ fn a_limit_without_a_share_is_an_error_or_stays_on_the_log() {
 fn a_limit_without_a_counter_needs_no_share() {
     for (limit, label) in [("cap = 99", "a cap"), ("bucket = 'unlimited'", "an unlimited quota")] {
         let expected = format!(
-            "limit `l` cannot answer from memory: {label} keeps no counter, and needs nothing; \
-             remove `answer`: the other limits can answer from memory without it"
+            "limit `l` cannot answer from memory: {label} has no counter, so it needs no quota \
+             share; remove `answer`: the other limits can answer from memory without it"
         );
         assert_eq!(errors("", &format!("l = {{ {limit}, {MEMORY} }}")), [expected]);
         let policy = policy(MEMORY, &format!("l = {{ {limit} }}"));
@@ -134,7 +134,7 @@ fn a_delay_needs_a_bucket_that_the_log_decides() {
         ("fixed = '9/s', delay = '1s'", "only for `bucket`"),
         ("bucket = '9/s', delay = '11min'", "between 1ms and 10min"),
         ("bucket = '9/s', delay = '1500us'", "whole number of milliseconds"),
-        ("bucket = '9/s', delay = '1s', charge = 'always'", "their turns"),
+        ("bucket = '9/s', delay = '1s', charge = 'always'", "can delay requests"),
         ("bucket = '99/s', delay = '1s', answer = 'memory'", "it has `delay`"),
     ] {
         let found = errors("", &format!("l = {{ {limit} }}"));
@@ -249,20 +249,20 @@ fn explain_says_how_a_cluster_would_answer() {
         (answer.from, answer.reason)
     };
     let memory = "from memory, while each counter is far from its limit and the check has no \
-                  request id; a node's share is 4 of `rate.minute`";
+                  request id (idempotency key); a node's quota share is 4 of `rate.minute`";
     assert_eq!(answer("/", "pro", 4, 3), (Some(AnswerFrom::Memory), memory.to_owned()));
-    let crowded = "through the log, because this tier's quota of `rate.minute`, 64/min, is too small \
-                   for 17 nodes with a share of 4 each";
+    let crowded = "through the Raft log, because this tier's quota of `rate.minute`, 64/min, is \
+                   too small for 17 nodes with a share of 4 each";
     assert_eq!(answer("/", "pro", 1, 17), (Some(AnswerFrom::Log), crowded.to_owned()));
     let small = "this tier's quota of `rate.minute`, 10/min, is too small for a share of 4, which \
-                 needs 16 times as much";
+                 needs a quota 16 times that size";
     for (path, tier, cost, reason) in [
-        ("/", "pro", 5, "the cost of 5 exceeds the share of `rate.minute`, which is 4"),
+        ("/", "pro", 5, "the cost of 5 exceeds the quota share of `rate.minute`, which is 4"),
         ("/", "free", 1, small),
-        ("/exact", "pro", 1, "limit `exact` has no share: it has `answer = \"log\"`"),
-        ("/jobs", "pro", 1, "limit `jobs` has no share: it is of the kind `concurrent`"),
+        ("/exact", "pro", 1, "limit `exact` has no quota share: it has `answer = \"log\"`"),
+        ("/jobs", "pro", 1, "limit `jobs` has no quota share: it is a `concurrent` limit"),
     ] {
-        let reason = format!("through the log, because {reason}");
+        let reason = format!("through the Raft log, because {reason}");
         assert_eq!(answer(path, tier, cost, 3), (Some(AnswerFrom::Log), reason));
     }
     for (path, tier) in [("/health", "pro"), ("/size", "pro"), ("/", "no such tier")] {

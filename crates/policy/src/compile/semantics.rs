@@ -434,7 +434,10 @@ fn absence_free_requests_and_entries_are_checked_and_need_language_5() {
     let text = |more: &str| format!("schema = 1\n[api.a]\nlimit.l = {{ bucket = '9/s', {more} }}");
     for (more, error) in [
         ("on.user = true", "expected a string or `false`"),
-        ("on.path = false", "`path` is not an attribute that a request may have or lack"),
+        (
+            "on.path = false",
+            "`path` is not an optional attribute, so it cannot be tested for presence",
+        ),
         ("per = ['model/entry']", "`model/entry` in `per` needs a table by `model`"),
     ] {
         let errors = crate::testing::errors_of(&text(more));

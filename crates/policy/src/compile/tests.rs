@@ -125,7 +125,8 @@ fn every_sort_of_error_is_reported() {
         (
             "subject.account = ['tier']",
             "",
-            "`account` needs at least one attribute|`tier` cannot be one of the identities",
+            "`account` needs at least one attribute|\
+             `tier` cannot identify an account: the attribute is built in or listed twice",
         ),
         ("class.x = []", "", "class `x` is empty"),
         ("class.x = ['x']", "", "`x` is not a path pattern"),
@@ -168,7 +169,11 @@ fn every_sort_of_error_is_reported() {
             "l = { fixed = '5/min', block = '1hour' }",
             "`block` is only for `sliding`, as in `sliding = \"5/10min\", block = \"30min\"`",
         ),
-        ("", "l = { sliding = '5/min, 9/day', block = '1hour' }", "`block` beside several windows"),
+        (
+            "",
+            "l = { sliding = '5/min, 9/day', block = '1hour' }",
+            "`block` cannot be combined with multiple windows",
+        ),
         ("", "l = { sliding = '5/min', block = '0s' }", "a block must last between 1ms and 366day"),
         (
             "",
@@ -185,12 +190,16 @@ fn every_sort_of_error_is_reported() {
         ("", "l = { bucket = '1/s', tz = 'UTC' }", "`tz` is only for `calendar`"),
         ("", "l = { calendar = '5/month', tz = 'UCT+1' }", "unknown time zone `UCT+1`"),
         ("", "l = { calendar = '5/month', anchor = 31 }", ""),
-        ("", "l = { calendar = '5/month', anchor = 0 }", "`0` is not an anchor for these windows"),
+        (
+            "",
+            "l = { calendar = '5/month', anchor = 0 }",
+            "`0` is not a valid anchor for these windows",
+        ),
         ("", "l = { calendar = '5/week', anchor = 'friday' }", ""),
         (
             "",
             "l = { calendar = '5/month', anchor = 'friday' }",
-            "`friday` is not an anchor for these windows",
+            "`friday` is not a valid anchor for these windows",
         ),
         (
             "",
@@ -201,7 +210,11 @@ fn every_sort_of_error_is_reported() {
         ("", "l = { cap = 20, meter = 'files' }", ""),
         ("", "l = { cap = '20MB', meter = 'files' }", "`MB` is not a unit of this meter"),
         ("", "l = { cap = '20MB', meter = 'file_bytes' }", ""),
-        ("", "l = { cap = 20, per = ['a'] }", "a cap looks at one request alone, and has no `per`"),
+        (
+            "",
+            "l = { cap = 20, per = ['a'] }",
+            "a cap applies to a single request, so it cannot have `per`",
+        ),
         (
             "",
             "l = { level = 1.5 }",
@@ -231,7 +244,7 @@ fn every_sort_of_error_is_reported() {
         (
             class,
             "l = { bucket = { class.x = '1/s', route.'/y' = '1/s' } }",
-            "values by `class` beside values by `route`",
+            "a table cannot be by both `class` and `route` at the same level",
         ),
         (
             "",
@@ -242,29 +255,29 @@ fn every_sort_of_error_is_reported() {
         (
             "",
             "l = { bucket.attr.region = { eu = '1/s' } }",
-            "values by the attribute `region` lack `\"*\"`",
+            "the table by the attribute `region` has no `\"*\"` entry",
         ),
         ("", "l = { bucket.attr.region = { eu = '1/s', '*' = '2/s' } }", ""),
         (
             "",
             "l = { bucket.attr.tier = { eu = '1/s', '*' = '2/s' } }",
-            "values by the attribute `tier`",
+            "`tier` cannot be used as the attribute of a table",
         ),
-        ("", "l = { bucket.attr = { } }", "`attr` names one attribute"),
+        ("", "l = { bucket.attr = { } }", "`attr` must name exactly one attribute"),
         ("", "l = { bucket.route = { } }", "the table by route is empty"),
         ("", "l = { bucket = 5 }", "expected a rate, but found an integer"),
         ("", "l = { bucket = '60/m' }", "`m` is not a unit of time"),
         (
             "",
             "l = { fixed = '50/min, 5/day' }",
-            "the longer window allows less: `5/day` beside `50/min`",
+            "the longer window has a smaller quota: `5/day` is less than `50/min`",
         ),
         ("", "l = { bucket = '1/s', align = 'clock' }", "a bucket has no windows to align"),
         ("", "l = { fixed = '1/s', align = 'clok' }", "unknown value `clok`"),
         (
             "",
             "l = { bucket = '9/s burst 3', cost = 5 }",
-            "a cost of 5 never fits: limit `l` has 3 units",
+            "a cost of 5 can never be allowed: limit `l` has only 3 units",
         ),
         (
             "",
@@ -275,7 +288,7 @@ fn every_sort_of_error_is_reported() {
         (
             "",
             "l = { bucket = '9/s', cost.route = { 'GET *' = 1, '*' = 10 } }",
-            "a cost of 10 never fits: limit `l` has 9 units",
+            "a cost of 10 can never be allowed: limit `l` has only 9 units",
         ),
         ("", "l = { bucket = '9/s', mode = 'shadow' }", ""),
         ("", "l = { bucket = '9/s', mode = 'of' }", "unknown value `of`"),
@@ -296,15 +309,19 @@ fn every_sort_of_error_is_reported() {
         (
             "",
             "l = { bucket = '9/s', notify = [0.8] }",
-            "expected a share from 1% to 100%, but found a float",
+            "expected a percentage from 1% to 100%, but found a float",
         ),
         ("", "l = { cap = 9, notify = 80 }", "a cap has no counter that could fill up"),
-        ("", "l = { bucket = '9/s', warn = '80%' }", "limit `l` warns, but no header says so"),
-        ("headers.warned.X = 'a'", "", "headers in `warned`, but no limit warns"),
+        (
+            "",
+            "l = { bucket = '9/s', warn = '80%' }",
+            "limit `l` has `warn`, but there is no warning header",
+        ),
+        ("headers.warned.X = 'a'", "", "`headers.warned` is set, but no limit has `warn`"),
         (
             "headers.warned.X = 'a'",
             "l = { bucket = '9/s', warn = '0%' }",
-            "expected a share from 1% to 100%, but found `0%`",
+            "expected a percentage from 1% to 100%, but found `0%`",
         ),
         (
             "headers.warned.X = 'a'",
@@ -328,13 +345,13 @@ fn every_sort_of_error_is_reported() {
         (
             "",
             "l = { bucket = '9/s', per = ['ip/129'] }",
-            "`ip/129` is not an address with its first bits",
+            "`ip/129` does not have a valid prefix length",
         ),
         ("", "l = { bucket = '9/s', per = ['ip/24/56', 'peer/32/128'] }", ""),
         (
             "",
             "l = { bucket = '9/s', per = ['ip/24'] }",
-            "`ip/24` does not say how many bits of an IPv6 address count",
+            "`ip/24` does not specify a prefix length for IPv6 addresses",
         ),
         (
             "",
@@ -345,12 +362,12 @@ fn every_sort_of_error_is_reported() {
         (
             "",
             "l = { bucket.attr.model = { 'a-*-b' = '1/s', '*' = '3/s' } }",
-            "`*` before the end of the key `a-*-b`",
+            "`*` is only allowed at the end of the key `a-*-b`",
         ),
         (
             "",
             "l = { bucket = '9/s', cost.attr.ip = { '10.0.0.0/8' = 2, '*' = 1 } }",
-            "the key `10.0.0.0/8` is a network, and keys are compared as text",
+            "the key `10.0.0.0/8` is a network, but keys are compared as strings",
         ),
         (
             "",
@@ -365,7 +382,7 @@ fn every_sort_of_error_is_reported() {
         (
             "",
             "binding = { bucket = '9/s' }",
-            "`binding` cannot be the name of a limit: templates use it",
+            "`binding` cannot be the name of a limit: it is reserved for templates",
         ),
         ("headers.preset = 'github'", "", ""),
         (
@@ -384,7 +401,7 @@ fn every_sort_of_error_is_reported() {
             "unknown role `requests`",
         ),
         ("headers.preset = 'x-rate'", "", "unknown preset `x-rate`"),
-        ("headers.reset = 'full_epoch'", "", "`reset` needs a preset that shows it"),
+        ("headers.reset = 'full_epoch'", "", "`reset` needs a preset that has a reset header"),
         ("headers = { preset = 'x-ratelimit', reset = 'full' }", "", "unknown field `full`"),
         (
             "headers = { preset = 'x-ratelimit', from = 'm' }",
@@ -396,22 +413,26 @@ fn every_sort_of_error_is_reported() {
             "l = { fixed = '9/s, 9/min' }",
             "limit `l` has several windows",
         ),
-        ("headers.from = 'l'", "l = { bucket = '9/s' }", "nothing shows the limit in `from`"),
+        (
+            "headers.from = 'l'",
+            "l = { bucket = '9/s' }",
+            "no header or template uses the limit in `from`",
+        ),
         ("headers = { from = 'l', always.X = '{from.name}' }", "l = { bucket = '9/s' }", ""),
         (
             "headers = { from = { a = 'l', b = 'l' }, always.X = '{from.b.used}' }",
             "l = { bucket = '9/s' }",
-            "nothing shows the limit in `from.a`",
+            "no header or template uses the limit in `from.a`",
         ),
         (
             "headers = { preset = 'x-ratelimit', from.binding = ['l', 'm'] }",
             "l = { fixed = '9/s, 9/min' }",
             "unknown limit `m`",
         ),
-        ("headers.from.binding = []", "", "an empty list names no limit"),
-        ("headers.always.X = '{from.name}'", "", "there is no `from`"),
+        ("headers.from.binding = []", "", "the list of limits is empty"),
+        ("headers.always.X = '{from.name}'", "", "`from` is not defined"),
         ("headers.denied = { Retry-After = false, cache-control = false }", "", ""),
-        ("headers.denied.Retry-Afer = false", "", "no reply has the header `Retry-Afer`"),
+        ("headers.denied.Retry-Afer = false", "", "no response has the header `Retry-Afer`"),
         (
             "headers.denied.Retry-After = true",
             "",
@@ -434,7 +455,7 @@ fn every_sort_of_error_is_reported() {
             "",
         ),
         ("headers.denied = { X = '{tier}' }", "", "the API has no tiers"),
-        ("denied.body = '{ \"a\": }'", "", "not JSON: expected value"),
+        ("denied.body = '{ \"a\": }'", "", "invalid JSON: expected value"),
         ("denied.body = { day = '1' }", "", "no limit, window or rule is called `day`"),
         ("denied.body = { day = '1', '*' = '{}' }", "l = { fixed = '9/day' }", ""),
     ];
@@ -506,12 +527,12 @@ fn texts_that_show_no_time_to_wait_cause_a_warning() {
     let tokens = "t = { meter = 'tokens', bucket = '9/s' }";
     for (api, limits, expected) in [
         (BODY, "l = { bucket = '9/s' }", ""),
-        (BODY, tokens, "a request costs more than limit `t` has"),
-        (BODY, "l = { cap = 9 }", "a request costs more than limit `l` has"),
+        (BODY, tokens, "a request's cost exceeds the capacity of limit `t`"),
+        (BODY, "l = { cap = 9 }", "a request's cost exceeds the capacity of limit `l`"),
         (BODY, "l = { cap = 9, mode = 'shadow' }", ""),
-        (BODY, "l = { concurrent = 9, lease = '1min' }", "limit `l` denies"),
+        (BODY, "l = { concurrent = 9, lease = '1min' }", "limit `l` denies the request"),
         (BODY, "l = { concurrent = 9, lease = '1min', retry_after = '5s' }", ""),
-        (&format!("{BODY}\n{rule}"), "", "rule `no` denies"),
+        (&format!("{BODY}\n{rule}"), "", "rule `no` denies the request"),
         ("denied.body = '{\"wait\": {retry_after}}'", tokens, ""),
         (&BODY.replace("body", "body.t"), "l = { cap = 9 }\nt = { bucket = '9/s' }", ""),
         (&format!("{}\ndenied.body.never = '1'", BODY.replace("body", "body.t")), tokens, ""),
@@ -711,8 +732,8 @@ fn a_total_is_charged_by_the_classes_that_it_counts() {
 fn limits_that_name_others_must_exist_and_make_no_circle() {
     for (on, expected) in [
         ("'b'", ""),
-        ("'c'", "limit `c` is itself for the requests of other limits"),
-        ("'a'", "limit `a` is itself for the requests of other limits"),
+        ("'c'", "cannot refer to limit `c`, because it refers to other limits itself"),
+        ("'a'", "cannot refer to limit `a`, because it refers to other limits itself"),
         ("['b', 'd']", "unknown limit `d`"),
     ] {
         let limits = format!(
@@ -802,7 +823,7 @@ fn a_policy_that_takes_too_many_steps_is_refused_with_the_reason() {
         (
             (0..4).map(|at| routes(at, list(1000, &|index| format!("'/{at}/{index}'")))).collect(),
             limits(510, "per = ['route'], bucket = '5/s'"),
-            "tells 4000 classes or routes apart",
+            "distinguishes 4000 classes or routes",
         ),
         (
             String::new(),
@@ -816,7 +837,7 @@ fn a_policy_that_takes_too_many_steps_is_refused_with_the_reason() {
             routes(0, list(1000, &|index| format!("'/{index}{}'", "/a".repeat(50))))
                 + &routes(1, list(1000, &|index| format!("'{}/b{index}'", "/:a".repeat(50)))),
             limits(1, "bucket = '5/s'"),
-            "many have `:name` where others have text",
+            "many have `:name` where others have a literal segment",
         ),
     ] {
         let text = format!("schema = 1\n[api.a]\n{api}{limits}");

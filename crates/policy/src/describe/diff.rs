@@ -542,7 +542,7 @@ mod tests {
                  {l.minute.remaining}|\
                  a: ~ header X-RateLimit-Reset: always {binding.reset_epoch} → \
                  {l.minute.reset_epoch}|\
-                 a: ~ header Retry-After: denied {retry_after} → left out",
+                 a: ~ header Retry-After: denied {retry_after} → omitted",
             ),
             (
                 "a moment",

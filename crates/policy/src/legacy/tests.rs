@@ -23,7 +23,7 @@ fn an_api_may_be_called_like_each_of_its_keys() {
         ));
         assert!(errors_of(&format!("schema = 1\n[api.{name}]")).is_empty());
         let found = errors_of(&format!("schema = 1\n[api.{name}]\norders = 1"));
-        assert_eq!(found, [format!("`{name}` is a setting of an API, and not its name")]);
+        assert_eq!(found, [format!("`{name}` is an API setting, not an API name")]);
     }
 }
 

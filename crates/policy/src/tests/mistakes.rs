@@ -27,7 +27,7 @@ schema = 1
 orders = {
   fixed = '60/min',
 }
-! 3: an inline table of several lines; use `[table]` with a line for each key, or close it on its line
+! 3: an inline table cannot span multiple lines; use `[table]` with a line for each key, or keep the inline table on one line
 schema = 1
 [api.shop.limit]
 orders = { fixed = '60/min' }
@@ -45,7 +45,7 @@ orders = { fixed = '60/min' }
 schema = 1
 [api.limit]
 orders = { fixed = '60/min' }
-! 2: `limit` is a setting of an API, and not its name; give the API a name, as in `[api.shop.limit]`
+! 2: `limit` is an API setting, not an API name; give the API a name, as in `[api.shop.limit]`
 schema = 1
 [api.shop.limits]
 orders = { fixed = '60/min' }
@@ -73,20 +73,20 @@ whitelist = ['10.0.0.1']
 deny = ['/admin']
 ! 3: expected a table, but found a string; a rule is a table, as in `{ when = "/admin/*" }`
 deny = [{ tier = 'free', status = 403 }]
-! 3: a rule needs `when`, `unless` or both; `when = { tier = "free" }` is one way to say which requests it is for
+! 3: a rule needs `when`, `unless` or both; specify which requests the rule applies to, as in `when = { tier = "free" }`
 ! 3: unknown key `tier`; conditions go into `when`, as in `when = { tier = "free" }`
 bypass = [{ ip = '10.0.0.0/8' }]
-! 3: a rule needs `when`, `unless` or both; `when = { tier = "free" }` is one way to say which requests it is for
+! 3: a rule needs `when`, `unless` or both; specify which requests the rule applies to, as in `when = { tier = "free" }`
 ! 3: unknown key `ip`; conditions go into `when`, as in `when = { tier = "free" }`
 headers = 'x-ratelimit'
 ! 3: expected a table, but found a string; write `headers.preset = "x-ratelimit"`
 denied.status = 429
-! 3: unknown key `status`; only `body` and `type` are here; headers of denials are in `headers.denied`
+! 3: unknown key `status`; `denied` only accepts `body` and `type`; denial headers go in `headers.denied`
 headers.X-Limit = '{orders.limit}'
-! 3: unknown key `X-Limit`; a header of your own is `always.NAME`, or `denied.NAME` if only denials have it
+! 3: unknown key `X-Limit`; write a custom header as `always.NAME`, or as `denied.NAME` to send it only with denials
 headers.always.X-Limit = '{limit}'
 limit.orders = { fixed = '60/min' }
-! 3: unknown placeholder `{limit}`; say of which limit: `{LIMIT.limit}` or `{binding.limit}`
+! 3: unknown placeholder `{limit}`; specify the limit: `{LIMIT.limit}` or `{binding.limit}`
 headers.preset = 'X-RateLimit-*'
 ! 3: unknown preset `X-RateLimit-*`; did you mean `x-ratelimit`?
 limit.orders = { fixed = '60/min' }
@@ -112,9 +112,9 @@ steps = [{ at = 60, send = 'GET /orders', expect = 429 }]
 const LIMITS: &str = r#"{ fixed = “60/min” }
 ! 3: string values must be quoted, expected literal string; use straight quotes: "60/min"
 { fixed = 60/min }
-! 3: string values must be quoted, expected literal string; text is in quotes, as in `mode = "off"`
+! 3: string values must be quoted, expected literal string; strings need quotes, as in `mode = "off"`
 { fixed = '60/min', mode = off }
-! 3: string values must be quoted, expected literal string; text is in quotes, as in `mode = "off"`
+! 3: string values must be quoted, expected literal string; strings need quotes, as in `mode = "off"`
 '60/min'
 ! 3: expected a table, but found a string; a limit is a table with a name, as in `orders = { fixed = "60/min" }`
 { fixed = { free = '10/min', pro = '60/min' } }
@@ -146,39 +146,39 @@ const LIMITS: &str = r#"{ fixed = “60/min” }
 { fixed = '60 rpm' }
 ! 3: `rpm` is not expected here; write the number alone, as in "60/min"
 { fixed = '0.5/s' }
-! 3: `0.5` is not a whole number; take a longer window or a smaller unit
+! 3: `0.5` is not a whole number; use a longer window or a smaller unit
 { fixed = '5000/month' }
-! 3: a month has no fixed length; write `30day` if 30 days are meant, or count by the calendar: `calendar = "500/month"`
+! 3: a month has no fixed length; write `30day` if you mean 30 days, or use a calendar window: `calendar = "500/month"`
 { fixed = '60/min burst 90' }
 ! 3: only a bucket has a burst; write `bucket = "60/min burst 120"`
 { bucket = '60/min, 1000/day' }
-! 3: a bucket has only one rate; write "60/min burst 120", and give each other rate a limit of its own
+! 3: a bucket has only one rate; write "60/min burst 120", and use a separate limit for each additional rate
 { fixed = '1000/min 50000/day' }
 ! 3: `50000` is not expected here; rates are written as "60/min" or "5/min, 50/day"
 { fixed = '1000/min, 100/hour' }
-! 3: the longer window allows less: `100/hour` beside `1000/min`; `1000/min` could never be used up
+! 3: the longer window has a smaller quota: `100/hour` is less than `1000/min`; `1000/min` could never be used up
 { fixed = '0/min' }
-! 3: a limit of 0 units for everybody; to forbid requests, write a rule: `deny = [{ when = … }]`
+! 3: the quota is 0 for all requests; to forbid requests, write a rule: `deny = [{ when = … }]`
 { meter = 'tokens', fixed = '150k/min' }
 ! 3: `k` is not a unit of this meter; write `150000`
 { cap = '10MB' }
-! 3: `MB` is not a unit of this meter; the name of a meter says if it has units, as in `meter = "file_bytes"`
+! 3: `MB` is not a unit of this meter; a meter's name determines whether it has units, as in `meter = "file_bytes"`
 { concurrent = '10/min', lease = '1min' }
 ! 3: `/` is not expected here; this kind has an amount and no window
 { concurrent = 10, lease = 30 }
 ! 3: expected a duration, but found an integer; a duration has a unit, as in "30s"
 { concurrent = 10 }
-! 3: `lease` is missing; if its release is lost, a permit ends after the lease: `lease = "2min"`
+! 3: `lease` is missing; a permit that is never released expires after the lease: `lease = "2min"`
 { fixed = '60/min', status = '429' }
 ! 3: expected an integer, but found a string; write it without quotes: `429`
 { calendar = '500/day', tz = 'PST' }
-! 3: unknown time zone `PST`; zones are called as in "America/New_York" and "UTC"; "attr.NAME" takes it from the request
+! 3: unknown time zone `PST`; use an IANA name such as "America/New_York" or "UTC", or "attr.NAME" to read the time zone from the request
 { fixed = '60/min', per = 'user, ip' }
 ! 3: `user, ip` is not a valid name for an attribute; write a list: ["user", "ip"]
 { fixed = '60/min', on = '/orders, /carts' }
 ! 3: several routes in one string; write a list: ["/orders", "/carts"]
 { fixed = '60/min', on = 'POST' }
-! 3: unknown class `POST`; a route has a path, too: `POST *`
+! 3: unknown class `POST`; a route also needs a path: `POST *`
 { fixed = '60/min', on = { tiers = ['free'] } }
 ! 3: unknown key `tiers`; did you mean `tier`?
 { fixed = '60/min', on = 'post /orders' }
@@ -269,10 +269,12 @@ fn usual_settings_cause_no_warning() {
 
 #[test]
 fn delays_that_get_in_the_way_of_other_limits_cause_a_warning() {
-    let queues = "a request that waits at this limit or at `a` holds up the queues of both";
-    let shorter = "while a request waits at `b`, the shorter delay of `a` can deny those behind it";
-    let longer = "while a request waits at `a`, the shorter delay of `b` can deny those behind it";
-    let lease = "a permit of `b` can end while its request waits";
+    let queues = "a request delayed by this limit or by `a` holds up the queues of both";
+    let shorter = "while a request is delayed by `b`, the shorter delay of `a` can deny the \
+                   requests behind it";
+    let longer = "while a request is delayed by `a`, the shorter delay of `b` can deny the \
+                  requests behind it";
+    let lease = "a permit of `b` can expire while its request is delayed";
     for (other, expected) in [
         ("per = ['u'], bucket = '12/min burst 1', delay = '30s'", Some(shorter)),
         ("per = ['u'], bucket = '12/min burst 1', delay = '1s'", Some(longer)),
@@ -317,7 +319,7 @@ fn a_lockout_that_attempts_can_outrun_causes_a_warning() {
         ));
         let found: Vec<&str> = policy.warnings().iter().map(|warning| &*warning.message).collect();
         let outrun =
-            "attempts that come together all pass `a`, because it counts only their reports";
+            "concurrent attempts all pass `a`, because it counts them only when they are reported";
         assert_eq!(found, warns.then_some(outrun).as_slice(), "{lockout} {other}");
     }
 }

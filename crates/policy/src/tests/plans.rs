@@ -213,10 +213,10 @@ fn chains_that_could_not_be_exact_are_refused() {
     let link = |name, next| format!("{name} = {{ Q, otherwise = '{next}' }};");
     for (limits, expected_error) in [
         (link("a", "bb"), "unknown limit `bb`"),
-        (link("a", "a"), "circle: a, then a"),
-        (link("a", "b") + &link("b", "c") + &link("c", "a"), "circle: a, then b, then c, then a"),
+        (link("a", "a"), "cycle: a, then a"),
+        (link("a", "b") + &link("b", "c") + &link("c", "a"), "cycle: a, then b, then c, then a"),
         (link("a", "b") + &link("b", "c") + &link("c", "d") + "d = { Q }", "at most 3 limits"),
-        (link("a", "b") + &link("b", "d") + &link("c", "d") + "d = { Q }", "both fall back on `d`"),
+        (link("a", "b") + &link("b", "d") + &link("c", "d") + "d = { Q }", "both fall back to `d`"),
     ] {
         assert!(errors(&limits).unwrap().contains(expected_error), "{limits}");
     }

@@ -35,21 +35,21 @@ fn links_of_a_split_chain_must_be_alike() {
     for (settings, expected) in [
         ("level = 5", "neither `calendar` nor `prepaid`"),
         ("calendar = '1/day, 5/month'", "exactly one window"),
-        ("calendar = '5/day'", "another window"),
-        ("calendar = '5/month', tz = 'Europe/Berlin'", "another window"),
-        ("calendar = '5/month', anchor = 15", "another window"),
+        ("calendar = '5/day'", "a different window"),
+        ("calendar = '5/month', tz = 'Europe/Berlin'", "a different window"),
+        ("calendar = '5/month', anchor = 15", "a different window"),
         ("calendar = '5/month', clear = { status = '200' }", "it has `clear`"),
         ("calendar = '5/month', low = 1", "`low` is only for"),
         ("calendar = '5/month', was = 'old'", "`was` is only for"),
-        ("prepaid = true, cost = 2", "another `cost`"),
-        ("prepaid = true, meter = 'tokens'", "but falls back on"),
-        ("prepaid = true, charge = 'debt'", "the first link does not"),
-        ("prepaid = true, split = true", "only for the first link"),
+        ("prepaid = true, cost = 2", "a different `cost`"),
+        ("prepaid = true, meter = 'tokens'", "but falls back to"),
+        ("prepaid = true, charge = 'debt'", "the first limit does not"),
+        ("prepaid = true, split = true", "only for the first limit"),
         ("prepaid = true, was = 'plan'", "both derive their keys"),
     ] {
         assert_refused(&format!("{PLAN}\nmore = {{ per = ['u'], {settings} }}"), expected);
     }
-    assert_refused(&format!("{PLAN}\nmore = {{ prepaid = true }}"), "another `per`");
+    assert_refused(&format!("{PLAN}\nmore = {{ prepaid = true }}"), "a different `per`");
     assert_refused("plan = { calendar = '5/day', split = true }", "needs `otherwise`");
 
     let chain = format!("{PLAN}\n{BALANCE}").replace("split", "unsettled = 'kept', split");
@@ -59,7 +59,10 @@ fn links_of_a_split_chain_must_be_alike() {
 #[test]
 fn chains_that_share_a_link_must_be_alike() {
     for other in [PLAN.replace("true", "false"), PLAN.replace("month", "day")] {
-        assert_refused(&format!("{PLAN}\nother_{other}\n{BALANCE}"), "two chains that differ");
+        assert_refused(
+            &format!("{PLAN}\nother_{other}\n{BALANCE}"),
+            "two chains with different settings",
+        );
     }
 }
 

@@ -66,7 +66,10 @@ fn a_flood_is_refused_at_the_budget_and_known_customers_are_counted() {
     // counters that `--max-keys` gives it.
     assert_eq!(flood(&node, "b", ""), 200_000 / 96);
     let short = node.service.capacity().reserve_shortfall_warning().unwrap();
-    assert!(short.contains("`c.permits` is sure of only 95 counters instead of 3000"), "{short}");
+    assert!(
+        short.contains("`c.permits` is guaranteed only 95 counters instead of 3000"),
+        "{short}"
+    );
     assert!(
         node.service.capacity().full_limits()[1].1.contains("too small for its reserve of 3000")
     );

@@ -313,7 +313,7 @@ fn calls_of_the_store_come_back_and_malformed_ones_are_refused() {
     batch.payload[0] = 200;
     assert_eq!(
         decode_batch(bytes(&batch), &mut decoded),
-        Err(malformed("a call of the store", 200_u8))
+        Err(malformed("a Redis store call", 200_u8))
     );
 }
 

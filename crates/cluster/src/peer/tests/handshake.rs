@@ -62,7 +62,7 @@ async fn a_refused_node_learns_nothing() {
             RefusalReason::Name,
             "\"prod\"",
         ),
-        (Hello { to: 3, ..hello() }, RefusalReason::WrongNode, "wants node 3"),
+        (Hello { to: 3, ..hello() }, RefusalReason::WrongNode, "tried to connect to node 3"),
         (Hello { from: 1, ..hello() }, RefusalReason::Itself, "node 1"),
         // Only a node that knows everything else is told this.
         (Hello { version_min: 70, version_max: 90, ..hello() }, RefusalReason::Version, "70 to 90"),
@@ -84,7 +84,7 @@ async fn a_refused_node_learns_nothing() {
             refusal.reason,
             if is_version { RefusalReason::Version } else { RefusalReason::Cluster }
         );
-        assert_eq!(refusal.detail, "the log of the node that refused says why");
+        assert_eq!(refusal.detail, "see the log of the refusing node for the reason");
         assert_eq!(stream.read(&mut [0; 8]).await.unwrap(), 0);
     }
     let refused = node.peers.counts().refused.load(Relaxed);

@@ -171,7 +171,11 @@ fn overrides_turn_off_all_limits_of_an_api_and_turn_on_one() {
     }
     let numbered = OverrideText { quota: Some("1/min"), ..all };
     assert!(
-        overrides.add(&policy, &numbered).unwrap_err().to_string().contains("all limits together")
+        overrides
+            .add(&policy, &numbered)
+            .unwrap_err()
+            .to_string()
+            .contains("an override of all limits")
     );
 
     let text = POLICY.replace("bucket = \"9/min\"", "bucket = \"9/min\", mode = \"off\"");
@@ -265,7 +269,8 @@ fn an_override_for_a_host_needs_a_host() {
     assert_eq!(add("B.example:443"), Ok(1));
     assert_eq!(
         add("https://b.example").unwrap_err().to_string(),
-        "`site` is a host, such as `shop.example`, and no request has the host `https://b.example`"
+        "`site` must be a host such as `shop.example`; no request can have the host \
+         `https://b.example`"
     );
 }
 

@@ -72,11 +72,11 @@ fn a_number_is_no_anchor_of_a_year() {
     let errors = |limit| errors_of(&text(limit));
     assert_eq!(
         errors("calendar = '1/year', anchor = 4"),
-        ["`4` is not an anchor for these windows"]
+        ["`4` is not a valid anchor for these windows"]
     );
     assert_eq!(
         errors("calendar = '1/month, 9/year', anchor = 4"),
-        ["`4` does not say in which month a quarter or year begins"]
+        ["`4` does not specify the month in which a quarter or year begins"]
     );
 }
 

@@ -325,8 +325,7 @@ fn usage_says_why_an_unclear_value_has_no_counter() {
             })
             .collect()
     };
-    let twice =
-        "attribute `s` (the cookie `sid`) has several values, or can be read in several ways";
+    let twice = "attribute `s` (the cookie `sid`) has several values, or is ambiguous";
     assert_eq!(usage("sid=a; sid=b", "h"), [twice, "2", twice]);
     let no_host = "attribute `site` (the host) has a value that is not allowed";
     assert_eq!(usage("sid=a", "https://h"), ["1", no_host, "3"]);
@@ -341,16 +340,16 @@ fn wrong_declarations_do_not_load() {
         ("v = { query = 'a', verified_by_gateway = true }", "", "only for `claim`"),
         ("v = { query = 'a', host = true }", "", "and from the host"),
         ("v = { cookie = 'a b' }", "", "not a valid name"),
-        ("v = { query = 'a%5B%5D' }", "", "the name `a%5B%5D` in `query` is encoded"),
-        ("v = { query = 'a+b' }", "", "is encoded"),
-        ("v = { cookie = 'a%5b' }", "", "is encoded"),
+        ("v = { query = 'a%5B%5D' }", "", "the name `a%5B%5D` in `query` is URL-encoded"),
+        ("v = { query = 'a+b' }", "", "is URL-encoded"),
+        ("v = { cookie = 'a%5b' }", "", "is URL-encoded"),
         ("v = { host = 'yes' }", "", "`true` or `false`"),
         ("v = { bearer = true, cookie = 'a' }", "", "and from the bearer token"),
         ("v = {}", "", "is empty"),
-        ("ip = { query = 'ip' }", "", "a meaning of its own"),
-        ("v = { host = true }", "deny = [{ when = { v = 'a:80' } }]", "not a host"),
+        ("ip = { query = 'ip' }", "", "is a reserved name"),
+        ("v = { host = true }", "deny = [{ when = { v = 'a:80' } }]", "not a normalized host name"),
         ("v = { ignore_case = true }", table, "`a` twice"),
-        ("tier = { ignore_case = true }", "tiers = ['Pro']", "no request has the tier"),
+        ("tier = { ignore_case = true }", "tiers = ['Pro']", "no request can match the tier"),
     ] {
         let errors = errors_of(&format!("schema = 1\n[api.a]\nattribute.{declaration}\n{more}"));
         assert!(matches!(&errors[..], [only] if only.contains(words)), "{declaration}: {errors:?}");
@@ -366,9 +365,9 @@ fn a_declaration_is_not_for_a_segment_and_the_warning_says_so() {
         ));
         policy.warnings().iter().map(|warning| warning.message.clone()).collect()
     };
-    let segment = "`:id` in `per` is a segment of the path, not this attribute, and keeps its case";
+    let segment = "`:id` in `per` is a path segment, not this attribute, and stays case-sensitive";
     assert_eq!(warnings("':id'"), [segment]);
-    assert_eq!(warnings(""), ["nothing reads the attribute `id`"]);
+    assert_eq!(warnings(""), ["the attribute `id` is never used"]);
     assert!(warnings("'id'").is_empty());
 }
 

@@ -73,15 +73,15 @@ fn what_never_applies_has_its_cause_and_its_skips() {
         (table, "/", 100, lacks),
         (table, "/ k=A", 0, "no entry for its requests"),
         (&limit("per = ['k']"), "/", 0, "lack `k`, and are denied"),
-        (&limit("on = { k = 'bot*' }"), "/ k=Bot#", 0, "no value has matched as it is spelled"),
+        (&limit("on = { k = 'bot*' }"), "/ k=Bot#", 0, "no value has matched (check the spelling)"),
         (&limit("on = { k = 'bot*' }"), "/ k=Bot", 0, "the same value, which does not match"),
         (&limit("on = { k = false }"), "/ k=1", 0, "all its requests had `k`"),
         (&limit("on = '/a'"), "/auth", 0, "all were `GET /auth`"),
         (&limit("on = '/a'"), "/v2/a#", 0, "all were `GET /v2/*`"),
-        (&limit("except = '/a/*'"), "/a/b", 0, "`except` has left out all its requests"),
+        (&limit("except = '/a/*'"), "/a/b", 0, "`except` excluded all its requests"),
         (&limit("meter = 'tokens'"), "/", 0, "no request had an amount of `tokens`"),
-        (&limit("charge = { status = '401' }"), "/", 0, "none has come for it"),
-        (&ruled, "/a", 0, "the bypass rule `#1` has answered its requests"),
+        (&limit("charge = { status = '401' }"), "/", 0, "has received none"),
+        (&ruled, "/a", 0, "the bypass rule `#1` decided its requests first"),
     ] {
         let (found, _) = after(policy, &[request]);
         assert_eq!(found.len(), 1, "{policy}");
@@ -161,7 +161,7 @@ fn the_examples_raise_no_warning_or_alarm_under_the_requests_of_their_tests() {
 #[test]
 fn a_key_that_never_repeats_and_an_optional_condition_are_only_infos() {
     for (keys, request, words) in [
-        ("per = ['k']", "/ k=§", "the id of a request"),
+        ("per = ['k']", "/ k=§", "a per-request id"),
         ("on = { k = '1' }, missing = 'skip'", "/", "lack `k`"),
     ] {
         let (_, findings) = after(&limit(keys), &[request]);

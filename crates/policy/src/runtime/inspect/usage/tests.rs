@@ -90,7 +90,7 @@ fn usage_asks_for_the_path_if_a_counter_depends_on_it() {
         "gone - user=u,path=/orders/7 off []",
         "held - user=u 4",
         "item - user=u,:id=7 3",
-        "line - route=?,:id=? is for other methods and paths []",
+        "line - route=?,:id=? applies to other methods and paths []",
         "spot - path=/orders/7 2",
         "spots - user=u,endpoint=GET /orders/:id 6",
         "verb - user=u,method=GET 2",
@@ -109,7 +109,7 @@ fn usage_asks_for_the_path_if_a_counter_depends_on_it() {
     let line = "line POST /orders/:id/lines route=POST /orders/:id/lines,:id=7 4";
     assert!(lines.contains(&line.to_owned()), "{lines:#?}");
     let health = usage_rows(&[("path", "/health")]);
-    assert!(health.contains(&"spot - path=? is for other methods and paths []".to_owned()));
+    assert!(health.contains(&"spot - path=? applies to other methods and paths []".to_owned()));
 }
 
 /// Once, the time for this grew with the cube of the number of routes: 1,000 took ten seconds.
