@@ -102,7 +102,7 @@ fn a_tier_is_only_for_one_key_until_the_last_node_is_upgraded() {
     fleet.init(3);
     admin(fleet.node(0), "identity put key=k1 account=a7");
     let stdout = admin(fleet.node(0), "identity put key=k2 account=a7 tier=pro");
-    assert!(stdout.contains("the tier is only for this identity"), "{stdout}");
+    assert!(stdout.contains("the tier applies only to this identity"), "{stdout}");
     let set = ["identity", "put", "account=a7", "tier=pro"];
     assert!(fleet.admin_command(0, &set).stderr.contains("when all nodes are upgraded"));
     let file = fleet.directory.write("keys.csv", "key,account\nk3,a8\n");
@@ -158,7 +158,9 @@ fn pages_list_each_record_once_while_others_come_and_go() {
         found.retain(|name| name.starts_with("old"));
         found.sort();
         assert_eq!(found, names);
-        assert!(admin(&daemon, &format!("{noun} list --limit 2")).contains("go on with --after"));
+        assert!(
+            admin(&daemon, &format!("{noun} list --limit 2")).contains("continue with --after")
+        );
         for query in ["after=x", "limit=0", "limit=10001"] {
             assert_eq!(get(daemon.admin, &format!("/v1/{list}?{query}")).status, 400, "{query}");
         }

@@ -257,7 +257,7 @@ fn the_only_node_that_is_left_becomes_a_new_cluster() {
     fleet.kill(0);
     let began = Instant::now();
     let (two, three) = (fleet.node_addresses[1].peers, fleet.node_addresses[2].peers);
-    let others = format!("stopped for good: node 2 at {two}, node 3 at {three}.");
+    let others = format!("stopped permanently: node 2 at {two}, node 3 at {three}.");
     refused(run(&mut command(recover)), &["up to log entry", &others, "`--lost 2,3`"]);
     refused(run(command(recover).args(["--lost", "2"])), &["--lost 2,3"]);
     ok(run(command(recover).args(["--lost", "2,3"])));

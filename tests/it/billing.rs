@@ -299,7 +299,7 @@ fn a_refund_must_name_its_link_also_while_the_chain_is_cut() {
             .assert_success();
         operate(&daemon, &format!("override set shop.{cut}")).assert_success();
         let refused = run_client(&daemon, &format!("adjust shop /chain account={account} --by=-9"));
-        assert!(refused.stderr.contains("name the limit"), "{refused:?}");
+        assert!(refused.stderr.contains("specify the limit"), "{refused:?}");
     }
     assert_eq!(rows(&daemon, "shop"), ["extra.month 15"; 3]);
 }

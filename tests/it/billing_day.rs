@@ -85,7 +85,7 @@ fn a_change_also_waits_at_other_nodes_and_after_a_restore_and_a_crash() {
     until("all members are known to be upgraded", || {
         operate(fleet.node(0), "identity put account=probe day=");
         fleet.node(0).client_command(&["check", "shop", "GET /", "account=probe"]);
-        operate(fleet.node(0), "identity put account=probe day=2").contains("running window")
+        operate(fleet.node(0), "identity put account=probe day=2").contains("current window")
     });
     assert!(allows(fleet.node(0), 1000));
     let month = plan(fleet.node(0));

@@ -45,7 +45,7 @@ fn a_single_node_refuses_new_keys_at_its_budget() {
     let daemon =
         Daemon::start_with(&["--policy", &policy, "--workers", "2", "--max-memory", "32M"]);
     assert_eq!(daemon.metric("tollkeeper_memory_budget_bytes"), 32_000_000);
-    daemon.wait_for_log("the memory is too small for the reserves of counters");
+    daemon.wait_for_log("the memory budget is too small for the counter reserves");
     flood_and_count(&daemon);
     daemon.wait_for_log("alarm: memory is nearly full");
     let refused = run(&mut command(["serve", "--max-memory", "256"]));
@@ -107,7 +107,11 @@ fn the_smallest_budget_holds_also_while_its_node_is_down() {
     fleet.flags = budget("68M");
     let (_small, member) = (fleet.start(3), fleet.member_arg(3));
     let added = fleet.admin_command(fleet.leader(), &["cluster", "add", &member]);
-    assert!(added.stderr.contains("start it again with a higher --max-memory"), "{}", added.stderr);
+    assert!(
+        added.stderr.contains("restart the node with a higher --max-memory"),
+        "{}",
+        added.stderr
+    );
 }
 
 /// Regression: the answer was 400, and called the batch malformed.

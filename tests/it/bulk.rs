@@ -150,14 +150,14 @@ fn all_errors_have_their_line_and_no_secret() {
         format!("{{\"api_key\":1e30,\"account\":\"a\"}}\n\"{SECRET}\"\n{{\"{SECRET}\":\"a\"}}");
     let of_keys = [
         (3, "line 2 has the same identity"),
-        (4, "line 2 gives this account another tier"),
+        (4, "line 2 gives this account a different tier"),
         (5, "no tier `gold`"),
-        (6, "ruined `api_key`"),
+        (6, "corrupted `api_key`"),
         (7, "`account` is missing"),
         (8, "`api_key` is empty"),
         (9, "no tier `…`"),
         (10, "column 4 has a value"),
-        (11, "cut off"),
+        (11, "truncated"),
     ];
     let of_overrides = [
         (3, "line 2 has the same override"),
@@ -170,11 +170,11 @@ fn all_errors_have_their_line_and_no_secret() {
     for (kind, file, expected) in [
         ("identity", keys, &of_keys[..]),
         ("override", overrides, &of_overrides),
-        ("identity", json, &[(1, "whole number"), (2, "not one JSON"), (3, "must name its")]),
+        ("identity", json, &[(1, "64-bit integer"), (2, "not one JSON"), (3, "must name its")]),
         (
             "identity",
             "api_key,account\n\"k\n1\",a\nk2,a\0\n".into(),
-            &[(2, "hidden"), (4, "hidden")],
+            &[(2, "control character"), (4, "control character")],
         ),
         ("identity", format!("{SECRET},a,pro\n"), &[(1, "must name its columns")]),
         ("identity", "api_key,acount,tier,Tier\n".into(), &[(1, "`account`?"), (1, "twice")]),
@@ -266,7 +266,7 @@ fn replace_removes_only_what_the_file_could_have_and_never_much() {
     shop.imported("override", "limit,account,quota\nshop.plan,a,off\nshop.plan,b,off\n", &[]);
     let file = "limit,key,quota,until\nplan,account=a,block,\nplan.day,*,1/day,\nplan,account=c,off,2020-01-01\n";
     let replaced = shop.imported("override", file, &["--replace", "--api", "shop", "--who", "ann"]);
-    assert_eq!(replaced, summary([1, 1, 1, 0]) + " · 1 skipped because they have ended");
+    assert_eq!(replaced, summary([1, 1, 1, 0]) + " · 1 skipped because they have expired");
     let rows = "shop,plan,account=a,block,,,ann,\nshop,plan.day,*,1/day,,,ann,\n";
     assert_eq!(shop.export("override", "csv").split_once('\n').unwrap().1, rows);
 }
@@ -305,8 +305,8 @@ fn an_import_that_stops_says_how_far_it_came_and_can_be_repeated() {
     let (proxy, admin) = (listener.local_addr().unwrap(), shop.daemon.admin);
     std::thread::spawn(move || fail_midway(&listener, admin));
     let stopped = import(&shop.directory, proxy, "identity", keys.as_bytes(), &[]);
-    let account = "the disk is full\nThe import stopped. 5000 of 5010 changes are made, with all \
-                   rows up to line 5001, and the next 10 may be.";
+    let account = "the disk is full\nThe import stopped. 5000 of 5010 changes were applied, with \
+                   all rows up to line 5001, and the next 10 may have been.";
     assert!(stopped.code == 2 && stopped.stderr.contains(account), "{stopped:?}");
     assert_eq!(shop.imported("identity", &keys, &[]), summary([10, 0, 0, 5_000]));
     assert_eq!(shop.export("identity", "jsonl").lines().count(), 5_010);

@@ -195,7 +195,7 @@ fn a_full_table_still_serves_known_keys() {
     let full = check("team=b");
     assert_eq!(full.code, 2);
     assert!(full.stdout.starts_with("allow images_post · 60 of 120 left"), "{full:?}");
-    assert!(full.stdout.ends_with(" · local answer\n"), "{full:?}");
+    assert!(full.stdout.ends_with(" · local fallback\n"), "{full:?}");
     assert_eq!(check("team=a").code, 0);
 }
 
@@ -207,7 +207,9 @@ fn help_shows_examples() {
         assert!(output.stdout.contains("Examples:") && output.stdout.contains("Exits 0"));
     }
     assert!(
-        run(&mut command(["serve", "--help"])).stdout.contains("A second signal exits at once")
+        run(&mut command(["serve", "--help"]))
+            .stdout
+            .contains("second signal makes it exit immediately")
     );
 }
 

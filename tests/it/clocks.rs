@@ -135,7 +135,7 @@ fn a_calendar_that_is_ahead_stands_still_until_it_is_repaired() {
     assert!(world.check(0, "/day").0);
     world.set_clocks([0; 3]);
     world.assert_used_up_for(36);
-    assert!(world.fleet.await_alarm(1, "clock").contains("calendar windows stand still"));
+    assert!(world.fleet.await_alarm(1, "clock").contains("calendar windows are paused"));
     // One node gets the window offset from a snapshot, and the others from their logs.
     world.fleet.admin_command(1, &["cluster", "snapshot"]).assert_success();
     world.restart(&[0, 1, 2]);
@@ -192,7 +192,7 @@ fn a_single_node_follows_a_step_and_can_be_repaired_if_that_was_wrong() {
         allows(&node, "shop", "a") && !allows(&node, "shop", "a") && allows(&node, "slow", "a")
     );
     set_clock(3650 * DAY);
-    node.wait_for_log("the system's clock has jumped ahead");
+    node.wait_for_log("the system clock jumped forward");
     assert!(allows(&node, "shop", "b") && !allows(&node, "shop", "b"));
     stop(node);
 
@@ -200,7 +200,7 @@ fn a_single_node_follows_a_step_and_can_be_repaired_if_that_was_wrong() {
     for error in [0, DAY] {
         set_clock(error);
         let node = start();
-        node.wait_for_log("calendar windows stand still");
+        node.wait_for_log("calendar windows are paused");
         assert!(node.admin_command(&["status"]).stdout.contains("cluster clock --repair"));
         assert!(!allows(&node, "shop", "b") && !allows(&node, "slow", "a"));
         assert_eq!(allows(&node, "shop", "c"), error == 0);

@@ -78,7 +78,7 @@ fn only_its_own_api_changes_a_reservation_or_a_permit() {
 
     let admin =
         daemon.admin_command(&["principal", "add", "mine", "--rights", "all", "--api", "mine"]);
-    assert!(admin.code == 2 && admin.stderr.contains("cannot be confined"), "{admin:?}");
+    assert!(admin.code == 2 && admin.stderr.contains("cannot be restricted"), "{admin:?}");
 }
 
 #[test]

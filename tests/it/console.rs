@@ -112,9 +112,9 @@ fn operators_do_their_tasks_in_a_few_clicks() {
 
     browser.click("nav [href='#cluster']");
     fleet.kill(2);
-    browser.see("main", "3 does not answer");
+    browser.see("main", "3 is not responding");
     fleet.kill(0);
-    browser.see("#failure", "The figures below are old");
+    browser.see("#failure", "The data below is stale");
 }
 
 fn visit_the_other_pages(browser: &Browser) {
@@ -147,7 +147,8 @@ fn answer_a_complaint(browser: &Browser) {
     browser.clicks.set(0);
     browser.press("main", "/");
     browser.press("#search", "acme\n");
-    let verdict = browser.see("#verdict", "It allows 20/hour. The next request passes in");
+    let verdict =
+        browser.see("#verdict", "The limit allows 20/hour. The next request will be allowed in");
     assert!(verdict.starts_with("Denied by exports"), "{verdict}");
     assert_eq!(browser.clicks.get(), 0);
     browser.see(".counter[id^=orders]", "At this rate");
@@ -155,7 +156,7 @@ fn answer_a_complaint(browser: &Browser) {
 
     browser.click(".counter[id^=exports] details:last-child summary");
     browser.press("[name=reason]", "our own bug\n");
-    browser.see(".counter[id^=exports] .facts", "Left\n20");
+    browser.see(".counter[id^=exports] .facts", "Remaining\n20");
 }
 
 /// "Find who hammers us, and give them a lower limit for an hour."
@@ -173,7 +174,7 @@ fn slow_down_the_worst_offender(browser: &Browser, fleet: &Fleet) {
         usage.contains("burst 5 until").then_some(()).ok_or(usage)
     });
     browser.click(".overrides button");
-    browser.see("#toast", "The override is removed");
+    browser.see("#toast", "Override removed");
 }
 
 #[test]
@@ -196,7 +197,7 @@ fn looking_needs_one_principal_and_changing_another() {
 
     browser.go(&format!("http://{}/#overview?span=hour", daemon.admin));
     browser.press("[name=token]", "a guess\n");
-    browser.see("#failure", "No principal has this token");
+    browser.see("#failure", "The token is not valid");
     browser.press("[name=token]", &format!("{}\n", support["token"].as_str().unwrap()));
     browser.click("#denied a");
     assert!(!browser.see("main", "Denied by exports").contains("img"));
@@ -242,6 +243,6 @@ limit.orders = { per = ['account'], sliding.tier = { free = '20/hour, 200/day', 
     check_page(&browser, "account");
     browser.press(".account select", "p\t\n");
     browser.see(".account .tag", "tier pro");
-    browser.see(".counter[id^='orders.hour'] .facts", "Left\n80");
+    browser.see(".counter[id^='orders.hour'] .facts", "Remaining\n80");
     assert!(daemon.wait_for_log("tier pro").contains("acme"));
 }

@@ -71,11 +71,11 @@ fn a_grant_counts_once_and_a_revocation_takes_back_the_rest() {
 
     spend(&daemon, "30");
     let revoked = operate(&daemon, "credits revoke shop.credits --id o1").assert_success().stdout;
-    assert!(revoked.contains("70 of 100 taken back, 30 used"), "{revoked}");
+    assert!(revoked.contains("70 of 100 revoked, 30 used"), "{revoked}");
     assert_eq!(answer(&daemon, "credits revoke shop.credits --id o2")["outcome"], "unknown_id");
     assert_eq!(answer(&daemon, &GRANT.replace("o1", "o2"))["outcome"], "void");
     let late = operate(&daemon, &GRANT.replace("o1", "o3 --expires 2020-01-01")).assert_success();
-    assert!(late.stderr.contains("has expired already"), "{late:?}");
+    assert!(late.stderr.contains("has already expired"), "{late:?}");
     assert_eq!(answer(&daemon, SHOW)["balance"], 0);
 }
 

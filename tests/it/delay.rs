@@ -72,7 +72,7 @@ fn only_a_caller_that_can_wait_gets_a_delay() {
     assert_eq!(delay_intervals(&send_check(&daemon, "/v1/peek", "slow", true)), Some(1));
     let explained =
         daemon.admin_command(&["explain", "slow", "GET /", "user=u"]).assert_success().stdout;
-    assert!(explained.contains("delays it by 2"), "{explained}");
+    assert!(explained.contains("delays the request by 2"), "{explained}");
     assert_eq!(delay_intervals(&send_check(&daemon, "/v1/check", "slow", true)), Some(1));
 
     let redis = |more| {
@@ -118,7 +118,7 @@ fn held_answers_are_bounded_and_denied_if_the_node_stops() {
     assert_eq!(authorize(&daemon, "slow").status, 200);
     let mut held = hold_second(&daemon, "slow");
     assert_eq!(authorize(&daemon, "slow").status, 429);
-    daemon.wait_for_log("holds as many answers as it may");
+    daemon.wait_for_log("holds the maximum number of delayed responses");
     daemon.terminate();
     let answer = Response::parse(&String::from_utf8_lossy(&read_to_end(&mut held))).unwrap();
     assert_eq!((answer.status, answer.header("x-toll-error")), (429, Some("SHUTTING_DOWN")));

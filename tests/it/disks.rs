@@ -64,7 +64,7 @@ fn a_leader_with_a_full_disk_hands_over_and_comes_back_by_itself() {
     let full = fleet.leader();
     let other = (full + 1) % 3;
     fleet.fill_disk(full);
-    assert!(fleet.await_alarm(full, "disk_low").contains("make room"));
+    assert!(fleet.await_alarm(full, "disk_low").contains("free disk space"));
     fleet.wait_for("its log is full", |fleet| {
         bench(fleet, other, 1);
         fleet.status(full)?["alarms"].get("log_full").map(drop)

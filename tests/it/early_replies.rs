@@ -301,7 +301,9 @@ fn status_names_a_leader_that_lacks_the_setting() {
     fleet.environment[1].push(("TOLLKEEPER_REDIS_REPLY".to_owned(), "early".to_owned()));
     fleet.init(3);
     fleet.make_leader(0);
-    assert!(fleet.await_alarm(1, "no_early_replies").contains("node 1 leads without"));
+    assert!(
+        fleet.await_alarm(1, "no_early_replies").contains("node 1 is the leader and runs without")
+    );
     fleet.wait_for("the setting is known", |fleet| {
         (fleet.status(0)?["nodes"][1]["replies_early"] == true).then_some(())
     });
@@ -352,6 +354,6 @@ fn status_says_that_most_commands_come_through_followers() {
         assert!(pool.iter_mut().all(|connection| connection.line().starts_with(':')));
     }
     for node in 0..3 {
-        assert!(fleet.await_alarm(node, "no_early_replies").contains("through followers"));
+        assert!(fleet.await_alarm(node, "no_early_replies").contains("forwarded by followers"));
     }
 }

@@ -32,7 +32,7 @@ fn init_writes_policies_that_pass_their_tests_without_warnings() {
         assert!(!format!("{checked:?}").contains("warning"), "{checked:?}");
     }
     directory.write("policy.toml", "mine");
-    assert!(at(&["init"]).stderr.contains("policy.toml exists already"));
+    assert!(at(&["init"]).stderr.contains("policy.toml already exists"));
     assert_eq!(std::fs::read_to_string(directory.0.join("policy.toml")).unwrap(), "mine");
     for wrong in ["", "a.b", "a b", "1st", "inline"] {
         let refused = at(&["init", "--api", wrong, "--output", "-"]);

@@ -65,7 +65,7 @@ fn a_proxy_gets_the_response_for_its_client() {
     assert_eq!(refused.status, 403, "{refused:?}");
     assert_eq!(
         refused.error(),
-        ("FORBIDDEN".into(), "the proxy may not ask the rate limiter".into())
+        ("FORBIDDEN".into(), "the proxy is not authorized to call the rate limiter".into())
     );
     untrusting.wait_for_log("start the daemon with --http-trusted");
 
@@ -102,7 +102,7 @@ fn a_proxy_gets_the_response_for_its_client() {
     }
     let refused = daemon.request("GET", "/v1/authorize/nobody", &[], "");
     assert!(refused.status == 400 && refused.body.contains("UNKNOWN_API"), "{refused:?}");
-    assert_eq!(refused.error().1, "the proxy asks about an unknown API");
+    assert_eq!(refused.error().1, "the proxy requested an unknown API");
     daemon.wait_for_log("choose one of media");
     // If the policy has only one API, the path need not name it.
     // A unit may have returned meanwhile.

@@ -104,7 +104,7 @@ fn stop(daemon: Daemon) {
 
 /// The node says that it cannot save, and makes no change of any kind.
 fn assert_refuses_changes(disk: &Disk, daemon: &Daemon) {
-    daemon.wait_for_log("the disk of the data directory is full");
+    daemon.wait_for_log("the data directory's disk is full");
     assert!(alarms(daemon).contains("is full"));
     until("a snapshot fails", || failed_snapshots(daemon) > 0);
 

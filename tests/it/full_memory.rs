@@ -123,7 +123,7 @@ fn sell_during_floods(daemon: &Daemon, advance_month: impl Fn()) {
 
     grant(daemon, "bank", 0, 0);
     daemon.admin_command(&["override", "set", "chat.tokens", "user=u", "block"]).assert_success();
-    daemon.wait_for_log("denies whoever gets none");
+    daemon.wait_for_log("denies customers whose total cannot be stored");
     ledger.assert_billed(daemon);
 }
 

@@ -185,7 +185,7 @@ fn a_damaged_or_unwritable_store_stops_no_node() {
     }
     let daemon = serve(&directory, &[]);
     assert!(list(&daemon, &["denials", "shop"]).is_empty());
-    daemon.wait_for_log("by an empty store");
+    daemon.wait_for_log("with an empty store");
     stop(daemon);
     std::fs::remove_file(&store).unwrap();
     std::fs::create_dir(&store).unwrap();
@@ -247,7 +247,7 @@ fn policy_check_warns_of_totals_without_names_and_says_their_memory() {
     let policy = directory.write("p.toml", &POLICY.replace("log_attrs = [\"user\"]", ""));
     let output = run(&mut command(["policy", "check", &policy])).assert_success();
     let all = output.stdout + &output.stderr;
-    assert!(all.contains("the totals of `plan` will have no name for `user`"), "{all}");
+    assert!(all.contains("the totals of `plan` will not record the value of `user`"), "{all}");
     assert!(all.contains("days.day keeps up to 37 totals"), "{all}");
     assert!(all.contains("MB on each node keeps the totals of 100000 customers"), "{all}");
 }

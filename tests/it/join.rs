@@ -50,7 +50,8 @@ fn a_node_votes_only_once_it_has_caught_up() {
     let add = ["cluster", "add", &member, "--timeout", "1"];
     let late = fleet.leader_command(&add);
     assert_eq!(late.code, 2, "{late:?}");
-    for words in ["node 4 is still a learner", "Run the same command again", "cluster remove 4"] {
+    for words in ["node 4 is still a non-voting learner", "rerun this command", "cluster remove 4"]
+    {
         assert!(late.stderr.contains(words), "{late:?}");
     }
     assert_eq!(role(&fleet, leader, 3).as_deref(), Some("learner"));

@@ -90,7 +90,7 @@ fn only_the_named_certificate_or_the_token_creates_a_cluster() {
 
     let node = serve("");
     run_cluster(&init, "--tls gateway").assert_success();
-    assert!(node.log().contains("any certificate of the CA may create a cluster"));
+    assert!(node.log().contains("any certificate issued by the CA can create a cluster"));
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn a_removed_node_deletes_its_own_files_only_and_only_when_a_leader_says_so() {
 
     site.start(2);
     site.await_log(2, "was removed from the cluster");
-    site.await_log(2, "a node does not answer");
+    site.await_log(2, "a node is not responding");
     assert!(site.data(2).join("node").exists() && site.data(2).join("log/mark").exists());
 
     site.start(0);
@@ -237,12 +237,14 @@ fn a_removed_node_deletes_its_own_files_only_and_only_when_a_leader_says_so() {
 #[ignore = "slow; .ci/run runs it"]
 fn sigterm_ends_a_node_at_any_moment_of_its_removal() {
     let mut site = Site::begin("lifecycle-sigterm", 3, &["--self-replace"]);
-    for moment in ["connect: refused", "was removed", "deletes its data, and waits"] {
+    for moment in ["connect: refused", "was removed", "deleting local data and waiting"] {
         site.make_leader(0);
         let number = site.status(2)["node"].to_string();
         site.at_leader(&["cluster", "remove", &number]);
         until(moment, || {
-            [moment, "deletes its data, and waits"].iter().any(|words| site.log(2).contains(words))
+            [moment, "deleting local data and waiting"]
+                .iter()
+                .any(|words| site.log(2).contains(words))
         });
         assert_eq!(site.terminate(2).unwrap().code(), Some(0));
 
@@ -269,7 +271,7 @@ fn a_node_sets_its_damaged_log_aside_and_comes_back_without_a_command() {
     site.start(2);
     site.await_log(2, "waiting to join");
     let refused = site.init(2, &[2]);
-    assert!(refused.code == 2 && refused.stderr.contains("was a member"), "{refused:?}");
+    assert!(refused.code == 2 && refused.stderr.contains("was a cluster member"), "{refused:?}");
 
     (0..2).for_each(|machine| site.start(machine));
     site.fleet.await_nodes_ready(&[0, 1, 2]);

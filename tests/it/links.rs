@@ -62,7 +62,7 @@ fn one_direction_is_enough_and_the_log_tells_the_story() {
     fleet.wait_for("it is not ready", |fleet| (!is_ready(fleet, one)?).then_some(()));
     assert_eq!(fleet.status(one).unwrap()["leader"], Value::Null);
     let remove = fleet.admin_command(one, &["cluster", "remove", &(other + 1).to_string()]);
-    assert!(remove.stderr.contains("no leader with a majority can be reached"), "{remove:?}");
+    assert!(remove.stderr.contains("no leader with a quorum is reachable"), "{remove:?}");
     await_story(&fleet, one, [true; 3]);
     fleet.restart(&[leader, other]);
     fleet.await_ready();
@@ -83,8 +83,8 @@ fn one_direction_is_enough_and_the_log_tells_the_story() {
 }
 
 /// What the log says when a problem begins, and when it ends.
-const OUTAGE: [&str; 2] = ["gets no exact decisions", "decides requests again"];
-const SILENCE: [&str; 2] = ["a node does not answer", "a node answers again"];
+const OUTAGE: [&str; 2] = ["gets no exact decisions", "gets exact decisions again"];
+const SILENCE: [&str; 2] = ["a node is not responding", "a node is responding again"];
 
 /// The fields of each line of a log.
 fn lines(log: &str) -> impl Iterator<Item = Value> {
@@ -133,7 +133,7 @@ fn a_cluster_that_could_not_begin_begins_at_the_next_attempt() {
     let early = fleet.admin_command(0, &["status"]);
     assert!(early.stderr.contains("has not joined a cluster yet"), "{early:?}");
     let failed = fleet.admin_command(0, &init);
-    assert!(failed.stderr.contains("run the same command again"), "{failed:?}");
+    assert!(failed.stderr.contains("rerun this command"), "{failed:?}");
     assert!(failed.stderr.contains("Connection refused"), "{failed:?}");
     starting.push(fleet.start(2));
     let begun = fleet.admin_command(0, &init);

@@ -76,7 +76,9 @@ fn reuse_numbers(name: &str, first_binary: &str) {
     let reservation = send_request(node, "/v1/reserve", "held", "a", 1)["reservation"]["id"].take();
     apply(node, &policy(&[], 4093)).unwrap();
     let refusal = apply(node, &policy(&[NEW], 4094)).unwrap_err();
-    assert!(refusal.contains("let their reservations end"), "{refusal}");
+    // Release 0.5.0 has the second wording.
+    let advice = ["wait for their reservations to end", "let their reservations end"];
+    assert!(advice.iter().any(|words| refusal.contains(words)), "{refusal}");
 
     // The new limit reuses the id of `seats`.
     apply(node, &policy(&[NEW], 0)).unwrap();

@@ -67,7 +67,7 @@ fn costs_and_units_are_charged_as_cost_and_by_are() {
     for (path, fields, words) in [
         ("/v1/check", json!({ "cost": 1, "costs": { "requests": 2 } }), "send only `cost`"),
         ("/v1/adjust", json!({ "by": 1, "units": 2 }), "send only `by`"),
-        ("/v1/adjust", json!({ "units": 2, "costs": {} }), "has no field `cost`"),
+        ("/v1/adjust", json!({ "units": 2, "costs": {} }), "takes the field `by`, not `cost`"),
         ("/v1/check", json!({ "units": 2 }), "unknown field `units`"),
     ] {
         let (code, message) = post(http, path, &request(fields).to_string()).error();
@@ -192,7 +192,7 @@ fn a_diff_has_the_old_fields_beside_the_new_ones() {
         (
             "limit.l = { fixed = '5/min' }",
             "limit.l = { fixed = '5/min', per = ['u'] }",
-            json!(["l", "minute", [], "it was per nothing, and is per u", false, "new"]),
+            json!(["l", "minute", [], "the key changed from per nothing to per u", false, "new"]),
         ),
         (
             "limit.l = { fixed = '5/min' }",

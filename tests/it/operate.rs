@@ -79,8 +79,9 @@ fn a_reload_under_load_keeps_the_counters_that_policy_diff_names() {
         "~ limit size     bucket 10/day → 10/day burst 8 · usage is kept\n",
         "~ limit plan     calendar 20/month → 30/month for pro · usage is kept\n",
         "~ class orders   + POST /carts · used by limit class · usage is kept\n",
-        "+ limit renamed  bucket 10/day · per user · on /name · everybody starts with a full quota\n",
-        "- limit name     bucket 10/day · per user · on /name · its counters vanish\n",
+        "+ limit renamed  bucket 10/day · per user · on /name · every key starts with a full \
+         quota\n",
+        "- limit name     bucket 10/day · per user · on /name · its counters are deleted\n",
     ] {
         assert!(diff.stdout.contains(line), "{line:?} is not in {}", diff.stdout);
     }
@@ -160,7 +161,7 @@ fn a_policy_with_errors_is_not_loaded_and_the_old_one_stays_in_force() {
     let (_directory, path, daemon) = serve("bad-reload", BEFORE);
     std::fs::write(&path, after().replace("burst 8", "brust 8")).unwrap();
     daemon.signal("HUP");
-    let line = daemon.wait_for_log("the policy in force stays");
+    let line = daemon.wait_for_log("policy reload failed, keeping the active policy");
     assert!(line.contains(&format!("{path}:7:")) && line.contains("brust"), "{line}");
     let failures = || daemon.metric("tollkeeper_policy_reload_total{result=\"failure\"}");
     until("the failure is counted", || failures() > 0);
@@ -169,7 +170,7 @@ fn a_policy_with_errors_is_not_loaded_and_the_old_one_stays_in_force() {
     let error = status["policy"]["last_error"]["message"].as_str().unwrap();
     assert!(error.starts_with(&format!("{path}:7:")), "{error}");
     assert_eq!(failures(), 1);
-    assert!(daemon.admin_command(&["status"]).stdout.contains("not in force for "));
+    assert!(daemon.admin_command(&["status"]).stdout.contains("not in effect for "));
     std::fs::write(&path, after()).unwrap();
     reload(&daemon);
     let status = daemon.admin_command(&["status", "--json"]).json().remove(0);
@@ -319,7 +320,7 @@ fn identities_of_one_account_share_its_limits() {
     assert_eq!(daemon.admin_command(&["identity", "remove", "api_key=k1"]).code, 0);
     assert_eq!(daemon.admin_command(&["identity", "get", "api_key=k1"]).code, 1);
     let wrong = daemon.admin_command(&["identity", "put", "team=k1", "account=a7"]);
-    assert!(wrong.stderr.contains("`team` identifies accounts in no API"), "{wrong:?}");
+    assert!(wrong.stderr.contains("`team` does not identify accounts in any API"), "{wrong:?}");
     let wrong = daemon.admin_command(&["identity", "put", "api_key=k1", "account=a7", "tier=gold"]);
     assert!(wrong.stderr.contains("has no tier `gold`"), "{wrong:?}");
 }
@@ -356,12 +357,12 @@ fn explain_says_how_a_cluster_would_answer() {
     assert_eq!(
         last_line(&[]),
         "in a cluster: from memory, while each counter is far from its limit and the check has no \
-         request id; a node's share is 3 of `rate.minute`"
+         request id (idempotency key); a node's quota share is 3 of `rate.minute`"
     );
     assert_eq!(
         last_line(&["--cost", "61"]),
-        "in a cluster, if it were allowed: through the log, because the cost of 61 exceeds the \
-         share of `rate.minute`, which is 3"
+        "in a cluster, if it were allowed: through the Raft log, because the cost of 61 exceeds \
+         the quota share of `rate.minute`, which is 3"
     );
     let json = explain("shop", &["--json"]).json().remove(0);
     assert_eq!((&json["answer"], &json["limits"][0]["share"]), (&json!("memory"), &json!(3)));
@@ -369,8 +370,8 @@ fn explain_says_how_a_cluster_would_answer() {
     assert_eq!(set.code, 0, "{set:?}");
     assert_eq!(
         last_line(&[]),
-        "in a cluster: through the log, because the override's quota of `rate.minute`, 8/min, is \
-         too small for a share of 3, which needs 16 times as much"
+        "in a cluster: through the Raft log, because the override's quota of `rate.minute`, \
+         8/min, is too small for a share of 3, which needs a quota 16 times that size"
     );
     assert!(!explain("plain", &[]).stdout.contains("cluster"));
     let json = explain("plain", &["--json"]).json().remove(0);
@@ -396,7 +397,7 @@ fn explain_and_usage_charge_nothing() {
             (&json!(true), &json!("10/day"), &json!(10), &json!({"user": "u"}))
         );
         assert!(size["retry_after_ns"].as_u64().unwrap() > 0);
-        assert_eq!(limit_named("name")["why"], "is for other requests");
+        assert_eq!(limit_named("name")["why"], "does not match the request");
     }
     let usage =
         daemon.admin_command(&["usage", "shop", "user=v", "tier=free", "--json"]).json().remove(0);

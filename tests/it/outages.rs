@@ -111,7 +111,7 @@ fn a_node_that_is_alone_goes_on_from_its_counters_and_charges_afterwards() {
     assert_eq!(json_of(node, "/v1/check", "/calls", "json")["local"], true);
     assert_eq!(by_json(node, "/calls", "modest"), (true, true));
     let status = node.admin_command(&["status"]).assert_success().stdout;
-    assert!(status.contains("alarm        gets no exact decisions"), "{status}");
+    assert!(status.contains("alarm        cannot make exact decisions"), "{status}");
 
     node.admin_command(&["cluster", "emergency", "shop", "allow", "--for", "10min"])
         .assert_success();

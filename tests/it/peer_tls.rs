@@ -88,7 +88,10 @@ fn unauthenticated_clients_at_a_peer_port_learn_nothing_and_change_nothing() {
     let (foreign, hello) = (others.path("node-2"), hello(CLUSTER, 2, 1));
     assert_eq!(block_on(greet(port, &foreign, &node_1, &hello)), b"");
     // Node 2 itself is answered. The answer is a refusal, because the id of the cluster is wrong.
-    assert!(String::from_utf8_lossy(&handshake("node-2", &node_1)).contains("the log of the node"));
+    assert!(
+        String::from_utf8_lossy(&handshake("node-2", &node_1))
+            .contains("the log of the refusing node")
+    );
     // Hundreds of unfinished handshakes must not keep a node from connecting.
     let _held: Vec<TcpStream> = (0..300)
         .map(|_| {

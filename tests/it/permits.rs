@@ -42,7 +42,7 @@ fn another_process_can_release_a_permit() {
     let renewed = daemon.client_command(&["renew", &permit, "--lease", "20min"]);
     assert_eq!((renewed.code, &*renewed.stdout), (0, "renewed · ends in 20 min\n"));
     let released = daemon.client_command(&["release", &permit]);
-    assert_eq!((released.code, &*released.stdout), (0, "released · 1 unit given back\n"));
+    assert_eq!((released.code, &*released.stdout), (0, "released · 1 unit returned\n"));
     let again = daemon.client_command(&["release", &permit]);
     assert_eq!((again.code, &*again.stdout), (0, "nothing to release · the permit is not held\n"));
     let renewed = daemon.client_command(&["renew", &permit]);

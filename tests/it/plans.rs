@@ -293,12 +293,12 @@ fn an_override_on_top_leaves_the_contract_and_a_plain_one_says_what_it_replaces(
         shop.run("override set shop.plan account=a* 9/month")
             .assert_success()
             .stderr
-            .contains("is no pattern")
+            .contains("is not a wildcard")
     );
     let imported =
         shop.import("override", "limit,account,quota\nshop.plan,b*,9/month\n", "").assert_success();
     assert!(
-        imported.stderr.contains(":2: the `*` in `account` is no pattern"),
+        imported.stderr.contains(":2: the `*` in `account` is not a wildcard"),
         "{}",
         imported.stderr
     );
@@ -338,8 +338,8 @@ fn a_billing_systems_file_imports_as_it_is() {
     assert!(!shop.run("identity list --attributes").assert_success().stdout.contains("day="));
     for (text, flags, expected_error) in [
         ("account,day\na,32\n", "", "needs an anchor"),
-        ("account,day\na,1\na,2\n", "", "says something else"),
-        ("account,api_key\nNone,k9\n", "", "write for no value"),
+        ("account,day\na,1\na,2\n", "", "with different values"),
+        ("account,api_key\nNone,k9\n", "", "placeholder for a missing value"),
         ("account,tier\na,pro\n", "--column tier=plan", "no column `plan`"),
         ("account,tier\na,pro\n", "--column plan=tier", "before the `=`"),
     ] {

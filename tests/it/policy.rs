@@ -87,7 +87,8 @@ fn check_lists_the_limits_that_stay_on_the_log() {
     let path = directory.write("shop.toml", text);
     let checked = policy(&["check", &path]);
     let expected = "shop: 0 classes, 3 limits, 0 tests
-  these limits stay on the log, and so does every request that they apply to:
+  these limits cannot use quota shares, so every request that they apply to goes through the \
+Raft log:
     plan.day  100/day is too small for a share; a share needs a quota of at least 256
 ";
     assert_eq!((checked.code, &*checked.stdout, &*checked.stderr), (0, expected, ""));

@@ -77,7 +77,7 @@ fn checks_of_classes_and_of_several_descriptors_count_too() {
     });
     assert_eq!(
         status(&daemon)["notes"][0],
-        "this node has had no check for `b`, but for other APIs"
+        "this node has received checks for other APIs, but none for `b`"
     );
 
     let entries = [("method", "GET"), ("path", "/"), ("v", "1")];

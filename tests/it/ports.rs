@@ -82,7 +82,7 @@ fn a_client_of_another_protocol_is_reported_once() {
         (HTTP2, wrong, "speaks HTTP/2 or gRPC", &["binary", "admin", "resp"]),
         (REDIS, wrong, "speaks the Redis protocol", &["binary", "admin", "http", "envoy"]),
         (HELLO, wrong, "speaks the binary protocol", &["admin", "resp", "http", "envoy"]),
-        (TLS, "unexpected_tls", "turn TLS off", &["binary", "admin", "resp", "http", "envoy"]),
+        (TLS, "unexpected_tls", "disable TLS", &["binary", "admin", "resp", "http", "envoy"]),
         (b"EHLO mail.example\r\n", wrong, "appProtocol: grpc", &["binary", "envoy"]),
     ] {
         let daemon = StartingDaemon::new(&PORTS).wait_ready();
@@ -114,7 +114,7 @@ fn a_probe_that_only_connects_is_not_reported_but_a_client_without_tls_is() {
     }
     let expected = protocols.map(|protocol| format!("{protocol} needs_tls 1"));
     until("all are counted", || unserved(&closed) == expected);
-    assert_reported(&closed, "`--rls` get no decision: a client does not speak TLS; turn TLS on");
+    assert_reported(&closed, "`--rls` get no decision: a client does not speak TLS; enable TLS");
     assert_eq!(unserved(&plain), [""; 0]);
 }
 
@@ -256,7 +256,7 @@ fn idle_connections_leave_descriptors_for_files_probes_and_other_ports() {
     let directory = Directory::new("ports-files");
     let data = directory.0.join("data");
     let daemon = with_ulimit("-n 200", &["--data", data.to_str().unwrap()]);
-    daemon.wait_for_log("the limit of 200 open files leaves room for");
+    daemon.wait_for_log("the open file limit of 200 allows only");
     let hold = |protocol| [(); 120].map(|()| connect(port(&daemon, protocol)));
     let held = ["resp", "binary", "admin"].map(hold);
     until("the port is full", || {
@@ -271,7 +271,7 @@ fn idle_connections_leave_descriptors_for_files_probes_and_other_ports() {
     );
     grpc::Client::connect(&daemon).check("media", &[grpc::descriptor(&[("team", "t")])]);
     assert!(daemon.metric("process_open_fds") <= 200 - 30);
-    assert_reported(&daemon, "raise the hard limit of open files");
+    assert_reported(&daemon, "raise the hard limit on open files");
     drop(held);
     until("there is room again", || send(daemon.address_for("resp"), REDIS) == "+PONG\r\n");
 }

@@ -76,7 +76,7 @@ fn a_node_with_a_full_disk_stops_and_the_others_continue() {
         let (status, log) = fleet.nodes[full].take().unwrap().wait();
         println!("stopped after {changes} changes, {:?}", began.elapsed());
         assert_eq!(status.code(), Some(3), "{log}");
-        assert!(log.contains("the log cannot be written"), "{log}");
+        assert!(log.contains("cannot write the Raft log"), "{log}");
         assert!(log.contains("No space left on device"), "{log}");
         // The other nodes decide at once, or after they have elected a new leader.
         for node in [0, 1] {
@@ -138,7 +138,7 @@ fn with_fsync_os_a_node_that_lost_power_needs_a_new_number() {
         let Err(log) = fleet.start(lost).try_wait_ready() else {
             panic!("it started with its old number")
         };
-        for words in ["must not take part under its number", "cluster replace 3 NEW"] {
+        for words in ["must not rejoin with the same Raft node id", "cluster replace 3 NEW"] {
             assert!(log.contains(words), "{words}: {log}");
         }
     }

@@ -247,7 +247,7 @@ fn principals_survive_a_restart_and_lose_their_rights_at_once() {
     server.add("ops", "all", &[]);
     let tokens = ["first", "second"].map(|name| server.add(name, "check", &[]));
     let last = server.as_ops(&["principal", "remove", "ops"]);
-    assert!(last.code == 2 && last.stderr.contains("must keep the right `admin`"), "{last:?}");
+    assert!(last.code == 2 && last.stderr.contains("must keep the `admin` permission"), "{last:?}");
     // The files hold no token.
     for token in &tokens {
         let found = run(std::process::Command::new("grep").args(["-r", token, data[1]]));
@@ -340,7 +340,7 @@ fn guessing_is_slow_counted_and_logged() {
     println!("{guesses} guesses were answered in {:?}", began.elapsed());
     assert!(guesses < 60, "{guesses}");
     assert!(server.daemon.metric(counted) >= guesses as u64);
-    let logged = server.daemon.wait_for_log("wrong tokens");
+    let logged = server.daemon.wait_for_log("invalid tokens");
     assert!(logged.contains("127.0.0.1") && logged.contains("resp"), "{logged}");
 }
 

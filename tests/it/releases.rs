@@ -439,7 +439,7 @@ fn what_cannot_be_upgraded_stays_as_it_is() {
     flip("single/changes", 60);
     refuses(&single, &["--policy", &policy], "changes");
     let node = ["--cluster", "test", "--node-id", "1"];
-    refuses(&stored.path("strict"), &node, "a policy that this version refuses");
+    refuses(&stored.path("strict"), &node, "a policy that this version rejects");
     flip("node-1/log/000000000001.log", 600);
     refuses(&stored.path("node-1"), &node, "is damaged at offset");
     let before = files(Path::new(&stored.path("node-3")));

@@ -106,7 +106,7 @@ fn a_node_starts_without_its_damaged_snapshot_if_the_log_has_the_rest_and_else_i
     let starting = fleet.start(3);
     for _ in 0..2 {
         let replaced = fleet.leader_command(&["cluster", "replace", "3", "4"]).assert_success();
-        assert_eq!(replaced.stdout, "node 4 has taken the place of node 3, and votes\n");
+        assert_eq!(replaced.stdout, "node 4 has replaced node 3 and is now a voter\n");
     }
     fleet.nodes[3] = Some(starting.wait_ready());
     let status = fleet.status(0).unwrap();
@@ -255,7 +255,7 @@ fn a_single_node_keeps_an_applied_policy_until_its_own_files_change() {
 
     let daemon = start();
     daemon.signal("HUP");
-    daemon.wait_for_log("the applied policy stays");
+    daemon.wait_for_log("keeping the policy set by `policy apply`");
     assert_eq!((source(&daemon), used(&daemon, "ann")), (applied, 1));
     let edited = format!("{POLICY}# edited\n");
     directory.write("own.toml", &edited);
@@ -284,10 +284,10 @@ fn an_import_copies_each_type_with_its_expiry_and_a_dry_run_nothing() {
             .assert_success()
             .stdout
     };
-    assert_eq!(import(&["--dry-run"]), "would copy 6 keys · 1 in place of the server's\n");
+    assert_eq!(import(&["--dry-run"]), "would copy 6 keys · 1 replaced\n");
     assert_eq!(redis(&to, "DBSIZE"), ":1\r\n+OK\r\n");
     assert_eq!(import(&["--keep-existing"]), "copied 5 keys · 1 kept\n");
-    assert_eq!(import(&[]), "copied 6 keys · 6 in place of the server's\n");
+    assert_eq!(import(&[]), "copied 6 keys · 6 replaced\n");
     let reads = "GET q:n\nLRANGE q:l 0 -1\nSMEMBERS q:s\nHGETALL q:h\nZRANGE q:log 0 -1 WITHSCORES\nTTL q:l\nSELECT 3\nGET q:n";
     assert_eq!(redis(&to, reads), redis(&from, reads));
     assert_eq!(redis(&to, "EXISTS other"), ":0\r\n+OK\r\n");
@@ -297,10 +297,7 @@ fn an_import_copies_each_type_with_its_expiry_and_a_dry_run_nothing() {
         assert!((8000..=9000).contains(&seconds), "{key}: {seconds}");
     }
     let wrong = run(&mut command(["redis", "import", &to.admin.to_string(), "--to", &target]));
-    assert!(
-        wrong.code == 2 && wrong.stderr.contains("does not speak the protocol of Redis"),
-        "{wrong:?}"
-    );
+    assert!(wrong.code == 2 && wrong.stderr.contains("is not in the Redis protocol"), "{wrong:?}");
 }
 
 /// Regression: the cleanup exceeded the budget and was undone, at each request again.

@@ -87,7 +87,7 @@ fn it_says_who_is_denied_by_what_and_what_no_limit_covers() {
     assert!(decisions.ends_with("log,1,2026-12-27T08:00:09Z,deny,day.day\n"), "{decisions}");
     let text = replay(&directory, "--policy p log").assert_success().stdout;
     assert!(
-        text.contains("log:6: it has no known format: noise") && !text.contains('\x1b'),
+        text.contains("log:6: unrecognized log format: noise") && !text.contains('\x1b'),
         "{text}"
     );
     assert_eq!(
@@ -172,15 +172,17 @@ fn it_says_what_the_log_cannot() {
     assert!(text.contains("read as seconds since 1970"), "{text}");
     for (missing, limit) in [("kind", "a"), ("status", "b")] {
         assert!(
-            text.contains(&format!("`{missing}`, so this says nothing about the limit `{limit}`.")),
+            text.contains(&format!(
+                "`{missing}`, so the replay cannot evaluate the limit `{limit}`."
+            )),
             "{text}"
         );
     }
 
     directory.write("empty", "");
     for (words, expected_error) in [
-        ("--policy p empty", "no request"),
-        ("--policy p log ./log", "named twice"),
+        ("--policy p empty", "no readable requests"),
+        ("--policy p log ./log", "specified twice"),
         ("--policy p log nothing", "cannot read nothing"),
         ("--policy p log --html log", "not overwritten"),
         ("--policy p log --field teem=x", "`teem`"),
@@ -304,7 +306,9 @@ fn gates_and_suggestions_fail_on_more_than_one_percent_of_unusable_lines() {
     directory.write("log", &line("web-1", "/", "").repeat(3));
     let output = replay(&directory, "--suggest --per ip log");
     assert_eq!((output.code, &*output.stdout), (1, ""));
-    assert!(output.stderr.contains("no IP address") && output.stderr.contains("only one customer"));
+    assert!(
+        output.stderr.contains("not an IP address") && output.stderr.contains("only one customer")
+    );
 }
 
 #[test]

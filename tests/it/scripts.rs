@@ -181,7 +181,7 @@ fn each_command_and_script_that_fails_is_in_the_log_the_metric_and_the_console()
     (0..20).for_each(|number| _ = reply(&daemon, "", &format!("UNKNOWN{number}")));
     let top = http::post(daemon.admin, "/v1/top", "{}").json();
     let last = top["trouble"].as_array().unwrap().last().unwrap();
-    assert_eq!(last, "14 more problems do not fit here: read the log", "{top}");
+    assert_eq!(last, "14 more problems are not shown: see the log", "{top}");
 }
 
 #[test]

@@ -67,7 +67,7 @@ fn an_empty_node_comes_back_with_its_certificate_again_and_again() {
     assert!(left(&fleet, 2, "check") < before);
     assert_eq!(fleet.status(2).unwrap()["node"], number);
     let again = fleet.leader_command(&["cluster", "add", &fleet.member_arg(2)]);
-    assert!(again.stderr.contains(&format!("node {number} is on seat 3 already")), "{again:?}");
+    assert!(again.stderr.contains(&format!("node {number} already uses --node-id 3")), "{again:?}");
 }
 
 #[test]
@@ -83,8 +83,8 @@ fn a_removed_node_waits_until_its_stable_node_id_is_opened_again() {
         // The request is refused during an election. If it ends early, the leader continues
         // automatically.
         let added = fleet.leader_command(&["cluster", "add", &fleet.member_arg(2)]);
-        let is_done = added.stdout.ends_with("0000000003 has caught up and votes\n");
-        (is_done || added.stderr.contains("is on seat 3 already")).then_some(())
+        let is_done = added.stdout.ends_with("0000000003 has caught up and is now a voter\n");
+        (is_done || added.stderr.contains("already uses --node-id 3")).then_some(())
     });
     await_successor(&fleet, 3);
 }
@@ -96,8 +96,8 @@ fn a_node_of_a_cluster_says_that_it_ignores_its_policy_file() {
     fleet.stop(0);
     fleet.directory.write("policy.toml", &POLICY.replace("100", "5"));
     fleet.restart(&[0]);
-    assert!(fleet.node(0).ready_line.contains("policy: the cluster's log, which once got it from"));
-    fleet.node(0).wait_for_log("policy.toml is not the policy in force, and is ignored");
+    assert!(fleet.node(0).ready_line.contains("policy: the Raft log, originally from"));
+    fleet.node(0).wait_for_log("policy.toml differs from the active policy and is ignored");
     assert_eq!(left(&fleet, 0, "peek"), 100);
 }
 

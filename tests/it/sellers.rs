@@ -105,7 +105,7 @@ fn an_override_warns_if_it_moves_included_units_to_a_paid_link() {
     ] {
         let stderr =
             operate(&daemon, &format!("override set shop.{words}")).assert_success().stderr;
-        assert_eq!(stderr.contains("goes to `credits`"), warns, "{words}: {stderr}");
+        assert_eq!(stderr.contains("spills over to `credits`"), warns, "{words}: {stderr}");
     }
 }
 
@@ -116,7 +116,7 @@ fn the_console_shows_each_link_of_a_chain_that_denies() {
     spend(&daemon, "6000").assert_success();
     let page = console(&daemon, "subject");
     assert!(page.contains("chain: plan.month 0; credits 0; overage.month 0."), "{page}");
-    assert_eq!(page.matches("A lower quota slows nobody").count(), 1);
+    assert_eq!(page.matches("Lowering this quota does not throttle the customer").count(), 1);
 
     for (word, label) in [("block", "blocked"), ("off", "off")] {
         operate(&daemon, &format!("override set shop.credits account=acme {word}"))
@@ -148,10 +148,11 @@ fn the_close_under_an_old_name_warns_and_later_fails() {
     });
     later_month();
 
+    let hint = "limits that currently keep totals: credits, extra.month, plan.month";
     let outcomes = months.map(|month| {
         let close =
             operate(&daemon, &format!("history totals shop --limit overage --month {month}"));
-        (close.code == 2, close.stderr.contains("these do now: credits, extra.month, plan.month"))
+        (close.code == 2, close.stderr.contains(hint))
     });
     assert_eq!(outcomes, [(false, false), (false, true), (true, true)]);
 }

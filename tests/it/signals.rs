@@ -141,7 +141,7 @@ fn local_answers_are_shown_and_their_units_are_accounted_for() {
     assert!(metric(&fleet, "private_counters") >= 1);
     assert_eq!(metric(&fleet, "local_units_open"), 3);
     assert!(metric(&fleet, r#"local_units_uncharged_total{reason="kind"}"#) >= 3);
-    assert_reported(fleet.node(0), "checks get local answers");
+    assert_reported(fleet.node(0), "checks are decided by local fallback");
     fleet.restart(&[1]);
     until("the units are charged", || metric(&fleet, "local_units_open") == 0);
     assert!(metric(&fleet, "local_units_charged_total") >= 3);
@@ -168,7 +168,10 @@ fn callers_that_leave_a_busy_node_are_counted_unless_they_lose_no_decision() {
     daemon.signal("CONT");
     let expected = ["binary given_up 1", "resp given_up 1", "http given_up 1"];
     until("all are counted", || unserved(&daemon) == expected);
-    assert_reported(&daemon, "`--resp` get no decision: a client has left before its answer");
+    assert_reported(
+        &daemon,
+        "`--resp` get no decision: a client disconnected or cancelled before the response",
+    );
 }
 
 #[test]
@@ -336,7 +339,7 @@ fn an_api_has_an_alarm_while_overrides_leave_no_limit_that_can_deny() {
     set("queue.turns", "user=u", "off");
     set("shop.orders", "*", "unlimited");
     set("login.*", "*", "off");
-    assert_reported(&daemon, "overrides have switched off all limits of `login`");
+    assert_reported(&daemon, "overrides have disabled all limits of `login`");
     assert_eq!(alarms(), [0, 1, 0]);
     set("shop.burst", "*", "shadow");
     until("both are off", || alarms() == [1, 1, 0]);

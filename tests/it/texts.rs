@@ -23,7 +23,7 @@ fn a_strict_import_fails_only_if_a_rule_changes() {
     assert_eq!(policy(&["import", "envoy", &fine]).assert_success().stdout, imported.stdout);
 
     let changed = rules.replace("domain: a", "domain: b").replace("day", "day, shadow_mode: true");
-    let warning = format!("{}:6: `shadow_mode` is left out", directory.write("b.yml", &changed));
+    let warning = format!("{}:6: `shadow_mode` is ignored", directory.write("b.yml", &changed));
     let all = directory.0.to_str().unwrap();
     let loose = policy(&["import", "envoy", all]).assert_success();
     assert!(loose.stderr.contains(&format!("warning: {warning}")), "{}", loose.stderr);

@@ -187,16 +187,20 @@ fn each_mistake_gets_an_error_that_says_what_it_is() {
     };
     let ada = certs.path("ada");
     // The client trusts another CA.
-    fails(&address, Some(&others.path("ada")), "from another CA than the one in ca.crt");
+    fails(&address, Some(&others.path("ada")), "not issued by the CA in ca.crt");
     // The client trusts the server's CA, but its own certificate is from another one.
     std::fs::copy(certs.path("ca/ca.crt"), others.path("ada/ca.crt")).unwrap();
-    fails(&address, Some(&others.path("ada")), "it refused this end: UnknownCA");
+    fails(
+        &address,
+        Some(&others.path("ada")),
+        "the peer refused the connection with a TLS alert: UnknownCA",
+    );
     // The server's certificate is not for this address.
     fails(&format!("127.0.0.2:{}", daemon.address.port()), Some(&ada), "only valid for");
     // The client does not speak TLS, or the server does not.
     fails(&address, None, "only speaks TLS");
     let plain = Daemon::start();
-    fails(&plain.address.to_string(), Some(&ada), "it does not speak TLS");
+    fails(&plain.address.to_string(), Some(&ada), "the peer does not speak TLS");
     let plain_http =
         http::send(local(daemon.admin).parse().unwrap(), b"GET /livez HTTP/1.1\r\nhost: x\r\n\r\n");
     assert!(plain_http.starts_with("HTTP/1.1 400") && plain_http.contains("only speaks TLS"));
@@ -207,7 +211,11 @@ fn each_mistake_gets_an_error_that_says_what_it_is() {
         issue::generate_certificate(&CertificateSubject::Client("ada"), long_ago, &key).unwrap();
     std::fs::write(certs.path("ada/tls.crt"), expired.certificate).unwrap();
     std::fs::write(certs.path("ada/tls.key"), expired.key).unwrap();
-    fails(&address, Some(&ada), "it refused this end: CertificateExpired");
+    fails(
+        &address,
+        Some(&ada),
+        "the peer refused the connection with a TLS alert: CertificateExpired",
+    );
     // The files do not belong together.
     std::fs::remove_file(certs.path("ada/tls.key")).unwrap();
     fails(&address, Some(&ada), "tls.key is missing");
@@ -255,7 +263,7 @@ fn certificates_are_secret_and_never_overwritten() {
     let before = std::fs::read(certs.path("ca/ca.key")).unwrap();
     for arguments in [&["ca"][..], &["node", "10.0.0.1"], &["client", "ada"]] {
         let again = certs.try_generate(arguments);
-        assert!(again.code == 2 && again.stderr.contains("exists already"), "{again:?}");
+        assert!(again.code == 2 && again.stderr.contains("already exists"), "{again:?}");
     }
     assert_eq!(std::fs::read(certs.path("ca/ca.key")).unwrap(), before);
     let half = certs.try_generate(&["node", "1=10.0.0.1"]);
@@ -272,7 +280,7 @@ fn certificates_are_made_for_all_servers_or_for_none() {
     for (arguments, why) in [
         (&["a", "b"][..], "several servers, but no --cluster"),
         (&["--cluster", "shop", "1=a", "1=b"], "node 1 is listed twice"),
-        (&["--cluster", "shop", "1=a", "2=b", "3=c"], "node-3 exists already"),
+        (&["--cluster", "shop", "1=a", "2=b", "3=c"], "node-3 already exists"),
     ] {
         let refused = certs.try_generate(&[&["node"], arguments].concat());
         assert!(refused.code == 2 && refused.stderr.contains(why), "{refused:?}");
@@ -310,13 +318,13 @@ fn new_certificates_are_used_without_a_restart() {
     };
     // A certificate with the key of another one.
     replace(&["tls.crt"]);
-    daemon.wait_for_log("the old certificates stay in use");
+    daemon.wait_for_log("cannot reload certificates, keeping the previous ones");
     assert_eq!(check(&address, Some(&ada)).code, 0);
     replace(&["tls.key", "ca.crt"]);
     daemon.signal("HUP");
     daemon.wait_for_log("reloaded");
     let refused = check(&address, Some(&ada));
-    assert!(refused.stderr.contains("from another CA"), "{refused:?}");
+    assert!(refused.stderr.contains("not issued by the CA"), "{refused:?}");
     assert_eq!(check(&address, Some(&next.path("ada"))).code, 0);
     // The open connection was served all the time.
     let before = answers.load(Ordering::Relaxed);
@@ -394,7 +402,9 @@ fn failed_handshakes_are_counted_and_logged() {
     let (certs, others) = (Certificates::new("tls-failed"), Certificates::new("tls-strange"));
     let daemon = Daemon::start_with(&["--tls", &certs.path("node")]);
     assert_eq!(check(&daemon.address.to_string(), Some(&others.path("ada"))).code, 2);
-    let line = daemon.wait_for_log("TLS failed with a client: it refused this end: UnknownCA");
+    let line = daemon.wait_for_log(
+        "TLS failed with a client: the peer refused the connection with a TLS alert: UnknownCA",
+    );
     assert!(line.contains("127.0.0.1") && line.contains("binary"), "{line}");
     assert_eq!(daemon.metric("tollkeeper_tls_handshake_failures_total{protocol=\"binary\"}"), 1);
     assert_eq!(daemon.metric("tollkeeper_tls_handshake_failures_total{protocol=\"admin\"}"), 0);

@@ -160,5 +160,5 @@ fn completions_and_man_pages_know_the_commands() {
     let directory = Directory::new("man");
     run(command(["man"]).arg(&directory.0)).assert_success();
     let page = std::fs::read_to_string(directory.0.join("tollkeeper-override-set.1")).unwrap();
-    assert!(page.contains("The next check uses it"), "{page}");
+    assert!(page.contains("The override takes effect on the next check"), "{page}");
 }

@@ -67,7 +67,7 @@ fn a_pipeline_that_is_too_long_is_named_as_the_cause() {
     let commands = format!("ECHO {:01000}\r\n", 0).repeat(50_000);
     let mut stream = UnixStream::connect(directory.0.join("r")).unwrap();
     stream.write_all(commands.as_bytes()).unwrap_err();
-    assert_reported(&daemon, "runs again in a retry: send shorter pipelines");
+    assert_reported(&daemon, "a retry runs them again: send shorter pipelines");
 }
 
 #[tokio::test]
@@ -178,7 +178,7 @@ fn a_wrong_setting_is_explained_and_touches_nothing() {
         ("--resp unix:DIR/link", "not a socket"),
         ("--resp unix:DIR/missing/a", "directory does not exist"),
         (&long, "too long"),
-        ("--resp unix:DIR/a --http unix://DIR/./a", "`resp` and `http` have the same socket"),
+        ("--resp unix:DIR/a --http unix://DIR/./a", "`resp` and `http` use the same socket"),
         ("--resp unix:DIR/a,unix:DIR/b", "at most one"),
         ("--resp DIR/a", "as `unix:/"),
         ("--resp unix:a", "absolute path"),

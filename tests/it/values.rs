@@ -95,7 +95,11 @@ fn a_glob_that_misses_the_usual_spelling_gets_a_warning() {
     for (glob, warns) in usual.into_iter().chain(unusual) {
         let policy = directory.write("a.toml", &POLICY.replace("2001:db8::*", glob));
         let output = run(&mut command(["policy", "check", &policy])).assert_success();
-        assert_eq!((output.stdout + &output.stderr).contains("usual spelling"), warns, "{glob}");
+        assert_eq!(
+            (output.stdout + &output.stderr).contains("in their canonical form"),
+            warns,
+            "{glob}"
+        );
     }
 }
 

@@ -76,7 +76,7 @@ fn notices_are_signed_and_survive_failures_and_a_crash() {
     check("8");
     let first = receive(&listener, 503);
     check("22");
-    assert!(daemon.wait_for_log("notices are not delivered").contains("503"));
+    assert!(daemon.wait_for_log("webhook event delivery is failing").contains("503"));
     let saved = || std::fs::read_to_string(data.join("notices.jsonl")).unwrap().lines().count();
     eventually(|| (saved() == 2).then_some(()).ok_or("not saved"));
     drop(daemon);
@@ -122,7 +122,7 @@ fn a_new_notice_is_delivered_although_the_outbox_is_full_of_notices_that_hang() 
         hanging.push(stream);
         Err("only old notices come")
     });
-    assert!(daemon.wait_for_log("dropped notices").contains("the outbox is full"));
+    assert!(daemon.wait_for_log("dropped webhook events").contains("the outbox is full"));
     assert_eq!(daemon.metric("tollkeeper_notices_total{outcome=\"dropped\"}"), 1);
 }
 

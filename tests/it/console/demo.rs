@@ -57,7 +57,7 @@ fn operators_get_their_first_questions_answered() {
 
     browser.see("#denied li", "customer=greedy");
     browser.see("#speed", "≤");
-    browser.see("#ways", "Waits for a majority");
+    browser.see("#ways", "Waits for a quorum");
     check_page(&browser, "overview");
 
     browser.click("nav [href='#cluster']");

@@ -123,7 +123,7 @@ fn only_a_name_with_a_trace_is_shown_as_healthy() {
     {
         let (_, bare) = customer.split_once('=').unwrap();
         let page = server.page(ADMIN, "subject", customer);
-        assert!(page.contains("All limits have room"), "{page}");
+        assert!(page.contains("All limits have capacity"), "{page}");
         let page = server.page(ADMIN, "subject", bare);
         assert!(bare == "glo-secret" || page.contains(&format!("<h1>{customer}")), "{page}");
     }
@@ -139,5 +139,7 @@ fn a_search_among_many_customers_stops_and_says_so() {
 
     assert_eq!(server.suggested(ADMIN, "a").len(), 8);
     assert!(server.page(ADMIN, "suggestions", "a").contains("too many customers"));
-    assert!(server.page(ADMIN, "subject", "account=nobody").contains("too many keys to tell"));
+    assert!(
+        server.page(ADMIN, "subject", "account=nobody").contains("too many keys to check quickly")
+    );
 }

@@ -57,7 +57,7 @@ fn a_single_node_shows_itself_and_no_time_before_it_has_measured_one() {
     assert_eq!((&own["keys"], &own["keys_max"]), (&json!(1), &status["keys"]["max"]));
     shows(&daemon, "cluster", &format!("runs version {VERSION}"));
     let text = daemon.admin_command(&["top"]).assert_success().stdout;
-    assert!(text.contains(&format!("runs alone · version {VERSION}")), "{text}");
+    assert!(text.contains(&format!("standalone node · version {VERSION}")), "{text}");
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn a_node_shows_the_decision_paths_of_the_others_and_invents_nothing_for_a_dead_
     fleet.kill(2);
     let dead = top(fleet.node(0))["nodes"][2].take();
     assert!(dead["profile"].is_null() && dead["is_older"] == false, "{dead}");
-    shows(fleet.node(0), "overview", "without node 3");
+    shows(fleet.node(0), "overview", "excluding node 3");
 
     fleet.kill(1);
     await_path(fleet.node(0), "/many", fleet.node(0), "local");
@@ -122,7 +122,7 @@ fn a_node_of_an_older_release_shows_what_it_tells() {
             .then_some(())
             .ok_or(text)
     });
-    shows(fleet.node(0), "overview", "without nodes 2, 3");
-    shows(fleet.node(0), "cluster", "It runs an older release");
+    shows(fleet.node(0), "overview", "excluding nodes 2, 3");
+    shows(fleet.node(0), "cluster", "This node runs an older release");
     fleet.admin_command(1, &["top"]).assert_success();
 }

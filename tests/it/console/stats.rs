@@ -63,21 +63,21 @@ fn a_search_opens_the_api_that_denies_and_never_claims_capacity_that_it_has_not_
     ]);
     daemon.client_command(&["check", "models", "/", "user=dan", "model=large", "--count", "3"]);
     see(&daemon, "", "ada", &["<h1>account=ada", "selected>shop", "Denied by calls.hour."]);
-    see(&daemon, "alpha", "ada", &["All limits have room.", ">account=ada in shop</a>"]);
+    see(&daemon, "alpha", "ada", &["All limits have capacity.", ">account=ada in shop</a>"]);
     let words = ["selected>files", "Denied 7 times in the last hour.", "user=bob ip=192.0.2.1"];
     see(&daemon, "", "user=bob", &words);
     see(&daemon, "", "dan", &["selected>models", "Denied by large.day."]);
     see(&daemon, "", "evil", &["selected>files", "Denied by the rule banned."]);
-    see(&daemon, "files", "user=cy", &["could not check", "rule inside", "<dt>pair"]);
+    see(&daemon, "files", "user=cy", &["could not be checked", "rule inside", "<dt>pair"]);
     daemon
         .client_command(&["check", "files", "PUT /a", "user=cy", "ip=192.0.2.1"])
         .assert_success();
-    see(&daemon, "files", "user=cy ip=192.0.2.1", &["All limits have room."]);
-    see(&daemon, "models", "eve", &["could not check", "add size=…"]);
+    see(&daemon, "files", "user=cy ip=192.0.2.1", &["All limits have capacity."]);
+    see(&daemon, "models", "eve", &["could not be checked", "add size=…"]);
     daemon
         .client_command(&["check", "models", "/", "user=eve", "size=s", "model=small"])
         .assert_success();
-    see(&daemon, "models", "user=eve size=s", &["All limits have room."]);
+    see(&daemon, "models", "user=eve size=s", &["All limits have capacity."]);
 
     let usage = |api, who| daemon.admin_command(&["usage", api, who]).assert_success().stdout;
     assert!(usage("files", "user=evil").starts_with("files · denied by rule banned\n"));
@@ -154,12 +154,12 @@ fn only_an_admin_sees_the_keys_of_an_account_and_many_identities_are_read_only_o
     assert!(!page.contains("s3cret"));
     let anonymous = |query: Value| http::post(daemon.admin, "/v1/console", &query.to_string());
     let page = anonymous(json!({ "page": "subject", "who": "account=a7" })).body;
-    assert!(page.contains("you see the keys") && !page.contains(hash), "{page}");
+    assert!(page.contains("keys and changing its tier require") && !page.contains(hash), "{page}");
     let keys = json!({ "page": "keys", "api": "shop", "who": "a7" });
     assert_eq!(anonymous(keys.clone()).status / 100, 4);
 
     import((0..20_000).map(|key| format!("key{key},a{}\n", key % 200)).collect());
-    see(&daemon, "", "account=a7", &["reads 20,003 identities", "Show keys"]);
+    see(&daemon, "", "account=a7", &["scans 20,003 identities", "Show keys"]);
     let list = post(&daemon, "/v1/console", &keys).body;
     assert!(list.contains("102 keys.") && list.matches("<li>").count() == 50, "{list}");
 }

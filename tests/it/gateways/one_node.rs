@@ -97,7 +97,7 @@ fn release_permits_or_be_warned(gateway: &Gateway, binary: &Path) {
         (0..5).for_each(|_| until("the permit is free", passes));
     } else {
         assert_eq!([passes(), passes()], [true, false]);
-        until("the log warns", || daemon.log().contains("no proxy has released one at this node"));
+        until("the log warns", || daemon.log().contains("no proxy has released one on this node"));
     }
 }
 

@@ -189,9 +189,11 @@ impl Trial {
         let mut words = ["cluster", "recover", "--data", &data].map(String::from).to_vec();
         for _ in 0..4 {
             let output = run(&mut command(&words));
-            if output.code == 0 || output.stderr.contains("is recovered already: start the node") {
+            if output.code == 0
+                || output.stderr.contains("has already been recovered: start the node")
+            {
                 return self.site.start(self.keeper);
-            } else if output.stderr.contains("move it away") {
+            } else if output.stderr.contains("move it elsewhere") {
                 fs::remove_dir_all(format!("{data}/before-recovery")).unwrap();
             } else {
                 let lost =

@@ -57,7 +57,10 @@ fn a_crash_loop_ends_at_the_bound_spares_the_small_tier_and_can_be_forgiven() {
         fleet.admin_command(0, &["usage", "shop", "user=new", "tier=pro"]).assert_success().stdout;
     assert!(text.contains("200 (200 written off)"), "{text}");
     let alarm = fleet.await_alarm(0, "write_offs");
-    assert!(alarm.contains("`shop.month` uses the log at 1 of 3 nodes until"), "{alarm}");
+    assert!(
+        alarm.contains("`shop.month` uses the log instead of quota shares on 1 of 3 nodes until"),
+        "{alarm}"
+    );
 
     let typo = fleet.admin_command(1, &["cluster", "forgive", "shop.monht"]);
     assert!(typo.code == 2 && typo.stderr.contains("shop.month"), "{typo:?}");

@@ -142,7 +142,11 @@ fn a_backup_has_every_acknowledged_unit_and_counts_the_shares_as_spent() {
         fleet.await_ready();
         let callers = Callers::for_fleet(&fleet).await;
         // Two voters may have four shares, so three write-offs leave one.
-        assert!(fleet.await_alarm(1, "write_offs").contains("uses the log at 1 of"));
+        assert!(
+            fleet
+                .await_alarm(1, "write_offs")
+                .contains("uses the log instead of quota shares on 1 of")
+        );
         assert_written_off(&callers, 3, &saved).await;
 
         let restored = tollkeeper_testkit::run(command(restore).arg(&standalone_dir))
@@ -187,7 +191,11 @@ fn a_recovered_cluster_counts_the_shares_of_the_old_one_as_spent() {
         fleet.restart(&[0]);
         fleet.await_ready();
         let callers = Callers::for_fleet(&fleet).await;
-        assert!(fleet.await_alarm(0, "write_offs").contains("uses the log at 1 of 1 nodes"));
+        assert!(
+            fleet
+                .await_alarm(0, "write_offs")
+                .contains("uses the log instead of quota shares on 1 of 1 nodes")
+        );
         assert_written_off(&callers, 3, &reported(&counted, 3)).await;
     });
 }

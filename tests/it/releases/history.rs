@@ -110,7 +110,11 @@ fn set_clocks_back(fleet: &Fleet, ahead: i64) {
     };
     await_alarms(Value::is_null);
     (0..3).for_each(|node| _ = fleet.set_clock(node, ahead));
-    await_alarms(|alarm| alarm.as_str().is_some_and(|text| text.contains("stand still")));
+    // Releases up to 0.5.0 have the second wording.
+    await_alarms(|alarm| {
+        let text = alarm.as_str().unwrap_or_default();
+        text.contains("are paused") || text.contains("stand still")
+    });
 }
 
 /// Takes backups under load, until one has a counter that changed while it was written.
