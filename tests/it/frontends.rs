@@ -232,7 +232,7 @@ fn a_missing_attribute_is_loud_at_every_frontend() {
         (&line["level"], &entry["api"], &entry["limit"]),
         (&json!("WARN"), &json!("pay"), &json!("calls"))
     );
-    assert!(entry["message"].as_str().unwrap().starts_with("refused: "), "{line}");
+    assert!(entry["message"].as_str().unwrap().contains("checks are rejected"), "{line}");
     // This line may come before the other one.
     let region = "\"missing\":\"region\"";
     until("the other limit is logged", || daemon.log().contains(region));

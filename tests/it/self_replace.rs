@@ -96,7 +96,7 @@ fn a_node_of_a_cluster_says_that_it_ignores_its_policy_file() {
     fleet.stop(0);
     fleet.directory.write("policy.toml", &POLICY.replace("100", "5"));
     fleet.restart(&[0]);
-    assert!(fleet.node(0).ready_line.contains("policy: the Raft log, originally from"));
+    assert!(fleet.node(0).ready_line.contains("policy: the cluster's log, which once got it from"));
     fleet.node(0).wait_for_log("policy.toml differs from the active policy and is ignored");
     assert_eq!(left(&fleet, 0, "peek"), 100);
 }

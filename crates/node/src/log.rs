@@ -284,7 +284,8 @@ fn log_denial(service: &Service, denial: &Denial, logged: &mut HashMap<Cause, u6
                 policy,
                 denials,
                 attributes,
-                "refused: an attribute required by the limit is missing or invalid"
+                "an attribute required by the limit is missing or invalid: checks are rejected, \
+                 and reports skip the limit"
             );
         }
     }

@@ -69,7 +69,7 @@ impl Core {
     pub fn policy_origin(&self) -> String {
         let origin = &self.loaded().origin;
         if self.is_in_cluster() {
-            return format!("the Raft log, originally from {origin}");
+            return format!("the cluster's log, which once got it from {origin}");
         }
         origin.clone()
     }

@@ -92,7 +92,7 @@ pub const RULE_SKIPS: Metric<3> = counter(
 pub const MISSING_ATTRIBUTES: Metric<2> = counter(
     "tollkeeper_missing_attributes_total",
     ["api", "attribute"],
-    "Number of checks and reports rejected because an attribute required by a limit was missing or \
+    "Number of checks and reports in which an attribute required by a limit was missing or \
      invalid. These checks are also counted as decision=\"deny\". An increase may mean that the \
      gateway sends the attribute under a different name.",
 );
