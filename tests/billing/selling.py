@@ -1,4 +1,4 @@
-"""Runs the blocks of docs/guides/selling.md, and the move from a `level` in docs/operating/upgrading.md."""
+"""Runs the blocks of docs/billing/selling.md, and the move from a `level` in docs/operating/upgrading.md."""
 
 import base64
 import calendar
@@ -21,7 +21,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 # The server's clock only goes forward, so the guide's dates move with the year.
 YEAR = time.gmtime().tm_year + 1
-GUIDE = (ROOT / "docs/guides/selling.md").read_text("utf-8")
+GUIDE = (ROOT / "docs/billing/selling.md").read_text("utf-8")
 GUIDE = re.sub(r"\b(202[68])-", lambda year: f"{int(year[1]) - 2026 + YEAR}-", GUIDE)
 MOVE = (ROOT / "docs/operating/upgrading.md").read_text("utf-8").split("### Credits as a level")[1].split("\n## ")[0]
 SECRET = b"the secret of the tests' webhooks"
@@ -41,7 +41,7 @@ PRINCIPALS, RECEIVER, STRIPE_RECEIVER, IMPORT = blocks(GUIDE, "sh")
 # These tests start their own server, and grant through the receiver. tests/transcript types the page as it stands.
 _, IDENTITY, _, FIRST_JOB, SECOND_JOB, SHOW, EXPORT = re.findall(r"^\$ (?:until )?(tollkeeper [^;\n]*)", GUIDE, re.MULTILINE)
 EXPORT = EXPORT.replace("$month", f"{YEAR}-11")
-(LOW_NOTICE,) = blocks((ROOT / "docs/reference/credits.md").read_text("utf-8"), "json")
+(LOW_NOTICE,) = blocks((ROOT / "docs/billing/credits.md").read_text("utf-8"), "json")
 PAID, REFUNDED = blocks(GUIDE, "json")[0].splitlines()
 
 

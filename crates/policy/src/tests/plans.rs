@@ -1,4 +1,5 @@
-//! Tests of pricing plans: the recipes in `docs/guides/plans.md`, fallback chains and overrides.
+//! Tests of pricing plans: the recipes in `docs/guides/plans.md` and `docs/billing/overage.md`,
+//! fallback chains and overrides.
 
 use tollkeeper_engine::batch::{Command, CommandDetails, Operands, Outcome};
 use tollkeeper_engine::decision::Verdict;
@@ -10,9 +11,14 @@ use crate::testing::{SEED, compile_text};
 use crate::*;
 
 const PAGE: &str = include_str!("../../../../docs/guides/plans.md");
+const OVERAGE_PAGE: &str = include_str!("../../../../docs/billing/overage.md");
 
 fn recipes() -> Vec<&'static str> {
-    PAGE.split("```toml\n").skip(1).map(|rest| rest.split_once("```").unwrap().0).collect()
+    [PAGE, OVERAGE_PAGE]
+        .into_iter()
+        .flat_map(|page| page.split("```toml\n").skip(1))
+        .map(|rest| rest.split_once("```").unwrap().0)
+        .collect()
 }
 
 #[track_caller]
@@ -25,7 +31,7 @@ fn assert_passes(text: &str) {
 
 #[test]
 fn every_recipe_passes_its_test() {
-    assert_eq!(recipes().len(), 4);
+    assert_eq!(recipes().len(), 5);
     recipes().into_iter().for_each(assert_passes);
 }
 
@@ -268,7 +274,7 @@ fn a_small_tenant_is_never_denied_beside_a_large_one() {
     let shared = "schema = 1\n[api.shop]\nlog_attrs = ['tenant']\nlimit.all = { bucket = '100/s burst 1000' }";
     let rates = [500.0, 100.0, 60.0, 10.0, 5.0, 2.0];
     let seconds = tiered(20.0, 600.0, 600.0);
-    assert_eq!(loss_of_last(recipes()[2], &rates, seconds), 0.0);
+    assert_eq!(loss_of_last(recipes()[1], &rates, seconds), 0.0);
     let loss = loss_of_last(shared, &rates, seconds);
     assert!(loss > 50.0, "{loss}");
     // The page has the figure of ten minutes.
