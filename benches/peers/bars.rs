@@ -7,8 +7,8 @@ use crate::svg::{MARGIN, picture, text};
 
 /// The column of each panel, its two lines of title, and where it begins.
 const PANELS: [(&str, [&str; 2], f64); 2] = [
-    (FULL_CPU, ["CPU of all servers, µs a check", "50 connections"], 420.0),
-    (ONE_P50, ["Median latency, µs", "1 connection"], 645.0),
+    (FULL_CPU, ["CPU per check, all servers (µs)", "50 connections"], 420.0),
+    (ONE_P50, ["Median latency (µs)", "1 connection"], 645.0),
 ];
 
 const BAR_WIDTH_MAX: f64 = 160.0;
@@ -38,6 +38,6 @@ pub(crate) fn draw(stats: &Stats<'_>) -> String {
             body += &text("name", x + width + 6.0, y + 14.0, &number(figure));
         }
     }
-    let title = "A check, with one request in flight on each connection (shorter is better)";
+    let title = "CPU time and latency, with one check in flight per connection (lower is better)";
     picture(title, top_of(headline(stats).count()) + 4.0, &body)
 }

@@ -42,7 +42,7 @@ pub(crate) fn draw(stats: &Stats<'_>) -> String {
         let x = |rate: f64| left + PANEL_WIDTH * rates.share(rate);
         let y = |micros: f64| BOTTOM - (BOTTOM - TOP) * latencies.share(micros);
         body += &text("name", left, TOP - 12.0, title);
-        body += &text("faint middle", left + PANEL_WIDTH / 2.0, BOTTOM + 36.0, "checks a second");
+        body += &text("faint middle", left + PANEL_WIDTH / 2.0, BOTTOM + 36.0, "checks per second");
         for micros in latencies.ticks(&[1.0]) {
             body += &line("grid", "", &[(left, y(micros)), (left + PANEL_WIDTH, y(micros))]);
             let label = match micros < 1000.0 {
@@ -72,8 +72,8 @@ pub(crate) fn draw(stats: &Stats<'_>) -> String {
         body += &curve(entry.row.id, &[(x, y - 4.0), (x + 24.0, y - 4.0)]);
         body += &text("name", x + 34.0, y, &entry.row.name);
     }
-    body += &text("faint end", WIDTH - MARGIN, 26.0, "dotted: the rate at saturation");
-    picture("Latency from when a check was due (lower is better)", BOTTOM + 98.0, &body)
+    body += &text("faint end", WIDTH - MARGIN, 26.0, "dotted lines: maximum throughput");
+    picture("Latency from the scheduled send time (lower is better)", BOTTOM + 98.0, &body)
 }
 
 /// A line with a dot at each point, in the colour of the row with this id.

@@ -53,31 +53,31 @@ pub(crate) struct Guarantee {
 const NOTHING: Guarantee = Guarantee { answers: "decides nothing", failover: "", power: "" };
 
 const STANDALONE: Guarantee = Guarantee {
-    answers: "answers from its own memory",
+    answers: "decides in memory",
     failover: "there is no failover",
     power: "all since the last snapshot",
 };
 
 const REPLICAS: Guarantee = Guarantee {
-    answers: "answers before a replica has the charge",
+    answers: "responds before a replica has the charge",
     failover: "the latest charges",
     ..STANDALONE
 };
 
 const WAIT: Guarantee = Guarantee {
-    answers: "answers when two of three have the charge in memory",
+    answers: "responds once two of three nodes have the charge in memory",
     failover: "the latest, if a replica without them takes over",
     ..STANDALONE
 };
 
 const WAIT_FSYNC: Guarantee = Guarantee {
-    answers: "answers when the primary's disk and a replica have it",
+    answers: "responds once the charge is on the primary's disk and a replica",
     power: "nothing, if the primary stays the primary",
     ..WAIT
 };
 
 const CLUSTER: Guarantee = Guarantee {
-    answers: "answers when two of three have the charge on disk",
+    answers: "responds once two of three nodes have the charge on disk",
     failover: "nothing",
     power: "nothing",
 };
@@ -89,13 +89,13 @@ const CLUSTER_OS: Guarantee = Guarantee {
 };
 
 const MEMORY: Guarantee = Guarantee {
-    answers: "answers from its own memory, within its share",
+    answers: "decides in memory, from its quota share",
     failover: "nothing, but a crashed node's share counts as spent",
     power: "nothing, but three shares count as spent",
 };
 
 const EARLY: Guarantee = Guarantee {
-    answers: "answers before a follower has the charge",
+    answers: "responds before a follower has the charge",
     failover: "the last 100 ms",
     power: "the last 100 ms",
 };
@@ -149,7 +149,7 @@ pub(crate) fn tollkeeper_rows<'a>(build: &Build<'a>) -> Vec<Row<'a>> {
         ("node", "one node", node(), Throttle, STANDALONE),
         ("node-increx", "one node, `INCREX`", node(), Increx, STANDALONE),
         ("policy", "one node, `TOLL.CHECK`", node(), Policy, STANDALONE),
-        ("cluster", "three nodes", cluster(ALWAYS_SYNCS), Throttle, CLUSTER),
+        ("cluster", "three nodes, Raft log", cluster(ALWAYS_SYNCS), Throttle, CLUSTER),
         ("cluster-increx", "three nodes, `INCREX`", cluster(ALWAYS_SYNCS), Increx, CLUSTER),
         ("spread", "three nodes, all of them asked", cluster(ALWAYS_SYNCS), Throttle, CLUSTER),
         ("early", "three nodes, `INCREX`, early replies", cluster(REPLIES_EARLY), Increx, EARLY),
@@ -191,7 +191,7 @@ pub(crate) fn scripted<'a>(valkey: &'a Valkey, cell: Option<&'a str>) -> Vec<Row
         |replicas, flags: &[&'a str]| Setup::Valkey { valkey, replicas, flags: flags.to_vec() };
     let lines = [
         ("ping", "answering `PING`", setup(0, &[]), Ping, NOTHING),
-        ("valkey", "Lua, alone", setup(0, &[]), Script, STANDALONE),
+        ("valkey", "Lua, standalone", setup(0, &[]), Script, STANDALONE),
         ("replicas", "Lua, two replicas", setup(2, &[]), Script, REPLICAS),
         ("wait", "Lua, two replicas, `WAIT 1`", setup(2, &[]), ScriptAndWait, WAIT),
         (
@@ -203,7 +203,8 @@ pub(crate) fn scripted<'a>(valkey: &'a Valkey, cell: Option<&'a str>) -> Vec<Row
         ),
     ];
     let cell = cell.map(|module| setup(0, &["--loadmodule", module]));
-    let cell = cell.map(|setup| ("cell", "alone, with redis-cell", setup, Throttle, STANDALONE));
+    let cell =
+        cell.map(|setup| ("cell", "standalone, with redis-cell", setup, Throttle, STANDALONE));
     rows_of(&valkey.name, lines.into_iter().chain(cell))
 }
 
@@ -214,7 +215,7 @@ pub(crate) fn native<'a>(valkey: &'a Valkey) -> Vec<Row<'a>> {
     let setup =
         |replicas, flags: &[&'a str]| Setup::Valkey { valkey, replicas, flags: flags.to_vec() };
     let lines = [
-        ("increx", "alone", setup(0, &[]), Increx, STANDALONE),
+        ("increx", "standalone", setup(0, &[]), Increx, STANDALONE),
         ("increx-replicas", "two replicas", setup(2, &[]), Increx, REPLICAS),
         ("increx-wait", "two replicas, `WAIT 1`", setup(2, &[]), IncrexAndWait, WAIT),
         (
