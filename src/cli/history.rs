@@ -49,7 +49,8 @@ enum Action {
     #[command(after_help = "Example:
   tollkeeper history denials shop account=acme --from 2026-11-30T13:00:00Z")]
     Denials(ListArgs),
-    /// Show the customers that limits in shadow mode would have denied, with request counts
+    /// Show how many customers and requests limits in shadow mode would have denied, and list the
+    /// customers
     Shadow(ListArgs),
     /// Erase a customer's totals and denials, and remove the customer's name from balances
     ///
@@ -144,7 +145,7 @@ impl ListArgs {
             if page.dropped > 0 {
                 let dropped = pluralize(page.dropped, "denial");
                 print_note(&format!(
-                    "dropped because the history was full: {dropped} of this API in these hours"
+                    "dropped for lack of capacity: {dropped} of this API in these hours"
                 ));
             }
             if query.from.is_some_and(|from| from < page.since) {

@@ -116,8 +116,8 @@ impl KeyFilter {
                 _ => {
                     let name = excerpt(name);
                     return Err(wrong(format!(
-                        "`{API}` accepts only string values for `project`, `key` and `{HASH}`, \
-                         but got `{name}`"
+                        "`{API}` accepts only the attributes `project`, `key` and `{HASH}`, with \
+                         string values, but got `{name}`"
                     )));
                 }
             }

@@ -263,7 +263,7 @@ settings! {
 
     /// Maximum disk space for the Raft log, such as 500MB or 4GiB. The node takes snapshots and
     /// compacts the log to stay below this size. The disk also needs space for three snapshots
-    /// [default: 1GiB or a quarter of the disk, whichever is smaller]
+    /// [default: 1GiB or a quarter of the disk, whichever is smaller, but at least 32MiB]
     #[arg(long, value_name = "SIZE", env = "TOLLKEEPER_LOG_MAX_BYTES", help_heading = "Cluster")]
     pub(super) log_max_bytes: Option<String>,
 

@@ -592,7 +592,7 @@ pub const SNAPSHOT_BYTES: Metric<0> = gauge(
 pub const SNAPSHOT_PRE_IMAGES: Metric<0> = gauge(
     "tollkeeper_snapshot_overlay_slots",
     [],
-    "Number of counters whose old values were kept in memory because they changed while the last \
-     snapshot was being written. A snapshot fails if the old values waiting to be written exceed \
-     their part of the memory budget.",
+    "Number of counters whose old values were kept in memory because they changed before the last \
+     snapshot reached them. A snapshot fails if the old values waiting to be written exceed their \
+     part of the memory budget.",
 );
