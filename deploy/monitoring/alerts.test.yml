@@ -294,7 +294,7 @@ tests:
               summary: >-
                 Commits take 210ms on a, but callers wait only 15ms, so their checks get no exact decision. Latency between the nodes is high.
                 Raise the timeouts as `tollkeeper status` recommends, set `answer = "memory"` on the limits, or run one cluster per region.
-              runbook_url: docs/operating/outages.md#a-log-that-is-always-late
+              runbook_url: docs/operating/runbook/cluster.md#nodes-are-too-far-apart
   # Latency to the peers is high, first briefly and then permanently.
   - interval: 1m
     input_series:

@@ -23,8 +23,8 @@ pub struct Usage<'a> {
     pub handle: u32,
     /// The layout hash from `PREPARE`.
     pub layout: u64,
-    /// The attribute values that identify the customer, indexed by slot. The method and path are
-    /// ignored.
+    /// The attribute values that identify the customer, indexed by slot. The method and the
+    /// route are ignored, but attributes may be read from the path's query string.
     pub values: Sparse<'a>,
 }
 

@@ -1,4 +1,4 @@
-"""Runs the blocks of docs/billing/selling.md, and the move from a `level` in docs/operating/upgrading.md."""
+"""Runs the blocks of docs/billing/selling.md, and the move from a `level` in the upgrade notes of 0.4.0."""
 
 import base64
 import calendar
@@ -23,7 +23,8 @@ ROOT = Path(__file__).resolve().parents[2]
 YEAR = time.gmtime().tm_year + 1
 GUIDE = (ROOT / "docs/billing/selling.md").read_text("utf-8")
 GUIDE = re.sub(r"\b(202[68])-", lambda year: f"{int(year[1]) - 2026 + YEAR}-", GUIDE)
-MOVE = (ROOT / "docs/operating/upgrading.md").read_text("utf-8").split("### Credits as a level")[1].split("\n## ")[0]
+NOTES = (ROOT / "docs/operating/upgrade-notes/0.4.0.md").read_text("utf-8")
+MOVE = NOTES.split("### Credits as a level")[1].split("\n## ")[0]
 SECRET = b"the secret of the tests' webhooks"
 TIMEOUT = 60
 LEVEL_POLICY = """schema = 1

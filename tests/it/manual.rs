@@ -265,10 +265,11 @@ fn prose(page: &str) -> String {
     page.lines().filter(is_prose).collect::<Vec<_>>().join("\n")
 }
 
-/// The anchors of a page's headings, as GitHub makes them.
+/// Returns the anchors that GitHub generates for a page's headings, and those of `<a id>` tags.
 fn anchors(page: &str) -> Names {
+    let prose = prose(page);
     let mut anchors = Names::new();
-    for line in prose(page).lines().filter(|line| line.starts_with('#')) {
+    for line in prose.lines().filter(|line| line.starts_with('#')) {
         let title = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
         let anchor = title.replace(
             |candidate: char| !candidate.is_alphanumeric() && !"-_".contains(candidate),
@@ -281,6 +282,7 @@ fn anchors(page: &str) -> Names {
             .find(|candidate| !anchors.contains(candidate));
         anchors.extend(free);
     }
+    anchors.extend(between(&prose, "<a id=\"", &['"']).into_iter().map(str::to_owned));
     anchors
 }
 
@@ -296,7 +298,7 @@ fn links(page: &str) -> Vec<String> {
     all.filter(|target| !target.contains(':')).map(str::to_owned).collect()
 }
 
-/// The pages that a text names by their path, such as `docs/operating/node.md#probes`.
+/// The pages that a text names by their path, such as `docs/operating/node.md#health-checks`.
 fn named_pages(text: &str) -> Vec<&str> {
     let words =
         text.split(|character: char| !character.is_alphanumeric() && !"/.-_#:".contains(character));
@@ -325,7 +327,8 @@ fn every_link_leads_somewhere() {
             let links = links(&text).into_iter().filter(|link| !leads_somewhere(&file, link));
             broken.extend(links.map(|link| format!("{file}: {link}")));
         }
-        if ["src/", "deploy/", "examples/", "docs/"].iter().any(|top| file.starts_with(top)) {
+        let shipped = ["src/", "crates/", "clients/", "protocol/", "deploy/", "examples/", "docs/"];
+        if shipped.iter().any(|top| file.starts_with(top)) {
             let pages = named_pages(&text).into_iter();
             let pages = pages.filter(|page| !leads_somewhere("README.md", page));
             broken.extend(pages.map(|page| format!("{file}: {page}")));
@@ -338,14 +341,23 @@ fn every_link_leads_somewhere() {
 fn the_first_page_leads_to_all_others_and_none_for_users_is_long() {
     const WORDS_MAX: usize = 3500;
     let files = text_files();
-    let linked = links(&files["docs/README.md"]);
-    let linked: Names = linked.iter().map(|link| link.split('#').next().unwrap().into()).collect();
+    let links_to = |index: &str, target: &str| {
+        files.get(index).is_some_and(|index| {
+            links(index).iter().any(|link| link.split('#').next() == Some(target))
+        })
+    };
     let pages = files.iter().filter_map(|(file, text)| Some((file.strip_prefix("docs/")?, text)));
     let pages: Vec<_> =
         pages.filter(|(page, _)| page.contains('/') && page.ends_with(".md")).collect();
     assert!(pages.len() > 30, "the test has not found the manual");
     for (page, text) in pages {
-        assert!(linked.contains(page), "docs/README.md does not lead to {page}");
+        // A page may be listed in its directory's index instead. Stubs only keep old links working.
+        let (directory, name) = page.rsplit_once('/').unwrap();
+        let is_listed = links_to("docs/README.md", page)
+            || links_to(&format!("docs/{directory}/README.md"), name)
+            || links_to("docs/operating/upgrading.md", page.trim_start_matches("operating/"))
+                && directory.ends_with("upgrade-notes");
+        assert!(is_listed || text.starts_with("This page has moved"), "no index lists {page}");
         let words = text.split_whitespace().count();
         assert!(words <= WORDS_MAX || page.starts_with("internals/"), "{page} has {words} words");
     }
@@ -363,7 +375,8 @@ fn the_first_pages_stay_short() {
     );
 }
 
-/// The alerts, messages and packages of 4a8c29b have these links, and later releases the listed ones.
+/// The alerts, messages and packages of 4a8c29b have these links, and later releases the listed
+/// ones.
 #[test]
 fn the_links_of_releases_still_lead_somewhere() {
     let links = "cluster.md#alarms cluster.md#clocks cluster.md#something-is-wrong cluster.md#status \
@@ -385,12 +398,12 @@ fn the_links_of_releases_still_lead_somewhere() {
 #[test]
 fn the_check_of_links_finds_broken_ones() {
     let page = "# A `b`: c\n[one\ntwo](x.md#y) `[no](code)` [web](https://example.com)\n\
-                ```\n# no\n[no](code)\n```\n## A b c\n[three]: z.md";
+                ```\n# no\n[no](code)\n```\n## A b c\n<a id=\"old\"></a>\n[three]: z.md";
     assert_eq!(links(page), ["x.md#y", "z.md"]);
-    assert_eq!(anchors(page), ["a-b-c", "a-b-c-1"].map(str::to_owned).into());
+    assert_eq!(anchors(page), ["a-b-c", "a-b-c-1", "old"].map(str::to_owned).into());
     assert_eq!(named_pages("see `docs/a.md#b`, or docs/c.md."), ["docs/a.md#b", "docs/c.md"]);
-    assert!(leads_somewhere("docs/operating/cluster.md", "node.md#probes"));
-    for link in ["nowhere.md", "node.md#nowhere", "#probes", "docs/operating/node.md"] {
+    assert!(leads_somewhere("docs/operating/cluster.md", "node.md#health-checks"));
+    for link in ["nowhere.md", "node.md#nowhere", "#health-checks", "docs/operating/node.md"] {
         assert!(!leads_somewhere("docs/operating/cluster.md", link), "{link}");
     }
 }

@@ -15,7 +15,7 @@ static_resources:
           "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
           stat_prefix: front
           # Without this, Envoy trusts any client's X-Forwarded-For. Behind a load balancer, replace it
-          # with the settings in docs/guides/envoy.md#behind-a-load-balancer.
+          # with the settings in docs/guides/envoy.md#client-ip-addresses-behind-a-load-balancer.
           use_remote_address: true
           # Envoy uses one status for all denials. This preserves the policy's 401, such as for an unknown key.
           local_reply_config:

@@ -1,5 +1,5 @@
 //! Remembers the results of requests that carry a free-form idempotency key.
-//! `docs/guides/request-ids.md` is the user guide.
+//! `docs/guides/idempotency.md` is the user guide.
 //!
 //! A key is kept from its charge until its TTL ends. Keys may use a part of the memory budget,
 //! which shrinks under memory pressure. When that part is full, the principal with the most keys of

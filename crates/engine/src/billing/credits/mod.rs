@@ -1,4 +1,4 @@
-//! Prepaid credits. See `docs/guides/selling.md` for the user's view.
+//! Prepaid credits. See `docs/billing/selling.md` for the user's view.
 //!
 //! A prepaid limit denies the first request that a customer's credits cannot pay for. Credits are
 //! the customer's money, so they do not live in the counter table: nothing may evict or reset them,

@@ -16,7 +16,7 @@
 //! The invariant is that a final total either equals the callers' own ledger or lists a gap.
 //!
 //! This module defines the data and its encoding, and `totals_store` applies changes. A time of
-//! type `u32` is calendar time in seconds since the Unix epoch. `docs/guides/history.md` describes
+//! type `u32` is calendar time in seconds since the Unix epoch. `docs/billing/totals.md` describes
 //! totals for users.
 
 mod customer;
