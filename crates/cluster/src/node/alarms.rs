@@ -1,7 +1,7 @@
 //! Alarms: conditions that need an operator, each with a message that says what to do.
 //!
 //! The monitor evaluates the alarms in each round. The server log, `cluster status` and the metrics
-//! all use these definitions, and `docs/operating/troubleshooting.md` has a row for each alarm.
+//! all use these definitions, and `docs/operating/runbook/README.md` has a row for each alarm.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
