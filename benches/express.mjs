@@ -7,7 +7,7 @@
 // Both limiters count 1,000 customers in fixed windows, allow every request, and send three
 // X-RateLimit headers. The applications take turns, with 64 connections each, and the table has
 // the medians of the rounds. The load comes from this process, so on few cores it lowers the
-// requests a second; the CPU times suffer less. It needs Linux, and `redis-server` on the PATH.
+// requests per second; the CPU times suffer less. It needs Linux, and `redis-server` on the PATH.
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
@@ -35,11 +35,11 @@ const children = [];
 async function application(limiter, port) {
   const app = require("express")();
   const customer = (request) => request.headers["x-customer"];
-  if (limiter === "tollkeeper") {
+  if (limiter === "Tollkeeper") {
     const { tollkeeper } = require("tollkeeper/express");
     const attributes = (request) => ({ customer: customer(request) });
     app.use(tollkeeper({ servers: `127.0.0.1:${port}`, api: "shop", attributes }));
-  } else if (limiter === "express-rate-limit") {
+  } else if (limiter === "express-rate-limit on Redis") {
     const redis = await require("redis")
       .createClient({ url: `redis://127.0.0.1:${port}` })
       .connect();
@@ -137,9 +137,13 @@ async function compare(binary, rounds = 15, requests = 5000) {
     directory,
   ];
   const servers = {
-    none: undefined,
-    tollkeeper: await start(binary, serve, /binary 127\.0\.0\.1:(\d+) /),
-    "express-rate-limit": await start("redis-server", redis, /port=(\d+)[^]*Ready to accept/),
+    None: undefined,
+    Tollkeeper: await start(binary, serve, /binary 127\.0\.0\.1:(\d+) /),
+    "express-rate-limit on Redis": await start(
+      "redis-server",
+      redis,
+      /port=(\d+)[^]*Ready to accept/,
+    ),
   };
   const rows = [];
   for (const [limiter, server] of Object.entries(servers)) {
@@ -151,12 +155,14 @@ async function compare(binary, rounds = 15, requests = 5000) {
   for (let round = 0; round < rounds; round++) {
     for (const row of rows) row.turns.push(await measure(row, requests));
   }
-  console.log("| limiter | requests a second | application, µs | its server, µs | both, µs |");
-  console.log("| --- | --: | --: | --: | --: |");
+  console.log(
+    "| Framework | Limiter | Requests per second | Application CPU per request (µs) | Limiter server CPU per request (µs) | Total CPU per request (µs) |",
+  );
+  console.log("| --- | --- | ---: | ---: | ---: | ---: |");
   for (const { limiter, turns } of rows) {
     const median = (at) => turns.map((turn) => turn[at]).sort((a, b) => a - b)[turns.length >> 1];
     const cells = [0, 1, 2, 3].map((at) => median(at).toFixed(at === 0 ? 0 : 1));
-    console.log(`| ${limiter} | ${cells.join(" | ")} |`);
+    console.log(`| Express | ${limiter} | ${cells.join(" | ")} |`);
   }
   process.exit();
 }

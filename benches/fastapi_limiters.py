@@ -9,7 +9,7 @@ It needs Linux and `redis-server`. The applications take turns under the same lo
 has its cheapest form, the decorator with a fixed window, and runs once more without headers, which
 saves it two calls to Redis. Each figure is the median of the rounds.
 
-The load comes from this process, so on a small or busy machine it lowers the requests a second.
+The load comes from this process, so on a small or busy machine it lowers the requests per second.
 CPU time suffers less from that.
 """
 
@@ -29,7 +29,7 @@ from typing import Any
 from servers import planned, start
 
 CONNECTIONS, KEYS = 32, 1000
-BARE, OURS, SLOWAPI, SLOWAPI_PLAIN = "bare FastAPI", "Tollkeeper", "slowapi", "slowapi, no headers"
+BARE, OURS, SLOWAPI, SLOWAPI_PLAIN = "None", "Tollkeeper", "slowapi on Redis", "slowapi on Redis, without headers"
 POLICY = """schema = 1
 [api.bench.headers]
 preset = "x-ratelimit"
@@ -78,7 +78,7 @@ async def load(kind: str, port: int, seconds: float) -> int:
             response = await reader.readuntil(b"\r\n\r\n")
             headers = 3 if kind in (OURS, SLOWAPI) else 0
             if not response.startswith(b"HTTP/1.1 200") or response.count(b"x-ratelimit-") != headers:
-                raise RuntimeError(f"{kind} answered {response!r}")
+                raise RuntimeError(f"limiter {kind!r} answered {response!r}")
             await reader.readexactly(len("ok"))
             count, key = count + 1, key + CONNECTIONS
         writer.close()
@@ -127,10 +127,13 @@ def compare(program: str, rounds: int = 5, seconds: int = 2) -> None:
                 figures[kind].append([rate, *micros])
     # The first round only warms up.
     medians = {kind: [*map(statistics.median, zip(*rows[1:]))] for kind, rows in figures.items()}
-    print("| application | requests a second | CPU µs a request: application | limiter's server | added to bare |")
-    print("| --- | ---: | ---: | ---: | ---: |")
+    print(
+        "| Framework | Limiter | Requests per second | Application CPU per request (µs) "
+        "| Limiter server CPU per request (µs) | Added CPU per request (µs) |"
+    )
+    print("| --- | --- | ---: | ---: | ---: | ---: |")
     for kind, (rate, app, server) in medians.items():
-        print(f"| {kind} | {rate:,.0f} | {app:.0f} | {server:.0f} | {app + server - medians[BARE][1]:.0f} |")
+        print(f"| FastAPI | {kind} | {rate:,.0f} | {app:.0f} | {server:.0f} | {app + server - medians[BARE][1]:.0f} |")
 
 
 if __name__ == "__main__":

@@ -62,30 +62,30 @@ const ROWS: [(&str, Gateway, Limiter, Transport); 15] = [
     ("nginx", Gateway::Nginx, Limiter::None, Tcp),
     ("nginx, lua-resty-redis", Gateway::NginxRedis, Limiter::Valkey, Tcp),
     ("nginx, lua-resty-redis, Unix socket", Gateway::NginxRedis, Limiter::Valkey, Unix),
-    ("nginx, Lua, from memory", Gateway::NginxLua, Limiter::Cluster("memory"), Tcp),
-    ("nginx, Lua, from memory, Unix socket", Gateway::NginxLua, Limiter::Cluster("memory"), Unix),
-    ("nginx, Lua, log", Gateway::NginxLua, Limiter::Cluster("log"), Tcp),
-    ("nginx, forward-auth, from memory", Gateway::Nginx, Limiter::Cluster("memory"), Tcp),
+    ("nginx, Lua, quota shares", Gateway::NginxLua, Limiter::Cluster("memory"), Tcp),
+    ("nginx, Lua, quota shares, Unix socket", Gateway::NginxLua, Limiter::Cluster("memory"), Unix),
+    ("nginx, Lua, Raft log", Gateway::NginxLua, Limiter::Cluster("log"), Tcp),
+    ("nginx, forward-auth, quota shares", Gateway::Nginx, Limiter::Cluster("memory"), Tcp),
     (
-        "nginx, forward-auth, from memory, Unix socket",
+        "nginx, forward-auth, quota shares, Unix socket",
         Gateway::Nginx,
         Limiter::Cluster("memory"),
         Unix,
     ),
-    ("nginx, forward-auth, log", Gateway::Nginx, Limiter::Cluster("log"), Tcp),
+    ("nginx, forward-auth, Raft log", Gateway::Nginx, Limiter::Cluster("log"), Tcp),
     ("Envoy", Gateway::Envoy, Limiter::None, Tcp),
     ("Envoy, limitador", Gateway::EnvoyLimitador, Limiter::Limitador, Tcp),
     ("Envoy, one node", Gateway::Envoy, Limiter::OneNode, Tcp),
-    ("Envoy, from memory", Gateway::Envoy, Limiter::Cluster("memory"), Tcp),
-    ("Envoy, from memory, Unix socket", Gateway::Envoy, Limiter::Cluster("memory"), Unix),
-    ("Envoy, log", Gateway::Envoy, Limiter::Cluster("log"), Tcp),
+    ("Envoy, quota shares", Gateway::Envoy, Limiter::Cluster("memory"), Tcp),
+    ("Envoy, quota shares, Unix socket", Gateway::Envoy, Limiter::Cluster("memory"), Unix),
+    ("Envoy, Raft log", Gateway::Envoy, Limiter::Cluster("log"), Tcp),
 ];
 
-/// Where each gateway's rows begin in [`ROWS`]: with the gateway alone, and then with the peer.
+/// Where each gateway's rows begin in [`ROWS`]: first without a limiter, and then the baseline.
 const NGINX: usize = 0;
 const ENVOY: usize = 9;
 
-/// Only nginx has a peer on a Unix socket.
+/// Only nginx has a baseline on a Unix socket.
 const PEER_ON_SOCKET: usize = 2;
 
 /// Microseconds for one request: CPU of the gateway, CPU of the limiter, median, 99th percentile.
@@ -111,9 +111,9 @@ fn main() {
         println!("SKIPPED its rows on Unix sockets, because it lacks them.");
     }
     if limitador.is_none() {
-        println!("SKIPPED the peer in Envoy: name its program with --limitador.");
+        println!("SKIPPED the baseline for Envoy: name its program with --limitador.");
     }
-    println!("{rate} requests a second, {span:?}, {rounds} rounds, {}\n", valkey.name);
+    println!("{rate} requests per second, {span:?}, {rounds} rounds, {}\n", valkey.name);
 
     let rate = NonZeroU64::new(rate);
     let stop_condition = StopCondition::Elapsed(span);
@@ -233,7 +233,7 @@ fn print(rounds: &[[Sample; ROWS.len()]]) {
     };
     let cpu = |round: &[Sample], row: usize| added(round, row)[..2].iter().sum::<f64>();
     println!(
-        "| µs added to a request | CPU | of it in the gateway | against the peer on TCP | against it on a Unix socket | median | 99th percentile |\n\
+        "| Setup | Total CPU (µs) | Gateway CPU (µs) | Ratio to the baseline on TCP | Ratio to the baseline on a Unix socket | Median latency (µs) | p99 latency (µs) |\n\
          | --- | ---: | ---: | ---: | ---: | ---: | ---: |"
     );
     for (row, (name, _, limiter, _)) in ROWS.iter().enumerate() {
@@ -241,7 +241,9 @@ fn print(rounds: &[[Sample; ROWS.len()]]) {
             |figure: &dyn Fn(&[Sample]) -> f64| spread(rounds.iter().map(|round| figure(round)))[1];
         if *limiter == Limiter::None {
             let [own, _, p50, p99] = [0, 1, 2, 3].map(|column| median(&|round| round[row][column]));
-            println!("| ({name} alone takes) | {own:.0} | {own:.0} | | | {p50:.0} | {p99:.0} |");
+            println!(
+                "| *{name} without a limiter* | {own:.0} | {own:.0} | | | {p50:.0} | {p99:.0} |"
+            );
             continue;
         }
         let [own, _, p50, p99] =

@@ -11,7 +11,7 @@ pub(crate) const ROWS: &[&str] = &["node", "cluster", "increx-replicas", "increx
 /// In thousands per second.
 const RATES: [u64; 9] = [1, 5, 10, 20, 40, 80, 160, 320, 640];
 
-pub(crate) const SATURATION: &str = "checks a second at saturation";
+pub(crate) const SATURATION: &str = "Maximum throughput (checks per second)";
 
 const QUANTILES: [f64; 2] = [0.5, 0.99];
 
@@ -47,7 +47,7 @@ pub(crate) fn points(measured: &Measured<'_>) -> Vec<(u64, [f64; 2])> {
 
 pub(crate) fn print(stats: &Stats<'_>) {
     print_rows(
-        "docs/reference/performance.md: Latency against rate",
+        "docs/reference/performance.md: Latency by request rate",
         &stats.rows().collect::<Vec<_>>(),
     );
     if stats.against().next().is_some() {
@@ -63,9 +63,9 @@ fn print_rows(title: &str, rows: &[&Measured<'_>]) {
     let lines = rates.take_while(|rate| *rate <= highest).map(|rate| {
         let cells = curves.iter().map(|points| match points.iter().find(|entry| entry.0 == rate) {
             Some((_, latencies)) => latencies.map(number).join(" / "),
-            None => "not reached".into(),
+            None => "Not reached".into(),
         });
-        [format!("{} a second", number(rate as f64))].into_iter().chain(cells).collect()
+        [number(rate as f64)].into_iter().chain(cells).collect()
     });
     let saturation =
         rows.iter().map(|entry| entry.median(SATURATION).map(number).unwrap_or_default());

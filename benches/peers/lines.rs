@@ -70,7 +70,8 @@ pub(crate) fn draw(stats: &Stats<'_>) -> String {
         let x = PANELS[place / 2].1;
         let y = BOTTOM + 62.0 + 22.0 * (place % 2) as f64;
         body += &curve(entry.row.id, &[(x, y - 4.0), (x + 24.0, y - 4.0)]);
-        body += &text("name", x + 34.0, y, &entry.row.name);
+        // The longest name fits only in the smaller font.
+        body += &text("faint", x + 34.0, y, &entry.row.name);
     }
     body += &text("faint end", WIDTH - MARGIN, 26.0, "dotted lines: maximum throughput");
     picture("Latency from the scheduled send time (lower is better)", BOTTOM + 98.0, &body)

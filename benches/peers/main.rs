@@ -1,5 +1,5 @@
 //! Compares Tollkeeper with Valkey or Redis as a rate limiter, both standalone and replicated.
-//! Prints the Markdown tables for the README and `docs/reference/performance.md`.
+//! Prints the Markdown tables for `docs/reference/performance.md`, which the README quotes.
 //!
 //! | Part | Load | Rows |
 //! | --- | --- | --- |

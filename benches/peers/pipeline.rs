@@ -25,7 +25,7 @@ pub(crate) const ROWS: &[&str] = &[
     "cell",
 ];
 
-/// The rows of the README's table.
+/// The rows of the throughput table under "Pipelining". The README quotes the first two.
 const HEADLINE: &[&str] = &["bucket", "increx", "cluster-bucket", "increx-replicas"];
 
 const KEYS: u64 = 1_000_000;
@@ -38,15 +38,15 @@ const WARM_UP: StopCondition = StopCondition::Requests(4 * KEYS);
 /// Valkey's script would take most of a minute for as many.
 const WARM_UP_OF_VALKEY: StopCondition = StopCondition::Elapsed(Duration::from_secs(1));
 
-const RATE: &str = "checks a second";
-const CPU: &str = "ns of CPU a check";
-const FRESH: &str = "the same on a fresh server";
+const RATE: &str = "Checks per second";
+const CPU: &str = "CPU per check (ns)";
+const FRESH: &str = "CPU per check on a fresh server (ns)";
 
 const RATIOS: &[Ratio] = &[
-    ("one bucket, against `PING`", CPU, "bucket", "ping"),
-    ("the same on a fresh server", FRESH, "bucket", "ping"),
-    ("two fixed windows, against one bucket", CPU, "fixed", "bucket"),
-    ("one sliding window, against one bucket", CPU, "sliding", "bucket"),
+    ("One token bucket vs. `PING`", CPU, "bucket", "ping"),
+    ("One token bucket vs. `PING`, on a fresh server", FRESH, "bucket", "ping"),
+    ("Two fixed windows vs. one token bucket", CPU, "fixed", "bucket"),
+    ("One sliding window vs. one token bucket", CPU, "sliding", "bucket"),
 ];
 
 pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
@@ -68,11 +68,11 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
 pub(crate) fn print(stats: &Stats<'_>) {
     let headline = stats.rows().filter(|measured| HEADLINE.contains(&measured.row.id));
     print_table(
-        "README.md: With 128 in flight",
+        "docs/reference/performance.md: Pipelining (throughput)",
         &[RATE],
         headline.map(|row| medians(row, &[RATE])),
     );
-    stats.print_medians("docs/reference/performance.md: With 128 in flight", &[CPU, FRESH]);
-    stats.print_ratios("Ratios with 128 in flight", RATIOS);
+    stats.print_medians("docs/reference/performance.md: Pipelining (CPU)", &[CPU, FRESH]);
+    stats.print_ratios("CPU ratios with pipelining", RATIOS);
     stats.print_against(&[CPU, FRESH]);
 }

@@ -43,7 +43,8 @@ pub(crate) const ROWS: &[&str] = &[
 /// These run only if `--rows` names them.
 pub(crate) const OPT_IN_ROWS: &[&str] = &["policy", "valkey", "cluster-os", "wait", "wait-fsync"];
 
-/// The rows of the README's table and picture.
+/// The first rows of the table "Maximum throughput". The bar chart shows them, and the README
+/// quotes their checks per second.
 const HEADLINE: &[&str] =
     &["node", "increx", "memory", "early", "increx-replicas", "cluster", "increx-fsync"];
 
@@ -53,33 +54,49 @@ const STEADY_RATE: u64 = 5000;
 /// How long a cluster is left alone before it counts as idle.
 const SETTLING: Duration = Duration::from_secs(1);
 
-const FULL_RATE: &str = "50 connections: checks a second";
-pub(crate) const FULL_CPU: &str = "50 connections: µs of CPU a check";
-const FULL_P99: &str = "50 connections: p99 µs";
-pub(crate) const ONE_P50: &str = "1 connection: median µs";
-const ONE_CPU: &str = "1 connection: µs of CPU a check";
-const STEADY_CPU: &str = "5,000 a second: µs of CPU a check";
-const STEADY_P50: &str = "5,000 a second: p50 µs";
-const STEADY_P99: &str = "5,000 a second: p99 µs";
-const IDLE_CPU: &str = "idle: ms of CPU a second";
+// Column names are also the keys of a `Sample`, so they must be unique.
+const FULL_RATE: &str = "Checks per second";
+pub(crate) const FULL_CPU: &str = "CPU per check (µs)";
+const FULL_P99: &str = "p99 latency (µs)";
+pub(crate) const ONE_P50: &str = "Median latency, one connection (µs)";
+const ONE_CPU: &str = "CPU per check, one connection (µs)";
+const STEADY_CPU: &str = "CPU per check at 5,000/s (µs)";
+const STEADY_P50: &str = "Median latency at 5,000/s (µs)";
+const STEADY_P99: &str = "p99 latency at 5,000/s (µs)";
+const IDLE_CPU: &str = "Idle CPU (ms per second)";
 
 const RATIOS: &[Ratio] = &[
-    ("CPU of one node, against Redis alone", FULL_CPU, "node", "increx"),
-    ("CPU of one node, on Unix sockets", FULL_CPU, "node-unix", "increx-unix"),
-    ("CPU of one node, with `INCREX` on both sides", FULL_CPU, "node-increx", "increx"),
-    ("CPU from memory, against two replicas", FULL_CPU, "memory", "increx-replicas"),
-    ("CPU from memory, on Unix sockets", FULL_CPU, "memory-unix", "increx-replicas-unix"),
-    ("CPU from memory, at 5,000 a second", STEADY_CPU, "memory", "increx-replicas"),
-    ("CPU from memory, while idle", IDLE_CPU, "memory", "increx-replicas"),
-    ("CPU with early replies, against two replicas", FULL_CPU, "early", "increx-replicas"),
-    ("CPU with early replies, in Lua", FULL_CPU, "early-lua", "replicas"),
-    ("CPU on the log, against `WAIT 1`", FULL_CPU, "cluster", "increx-wait"),
-    ("CPU on the log, with `INCREX` on both sides", FULL_CPU, "cluster-increx", "increx-wait"),
-    ("CPU on the log, at 5,000 a second", STEADY_CPU, "cluster", "increx-wait"),
-    ("CPU on the log, with `--fsync os`", FULL_CPU, "cluster-os", "increx-wait"),
-    ("CPU on the log, against `appendfsync always`", FULL_CPU, "cluster", "increx-fsync"),
-    ("CPU from memory, against Lua with two replicas", FULL_CPU, "memory", "replicas"),
-    ("CPU of one node, against the echo server", FULL_CPU, "node", "echo"),
+    ("One node vs. standalone Redis", FULL_CPU, "node", "increx"),
+    ("One node vs. standalone Redis, on Unix sockets", FULL_CPU, "node-unix", "increx-unix"),
+    ("One node vs. standalone Redis, both running `INCREX`", FULL_CPU, "node-increx", "increx"),
+    ("Quota shares vs. two replicas", FULL_CPU, "memory", "increx-replicas"),
+    (
+        "Quota shares vs. two replicas, on Unix sockets",
+        FULL_CPU,
+        "memory-unix",
+        "increx-replicas-unix",
+    ),
+    (
+        "Quota shares vs. two replicas, at 5,000 checks per second",
+        STEADY_CPU,
+        "memory",
+        "increx-replicas",
+    ),
+    ("Quota shares vs. two replicas, while idle", IDLE_CPU, "memory", "increx-replicas"),
+    ("Early replies vs. two replicas", FULL_CPU, "early", "increx-replicas"),
+    (
+        "Early replies vs. Valkey with two replicas, both running Lua",
+        FULL_CPU,
+        "early-lua",
+        "replicas",
+    ),
+    ("Raft log vs. `WAIT 1`", FULL_CPU, "cluster", "increx-wait"),
+    ("Raft log vs. `WAIT 1`, both running `INCREX`", FULL_CPU, "cluster-increx", "increx-wait"),
+    ("Raft log vs. `WAIT 1`, at 5,000 checks per second", STEADY_CPU, "cluster", "increx-wait"),
+    ("Raft log with `--fsync os` vs. `WAIT 1`", FULL_CPU, "cluster-os", "increx-wait"),
+    ("Raft log vs. `WAIT 1` with `appendfsync always`", FULL_CPU, "cluster", "increx-fsync"),
+    ("Quota shares vs. Valkey with two replicas and Lua", FULL_CPU, "memory", "replicas"),
+    ("One node vs. the echo server", FULL_CPU, "node", "echo"),
 ];
 
 /// Starts a row's servers, and lets them allocate what they need.
@@ -104,7 +121,7 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
     let (one, one_cpu) = running.send(LoadPlan { connections: 1, ..load(0, span) });
     let (steady, steady_cpu) = running.send(load(STEADY_RATE, span));
     if steady.has_missed_rate {
-        eprintln!("  it answered only {:.0} of {STEADY_RATE} a second", steady.throughput());
+        eprintln!("  it reached only {:.0} of {STEADY_RATE} checks/s", steady.throughput());
     }
     let (full, full_cpu) = running.send(load(0, span));
     let mut sample = vec![
@@ -139,17 +156,23 @@ fn print_with_losses<'a>(
         let losses = [guarantee.failover, guarantee.power].map(str::to_owned);
         [medians(measured, columns), losses.into()].concat()
     });
-    let losses = ["a failover can lose", "a power failure of all can lose"];
+    let losses = ["A failover can lose", "A power failure on all servers can lose"];
     print_table(title, &[columns, &losses].concat(), lines);
 }
 
+/// The page joins the first two tables, and lists their last two columns under "Setups and their
+/// guarantees" instead.
 pub(crate) fn print(stats: &Stats<'_>) {
     let full = [FULL_RATE, FULL_CPU, FULL_P99, ONE_P50];
-    print_with_losses("README.md: How fast it is", &full, headline(stats));
+    print_with_losses("docs/reference/performance.md: Maximum throughput", &full, headline(stats));
     let others = stats.rows().filter(|measured| !HEADLINE.contains(&measured.row.id));
-    print_with_losses("docs/reference/performance.md: Under full load", &full, others);
+    print_with_losses(
+        "docs/reference/performance.md: Maximum throughput (continued)",
+        &full,
+        others,
+    );
     let light = [ONE_CPU, STEADY_CPU, STEADY_P50, STEADY_P99, IDLE_CPU];
-    stats.print_ratios("docs/reference/performance.md: Ratios", RATIOS);
-    stats.print_medians("docs/reference/performance.md: Under light load", &light);
+    stats.print_ratios("docs/reference/performance.md: CPU cost relative to Redis", RATIOS);
+    stats.print_medians("docs/reference/performance.md: Light load", &light);
     stats.print_against(&[&full[..], &light].concat());
 }

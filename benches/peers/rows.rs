@@ -54,50 +54,50 @@ const NOTHING: Guarantee = Guarantee { answers: "decides nothing", failover: "",
 
 const STANDALONE: Guarantee = Guarantee {
     answers: "decides in memory",
-    failover: "there is no failover",
-    power: "all since the last snapshot",
+    failover: "There is no failover",
+    power: "Everything since the last snapshot",
 };
 
 const REPLICAS: Guarantee = Guarantee {
     answers: "responds before a replica has the charge",
-    failover: "the latest charges",
+    failover: "The latest charges",
     ..STANDALONE
 };
 
 const WAIT: Guarantee = Guarantee {
     answers: "responds once two of three nodes have the charge in memory",
-    failover: "the latest, if a replica without them takes over",
+    failover: "The latest charges, if a replica that lacks them is promoted",
     ..STANDALONE
 };
 
 const WAIT_FSYNC: Guarantee = Guarantee {
     answers: "responds once the charge is on the primary's disk and a replica",
-    power: "nothing, if the primary stays the primary",
+    power: "Nothing, if the primary remains the primary",
     ..WAIT
 };
 
 const CLUSTER: Guarantee = Guarantee {
     answers: "responds once two of three nodes have the charge on disk",
-    failover: "nothing",
-    power: "nothing",
+    failover: "Nothing",
+    power: "Nothing",
 };
 
 const CLUSTER_OS: Guarantee = Guarantee {
     answers: WAIT.answers,
-    power: "the latest charges, and the nodes refuse to start",
+    power: "The latest charges, and the nodes refuse to start",
     ..CLUSTER
 };
 
 const MEMORY: Guarantee = Guarantee {
     answers: "decides in memory, from its quota share",
-    failover: "nothing, but a crashed node's share counts as spent",
-    power: "nothing, but three shares count as spent",
+    failover: "Nothing, but a crashed node's share counts as spent",
+    power: "Nothing, but all three shares count as spent",
 };
 
 const EARLY: Guarantee = Guarantee {
     answers: "responds before a follower has the charge",
-    failover: "the last 100 ms",
-    power: "the last 100 ms",
+    failover: "The last 100 ms",
+    power: "The last 100 ms",
 };
 
 const ALWAYS_SYNCS: &str = "--fsync=always";
@@ -135,7 +135,7 @@ impl<'a> Row<'a> {
 
 pub(crate) fn echo() -> Row<'static> {
     let row = Row::new("", ("echo", "", Setup::Echo, Workload::Throttle, NOTHING));
-    Row { name: "echo server".into(), ..row }
+    Row { name: "Echo server".into(), ..row }
 }
 
 /// The rows that this Tollkeeper binary can run.
@@ -149,23 +149,47 @@ pub(crate) fn tollkeeper_rows<'a>(build: &Build<'a>) -> Vec<Row<'a>> {
         ("node", "one node", node(), Throttle, STANDALONE),
         ("node-increx", "one node, `INCREX`", node(), Increx, STANDALONE),
         ("policy", "one node, `TOLL.CHECK`", node(), Policy, STANDALONE),
-        ("cluster", "three nodes, Raft log", cluster(ALWAYS_SYNCS), Throttle, CLUSTER),
-        ("cluster-increx", "three nodes, `INCREX`", cluster(ALWAYS_SYNCS), Increx, CLUSTER),
-        ("spread", "three nodes, all of them asked", cluster(ALWAYS_SYNCS), Throttle, CLUSTER),
-        ("early", "three nodes, `INCREX`, early replies", cluster(REPLIES_EARLY), Increx, EARLY),
-        ("early-lua", "three nodes, Lua, early replies", cluster(REPLIES_EARLY), Script, EARLY),
+        ("cluster", "Raft log", cluster(ALWAYS_SYNCS), Throttle, CLUSTER),
+        ("cluster-increx", "Raft log, `INCREX`", cluster(ALWAYS_SYNCS), Increx, CLUSTER),
+        (
+            "spread",
+            "Raft log, checks spread over all nodes",
+            cluster(ALWAYS_SYNCS),
+            Throttle,
+            CLUSTER,
+        ),
+        ("early", "early replies, `INCREX`", cluster(REPLIES_EARLY), Increx, EARLY),
+        ("early-lua", "early replies, Lua", cluster(REPLIES_EARLY), Script, EARLY),
         (
             "cluster-bucket",
-            "binary protocol, one bucket, three nodes",
+            "Raft log, binary protocol, one token bucket",
             cluster(ALWAYS_SYNCS),
             Binary("bucket"),
             CLUSTER,
         ),
-        ("cluster-os", "three nodes, `--fsync os`", cluster("--fsync=os"), Throttle, CLUSTER_OS),
-        ("memory", "three nodes, `answer = \"memory\"`", cluster(ALWAYS_SYNCS), Policy, MEMORY),
-        ("bucket", "binary protocol, one bucket", node(), Binary("bucket"), STANDALONE),
-        ("fixed", "binary protocol, two fixed windows", node(), Binary("fixed"), STANDALONE),
-        ("sliding", "binary protocol, one sliding window", node(), Binary("sliding"), STANDALONE),
+        ("cluster-os", "Raft log, `--fsync os`", cluster("--fsync=os"), Throttle, CLUSTER_OS),
+        ("memory", "quota shares", cluster(ALWAYS_SYNCS), Policy, MEMORY),
+        (
+            "bucket",
+            "one node, binary protocol, one token bucket",
+            node(),
+            Binary("bucket"),
+            STANDALONE,
+        ),
+        (
+            "fixed",
+            "one node, binary protocol, two fixed windows",
+            node(),
+            Binary("fixed"),
+            STANDALONE,
+        ),
+        (
+            "sliding",
+            "one node, binary protocol, one sliding window",
+            node(),
+            Binary("sliding"),
+            STANDALONE,
+        ),
     ];
     let mut rows = rows_of("Tollkeeper", lines);
     if !build.has_increx {
@@ -190,13 +214,13 @@ pub(crate) fn scripted<'a>(valkey: &'a Valkey, cell: Option<&'a str>) -> Vec<Row
     let setup =
         |replicas, flags: &[&'a str]| Setup::Valkey { valkey, replicas, flags: flags.to_vec() };
     let lines = [
-        ("ping", "answering `PING`", setup(0, &[]), Ping, NOTHING),
-        ("valkey", "Lua, standalone", setup(0, &[]), Script, STANDALONE),
-        ("replicas", "Lua, two replicas", setup(2, &[]), Script, REPLICAS),
-        ("wait", "Lua, two replicas, `WAIT 1`", setup(2, &[]), ScriptAndWait, WAIT),
+        ("ping", "`PING` only", setup(0, &[]), Ping, NOTHING),
+        ("valkey", "standalone, Lua", setup(0, &[]), Script, STANDALONE),
+        ("replicas", "two replicas, Lua", setup(2, &[]), Script, REPLICAS),
+        ("wait", "two replicas, Lua, `WAIT 1`", setup(2, &[]), ScriptAndWait, WAIT),
         (
             "wait-fsync",
-            "Lua, `WAIT 1`, `appendfsync always`",
+            "two replicas, Lua, `WAIT 1`, `appendfsync always`",
             setup(2, SYNCED),
             ScriptAndWait,
             WAIT_FSYNC,
@@ -220,13 +244,13 @@ pub(crate) fn native<'a>(valkey: &'a Valkey) -> Vec<Row<'a>> {
         ("increx-wait", "two replicas, `WAIT 1`", setup(2, &[]), IncrexAndWait, WAIT),
         (
             "increx-fsync",
-            "`WAIT 1`, `appendfsync always`",
+            "two replicas, `WAIT 1`, `appendfsync always`",
             setup(2, SYNCED),
             IncrexAndWait,
             WAIT_FSYNC,
         ),
     ];
-    rows_of(&format!("{}, `INCREX`", valkey.name), lines)
+    rows_of(&valkey.name, lines)
 }
 
 fn rows_of<'a>(server_name: &str, lines: impl IntoIterator<Item = Line<'a>>) -> Vec<Row<'a>> {

@@ -80,7 +80,7 @@ impl<'a> Stats<'a> {
             let lines = ratios.iter().filter_map(|&(name, column, id, base)| {
                 Some(vec![name.to_owned(), row(id)?.ratio(row(base)?, column)?])
             });
-            print_table(title, &["ratio: median (least to greatest)"], lines);
+            print_table(title, &["Median ratio (range)"], lines);
         }
     }
 
