@@ -28,6 +28,11 @@ pub(super) fn observe(binary: &str, directory: &Directory, found: &mut Surface) 
     }
 }
 
+/// Joins the lines of a help text where a line break separates `[env:` from its variable.
+fn unwrap_variables(help: &str) -> String {
+    help.split("[env:").map(str::trim_start).collect::<Vec<_>>().join("[env: ")
+}
+
 fn read_help(binary: &str, command: &str, found: &mut Surface) {
     let heading = format!("command {command}");
     let heading = heading.trim_end();
@@ -35,7 +40,7 @@ fn read_help(binary: &str, command: &str, found: &mut Surface) {
         run(command_for(binary, command.split_whitespace()).arg("--help")).assert_success().stdout;
     // `subject` is the flag or the argument that a line describes.
     let (mut section, mut subject, mut arguments) = ("", String::new(), 0);
-    for line in help.lines() {
+    for line in unwrap_variables(&help).lines() {
         let text = line.trim_start();
         let first = text.split([' ', ',']).next().unwrap();
         match line.len() - text.len() {
@@ -96,7 +101,12 @@ pub(super) fn is_hidden(
         return match command {
             _ if help.code != 0 => false,
             // The help of a hidden command lists its variables.
-            _ if help.stdout.replace('=', "]").contains(&format!("[env: {variable}]")) => true,
+            _ if unwrap_variables(&help.stdout)
+                .replace('=', "]")
+                .contains(&format!("[env: {variable}]")) =>
+            {
+                true
+            }
             " serve" => {
                 serve(binary, directory, "", Some(variable)).stderr
                     != serve(binary, directory, "", None).stderr
