@@ -296,7 +296,7 @@ fn an_error_about_damage_says_where_it_is_and_what_to_do() {
     assert_eq!(open(&disk).unwrap().next_number(), 3);
     assert!(open(&disk).unwrap().restore(RestoreFrom::Latest).unwrap().is_some());
     let error = open(&disk).unwrap().restore(RestoreFrom::Previous).err().unwrap().to_string();
-    assert!(error.contains("no earlier snapshot"), "{error}");
+    assert!(error.contains("no snapshot before"), "{error}");
 }
 
 #[test]
