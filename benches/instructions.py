@@ -77,6 +77,7 @@ class Case(NamedTuple):
     port: str = "listen"
     client: Client | None = None
     customer: Customer | None = None
+    as_client: bool = False
 
     @property
     def is_lone(self) -> bool:
@@ -86,6 +87,7 @@ class Case(NamedTuple):
 
 SCRIPT = "local count = redis.call('INCR', KEYS[1]); redis.call('EXPIRE', KEYS[1], 999); return count + 0"
 TOLL_CHECK = redis("TOLL.CHECK", "shop", "GET", "/", "team", "TEAM")
+KEPT = POLICY.replace('calendar = "', 'keep = "35day", calendar = "')
 FROM_MEMORY = POLICY.replace("[api.shop]", '[api.shop]\nanswer = "memory"').replace("1/s", "9999/s")
 
 CASES = [
@@ -94,10 +96,13 @@ CASES = [
     Case("two limits", "two"),
     Case("windows", "windows"),
     Case("sliding", "sliding"),
+    Case("client", "two", checks=100_000, as_client=True),
     Case("cluster", nodes=3, has_data=True),
+    Case("cluster client", "two", nodes=3, has_data=True, checks=100_000, as_client=True),
+    Case("cluster kept", "calendar", nodes=3, has_data=True, policy=KEPT, checks=100_000, as_client=True),
     Case("denied", "denied", has_data=True),
     Case("calendar", "calendar", has_data=True),
-    Case("kept", "calendar", has_data=True, policy=POLICY.replace("calendar = \"", 'keep = "35day", calendar = "')),
+    Case("kept", "calendar", has_data=True, policy=KEPT),
     Case("paid", policy=SELLING, checks=20_000, customer=Customer()),
     Case("9000 grants", policy=SELLING, checks=20_000, customer=Customer(past_grants=9000)),
     Case("1 hold", policy=SELLING, checks=20_000, customer=Customer(holds=1)),
@@ -145,6 +150,9 @@ def send(case: Case, client: str, folder: str, ports: list[int], checks: int) ->
     keys = 1 if case.customer else min(1000, case.checks // 50)
     bench += [f"--keys={keys}", f"--connections={case.connections}"]
     bench += [f"--in-flight={case.in_flight}", *(["--tls=client"] if case.tls else [])]
+    if case.as_client:
+        # Callgrind is too slow for the clients' default deadline.
+        bench += ["--as-client", "--deadline=30s"]
     subprocess.run(bench, cwd=folder, check=True, stdout=subprocess.DEVNULL)
 
 
@@ -209,7 +217,7 @@ def compare(case: Case, binaries: list[str], folder: str, profiles: Path | None)
                 profiles.mkdir(parents=True, exist_ok=True)
                 for file in files:
                     shutil.copy(file, profiles / f"{case.name}-binary-{number}-node-{file.name}")
-        print(f"{case.name:12} {costs[-1]:7.0f} {costs[-1] / costs[0]:6.3f} {binary}", flush=True)
+        print(f"{case.name:14} {costs[-1]:7.0f} {costs[-1] / costs[0]:6.3f} {binary}", flush=True)
     return costs
 
 

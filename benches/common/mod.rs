@@ -245,6 +245,7 @@ pub(crate) fn checks(servers: &[SocketAddr], in_flight: usize, key_count: u64) -
         key_count,
         is_zipf: false,
         uses_reservations: false,
+        is_like_client: false,
         deadline: None,
         rate: None,
         stop_condition: StopCondition::Elapsed(WARM_UP),

@@ -77,8 +77,15 @@ pub(super) struct Bench {
     /// one response
     #[arg(long)]
     reserve: bool,
+
+    /// Send checks as the client libraries do: each has an idempotency key and a deadline, and asks
+    /// for per-limit numbers and response headers. Each connection has its own session
+    #[arg(long, conflicts_with = "reserve")]
+    as_client: bool,
     /// Deadline for each check, such as 250ms. A node that cannot commit in time uses local
-    /// fallback, and a check that it allows counts as an error [default: no deadline]
+    /// fallback, and a check that it allows counts as an error. With --as-client, the node
+    /// returns an error instead [default: no deadline; with --as-client, 2s divided among up to
+    /// three servers]
     #[arg(long, value_name = "DURATION", value_parser = super::permit::parse_lease)]
     deadline: Option<Duration>,
     /// Stop after this many checks
@@ -113,6 +120,7 @@ impl Bench {
             key_count: self.keys,
             is_zipf: self.zipf,
             uses_reservations: self.reserve,
+            is_like_client: self.as_client,
             deadline: self.deadline,
             rate: self.rate,
             stop_condition,

@@ -231,6 +231,19 @@ fn bench_counts_checks_without_a_decision_as_errors() {
     assert!(bench.code == 2 && bench.json()[0]["errors"].as_u64() > Some(500), "{bench:?}");
 }
 
+/// A repeated or misplaced sequence number would be replayed or rejected instead of decided.
+#[test]
+fn bench_as_client_charges_each_check_once() {
+    let directory = Directory::new("bench-as-client");
+    let policy = "schema = 1\n[api.media]\nclass.read = ['GET *']\n\
+                  limit.read = { on = 'read', per = ['team'], sliding = '3000/day' }";
+    let daemon = Daemon::start_with(&["--policy", &directory.write("policy.toml", policy)]);
+    let bench = "bench --as-client --json --connections=2 --keys=1 --requests=3100 --deadline=1min";
+    let bench = daemon.client_command(&bench.split(' ').collect::<Vec<_>>()).assert_success();
+    let report = &bench.json()[0];
+    assert!(report["allowed"] == 3000 && report["denied"] == 100, "{report}");
+}
+
 #[test]
 fn bench_at_a_rate_accounts_for_every_check_that_is_due() {
     let daemon = Daemon::start_with(&[]);

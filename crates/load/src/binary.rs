@@ -1,8 +1,10 @@
 //! Generates load in Tollkeeper's binary protocol.
 //!
-//! The request is encoded once. Each check copies it and patches in the call id and the key.
+//! The request is encoded once. Each check copies it and patches in the call id, the sequence
+//! number and the key.
 
 use std::io;
+use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tollkeeper_platform::tls::Stream;
@@ -11,7 +13,8 @@ use tollkeeper_protocol::limits::ANSWER_BYTES_MAX;
 use tollkeeper_protocol::request::{Check, Form, Hello, Intent, Prepare};
 use tollkeeper_protocol::reservation::{FollowUp, Reserve, Step, Usage};
 use tollkeeper_protocol::{
-    Decision, Envelope, Flags, Frame, Op, Reply, Request, ReservationState, Response, next_frame,
+    Decision, Envelope, Flags, Frame, Op, Reply, Request, RequestId, ReservationState, Response,
+    next_frame,
 };
 
 use super::{KEY_DIGITS, LoadPlan, LoadProtocol, LoadResponse, LoadTarget};
@@ -21,32 +24,53 @@ const HEADER_BYTES: usize = 16;
 const LENGTH_BYTES: usize = 4;
 const CALL_ID_OFFSET: usize = 8;
 
+/// The offset of the sequence number in a check that has a deadline and an idempotency key. It
+/// follows the handle, presence, layout, count of costs, deadline and session.
+const SEQUENCE_OFFSET: usize = HEADER_BYTES + 4 + 4 + 8 + 1 + 8 + 8;
+
+/// The client libraries' default timeout, which they divide among up to three nodes.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A decision from a quota share does not count as a use of the session. So the client libraries
+/// send one check through the log this often.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(120);
+
 pub(super) struct BinaryProtocol {
     /// The encoded request, which ends with the key.
     frame: Vec<u8>,
+    /// Set if checks have idempotency keys.
+    session: Option<ClientSession>,
+}
+
+struct ClientSession {
+    last_sequence: u64,
+    kept_alive_at: Instant,
 }
 
 impl BinaryProtocol {
     /// Performs the handshake, if `load` has a target, and encodes the request.
     pub(super) async fn prepare(stream: &mut Stream, load: &LoadPlan) -> io::Result<Self> {
-        let (handle, layout) = match &load.target {
-            Some(target) => handshake(stream, target, load.token.as_deref()).await?,
+        let prepared = match &load.target {
+            Some(target) => handshake(stream, target, load).await?,
             // An echo server accepts any handle and layout.
-            None => (1, 1),
+            None => Handshake { handle: 1, layout: 1, session: None },
         };
+        let Handshake { handle, layout, session } = prepared;
+        let attempt_timeout = CLIENT_TIMEOUT / load.servers.len().clamp(1, 3) as u32;
+        let deadline = load.deadline.or(session.map(|_| attempt_timeout));
 
         let value = [b'0'; KEY_DIGITS];
         let values = [Some(&value[..])];
         let mut frame = Vec::new();
         let check = Check {
             intent: Intent::Charge,
-            form: Form::TERSE,
+            form: if load.is_like_client { Form::FULL } else { Form::TERSE },
             tied: false,
             no_forward: false,
             handle,
             layout,
-            id: None,
-            deadline_nanos: load.deadline.map(|wait| wait.as_nanos() as u64),
+            id: session.map(|session| RequestId { session, sequence: 1 }),
+            deadline_nanos: deadline.map(|wait| wait.as_nanos() as u64),
             costs: [][..].into(),
             values: values[..].into(),
         };
@@ -61,8 +85,15 @@ impl BinaryProtocol {
         };
 
         request.encode(Envelope::Call(0), &mut frame).map_err(io::Error::other)?;
-        Flags::LAST_TRY.only_if(load.deadline.is_some()).set_in(&mut frame);
-        Ok(Self { frame })
+        let hints = if load.is_like_client {
+            Flags::CAN_WAIT
+        } else {
+            Flags::LAST_TRY.only_if(deadline.is_some())
+        };
+        hints.set_in(&mut frame);
+        let kept_alive_at = Instant::now();
+        let session = session.map(|_| ClientSession { last_sequence: 0, kept_alive_at });
+        Ok(Self { frame, session })
     }
 }
 
@@ -72,6 +103,16 @@ impl LoadProtocol for BinaryProtocol {
         out.extend_from_slice(&self.frame[..self.frame.len() - KEY_DIGITS]);
         out.extend_from_slice(&key);
         out[start + CALL_ID_OFFSET..start + HEADER_BYTES].copy_from_slice(&call.to_le_bytes());
+
+        let Some(session) = &mut self.session else { return };
+        let frame = &mut out[start..];
+        session.last_sequence += 1;
+        frame[SEQUENCE_OFFSET..][..8].copy_from_slice(&session.last_sequence.to_le_bytes());
+        if session.kept_alive_at.elapsed() < KEEP_ALIVE_INTERVAL {
+            Flags::MAY_FORGET_ID.set_in(frame);
+        } else {
+            session.kept_alive_at = Instant::now();
+        }
     }
 
     fn next_response(
@@ -125,13 +166,19 @@ fn push_settle(answer: &Frame<'_>, out: &mut Vec<u8>) -> io::Result<()> {
     settle.encode(Envelope::Call(answer.header.call), out).map_err(io::Error::other)
 }
 
-/// Sends `HELLO` and `PREPARE`, and returns the handle and its layout.
+struct Handshake {
+    handle: u32,
+    layout: u64,
+    session: Option<u64>,
+}
+
+/// Sends `HELLO` and `PREPARE`, and opens a session if checks need idempotency keys.
 async fn handshake(
     stream: &mut Stream,
     target: &LoadTarget,
-    token: Option<&str>,
-) -> io::Result<(u32, u64)> {
-    let mut out = Vec::new();
+    load: &LoadPlan,
+) -> io::Result<Handshake> {
+    let token = load.token.as_deref();
     let hello = Request::Hello(Hello {
         version_min: 1,
         version_max: 1,
@@ -139,27 +186,49 @@ async fn handshake(
         credential_scheme: if token.is_some() { Hello::TOKEN } else { 0 },
         credential: token.unwrap_or_default().as_bytes(),
     });
+    let hints = Flags::RETRIES.union(Flags::SUBJECTS).only_if(load.is_like_client);
+    call(stream, &hello, hints, |_| Some(())).await?;
+
     let prepare = Request::Prepare(Prepare { api: &target.api, class: Some(&target.class) });
-
-    for (call, request) in [(1, hello), (2, prepare)] {
-        out.clear();
-        request.encode(Envelope::Call(call), &mut out).map_err(io::Error::other)?;
-        stream.write_all(&out).await?;
-
-        let frame = read_frame(stream).await?;
-        let Some((frame, _)) = next_frame(&frame, ANSWER_BYTES_MAX).map_err(io::Error::other)?
-        else {
-            return Err(io::ErrorKind::InvalidData.into());
-        };
-        match Response::decode(&frame.message()).map_err(io::Error::other)? {
-            Response::Prepare(prepared) => return Ok((prepared.handle, prepared.layout)),
-            Response::Error(error) => {
-                return Err(io::Error::other(format!("{}: {}", error.code, error.message)));
-            }
-            _ => {}
+    let mut handshake = call(stream, &prepare, Flags::default(), |response| match response {
+        Response::Prepare(prepared) => {
+            Some(Handshake { handle: prepared.handle, layout: prepared.layout, session: None })
         }
+        _ => None,
+    })
+    .await?;
+
+    if load.is_like_client {
+        let opened = call(stream, &Request::Session, Flags::default(), |response| match response {
+            Response::Session(opened) => Some(opened.session),
+            _ => None,
+        });
+        handshake.session = Some(opened.await?);
     }
-    Err(io::ErrorKind::InvalidData.into())
+    Ok(handshake)
+}
+
+/// Sends one request and waits for its response. `extract` returns `None` for an unexpected one.
+async fn call<T>(
+    stream: &mut Stream,
+    request: &Request<'_>,
+    hints: Flags,
+    extract: impl FnOnce(Response<'_>) -> Option<T>,
+) -> io::Result<T> {
+    let mut out = Vec::new();
+    request.encode(Envelope::Call(1), &mut out).map_err(io::Error::other)?;
+    hints.set_in(&mut out);
+    stream.write_all(&out).await?;
+
+    let frame = read_frame(stream).await?;
+    let frame = next_frame(&frame, ANSWER_BYTES_MAX).map_err(io::Error::other)?;
+    let (frame, _) = frame.ok_or(io::ErrorKind::InvalidData)?;
+    match Response::decode(&frame.message()).map_err(io::Error::other)? {
+        Response::Error(error) => {
+            Err(io::Error::other(format!("{}: {}", error.code, error.message)))
+        }
+        response => Ok(extract(response).ok_or(io::ErrorKind::InvalidData)?),
+    }
 }
 
 async fn read_frame(stream: &mut Stream) -> io::Result<Vec<u8>> {

@@ -74,8 +74,12 @@ pub struct LoadPlan {
     pub is_zipf: bool,
     /// Whether each check is a reservation followed by its settlement.
     pub uses_reservations: bool,
-    /// How long a caller waits. If set, each check is flagged as a last attempt, so that the server
-    /// responds within the deadline.
+    /// Whether checks are sent as the client libraries' middleware sends a first attempt: with an
+    /// idempotency key and a deadline, asking for numbers and headers. Excludes
+    /// `uses_reservations`.
+    pub is_like_client: bool,
+    /// How long a caller waits. Unless `is_like_client`, this also flags each check as a last
+    /// attempt, so that the server responds within the deadline.
     pub deadline: Option<Duration>,
     /// Checks per second over all connections. `None` runs a closed loop.
     pub rate: Option<NonZeroU64>,
@@ -166,7 +170,8 @@ pub fn run(load: &LoadPlan, progress: &Arc<LoadProgress>) -> io::Result<LoadRepo
 }
 
 /// Runs `load` over the protocol that `prepare` returns for each new connection. That protocol is
-/// responsible for the plan's `token`, `uses_reservations`, `deadline` and `target`.
+/// responsible for the plan's `token`, `uses_reservations`, `is_like_client`, `deadline` and
+/// `target`.
 ///
 /// # Errors
 ///

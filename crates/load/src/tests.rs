@@ -48,6 +48,7 @@ fn plan(rate: u64, stop_condition: StopCondition) -> LoadPlan {
         key_count: 1,
         is_zipf: false,
         uses_reservations: false,
+        is_like_client: false,
         deadline: None,
         rate: NonZeroU64::new(rate),
         stop_condition,
