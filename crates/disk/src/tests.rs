@@ -216,29 +216,29 @@ fn counters_of_removed_limits_count_as_inline_ones() {
 #[test]
 fn a_restart_restores_sessions() {
     let disk = FaultyDisk::default();
-    let mut sessions = Sessions::new(&Seed::new(SEED));
+    let sessions = Sessions::new(&Seed::new(SEED));
     let session = sessions.open(7, time(1).time);
     let id = |sequence| RequestId::Numbered { session, sequence };
     let permit = IssuedPermit { id: PermitId([7; 16]), expires_at: time(9).time, references: 2 };
     for (sequence, permit) in [(70, None), (69, Some(permit))] {
-        assert_eq!(sessions.find(id(sequence), time(2).time), Ok(None));
-        sessions.mark_completed(id(sequence), permit);
+        assert_eq!(sessions.lock(id(sequence)).find(time(2).time), Ok(None));
+        sessions.lock(id(sequence)).mark_completed(permit);
     }
     let mut directory = open(&disk).unwrap();
     let mut snapshot = capture(&state(), time(3));
-    (snapshot.state.saved.sessions_opened, snapshot.state.saved.sessions) = sessions.snapshot();
+    (snapshot.state.saved.sessions_opened, snapshot.state.saved.sessions) = sessions.lock_all().snapshot();
     directory.write(snapshot, &mut std::thread::yield_now).unwrap();
     let verified = open(&disk).unwrap().restore(RestoreFrom::Latest).unwrap().unwrap();
-    let mut restored = Sessions::new(&Seed::new(SEED));
+    let restored = Sessions::new(&Seed::new(SEED));
     let saved = verified.load(&state(), |_| None).unwrap().0.saved;
-    restored.restore(saved.sessions_opened, saved.sessions);
+    restored.lock_all().restore(saved.sessions_opened, saved.sessions);
     let known = [
         (70, Some(CompletedRequest::default())),
         (69, Some(CompletedRequest { permit: Some(permit), ..CompletedRequest::default() })),
         (71, None),
     ];
     for (sequence, completed) in known {
-        assert_eq!(restored.find(id(sequence), time(4).time), Ok(completed));
+        assert_eq!(restored.lock(id(sequence)).find(time(4).time), Ok(completed));
     }
     assert_ne!(restored.open(7, time(5).time), session);
 }

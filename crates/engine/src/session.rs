@@ -10,25 +10,35 @@
 //!
 //! Only charged requests are remembered, along with their permit and the chain links that paid. A
 //! denied request is decided again. All timestamps are cluster time.
+//!
+//! # Locks
+//!
+//! The client libraries number every check, so one mutex would serialize all workers of a
+//! standalone node. Sessions are therefore sharded, and a numbered request locks only its session's
+//! shard. Idempotency keys share one mutex, because they are evicted in one global order.
+//!
+//! The lock order is the directory, the idempotency keys, and then the shards in ascending order.
 
 mod eviction;
 mod idempotency_keys;
+mod locked;
 mod record;
+mod shard;
 
 use alloc::boxed::Box;
-use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use super::chain::Payers;
-use super::charge::Charge;
-use super::decision::Reading;
 use super::key::{KeySpace, Seed};
+use super::metered::{MemorySize, Metered, MeteredGuard, lock};
 use super::permit::{Permit, PermitId};
+use super::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
 use super::time::{Nanos, Timestamp};
-
 use eviction::{EvictionOrder, EvictionRank};
 use record::SessionRecord;
+use shard::SessionShard;
 
+pub use locked::LockedRequest;
 pub use idempotency_keys::{
     IdempotencyKey, IdempotencyKeys, IdempotencyStats, IdempotencyTtls, SavedIdempotencyKeys,
 };
@@ -41,6 +51,10 @@ pub const PERMITS_MAX: usize = 256;
 
 /// Opening a session beyond this number evicts others.
 pub const SESSIONS_MAX: usize = 10_000;
+
+/// The number of locks that the sessions are spread over. It is small in loom models, which track
+/// every lock.
+const SHARDS: usize = if cfg!(table_model) { 1 } else { 64 };
 
 /// An eviction removes one in this many of an owner's sessions.
 const EVICT_ONE_IN: usize = 8;
@@ -103,16 +117,24 @@ pub enum SessionError {
 
 /// The replicated record of which requests have been charged.
 pub struct Sessions {
-    pub idempotency_keys: IdempotencyKeys,
-    sessions: BTreeMap<u64, SessionRecord>,
-    order: EvictionOrder,
+    /// The locks are boxed, so that they share no cache line with the fields that checks read.
+    directory: Box<Mutex<Directory>>,
+    idempotency_keys: Box<Metered<IdempotencyKeys>>,
+    shards: Box<[Mutex<SessionShard>]>,
     ids: KeySpace,
-    /// The number of sessions ever opened. Session ids are keyed hashes of this number.
-    opened: u64,
-    /// The memory use of `sessions`.
-    bytes: u64,
+    /// The memory use of the sessions. Relaxed ordering is enough, because it publishes no data.
+    bytes: AtomicU64,
     /// [`SESSIONS_MAX`], except in tests.
     sessions_max: usize,
+}
+
+/// The data for opening and evicting sessions, which checks do not need.
+#[derive(Default)]
+struct Directory {
+    order: EvictionOrder,
+    count: usize,
+    /// The number of sessions ever opened. Session ids are keyed hashes of this number.
+    opened: u64,
 }
 
 /// The stored result of a request, from which a retry is answered.
@@ -173,12 +195,11 @@ impl Sessions {
     /// other's.
     pub fn new(seed: &Seed) -> Self {
         Self {
-            idempotency_keys: IdempotencyKeys::default(),
-            sessions: BTreeMap::new(),
-            order: EvictionOrder::default(),
+            directory: Box::default(),
+            idempotency_keys: Box::new(Metered::new(IdempotencyKeys::default())),
+            shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
             ids: KeySpace::derive(seed, [&b"session"[..]]),
-            opened: 0,
-            bytes: 0,
+            bytes: AtomicU64::new(0),
             sessions_max: SESSIONS_MAX,
         }
     }
@@ -186,39 +207,69 @@ impl Sessions {
     /// Returns an upper bound on memory use, including idempotency keys. The result is the same on
     /// all platforms.
     pub fn bytes(&self) -> u64 {
-        self.bytes + self.idempotency_keys.bytes()
+        self.bytes.load(Ordering::Relaxed) + self.idempotency_keys.bytes()
     }
 
-    /// Returns whether remembering another permit would use more memory.
-    pub(super) fn grows_by_permit(&self, session: u64) -> bool {
-        self.sessions.get(&session).is_some_and(|session| session.permits.len() < PERMITS_MAX)
-    }
-
-    /// Returns the number of sessions ever opened, and the current sessions.
-    pub fn snapshot(&self) -> (u64, Vec<SavedSession>) {
-        let saved = self.sessions.iter().map(|(&id, session)| SavedSession {
-            id,
-            owner: session.owner,
-            highest: session.highest,
-            used_at: session.used_at,
-            completed: session.completed,
-            permits: session.permits.iter().map(|(&number, &permit)| (number, permit)).collect(),
-            payers: session.payers.clone(),
-            retroactive_charged: session.retroactive_charged.clone(),
-        });
-        (self.opened, saved.collect())
-    }
-
-    /// Loads sessions from a snapshot. `opened` must be at least the number of sessions ever
-    /// opened, so that no id is issued twice.
-    pub fn restore(&mut self, opened: u64, saved: impl IntoIterator<Item = SavedSession>) {
-        self.opened = opened;
-        for saved in saved.into_iter().take(self.sessions_max) {
-            self.insert(saved);
+    /// Locks the data of one request.
+    #[inline]
+    pub fn lock(&self, id: RequestId) -> LockedRequest<'_> {
+        match id {
+            RequestId::Numbered { session, sequence } => {
+                LockedRequest::numbered(self.lock_shard(shard_of(session)), &self.bytes, session, sequence)
+            }
+            RequestId::Key(key) => LockedRequest::with_key(self.lock_keys(), key),
         }
     }
 
-    fn insert(&mut self, saved: SavedSession) {
+    pub(crate) fn lock_keys(&self) -> MeteredGuard<'_, IdempotencyKeys> {
+        lock(&self.idempotency_keys)
+    }
+
+    /// Waits for all commands that have a request id, and blocks new ones until the result is
+    /// dropped.
+    pub fn lock_all(&self) -> LockedSessions<'_> {
+        self.lock_all_with(lock(&self.directory))
+    }
+
+    fn lock_all_with<'s>(&'s self, directory: MutexGuard<'s, Directory>) -> LockedSessions<'s> {
+        let keys = self.lock_keys();
+        let shards = (0..SHARDS).map(|shard| self.lock_shard(shard)).collect();
+        LockedSessions { sessions: self, directory, keys, shards }
+    }
+
+    #[inline]
+    fn lock_shard(&self, shard: usize) -> MutexGuard<'_, SessionShard> {
+        self.shards[shard].lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Opens a session and returns its id, evicting others if necessary. `owner` identifies the
+    /// requester, for example by its address.
+    pub fn open(&self, owner: u64, now: Timestamp) -> u64 {
+        let mut directory = lock(&self.directory);
+        if directory.count >= self.sessions_max {
+            let mut all = self.lock_all_with(directory);
+            all.evict(now);
+            directory = all.unlock_requests();
+        }
+
+        // Wraps, because a snapshot can set the count to any value.
+        directory.opened = directory.opened.wrapping_add(1);
+        let id = self.ids.key_of_one(&directory.opened.to_le_bytes()).low;
+        let session = SavedSession {
+            id,
+            owner,
+            highest: 0,
+            used_at: now,
+            completed: [0; _],
+            permits: Vec::new(),
+            payers: Vec::new(),
+            retroactive_charged: None,
+        };
+        self.insert(&mut directory, &mut self.lock_shard(shard_of(id)), session);
+        id
+    }
+
+    fn insert(&self, directory: &mut Directory, shard: &mut SessionShard, saved: SavedSession) {
         let SavedSession {
             id,
             owner,
@@ -231,10 +282,6 @@ impl Sessions {
         } = saved;
         let permits = permits.into_iter().take(PERMITS_MAX).collect();
         let rank = EvictionRank { has_requests: highest > 0, used_at, id };
-
-        // A snapshot from a peer may contain an id twice.
-        self.remove(id);
-        self.order.insert(owner, rank);
         let session = SessionRecord {
             owner,
             highest,
@@ -245,38 +292,73 @@ impl Sessions {
             retroactive_charged,
             rank,
         };
-        self.bytes += session.bytes();
-        self.sessions.insert(id, session);
+
+        // A snapshot from a peer may contain an id twice.
+        self.remove(directory, shard, id);
+        directory.order.insert(owner, rank);
+        directory.count += 1;
+        self.bytes.fetch_add(session.bytes(), Ordering::Relaxed);
+        shard.insert(id, session);
     }
 
-    fn remove(&mut self, name: u64) {
-        if let Some(session) = self.sessions.remove(&name) {
-            self.bytes -= session.bytes();
-            self.order.remove(session.owner, session.rank);
+    fn remove(&self, directory: &mut Directory, shard: &mut SessionShard, id: u64) {
+        if let Some(session) = shard.remove(id) {
+            self.bytes.fetch_sub(session.bytes(), Ordering::Relaxed);
+            directory.order.remove(session.owner, session.rank);
+            directory.count -= 1;
         }
     }
+}
 
-    /// Opens a session and returns its id, evicting others if necessary. `owner` identifies the
-    /// requester, for example by its address.
-    pub fn open(&mut self, owner: u64, now: Timestamp) -> u64 {
-        if self.sessions.len() >= self.sessions_max {
-            self.evict(now);
-        }
+/// Session ids are keyed hashes, so they spread evenly.
+#[inline]
+fn shard_of(session: u64) -> usize {
+    (session % SHARDS as u64) as usize
+}
 
-        // Wraps, because a snapshot can set the count to any value.
-        self.opened = self.opened.wrapping_add(1);
-        let id = self.ids.key_of_one(&self.opened.to_le_bytes()).low;
-        self.insert(SavedSession {
+/// Exclusive access to all sessions and idempotency keys.
+pub struct LockedSessions<'s> {
+    sessions: &'s Sessions,
+    directory: MutexGuard<'s, Directory>,
+    pub(crate) keys: MeteredGuard<'s, IdempotencyKeys>,
+    shards: Vec<MutexGuard<'s, SessionShard>>,
+}
+
+impl<'s> LockedSessions<'s> {
+    fn unlock_requests(self) -> MutexGuard<'s, Directory> {
+        self.directory
+    }
+
+    /// Returns the number of sessions ever opened, and the current sessions, sorted by id.
+    pub fn snapshot(&self) -> (u64, Vec<SavedSession>) {
+        let sessions = self.shards.iter().flat_map(|shard| shard.iter());
+        let saved = sessions.map(|(id, session)| SavedSession {
             id,
-            owner,
-            highest: 0,
-            used_at: now,
-            completed: [0; _],
-            permits: Vec::new(),
-            payers: Vec::new(),
-            retroactive_charged: None,
+            owner: session.owner,
+            highest: session.highest,
+            used_at: session.used_at,
+            completed: session.completed,
+            permits: session.permits.iter().map(|(&number, &permit)| (number, permit)).collect(),
+            payers: session.payers.clone(),
+            retroactive_charged: session.retroactive_charged.clone(),
         });
-        id
+        let mut saved: Vec<_> = saved.collect();
+        saved.sort_by_cached_key(|session| session.id);
+        (self.directory.opened, saved)
+    }
+
+    /// Replaces the sessions with those of a snapshot. `opened` must be at least the number of
+    /// sessions ever opened, so that no id is issued twice.
+    pub fn restore(&mut self, opened: u64, saved: impl IntoIterator<Item = SavedSession>) {
+        *self.directory = Directory { opened, ..Directory::default() };
+        for shard in &mut self.shards {
+            **shard = SessionShard::default();
+        }
+        self.sessions.bytes.store(0, Ordering::Relaxed);
+
+        for saved in saved.into_iter().take(self.sessions.sessions_max) {
+            self.sessions.insert(&mut self.directory, &mut self.shards[shard_of(saved.id)], saved);
+        }
     }
 
     /// Removes all idle sessions. If there are none, evicts an eighth of the sessions of the owner
@@ -284,26 +366,26 @@ impl Sessions {
     ///
     /// All nodes must evict the same sessions, including nodes of other versions.
     fn evict(&mut self, now: Timestamp) {
-        while let Some(name) = self.order.find_idle(IDLE_TIMEOUT, now) {
-            self.remove_or_rerank(name);
+        while let Some(id) = self.directory.order.find_idle(IDLE_TIMEOUT, now) {
+            self.remove_or_rerank(id);
         }
-        if self.sessions.len() < self.sessions_max {
+        if self.directory.count < self.sessions.sessions_max {
             return;
         }
 
         // Ties between owners are broken by the rank of their first session, so correcting a stale
         // rank can change the choice of owner.
         let (owner, sessions) = loop {
-            let Some((owner, sessions)) = self.order.owner_with_most_sessions() else { return };
-            let first = self.order.next_victim(owner);
-            if first.is_none_or(|first| self.remove_or_rerank(first)) {
+            let order = &self.directory.order;
+            let Some((owner, sessions)) = order.owner_with_most_sessions() else { return };
+            if order.next_victim(owner).is_none_or(|first| self.remove_or_rerank(first)) {
                 break (owner, sessions);
             }
         };
 
         // The previous loop has already evicted one session.
         for _ in 1..sessions.div_ceil(EVICT_ONE_IN) {
-            while let Some(first) = self.order.next_victim(owner) {
+            while let Some(first) = self.directory.order.next_victim(owner) {
                 if self.remove_or_rerank(first) {
                     break;
                 }
@@ -314,110 +396,25 @@ impl Sessions {
     /// Removes the session and returns `true` if its rank is current. Otherwise corrects the rank
     /// and returns `false`, and the caller must choose again.
     fn remove_or_rerank(&mut self, id: u64) -> bool {
-        let Some(session) = self.sessions.get_mut(&id) else { return true };
+        let shard = &mut self.shards[shard_of(id)];
+        let Some(index) = shard.index_of(id) else { return true };
+        let session = shard.at_mut(index);
         let rank = EvictionRank { has_requests: session.highest > 0, used_at: session.used_at, id };
         if rank == session.rank {
-            self.remove(id);
+            self.sessions.remove(&mut self.directory, shard, id);
             return true;
         }
 
-        self.order.remove(session.owner, session.rank);
-        self.order.insert(session.owner, rank);
+        self.directory.order.remove(session.owner, session.rank);
+        self.directory.order.insert(session.owner, rank);
         session.rank = rank;
         false
     }
+}
 
-    /// Returns the stored result, or `None` if the request has not completed. Marks the session as
-    /// used.
-    pub fn find(
-        &mut self,
-        id: RequestId,
-        now: Timestamp,
-    ) -> Result<Option<CompletedRequest>, SessionError> {
-        let (name, sequence) = match id {
-            RequestId::Numbered { session, sequence } => (session, sequence),
-            RequestId::Key(id) => return self.idempotency_keys.find(id, now),
-        };
-        let session = self.sessions.get_mut(&name).ok_or(SessionError::Unknown)?;
-        session.used_at = session.used_at.max(now);
-
-        let lowest = session.lowest();
-        if sequence < lowest {
-            return Err(SessionError::Stale { lowest });
-        }
-        Ok(session.completed_request(sequence))
-    }
-
-    /// Looks up a result without changing any state, so a replica may call it outside the log.
-    /// Returns `None` for an invalid id too.
-    pub fn peek(&self, id: RequestId) -> Option<CompletedRequest> {
-        match id {
-            RequestId::Numbered { session, sequence } => {
-                let session = self.sessions.get(&session)?;
-                if sequence < session.lowest() {
-                    return None;
-                }
-                session.completed_request(sequence)
-            }
-            RequestId::Key(id) => self.idempotency_keys.peek(id).ok()?,
-        }
-    }
-
-    /// Records that the request was charged. Call [`Self::find`] first.
-    pub fn mark_completed(&mut self, id: RequestId, permit: Option<IssuedPermit>) {
-        match id {
-            RequestId::Numbered { session, sequence } => {
-                let Some(session) = self.sessions.get_mut(&session) else { return };
-                self.bytes -= session.bytes();
-                session.mark_completed(sequence, permit);
-                self.bytes += session.bytes();
-            }
-            RequestId::Key(id) => self.idempotency_keys.mark_completed(id, permit),
-        }
-    }
-
-    /// Records that a denied request's [retroactive](crate::charge::ChargeOn::Retroactive) costs
-    /// were charged, so that a retry does not pay them again. Call [`Self::find`] first.
-    pub fn record_retroactive_charge(&mut self, session: u64, sequence: u64) {
-        let Some(session) = self.sessions.get_mut(&session) else { return };
-        self.bytes -= session.bytes();
-        session.record_retroactive_charge(sequence);
-        self.bytes += session.bytes();
-    }
-
-    /// Returns whether an earlier, denied attempt has paid the retroactive costs. Call
-    /// [`Self::find`] first.
-    pub fn has_retroactive_charge(&self, session: u64, sequence: u64) -> bool {
-        self.sessions.get(&session).is_some_and(|session| session.has_retroactive_charge(sequence))
-    }
-
-    pub fn record_replay(&mut self, id: RequestId) {
-        if let RequestId::Key(id) = id {
-            self.idempotency_keys.record_replay(id);
-        }
-    }
-
-    /// Records which links of the request's fallback chains paid, so that a replay reports the same
-    /// links.
-    #[inline]
-    pub fn record_payers(&mut self, id: RequestId, charges: &[Charge], readings: &[Reading]) {
-        if charges.iter().all(|charge| charge.on.chain_position().is_none()) {
-            return;
-        }
-
-        let payers = Payers::from_readings(charges, readings);
-        let (name, sequence) = match id {
-            RequestId::Numbered { session, sequence } => (session, sequence),
-            RequestId::Key(id) => return self.idempotency_keys.record_payers(id, payers),
-        };
-        if let Some(session) = self.sessions.get_mut(&name)
-            && (payers != Payers::default() || !session.payers.is_empty())
-        {
-            self.bytes -= session.bytes();
-            session.payers.resize(WINDOW as usize, Payers::default());
-            session.payers[(sequence % WINDOW) as usize] = payers;
-            self.bytes += session.bytes();
-        }
+impl MemorySize for IdempotencyKeys {
+    fn memory_size(&self) -> u64 {
+        self.bytes()
     }
 }
 

@@ -63,7 +63,7 @@ use super::command::{Outcome, replayed_decision};
 use super::decision::{Decision, Reading, Refusal, Verdict};
 use super::key::{Key, KeySpace, Seed};
 use super::quota::{Quota, WINDOW_MIN};
-use super::session::{RequestId, Sessions};
+use super::session::{LockedRequest, RequestId};
 use super::table::{DecisionClock, Pinned};
 use super::time::{Nanos, Now, Timestamp};
 
@@ -166,13 +166,12 @@ impl Reservations {
         self.changes.drain(..)
     }
 
-    /// Applies `step`. Only [`Step::Reserve`] uses `charges`, `readings` and the request id in
-    /// `idempotency`.
+    /// Applies `step`. Only [`Step::Reserve`] uses `charges`, `readings` and `request`.
     pub(crate) fn apply<F: FnMut() -> Now>(
         &mut self,
         step: &Step,
         charges: &[Charge],
-        idempotency: Option<(RequestId, &mut Sessions)>,
+        request: Option<&mut LockedRequest<'_>>,
         payments: &mut Payments<'_>,
         clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
@@ -207,9 +206,9 @@ impl Reservations {
                     applied_set_serial: 0,
                 };
                 let pending = PendingReservation::lock(reservation, charges, payments);
-                match idempotency {
-                    Some((request, sessions)) => self
-                        .reserve_idempotent(pending, request, sessions, payments, clock, readings),
+                match request {
+                    Some(request) => self
+                        .reserve_idempotent(pending, request, payments, clock, readings),
                     None => self.reserve(pending, None, payments, clock, readings),
                 }
             }
@@ -349,17 +348,16 @@ impl Reservations {
     fn reserve_idempotent<F: FnMut() -> Now>(
         &mut self,
         pending: PendingReservation<'_>,
-        request: RequestId,
-        sessions: &mut Sessions,
+        request: &mut LockedRequest<'_>,
         payments: &mut Payments<'_>,
         clock: &mut DecisionClock<F>,
         readings: &mut Vec<Reading>,
     ) -> Result<StepResult, Refusal> {
         let new = &pending.reservation;
-        match sessions.find(request, new.began_at) {
+        match request.find(new.began_at) {
             Err(error) => Ok((Outcome::BadId(error), None)),
             Ok(Some(completed)) => {
-                let id = self.id_for_request(request, completed.completed_at);
+                let id = self.id_for_request(request.id(), completed.completed_at);
                 let known = self.all.find(id).filter(|known| !known.has_expired);
                 let known = known.ok_or(Refusal::ReservationEnded)?;
 
@@ -371,17 +369,17 @@ impl Reservations {
                 }
                 completed.payers.apply_to(&charges, readings);
 
-                sessions.record_replay(request);
+                request.record_replay();
                 let receipt = known.receipt(ReservationState::Open, now);
                 Ok((Outcome::Replayed(replayed_decision(now, None, readings)), Some(receipt)))
             }
             Ok(None) => {
                 let charges = pending.requested;
                 let (outcome, receipt) =
-                    self.reserve(pending, Some(request), payments, clock, readings)?;
+                    self.reserve(pending, Some(request.id()), payments, clock, readings)?;
                 if receipt.is_some() {
-                    sessions.mark_completed(request, None);
-                    sessions.record_payers(request, charges, readings);
+                    request.mark_completed(None);
+                    request.record_payers(charges, readings);
                 }
                 Ok((outcome, receipt))
             }

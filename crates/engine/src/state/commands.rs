@@ -22,13 +22,12 @@ use crate::command::{Outcome, replayed_decision};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding_index};
 use crate::growth_budget::GrowthBudget;
 use crate::kinds::CounterStorage;
-use crate::metered::{MeteredGuard, lock};
+use crate::metered::lock;
 use crate::permit::{Permit, PermitId};
 use crate::quota::Quota;
 use crate::reservation::Step;
 use crate::session::{
-    CompletedRequest, IdempotencyKey, IdempotencyStats, IssuedPermit, RequestId, SessionError,
-    Sessions,
+    CompletedRequest, IdempotencyKey, IdempotencyStats, IssuedPermit, LockedRequest, RequestId, SessionError,
 };
 use crate::table::{DecisionClock, Pinned};
 use crate::time::{Nanos, Now, Timestamp};
@@ -39,47 +38,47 @@ impl State {
     /// Returns the sessions, which the state hash does not cover.
     #[cfg(any(test, feature = "testing"))]
     pub fn saved_sessions(&self) -> (u64, Vec<crate::session::SavedSession>) {
-        lock(&self.sessions).snapshot()
+        self.sessions.lock_all().snapshot()
     }
 
     /// Returns whether the request has completed. The lookup counts as a use of its session.
     pub fn is_completed(&self, id: RequestId, now: Timestamp) -> bool {
-        lock(&self.sessions).find(id, now).is_ok_and(|completed| completed.is_some())
+        self.sessions.lock(id).find(now).is_ok_and(|completed| completed.is_some())
     }
 
     /// Returns the stored result for `id`, without changing any state.
     pub fn completed_request(&self, id: RequestId) -> Option<CompletedRequest> {
-        lock(&self.sessions).peek(id)
+        self.sessions.lock(id).peek()
     }
 
     /// Returns whether the idempotency key is stored with a different request.
     pub fn is_reused(&self, id: IdempotencyKey) -> bool {
-        lock(&self.sessions).idempotency_keys.peek(id).is_err()
+        self.sessions.lock_keys().peek(id).is_err()
     }
 
     pub fn idempotency_stats(&self, now: Timestamp) -> IdempotencyStats {
-        lock(&self.sessions).idempotency_keys.stats(now)
+        self.sessions.lock_keys().stats(now)
     }
 
-    /// Locks the sessions and looks up `id`. Secures memory for a new idempotency key.
+    /// Locks and looks up `id`. Secures memory for a new idempotency key.
     pub(super) fn begin_idempotent(
         &self,
         id: RequestId,
         now: Now,
         growth_budget: &GrowthBudget,
-    ) -> Result<(MeteredGuard<'_, Sessions>, Option<CompletedRequest>), SessionError> {
-        let mut sessions = lock(&self.sessions);
-        let completed = sessions.find(id, now.time)?;
+    ) -> Result<(LockedRequest<'_>, Option<CompletedRequest>), SessionError> {
+        let mut request = self.sessions.lock(id);
+        let completed = request.find(now.time)?;
         if completed.is_none()
-            && let RequestId::Key(id) = id
+            && let Some((keys, key)) = request.keys()
         {
-            sessions.idempotency_keys.ensure_capacity(
-                id,
+            keys.ensure_capacity(
+                key,
                 to_epoch_secs(now.calendar()),
                 growth_budget,
             )?;
         }
-        Ok((sessions, completed))
+        Ok((request, completed))
     }
 
     /// Decides a check that has a request id. A replay is not added to the usage totals.
@@ -92,21 +91,21 @@ impl State {
         details: &mut CommandDetails,
     ) -> Result<Outcome, SessionError> {
         let CommandDetails { readings, growth_budget, .. } = details;
-        let (mut sessions, completed) = self.begin_idempotent(id, clock.now(), growth_budget)?;
-        let charges = &denied_retroactive::unpaid_charges(charges, id, &sessions);
+        let (mut request, completed) = self.begin_idempotent(id, clock.now(), growth_budget)?;
+        let charges = &denied_retroactive::unpaid_charges(charges, &request);
         let payments = &mut self.billing.payments(pinned, growth_budget);
         if has_payment(charges) {
             payments.lock_payers(charges);
             clock.refresh();
         }
-        let outcome = check(payments, &mut sessions, charges, id, completed, clock, readings);
+        let outcome = check(payments, &mut request, charges, completed, clock, readings);
         match &outcome {
-            Outcome::Replayed(_) => sessions.record_replay(id),
+            Outcome::Replayed(_) => request.record_replay(),
             Outcome::Decided(decision) if completed.is_none() => {
                 let records_retroactive = matches!(id, RequestId::Key(_))
                     || self.billing.records_retroactive_in_sessions();
                 if decision.verdict == Verdict::Deny && records_retroactive {
-                    denied_retroactive::record_denial(charges, id, &mut sessions);
+                    denied_retroactive::record_denial(charges, &mut request);
                 }
                 self.billing.record_check(charges, readings, decision, growth_budget);
             }
@@ -117,7 +116,7 @@ impl State {
 
     /// Returns whether the request may need memory. A replay needs none unless its permit is gone.
     pub(super) fn needs_capacity(&self, id: RequestId, pinned: &Pinned<'_>, now: Now) -> bool {
-        match lock(&self.sessions).find(id, now.time) {
+        match self.sessions.lock(id).find(now.time) {
             Ok(None) => true,
             Ok(Some(completed)) => {
                 completed.permit.is_some_and(|issued| !pinned.has_permit(issued.id, now))
@@ -145,29 +144,29 @@ impl State {
         };
 
         let now = clock.now();
-        let (mut sessions, completed) = self.begin_idempotent(id, now, &details.growth_budget)?;
+        let (mut request, completed) = self.begin_idempotent(id, now, &details.growth_budget)?;
         if completed.is_some() {
-            sessions.record_replay(id);
-            if let RequestId::Key(id) = id {
-                details.adjustments.extend_from_slice(sessions.idempotency_keys.adjustments(id));
+            request.record_replay();
+            if let Some((keys, key)) = request.keys() {
+                details.adjustments.extend_from_slice(keys.adjustments(key));
             }
             return Ok(Outcome::Replayed(replayed_decision(now, None, &[])));
         }
 
         // If the key may have been forgotten, the late charge could be a duplicate.
-        if let RequestId::Key(id) = id
+        if let Some((keys, key)) = request.keys()
             && let Amend::Late(admitted) = amend
-            && sessions.idempotency_keys.may_have_forgotten(id, now.calendar() - admitted.calendar)
+            && keys.may_have_forgotten(key, now.calendar() - admitted.calendar)
         {
             return Err(SessionError::Forgotten);
         }
 
-        let charges = &denied_retroactive::unpaid_charges(charges, id, &sessions);
+        let charges = &denied_retroactive::unpaid_charges(charges, &request);
         let outcome = self.amend(charges, amend, pinned, clock, details);
         if let Outcome::Amended(_) = outcome {
-            sessions.mark_completed(id, None);
-            if let RequestId::Key(id) = id {
-                sessions.idempotency_keys.record_amendment(id, charges, &details.adjustments);
+            request.mark_completed(None);
+            if let Some((keys, key)) = request.keys() {
+                keys.record_amendment(key, charges, &details.adjustments);
             }
         }
         Ok(outcome)
@@ -271,8 +270,8 @@ impl State {
         now: Now,
         details: &mut CommandDetails,
     ) -> Outcome {
-        let mut sessions = lock(&self.sessions);
-        let completed = match sessions.idempotency_keys.revoke(id, is_replay) {
+        let mut keys = self.sessions.lock_keys();
+        let completed = match keys.revoke(id, is_replay) {
             Ok(Some(completed)) => completed,
             Ok(None) => return Outcome::Amended(0),
             Err(error) => return Outcome::BadId(error),
@@ -318,9 +317,8 @@ impl State {
 /// | released by the client | no permit, because the replay is a delayed old frame |
 fn check<F: FnMut() -> Now>(
     payments: &mut Payments<'_>,
-    sessions: &mut Sessions,
+    request: &mut LockedRequest<'_>,
     charges: &[Charge],
-    id: RequestId,
     completed: Option<CompletedRequest>,
     clock: &mut DecisionClock<F>,
     readings: &mut Vec<Reading>,
@@ -329,8 +327,8 @@ fn check<F: FnMut() -> Now>(
         return match payments.check(charges, clock, readings) {
             Ok(decision) => {
                 if decision.verdict == Verdict::Allow {
-                    mark_allowed(sessions, id, &decision);
-                    sessions.record_payers(id, charges, readings);
+                    mark_allowed(request, &decision);
+                    request.record_payers(charges, readings);
                 }
                 Outcome::Decided(decision)
             }
@@ -357,7 +355,7 @@ fn check<F: FnMut() -> Now>(
     if let Some((issued, permit)) = renewed {
         let references = issued.references.saturating_add(1);
         let issued = IssuedPermit { references, ..IssuedPermit::new(permit, now.time) };
-        sessions.mark_completed(id, Some(issued));
+        request.mark_completed(Some(issued));
         return Outcome::Replayed(replayed_decision(now, Some(permit), readings));
     }
 
@@ -368,7 +366,7 @@ fn check<F: FnMut() -> Now>(
 
     match decide_permit_again(pinned, charges, now, readings) {
         Ok(decision) if decision.verdict == Verdict::Allow => {
-            mark_allowed(sessions, id, &decision);
+            mark_allowed(request, &decision);
             Outcome::Replayed(replayed_decision(now, decision.permit, readings))
         }
         Ok(denial) => Outcome::Decided(denial),
@@ -376,9 +374,9 @@ fn check<F: FnMut() -> Now>(
     }
 }
 
-fn mark_allowed(sessions: &mut Sessions, id: RequestId, decision: &Decision) {
+fn mark_allowed(request: &mut LockedRequest<'_>, decision: &Decision) {
     let issued = decision.permit.map(|permit| IssuedPermit::new(permit, decision.now.time));
-    sessions.mark_completed(id, issued);
+    request.mark_completed(issued);
 }
 
 /// Renews a permit for its original lease. If the lease has expired on any of the permit's limits,
@@ -425,20 +423,18 @@ fn decide_permit_again(
 /// the number of units released.
 pub(super) fn release_on_close<F: FnMut() -> Now>(
     pinned: &Pinned<'_>,
-    sessions: &mut Sessions,
+    request: &mut LockedRequest<'_>,
     permit: PermitId,
-    id: RequestId,
     clock: &mut DecisionClock<F>,
 ) -> u64 {
     // If the id is no longer valid, no other connection is known to hold the permit.
-    let completed = sessions.find(id, clock.now().time).ok().flatten();
+    let completed = request.find(clock.now().time).ok().flatten();
     let issued =
         completed.and_then(|completed| completed.permit).filter(|issued| issued.id == permit);
     if let Some(issued) = issued
         && issued.references > 1
     {
-        sessions
-            .mark_completed(id, Some(IssuedPermit { references: issued.references - 1, ..issued }));
+        request.mark_completed(Some(IssuedPermit { references: issued.references - 1, ..issued }));
         return 0;
     }
 
@@ -447,7 +443,7 @@ pub(super) fn release_on_close<F: FnMut() -> Now>(
         && units > 0
     {
         // Mark the permit as expired, so that a retry of the check gets a new one.
-        sessions.mark_completed(id, Some(IssuedPermit { expires_at: clock.now().time, ..issued }));
+        request.mark_completed(Some(IssuedPermit { expires_at: clock.now().time, ..issued }));
     }
     units
 }

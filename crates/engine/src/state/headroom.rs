@@ -458,9 +458,9 @@ impl<'s> Headroom<'s> {
     fn heap_bytes(&self, command: Command, charges: &[Charge], step: Option<&Step>) -> u64 {
         let gets_permit = |charge: &Charge| charge.quota.storage() == CounterStorage::Permits;
         match (command, step) {
-            (Command::Check { id: Some(RequestId::Numbered { session, .. }), .. }, _)
+            (Command::Check { id: Some(id @ RequestId::Numbered { .. }), .. }, _)
                 if charges.iter().any(gets_permit)
-                    && lock(&self.state.sessions).grows_by_permit(session) =>
+                    && self.state.sessions.lock(id).grows_by_permit() =>
             {
                 PERMIT_BYTES
             }

@@ -80,8 +80,8 @@ pub struct State {
     table: ArcSwap<Table>,
     budget: StateBudget,
     share_holders: ShareHolders,
+    sessions: Sessions,
     /// Boxed so that the locks share no cache line with the fields that checks read.
-    sessions: Box<Metered<Sessions>>,
     reservations: Box<Metered<Reservations>>,
     billing: Billing,
     store: Box<Metered<Store>>,
@@ -115,7 +115,7 @@ impl State {
             table: ArcSwap::from_pointee(Table::new(keys_max, seed)),
             budget: StateBudget::new(),
             share_holders: ShareHolders::new(),
-            sessions: Box::new(Metered::new(Sessions::new(seed))),
+            sessions: Sessions::new(seed),
             reservations: Box::new(Metered::new(Reservations::new(seed))),
             billing: Billing::new(seed),
             store: Box::new(Metered::new(Store::new(seed))),
@@ -151,7 +151,7 @@ impl State {
 
     /// Applies one command. `pinned` must be a pin of [`State::table`].
     ///
-    /// A request with a [`RequestId`] holds the sessions lock until it has been applied. A
+    /// A request with a [`RequestId`] holds the lock for that id until it has been applied. A
     /// duplicate on another connection therefore waits, and is then recognized as a replay.
     #[inline(always)]
     pub fn apply<F: FnMut() -> Now>(
@@ -219,7 +219,7 @@ impl State {
             ),
             Command::Release(permit) => Outcome::Released(pinned.release(permit, clock)),
             Command::ReleaseOnClose { permit, id } => Outcome::Released(
-                commands::release_on_close(pinned, &mut lock(&self.sessions), permit, id, clock),
+                commands::release_on_close(pinned, &mut self.sessions.lock(id), permit, clock),
             ),
             Command::Renew(permit, lease) => {
                 pinned.renew(permit, lease, clock).map_or_else(Outcome::BadLease, Outcome::Renewed)
@@ -238,7 +238,7 @@ impl State {
                 Outcome::Accepted
             }
             Command::OpenSession { owner } => {
-                Outcome::SessionOpened(lock(&self.sessions).open(owner, clock.now().time))
+                Outcome::SessionOpened(self.sessions.open(owner, clock.now().time))
             }
         }
     }
@@ -255,23 +255,22 @@ impl State {
         details: &mut CommandDetails,
     ) -> Outcome {
         let CommandDetails { readings, growth_budget, .. } = details;
-        let mut sessions = match id {
+        let mut request = match id {
             Some(id @ RequestId::Key(_)) => {
                 match self.begin_idempotent(id, clock.now(), growth_budget) {
-                    Ok((sessions, _)) => Some(sessions),
+                    Ok((request, _)) => Some(request),
                     Err(error) => return Outcome::BadId(error),
                 }
             }
-            Some(RequestId::Numbered { .. }) => Some(lock(&self.sessions)),
+            Some(id) => Some(self.sessions.lock(id)),
             None => None,
         };
-        let idempotency = id.zip(sessions.as_deref_mut());
 
         let mut reservations = lock(&self.reservations);
         let payments = &mut self.billing.payments(pinned, growth_budget);
         let charges = &self.billing.in_current_windows(charges, clock.now());
         let (outcome, receipt) =
-            reservations.apply(step, charges, idempotency, payments, clock, readings);
+            reservations.apply(step, charges, request.as_mut(), payments, clock, readings);
 
         let verdict = match outcome {
             Outcome::Decided(Decision { verdict, .. }) => verdict,
@@ -395,7 +394,7 @@ impl State {
         self.table().advance_to(clock.now());
         self.share_holders.expire(clock.now());
         if self.sessions.bytes() > 0 {
-            lock(&self.sessions).idempotency_keys.expire(clock.now().time);
+            self.sessions.lock_keys().expire(clock.now().time);
         }
 
         let mut reservations = lock(&self.reservations);
@@ -570,12 +569,6 @@ impl State {
     ) {
         let is_amendment = matches!(command, Command::Amend { .. });
         self.billing.record_refusal(charges, refusal, is_amendment, now, growth_budget);
-    }
-}
-
-impl MemorySize for Sessions {
-    fn memory_size(&self) -> u64 {
-        self.bytes()
     }
 }
 

@@ -12,7 +12,7 @@ use crate::billing::totals::SavedTotals;
 use crate::billing::{RestoredBalances, SavedBilling};
 use crate::metered::lock;
 use crate::reservation::{Reservations, SavedReservations};
-use crate::session::{SavedIdempotencyKeys, SavedSession, Sessions};
+use crate::session::{SavedIdempotencyKeys, SavedSession};
 use crate::shares::ShareRegistry;
 use crate::store::Store;
 use crate::table::{PreparedSnapshot, Snapshot, Table};
@@ -81,14 +81,14 @@ impl State {
         // These locks ensure that a snapshot has both a request's charge and its record, or
         // neither.
         let registry = self.share_registry();
-        let sessions = lock(&self.sessions);
+        let sessions = self.sessions.lock_all();
         let reservations = lock(&self.reservations);
         let billing = self.billing.begin_snapshot();
 
         let counters = prepared.begin(changes_max);
         let next_permit = counters.next_permit();
         let store = lock(&self.store).clone();
-        let idempotency_keys = sessions.idempotency_keys.snapshot();
+        let idempotency_keys = sessions.keys.snapshot();
         let (sessions_opened, sessions) = sessions.snapshot();
         let reservations = reservations.snapshot();
         let registry = registry.clone();
@@ -153,14 +153,13 @@ impl State {
             *current = registry;
         });
 
-        let mut restored = Sessions::new(&self.seed);
-        restored.restore(sessions_opened, sessions);
-        restored.idempotency_keys = idempotency_keys.into();
+        let idempotency_keys = idempotency_keys.into();
+        self.sessions.lock_all().restore(sessions_opened, sessions);
         let reservations = Reservations::from_saved(&self.seed, reservations);
         let balances = RestoredBalances::new(&self.seed, credits, holds);
 
         // The bindings defer freeing the old contents until the locks are released.
-        let _sessions = core::mem::replace(&mut *lock(&self.sessions), restored);
+        let _keys = core::mem::replace(&mut *self.sessions.lock_keys(), idempotency_keys);
         let _reservations = lock(&self.reservations).replace(reservations);
         let _credits = self.billing.restore_balances(balances);
         let _store = core::mem::replace(&mut *lock(&self.store), store);
@@ -203,7 +202,7 @@ impl State {
 
         let store = lock(&self.store).clone();
         let share_holders_hash = self.share_registry().hash() ^ self.wall_time_steps().hash();
-        let ids = lock(&self.sessions).idempotency_keys.hash();
+        let ids = self.sessions.lock_keys().hash();
         let other_hashes = share_holders_hash ^ ids ^ lock(&self.reservations).hash();
         let billing = self.billing.begin_hash();
         Some(PendingHash { now, counters, hashes_limits, store, billing, other_hashes })
