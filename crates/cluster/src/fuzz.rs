@@ -13,7 +13,7 @@ use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
 
 use crate::batcher::forwarded_batches;
 use crate::formats::change::Change;
-use crate::formats::entry::{Action, EntryData, decode_batch, encode_batch, refusal_at};
+use crate::formats::entry::{Action, EntryData, decode_batch, encode_batch};
 use crate::formats::versions::apply_version_for_change;
 use crate::formats::wire::{self, FrameKind};
 
@@ -141,8 +141,7 @@ fn batch(bytes: Bytes, refused: &[(u32, Refusal)]) {
     let (state, mut outcomes) = (State::new(200, &Seed::new([3; 16])), Outcomes::default());
     let now =
         Now::new(Timestamp::from_nanos(7 * SECOND), UtcTime::from_nanos(1_714_752_907 * SECOND));
-    let refusal = |position| refusal_at(refused, position);
-    state.apply_batch(&found, now, refusal, Some(&mut outcomes), &mut CommandDetails::default());
+    state.apply_batch(&found, now, refused, Some(&mut outcomes), &mut CommandDetails::default());
     assert_eq!(outcomes.list.len(), found.commands.len());
     state.hash(now);
 }

@@ -226,7 +226,8 @@ fn a_restart_restores_sessions() {
     }
     let mut directory = open(&disk).unwrap();
     let mut snapshot = capture(&state(), time(3));
-    (snapshot.state.saved.sessions_opened, snapshot.state.saved.sessions) = sessions.lock_all().snapshot();
+    (snapshot.state.saved.sessions_opened, snapshot.state.saved.sessions) =
+        sessions.lock_all().snapshot();
     directory.write(snapshot, &mut std::thread::yield_now).unwrap();
     let verified = open(&disk).unwrap().restore(RestoreFrom::Latest).unwrap().unwrap();
     let restored = Sessions::new(&Seed::new(SEED));

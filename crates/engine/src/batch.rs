@@ -100,14 +100,19 @@ pub struct Outcomes {
 }
 
 impl Outcomes {
+    #[inline(always)]
     pub fn push(&mut self, outcome: Outcome, readings: &[Reading]) {
         self.list.push(outcome);
-        self.readings.extend_from_slice(readings);
+        match readings {
+            // A copy of constant size needs no call to `memcpy`.
+            [reading] => self.readings.push(*reading),
+            _ => self.readings.extend_from_slice(readings),
+        }
         self.reading_ends.push(self.readings.len());
     }
 
     /// Appends `outcome`, and moves or copies the rest of the command's results out of `details`.
-    #[inline]
+    #[inline(always)]
     pub fn push_applied(&mut self, outcome: Outcome, details: &mut CommandDetails) {
         if let Outcome::StoreApplied(_) = outcome {
             self.call_outcomes = take(&mut details.call_outcomes);

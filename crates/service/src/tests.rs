@@ -117,7 +117,7 @@ impl Log {
         let result = if [service.policy.load().policy.log_version(), ANY_POLICY].contains(&policy) {
             let (mut outcomes, now) = (Outcomes::default(), service.clock.sweep_time(0));
             let details = &mut CommandDetails::default();
-            service.state.apply_batch(&batch, now, |_| None, Some(&mut outcomes), details);
+            service.state.apply_batch(&batch, now, &[], Some(&mut outcomes), details);
             Ok(AppliedBatch { outcomes, index: 7, position: 0 })
         } else {
             Err(SubmitError::StalePolicy)

@@ -321,12 +321,5 @@ impl ProposedBatch {
     }
 }
 
-/// Returns the refusal of the command at `position`. `refused` must be sorted.
-pub(crate) fn refusal_at(refused: &[(u32, Refusal)], position: usize) -> Option<Refusal> {
-    let position = u32::try_from(position).ok()?;
-    let index = refused.binary_search_by_key(&position, |(position, _)| *position).ok()?;
-    Some(refused[index].1)
-}
-
 #[cfg(test)]
 mod tests;

@@ -305,7 +305,7 @@ fn new_log() -> impl FnMut(&CommandBatch, u64) -> Result<AppliedBatch, SubmitErr
         state.apply_batch(
             batch,
             now(1).unwrap(),
-            |_| None,
+            &[],
             Some(&mut applied.outcomes),
             &mut Default::default(),
         );

@@ -7,7 +7,7 @@ use tollkeeper_engine::batch::{
 };
 use tollkeeper_engine::charge::{Amend, ChargeOn};
 
-use crate::formats::entry::{ProposalId, ProposedBatch, TOO_NEW, decode_batch, refusal_at};
+use crate::formats::entry::{ProposalId, ProposedBatch, TOO_NEW, decode_batch};
 use crate::host::Host;
 use crate::types::LogId;
 
@@ -58,11 +58,10 @@ impl StateMachine {
             let audit = host.audit();
             let needs_outcomes = audit.is_some() || self.proposals.is_awaited(&proposed.id);
             let mut outcomes = needs_outcomes.then(Outcomes::default);
-            let refused = |command_index| refusal_at(&proposed.refused, command_index);
             state.apply_batch(
                 &self.scratch.batch,
                 now,
-                refused,
+                &proposed.refused,
                 outcomes.as_mut(),
                 &mut self.scratch.details,
             );

@@ -81,8 +81,8 @@ impl Node {
         let mut batch = CommandBatch::default();
         batch.push(command, Operands { charges: &[charge], step, ..Operands::default() });
         let refusal = crate::decision::Refusal::TableFull { limit: None, keys_max: 0 };
-        let refused =
-            |place| GROWTH_BUDGET_INDEXES.contains(&(place, self.headroom)).then_some(refusal);
+        let budget = GROWTH_BUDGET_INDEXES.iter().find(|(_, totals)| *totals == self.headroom);
+        let refused = &[(budget.unwrap().0 as u32, refusal)];
         let mut outcomes = Outcomes::default();
         self.state.apply_batch(
             &batch,

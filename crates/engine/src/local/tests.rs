@@ -106,7 +106,7 @@ impl Node {
             self.state.apply_batch(
                 &deferred_batch.batch,
                 now,
-                |_| None,
+                &[],
                 Some(&mut outcomes),
                 &mut CommandDetails::default(),
             );

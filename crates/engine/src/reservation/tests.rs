@@ -100,7 +100,7 @@ impl Node {
         self.state.apply_batch(
             &batch,
             now,
-            |_| None,
+            &[],
             Some(&mut outcomes),
             &mut CommandDetails::default(),
         );

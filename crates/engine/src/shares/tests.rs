@@ -323,7 +323,7 @@ fn only_checks_overtake_a_command_that_waits() {
     cluster.state.apply_batch(
         &batch,
         at(1),
-        |_| None,
+        &[],
         Some(&mut outcomes),
         &mut CommandDetails::default(),
     );

@@ -27,7 +27,8 @@ use crate::permit::{Permit, PermitId};
 use crate::quota::Quota;
 use crate::reservation::Step;
 use crate::session::{
-    CompletedRequest, IdempotencyKey, IdempotencyStats, IssuedPermit, LockedRequest, RequestId, SessionError,
+    CompletedRequest, IdempotencyKey, IdempotencyStats, IssuedPermit, LockedRequest, RequestId,
+    SessionError,
 };
 use crate::table::{DecisionClock, Pinned};
 use crate::time::{Nanos, Now, Timestamp};
@@ -60,28 +61,9 @@ impl State {
         self.sessions.lock_keys().stats(now)
     }
 
-    /// Locks and looks up `id`. Secures memory for a new idempotency key.
-    pub(super) fn begin_idempotent(
-        &self,
-        id: RequestId,
-        now: Now,
-        growth_budget: &GrowthBudget,
-    ) -> Result<(LockedRequest<'_>, Option<CompletedRequest>), SessionError> {
-        let mut request = self.sessions.lock(id);
-        let completed = request.find(now.time)?;
-        if completed.is_none()
-            && let Some((keys, key)) = request.keys()
-        {
-            keys.ensure_capacity(
-                key,
-                to_epoch_secs(now.calendar()),
-                growth_budget,
-            )?;
-        }
-        Ok((request, completed))
-    }
-
-    /// Decides a check that has a request id. A replay is not added to the usage totals.
+    /// Decides a check that has a request id. Denials are not stored, so a denied check is decided
+    /// again.
+    #[inline(never)]
     pub(super) fn check_idempotent<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
@@ -89,29 +71,57 @@ impl State {
         pinned: &Pinned<'_>,
         clock: &mut DecisionClock<F>,
         details: &mut CommandDetails,
-    ) -> Result<Outcome, SessionError> {
-        let CommandDetails { readings, growth_budget, .. } = details;
-        let (mut request, completed) = self.begin_idempotent(id, clock.now(), growth_budget)?;
+    ) -> Outcome {
+        let mut request = self.sessions.lock(id);
+        match begin_idempotent(&mut request, clock.now(), &details.growth_budget) {
+            Ok(None) => {}
+            Ok(Some(completed)) => {
+                return self.replay_check(charges, &mut request, completed, pinned, clock, details);
+            }
+            Err(error) => {
+                details.readings.clear();
+                return Outcome::BadId(error);
+            }
+        }
+
         let charges = &denied_retroactive::unpaid_charges(charges, &request);
+        let outcome = self.check(charges, pinned, clock, details);
+        let Outcome::Decided(decision) = &outcome else { return outcome };
+        if decision.verdict == Verdict::Allow {
+            mark_allowed(&mut request, decision);
+            request.record_payers(charges, &details.readings);
+        } else if matches!(id, RequestId::Key(_)) || self.billing.records_retroactive_in_sessions()
+        {
+            denied_retroactive::record_denial(charges, &mut request);
+        }
+        outcome
+    }
+
+    /// Responds to a check that has already been charged. A replay is not added to the usage
+    /// totals.
+    #[cold]
+    fn replay_check<F: FnMut() -> Now>(
+        &self,
+        charges: &[Charge],
+        request: &mut LockedRequest<'_>,
+        completed: CompletedRequest,
+        pinned: &Pinned<'_>,
+        clock: &mut DecisionClock<F>,
+        details: &mut CommandDetails,
+    ) -> Outcome {
+        let CommandDetails { readings, growth_budget, .. } = details;
+        readings.clear();
+        let charges = &denied_retroactive::unpaid_charges(charges, request);
         let payments = &mut self.billing.payments(pinned, growth_budget);
         if has_payment(charges) {
             payments.lock_payers(charges);
             clock.refresh();
         }
-        let outcome = check(payments, &mut request, charges, completed, clock, readings);
-        match &outcome {
-            Outcome::Replayed(_) => request.record_replay(),
-            Outcome::Decided(decision) if completed.is_none() => {
-                let records_retroactive = matches!(id, RequestId::Key(_))
-                    || self.billing.records_retroactive_in_sessions();
-                if decision.verdict == Verdict::Deny && records_retroactive {
-                    denied_retroactive::record_denial(charges, &mut request);
-                }
-                self.billing.record_check(charges, readings, decision, growth_budget);
-            }
-            _ => {}
+        let outcome = replay(payments, request, charges, completed, clock, readings);
+        if let Outcome::Replayed(_) = outcome {
+            request.record_replay();
         }
-        Ok(outcome)
+        outcome
     }
 
     /// Returns whether the request may need memory. A replay needs none unless its permit is gone.
@@ -144,7 +154,8 @@ impl State {
         };
 
         let now = clock.now();
-        let (mut request, completed) = self.begin_idempotent(id, now, &details.growth_budget)?;
+        let mut request = self.sessions.lock(id);
+        let completed = begin_idempotent(&mut request, now, &details.growth_budget)?;
         if completed.is_some() {
             request.record_replay();
             if let Some((keys, key)) = request.keys() {
@@ -304,8 +315,23 @@ impl State {
     }
 }
 
-/// Decides a new check, or replays a `completed` one. Denials are not stored, so a denied check is
-/// decided again.
+/// Looks up a request. Secures memory for a new idempotency key.
+#[inline(always)]
+pub(super) fn begin_idempotent(
+    request: &mut LockedRequest<'_>,
+    now: Now,
+    growth_budget: &GrowthBudget,
+) -> Result<Option<CompletedRequest>, SessionError> {
+    let completed = request.find(now.time)?;
+    if completed.is_none()
+        && let Some((keys, key)) = request.keys()
+    {
+        keys.ensure_capacity(key, to_epoch_secs(now.calendar()), growth_budget)?;
+    }
+    Ok(completed)
+}
+
+/// Replays a `completed` check.
 ///
 /// A replay is allowed without a charge, and reports the current state of the counters. If the
 /// first attempt was issued a permit, the result depends on that permit:
@@ -315,27 +341,15 @@ impl State {
 /// | still live | the same permit, renewed for its original lease |
 /// | lease expired or connections closed | a new permit if there is capacity, else a denial |
 /// | released by the client | no permit, because the replay is a delayed old frame |
-fn check<F: FnMut() -> Now>(
+fn replay<F: FnMut() -> Now>(
     payments: &mut Payments<'_>,
     request: &mut LockedRequest<'_>,
     charges: &[Charge],
-    completed: Option<CompletedRequest>,
+    completed: CompletedRequest,
     clock: &mut DecisionClock<F>,
     readings: &mut Vec<Reading>,
 ) -> Outcome {
-    let Some(CompletedRequest { permit: issued, payers, .. }) = completed else {
-        return match payments.check(charges, clock, readings) {
-            Ok(decision) => {
-                if decision.verdict == Verdict::Allow {
-                    mark_allowed(request, &decision);
-                    request.record_payers(charges, readings);
-                }
-                Outcome::Decided(decision)
-            }
-            Err(refusal) => Outcome::Refused(refusal),
-        };
-    };
-
+    let CompletedRequest { permit: issued, payers, .. } = completed;
     let pinned = payments.pinned;
     let renewed =
         issued.and_then(|issued| Some((issued, renew_if_intact(pinned, issued.id, clock)?)));
@@ -374,6 +388,7 @@ fn check<F: FnMut() -> Now>(
     }
 }
 
+#[inline(always)]
 fn mark_allowed(request: &mut LockedRequest<'_>, decision: &Decision) {
     let issued = decision.permit.map(|permit| IssuedPermit::new(permit, decision.now.time));
     request.mark_completed(issued);

@@ -92,9 +92,9 @@ pub struct State {
 ///
 /// The log format has no field for the budget, so it is encoded as a refusal at one of the
 /// [`GROWTH_BUDGET_INDEXES`], which no command can occupy.
-fn decode_growth_budget(refused: &impl Fn(usize) -> Option<Refusal>) -> GrowthBudget {
+fn decode_growth_budget(refused: &[(u32, Refusal)]) -> GrowthBudget {
     for (index, totals) in GROWTH_BUDGET_INDEXES {
-        if let Some(Refusal::TableFull { keys_max: max_bytes, .. }) = refused(index) {
+        if let Some(Refusal::TableFull { keys_max: max_bytes, .. }) = refusal_at(refused, index) {
             return GrowthBudget {
                 totals,
                 max_bytes,
@@ -104,6 +104,12 @@ fn decode_growth_budget(refused: &impl Fn(usize) -> Option<Refusal>) -> GrowthBu
         }
     }
     GrowthBudget::default()
+}
+
+#[inline(always)]
+fn refusal_at(refused: &[(u32, Refusal)], index: usize) -> Option<Refusal> {
+    let found = refused.binary_search_by_key(&index, |(index, _)| *index as usize).ok()?;
+    Some(refused[found].1)
 }
 
 impl State {
@@ -176,7 +182,54 @@ impl State {
     }
 
     /// Applies a command without regard to quota shares.
+    #[inline(always)]
     fn apply_unguarded<F: FnMut() -> Now>(
+        &self,
+        command: Command,
+        operands: Operands<'_>,
+        pinned: &Pinned<'_>,
+        clock: &mut DecisionClock<F>,
+        details: &mut CommandDetails,
+    ) -> Outcome {
+        details.receipt = None;
+        match command {
+            Command::Check { id: None, .. } => self.check(operands.charges, pinned, clock, details),
+            Command::Check { id: Some(id), .. } => {
+                self.check_idempotent(operands.charges, id, pinned, clock, details)
+            }
+            _ => self.apply_other(command, operands, pinned, clock, details),
+        }
+    }
+
+    /// Decides a check that has no request id.
+    #[inline(always)]
+    fn check<F: FnMut() -> Now>(
+        &self,
+        charges: &[Charge],
+        pinned: &Pinned<'_>,
+        clock: &mut DecisionClock<F>,
+        details: &mut CommandDetails,
+    ) -> Outcome {
+        let CommandDetails { readings, growth_budget, .. } = details;
+        if has_payment(charges) {
+            readings.clear();
+            let checked =
+                self.billing.check_payments(charges, pinned, clock, readings, growth_budget);
+            return checked.map_or_else(Outcome::Refused, Outcome::Decided);
+        }
+        match pinned.check(charges, clock, readings) {
+            Ok(decision) => {
+                self.billing.record_check(charges, readings, &decision, growth_budget);
+                Outcome::Decided(decision)
+            }
+            Err(refusal) => Outcome::Refused(refusal),
+        }
+    }
+
+    /// Applies a command that is not a check. It is not inlined, to keep the loop over checks
+    /// small.
+    #[inline(never)]
+    fn apply_other<F: FnMut() -> Now>(
         &self,
         command: Command,
         Operands { charges, step, payload }: Operands<'_>,
@@ -184,25 +237,11 @@ impl State {
         clock: &mut DecisionClock<F>,
         details: &mut CommandDetails,
     ) -> Outcome {
-        let CommandDetails { readings, receipt, growth_budget, .. } = details;
+        let CommandDetails { readings, growth_budget, .. } = details;
         readings.clear();
-        *receipt = None;
 
         match command {
-            Command::Check { id: None, .. } if has_payment(charges) => self
-                .billing
-                .check_payments(charges, pinned, clock, readings, growth_budget)
-                .map_or_else(Outcome::Refused, Outcome::Decided),
-            Command::Check { id: None, .. } => {
-                let checked = pinned.check(charges, clock, readings);
-                if let Ok(decision) = &checked {
-                    self.billing.record_check(charges, readings, decision, growth_budget);
-                }
-                checked.map_or_else(Outcome::Refused, Outcome::Decided)
-            }
-            Command::Check { id: Some(id), .. } => self
-                .check_idempotent(charges, id, pinned, clock, details)
-                .unwrap_or_else(Outcome::BadId),
+            Command::Check { .. } => unreachable!("checks are applied by the caller"),
             Command::Amend { amend, id, .. } => self
                 .amend_idempotent(charges, amend, id, pinned, clock, details)
                 .unwrap_or_else(Outcome::BadId),
@@ -255,17 +294,12 @@ impl State {
         details: &mut CommandDetails,
     ) -> Outcome {
         let CommandDetails { readings, growth_budget, .. } = details;
-        let mut request = match id {
-            Some(id @ RequestId::Key(_)) => {
-                match self.begin_idempotent(id, clock.now(), growth_budget) {
-                    Ok((request, _)) => Some(request),
-                    Err(error) => return Outcome::BadId(error),
-                }
-            }
-            Some(id) => Some(self.sessions.lock(id)),
-            None => None,
-        };
-
+        let mut request = id.map(|id| self.sessions.lock(id));
+        if let (Some(RequestId::Key(_)), Some(request)) = (id, &mut request)
+            && let Err(error) = commands::begin_idempotent(request, clock.now(), growth_budget)
+        {
+            return Outcome::BadId(error);
+        }
         let mut reservations = lock(&self.reservations);
         let payments = &mut self.billing.payments(pinned, growth_budget);
         let charges = &self.billing.in_current_windows(charges, clock.now());
@@ -321,13 +355,13 @@ impl State {
 
     /// Applies all commands of a batch in order, at the same time `now`.
     ///
-    /// `refused` returns the leader's refusal, if any, of the command at an index. Pass `None` for
+    /// `refused` has the leader's refusals, sorted by the index of their command. Pass `None` for
     /// `outcomes` to discard them.
     pub fn apply_batch(
         &self,
         batch: &CommandBatch,
         now: Now,
-        refused: impl Fn(usize) -> Option<Refusal>,
+        refused: &[(u32, Refusal)],
         mut outcomes: Option<&mut Outcomes>,
         details: &mut CommandDetails,
     ) {
@@ -340,7 +374,7 @@ impl State {
             outcomes.reserve(batch);
         }
         details.waits = BatchWaits::default();
-        details.growth_budget = decode_growth_budget(&refused);
+        details.growth_budget = decode_growth_budget(refused);
 
         let mut ahead = Lookahead::default();
         let mut charges_end = 0;
@@ -348,7 +382,7 @@ impl State {
             charges_end += operands.charges.len();
             pinned.look_ahead(&batch.charges, charges_end, &mut ahead, now);
 
-            if let Some(refusal) = refused(index)
+            if let Some(refusal) = refusal_at(refused, index)
                 && command.id().is_none_or(|id| self.needs_capacity(id, &pinned, now))
             {
                 self.record_refusal(

@@ -25,6 +25,7 @@ pub(super) fn first_reading(charge: &Charge) -> Reading {
     Reading { cost, fits, ..reading(charge, Fill::Stateless) }
 }
 
+#[inline(always)]
 pub(super) fn decision(readings: &[Reading], now: Now) -> Decision {
     let passes = readings.iter().all(Reading::passes);
     let verdict = if passes { Verdict::Allow } else { Verdict::Deny };

@@ -300,7 +300,7 @@ impl Pinned<'_> {
         self.check_multi_slow(charges, clock, readings)
     }
 
-    #[inline(never)]
+    #[inline(always)]
     fn check_single<F: FnMut() -> Now>(
         &self,
         charge: &Charge,
@@ -308,8 +308,9 @@ impl Pinned<'_> {
         readings: &mut Vec<Reading>,
     ) -> Result<Decision, Refusal> {
         readings.clear();
-        readings.push(self.check_one(charge, clock)?);
-        Ok(decision(readings, clock.now()))
+        let reading = self.check_one(charge, clock)?;
+        readings.push(reading);
+        Ok(decision(&[reading], clock.now()))
     }
 
     /// Decides a check after `try_multi` has given up.

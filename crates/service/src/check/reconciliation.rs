@@ -222,7 +222,7 @@ impl DeferredWrites<'_> {
         self.core.state.apply_batch(
             &batch,
             self.core.now(),
-            |_| None,
+            &[],
             None,
             &mut CommandDetails::default(),
         );

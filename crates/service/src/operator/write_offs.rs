@@ -82,7 +82,7 @@ impl WriteOffs<'_> {
                 self.core.state.apply_batch(
                     &batch,
                     self.core.now(),
-                    |_| None,
+                    &[],
                     None,
                     &mut CommandDetails::default(),
                 );

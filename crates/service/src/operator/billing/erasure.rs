@@ -134,7 +134,7 @@ impl Eraser<'_> {
             self.core.state.apply_batch(
                 &batch,
                 self.core.now(),
-                |_| None,
+                &[],
                 None,
                 &mut CommandDetails::default(),
             );
