@@ -24,7 +24,9 @@ use tollkeeper_engine::time::{Nanos, Now};
 
 use crate::formats::amendment::{decode_amendment, encode_amendment};
 use crate::formats::malformed::{Malformed, malformed, split_slice};
-use crate::formats::template::{TEMPLATE_BYTES, decode_template, encode_template};
+use crate::formats::template::{
+    TEMPLATE_BYTES, decode_template, encode_template, has_same_template,
+};
 use crate::formats::versions::version_tag;
 
 /// The number of records (4 bytes), the number of templates (2), and the version tag (2), which
@@ -69,15 +71,34 @@ const WITH_IDEMPOTENCY_KEY: u8 = 0x40;
 /// Appends `batch` to `out`. Consecutive identical checks without an id, as for a hot key, fold
 /// into one record.
 pub fn encode_batch(batch: &CommandBatch, out: &mut BytesMut) {
-    let mut templates: Vec<[u8; TEMPLATE_BYTES]> = Vec::new();
-    let mut body = Vec::with_capacity(batch.commands.len() * 8 + batch.charges.len() * 32);
+    let mut templates = Templates::default();
+    let mut body = Vec::with_capacity(
+        batch.commands.len() * (RECORD_HEADER_BYTES + NUMBERED_ID_BYTES)
+            + batch.charges.len() * CHARGE_BYTES,
+    );
     let mut records = 0_u32;
-    // The offset in `body` and the count of the previous record, if it is a check without an id.
-    let mut last: Option<(usize, u16)> = None;
-
+    let mut run: Option<Run<'_>> = None;
     for (command, Operands { charges, step, payload }) in batch.iter() {
-        let begin = body.len();
-        encode_command(&command, charges, &mut templates, &mut body);
+        let is_foldable = matches!(command, Command::Check { id: None, .. });
+        if is_foldable
+            && let Some(run) = &mut run
+            && run.accepts(charges)
+        {
+            run.count += 1;
+            body[run.offset + COUNT_OFFSET..run.offset + RECORD_HEADER_BYTES]
+                .copy_from_slice(&run.count.to_le_bytes());
+            continue;
+        }
+
+        records += 1;
+        run = is_foldable.then_some(Run { offset: body.len(), count: 1, charges });
+        match command {
+            Command::Check { id, .. } => encode_header(OP_CHECK, charges.len(), id, &mut body),
+            _ => encode_command(&command, &mut body),
+        }
+        for charge in charges {
+            encode_charge(charge, templates.index_of(charge), &mut body);
+        }
         if let Some(step) = step {
             step.write(&mut |words| {
                 for word in words {
@@ -87,52 +108,78 @@ pub fn encode_batch(batch: &CommandBatch, out: &mut BytesMut) {
         } else if !payload.is_empty() {
             body.put_slice(payload);
         }
-
-        let is_check_without_id = matches!(command, Command::Check { id: None, .. });
-        match last {
-            Some((from, count))
-                if is_check_without_id
-                    && count < u16::MAX
-                    && eq_ignoring_count(&body[from..begin], &body[begin..]) =>
-            {
-                let count = count + 1;
-                body[from + COUNT_OFFSET..from + RECORD_HEADER_BYTES]
-                    .copy_from_slice(&count.to_le_bytes());
-                body.truncate(begin);
-                last = Some((from, count));
-            }
-            _ => {
-                records += 1;
-                last = is_check_without_id.then_some((begin, 1));
-            }
-        }
     }
 
-    out.reserve(BODY_HEADER_BYTES + templates.len() * TEMPLATE_BYTES + body.len());
+    out.reserve(BODY_HEADER_BYTES + templates.0.len() * TEMPLATE_BYTES + body.len());
     out.put_u32_le(records);
     // The cast cannot matter: a batch with more than 65,535 templates is too large to be proposed.
-    out.put_u16_le(templates.len() as u16);
+    out.put_u16_le(templates.0.len() as u16);
     out.put_u16_le(version_tag(batch).into());
-    for template in &templates {
-        out.put_slice(template);
+    for template in templates.0 {
+        out.put_slice(&encode_template(template));
     }
     out.put_slice(&body);
 }
 
-#[inline(always)]
-fn eq_ignoring_count(earlier: &[u8], later: &[u8]) -> bool {
-    earlier[RECORD_HEADER_BYTES..] == later[RECORD_HEADER_BYTES..]
-        && earlier[..COUNT_OFFSET] == later[..COUNT_OFFSET]
+/// The last record, if later checks can fold into it.
+struct Run<'b> {
+    /// Where the record starts in the body.
+    offset: usize,
+    count: u16,
+    charges: &'b [Charge],
 }
 
-/// Appends a record: the op, the number of charges, the count, the request id, the op's own fields,
-/// and the charges.
-fn encode_command(
-    command: &Command,
-    charges: &[Charge],
-    templates: &mut Vec<[u8; TEMPLATE_BYTES]>,
-    out: &mut Vec<u8>,
-) {
+impl Run<'_> {
+    #[inline(always)]
+    fn accepts(&self, charges: &[Charge]) -> bool {
+        let is_same = |(first, next): (&Charge, &Charge)| {
+            first.key == next.key && first.cost == next.cost && has_same_template(first, next)
+        };
+        self.charges.iter().zip(charges).all(is_same)
+            && self.charges.len() == charges.len()
+            && self.count < u16::MAX
+    }
+}
+
+/// The first charge with each template of a batch. A template is encoded only once, at the end.
+#[derive(Default)]
+struct Templates<'b>(Vec<&'b Charge>);
+
+impl<'b> Templates<'b> {
+    /// Returns the index of the charge's template, which is added if it is new.
+    #[inline(always)]
+    fn index_of(&mut self, charge: &'b Charge) -> usize {
+        self.0.iter().rposition(|known| has_same_template(known, charge)).unwrap_or_else(|| {
+            self.0.push(charge);
+            self.0.len() - 1
+        })
+    }
+}
+
+/// Appends the start of a record: the op, the number of charges, a count of 1, and the request id.
+#[inline(always)]
+fn encode_header(op: u8, charges: usize, id: Option<RequestId>, out: &mut Vec<u8>) {
+    // A valid command has at most `CHARGES_MAX` charges, so their number fits in a byte.
+    let header = |flag| [op | flag, charges as u8, 1, 0];
+    match id {
+        None => out.extend_from_slice(&header(0)),
+        Some(RequestId::Numbered { session, sequence }) => {
+            let mut encoded = [0; RECORD_HEADER_BYTES + NUMBERED_ID_BYTES];
+            encoded[..RECORD_HEADER_BYTES].copy_from_slice(&header(WITH_ID));
+            encoded[RECORD_HEADER_BYTES..]
+                .copy_from_slice([session, sequence].map(u64::to_le_bytes).as_flattened());
+            out.extend_from_slice(&encoded);
+        }
+        Some(RequestId::Key(id)) => {
+            out.extend_from_slice(&header(WITH_IDEMPOTENCY_KEY));
+            id.encode(out);
+        }
+    }
+}
+
+/// Appends a record up to its charges: the header and the op's own fields.
+#[inline(never)]
+fn encode_command(command: &Command, out: &mut Vec<u8>) {
     let (op, id) = match *command {
         Command::Check { id, .. } => (OP_CHECK, id),
         Command::Amend { id, .. } => (OP_AMEND, id),
@@ -148,21 +195,7 @@ fn encode_command(
         Command::TotalsEvents { .. } => (OP_TOTALS_EVENTS, None),
         Command::Revoke { id, .. } => (OP_REVOKE, Some(RequestId::Key(id))),
     };
-    match id {
-        // A valid command has at most `CHARGES_MAX` charges, so their number fits in a byte. `1, 0`
-        // is a count of 1 as a little-endian `u16`.
-        None => out.extend_from_slice(&[op, charges.len() as u8, 1, 0]),
-        Some(RequestId::Numbered { session, sequence }) => {
-            out.extend_from_slice(&[op | WITH_ID, charges.len() as u8, 1, 0]);
-            out.put_u64_le(session);
-            out.put_u64_le(sequence);
-        }
-        Some(RequestId::Key(id)) => {
-            out.extend_from_slice(&[op | WITH_IDEMPOTENCY_KEY, charges.len() as u8, 1, 0]);
-            id.encode(out);
-        }
-    }
-
+    encode_header(op, command.charges(), id, out);
     match *command {
         Command::Amend { amend, .. } => encode_amendment(amend, out),
         Command::Release(permit) | Command::ReleaseOnClose { permit, .. } => {
@@ -188,25 +221,14 @@ fn encode_command(
         Command::Check { .. } | Command::Reservation { .. } => {}
         Command::Revoke { is_replay, .. } => out.put_u8(is_replay.into()),
     }
-
-    for charge in charges {
-        encode_charge(charge, templates, out);
-    }
 }
 
-/// Appends a charge, and adds its template to `templates` if it is new.
 #[inline(always)]
-fn encode_charge(charge: &Charge, templates: &mut Vec<[u8; TEMPLATE_BYTES]>, out: &mut Vec<u8>) {
-    let template = encode_template(charge);
-    let index = templates.iter().rposition(|known| *known == template).unwrap_or_else(|| {
-        templates.push(template);
-        templates.len() - 1
-    });
-
+fn encode_charge(charge: &Charge, template: usize, out: &mut Vec<u8>) {
     let [high, low] = charge.key.to_words();
     let mut encoded = [0; CHARGE_BYTES];
     encoded[..24].copy_from_slice([high, low, charge.cost].map(u64::to_le_bytes).as_flattened());
-    encoded[24..].copy_from_slice(&(index as u16).to_le_bytes());
+    encoded[24..].copy_from_slice(&(template as u16).to_le_bytes());
     out.extend_from_slice(&encoded);
 }
 
@@ -214,15 +236,24 @@ fn encode_charge(charge: &Charge, templates: &mut Vec<[u8; TEMPLATE_BYTES]>, out
 fn decode_id(op: u8, bytes: &mut &[u8]) -> Result<Option<RequestId>, Malformed> {
     match op & (WITH_ID | WITH_IDEMPOTENCY_KEY) {
         0 => Ok(None),
-        WITH_ID => {
-            let mut id = split_slice(bytes, NUMBERED_ID_BYTES)?;
-            Ok(Some(RequestId::Numbered { session: id.get_u64_le(), sequence: id.get_u64_le() }))
-        }
+        WITH_ID => decode_numbered_id(bytes).map(Some),
         WITH_IDEMPOTENCY_KEY if let Some(id) = IdempotencyKey::decode(bytes) => {
             Ok(Some(RequestId::Key(id)))
         }
         _ => Err(malformed("the op of a command", op)),
     }
+}
+
+#[inline(always)]
+fn decode_numbered_id(bytes: &mut &[u8]) -> Result<RequestId, Malformed> {
+    let id = split_slice(bytes, NUMBERED_ID_BYTES)?;
+    Ok(RequestId::Numbered { session: word_at(id, 0), sequence: word_at(id, 8) })
+}
+
+/// Reads a little-endian word. The caller must have checked the length.
+#[inline(always)]
+fn word_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(*bytes[offset..].first_chunk().expect("the length was checked"))
 }
 
 /// Returns the number of templates in an encoded batch, or 0 if its header is truncated.
@@ -239,16 +270,20 @@ pub(crate) fn is_from_share_holder(batch: &[u8]) -> bool {
     batch.get(BODY_HEADER_BYTES + template_count(batch) * TEMPLATE_BYTES) == Some(&OP_SHARE_HOLDER)
 }
 
+/// Returns the well-formed templates of an encoded batch.
+pub(crate) fn templates(batch: &[u8]) -> impl Iterator<Item = Charge> {
+    let after_header = batch.get(BODY_HEADER_BYTES..).unwrap_or_default();
+    let templates = after_header.chunks_exact(TEMPLATE_BYTES).take(template_count(batch));
+    templates.filter_map(|template| decode_template(template).ok())
+}
+
 /// Returns whether an encoded batch names a calendar window other than the one at `now`.
 ///
 /// A node's time may be ahead of the log's, and opening the next window early would renew the quota
 /// before the current window ends.
-pub(crate) fn has_other_window(batch: &Bytes, now: Now) -> bool {
-    let count = template_count(batch);
-    let after_header = batch.get(BODY_HEADER_BYTES..).unwrap_or_default();
-    let mut templates = after_header.chunks_exact(TEMPLATE_BYTES).take(count);
-    templates.any(|template| match decode_template(template) {
-        Ok(Charge { quota: Quota::Calendar(calendar) | Quota::Prepaid(calendar), .. }) => {
+pub(crate) fn has_other_window(batch: &[u8], now: Now) -> bool {
+    templates(batch).any(|template| match template.quota {
+        Quota::Calendar(calendar) | Quota::Prepaid(calendar) => {
             !calendar.is_valid_at(now)
                 || calendar.boundaries().opens_at > to_epoch_secs(now.calendar())
         }
@@ -271,14 +306,17 @@ pub fn decode_batch(bytes: Bytes, batch: &mut CommandBatch) -> Result<(), Malfor
 
     for _ in 0..records {
         match *bytes {
-            // Fast path. Every node decodes every check, and nearly all have no id and a count of 1
-            // (the bytes `1, 0`).
-            [OP_CHECK, charges, 1, 0, ref rest @ ..]
-                if usize::from(charges) <= CHARGES_MAX && batch.commands.len() < COMMANDS_MAX =>
+            // Fast path. Every node decodes every check, and nearly all have a count of 1 (the
+            // bytes `1, 0`) and either no id or a numbered one.
+            [op, charges, 1, 0, ref rest @ ..]
+                if op & !WITH_ID == OP_CHECK
+                    && usize::from(charges) <= CHARGES_MAX
+                    && batch.commands.len() < COMMANDS_MAX =>
             {
                 bytes = rest;
+                let id = if op == OP_CHECK { None } else { Some(decode_numbered_id(&mut bytes)?) };
                 decode_charges(&mut bytes, charges.into(), &templates, &mut batch.charges)?;
-                batch.commands.push(Command::Check { charges: charges.into(), id: None });
+                batch.commands.push(Command::Check { charges: charges.into(), id });
             }
             _ => decode_command(&mut bytes, &templates, batch)?,
         }
@@ -366,10 +404,10 @@ fn decode_charges(
     templates: &[Charge],
     charges: &mut Vec<Charge>,
 ) -> Result<(), Malformed> {
-    for mut charge in split_slice(bytes, count * CHARGE_BYTES)?.chunks_exact(CHARGE_BYTES) {
-        let key = Key::from_words([charge.get_u64_le(), charge.get_u64_le()]);
-        let cost = charge.get_u64_le();
-        let index = charge.get_u16_le();
+    for charge in split_slice(bytes, count * CHARGE_BYTES)?.as_chunks::<CHARGE_BYTES>().0 {
+        let key = Key::from_words([word_at(charge, 0), word_at(charge, 8)]);
+        let cost = word_at(charge, 16);
+        let index = u16::from_le_bytes([charge[24], charge[25]]);
         if cost > UNITS_MAX {
             return Err(malformed("a cost", cost));
         }

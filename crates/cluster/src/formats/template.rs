@@ -33,7 +33,14 @@ const ON_DELAY: u8 = 8;
 const ON_CLEAR: u8 = 10;
 const ON_CHAIN: u8 = 12;
 
-#[inline]
+#[inline(always)]
+pub(super) fn has_same_template(first: &Charge, second: &Charge) -> bool {
+    first.limit == second.limit
+        && first.effect == second.effect
+        && first.on == second.on
+        && first.quota == second.quota
+}
+
 pub(super) fn encode_template(charge: &Charge) -> [u8; TEMPLATE_BYTES] {
     let (code, words) = charge.quota.to_words();
     let shadow = if charge.effect == Effect::Shadow { SHADOW } else { 0 };
