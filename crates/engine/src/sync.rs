@@ -24,6 +24,19 @@ pub(crate) use arc_swap::{ArcSwap, Guard as SwapGuard};
 
 pub(crate) use crossbeam_epoch as epoch;
 
+/// A frequently written value that must not invalidate the cache line of its neighbours.
+#[repr(align(64))]
+pub(crate) struct OwnCacheLine<T>(pub(crate) T);
+
+impl<T> core::ops::Deref for OwnCacheLine<T> {
+    type Target = T;
+
+    #[inline(always)]
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
 /// A backoff for short waits, which spins briefly and then yields the thread.
 pub(crate) struct SpinWait {
     spins: u32,

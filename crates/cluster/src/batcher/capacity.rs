@@ -17,6 +17,7 @@ use tollkeeper_engine::state::headroom::{Headroom, MemoryDemand};
 use tollkeeper_engine::table::Table;
 use tollkeeper_engine::time::Now;
 
+use crate::formats::command_batch::templates;
 use crate::formats::entry::{COMMANDS_PER_ENTRY, ProposedBatch, decode_batch};
 use crate::formats::versions::BILLING_APPLY_VERSION;
 
@@ -70,7 +71,8 @@ pub(super) fn refuse_without_capacity(
 
     let estimate = proposed.body.len() * DEMAND_PER_BYTE + count * DEMAND_PER_COMMAND;
     let estimate = MemoryDemand::from_heap(estimate as u64);
-    if table.has_ample_capacity(UNCOUNTED_KEYS_MAX) && headroom.is_ample_with(estimate) {
+    let limits = templates(&proposed.body).map(|template| template.limit);
+    if table.has_ample_capacity_in(limits, UNCOUNTED_KEYS_MAX) && headroom.is_ample_with(estimate) {
         headroom.add(estimate);
         return estimate;
     }

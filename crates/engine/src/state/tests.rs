@@ -164,3 +164,67 @@ fn caps_and_reserves_survive_a_restore_and_a_new_clock() {
         assert_eq!(admitted(1), 20);
     }
 }
+
+/// Threads race to send the same numbered checks. Whenever all sessions are locked, as they are for
+/// a snapshot, the counter must equal the number of completed requests.
+#[test]
+fn concurrent_duplicates_are_charged_once_and_atomically_with_their_record() {
+    const SEQUENCES: u64 = 500;
+    let state = State::new(9, &SEED);
+    let sessions: Vec<u64> = (0..8).map(|owner| state.sessions.open(owner, at(0).time)).collect();
+    let quota = Quota::level(1_000_000).unwrap();
+    let charges = &[Charge::new(Key::from_words([1; 2]), quota, 1, LimitId(1))];
+    let send_all = || {
+        let (mut details, mut charged) = (CommandDetails::default(), 0);
+        for sequence in 1..=SEQUENCES {
+            for &session in &sessions {
+                let id = Some(RequestId::Numbered { session, sequence });
+                let operands = Operands { charges, ..Operands::default() };
+                match state.apply_at(
+                    Command::Check { charges: 1, id },
+                    operands,
+                    at(0),
+                    &mut details,
+                ) {
+                    Outcome::Decided(_) => charged += 1,
+                    outcome => assert!(matches!(outcome, Outcome::Replayed(_)), "{outcome:?}"),
+                }
+            }
+        }
+        charged
+    };
+    let completed_and_used = || {
+        let locked = state.sessions.lock_all();
+        let words = locked.snapshot().1.into_iter().flat_map(|session| session.completed);
+        let completed = words.map(|word| u64::from(word.count_ones())).sum::<u64>();
+        let fill = state.table().pin().read(&charges[0], at(0)).unwrap();
+        (completed, fill.used().unwrap())
+    };
+
+    let charged: u64 = std::thread::scope(|scope| {
+        let threads = [(); 3].map(|()| scope.spawn(send_all));
+        while !threads.iter().all(std::thread::ScopedJoinHandle::is_finished) {
+            let (completed, used) = completed_and_used();
+            assert_eq!(completed, used);
+            std::thread::yield_now();
+        }
+        threads.map(|thread| thread.join().unwrap()).iter().sum()
+    });
+    assert_eq!(charged, 8 * SEQUENCES);
+    assert_eq!(completed_and_used(), (charged, charged));
+}
+
+/// Regression: one limit's low cap made the leader examine every command of every batch.
+#[test]
+fn a_cap_ends_ample_capacity_only_for_its_own_limit_and_once_it_is_reached() {
+    let state = State::new(1000, &SEED);
+    state.table().set_limit_cap(LimitId(1), 20);
+    let is_ample = |limits: &[u16], more| {
+        state.table().has_ample_capacity_in(limits.iter().copied().map(LimitId), more)
+    };
+    assert!((1..20).all(|key| has_capacity(&state, key, 1)));
+    assert!(is_ample(&[1, 2], 100));
+    assert!(has_capacity(&state, 20, 1));
+    assert!(!is_ample(&[2, 1], 100));
+    assert!(is_ample(&[2], 779) && !is_ample(&[2], 780));
+}

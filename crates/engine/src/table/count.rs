@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 
 use crate::charge::LimitId;
 use crate::decision::Refusal;
-use crate::sync::{AtomicBool, AtomicU64, Ordering};
+use crate::sync::{AtomicBool, AtomicU64, Ordering, OwnCacheLine};
 use crate::time::Nanos;
 
 use super::LIMITS_MAX;
@@ -21,7 +21,7 @@ use super::LIMITS_MAX;
 /// inserts cannot exceed a cap. All operations are Relaxed, because the counts publish no other
 /// data.
 pub(super) struct KeyCounts {
-    total: Count,
+    total: OwnCacheLine<Count>,
     limits: Box<[Count]>,
     /// The number of keys reserved for each limit.
     reserves: Box<[AtomicU64]>,
@@ -79,7 +79,7 @@ impl KeyCounts {
     pub(super) fn new(keys_max: u64) -> Self {
         let limits = if cfg!(table_model) { 4 } else { LIMITS_MAX };
         Self {
-            total: Count::new(keys_max),
+            total: OwnCacheLine(Count::new(keys_max)),
             limits: (0..limits).map(|_| Count::new(u64::MAX)).collect(),
             reserves: (0..limits).map(|_| AtomicU64::new(0)).collect(),
             reserves_end: AtomicU64::new(0),
@@ -171,6 +171,15 @@ impl KeyCounts {
     pub(super) fn has_ample_capacity(&self, more: u64) -> bool {
         self.low_caps.load(Ordering::Relaxed) == 0
             && self.total.keys().saturating_add(more) < self.ample_cap()
+    }
+
+    pub(super) fn has_ample_capacity_in(
+        &self,
+        mut limits: impl Iterator<Item = LimitId>,
+        more: u64,
+    ) -> bool {
+        self.total.keys().saturating_add(more) < self.ample_cap()
+            && limits.all(|limit| self.keys_of(limit) < self.limit(limit).keys_max())
     }
 
     /// Returns 80% of the table's cap. Below this no reserve is at risk, because the reserves add

@@ -313,6 +313,13 @@ impl Table {
         self.counts.has_ample_capacity(more)
     }
 
+    /// Returns `true` if the table has ample capacity for `more` new counters, and
+    /// [`Table::check_capacity`] would accept one more in each of `limits`. Unlike in
+    /// [`Table::has_ample_capacity`], a low cap does not matter until it is reached.
+    pub fn has_ample_capacity_in(&self, limits: impl Iterator<Item = LimitId>, more: u64) -> bool {
+        self.counts.has_ample_capacity_in(limits, more)
+    }
+
     /// Pins the current thread for a batch of checks.
     #[inline]
     pub fn pin(&self) -> Pinned<'_> {

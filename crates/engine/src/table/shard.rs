@@ -8,7 +8,7 @@ use alloc::sync::Arc;
 
 use crate::key::Key;
 use crate::sync::epoch::{self, Atomic, Guard, Owned, Shared};
-use crate::sync::{AtomicU32, Ordering};
+use crate::sync::{AtomicU32, Ordering, OwnCacheLine};
 
 use super::ShardLayout;
 use super::array::{Array, Home, ProbeResult};
@@ -22,7 +22,7 @@ pub(super) struct Shard {
     /// The oldest array that is still in use, where every search starts. Never null.
     pub(super) current: Atomic<Array>,
     /// The number of live keys. It only guides the sizing of arrays, so relaxed ordering is enough.
-    pub(super) live: AtomicU32,
+    pub(super) live: OwnCacheLine<AtomicU32>,
     /// The earlier states of changed counters, for a running snapshot that has not finished this
     /// shard.
     pub(super) before_images: BeforeImageList,
@@ -56,7 +56,7 @@ impl Shard {
     fn with_sizes(slots: u32, initial_slots: u32, pool: &Arc<Segments>) -> Self {
         Self {
             current: Atomic::new(Array::new(0, slots, pool)),
-            live: AtomicU32::new(0),
+            live: OwnCacheLine(AtomicU32::new(0)),
             before_images: BeforeImageList::new(),
             pool: Arc::clone(pool),
             initial_slots,
