@@ -38,10 +38,10 @@ use eviction::{EvictionOrder, EvictionRank};
 use record::SessionRecord;
 use shard::SessionShard;
 
-pub use locked::LockedRequest;
 pub use idempotency_keys::{
     IdempotencyKey, IdempotencyKeys, IdempotencyStats, IdempotencyTtls, SavedIdempotencyKeys,
 };
+pub use locked::LockedRequest;
 
 /// The number of recent sequence numbers that a session remembers.
 pub const WINDOW: u64 = 1024;
@@ -214,9 +214,12 @@ impl Sessions {
     #[inline]
     pub fn lock(&self, id: RequestId) -> LockedRequest<'_> {
         match id {
-            RequestId::Numbered { session, sequence } => {
-                LockedRequest::numbered(self.lock_shard(shard_of(session)), &self.bytes, session, sequence)
-            }
+            RequestId::Numbered { session, sequence } => LockedRequest::numbered(
+                self.lock_shard(shard_of(session)),
+                &self.bytes,
+                session,
+                sequence,
+            ),
             RequestId::Key(key) => LockedRequest::with_key(self.lock_keys(), key),
         }
     }

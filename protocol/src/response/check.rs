@@ -178,15 +178,21 @@ impl<'a> Element<'a> for LimitNumbers {
 
     fn write(&self, writer: &mut Writer<'_>) {
         let (retry_kind, retry_nanos) = self.retry.to_wire();
-        writer.u16(self.index);
-        writer.u8(self.verdict.to_wire());
-        writer.u8(retry_kind);
-        writer.u32(u32::from(self.shadow));
-        writer.u64(self.limit);
-        writer.u64(self.remaining);
-        writer.u64(retry_nanos);
-        writer.u64(self.next_nanos);
-        writer.u64(self.full_nanos);
+        let [index_low, index_high] = self.index.to_le_bytes();
+        let head = [
+            index_low,
+            index_high,
+            self.verdict.to_wire(),
+            retry_kind,
+            self.shadow.into(),
+            0,
+            0,
+            0,
+        ];
+        let words = [self.limit, self.remaining, retry_nanos, self.next_nanos, self.full_nanos];
+        let [limit, remaining, retry, next, full] = words.map(u64::to_le_bytes);
+        // One write needs only one capacity check.
+        writer.raw([head, limit, remaining, retry, next, full].as_flattened());
     }
 }
 

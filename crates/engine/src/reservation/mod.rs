@@ -207,8 +207,9 @@ impl Reservations {
                 };
                 let pending = PendingReservation::lock(reservation, charges, payments);
                 match request {
-                    Some(request) => self
-                        .reserve_idempotent(pending, request, payments, clock, readings),
+                    Some(request) => {
+                        self.reserve_idempotent(pending, request, payments, clock, readings)
+                    }
                     None => self.reserve(pending, None, payments, clock, readings),
                 }
             }

@@ -161,6 +161,8 @@ struct SessionContext<'w, F> {
     view: ServiceView<'w>,
     clock: &'w mut DecisionClock<F>,
     arrived_at: Option<Timestamp>,
+    /// The time from which the deadlines of this read count, once a request has needed it.
+    earliest_arrival: Option<Timestamp>,
     rendered: &'w mut RenderedReply,
     numbers: &'w mut Vec<LimitNumbers>,
     /// Whether every check must be stored in `Requests`, instead of becoming a `DirectCheck`. True
@@ -186,6 +188,7 @@ impl<'w, F> SessionContext<'w, F> {
             view,
             clock,
             arrived_at: None,
+            earliest_arrival: None,
             rendered,
             numbers,
             stores_requests: true,

@@ -366,13 +366,14 @@ fn submit<F: FnMut() -> Now>(
     let mut deadline = None;
     let mut names = Vec::new();
     let totals = service.state.totals();
-    requests.submission.has_more = false;
+    requests.submission.begin_batch(clock);
 
     for index in 0..requests.len() {
         if !matches!(requests.items[index].stage, ItemStage::New) {
             continue;
         }
-        selector.needs_name = lacks_name(requests.item(index), loaded, totals);
+        selector.needs_name =
+            totals.is_in_use() && lacks_name(requests.item(index), loaded, totals);
         let has_gaps = !requests.item(index).skipped_limits().is_empty();
         let has_events = selector.needs_name || has_gaps || !names.is_empty();
         if has_events && is_too_full_for_names(&batch, &names) {
@@ -421,7 +422,7 @@ fn submit<F: FnMut() -> Now>(
     if denied > 0 {
         consensus.count_shortcuts(denied);
     }
-    let left = deadline.map(|deadline| deadline.since(clock.now().time).get());
+    let left = deadline.map(|deadline| deadline.since(clock.refresh().time).get());
     let flush_wait = requests.submission.flush_wait.take();
     let reply =
         (!batch.commands.is_empty()).then(|| consensus.submit(&batch, version, left, flush_wait));

@@ -74,7 +74,7 @@ impl Decider {
             item.with_request(Some(position), visit);
         };
 
-        match (&stored.operation, item.requests.outcomes.list[outcome]) {
+        match (&stored.operation, &item.requests.outcomes.list[outcome]) {
             (Operation::CheckOne { limit, .. }, batch::Outcome::Decided(decision)) => {
                 let Some(handle) = item.handle(loaded) else { return };
                 if charges.len() != 1 || readings.len() != 1 {
@@ -89,7 +89,7 @@ impl Decider {
                 }
 
                 let applied_charges = AppliedCharges { handle, charges, readings, with_request };
-                self.count_charges(applied_charges, &[*limit], &decision, loaded);
+                self.count_charges(applied_charges, &[*limit], decision, loaded);
             }
             (
                 Operation::Check { resolved: Some(resolved), intent, .. },
@@ -105,12 +105,12 @@ impl Decider {
                     self.cells.share_decisions(handle.api_number()).add(1);
                 }
                 if let Some(rule) = resolved.rule {
-                    self.count_rule(item, handle, rule, &decision, loaded);
+                    self.count_rule(item, handle, rule, decision, loaded);
                 }
 
                 let applied_charges = AppliedCharges { handle, charges, readings, with_request };
                 let limits = &item.requests.limits[resolved.limits()];
-                self.count_charges(applied_charges, limits, &decision, loaded);
+                self.count_charges(applied_charges, limits, decision, loaded);
 
                 if let Some(unusable) = resolved.unusable_attribute {
                     self.count_shadow_unusable(item, handle, unusable, decision.now, loaded);
@@ -135,7 +135,7 @@ impl Decider {
             (Operation::CheckInline(intent), batch::Outcome::Decided(decision))
                 if intent.charges() =>
             {
-                self.count_inline(charges, readings, &decision);
+                self.count_inline(charges, readings, decision);
             }
             _ => {}
         }

@@ -77,17 +77,20 @@ impl Decider {
 
     /// Prefetches a request's counters, and the data that a share decision reads. Each load is a
     /// chain of cache misses, so issuing them together lets the CPU overlap them.
-    #[inline]
+    ///
+    /// A request that goes through the log is skipped, because another thread applies it.
+    #[inline(always)]
     pub fn prefetch(&self, requests: &Requests, index: usize, view: ServiceView<'_>) {
         let Some(item) = requests.items.get(index) else { return };
         let charges = &requests.charges[item.charges.clone()];
+        if let Some(log) = self.service.log() {
+            if !self.service.state.has_outstanding_shares_for(charges) {
+                return;
+            }
+            log.prefetch(charges, view.pinned);
+        }
         for charge in charges {
             view.pinned.prefetch(charge.key);
-        }
-        if self.service.state.has_outstanding_shares_for(charges)
-            && let Some(log) = self.service.log()
-        {
-            log.prefetch(charges, view.pinned);
         }
     }
 

@@ -22,7 +22,7 @@ use tollkeeper_engine::batch::{Command, LogHealth, SubmitError};
 use tollkeeper_engine::charge::{Amend, CHARGES_MAX, Charge};
 use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
 use tollkeeper_engine::state::State;
-use tollkeeper_engine::table::{DecisionClock, Pinned};
+use tollkeeper_engine::table::{DecisionClock, Lookahead, Pinned};
 use tollkeeper_engine::time::Now;
 
 use crate::Consensus;
@@ -60,6 +60,8 @@ pub(super) struct PathSelector<'a> {
     /// The cached result of `is_in_contact`, which takes a lock. `None` until first needed.
     is_in_contact: Option<bool>,
     log_health: LogHealth,
+    /// Set by the first shortcut denial. The following requests will probably read the table too.
+    lookahead: Option<Lookahead>,
     /// Whether the current request must carry a customer name to the log.
     pub(super) needs_name: bool,
     /// Whether this node is leaving or stopping, and so might never learn what the log has billed.
@@ -83,6 +85,7 @@ impl<'a> PathSelector<'a> {
             has_only_checks: true,
             is_in_contact: None,
             log_health,
+            lookahead: None,
             needs_name: false,
             refuses_billable: false,
         }
@@ -108,7 +111,7 @@ impl<'a> PathSelector<'a> {
 
         let charges = &requests.charges[item.charges.clone()];
         let command = requests.item(index).command();
-        if item.deadline.is_some_and(|deadline| clock.refresh().time >= deadline) {
+        if item.deadline.is_some_and(|deadline| clock.now().time >= deadline) {
             return Err(CheckError::Undecided(SubmitError::DeadlineExceeded));
         }
         if charges.len() > CHARGES_MAX {
@@ -138,6 +141,13 @@ impl<'a> PathSelector<'a> {
             && !charges.iter().any(|charge| self.pinned.would_convert(charge, decision.now))
             && *self.is_in_contact.get_or_insert_with(|| self.log.is_in_contact())
         {
+            let lookahead = self.lookahead.get_or_insert_default();
+            self.pinned.look_ahead(
+                &requests.charges,
+                item.charges.end + 1,
+                lookahead,
+                decision.now,
+            );
             return Ok(DecisionPath::DenialShortcut(decision));
         }
 

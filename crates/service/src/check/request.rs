@@ -142,6 +142,7 @@ pub(super) struct Submission {
     /// Whether some items need another command batch, for example after another item's deadline
     /// passed, after a limit was full, or to wait for share holders.
     pub(super) has_more: bool,
+    has_deadlines: bool,
     /// Whether any item was decided from a quota share.
     pub(super) has_share_decisions: bool,
     /// The flush of quota shares that the next command batch waits for.
@@ -154,6 +155,17 @@ pub(super) struct Submission {
     pub(super) log_wait_max: Option<Nanos>,
     /// Ends the wait for the log. Kept because resetting a timer is cheaper than creating one.
     pub(super) timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl Submission {
+    /// Prepares to build a command batch. One reading of the clock serves all its deadlines.
+    pub(super) fn begin_batch<F: FnMut() -> Now>(&mut self, clock: &mut DecisionClock<F>) {
+        self.has_more = false;
+        if self.has_deadlines {
+            // The process may have been paused since the requests arrived.
+            clock.refresh();
+        }
+    }
 }
 
 /// The state needed to audit and persist operators' changes to counters.
@@ -298,6 +310,7 @@ impl Requests {
         self.outcomes.clear();
         self.submission.applied.clear();
         self.submission.has_share_decisions = false;
+        self.submission.has_deadlines = false;
         self.steps.clear();
         self.changes.before.clear();
         self.fallback_charges.clear();
@@ -368,6 +381,7 @@ impl Requests {
         self.changes.pending_save.take()
     }
 
+    #[inline]
     pub fn check(&mut self, handle: &Handle, request: &Request<'_>, intent: Intent) -> usize {
         let part = self.inputs.store(handle, request, None);
         self.push(Operation::Check { parts: part..part + 1, resolved: None, intent })
@@ -377,6 +391,7 @@ impl Requests {
     /// for `value`.
     ///
     /// Such a check needs no other values, and its response shows only the decision.
+    #[inline]
     pub fn check_one(
         &mut self,
         handle: &Handle,
@@ -457,10 +472,12 @@ impl Requests {
         self.push(Operation::OpenSession { owner })
     }
 
+    #[inline]
     fn push(&mut self, operation: Operation) -> usize {
         self.push_charges(operation, &[])
     }
 
+    #[inline(always)]
     fn push_charges(&mut self, operation: Operation, charges: &[Charge]) -> usize {
         let from = self.charges.len();
         self.charges.extend_from_slice(charges);
@@ -564,16 +581,25 @@ impl Requests {
 
     /// Reads the counters that an audited item is about to change. In a cluster the readings come
     /// from this node's table, which may lag.
+    #[inline(always)]
     pub(crate) fn record_before_state<F: FnMut() -> Now>(
         &mut self,
         index: usize,
         pinned: &Pinned<'_>,
         clock: &mut DecisionClock<F>,
     ) {
-        if self.item(index).author().is_none() {
-            return;
+        if self.changes.author.is_some() && self.item(index).author().is_some() {
+            self.push_before_state(index, pinned, clock);
         }
+    }
 
+    #[cold]
+    fn push_before_state<F: FnMut() -> Now>(
+        &mut self,
+        index: usize,
+        pinned: &Pinned<'_>,
+        clock: &mut DecisionClock<F>,
+    ) {
         let mut readings = Vec::new();
         let charges = self.items[index].charges.clone();
         if let Ok(decision) = pinned.peek(&self.charges[charges], clock, &mut readings) {

@@ -334,7 +334,10 @@ impl Session {
             return;
         };
 
-        let deadline = context.decider.service.clock().earliest_arrival(read_at).after(timeout);
+        let clock = context.decider.service.clock();
+        let arrival =
+            context.earliest_arrival.get_or_insert_with(|| clock.earliest_arrival(read_at));
+        let deadline = arrival.after(timeout);
         requests.item_mut(at).set_deadline(deadline);
         if self.retry_timeout.is_some() || requests.item(at).attempt() == Attempt::Last {
             requests.respond_before(deadline);

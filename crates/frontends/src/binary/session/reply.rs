@@ -4,7 +4,7 @@
 //! Most functions pass a [`ReplyBody`] to a `write` closure, which appends it as a frame or as an
 //! item of a batch. `at` is the request's index in [`Requests`].
 
-use tollkeeper_engine::decision::{Decision, Verdict};
+use tollkeeper_engine::decision::{Decision, Reading, Verdict};
 use tollkeeper_engine::reservation::Receipt;
 use tollkeeper_engine::session;
 use tollkeeper_engine::time::{Nanos, Now};
@@ -19,7 +19,7 @@ use tollkeeper_protocol::response::{
 use tollkeeper_protocol::status::{Code, Decision as WireDecision, Retry as WireRetry};
 use tollkeeper_protocol::trailer::AnswerTrailer;
 use tollkeeper_protocol::{Envelope, Op, ReservationId};
-use tollkeeper_service::{CheckError, DirectChecks, ItemOutcome, LogPosition, Requests};
+use tollkeeper_service::{CheckError, DirectChecks, ItemOutcome, ItemView, LogPosition, Requests};
 
 use crate::binary::convert;
 use crate::effects::Effects;
@@ -41,6 +41,7 @@ enum ReplyBody<'a> {
 }
 
 impl ReplyBody<'_> {
+    #[inline(always)]
     fn encode(&self, op: Op, call: u64, out: &mut Vec<u8>) {
         let envelope = Envelope::Call(call);
         match self {
@@ -75,6 +76,27 @@ impl ReplyBody<'_> {
         }
     }
 }
+
+/// The readings of a check, with the index that each limit has on the wire.
+#[derive(Clone, Copy, Default)]
+struct IndexedReadings<'a> {
+    readings: &'a [Reading],
+    /// Empty for inline limits, whose index is their position.
+    limits: &'a [u16],
+}
+
+impl IndexedReadings<'_> {
+    #[inline(always)]
+    fn index_of(self, position: usize) -> Option<u16> {
+        match self.limits {
+            [] => u16::try_from(position).ok(),
+            limits => limits.get(position).copied(),
+        }
+    }
+}
+
+/// Most policies set at most this many headers, so a smaller array is initialized for them.
+const HEADERS_TYPICAL: usize = 8;
 
 impl Session {
     /// Appends the replies for all of `queue` to `out`.
@@ -216,19 +238,33 @@ impl Session {
         };
 
         context.decider.decide(requests, at, context.view, context.clock);
+        let item = requests.item(at);
+        let ItemOutcome::Decided { decision, readings, limits } = item.outcome() else {
+            return self.reply_without_decision(requests, at, context, form, no_reply, write);
+        };
+        if let Some(permit) = &decision.permit
+            && item.is_tied_to_connection()
+        {
+            self.tied_permits.push(TiedPermit { permit: permit.id, id: item.id() });
+        }
+        let receipt = if reply.op == Op::RESERVE { item.receipt() } else { None };
+        let readings = IndexedReadings { readings, limits };
+        context.reply_to_check(item, form, decision, readings, receipt, write);
+    }
+
+    /// Replies to a request that is not a check, or that got no decision.
+    #[inline(never)]
+    fn reply_without_decision<F: FnMut() -> Now>(
+        &mut self,
+        requests: &Requests,
+        at: usize,
+        context: &mut SessionContext<'_, F>,
+        form: Form,
+        no_reply: bool,
+        write: impl FnOnce(ReplyBody<'_>),
+    ) {
         let provenance = context.provenance(requests.item(at).log_position());
         let body = match requests.item(at).outcome() {
-            ItemOutcome::Decided { decision, .. } => {
-                if let Some(permit) =
-                    decision.permit.filter(|_| requests.item(at).is_tied_to_connection())
-                {
-                    self.tied_permits
-                        .push(TiedPermit { permit: permit.id, id: requests.item(at).id() });
-                }
-                let receipt =
-                    if reply.op == Op::RESERVE { requests.item(at).receipt() } else { None };
-                return context.reply_to_check(requests, at, form, decision, receipt, write);
-            }
             // Send a decision. After an error, the client would apply the handle's
             // `when_unavailable` instead.
             ItemOutcome::FailedOpen(_)
@@ -263,7 +299,7 @@ impl Session {
                 let idle_nanos = session::IDLE_TIMEOUT.get();
                 ReplyBody::Session(SessionAnswer { session, window, idle_nanos })
             }
-            ItemOutcome::Pending => return,
+            ItemOutcome::Decided { .. } | ItemOutcome::Pending => return,
         };
         if !no_reply {
             write(body);
@@ -355,45 +391,43 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
         convert::provenance(self.view.loaded.policy.version(), position.unwrap_or_else(here))
     }
 
-    #[inline]
+    #[inline(always)]
     fn reply_to_check(
         &mut self,
-        requests: &Requests,
-        at: usize,
+        item: ItemView<'_>,
         form: Form,
         decision: &Decision,
+        readings: IndexedReadings<'_>,
         receipt: Option<&Receipt>,
         write: impl FnOnce(ReplyBody<'_>),
     ) {
-        let readings = requests.item(at).readings();
-        let index_of = |reading: usize| requests.item(at).limit_index(reading);
-        let is_local = requests.item(at).fallback_cause().is_some();
+        let is_local = item.fallback_cause().is_some();
         let marked = |position| LogPosition { position, ..LogPosition::default() };
-        let position = match requests.item(at).is_from_share() {
+        let position = match item.is_from_share() {
             true => marked(Provenance::MEMORY_POSITION),
             false if is_local => marked(Provenance::LOCAL_POSITION),
-            false => requests.item(at).log_position().unwrap_or_default(),
+            false => item.log_position().unwrap_or_default(),
         };
         let provenance = self.provenance(Some(LogPosition { now: decision.now, ..position }));
-
-        let terse = convert::terse(decision, readings, index_of, provenance);
-        let unmatched = requests.item(at).resolved().is_some_and(|resolved| resolved.unmatched);
+        let index_of = |position| readings.index_of(position);
+        let terse = convert::terse(decision, readings.readings, index_of, provenance);
+        let unmatched = item.resolved().is_some_and(|resolved| resolved.unmatched);
         let failed_open = is_local && decision.verdict == Verdict::Allow;
         let terse = Terse { unmatched, failed_open, ..terse };
-        let answer = Answer { permit: decision.permit.map(convert::permit), ..terse.into() };
 
+        let answer = Answer { permit: decision.permit.map(convert::permit), ..terse.into() };
         if let Some(receipt) = receipt {
             let granted: Vec<u64> = receipt.granted.iter().map(|(_, units)| *units).collect();
             let id = ReservationId(receipt.id.0);
             let expires_nanos = receipt.expires_after.get();
             let receipt = Some(WireReceipt { id, expires_nanos, granted: granted[..].into() });
-            let answer = Answer { receipt, ..answer };
-            return self.reply_in_form(requests, at, form, answer, decision.now, write);
+            let answer = &Answer { receipt, ..answer };
+            return self.reply_in_form(item, readings, form, answer, decision.now, write);
         }
         if form == Form::TERSE {
             return write(ReplyBody::Check(&answer));
         }
-        self.reply_in_form(requests, at, form, answer, decision.now, write);
+        self.reply_in_form(item, readings, form, &answer, decision.now, write);
     }
 
     /// Adds the account and the tier to the response that begins at `start`, if it has numbers.
@@ -406,9 +440,11 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
         out: &mut Vec<u8>,
     ) {
         if let ReplySource::Request { index, form: Form { numbers: true, .. }, .. } = reply.source
-            && let ItemOutcome::Decided { .. } = requests.item(index as usize).outcome()
+            && let item = requests.item(index as usize)
+            && item.handle(self.view.loaded).is_some_and(policy::Handle::has_account_or_tier)
+            && let ItemOutcome::Decided { .. } = item.outcome()
         {
-            requests.item(index as usize).with_account_and_tier(self.view.loaded, |names| {
+            item.with_account_and_tier(self.view.loaded, |names| {
                 let account = names.account.unwrap_or_default();
                 let tier = names.tier.unwrap_or_default();
                 Subject { account, tier }.append(start, out);
@@ -447,22 +483,30 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
             retry: if failed_open { WireRetry::None } else { WireRetry::OnOthers(None) },
             provenance,
         };
-        self.reply_in_form(requests, at, form, terse.into(), self.clock.now(), write);
+        let readings = IndexedReadings::default();
+        self.reply_in_form(
+            requests.item(at),
+            readings,
+            form,
+            &terse.into(),
+            self.clock.now(),
+            write,
+        );
     }
 
     /// Adds the numbers and the rendered HTTP response to `answer`, as `form` requests.
     fn reply_in_form(
         &mut self,
-        requests: &Requests,
-        at: usize,
+        item: ItemView<'_>,
+        readings: IndexedReadings<'_>,
         form: Form,
-        answer: Answer<'_>,
+        answer: &Answer<'_>,
         now: Now,
         write: impl FnOnce(ReplyBody<'_>),
     ) {
         self.numbers.clear();
-        for (position, reading) in requests.item(at).readings().iter().enumerate() {
-            let Some(index) = requests.item(at).limit_index(position) else { continue };
+        for (position, reading) in readings.readings.iter().enumerate() {
+            let Some(index) = readings.index_of(position) else { continue };
             // A limit is on standby if another limit in its fallback chain decides. It is omitted,
             // or the client would take it to be charged or to deny. The binding limit is the
             // exception, because the client looks up its numbers. The binding limit is on standby
@@ -476,24 +520,29 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
             .numbers
             .then(|| Numbers { wall_nanos: now.utc.as_nanos(), limits: self.numbers[..].into() });
 
-        let is_rendered =
-            form.rendered && requests.item(at).render(self.view.loaded, self.rendered).is_some();
+        let is_rendered = form.rendered && item.render(self.view.loaded, self.rendered).is_some();
         if !is_rendered {
-            return write(ReplyBody::Check(&Answer { numbers, ..answer }));
+            return write(ReplyBody::Check(&Answer { numbers, ..*answer }));
         }
 
-        let mut headers = [None; HEADERS_MAX];
-        let mut count = 0;
-        for (header, value) in headers.iter_mut().zip(self.rendered.headers()) {
+        let values = self.rendered.headers();
+        let (mut typical, mut all);
+        let headers: &mut [_] = if values.len() <= HEADERS_TYPICAL {
+            typical = [None; HEADERS_TYPICAL];
+            &mut typical[..values.len()]
+        } else {
+            all = [None; HEADERS_MAX];
+            &mut all[..values.len().min(HEADERS_MAX)]
+        };
+        for (header, value) in headers.iter_mut().zip(values) {
             *header = value.map(str::as_bytes);
-            count += 1;
         }
         let rendered = Some(WireRendered {
             status: self.rendered.status(),
-            headers: headers[..count].into(),
+            headers: (&*headers).into(),
             content_type: self.rendered.content_type().unwrap_or_default(),
             body: self.rendered.body().map(str::as_bytes),
         });
-        write(ReplyBody::Check(&Answer { numbers, rendered, ..answer }));
+        write(ReplyBody::Check(&Answer { numbers, rendered, ..*answer }));
     }
 }

@@ -126,6 +126,12 @@ impl Handle {
         self.subject_facts(request, &context).value(slot as u16)
     }
 
+    /// Returns whether [`Self::account_and_tier`] can return anything.
+    #[inline]
+    pub fn has_account_or_tier(&self) -> bool {
+        self.account.is_some() || !self.tiers.is_empty() || self.slot(ACCOUNT).is_some()
+    }
+
     /// Returns the request's account and tier, each only if the policy reads it.
     pub fn account_and_tier<'f>(
         &'f self,

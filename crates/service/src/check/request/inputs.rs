@@ -60,6 +60,7 @@ pub(in crate::check) struct ValueRange {
 }
 
 impl ValueRange {
+    #[inline]
     pub(super) fn slice(self, text: &[u8]) -> &[u8] {
         &text[self.start as usize..(self.start + self.bytes) as usize]
     }
@@ -143,6 +144,7 @@ impl Inputs {
         }
     }
 
+    #[inline]
     pub(super) fn store_value(&mut self, value: &[u8]) -> ValueRange {
         let start = self.text.len() as u32;
         self.text.extend_from_slice(value);

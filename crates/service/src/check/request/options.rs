@@ -9,12 +9,15 @@ use super::{Attempt, ItemMut, Operation, RequestRate};
 impl ItemMut<'_> {
     /// Sets when the client stops waiting. The item fails if by then it has not been decided here
     /// or, in a cluster, accepted by a leader.
+    #[inline]
     pub fn set_deadline(self, deadline: Timestamp) {
         if let Some(item) = self.requests.items.get_mut(self.index) {
             item.deadline = Some(deadline);
+            self.requests.submission.has_deadlines = true;
         }
     }
 
+    #[inline]
     pub fn set_attempt(self, attempt: Attempt) {
         if let Some(item) = self.requests.items.get_mut(self.index) {
             item.attempt = attempt;
@@ -24,6 +27,7 @@ impl ItemMut<'_> {
     /// Allows limits with a `delay` to delay a check by up to `max_delay` instead of denying it.
     ///
     /// Must be called before the item is resolved. A reservation is never delayed.
+    #[inline]
     pub fn set_max_delay(self, max_delay: Nanos) {
         if let Some(item) = self.requests.items.get_mut(self.index) {
             item.max_delay = MaxDelay::new(max_delay);
@@ -40,6 +44,7 @@ impl ItemMut<'_> {
 
     /// Allows a check to be decided from a quota share although it has an idempotency key. The key
     /// is then not remembered.
+    #[inline]
     pub fn set_id_optional(self) {
         if let Some(item) = self.requests.items.get_mut(self.index) {
             item.is_id_optional = true;

@@ -325,6 +325,7 @@ impl Requests {
         }
     }
 
+    #[inline]
     fn item_limits<'a>(&'a self, item: &'a Item, readings: &[Reading]) -> &'a [u16] {
         match &item.operation {
             Operation::CheckOne { limit, .. } => core::slice::from_ref(limit),

@@ -25,6 +25,7 @@ impl<'a> ItemView<'a> {
         &self.requests.items[self.index]
     }
 
+    #[inline]
     pub fn attempt(self) -> Attempt {
         self.requests.items.get(self.index).map_or(Attempt::Unmarked, |item| item.attempt)
     }
@@ -127,6 +128,7 @@ impl<'a> ItemView<'a> {
         chain_heads.filter_map(|charge| handle.limit(charge.limit))
     }
 
+    #[inline]
     pub(crate) fn command(self) -> Command {
         let item = self.stored();
         // The engine refuses a command with too many charges, so a saturated count is never
@@ -157,6 +159,7 @@ impl<'a> ItemView<'a> {
         Operands { charges: &self.requests.charges[item.charges.clone()], step, payload: &[] }
     }
 
+    #[inline]
     pub fn handle(self, loaded: &LoadedPolicy) -> Option<&Handle> {
         if let Operation::CheckOne { handle, .. } = self.requests.items.get(self.index)?.operation {
             return loaded.policy.handle(handle);
@@ -170,6 +173,7 @@ impl<'a> ItemView<'a> {
         values.get(usize::from(slot))?.map(|range| range.slice(&self.requests.inputs.text))
     }
 
+    #[inline]
     fn first_part(self) -> Option<&'a StoredPart> {
         let part = match &self.requests.items.get(self.index)?.operation {
             Operation::Check { parts, .. } => parts.start,
@@ -189,6 +193,7 @@ impl<'a> ItemView<'a> {
 
     /// Returns the handle's index for the limit of a check's charge. For inline limits, that is the
     /// position of the charge itself.
+    #[inline]
     pub fn limit_index(self, charge: usize) -> Option<u16> {
         match self.requests.items.get(self.index).map(|item| &item.operation) {
             Some(Operation::CheckOne { limit, .. }) => Some(*limit),
@@ -199,6 +204,7 @@ impl<'a> ItemView<'a> {
         }
     }
 
+    #[inline]
     pub fn resolved(self) -> Option<&'a Resolved> {
         match &self.requests.items.get(self.index)?.operation {
             Operation::Check { resolved, .. } => resolved.as_ref(),
