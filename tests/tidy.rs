@@ -201,6 +201,7 @@ const PURE: &[(&str, &str)] = &[
     ("crates/engine/src/test_effort.rs", "std::env"),
     ("crates/engine/src/fuzzing.rs", "std::fs std::panic"),
     ("crates/engine/src/table/loom.rs", "core::sync std::env"),
+    ("crates/engine/src/state/tests", "std::thread"),
     ("crates/engine/src/table/tests", "core::sync std::collections std::thread"),
     ("crates/policy/src", "std::collections std::sync::Arc"),
     ("crates/import/src", "std::collections std::sync::Arc"),

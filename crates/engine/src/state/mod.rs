@@ -295,7 +295,8 @@ impl State {
     ) -> Outcome {
         let CommandDetails { readings, growth_budget, .. } = details;
         let mut request = id.map(|id| self.sessions.lock(id));
-        if let (Some(RequestId::Key(_)), Some(request)) = (id, &mut request)
+        if let Some(request) = &mut request
+            && let RequestId::Key(_) = request.id()
             && let Err(error) = commands::begin_idempotent(request, clock.now(), growth_budget)
         {
             return Outcome::BadId(error);
