@@ -1,8 +1,8 @@
 //! Mutexes whose values' memory use can be read without taking the lock.
 //!
-//! They guard the state outside the counter table (sessions, reservations, credits and Redis keys),
-//! whose sizes `headroom.rs` adds up. `Lock` is implemented for boxes because `State` boxes its
-//! mutexes, to keep them off the cache lines that checks read.
+//! They guard the state outside the counter table (idempotency keys, reservations, credits and
+//! Redis keys), whose sizes `headroom.rs` adds up. `Lock` is implemented for boxes because `State`
+//! boxes its mutexes, to keep them off the cache lines that checks read.
 
 use alloc::boxed::Box;
 use core::ops::{Deref, DerefMut};

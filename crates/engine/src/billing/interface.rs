@@ -145,7 +145,7 @@ impl Billing {
         }
     }
 
-    /// Decides and books a check that has payments and no request id.
+    /// Decides and books a check that has payments.
     #[inline(never)]
     pub(crate) fn check_payments<F: FnMut() -> Now>(
         &self,

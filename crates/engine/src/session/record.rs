@@ -10,7 +10,7 @@ use crate::time::Timestamp;
 use super::eviction::EvictionRank;
 use super::{CompletedRequest, IssuedPermit, NEVER, NO_OWNER, PERMIT_BYTES, PERMITS_MAX, WINDOW};
 
-/// An upper bound for a session without permits, allowing for half-empty B-tree nodes.
+/// An upper bound for a session without permits. Replicas of all releases must use the same value.
 const SESSION_BYTES: u64 = 640;
 
 /// A session in memory. [`SavedSession`](super::SavedSession) documents the shared fields.

@@ -201,7 +201,7 @@ impl State {
         }
     }
 
-    /// Decides a check that has no request id.
+    /// Decides and books a check, without deduplication.
     #[inline(always)]
     fn check<F: FnMut() -> Now>(
         &self,

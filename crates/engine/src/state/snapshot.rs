@@ -158,7 +158,7 @@ impl State {
         let reservations = Reservations::from_saved(&self.seed, reservations);
         let balances = RestoredBalances::new(&self.seed, credits, holds);
 
-        // The bindings defer freeing the old contents until the locks are released.
+        // The bindings defer freeing these old contents until the locks are released.
         let _keys = core::mem::replace(&mut *self.sessions.lock_keys(), idempotency_keys);
         let _reservations = lock(&self.reservations).replace(reservations);
         let _credits = self.billing.restore_balances(balances);

@@ -111,8 +111,14 @@ impl<'a> PathSelector<'a> {
 
         let charges = &requests.charges[item.charges.clone()];
         let command = requests.item(index).command();
-        if item.deadline.is_some_and(|deadline| clock.now().time >= deadline) {
-            return Err(CheckError::Undecided(SubmitError::DeadlineExceeded));
+        let has_shares = self.state.has_outstanding_shares_for(charges);
+        if let Some(deadline) = item.deadline {
+            // A share decision charges at once, so it must notice a pause of the process within
+            // this batch. For the log, the deadline is tested again when the batch is submitted.
+            let now = if has_shares { clock.refresh() } else { clock.now() };
+            if now.time >= deadline {
+                return Err(CheckError::Undecided(SubmitError::DeadlineExceeded));
+            }
         }
         if charges.len() > CHARGES_MAX {
             // Refuse here, because no node could apply such a command.
@@ -121,7 +127,7 @@ impl<'a> PathSelector<'a> {
 
         let is_check_needing_no_id =
             matches!(command, Command::Check { id, .. } if id.is_none() || item.is_id_optional);
-        if self.state.has_outstanding_shares_for(charges)
+        if has_shares
             && self.has_only_checks
             && !self.needs_name
             && is_check_needing_no_id

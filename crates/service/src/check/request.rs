@@ -158,7 +158,8 @@ pub(super) struct Submission {
 }
 
 impl Submission {
-    /// Prepares to build a command batch. One reading of the clock serves all its deadlines.
+    /// Prepares to build a command batch. One reading of the clock serves the deadlines of all its
+    /// commands.
     pub(super) fn begin_batch<F: FnMut() -> Now>(&mut self, clock: &mut DecisionClock<F>) {
         self.has_more = false;
         if self.has_deadlines {
