@@ -15,7 +15,9 @@ pub(super) fn block(guide: &str, text: &str) -> String {
     assert_eq!(found.len(), 1, "blocks with `{text}` in {guide}");
 
     let (_language, code) = found[0].split_once('\n').unwrap();
-    code.to_owned()
+    // In a list item, each line has the indentation of the closing fence.
+    let (code, indent) = code.rsplit_once('\n').unwrap();
+    code.lines().flat_map(|line| [line.strip_prefix(indent).unwrap_or(line), "\n"]).collect()
 }
 
 /// Gives it the ports and the API of the examples. The tests have their own application and paths.
