@@ -486,8 +486,12 @@ impl<'a> Sparse<'a> {
 
     /// Writes the present values, each of at most `max` bytes, without the bitmap.
     pub fn write(&self, writer: &mut Writer<'_>, field: &'static str, max: usize) {
-        for (_, value) in self.iter() {
-            writer.bytes16(field, value, max);
+        let write = |value: &[u8]| writer.bytes16(field, value, max);
+        match self.0 {
+            SparseRepr::Values { values, .. } => {
+                values.iter().take(u64::BITS as usize).flatten().copied().for_each(write);
+            }
+            SparseRepr::Wire { .. } => self.iter().map(|(_, value)| value).for_each(write),
         }
     }
 }

@@ -225,7 +225,8 @@ impl Handle {
 
     fn write(&self, reply: &ReplyValues<'_>, status: u16, out: &mut RenderedReply) {
         let verdict = reply.decision.verdict;
-        let warns = reply.warns();
+        let has_warnings = self.reply.headers.iter().any(|header| header.warned.is_some());
+        let warns = has_warnings && reply.warns();
 
         out.reset(status);
         for header in &self.reply.headers {

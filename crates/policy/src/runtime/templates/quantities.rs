@@ -30,7 +30,7 @@ impl Field {
             Self::Limit => return write_units(Some(reading.limit()), out),
             Self::Remaining => return write_units(Some(reading.remaining()), out),
             Self::Used => return write_units(used(reading), out),
-            Self::Cost => write!(out, "{}", reading.cost)?,
+            Self::Cost => write_number(reading.cost, out)?,
             Self::Rate(time) => match &reading.quota {
                 Quota::Bucket(bucket) => {
                     let (units, window) = bucket.rate();
@@ -54,6 +54,12 @@ impl Field {
     }
 }
 
+/// Writes a number in decimal, without the overhead of `write!`.
+#[inline]
+pub(super) fn write_number(number: u64, out: &mut impl Write) -> fmt::Result {
+    out.write_str(itoa::Buffer::new().format(number))
+}
+
 fn is_unlimited(reading: &Reading) -> bool {
     reading.limit() == UNLIMITED
 }
@@ -61,7 +67,7 @@ fn is_unlimited(reading: &Reading) -> bool {
 /// Returns false for an absent or unlimited number.
 fn write_units(units: Option<u64>, out: &mut impl Write) -> Result<bool, fmt::Error> {
     let Some(units) = units.filter(|units| *units != UNLIMITED) else { return Ok(false) };
-    write!(out, "{units}")?;
+    write_number(units, out)?;
     Ok(true)
 }
 
@@ -80,11 +86,11 @@ impl TimeFormat {
         let millis = |nanos: u64| nanos.div_ceil(NANOS_PER_MILLI);
 
         match self {
-            Self::Seconds => write!(out, "{}", after.as_secs_ceil()),
-            Self::Millis => write!(out, "{}", millis(after.get())),
+            Self::Seconds => write_number(after.as_secs_ceil(), out),
+            Self::Millis => write_number(millis(after.get()), out),
             Self::Decimal => write_thousandths(millis(after.get()).into(), out),
-            Self::Epoch => write!(out, "{}", at.as_secs_ceil()),
-            Self::EpochMillis => write!(out, "{}", millis(at.as_nanos())),
+            Self::Epoch => write_number(at.as_secs_ceil(), out),
+            Self::EpochMillis => write_number(millis(at.as_nanos()), out),
             Self::EpochDecimal => write_thousandths(millis(at.as_nanos()).into(), out),
             Self::Rfc3339 => datetime::write_rfc3339(at.as_secs_ceil(), out),
             Self::Go => write_go_duration(millis(after.get()), out),

@@ -12,6 +12,8 @@ use crate::runtime::limit::Limit;
 use crate::text::field::Field;
 use crate::text::presets::{ItemKeys, PolicyForm};
 
+use super::quantities::write_number;
+
 /// The largest integer in a structured field. Parsers discard a whole field that contains a larger
 /// one. No duration in seconds comes close.
 const INTEGER_MAX: u64 = 999_999_999_999_999;
@@ -86,7 +88,7 @@ pub(crate) fn write_units(
         AdvertisedQuota::from_quota(&reading.quota).units
     };
     if units != UNLIMITED {
-        write!(out, "{}", units.min(INTEGER_MAX))?;
+        write_number(units.min(INTEGER_MAX), out)?;
     }
     Ok(units != UNLIMITED)
 }
@@ -104,11 +106,17 @@ pub(crate) fn write_item(
     }
 
     write_name(limit, out)?;
-    write!(out, ";{}={}", char::from(keys.units), reading.remaining().min(INTEGER_MAX))?;
+    write_parameter(keys.units, reading.remaining().min(INTEGER_MAX), out)?;
     if let NextUnit::After(after) = reading.next_unit() {
-        write!(out, ";{}={}", char::from(keys.seconds), after.as_secs_ceil())?;
+        write_parameter(keys.seconds, after.as_secs_ceil(), out)?;
     }
     Ok(true)
+}
+
+/// Writes a parameter such as `;r=5`.
+fn write_parameter(key: u8, value: u64, out: &mut impl Write) -> fmt::Result {
+    [';', key.into(), '='].into_iter().try_for_each(|c| out.write_char(c))?;
+    write_number(value, out)
 }
 
 /// Writes the list of limits that have a window or cap concurrent requests, and returns false if
@@ -168,13 +176,13 @@ impl PolicyItem<'_> {
         match form {
             PolicyForm::Named => {
                 write_name(self.limit, &mut out)?;
-                write!(out, ";q={}", self.quota)?;
+                write_parameter(b'q', self.quota, &mut out)?;
             }
-            PolicyForm::Plain | PolicyForm::Envoy => write!(out, "{}", self.quota)?,
+            PolicyForm::Plain | PolicyForm::Envoy => write_number(self.quota, &mut out)?,
         }
 
         if let Some(window) = self.window_secs {
-            write!(out, ";w={window}")?;
+            write_parameter(b'w', window, &mut out)?;
         }
         if self.is_concurrent {
             out.write_str(";qu=\"concurrent-requests\"")?;
@@ -198,10 +206,13 @@ impl Write for ByteCounter {
 
 /// Writes the name in quotes. Valid names contain nothing that needs escaping.
 fn write_name(limit: &Limit, out: &mut impl Write) -> fmt::Result {
-    match &*limit.window {
-        "" => write!(out, "\"{}\"", limit.name),
-        window => write!(out, "\"{}.{window}\"", limit.name),
+    out.write_char('"')?;
+    out.write_str(&limit.name)?;
+    if !limit.window.is_empty() {
+        out.write_char('.')?;
+        out.write_str(&limit.window)?;
     }
+    out.write_char('"')
 }
 
 /// Returns the seconds in which the whole quota is restored, rounded up, or `None` if the quota has

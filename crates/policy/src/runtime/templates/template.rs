@@ -177,9 +177,15 @@ struct HeaderWriter<'a>(&'a mut String);
 
 impl Write for HeaderWriter<'_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        let visible = |c: char| if (' '..='~').contains(&c) { c } else { '?' };
-        self.0.extend(text.chars().map(visible));
-        Ok(())
+        if text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
+            return self.0.write_str(text);
+        }
+        text.chars().try_for_each(|c| self.write_char(c))
+    }
+
+    #[inline]
+    fn write_char(&mut self, c: char) -> fmt::Result {
+        self.0.write_char(if (' '..='~').contains(&c) { c } else { '?' })
     }
 }
 
