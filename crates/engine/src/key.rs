@@ -4,6 +4,7 @@
 //! appear in log entries and snapshots, so the hash must never change.
 
 use alloc::vec::Vec;
+use core::hash::Hasher;
 
 use super::sip::Sip;
 
@@ -49,6 +50,24 @@ impl Key {
 
     pub const fn from_words([high, low]: [u64; 2]) -> Self {
         Self { high, low }
+    }
+}
+
+/// A hasher that returns the last word of a [`Key`], which is already a keyed hash.
+#[derive(Default)]
+pub struct LastWordHasher(u64);
+
+impl Hasher for LastWordHasher {
+    fn write(&mut self, _: &[u8]) {}
+
+    #[inline]
+    fn write_u64(&mut self, word: u64) {
+        self.0 = word;
+    }
+
+    #[inline]
+    fn finish(&self) -> u64 {
+        self.0
     }
 }
 

@@ -9,7 +9,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::fmt::Debug;
 use core::hash::{BuildHasher, Hash};
-use std::collections::HashMap;
+
+use hashbrown::{Equivalent, HashMap};
 
 /// The map underneath a [`Page`]. A hash map is faster, and a B-tree wastes less memory.
 pub trait Map: Clone + Default {
@@ -120,6 +121,31 @@ impl<M: Map> Page<M> {
             changes.insert(position, (key, self.entries.get(&key).cloned()));
         }
         &mut changes[position].1
+    }
+}
+
+impl<K, V, S> Page<HashMap<K, V, S>>
+where
+    K: Copy + Ord + Debug + Hash,
+    V: Clone + Debug,
+    S: BuildHasher + Clone + Default,
+{
+    /// Returns the entry that is probably that of `key`, for prefetching. Reads only the map's
+    /// index, so it avoids a cache miss on the entry.
+    #[inline]
+    pub(crate) fn probable_entry(&self, key: &K) -> Option<(&K, &V)> {
+        self.entries.get_key_value(&FirstCandidate(key))
+    }
+}
+
+/// A lookup key that hashes like `K`, and matches the first entry that the map proposes.
+#[derive(Hash)]
+struct FirstCandidate<'k, K>(&'k K);
+
+impl<K> Equivalent<K> for FirstCandidate<'_, K> {
+    #[inline]
+    fn equivalent(&self, _: &K) -> bool {
+        true
     }
 }
 

@@ -377,6 +377,7 @@ impl State {
         details.waits = BatchWaits::default();
         details.growth_budget = decode_growth_budget(refused);
 
+        self.billing.totals().prefetch_totals(&batch.charges);
         let mut ahead = Lookahead::default();
         let mut charges_end = 0;
         for (index, (command, operands)) in batch.iter().enumerate() {

@@ -352,11 +352,11 @@ fn submit<F: FnMut() -> Now>(
 ) -> Option<BatchReply> {
     use DecisionPath::{DenialShortcut, LocalTable, Log, Share, Unavailable};
 
-    let consensus = service.log()?;
+    let log = service.log()?;
     let version = loaded.policy.log_version();
     let table = service.state.table();
-    let pinned = table.pin();
-    let mut selector = PathSelector::new(consensus, &service.state, &pinned, version, log_health);
+    let view = ServiceView { loaded, pinned: &table.pin() };
+    let mut selector = PathSelector::new(log, &service.state, view.pinned, version, log_health);
     selector.refuses_billable = service.check.leave_state.refuses_billable();
 
     let mut batch = core::mem::take(&mut requests.submission.batch);
@@ -366,6 +366,7 @@ fn submit<F: FnMut() -> Now>(
     let mut deadline = None;
     let mut names = Vec::new();
     let totals = service.state.totals();
+    totals.prefetch_customers(&requests.charges);
     requests.submission.begin_batch(clock);
 
     for index in 0..requests.len() {
@@ -381,7 +382,6 @@ fn submit<F: FnMut() -> Now>(
             break;
         }
 
-        let view = ServiceView { loaded, pinned: &pinned };
         let path = match requests.item(index).owner(&service.state, view) {
             Owner::Client => selector.select(requests, index, clock, &mut readings),
             Owner::OtherApi => Err(CheckError::OtherApi),
@@ -402,7 +402,7 @@ fn submit<F: FnMut() -> Now>(
             }
             Ok(Unavailable(cause)) => ItemStage::Rejected(CheckError::Undecided(cause)),
             Ok(Log(command)) => {
-                requests.record_before_state(index, &pinned, clock);
+                requests.record_before_state(index, view.pinned, clock);
                 deadline = requests.items[index].deadline.into_iter().chain(deadline).min();
                 let item = requests.item(index);
                 if selector.needs_name {
@@ -420,15 +420,14 @@ fn submit<F: FnMut() -> Now>(
     batch.push_events(&names);
     batch.wants_late_outcomes = changes_totals(&batch, totals);
     if denied > 0 {
-        consensus.count_shortcuts(denied);
+        log.count_shortcuts(denied);
     }
     let left = deadline.map(|deadline| deadline.since(clock.refresh().time).get());
     let flush_wait = requests.submission.flush_wait.take();
-    let reply =
-        (!batch.commands.is_empty()).then(|| consensus.submit(&batch, version, left, flush_wait));
     requests.submission.batch = batch;
     requests.submission.readings = readings;
-    reply
+    let batch = &requests.submission.batch;
+    (!batch.commands.is_empty()).then(|| log.submit(batch, version, left, flush_wait))
 }
 
 #[inline(always)]

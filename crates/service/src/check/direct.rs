@@ -20,7 +20,7 @@ use tollkeeper_policy::{Context, Handle, Request, SingleLimit};
 use super::billing::totals::add_direct_to_totals;
 use super::counting::verdict_label;
 use super::decide::Decider;
-use super::request::{AppliedCharges, ServiceView, WithRequest};
+use super::request::{AppliedCharges, Requests, ServiceView, WithRequest};
 
 /// The direct checks of one socket read. They must be decided in the order in which they were
 /// added.
@@ -137,6 +137,17 @@ impl Decider {
                 })
                 .then_some(())
         })
+    }
+
+    /// Prefetches the totals that the checks of one read will add to. Does nothing in a cluster,
+    /// where another thread applies them.
+    #[inline]
+    pub fn prefetch_totals(&self, checks: &DirectChecks, requests: &Requests) {
+        let totals = self.service.state.totals();
+        if totals.is_in_use() && !self.service.is_in_cluster() {
+            totals.prefetch_totals(&checks.charges);
+            totals.prefetch_totals(&requests.charges);
+        }
     }
 
     /// Decides and records a check, and passes the outcome to `f`. Returns `None`, and charges

@@ -32,12 +32,13 @@ mod window;
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use core::hash::{BuildHasherDefault, Hasher};
-use std::collections::HashMap;
+use core::hash::BuildHasherDefault;
+
+use hashbrown::HashMap;
 
 use crate::charge::{Charge, ChargeOn};
 use crate::decision::{Reading, Verdict};
-use crate::key::Key;
+use crate::key::{Key, LastWordHasher};
 use crate::shares::ShareHolderId;
 use crate::sip::Sip;
 use crate::time::{SECOND, UtcTime};
@@ -72,24 +73,6 @@ pub const PAGES: usize = 1024;
 /// One copy-on-write shard of the customers.
 pub type CustomerPage =
     crate::page::Page<HashMap<Key, Customer, BuildHasherDefault<LastWordHasher>>>;
-
-/// A hasher that returns the last word of a [`Key`], which is already a keyed hash.
-#[derive(Default)]
-pub struct LastWordHasher(u64);
-
-impl Hasher for LastWordHasher {
-    fn write(&mut self, _: &[u8]) {}
-
-    #[inline]
-    fn write_u64(&mut self, word: u64) {
-        self.0 = word;
-    }
-
-    #[inline]
-    fn finish(&self) -> u64 {
-        self.0
-    }
-}
 
 /// Returns the page number of `key`. Page order follows key order.
 #[inline]

@@ -26,6 +26,7 @@
 mod gaps;
 mod legacy;
 mod posting;
+mod prefetch;
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;

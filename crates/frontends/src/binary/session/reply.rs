@@ -116,6 +116,7 @@ impl Session {
             should_close,
             ..
         } = queue;
+        context.decider.prefetch_totals(direct, requests);
         let mut encoded_from = 0;
         let mut replies = replies.iter();
         while let Some(reply) = replies.next() {
