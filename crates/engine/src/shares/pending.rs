@@ -14,9 +14,12 @@
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
+use core::hash::BuildHasherDefault;
+
+use hashbrown::HashMap;
 
 use crate::charge::Charge;
-use crate::key::Key;
+use crate::key::{Key, LastWordHasher};
 use crate::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError, SpinWait};
 use crate::table::prefetch;
 use crate::time::Nanos;
@@ -177,15 +180,7 @@ impl PendingUnits {
         }
 
         flush.unmerged_count = flush.charges.len() as u64;
-        flush.charges.sort_unstable_by_key(|charge| (charge.limit, charge.key));
-        flush.charges.dedup_by(|next, first| {
-            let is_same = (next.key, next.quota) == (first.key, first.quota);
-            if is_same {
-                first.cost += next.cost;
-            }
-            is_same
-        });
-
+        merge_equal_counters(&mut flush.charges);
         self.in_flight.fetch_add(flush.charges.len() as u64, Ordering::Relaxed);
         flush
     }
@@ -318,6 +313,26 @@ impl Journal<'_> {
     }
 }
 
+/// Adds each charge to the previous one with the same key, unless the quota has changed in between.
+/// Keeps the order.
+fn merge_equal_counters(charges: &mut Vec<Charge>) {
+    let hasher = BuildHasherDefault::<LastWordHasher>::new();
+    let mut positions = HashMap::with_capacity_and_hasher(charges.len(), hasher);
+    let mut merged = 0;
+    for index in 0..charges.len() {
+        let charge = charges[index];
+        let position = positions.entry(charge.key).or_insert(merged);
+        if *position < merged && charges[*position].quota == charge.quota {
+            charges[*position].cost += charge.cost;
+        } else {
+            *position = merged;
+            charges[merged] = charge;
+            merged += 1;
+        }
+    }
+    charges.truncate(merged);
+}
+
 /// Returns `cell` with `cost` added for the key that has `tag`.
 #[inline]
 fn with_cost(cell: u64, tag: u64, cost: u64) -> u64 {
@@ -433,6 +448,25 @@ mod tests {
         }
         let day = 86_400_000;
         assert_eq!(Load { per_milli: 0, report_millis: day, ..BUSY }.run(&pending, day), 16_384);
+    }
+
+    #[test]
+    fn a_flush_merges_charges_with_the_same_key_and_quota() {
+        let pending = PendingUnits::default();
+        let charge = |(key, quota, cost)| {
+            Charge::new(Key::from_words([key, 7]), Quota::level(quota).unwrap(), cost, LimitId(1))
+        };
+        let admitted = [(1, 90, 1), (2, 90, 2), (1, 90, 4), (1, 80, 8), (2, 90, 16), (1, 80, 32)];
+        for (position, admitted) in admitted.into_iter().enumerate() {
+            pending.journal(position / 3).add(&charge(admitted), SHARE_MAX).unwrap();
+        }
+
+        let flush = pending.drain();
+        let fields =
+            |charge: &Charge| (charge.key.to_words()[0], charge.quota.limit(), charge.cost);
+        let merged: Vec<_> = flush.charges.iter().map(fields).collect();
+        assert_eq!(merged, [(1, 90, 5), (2, 90, 18), (1, 80, 40)]);
+        assert_eq!(flush.unmerged_count, 6);
     }
 
     #[test]
