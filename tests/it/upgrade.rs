@@ -4,6 +4,7 @@ mod credits;
 mod holds;
 mod load;
 mod plans;
+mod sessions;
 
 use serde_json::Value;
 use tollkeeper_testkit::{Fleet, binary, command, command_for, run};

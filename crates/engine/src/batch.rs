@@ -328,24 +328,38 @@ impl CommandBatch {
 
     #[inline]
     pub fn iter(&self) -> impl Iterator<Item = (Command, Operands<'_>)> {
+        self.iter_ref().map(|(command, operands)| (*command, operands))
+    }
+
+    /// Like [`Self::iter`], but does not copy the commands.
+    #[inline(always)]
+    pub fn iter_ref(&self) -> impl Iterator<Item = (&Command, Operands<'_>)> {
         let mut charges = &self.charges[..];
         let mut steps = self.steps.iter();
         let mut payload = &self.payload[..];
 
-        self.commands.iter().map(move |command| {
-            let charges = charges.split_off(..command.charges()).unwrap_or_default();
-            let mut operands = Operands { charges, ..Operands::default() };
-            match *command {
-                Command::Reservation { .. } => operands.step = steps.next(),
-                Command::Call { bytes, .. }
-                | Command::Evaluate { bytes, .. }
-                | Command::Effects { bytes }
-                | Command::TotalsEvents { bytes } => {
-                    operands.payload = payload.split_off(..bytes as usize).unwrap_or_default();
-                }
-                _ => {}
-            }
-            (*command, operands)
-        })
+        self.commands.iter().map(
+            #[inline(always)]
+            move |command| {
+                let mut operands = Operands::default();
+                let count = match *command {
+                    Command::Check { charges, .. } => charges.into(),
+                    Command::Call { bytes, .. }
+                    | Command::Evaluate { bytes, .. }
+                    | Command::Effects { bytes }
+                    | Command::TotalsEvents { bytes } => {
+                        operands.payload = payload.split_off(..bytes as usize).unwrap_or_default();
+                        0
+                    }
+                    Command::Reservation { charges, .. } => {
+                        operands.step = steps.next();
+                        charges.into()
+                    }
+                    _ => command.charges(),
+                };
+                operands.charges = charges.split_off(..count).unwrap_or_default();
+                (command, operands)
+            },
+        )
     }
 }

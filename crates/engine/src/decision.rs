@@ -80,6 +80,7 @@ pub struct Reading {
 
 impl Reading {
     /// Returns the limit that response headers show.
+    #[inline]
     pub fn limit(&self) -> u64 {
         self.quota.limit()
     }
@@ -195,6 +196,7 @@ impl Reading {
         self.quota.fits_after(self.fill, 0).unwrap_or_default().min(self.max_delay.duration())
     }
 
+    #[inline]
     pub fn next_unit(&self) -> NextUnit {
         self.quota.next_unit(self.fill)
     }

@@ -224,6 +224,20 @@ impl Sessions {
         }
     }
 
+    /// Like [`Self::lock`], but stores the lock in `previous`. Consecutive requests of one session
+    /// then share one lock and one lookup.
+    #[inline(always)]
+    pub(crate) fn lock_next<'s, 'p>(
+        &'s self,
+        previous: &'p mut Option<LockedRequest<'s>>,
+        id: RequestId,
+    ) -> &'p mut LockedRequest<'s> {
+        if !previous.as_mut().is_some_and(|request| request.try_advance_to(id)) {
+            *previous = None;
+        }
+        previous.get_or_insert_with(|| self.lock(id))
+    }
+
     pub(crate) fn lock_keys(&self) -> MeteredGuard<'_, IdempotencyKeys> {
         lock(&self.idempotency_keys)
     }

@@ -78,7 +78,7 @@ pub fn encode_batch(batch: &CommandBatch, out: &mut BytesMut) {
     );
     let mut records = 0_u32;
     let mut run: Option<Run<'_>> = None;
-    for (command, Operands { charges, step, payload }) in batch.iter() {
+    for (command, Operands { charges, step, payload }) in batch.iter_ref() {
         let is_foldable = matches!(command, Command::Check { id: None, .. });
         if is_foldable
             && let Some(run) = &mut run
@@ -92,9 +92,9 @@ pub fn encode_batch(batch: &CommandBatch, out: &mut BytesMut) {
 
         records += 1;
         run = is_foldable.then_some(Run { offset: body.len(), count: 1, charges });
-        match command {
+        match *command {
             Command::Check { id, .. } => encode_header(OP_CHECK, charges.len(), id, &mut body),
-            _ => encode_command(&command, &mut body),
+            _ => encode_command(command, &mut body),
         }
         for charge in charges {
             encode_charge(charge, templates.index_of(charge), &mut body);

@@ -35,11 +35,12 @@ impl FractionLeft {
 
 impl Quota {
     /// Returns the units that can still be charged, or [`UNLIMITED`].
+    #[inline]
     pub fn remaining(&self, fill: Fill) -> u64 {
         self.fraction_left(&fill).remaining
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn fraction_left(&self, fill: &Fill) -> FractionLeft {
         let (units, used) = match (self, fill) {
             (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
@@ -82,6 +83,7 @@ impl Quota {
         }
     }
 
+    #[inline]
     pub fn next_unit(&self, fill: Fill) -> NextUnit {
         match (self, fill) {
             (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
@@ -101,6 +103,7 @@ impl Quota {
 
     /// Returns the time until the whole quota is available again, or `None` for kinds that do not
     /// refill over time.
+    #[inline]
     pub fn refilled_after(&self, fill: Fill) -> Option<Nanos> {
         match (self, fill) {
             (Self::Bucket(bucket), Fill::Bucket { backlog }) => {

@@ -19,7 +19,6 @@ use super::{
 
 /// A request id, with a lock on the data that says whether the request has completed.
 pub struct LockedRequest<'s> {
-    id: RequestId,
     lock: RequestLock<'s>,
 }
 
@@ -29,6 +28,7 @@ enum RequestLock<'s> {
 }
 
 struct LockedSession<'s> {
+    id: u64,
     shard: MutexGuard<'s, SessionShard>,
     /// The session's index in `shard`, or `None` if there is no such session.
     index: Option<usize>,
@@ -68,17 +68,36 @@ impl<'s> LockedRequest<'s> {
         session: u64,
         sequence: u64,
     ) -> Self {
-        let id = RequestId::Numbered { session, sequence };
-        let session = LockedSession { index: shard.index_of(session), shard, total_bytes };
-        Self { id, lock: RequestLock::Numbered { session, sequence } }
+        let index = shard.index_of(session);
+        let session = LockedSession { id: session, shard, index, total_bytes };
+        Self { lock: RequestLock::Numbered { session, sequence } }
     }
 
     pub(super) fn with_key(keys: MeteredGuard<'s, IdempotencyKeys>, key: IdempotencyKey) -> Self {
-        Self { id: RequestId::Key(key), lock: RequestLock::Key { keys, key } }
+        Self { lock: RequestLock::Key { keys, key } }
     }
 
+    #[inline]
     pub fn id(&self) -> RequestId {
-        self.id
+        match self.lock {
+            RequestLock::Numbered { ref session, sequence } => {
+                RequestId::Numbered { session: session.id, sequence }
+            }
+            RequestLock::Key { key, .. } => RequestId::Key(key),
+        }
+    }
+
+    /// Switches to the request `id` if it belongs to the locked session. Returns whether it does.
+    #[inline(always)]
+    pub(super) fn try_advance_to(&mut self, id: RequestId) -> bool {
+        if let RequestLock::Numbered { session: locked, sequence: current } = &mut self.lock
+            && let RequestId::Numbered { session, sequence } = id
+            && locked.id == session
+        {
+            *current = sequence;
+            return true;
+        }
+        false
     }
 
     /// Returns the store of idempotency keys and this request's key, or `None` for a numbered
@@ -93,7 +112,7 @@ impl<'s> LockedRequest<'s> {
 
     /// Returns the stored result, or `None` if the request has not completed. Marks the session as
     /// used.
-    #[inline]
+    #[inline(always)]
     pub fn find(&mut self, now: Timestamp) -> Result<Option<CompletedRequest>, SessionError> {
         let (session, sequence) = match &mut self.lock {
             RequestLock::Numbered { session, sequence } => (session, *sequence),
@@ -121,8 +140,18 @@ impl<'s> LockedRequest<'s> {
     }
 
     /// Records that the request was charged. Call [`Self::find`] first.
-    #[inline]
+    #[inline(always)]
     pub fn mark_completed(&mut self, permit: Option<IssuedPermit>) {
+        if permit.is_none()
+            && let RequestLock::Numbered { session, sequence } = &mut self.lock
+            && session.record_mut().is_some_and(|record| record.try_mark_completed(*sequence))
+        {
+            return;
+        }
+        self.mark_completed_slow(permit);
+    }
+
+    fn mark_completed_slow(&mut self, permit: Option<IssuedPermit>) {
         match &mut self.lock {
             RequestLock::Numbered { session, sequence } => {
                 session.resize(|record| record.mark_completed(*sequence, permit));
@@ -164,13 +193,14 @@ impl<'s> LockedRequest<'s> {
 
     /// Records which links of the request's fallback chains paid, so that a replay reports the same
     /// links.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn record_payers(&mut self, charges: &[Charge], readings: &[Reading]) {
-        if charges.iter().all(|charge| charge.on.chain_position().is_none()) {
-            return;
+        if charges.iter().any(|charge| charge.on.chain_position().is_some()) {
+            self.store_payers(Payers::from_readings(charges, readings));
         }
+    }
 
-        let payers = Payers::from_readings(charges, readings);
+    fn store_payers(&mut self, payers: Payers) {
         match &mut self.lock {
             RequestLock::Numbered { session, sequence } => session.resize(|record| {
                 if payers != Payers::default() || !record.payers.is_empty() {

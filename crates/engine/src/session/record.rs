@@ -68,10 +68,12 @@ impl SessionRecord {
     }
 
     /// Returns the lowest sequence number in the window.
+    #[inline]
     pub(super) fn lowest(&self) -> u64 {
         self.highest.saturating_add(1).saturating_sub(WINDOW).max(1)
     }
 
+    #[inline]
     pub(super) fn completed_request(&self, number: u64) -> Option<CompletedRequest> {
         self.is_completed(number).then(|| CompletedRequest {
             permit: self.permits.get(&number).copied(),
@@ -80,6 +82,7 @@ impl SessionRecord {
         })
     }
 
+    #[inline]
     fn is_completed(&self, number: u64) -> bool {
         let (word, bit) = completed_bit(number);
         number <= self.highest && self.completed[word] >> bit & 1 == 1
@@ -95,6 +98,21 @@ impl SessionRecord {
         let (word, bit) = completed_bit(number);
         number <= self.highest
             && self.retroactive_charged.as_ref().is_some_and(|paid| paid[word] >> bit & 1 == 1)
+    }
+
+    /// The fast path of [`Self::mark_completed`] without a permit. Returns `false`, and changes
+    /// nothing, if the window skips a number or holds anything besides its bitmap.
+    #[inline(always)]
+    pub(super) fn try_mark_completed(&mut self, number: u64) -> bool {
+        let is_simple = number <= self.highest.saturating_add(1)
+            && self.permits.is_empty()
+            && self.retroactive_charged.is_none();
+        if is_simple {
+            let (word, bit) = completed_bit(number);
+            self.completed[word] |= 1 << bit;
+            self.highest = self.highest.max(number);
+        }
+        is_simple
     }
 
     /// Marks `number` as completed. It must not be below the window.
@@ -116,6 +134,7 @@ impl SessionRecord {
 }
 
 /// Returns the word index and bit index of a sequence number.
+#[inline]
 const fn completed_bit(number: u64) -> (usize, u64) {
     let position = number % WINDOW;
     ((position / 64) as usize, position % 64)

@@ -67,16 +67,15 @@ impl State {
     pub(super) fn check_idempotent<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
-        id: RequestId,
+        request: &mut LockedRequest<'_>,
         pinned: &Pinned<'_>,
         clock: &mut DecisionClock<F>,
         details: &mut CommandDetails,
     ) -> Outcome {
-        let mut request = self.sessions.lock(id);
-        match begin_idempotent(&mut request, clock.now(), &details.growth_budget) {
+        match begin_idempotent(request, clock.now(), &details.growth_budget) {
             Ok(None) => {}
             Ok(Some(completed)) => {
-                return self.replay_check(charges, &mut request, completed, pinned, clock, details);
+                return self.replay_check(charges, request, completed, pinned, clock, details);
             }
             Err(error) => {
                 details.readings.clear();
@@ -84,15 +83,14 @@ impl State {
             }
         }
 
-        let charges = &denied_retroactive::unpaid_charges(charges, &request);
+        let charges = &denied_retroactive::unpaid_charges(charges, request);
         let outcome = self.check(charges, pinned, clock, details);
         let Outcome::Decided(decision) = &outcome else { return outcome };
         if decision.verdict == Verdict::Allow {
-            mark_allowed(&mut request, decision);
+            mark_allowed(request, decision);
             request.record_payers(charges, &details.readings);
-        } else if matches!(id, RequestId::Key(_)) || self.billing.records_retroactive_in_sessions()
-        {
-            denied_retroactive::record_denial(charges, &mut request);
+        } else if request.keys().is_some() || self.billing.records_retroactive_in_sessions() {
+            denied_retroactive::record_denial(charges, request);
         }
         outcome
     }

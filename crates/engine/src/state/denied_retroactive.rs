@@ -11,7 +11,7 @@ use crate::charge::Charge;
 use crate::session::LockedRequest;
 
 /// Returns `charges`, with retroactive costs set to 0 if an earlier attempt has paid them.
-#[inline]
+#[inline(always)]
 pub(super) fn unpaid_charges<'c>(
     charges: &'c [Charge],
     request: &LockedRequest<'_>,

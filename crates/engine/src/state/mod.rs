@@ -45,7 +45,7 @@ use super::key::{Key, Seed};
 use super::metered::{MemorySize, Metered, lock};
 use super::numbering::{LimitIdEpoch, LimitNumbering};
 use super::reservation::{Reservations, Step};
-use super::session::{RequestId, Sessions};
+use super::session::{LockedRequest, RequestId, Sessions};
 use super::shares::{BatchWaits, QuotaShareHolder, ShareHolderCommand};
 use super::store::effects::EffectsRecord;
 use super::store::{Call, Store};
@@ -168,9 +168,25 @@ impl State {
         clock: &mut DecisionClock<F>,
         details: &mut CommandDetails,
     ) -> Outcome {
-        if self.share_holders.affects(&command, operands.charges) {
+        self.apply_next(&command, operands, &mut None, pinned, clock, details)
+    }
+
+    /// Like [`State::apply`], but a check leaves its request id locked in `previous`, for the next
+    /// check of the same session. A command that needs an earlier lock releases that lock first.
+    #[inline(always)]
+    fn apply_next<'s, F: FnMut() -> Now>(
+        &'s self,
+        command: &Command,
+        operands: Operands<'_>,
+        previous: &mut Option<LockedRequest<'s>>,
+        pinned: &Pinned<'_>,
+        clock: &mut DecisionClock<F>,
+        details: &mut CommandDetails,
+    ) -> Outcome {
+        if self.share_holders.affects(command, operands.charges) {
+            *previous = None;
             return self.apply_with_shares(
-                command,
+                *command,
                 operands,
                 pinned,
                 &mut || clock.refresh(),
@@ -178,26 +194,31 @@ impl State {
             );
         }
 
-        self.apply_unguarded(command, operands, pinned, clock, details)
+        self.apply_unguarded(command, operands, previous, pinned, clock, details)
     }
 
     /// Applies a command without regard to quota shares.
     #[inline(always)]
-    fn apply_unguarded<F: FnMut() -> Now>(
-        &self,
-        command: Command,
+    fn apply_unguarded<'s, F: FnMut() -> Now>(
+        &'s self,
+        command: &Command,
         operands: Operands<'_>,
+        previous: &mut Option<LockedRequest<'s>>,
         pinned: &Pinned<'_>,
         clock: &mut DecisionClock<F>,
         details: &mut CommandDetails,
     ) -> Outcome {
         details.receipt = None;
-        match command {
+        match *command {
             Command::Check { id: None, .. } => self.check(operands.charges, pinned, clock, details),
             Command::Check { id: Some(id), .. } => {
-                self.check_idempotent(operands.charges, id, pinned, clock, details)
+                let request = self.sessions.lock_next(previous, id);
+                self.check_idempotent(operands.charges, request, pinned, clock, details)
             }
-            _ => self.apply_other(command, operands, pinned, clock, details),
+            _ => {
+                *previous = None;
+                self.apply_other(*command, operands, pinned, clock, details)
+            }
         }
     }
 
@@ -380,28 +401,26 @@ impl State {
         self.billing.totals().prefetch_totals(&batch.charges);
         let mut ahead = Lookahead::default();
         let mut charges_end = 0;
-        for (index, (command, operands)) in batch.iter().enumerate() {
+        let mut previous = None;
+        for (index, (command, operands)) in batch.iter_ref().enumerate() {
             charges_end += operands.charges.len();
             pinned.look_ahead(&batch.charges, charges_end, &mut ahead, now);
 
-            if let Some(refusal) = refusal_at(refused, index)
-                && command.id().is_none_or(|id| self.needs_capacity(id, &pinned, now))
-            {
-                self.record_refusal(
-                    command,
-                    operands.charges,
-                    refusal,
-                    now,
-                    &details.growth_budget,
-                );
-                details.growth_budget.is_for_account = false;
-                if let Some(outcomes) = &mut outcomes {
-                    outcomes.push(Outcome::Refused(refusal), &[]);
+            if let Some(refusal) = refusal_at(refused, index) {
+                previous = None;
+                if command.id().is_none_or(|id| self.needs_capacity(id, &pinned, now)) {
+                    let budget = &mut details.growth_budget;
+                    self.record_refusal(*command, operands.charges, refusal, now, budget);
+                    budget.is_for_account = false;
+                    if let Some(outcomes) = &mut outcomes {
+                        outcomes.push(Outcome::Refused(refusal), &[]);
+                    }
+                    continue;
                 }
-                continue;
             }
 
-            let outcome = self.apply(command, operands, &pinned, clock, details);
+            let outcome =
+                self.apply_next(command, operands, &mut previous, &pinned, clock, details);
             // A totals event sets this flag, which applies only to the first command after the
             // events.
             details.growth_budget.is_for_account &= matches!(command, Command::TotalsEvents { .. });

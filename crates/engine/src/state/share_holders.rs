@@ -280,8 +280,9 @@ impl State {
                 "the fast path must agree with the guard"
             );
             return self.apply_unguarded(
-                command,
+                &command,
                 operands,
+                &mut None,
                 pinned,
                 &mut DecisionClock::at(now),
                 details,
@@ -309,7 +310,7 @@ impl State {
         let now = time();
         let clock = &mut DecisionClock::at(now);
         let mut apply = |details: &mut CommandDetails| {
-            self.apply_unguarded(command, operands, pinned, clock, details)
+            self.apply_unguarded(&command, operands, &mut None, pinned, clock, details)
         };
 
         let readings = &mut details.readings;

@@ -1,6 +1,8 @@
 //! Tests of hashing, capturing, restoring and expiring the state as a whole.
 
-use crate::charge::{Charge, LimitId};
+use proptest::prelude::*;
+
+use crate::charge::{Amend, Charge, LimitId};
 use crate::key::Key;
 use crate::quota::Quota;
 use crate::reservation::Reservation;
@@ -227,4 +229,52 @@ fn a_cap_ends_ample_capacity_only_for_its_own_limit_and_once_it_is_reached() {
     assert!(has_capacity(&state, 20, 1));
     assert!(!is_ample(&[2, 1], 100));
     assert!(is_ample(&[2], 779) && !is_ample(&[2], 780));
+}
+
+proptest! {
+    /// A batch keeps a session locked from one check to the next, which must not change any result.
+    #[test]
+    fn a_batch_has_the_results_of_its_commands_applied_one_by_one(
+        requests in prop::collection::vec(
+            (0..12_u8, 0..7_usize, prop_oneof![9 => 1..9_u64, 1 => 1020..1040_u64]),
+            1..80,
+        ),
+    ) {
+        let [batched, single] = [(); 2].map(|()| State::new(99, &SEED));
+        let sessions = [&batched, &single].map(|state| [0, 1].map(|_| state.sessions.open(1, at(0).time)));
+        // The first session is the most likely, and session 5 does not exist.
+        let [first, second] = sessions[0];
+        let sessions = [first, first, first, first, second, second, 5];
+
+        let key = Key::from_words([1 << 56; 2]);
+        let charges = &[Charge::new(key, Quota::level(12).unwrap(), 1, LimitId(1))];
+        let (mut batch, mut refused) = (CommandBatch::default(), Vec::new());
+        for (index, (kind, session, sequence)) in (0..).zip(requests) {
+            let id = Some(RequestId::Numbered { session: sessions[session], sequence });
+            let command = match kind {
+                0 => Command::OpenSession { owner: 2 },
+                1 => Command::Amend { charges: 1, amend: Amend::Subtract(2), id },
+                2 => Command::Check { charges: 1, id: None },
+                _ => Command::Check { charges: 1, id },
+            };
+            if kind == 3 {
+                refused.push((index, Refusal::TableFull { limit: None, keys_max: 1 }));
+            }
+            let charges = &charges[..command.charges()];
+            batch.push(command, Operands { charges, ..Operands::default() });
+        }
+
+        let (mut found, mut expected) = (Outcomes::default(), Outcomes::default());
+        let details = &mut CommandDetails::default();
+        batched.apply_batch(&batch, at(1), &refused, Some(&mut found), details);
+        for (index, (command, operands)) in batch.iter().enumerate() {
+            let mut alone = CommandBatch::default();
+            alone.push(command, operands);
+            let refused = Vec::from_iter(refusal_at(&refused, index).map(|refusal| (0, refusal)));
+            single.apply_batch(&alone, at(1), &refused, Some(&mut expected), details);
+            prop_assert_eq!(found.readings(index), expected.readings(index));
+        }
+        prop_assert_eq!(found.list, expected.list);
+        prop_assert_eq!(batched.saved_sessions(), single.saved_sessions());
+    }
 }
