@@ -209,6 +209,7 @@ pub(super) fn terse(
     }
 }
 
+#[inline(always)]
 pub(super) fn numbers(index: u16, reading: &Reading) -> LimitNumbers {
     LimitNumbers {
         index,

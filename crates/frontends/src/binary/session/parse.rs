@@ -49,7 +49,7 @@ impl Session {
         let has_reply = message.wants_reply();
         // `Request::decode` supports neither USAGE nor trailers, so both are tried when it fails.
         let parsed = match Request::decode(&message) {
-            Ok(request) => self.parse_request(queue, context, call, &message, request),
+            Ok(ref request) => self.parse_request(queue, context, call, &message, request),
             Err(_) if message.op == Op::USAGE => self.handle_usage(queue, context, frame),
             Err(_) if Trailer::is_in(&message) => self.parse_with_trailer(queue, context, frame),
             Err(error) => Err(RequestError::Decode(error)),
@@ -184,10 +184,10 @@ impl Session {
         context: &mut SessionContext<'_, F>,
         call: u64,
         message: &Message<'_>,
-        request: Request<'_>,
+        request: &Request<'_>,
     ) -> Result<(), RequestError> {
         let envelope = Envelope::Call(call);
-        match request {
+        match *request {
             Request::Ping(ping) => {
                 let now = context.clock.now();
                 let reply = PingAnswer {
@@ -204,7 +204,7 @@ impl Session {
             }
             Request::Batch(batch) => self.parse_batch(queue, context, call, message, batch),
             Request::Hello(_) => return Err(RequestError::DuplicateHello),
-            request => return self.add_request(queue, context, call, message, &request),
+            _ => return self.add_request(queue, context, call, message, request),
         }
         Ok(())
     }

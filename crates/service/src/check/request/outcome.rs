@@ -118,9 +118,23 @@ impl<'a> ItemView<'a> {
         Some(LogPosition { position, ..logged.start })
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn outcome(self) -> ItemOutcome<'a> {
         let Some(item) = self.requests.items.get(self.index) else { return ItemOutcome::Pending };
+        if let ItemStage::Counted(outcome) = item.stage
+            && let Some(batch::Outcome::Decided(decision)) =
+                self.requests.outcomes.list.get(outcome)
+        {
+            let readings = self.requests.outcomes.readings(outcome);
+            let limits = self.requests.item_limits(item, readings);
+            return ItemOutcome::Decided { decision, readings, limits };
+        }
+        self.outcome_slow(item)
+    }
+
+    /// Handles every outcome, whereas [`Self::outcome`] itself handles only the most common one.
+    #[inline(never)]
+    fn outcome_slow(self, item: &'a Item) -> ItemOutcome<'a> {
         let outcome = match item.stage {
             ItemStage::Counted(outcome) => outcome,
             ItemStage::FailedOpen(problem) => return ItemOutcome::FailedOpen(problem),
@@ -325,7 +339,7 @@ impl Requests {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn item_limits<'a>(&'a self, item: &'a Item, readings: &[Reading]) -> &'a [u16] {
         match &item.operation {
             Operation::CheckOne { limit, .. } => core::slice::from_ref(limit),

@@ -162,6 +162,7 @@ impl Requests {
 
     /// Resolves the parts in order, so that their charges are contiguous, and joins the results.
     /// Stops at the first invalid part.
+    #[inline(always)]
     fn resolve_parts(
         &mut self,
         handle: &Handle,
@@ -199,6 +200,7 @@ impl Requests {
         Ok(joined)
     }
 
+    #[inline(always)]
     fn resolve_part(
         &mut self,
         handle: &Handle,

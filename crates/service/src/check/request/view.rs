@@ -159,7 +159,7 @@ impl<'a> ItemView<'a> {
         Operands { charges: &self.requests.charges[item.charges.clone()], step, payload: &[] }
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn handle(self, loaded: &LoadedPolicy) -> Option<&Handle> {
         if let Operation::CheckOne { handle, .. } = self.requests.items.get(self.index)?.operation {
             return loaded.policy.handle(handle);
@@ -173,7 +173,7 @@ impl<'a> ItemView<'a> {
         values.get(usize::from(slot))?.map(|range| range.slice(&self.requests.inputs.text))
     }
 
-    #[inline]
+    #[inline(always)]
     fn first_part(self) -> Option<&'a StoredPart> {
         let part = match &self.requests.items.get(self.index)?.operation {
             Operation::Check { parts, .. } => parts.start,
