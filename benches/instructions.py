@@ -9,7 +9,8 @@ binary protocol for all. Timed work would make the figures depend on the machine
 sweeps the table, does not count, and what the others take in an idle span of the same length is subtracted.
 --profiles keeps callgrind's files, which show where the instructions go.
 
---guard runs the lone checks that docs/internals/measurements.md records, and fails if one takes a tenth more.
+--guard runs the client libraries' checks and the unpipelined ones, and fails if one takes a tenth more than
+docs/internals/measurements.md records.
 """
 
 import argparse
@@ -80,14 +81,16 @@ class Case(NamedTuple):
     as_client: bool = False
 
     @property
-    def is_lone(self) -> bool:
-        """Whether one node gets one check at a time, as from a pool."""
-        return self.nodes == 1 and (self.client is not None or self.in_flight == 1)
+    def is_guarded(self) -> bool:
+        """Whether checks come from a client library, or one node gets one at a time, as from a pool."""
+        is_lone = self.nodes == 1 and (self.client is not None or self.in_flight == 1)
+        return self.as_client or (is_lone and not self.customer)
 
 
 SCRIPT = "local count = redis.call('INCR', KEYS[1]); redis.call('EXPIRE', KEYS[1], 999); return count + 0"
 TOLL_CHECK = redis("TOLL.CHECK", "shop", "GET", "/", "team", "TEAM")
 KEPT = POLICY.replace('calendar = "', 'keep = "35day", calendar = "')
+TWO_KEPT = POLICY.replace('fixed = "100000/day"', 'calendar = "100000/day", keep = "35day"')
 FROM_MEMORY = POLICY.replace("[api.shop]", '[api.shop]\nanswer = "memory"').replace("1/s", "9999/s")
 
 CASES = [
@@ -96,10 +99,10 @@ CASES = [
     Case("two limits", "two"),
     Case("windows", "windows"),
     Case("sliding", "sliding"),
-    Case("client", "two", checks=100_000, as_client=True),
+    Case("client", "POST /", checks=100_000, as_client=True),
     Case("cluster", nodes=3, has_data=True),
-    Case("cluster client", "two", nodes=3, has_data=True, checks=100_000, as_client=True),
-    Case("cluster kept", "calendar", nodes=3, has_data=True, policy=KEPT, checks=100_000, as_client=True),
+    Case("cluster client", "POST /", nodes=3, has_data=True, checks=100_000, as_client=True),
+    Case("cluster kept", "POST /", nodes=3, has_data=True, policy=TWO_KEPT, checks=100_000, as_client=True),
     Case("denied", "denied", has_data=True),
     Case("calendar", "calendar", has_data=True),
     Case("kept", "calendar", has_data=True, policy=KEPT),
@@ -238,9 +241,9 @@ def main() -> None:
     binaries = [str(path.resolve()) for path in options.binaries]
     cases = [case for case in CASES if not options.case or case.name in options.case]
     if options.guard:
-        cases = [case for case in cases if case.is_lone]
+        cases = [case for case in cases if case.is_guarded]
         if not cases:
-            sys.exit("--guard needs a case with lone checks")
+            sys.exit("--guard needs a case with unpipelined checks, or those of a client library")
 
     with tempfile.TemporaryDirectory() as folder:
         for arguments in ["ca", "node 127.0.0.1", "client client"]:

@@ -13,6 +13,9 @@ use crate::running::Running;
 use crate::stats::{Ratio, Sample, Stats, medians, print_table};
 
 pub(crate) const ROWS: &[&str] = &[
+    "cluster-client",
+    "cluster-kept",
+    "client",
     "bucket",
     "fixed",
     "sliding",
@@ -25,8 +28,9 @@ pub(crate) const ROWS: &[&str] = &[
     "cell",
 ];
 
-/// The rows of the throughput table under "Pipelining". The README quotes the first two.
-const HEADLINE: &[&str] = &["bucket", "increx", "cluster-bucket", "increx-replicas"];
+/// The rows of the throughput table under "Pipelining". The README quotes them.
+const HEADLINE: &[&str] =
+    &["cluster-client", "cluster-kept", "increx-replicas", "client", "increx"];
 
 const KEYS: u64 = 1_000_000;
 const IN_FLIGHT: usize = 128;

@@ -38,6 +38,8 @@ pub(crate) enum Workload {
     Policy,
     /// A check of this class, in the binary protocol.
     Binary(&'static str),
+    /// A check of this method and path, as the client libraries send it.
+    Client(&'static str),
 }
 
 #[derive(Clone, Copy)]
@@ -140,7 +142,7 @@ pub(crate) fn echo() -> Row<'static> {
 
 /// The rows that this Tollkeeper binary can run.
 pub(crate) fn tollkeeper_rows<'a>(build: &Build<'a>) -> Vec<Row<'a>> {
-    use Workload::{Binary, Increx, Policy, Script, Throttle};
+    use Workload::{Binary, Client, Increx, Policy, Script, Throttle};
 
     let binary = build.path;
     let node = || Setup::Node { binary };
@@ -191,7 +193,24 @@ pub(crate) fn tollkeeper_rows<'a>(build: &Build<'a>) -> Vec<Row<'a>> {
             STANDALONE,
         ),
     ];
-    let mut rows = rows_of("Tollkeeper", lines);
+    let client_lines = [
+        ("client", "one node, client library, two limits", node(), Client("GET /"), STANDALONE),
+        (
+            "cluster-client",
+            "Raft log, client library, two limits",
+            cluster(ALWAYS_SYNCS),
+            Client("GET /"),
+            CLUSTER,
+        ),
+        (
+            "cluster-kept",
+            "Raft log, client library, two limits, one with `keep`",
+            cluster(ALWAYS_SYNCS),
+            Client("POST /"),
+            CLUSTER,
+        ),
+    ];
+    let mut rows = rows_of("Tollkeeper", client_lines.into_iter().chain(lines));
     if !build.has_increx {
         println!("SKIPPED the rows with `INCREX` for {binary}, which lacks it.");
         rows.retain(|row| row.workload != Increx);

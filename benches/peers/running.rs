@@ -23,6 +23,16 @@ limit.fixed = { on = "fixed", per = ["team"], fixed = "1000/min, 100000/day" }
 limit.sliding = { on = "sliding", per = ["team"], sliding = "1000/min" }
 "#;
 
+/// Two limits for each request, and three response headers.
+const CLIENT_POLICY: &str = r#"schema = 1
+[api.bench]
+headers.preset = "x-ratelimit"
+log_attrs = ["team"]
+limit.rate = { per = ["team"], bucket = "600/min burst 1200" }
+limit.daily = { on = "GET *", per = ["team"], calendar = "100000/day" }
+limit.billed = { on = "POST *", per = ["team"], calendar = "1000000/month", keep = "400day" }
+"#;
+
 /// The bucket of [`Check::throttle`], for [`Check::by_policy`].
 const MEMORY_POLICY: &str = r#"schema = 1
 [api.a]
@@ -42,8 +52,11 @@ pub(crate) struct Running {
 
 enum Request {
     Redis(Check),
-    /// For this class of [`POLICY`].
-    Binary(&'static str),
+    /// For a class of [`POLICY`], or for a route of [`CLIENT_POLICY`] as a client library asks.
+    Binary {
+        class: &'static str,
+        is_like_client: bool,
+    },
 }
 
 impl Running {
@@ -57,6 +70,7 @@ impl Running {
         let policy = match row.workload {
             Workload::Policy => MEMORY_POLICY,
             Workload::Binary(_) => POLICY,
+            Workload::Client(_) => CLIENT_POLICY,
             _ => BUILT_IN.text,
         };
 
@@ -79,7 +93,7 @@ impl Running {
                 if row.id != "spread" {
                     ports = vec![ports.remove(leader)];
                 }
-                if let Workload::Binary(_) = row.workload {
+                if let Workload::Binary(_) | Workload::Client(_) = row.workload {
                     ports[0].tcp = fleet.addresses()[leader];
                 }
                 cluster = Some(fleet);
@@ -124,9 +138,9 @@ impl Running {
         let servers = self.addresses.iter().map(ToString::to_string).collect();
         let load = LoadPlan { servers, ..load };
         let (report, micros) = self.cpu_micros_of(|| match &self.request {
-            Request::Binary(class) => {
-                let target = Some(LoadTarget { api: "bench".into(), class: (*class).into() });
-                common::send(LoadPlan { target, ..load })
+            &Request::Binary { class, is_like_client } => {
+                let target = Some(LoadTarget { api: "bench".into(), class: class.into() });
+                common::send(LoadPlan { target, is_like_client, ..load })
             }
             Request::Redis(check) => {
                 let check = check.clone();
@@ -148,7 +162,8 @@ impl Running {
 impl Request {
     fn new(workload: Workload, primary: SocketAddr) -> Self {
         Self::Redis(match workload {
-            Workload::Binary(class) => return Self::Binary(class),
+            Workload::Binary(class) => return Self::Binary { class, is_like_client: false },
+            Workload::Client(class) => return Self::Binary { class, is_like_client: true },
             Workload::Ping => Check::new(&["PING"], "+PONG\r\n"),
             Workload::Throttle => Check::throttle(),
             Workload::Policy => Check::by_policy(),

@@ -48,7 +48,8 @@ pub(super) struct Bench {
     /// Name of the API to check
     #[arg(long, default_value = "media")]
     api: String,
-    /// Class to check; the random key is sent as its first attribute
+    /// Class to check, or a method and a path such as "GET /users", which is what middleware
+    /// sends. The random key is the value of the first attribute
     #[arg(long, default_value = "read")]
     class: String,
     /// Number of connections

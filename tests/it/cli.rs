@@ -238,10 +238,13 @@ fn bench_as_client_charges_each_check_once() {
     let policy = "schema = 1\n[api.media]\nclass.read = ['GET *']\n\
                   limit.read = { on = 'read', per = ['team'], sliding = '3000/day' }";
     let daemon = Daemon::start_with(&["--policy", &directory.write("policy.toml", policy)]);
-    let bench = "bench --as-client --json --connections=2 --keys=1 --requests=3100 --deadline=1min";
-    let bench = daemon.client_command(&bench.split(' ').collect::<Vec<_>>()).assert_success();
-    let report = &bench.json()[0];
-    assert!(report["allowed"] == 3000 && report["denied"] == 100, "{report}");
+    let bench = "bench --as-client --json --connections=2 --keys=1 --requests=1600 --deadline=1min";
+    // The class and a route in it charge the same counter.
+    for (class, allowed, denied) in [("read", 1600, 0), ("GET /users", 1400, 200)] {
+        let arguments: Vec<_> = bench.split(' ').chain(["--class", class]).collect();
+        let report = &daemon.client_command(&arguments).assert_success().json()[0];
+        assert!(report["allowed"] == allowed && report["denied"] == denied, "{report}");
+    }
 }
 
 #[test]

@@ -60,7 +60,9 @@ impl BinaryProtocol {
         let deadline = load.deadline.or(session.map(|_| attempt_timeout));
 
         let value = [b'0'; KEY_DIGITS];
-        let values = [Some(&value[..])];
+        let route = load.target.as_ref().and_then(LoadTarget::route);
+        let route = route.into_iter().flatten().map(str::as_bytes);
+        let values: Vec<_> = route.chain([&value[..]]).map(Some).collect();
         let mut frame = Vec::new();
         let check = Check {
             intent: Intent::Charge,
@@ -189,7 +191,8 @@ async fn handshake(
     let hints = Flags::RETRIES.union(Flags::SUBJECTS).only_if(load.is_like_client);
     call(stream, &hello, hints, |_| Some(())).await?;
 
-    let prepare = Request::Prepare(Prepare { api: &target.api, class: Some(&target.class) });
+    let class = target.route().is_none().then_some(&*target.class);
+    let prepare = Request::Prepare(Prepare { api: &target.api, class });
     let mut handshake = call(stream, &prepare, Flags::default(), |response| match response {
         Response::Prepare(prepared) => {
             Some(Handshake { handle: prepared.handle, layout: prepared.layout, session: None })

@@ -92,7 +92,15 @@ pub struct LoadPlan {
 #[derive(Clone, Debug)]
 pub struct LoadTarget {
     pub api: String,
+    /// The name of a class, or a method and a path such as `GET /users`.
     pub class: String,
+}
+
+impl LoadTarget {
+    /// Returns the method and the path, unless the target names a class.
+    fn route(&self) -> Option<[&str; 2]> {
+        self.class.split_once(' ').map(<[_; 2]>::from)
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
