@@ -101,7 +101,8 @@ impl SessionRecord {
     }
 
     /// The fast path of [`Self::mark_completed`] without a permit. Returns `false`, and changes
-    /// nothing, if the window skips a number or holds anything besides its bitmap.
+    /// nothing, if `number` is more than one above the highest, or if the session has permits or
+    /// retroactive charges.
     #[inline(always)]
     pub(super) fn try_mark_completed(&mut self, number: u64) -> bool {
         let is_simple = number <= self.highest.saturating_add(1)

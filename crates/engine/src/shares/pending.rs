@@ -181,6 +181,8 @@ impl PendingUnits {
 
         flush.unmerged_count = flush.charges.len() as u64;
         merge_equal_counters(&mut flush.charges);
+        // The log stores a limit's quota once per command batch, so keep its charges together.
+        flush.charges.sort_by_key(|charge| charge.limit);
         self.in_flight.fetch_add(flush.charges.len() as u64, Ordering::Relaxed);
         flush
     }

@@ -171,8 +171,9 @@ impl State {
         self.apply_next(&command, operands, &mut None, pinned, clock, details)
     }
 
-    /// Like [`State::apply`], but a check leaves its request id locked in `previous`, for the next
-    /// check of the same session. A command that needs an earlier lock releases that lock first.
+    /// Like [`State::apply`], but a check leaves the lock for its request id in `previous`. The
+    /// next command reuses that lock if it is a check of the same session that no quota share
+    /// affects, and otherwise releases it first.
     #[inline(always)]
     fn apply_next<'s, F: FnMut() -> Now>(
         &'s self,
@@ -210,7 +211,10 @@ impl State {
     ) -> Outcome {
         details.receipt = None;
         match *command {
-            Command::Check { id: None, .. } => self.check(operands.charges, pinned, clock, details),
+            Command::Check { id: None, .. } => {
+                *previous = None;
+                self.check(operands.charges, pinned, clock, details)
+            }
             Command::Check { id: Some(id), .. } => {
                 let request = self.sessions.lock_next(previous, id);
                 self.check_idempotent(operands.charges, request, pinned, clock, details)

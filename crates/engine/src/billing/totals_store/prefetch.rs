@@ -36,7 +36,8 @@ impl Totals {
         }
     }
 
-    /// Returns no steps for the few charges of a lone check, which gain nothing.
+    /// Splits `charges` into steps. Returns none if no totals are kept, or if there are too few
+    /// charges to benefit.
     #[inline]
     fn prefetch_steps<'c>(&self, charges: &'c [Charge]) -> impl Iterator<Item = &'c [Charge]> {
         let is_worthwhile = self.is_in_use() && charges.len() >= STEP / 4;
