@@ -49,7 +49,7 @@ pub(super) struct Bench {
     #[arg(long, default_value = "media")]
     api: String,
     /// Class to check, or a method and a path such as "GET /users", which is what middleware
-    /// sends. The random key is the value of the first attribute
+    /// sends. The random key is the value of the API's first attribute, and no other is sent
     #[arg(long, default_value = "read")]
     class: String,
     /// Number of connections
@@ -145,7 +145,22 @@ impl Bench {
 
         let text = if self.json { self.as_json(&report) } else { self.as_text(&report) };
         let _ = writeln!(std::io::stdout().lock(), "{text}");
+        self.warn(&report);
         if report.errors == 0 { ExitCode::SUCCESS } else { ExitCode::from(super::EXIT_FAILED) }
+    }
+
+    /// Explains on stderr why the figures may not be those of the intended checks.
+    fn warn(&self, report: &LoadReport) {
+        if report.unmatched > 0 {
+            super::warn(&format!(
+                "warning: no limit applied to {} checks, so they cost the server less than real \
+                 ones; check --class {:?}",
+                report.unmatched, self.class
+            ));
+        }
+        if let Some(cause) = &report.first_error {
+            super::warn(&format!("warning: the first error was: {cause}"));
+        }
     }
 
     fn as_json(&self, report: &LoadReport) -> String {
@@ -155,6 +170,7 @@ impl Bench {
             "keys": self.keys,
             "answers": report.responses(),
             "allowed": report.allowed,
+            "unmatched": report.unmatched,
             "denied": report.denied,
             "errors": report.errors,
             "seconds": report.elapsed.as_secs_f64(),

@@ -231,6 +231,24 @@ fn bench_counts_checks_without_a_decision_as_errors() {
     assert!(bench.code == 2 && bench.json()[0]["errors"].as_u64() > Some(500), "{bench:?}");
 }
 
+/// A route without limits looked like a perfect run, and errors came without a cause.
+#[test]
+fn bench_warns_of_unmatched_checks_and_shows_the_first_error() {
+    let directory = Directory::new("bench-warnings");
+    let policy = "schema = 1\n[api.media]\n\
+                  limit.read = { on = 'GET /users', per = ['org', 'team'], bucket = '9/day' }";
+    let daemon = Daemon::start_with(&["--policy", &directory.write("policy.toml", policy)]);
+    let bench =
+        |route| daemon.client_command(&["bench", "--requests=70", "--json", "--class", route]);
+
+    let unmatched = bench("GET /other").assert_success();
+    assert!(unmatched.stderr.contains("no limit applied to 70 checks"), "{unmatched:?}");
+    assert_eq!(unmatched.json()[0]["unmatched"], 70);
+
+    let failed = bench("GET /users");
+    assert!(failed.code == 2 && failed.stderr.contains("BAD_ATTRIBUTE: "), "{failed:?}");
+}
+
 /// A repeated or misplaced sequence number would be replayed or rejected instead of decided.
 #[test]
 fn bench_as_client_charges_each_check_once() {

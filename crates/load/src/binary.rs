@@ -132,6 +132,15 @@ impl LoadProtocol for BinaryProtocol {
         }
         Ok(Some((classify(&frame), bytes)))
     }
+
+    fn describe_error(&self, response: &[u8]) -> Option<String> {
+        let (frame, _) = next_frame(response, ANSWER_BYTES_MAX).ok()??;
+        match Response::decode(&frame.message()).ok()? {
+            Response::Error(error) => Some(format!("{}: {}", error.code, error.message)),
+            Response::Check(_) => Some("the check failed open, without an exact decision".into()),
+            _ => None,
+        }
+    }
 }
 
 /// Classifies a response without decoding all of it. A fail-open response counts as an error.
@@ -146,8 +155,11 @@ fn classify(frame: &Frame<'_>) -> LoadResponse {
     // The body starts with the decision, or with the reservation's state.
     let first_byte = frame.body.first().copied().unwrap_or(0);
     if op == Op::CHECK.answer() || op == Op::RESERVE.answer() {
-        let is_allowed = first_byte == Decision::Allow.to_wire();
-        return if is_allowed { LoadResponse::Allowed(call) } else { LoadResponse::Denied(call) };
+        return match first_byte == Decision::Allow.to_wire() {
+            true if frame.header.flags.contains(Flags::UNMATCHED) => LoadResponse::Unmatched(call),
+            true => LoadResponse::Allowed(call),
+            false => LoadResponse::Denied(call),
+        };
     }
 
     let is_settled = op == Op::SETTLE.answer() && first_byte == ReservationState::Closed.to_wire();

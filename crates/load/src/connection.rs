@@ -31,12 +31,19 @@ pub trait LoadProtocol {
         input: &[u8],
         out: &mut Vec<u8>,
     ) -> io::Result<Option<(LoadResponse, usize)>>;
+
+    /// Returns the cause of a [`LoadResponse::Error`], given its bytes.
+    fn describe_error(&self, _response: &[u8]) -> Option<String> {
+        None
+    }
 }
 
 /// The outcome of a check, with its call id.
 #[derive(Clone, Copy, Debug)]
 pub enum LoadResponse {
     Allowed(u64),
+    /// Allowed, because no limit applies.
+    Unmatched(u64),
     Denied(u64),
     /// The check failed, or was allowed without a decision (fail open).
     Error(u64),
@@ -124,8 +131,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
             bytes_read += bytes;
             let (call, count) = match response {
                 LoadResponse::Allowed(call) => (call, &mut report.allowed),
+                LoadResponse::Unmatched(call) => {
+                    report.unmatched += 1;
+                    (call, &mut report.allowed)
+                }
                 LoadResponse::Denied(call) => (call, &mut report.denied),
-                LoadResponse::Error(call) => (call, &mut report.errors),
+                LoadResponse::Error(call) => {
+                    if report.errors == 0 {
+                        let response = &self.input[bytes_read - bytes..bytes_read];
+                        report.first_error = self.protocol.describe_error(response);
+                    }
+                    (call, &mut report.errors)
+                }
                 LoadResponse::Continued => continue,
             };
             let Some(due_at) = self.due_at.get_mut(call as usize).and_then(Option::take) else {

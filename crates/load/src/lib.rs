@@ -112,9 +112,13 @@ pub enum StopCondition {
 #[derive(Clone, Debug)]
 pub struct LoadReport {
     pub allowed: u64,
+    /// The allowed checks to which no limit applied.
+    pub unmatched: u64,
     pub denied: u64,
     /// Checks that failed, or were allowed without a decision (fail open).
     pub errors: u64,
+    /// The cause of the first error, if the protocol states one.
+    pub first_error: Option<String>,
     /// Checks that were due, but for which no connection had capacity before the run ended.
     pub unsent: u64,
     /// Whether an open loop left checks unsent or ended significantly late.
@@ -131,8 +135,10 @@ impl LoadReport {
         let latency = Histogram::new_with_bounds(1, LATENCY_MAX.as_nanos() as u64, LATENCY_DIGITS);
         Self {
             allowed: 0,
+            unmatched: 0,
             denied: 0,
             errors: 0,
+            first_error: None,
             unsent: 0,
             has_missed_rate: false,
             elapsed: Duration::ZERO,
