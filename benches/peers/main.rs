@@ -5,7 +5,7 @@
 //! | --- | --- | --- |
 //! | `pool` | 1 and 50 connections, each with one request in flight | `echo`; Tollkeeper: `node`, `node-increx`, `node-unix`, `cluster`, `spread`, `cluster-increx`, `early`, `early-lua`, `memory`, `memory-unix`; Redis: `increx`, `increx-unix`, `increx-replicas`, `increx-replicas-unix`, `increx-wait`, `increx-fsync`, `cell`; Lua: `replicas` |
 //! | `curve` | The same 50 connections at increasing rates | `node`, `cluster`, `increx-replicas`, `increx-fsync` |
-//! | `pipeline` | 128 requests in flight, a million keys | `cluster-client`, `cluster-kept`, `client`, `bucket`, `fixed`, `sliding`, `node`, `cluster-bucket`, `ping`, `increx`, `increx-replicas`, `cell` |
+//! | `pipeline` | 128 requests in flight on each connection | `cluster-client`, `cluster-kept`, `client`, `bucket`, `fixed`, `sliding`, `node`, `cluster-bucket`, `ping`, `increx`, `increx-replicas`, `cell` |
 //!
 //! Some rows run only if `--rows` names them: `policy` and `cluster-os` for Tollkeeper, and
 //! `valkey`, `wait` and `wait-fsync` for Lua.

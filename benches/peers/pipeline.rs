@@ -1,6 +1,6 @@
 //! Measures the cost of a check when pipelining amortizes the cost of TCP.
 //!
-//! Each connection has 128 requests in flight, over a million random keys. All servers of a row
+//! Each connection has 128 requests in flight, with uniformly random keys. All servers of a row
 //! share core 0, and the load generator runs on core 1.
 
 use std::time::Duration;
@@ -28,16 +28,21 @@ pub(crate) const ROWS: &[&str] = &[
     "cell",
 ];
 
-/// The rows of the throughput table under "Pipelining". The README quotes them.
+/// The checks of our client libraries, and the Redis setups that they compare with. The README
+/// quotes these rows.
 const HEADLINE: &[&str] =
     &["cluster-client", "cluster-kept", "increx-replicas", "client", "increx"];
 
 const KEYS: u64 = 1_000_000;
+
+/// Three nodes on one core would spend a minute creating a million totals.
+const HEADLINE_KEYS: u64 = 100_000;
+
 const IN_FLIGHT: usize = 128;
 
-/// The number of checks that creates 98 % of the counters. Their cost is the figure for a fresh
+/// This many checks per key create 98 % of the counters. Their cost is the figure for a fresh
 /// server.
-const WARM_UP: StopCondition = StopCondition::Requests(4 * KEYS);
+const WARM_UP_CHECKS_PER_KEY: u64 = 4;
 
 /// Valkey's script would take most of a minute for as many.
 const WARM_UP_OF_VALKEY: StopCondition = StopCondition::Elapsed(Duration::from_secs(1));
@@ -55,12 +60,14 @@ const RATIOS: &[Ratio] = &[
 
 pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
     let running = Running::start(row, &["--workers", "1"]).pin(0);
+    let keys = if HEADLINE.contains(&row.id) { HEADLINE_KEYS } else { KEYS };
     let load = |stop_condition: StopCondition| LoadPlan {
         stop_condition,
-        ..common::checks(&[], IN_FLIGHT, KEYS)
+        ..common::checks(&[], IN_FLIGHT, keys)
     };
+    let warm_up = StopCondition::Requests(WARM_UP_CHECKS_PER_KEY * keys);
     let is_quick = row.is_tollkeeper() || row.id == "ping";
-    let (_, fresh) = running.send(load(if is_quick { WARM_UP } else { WARM_UP_OF_VALKEY }));
+    let (_, fresh) = running.send(load(if is_quick { warm_up } else { WARM_UP_OF_VALKEY }));
     let (report, micros) = running.send(load(StopCondition::Elapsed(span)));
     let fresh = is_quick.then(|| (FRESH.into(), fresh * 1e3));
     [(RATE.into(), report.throughput()), (CPU.into(), micros * 1e3)]
@@ -70,13 +77,14 @@ pub(crate) fn measure(row: &Row<'_>, span: Duration) -> Sample {
 }
 
 pub(crate) fn print(stats: &Stats<'_>) {
-    let headline = stats.rows().filter(|measured| HEADLINE.contains(&measured.row.id));
-    print_table(
-        "docs/reference/performance.md: Pipelining (throughput)",
-        &[RATE],
-        headline.map(|row| medians(row, &[RATE])),
-    );
-    stats.print_medians("docs/reference/performance.md: Pipelining (CPU)", &[CPU, FRESH]);
+    for (title, is_headline, columns) in [
+        ("docs/reference/performance.md: Client libraries", true, [RATE, CPU]),
+        ("docs/reference/performance.md: Pipelining", false, [CPU, FRESH]),
+    ] {
+        let rows =
+            stats.rows().filter(|measured| HEADLINE.contains(&measured.row.id) == is_headline);
+        print_table(title, &columns, rows.map(|row| medians(row, &columns)));
+    }
     stats.print_ratios("CPU ratios with pipelining", RATIOS);
     stats.print_against(&[CPU, FRESH]);
 }

@@ -206,7 +206,7 @@ fn start_echo(address: SocketAddr) -> Server {
 fn start_node(binary: &str, workload: Workload, flags: &[&str], port: &Port) -> Server {
     let address = port.for_server();
     let ports: &[&str] = match workload {
-        Workload::Binary(_) => &["--listen", &address],
+        Workload::Binary(_) | Workload::Client(_) => &["--listen", &address],
         _ => &["--resp", &address],
     };
     Server::node(&[], binary, &[ports, flags].concat(), port.tcp)
