@@ -53,6 +53,7 @@ pub mod growth_budget;
 #[cfg_attr(table_model, allow(dead_code))]
 pub mod billing;
 
+#[cfg_attr(table_model, allow(dead_code))]
 pub mod session;
 
 pub mod command;
@@ -69,7 +70,7 @@ pub mod state;
 #[cfg(not(table_model))]
 pub mod local;
 
-#[cfg(not(table_model))]
+#[cfg_attr(table_model, allow(dead_code))]
 mod metered;
 
 pub mod hex;
