@@ -160,7 +160,7 @@ fn every_command_of_the_runbook_works() {
     deny("1h").assert_success();
     assert_eq!(book.buy().code, 1, "a denial, and no error that a client could let pass");
     deny("1s").assert_success();
-    assert!(book.fleet.node(0).wait_for_log("emergency answer has ended").contains("policy apply"));
+    assert!(book.fleet.node(0).wait_for_log("emergency`) has expired").contains("policy apply"));
     assert!(format!("{:?}", book.buy()).contains("NO_QUORUM"));
 
     book.fleet.stop(0);
