@@ -84,7 +84,7 @@ class Case(NamedTuple):
     def is_guarded(self) -> bool:
         """Whether checks come from a client library, or one node gets one at a time, as from a pool."""
         is_lone = self.nodes == 1 and (self.client is not None or self.in_flight == 1)
-        return self.as_client or (is_lone and not self.customer)
+        return self.as_client or is_lone
 
 
 SCRIPT = "local count = redis.call('INCR', KEYS[1]); redis.call('EXPIRE', KEYS[1], 999); return count + 0"
