@@ -76,7 +76,7 @@ export function decision(verdict: Verdict): Decision {
  * Returns the middleware's most recent decision for a request, or `undefined` if no server has
  * decided the request.
  *
- * @param request - An Express or Fastify request, a Hono context, or a Fetch API `Request`.
+ * @param request - An Express, Fastify or upgrade request, a Hono context, or a Fetch `Request`.
  */
 export function decisionOf(request: object): Decision | undefined {
   const asked = checks.get(request)?.findLast(({ verdict }) => verdict);

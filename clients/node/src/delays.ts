@@ -1,7 +1,7 @@
 // Holds delayed requests until they may proceed. The requests share one timer, because Node.js does
 // not guarantee the order of separate timers when several are overdue.
 
-import { type Exchange, onEnd } from "./exchange";
+import { type Exchange, onEnd, type Upgrade } from "./exchange";
 
 /** The longest delay that Node.js timers support. */
 export const TIMER_MS_MAX = 2 ** 31 - 1;
@@ -18,7 +18,7 @@ export class Delays {
   private timer: NodeJS.Timeout | undefined;
 
   /** Resolves to `true` after `delayMs`, or to `false` as soon as the caller disconnects. */
-  wait(delayMs: number, exchange: Exchange | undefined): Promise<boolean> {
+  wait(delayMs: number, exchange: Exchange | Upgrade | undefined): Promise<boolean> {
     return new Promise((resolve) => {
       const waiter = { dueAt: performance.now() + delayMs, resolve };
       let at = this.waiters.length;

@@ -3,9 +3,10 @@
 
 import type { IncomingMessage, ServerResponse } from "node:http";
 import type { Socket } from "node:net";
+import type { Duplex } from "node:stream";
 
 /** How long to wait for the application to set a status after the caller disconnects. */
-const STATUS_WAIT_MS = 30_000;
+export const STATUS_WAIT_MS = 30_000;
 
 /** A Node.js HTTP request and its response. */
 export interface Exchange {
@@ -13,11 +14,22 @@ export interface Exchange {
   response: ServerResponse;
 }
 
+/** An upgrade request, which has a raw socket instead of a response. */
+export interface Upgrade {
+  request: IncomingMessage;
+  socket: Duplex;
+}
+
 /** For each socket, the end listeners of pipelined responses that are still queued. */
 const pipelined = new WeakMap<Socket, Set<() => void>>();
 
 /** Calls `listener` once, when the response finishes or the caller disconnects. */
-export function onEnd({ request, response }: Exchange, listener: () => void): void {
+export function onEnd(exchange: Exchange | Upgrade, listener: () => void): void {
+  if (!("response" in exchange)) {
+    onLeave(exchange.socket, listener);
+    return;
+  }
+  const { request, response } = exchange;
   if (request.socket.destroyed || response.destroyed || response.writableFinished) {
     listener();
     return;
@@ -61,6 +73,23 @@ export function onStatus(exchange: Exchange, listener: (status: number) => void)
   onEnd(exchange, () => {
     if (!isTold) timer = setTimeout(tell, STATUS_WAIT_MS).unref();
   });
+}
+
+/** Returns whether the caller of an upgrade has disconnected, or has closed its side. */
+export function hasLeft(socket: Duplex): boolean {
+  return socket.destroyed || socket.readableEnded;
+}
+
+function onLeave(socket: Duplex, listener: () => void): void {
+  if (hasLeft(socket)) {
+    listener();
+    return;
+  }
+  const leave = (): void => {
+    socket.off("end", leave).off("close", leave);
+    listener();
+  };
+  socket.on("end", leave).on("close", leave);
 }
 
 function listenersOf(socket: Socket): Set<() => void> {

@@ -10,8 +10,9 @@ import { Client } from "./client";
 import { type Asked, checks, type Decision, decision } from "./decision";
 import { Delays, TIMER_MS_MAX } from "./delays";
 import { messageOf, TollkeeperError } from "./errors";
-import { type Exchange, onEnd, onStatus } from "./exchange";
+import { type Exchange, onEnd, onStatus, type Upgrade } from "./exchange";
 import { Permit } from "./leases";
+import type { Log } from "./log";
 import {
   dotsAsText,
   isFromUntrustedProxy,
@@ -101,8 +102,13 @@ export class Gate<Request extends object> {
       this.calls.log.once("off", "TOLLKEEPER_OFF is set, so every request passes without a check");
   }
 
+  /** The client's log. */
+  get log(): Log {
+    return this.calls.log;
+  }
+
   /** Checks a request. Rejects only if one of the application's callbacks fails. */
-  async admit(request: Request, exchange: Exchange | undefined): Promise<Pass | Refusal> {
+  async admit(request: Request, exchange: Exchange | Upgrade | undefined): Promise<Pass | Refusal> {
     if (this.isOff) return unchecked();
     // Read the address early: Node.js loses it on disconnect unless it has already been read.
     const socket = exchange?.request.socket;
@@ -174,13 +180,27 @@ export class Gate<Request extends object> {
       release,
       report: handle?.countsReports || isNewPolicy ? this.reporter(lookup, costs) : undefined,
     };
-    if (exchange) this.attach(pass, exchange);
+    if (exchange && "response" in exchange) this.attach(pass, exchange);
     return pass;
   }
 
   /** Closes the client, unless the application supplied the client. */
   async close(): Promise<void> {
     if (this.ownsClient) await this.calls.close();
+  }
+
+  /** Drops and logs the headers that Node.js would reject. A value can echo the caller's input. */
+  validHeaders(headers: Header[]): Header[] {
+    return headers.filter(([name, value]) => {
+      try {
+        validateHeaderName(name);
+        validateHeaderValue(name, value);
+        return true;
+      } catch (error) {
+        this.calls.log.warn("header", `a header was left out: ${messageOf(error)}`);
+        return false;
+      }
+    });
   }
 
   /** Records a check, and returns whether the request has already passed an identical check. */
@@ -195,7 +215,7 @@ export class Gate<Request extends object> {
     return isSame;
   }
 
-  private lookForProxy({ request }: Exchange, ip: string): void {
+  private lookForProxy({ request }: Exchange | Upgrade, ip: string): void {
     const { log } = this.calls;
     if (log.toldOnce.has("proxy") || !isFromUntrustedProxy(request, ip)) return;
     const advice = "have the framework trust it, or return ip from attributes";
@@ -280,16 +300,7 @@ export class Gate<Request extends object> {
   private sendable(response: Rendered): Refusal {
     const { contentType } = response;
     const type: Header[] = contentType === "" ? [] : [["Content-Type", contentType]];
-    const headers = [...response.headers, ...type].filter(([name, value]) => {
-      try {
-        validateHeaderName(name);
-        validateHeaderValue(name, value);
-        return true;
-      } catch (error) {
-        this.calls.log.warn("header", `a header was left out: ${messageOf(error)}`);
-        return false;
-      }
-    });
+    const headers = this.validHeaders([...response.headers, ...type]);
     return { ...response, headers, allowed: false };
   }
 }

@@ -1,5 +1,5 @@
 // The Tollkeeper client. For middleware, import `tollkeeper/express`, `tollkeeper/fastify`,
-// `tollkeeper/hono` or `tollkeeper/fetch`.
+// `tollkeeper/hono`, `tollkeeper/fetch` or `tollkeeper/websocket`.
 
 export type { AdjustOptions } from "./adjustments";
 export type { Header, Limit, OwnLimit, Rendered, ReservationState, Usage } from "./answers";

@@ -13,6 +13,7 @@ type Kind =
   | "report"
   | "settlement"
   | "header"
+  | "callback"
   | "credentials";
 
 /** The kinds of warning that mean that requests are getting no decision. */
