@@ -6,7 +6,7 @@ import functools
 import struct
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import TypeVar
+from typing import Any, TypeVar
 
 SECOND = 1_000_000_000
 NO_SUCH_TIME = 2**64 - 1
@@ -91,6 +91,14 @@ class Refused(Error):
         code = reader.take("HBBIQ")[0]
         self.code: int = next((known for known in Code if known == code), code)
         super().__init__(f"{getattr(self.code, 'name', code)}: {reader.text()}")
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Support `pickle`, which carries a worker's exception to its parent. The default would call `__init__`."""
+        return _new_error, (type(self), self.args), vars(self)
+
+
+def _new_error(kind: type[Error], arguments: tuple[object, ...]) -> Error:
+    return Exception.__new__(kind, *arguments)
 
 
 class Untrusted(Refused):

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from . import body, paths
+from . import body, forks, paths
 from .answers import Answer
 from .body import BodyTooLarge, KeptMessages, size_of
 from .client import AsyncClient
@@ -170,9 +170,10 @@ class ASGIMiddleware:
         """Call `app` for a request that holds a permit or whose response status must be reported."""
         assert check.request and check.verdict
         scope, verdict, client = check.request.scope, check.verdict, self._client()
+        process = client._process
 
         async def report(status: int) -> None:
-            if verdict.wants_report:
+            if verdict.wants_report and process == forks.current_process():
                 verdict.wants_report = False
                 reporting = client._spawn(self._gate.report(client, check.attributes, check.costs, status))
                 # Wait until the report is counted, because the caller's next request may reach another process.
@@ -209,15 +210,16 @@ class ASGIMiddleware:
         await self.app(scope, receive, send_and_follow)
 
     def _client(self) -> AsyncClient:
-        """Return the running event loop's client. Clients are not shared between loops or forked processes."""
+        """Return the running event loop's client. Loops and forked processes never share a connection or session."""
         loop = asyncio.get_running_loop()
         if loop not in self._clients:
             for other in list(self._clients):
                 if other.is_closed():
                     self._clients.pop(other, None)
             self._clients[loop] = self._gate.new_client()
-            self._clients[loop]._start_on(loop)
-        return self._clients[loop]
+        client = self._clients[loop]
+        client._use_running_loop()
+        return client
 
 
 class _Inbox:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import logging
-import os
 import ssl
 import threading
 import weakref
@@ -13,6 +13,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
+from . import forks
 from .client import AsyncClient, AsyncReservation
 from .credentials import File
 from .greenlets import hide_loop
@@ -33,7 +34,7 @@ def _blocking(
 
 
 class Client:
-    """Like `AsyncClient`, but its methods block. Threads may share it. After a fork, create a new one."""
+    """Like `AsyncClient`, but its methods block. Threads may share it, and a forked child may keep using it."""
 
     def __init__(
         self,
@@ -57,9 +58,8 @@ class Client:
             token_file=token_file,
             prefer_leader=prefer_leader,
         )
-        self._thread = LoopThread(self._inner)
-        # At exit the client stays open, because the application's own exit handlers may use it.
-        weakref.finalize(self, self._thread.stop).atexit = False
+        self._locks: dict[forks.Process, threading.RLock] = {}
+        self._start_thread()
 
     def __enter__(self) -> Client:
         return self
@@ -86,21 +86,37 @@ class Client:
 
     def close(self) -> None:
         """Waits for the requests of other threads, and closes the connection."""
+        with self._lock():
+            self._thread.stop()
         self._thread.close()
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
+        if self._thread._is_inherited():
+            with self._lock():
+                if self._thread._is_inherited() and self._thread._is_open:
+                    self._start_thread()
         return self._thread.run(work)
+
+    def _start_thread(self) -> None:
+        self._thread = LoopThread(self._inner)
+        # At exit the client stays open, because the application's own exit handlers may use it.
+        weakref.finalize(self, self._thread.stop).atexit = False
+
+    def _lock(self) -> threading.RLock:
+        """Return this process's lock. A lock that another thread held during a fork is never released in the child."""
+        return self._locks.setdefault(forks.current_process(), threading.RLock())
 
 
 class LoopThread:
-    """The thread and the event loop of a client."""
+    """The thread and the event loop of a client, in one process."""
 
     def __init__(self, client: AsyncClient) -> None:
         self.client, self.loop = client, asyncio.new_event_loop()
-        self._pid, self._stopping = os.getpid(), self.loop.create_future()
+        self._process, self._stopping = forks.current_process(), self.loop.create_future()
         # A request gets onto the loop either before the order to stop, or not at all.
         self._lock, self._is_open = threading.RLock(), True
         self._thread = threading.Thread(target=self._serve, name="tollkeeper", daemon=True)
+        forks.watch(self)
         self._thread.start()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
@@ -111,31 +127,49 @@ class LoopThread:
             return await self.client._spawn(work)
 
         running = None
-        if self._pid == os.getpid():
+        if not self._is_inherited():
             with self._lock:
                 running = asyncio.run_coroutine_threadsafe(tracked(), self.loop) if self._is_open else None
         if not running:
             work.close()
-            raise RuntimeError("the client is closed, or was created before a fork")
+            raise RuntimeError("the client belongs to the parent process" if self._is_open else "the client is closed")
         return running
 
     def call_soon(self, callback: Callable[[], object]) -> None:
+        if self._is_inherited():
+            return
         with self._lock:
             if self._is_open:
                 self.loop.call_soon_threadsafe(callback)
 
     def stop(self) -> None:
         """Does not wait, so the garbage collector may call it in any thread."""
-        if self._pid == os.getpid():
-            with self._lock:
-                if self._is_open:
-                    self._is_open = False
-                    self.loop.call_soon_threadsafe(self._stopping.set_result, None)
+        if self._is_inherited():
+            self._is_open = False
+            return
+        with self._lock:
+            if self._is_open:
+                self._is_open = False
+                self.loop.call_soon_threadsafe(self._stopping.set_result, None)
 
     def close(self) -> None:
         self.stop()
-        if self._pid == os.getpid() and self._thread is not threading.current_thread():
+        if not self._is_inherited() and self._thread is not threading.current_thread():
             self._thread.join()
+
+    def _is_inherited(self) -> bool:
+        return self._process != forks.current_process()
+
+    def _after_fork(self) -> None:
+        """Block the child's copy of the event loop forever.
+
+        Under gevent the thread is a greenlet, which survives the fork. The loop would repeat the parent's work, and
+        consume the wakeups that are meant for the parent.
+        """
+        never = threading.Event()
+        forks.retain((self, never))
+        with contextlib.suppress(RuntimeError):  # The event loop is closed.
+            self.loop.call_soon_threadsafe(never.wait)
 
     def _serve(self) -> None:
         hide_loop()
@@ -154,10 +188,12 @@ class Reservation:
         self._run, self._inner = client._run, inner
 
     def __enter__(self) -> Reservation:
+        self._inner._entered_in = forks.current_process()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self._run(self._inner.__aexit__(kind))
+        if self._inner._entered_in == forks.current_process():
+            self._run(self._inner.__aexit__(kind))
 
     prolong = _blocking(AsyncReservation.prolong)
     settle = _blocking(AsyncReservation.settle)

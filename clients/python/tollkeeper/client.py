@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from . import requests
+from . import forks, requests
 from .addresses import Address, parse_address
 from .answers import (
     FAILED_OPEN,
@@ -108,6 +108,10 @@ class Denied(Error):
         super().__init__(f"denied by {answer.binding_limit or 'the policy'}")
         self.answer = answer
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Support `pickle`, which carries a worker's exception to its parent."""
+        return type(self), (self.answer,), vars(self)
+
 
 class _LayoutChanged(Error):
     """The costs of a reservation were computed for a handle that has become stale."""
@@ -131,6 +135,7 @@ class _Tries:
     has_ended: bool = False
     result: object = None
     late: tuple[Answer, ...] = ()
+    process: forks.Process = field(default_factory=forks.current_process)
 
 
 @dataclass
@@ -146,7 +151,7 @@ class _Session:
 
 
 class AsyncClient:
-    """A client for one event loop at a time. It connects at the first request.
+    """A client for one event loop at a time. It connects at the first request, and again after a fork.
 
     `servers` is `host:port` or `unix:/path`, or several nodes of a cluster with commas between. A Unix
     socket never has TLS. A request takes at most `timeout` seconds. With `fail_fast`, requests fail at
@@ -183,12 +188,25 @@ class AsyncClient:
         self._settlements = Settlements(self._log)
         self._start_on(None)
 
+    def _use_running_loop(self) -> None:
+        """Start again with a new connection and session if the event loop or the process has changed."""
+        loop = asyncio.get_running_loop()
+        if self._process != forks.current_process():
+            forks.retain(vars(self).copy())
+            if self._loop is loop:
+                # The child runs the parent's loop, and must not repeat the parent's reports and releases.
+                for task in (*self._tasks, *self._chores.values()):
+                    task.cancel()
+        elif self._loop is loop:
+            return
+        self._start_on(loop)
+
     def _start_on(self, loop: asyncio.AbstractEventLoop | None) -> None:
         """Forgets all that belongs to another event loop, or to the parent of this process."""
         _close_all(self._connections)
         self._settlements.give_up_all("the client has moved to another event loop")
         self._settlements = Settlements(self._log)
-        self._loop = loop
+        self._loop, self._process = loop, forks.current_process()
         self._outage.node = self._outage.connection = self._probe_timer = None
         self._connection: Connection | None = None
         self._session: _Session | None = None
@@ -207,7 +225,7 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Waits for settlements for at most the timeout, logs those that are left, and closes the connection."""
-        if self._loop is asyncio.get_running_loop():
+        if self._loop is asyncio.get_running_loop() and self._process == forks.current_process():
             ends_at = time.monotonic() + self._timeout
             await asyncio.gather(*self._tasks, return_exceptions=True)
             await self._settlements.close(ends_at)
@@ -319,8 +337,7 @@ class AsyncClient:
 
     def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Starts work that must go on if its caller is cancelled."""
-        if self._loop is not (loop := asyncio.get_running_loop()):
-            self._start_on(loop)
+        self._use_running_loop()
         task = background(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -331,15 +348,16 @@ class AsyncClient:
 
     async def _settle(self, settlement: Settlement) -> Receipt:
         """Sends a settlement for its caller. If no answer comes, it raises and keeps the settlement."""
+        settlements = self._settlements
         try:
             receipt = await self._call(settlement.request)
         except Unavailable as error:
-            self._settlements.keep(settlement, lambda request: self._perform(None, lambda _: request), error)
+            settlements.keep(settlement, lambda request: self._perform(None, lambda _: request), error)
             raise
         except asyncio.CancelledError:
-            self._settlements.give_up(settlement, "the event loop has ended")
+            settlements.give_up(settlement, "the event loop has ended")
             raise
-        self._settlements.forget(settlement)
+        settlements.forget(settlement)
         return receipt
 
     async def _ask(self, api: str | None, request: Callable[[Any], Request[T]]) -> T:
@@ -359,13 +377,12 @@ class AsyncClient:
 
     async def _perform(self, api: str | None, request: Callable[[Any], Request[T]], *, patient: bool = False) -> T:
         """Sends a request. With an API, `request` gets its handle, which is prepared if it is new or stale."""
-        if self._loop is not (loop := asyncio.get_running_loop()):
-            self._start_on(loop)
+        self._use_running_loop()
         if self._down and not patient:
             raise self._why_down()
         if self._fail_fast and self._waiting >= WAITING_MAX:
             raise Unavailable(f"no server decided the request: {WAITING_MAX} others are waiting")
-        tries = _Tries(time.monotonic() + self._timeout, patient)
+        tries = _Tries(time.monotonic() + self._timeout, patient, process=self._process)
         in_flight, has_place = self._in_flight, False
         self._waiting += 1
         try:
@@ -381,11 +398,12 @@ class AsyncClient:
                     if api is None or refused.code not in (Code.STALE_HANDLE, Code.UNKNOWN_HANDLE):
                         raise
                 if self._handles.get(api) is handle:
-                    await self._prepare(api, _Tries(tries.ends_at, patient))
+                    await self._prepare(api, _Tries(tries.ends_at, patient, process=tries.process))
         finally:
             if has_place:
                 in_flight.release()
-            self._waiting -= 1
+            if in_flight is self._in_flight:
+                self._waiting -= 1
             tries.has_ended = True
             _drop_id(tries)
             for answer in tries.late:
@@ -399,6 +417,9 @@ class AsyncClient:
         failed_open: list[T] = []
         untrusted: Untrusted | None = None
         while (now := time.monotonic()) < tries.ends_at:
+            if tries.process != forks.current_process():
+                problem = "the request began before a fork, so only the parent process sends it"
+                break
             if self._down and not tries.is_patient:
                 raise self._why_down()
             ends_at = self._plan(request, tries, now)
@@ -556,6 +577,8 @@ class AsyncClient:
 
     def _give_back(self, late: Answer, tries: _Tries) -> None:
         """Ends the lease in a late answer, unless another try has brought the same one to the caller."""
+        if tries.process != forks.current_process():
+            return
         for name, end in ("permit", requests.release), ("reservation", requests.cancel):
             lease, kept = getattr(late, name), getattr(tries.result, name, None)
             if lease and not (kept and kept.id == lease.id):
@@ -715,6 +738,7 @@ class AsyncReservation:
     """Units that are set aside. Only the first `settle` or `cancel` counts.
 
     If a `with` block calls neither, it cancels on an exception, and otherwise charges the estimate.
+    A child process that was forked inside the block does nothing when it leaves the block.
     If no limit applies, everything is granted and the methods send nothing.
     If `settle` or `cancel` raises `Unavailable`, the client keeps trying in the background.
     """
@@ -724,12 +748,14 @@ class AsyncReservation:
         self.granted = {**costs, **answer.granted}
         self._client = client
         self._ending: Settlement | None = None
+        self._entered_in = forks.current_process()
 
     async def __aenter__(self) -> AsyncReservation:
+        self._entered_in = forks.current_process()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if self._ending:
+        if self._ending or self._entered_in != forks.current_process():
             return
         if kind is None:
             await self.settle()

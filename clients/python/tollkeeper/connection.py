@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeGuard, TypeVar, cast
 
-from . import credentials
+from . import credentials, forks
 from .addresses import Address
 from .answers import BadAnswer, Reader, Refused
 from .requests import ANSWER, ERROR, GOAWAY, HEADER, HELLO, Request, RequestId, hello
@@ -56,7 +56,7 @@ class Connection(asyncio.Protocol):
         self.has_local_answers = False
         self.node = 0
         self._lost_by: Exception | None = None
-        self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
+        self._loop, self._process = asyncio.get_running_loop(), forks.current_process()
         self._call_ids = itertools.count(1)
         self._waiting: dict[int, tuple[asyncio.Future[bytes], float, Late | None, int]] = {}
         self._unsent: list[bytes] = []
@@ -128,7 +128,7 @@ class Connection(asyncio.Protocol):
     def close(self, why: str = "the client closed it") -> None:
         was_closed, self.is_closed, self.takes_requests = self.is_closed, True, False
         # After a fork, the socket and the event loop still belong to the parent.
-        if was_closed or self._loop.is_closed() or self._pid != os.getpid():
+        if was_closed or self._loop.is_closed() or self._process != forks.current_process():
             return
         if self._alarm:
             self._alarm.cancel()
@@ -140,7 +140,7 @@ class Connection(asyncio.Protocol):
         self._waiting.clear()
 
     def close_from_any_thread(self) -> None:
-        if self._pid == os.getpid():
+        if self._process == forks.current_process():
             with contextlib.suppress(RuntimeError):  # The event loop is closed.
                 self._loop.call_soon_threadsafe(self.close)
 
@@ -149,6 +149,20 @@ class Connection(asyncio.Protocol):
         # `asyncio.run` cancels all tasks at its end. So this one closes a connection that nobody else has closed.
         self._watch = background(asyncio.Event().wait())
         self._watch.add_done_callback(lambda _: self.close())
+        forks.watch(self)
+
+    def _after_fork(self) -> None:
+        """Replace the child's copy of the socket with the null device.
+
+        The child then cannot read the parent's responses, write into its TLS stream or keep its connection open. The
+        descriptor stays allocated, because the inherited transport may still use or close that number.
+        """
+        self.takes_requests = False
+        socket = None if self.is_closed else self._transport.get_extra_info("socket")
+        if socket and socket.fileno() >= 0:
+            forks.retain(self)
+            with open(os.devnull, "rb", buffering=0) as null:
+                os.dup2(null.fileno(), socket.fileno(), inheritable=False)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._lost_by = exc

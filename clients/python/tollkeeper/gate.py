@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import os
@@ -14,7 +15,7 @@ from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from . import credentials, paths, requests
+from . import credentials, forks, paths, requests
 from .answers import (
     FAILED_OPEN,
     LOCAL_POSITION,
@@ -180,6 +181,7 @@ class Places:
 
     def __init__(self) -> None:
         self._taken: list[None] = []
+        forks.watch(self)
 
     def take(self, maximum: int) -> bool:
         """Acquire a place without blocking. Return False if `maximum` places are already in use."""
@@ -191,7 +193,12 @@ class Places:
 
     def free(self) -> None:
         """Release a place that `take` acquired."""
-        self._taken.pop()
+        with contextlib.suppress(IndexError):  # The place was acquired before a fork.
+            self._taken.pop()
+
+    def _after_fork(self) -> None:
+        self._taken.clear()
+        forks.watch(self)
 
 
 class Gate:
@@ -412,19 +419,22 @@ class Gate:
 
 
 class HeldPermit:
-    """A concurrency permit that is renewed until `release` is called or `has_left` reports a disconnect."""
+    """A concurrency permit that is renewed until `release` is called or `has_left` reports a disconnect.
+
+    A forked child neither renews nor releases the permit.
+    """
 
     def __init__(self, client: AsyncClient, permit: Lease, has_left: Callable[[], bool] | None = None) -> None:
         self._client, self._id, self._is_held = client, permit.id, True
         self._pause = min(max(permit.expires_after / 3, RENEW_PAUSE_MIN), RENEW_PAUSE_MAX)
-        self._loop = asyncio.get_running_loop()
+        self._loop, self._process = asyncio.get_running_loop(), forks.current_process()
         self._timer = self._loop.call_later(self._pause, self._renew)
         if has_left:
             self._watch(has_left)
 
     def release(self) -> None:
         """Release the permit in the background. This method is idempotent."""
-        if self._is_held:
+        if self._is_held and self._process == forks.current_process():
             self._is_held = False
             self._timer.cancel()
             self._client._spawn(self._client._deliver(requests.release(self._id), "release a permit"))
@@ -445,7 +455,8 @@ class HeldPermit:
             elif self._is_held:
                 self._timer = self._loop.call_at(next_at, self._renew)
 
-        self._client._spawn(renew())
+        if self._process == forks.current_process():
+            self._client._spawn(renew())
 
 
 def abandoned() -> Verdict:

@@ -7,6 +7,8 @@ import time
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
+from . import forks
+
 # The minimum interval, in seconds, between two warnings of the same kind.
 PERIOD = 10.0
 UNKNOWN_METERS_MAX = 64
@@ -30,6 +32,13 @@ class Log:
         self._owes_last_line = False
         self.said_once: set[str] = set()
         self._unknown_meters: set[str] = set()
+        forks.watch(self)
+
+    def _after_fork(self) -> None:
+        """Forget the parent's failures, so that the child logs its own first failure immediately."""
+        self._kinds = {name: _Kind() for name in self._kinds}
+        self._owes_last_line, self.undecided = False, 0
+        forks.watch(self)
 
     def always(self, text: str) -> None:
         """Log a warning without rate limiting."""

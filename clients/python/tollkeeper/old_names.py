@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from fractions import Fraction
 from typing import Any, overload
 
-from . import answers, blocking, requests
+from . import answers, blocking, forks, requests
 from .answers import (
     FAILED_OPEN,
     NO_BODY,
@@ -492,7 +492,7 @@ def _has_handle(given: Sequence[object], named: Mapping[str, object]) -> bool:
 class Client(blocking.Client):
     """The blocking equivalent of `AsyncClient`.
 
-    The client is thread-safe. Create a new client after a fork.
+    The client is thread-safe. A forked child may keep using the client, and opens its own connection.
 
     The legacy form `Client(host, port)` connects immediately. The legacy calls, such as those that take a `Handle` or a
     list, require that form and are not thread-safe.
@@ -517,6 +517,7 @@ class Client(blocking.Client):
     def __connect(self, host: str, port: int, client: str = "python-example/1", timeout: float | None = 10.0) -> None:
         self.socket = socket.create_connection((host, port), timeout)
         self.__address, self.timeout = f"{host}:{port}", timeout
+        self.__process, self.__endpoint = forks.current_process(), (host, port, client)
         self.received = bytearray()
         self.next_call_id = 1
         self.in_flight: dict[int, Request] = {}
@@ -625,6 +626,9 @@ class Client(blocking.Client):
         """
         if not self.__address:
             raise TypeError("this call needs a client that was made with `Client(host, port)`")
+        if self.__process != forks.current_process():
+            self.socket.close()
+            self.__connect(*self.__endpoint, self.timeout)
         while len(self.in_flight) - len(self.answers) >= self.window:
             self.__receive()
         call_id, self.next_call_id = self.next_call_id, self.next_call_id + 1
@@ -664,6 +668,8 @@ class Client(blocking.Client):
         return self.__call(check(handle, attributes, **options))
 
     def __receive(self) -> None:
+        if self.__process != forks.current_process():
+            raise ConnectionError("the request was sent before a fork, so only the parent process gets the response")
         if self.closed_by:
             raise self.closed_by
         if not select.select([self.socket], [], [], self.timeout)[0]:

@@ -5,12 +5,12 @@ Retries are idempotent: the server ends a reservation only once, so nothing is c
 
 import asyncio
 import atexit
-import os
 import time
 import weakref
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
+from . import forks
 from .answers import Error, Receipt, Refused, State
 from .connection import background
 from .log import Log
@@ -36,16 +36,21 @@ Send = Callable[[Request[Receipt]], Awaitable[Receipt]]
 
 
 class Settlements:
-    """A client's bounded retry queue for settlements."""
+    """A client's bounded retry queue for settlements.
+
+    A forked child's copy of the queue sends and logs nothing, because the parent process is still retrying.
+    """
 
     def __init__(self, log: Log) -> None:
         self._log = log
-        self._pid = os.getpid()
+        self._process = forks.current_process()
         self._pending: dict[Settlement, None] = {}  # An ordered set. The first entry is sent next.
         self._task: asyncio.Task[None] | None = None
 
     def keep(self, settlement: Settlement, send: Send, why: Error) -> None:
         """Queue `settlement` for retries through `send`. If the queue is full, log and drop the settlement."""
+        if self._is_inherited():
+            return
         if settlement not in self._pending and len(self._pending) >= PENDING_MAX:
             self.give_up(settlement, f"{PENDING_MAX} settlements are pending already")
             return
@@ -62,14 +67,13 @@ class Settlements:
     def give_up(self, settlement: Settlement, reason: str) -> None:
         """Stop retrying `settlement`, and log its details with `reason`."""
         self.forget(settlement)
-        self._log.always(f"stopped sending `{settlement.text}`, which may have counted: {reason}")
+        if not self._is_inherited():
+            self._log.always(f"stopped sending `{settlement.text}`, which may have counted: {reason}")
 
     def give_up_all(self, reason: str) -> None:
         """Stop retrying all pending settlements, and log each one with `reason`."""
-        # A forked child logs nothing, because the parent process is still retrying the settlements.
-        if self._pid == os.getpid():
-            for settlement in list(self._pending):
-                self.give_up(settlement, reason)
+        for settlement in list(self._pending):
+            self.give_up(settlement, reason)
 
     async def close(self, ends_at: float) -> None:
         """Keep retrying until the monotonic time `ends_at`, then log and drop any remaining settlements."""
@@ -79,6 +83,9 @@ class Settlements:
             self.give_up_all("the client is closed")
             task.cancel()
             await asyncio.wait([task])
+
+    def _is_inherited(self) -> bool:
+        return self._process != forks.current_process()
 
     async def _send_all(self, send: Send) -> None:
         try:
@@ -91,6 +98,9 @@ class Settlements:
 
     async def _send_next(self, send: Send) -> bool:
         """Retry the first pending settlement. Return True to continue immediately, or False to back off."""
+        if self._is_inherited():
+            self._pending.clear()
+            return False
         settlement = next(iter(self._pending))
         if time.monotonic() - settlement.began_at >= PENDING_SECONDS_MAX:
             self.give_up(settlement, "no server answered in time")

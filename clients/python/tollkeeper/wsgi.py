@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import inspect
 import logging
-import os
 import select
 import time
 import weakref
@@ -13,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from http.client import responses
 from typing import Any
 
-from . import paths
+from . import forks, paths
 from .answers import Answer
 from .blocking import LoopThread
 from .body import BodyTooLarge, KeptInput
@@ -99,7 +98,7 @@ class WSGIMiddleware:
         self._gate = Gate(
             api, servers, timeout, token, tls, when_unavailable, log, functions, token_file, prefer_leader
         )
-        self._threads: dict[int, LoopThread] = {}
+        self._threads: dict[forks.Process, LoopThread] = {}
 
     def __call__(self, environ: Environ, start_response: StartResponse) -> Iterable[bytes]:
         """Check the request, and return the application's response or a denial."""
@@ -188,22 +187,26 @@ class WSGIMiddleware:
 
         The thread starts on first use, so the web server may fork at any time.
         """
-        pid = os.getpid()
-        if pid not in self._threads:
+        process = forks.current_process()
+        if process not in self._threads:
             thread = LoopThread(self._gate.new_client())
-            if self._threads.setdefault(pid, thread) is not thread:
+            if self._threads.setdefault(process, thread) is not thread:
                 thread.stop()
             else:
                 # The finalizer also runs at exit, so that pending permit releases and reports reach the server.
                 weakref.finalize(self, thread.close)
-        return self._threads[pid]
+        return self._threads[process]
 
 
 class Passage:
-    """A checked request, with its pending status report and permit release. Each step runs at most once."""
+    """A checked request, with its pending status report and permit release.
+
+    Each step runs at most once, and never in a child process that the application forks during the request.
+    """
 
     def __init__(self, check: Check, verdict: Verdict) -> None:
         self.check, self.verdict = check, verdict
+        self._process = forks.current_process()
         self.release: Callable[[], object] | None = None
         self.send_report: Callable[[int], object] | None = None
 
@@ -215,7 +218,7 @@ class Passage:
     def report(self, status: int) -> None:
         """Report `status` if the policy counts responses. Only the first call has an effect."""
         send_report, self.send_report = self.send_report, None
-        if send_report:
+        if send_report and self._process == forks.current_process():
             send_report(status)
 
     def end(self, status: int) -> None:

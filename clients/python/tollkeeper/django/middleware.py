@@ -20,6 +20,7 @@ from django.core.exceptions import ImproperlyConfigured, MiddlewareNotUsed
 from django.http import HttpRequest
 from django.utils.module_loading import import_string
 
+from .. import forks
 from ..gate import DELAYED_MAX, Check, HeldPermit, Verdict
 from ..routes.django import _denial, _described, _follow
 from ..switches import is_off, server_for_tests
@@ -135,7 +136,7 @@ class _AsyncPassage(Passage):
 
         Waiting is necessary because the caller's next request may reach another process.
         """
-        if self.send_report and self.verdict.is_decided:
+        if self.send_report and self.verdict.is_decided and self._process == forks.current_process():
             self.send_report = None
             await asyncio.shield(asyncio.wrap_future(self._start_report(status)))
 
