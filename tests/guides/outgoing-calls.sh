@@ -1,0 +1,2 @@
+# shellcheck shell=bash
+export PYTHONPATH=$TOP/clients/python PYTHONDONTWRITEBYTECODE=1
