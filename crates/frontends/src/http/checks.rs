@@ -12,6 +12,7 @@ use std::sync::Arc;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 use tollkeeper_engine::delay::MaxDelay;
+use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::quota::UNITS_MAX;
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_policy::{Handle, Limit, Permissions, RequestPart, parse_time, version_text};
@@ -20,7 +21,7 @@ use tollkeeper_service::{Intent, ItemOutcome, REQUEST_ID_BYTES_MAX, RequestBatch
 use crate::effects::{AmendResponse, Effects};
 
 use super::check_request::{CheckRequest, fast_parse};
-use super::json::{Fields, excerpt, invalid_field};
+use super::json::{Fields, excerpt, invalid_field, permit_id};
 use super::legacy;
 use super::report::CheckReport;
 use super::request::HttpRequest;
@@ -239,10 +240,24 @@ pub(super) async fn report<P: HasDecider>(port: &P, request: HttpRequest) -> Htt
     let loaded = Arc::clone(batch.loaded());
     let prepared = check.prepare(&loaded.policy)?;
     request.authorize(Permissions::CHECK, prepared.handle)?;
+    let permit = permit_parameter(&request, prepared.handle)?;
 
-    let item = batch.report(prepared.handle, prepared.request(), None);
+    let mut items = vec![batch.report(prepared.handle, prepared.request(), None)];
     set_idempotency_key(&mut batch, &request, prepared.handle, options.idempotency_key.as_deref())?;
-    amend(batch, prepared.handle, &[item]).await
+    items.extend(permit.map(|permit| request.access.release(&mut batch, permit)));
+    amend(batch, prepared.handle, &items).await
+}
+
+/// Returns the permit that a report releases, which is in the query parameter `permit`.
+pub(super) fn permit_parameter(
+    request: &HttpRequest,
+    handle: &Handle,
+) -> Result<Option<PermitId>, HttpError> {
+    let Some(permit) = request.parameter("permit").filter(|permit| !permit.is_empty()) else {
+        return Ok(None);
+    };
+    request.authorize(Permissions::PERMITS, handle)?;
+    permit_id(&String::from_utf8_lossy(&permit).into()).map(Some)
 }
 
 /// Applies the amendments in `batch`, and responds with the number of counters changed.

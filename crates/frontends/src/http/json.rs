@@ -5,6 +5,8 @@ use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
+use tollkeeper_engine::hex;
+use tollkeeper_engine::permit::PermitId;
 
 use super::response::HttpError;
 
@@ -173,6 +175,11 @@ impl<'de> Visitor<'de> for StrictVisitor {
         }
         Ok(object.into())
     }
+}
+
+pub(super) fn permit_id(value: &Value) -> Result<PermitId, HttpError> {
+    let id = value.as_str().and_then(|text| hex::parse(text.as_bytes())).map(PermitId);
+    id.ok_or_else(|| invalid_field("permit", value, "32 hexadecimal digits"))
 }
 
 #[cfg(test)]

@@ -5,12 +5,11 @@
 //! lease expires.
 
 use serde_json::{Value, json};
-use tollkeeper_engine::hex;
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_service::{ItemOutcome, RequestBatch};
 
 use super::checks::{HasDecider, ITEMS_MAX};
-use super::json::{Fields, invalid_field};
+use super::json::{Fields, permit_id};
 use super::request::HttpRequest;
 use super::reservations::{lease, update_error};
 use super::response::{HttpError, HttpResult, respond_json};
@@ -62,9 +61,4 @@ pub(super) async fn renew<P: HasDecider>(port: &P, request: HttpRequest) -> Http
         ItemOutcome::BadLease(error) => Err(HttpError::bad_request("BAD_LIMIT", error.to_string())),
         other => Err(update_error(&other)),
     }
-}
-
-pub(super) fn permit_id(value: &Value) -> Result<PermitId, HttpError> {
-    let id = value.as_str().and_then(|text| hex::parse(text.as_bytes())).map(PermitId);
-    id.ok_or_else(|| invalid_field("permit", value, "32 hexadecimal digits"))
 }

@@ -19,15 +19,17 @@ use tollkeeper_engine::quota::Kind;
 use tollkeeper_policy::{Handle, Identities, Permissions, Policy, RenderedReply, Request, SlotUse};
 use tollkeeper_service::{AdviceTopic, CheckError, Intent, ItemOutcome, RequestBatch};
 
-use crate::http::checks::{add_report_header, amendments_response, check_ready, requires_ready};
+use crate::http::checks::{
+    add_report_header, amendments_response, check_ready, permit_parameter, requires_ready,
+};
 use crate::http::headers::Headers;
 use crate::http::json::excerpt;
-use crate::http::permits::permit_id;
 use crate::http::request::HttpRequest;
 use crate::http::response::{HttpError, HttpResponse, HttpResult};
 
 use super::ApiPort;
 use super::forwarded::{AdviceSink, Value};
+use super::grpc;
 use super::nginx::NginxConfig;
 
 /// Carries the id of the permit that an allowed request acquired.
@@ -74,7 +76,8 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
         advise(port, AdviceTopic::Header, &|| error.report.message.escape_debug().to_string());
         let message = "a header that describes the request is missing, repeated or not valid";
         let error = HttpError::bad_request(&error.report.code, message);
-        return Ok(bad_request_response(port, handle, &check, &loaded.identities, error));
+        let response = bad_request_response(port, handle, &check, &loaded.identities, error);
+        return Ok(denial_for_client(&request, nginx.as_ref(), response));
     }
 
     let index = batch.check(handle, &check, Intent::Charge);
@@ -89,7 +92,8 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
                 advise(port, AdviceTopic::Attribute(handle.slots()[slot].metric_id), &text);
             }
             let error = HttpError::bad_request(problem.code(), error.describe(handle).to_string());
-            return Ok(bad_request_response(port, handle, &check, &loaded.identities, error));
+            let response = bad_request_response(port, handle, &check, &loaded.identities, error);
+            return Ok(denial_for_client(&request, nginx.as_ref(), response));
         }
         ItemOutcome::Failed(problem) | ItemOutcome::FailedOpen(problem) => (None, Some(problem)),
         _ => (None, None),
@@ -117,15 +121,33 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
     add_report_header(&mut response, Some(handle));
 
     let advise: AdviceSink<'_> = &|topic, text| advise(port, topic, text);
-    match nginx {
-        Some(nginx) if response.status == StatusCode::OK => {
+    if response.status == StatusCode::OK {
+        if let Some(nginx) = nginx {
             nginx.allow(handle, &rendered, &mut response, advise);
         }
+        return Ok(response);
+    }
+    match nginx {
         Some(_) => response.status = NginxConfig::denial_status(status, advise),
-        None if response.status == StatusCode::OK => {}
         None => advise_on_permits(port, handle, &batch.item(index).outcome()),
     }
-    Ok(response)
+    Ok(denial_for_client(&request, nginx.as_ref(), response))
+}
+
+/// Converts the denial of a gRPC call to gRPC's format, and returns other denials unchanged.
+fn denial_for_client(
+    request: &HttpRequest,
+    nginx: Option<&NginxConfig>,
+    mut response: HttpResponse,
+) -> HttpResponse {
+    if grpc::wants_grpc_denial(request) {
+        grpc::convert_denial(&mut response);
+        // nginx forwards a call only after a redirect, so nginx can relay the 200 that gRPC requires.
+        if nginx.is_some() {
+            response.status = StatusCode::OK;
+        }
+    }
+    response
 }
 
 fn append_builtin_headers(
@@ -233,15 +255,30 @@ fn advise(port: &ApiPort, topic: AdviceTopic, text: &dyn Fn() -> String) {
     port.decider.with(|decider| decider.service.denials().advise(topic, now, text));
 }
 
+/// Records a report. If the request has the parameter `then`, nginx continues at that location.
+pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
+    let nginx =
+        request.parameter("then").map(|_| NginxConfig::from_request(&request)).transpose()?;
+    let result = report_and_release(port, &request).await;
+    let Some(nginx) = nginx else { return result };
+    let mut response = result.unwrap_or_else(HttpError::into_response);
+    // After a 503, nginx tries another node.
+    if response.status != StatusCode::SERVICE_UNAVAILABLE {
+        nginx.redirect(&mut response);
+    }
+    Ok(response)
+}
+
 /// Records the report of a completed request, and releases the permit named by the `permit` query
 /// parameter.
-pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
-    check_ready(port, &request)?;
+async fn report_and_release(port: &ApiPort, request: &HttpRequest) -> HttpResult {
+    check_ready(port, request)?;
     let mut batch = RequestBatch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());
-    let (api, status) = api_and_status(path_parameters(&request))?;
+    let (api, status) = api_and_status(path_parameters(request))?;
+    let status = status.map(|status| grpc::reported_status(request, status));
     let ForwardedRequest { handle, values, costs, error } =
-        parse_request(port, &request, &loaded.policy, api, status, RouteSelection::One)?;
+        parse_request(port, request, &loaded.policy, api, status, RouteSelection::One)?;
     let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
     if let Some(error) = error {
         return Err(error);
@@ -250,10 +287,8 @@ pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
     let mut items = vec![batch.report(handle, Request { values: &values, costs: &costs }, None)];
     // Release after reporting, so that the next request to acquire the permit sees the report
     // counted.
-    if let Some(permit) = request.parameter("permit").filter(|permit| !permit.is_empty()) {
-        request.authorize(Permissions::PERMITS, handle)?;
+    if let Some(permit) = permit_parameter(request, handle)? {
         port.has_releases.store(true, Ordering::Relaxed);
-        let permit = permit_id(&String::from_utf8_lossy(&permit).into())?;
         items.push(request.access.release(&mut batch, permit));
     }
     batch.decide().await;
@@ -262,7 +297,7 @@ pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
     // On a 503 this proxy retries at the next node, which would count the report twice.
     if let Err(error) = &mut result
         && error.status == StatusCode::SERVICE_UNAVAILABLE
-        && requires_ready(&request)
+        && requires_ready(request)
         && may_be_counted(&batch.item(items[0]).outcome())
     {
         error.status = StatusCode::INTERNAL_SERVER_ERROR;

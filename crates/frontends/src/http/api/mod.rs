@@ -6,6 +6,8 @@ mod forward_auth;
 
 mod forwarded;
 
+mod grpc;
+
 mod nginx;
 
 mod rate_limit;

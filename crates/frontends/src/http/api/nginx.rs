@@ -18,7 +18,7 @@ const REDIRECT: &str = "x-accel-redirect";
 
 /// The parts of its configuration that nginx passes in query parameters.
 pub(super) struct NginxConfig {
-    /// The named location for allowed requests.
+    /// The named location at which nginx continues.
     location: Vec<u8>,
     /// The comma-separated names of the headers that `location` adds to its response.
     headers: Vec<u8>,
@@ -52,6 +52,11 @@ impl NginxConfig {
                 )
             });
         }
+        self.redirect(response);
+    }
+
+    /// Makes nginx discard the response and continue at the named location.
+    pub(super) fn redirect(self, response: &mut HttpResponse) {
         response.headers.set(REDIRECT, self.location);
     }
 
