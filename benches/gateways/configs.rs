@@ -157,6 +157,7 @@ impl Gateway {
         let limiting = [
             "typed_per_filter_config:",
             "- name: envoy.filters.http.ratelimit",
+            "- name: envoy.filters.http.lua",
             "- name: tollkeeper",
             "- name: ready_nodes",
             "- name: live_nodes",

@@ -12,14 +12,24 @@
 --   -- If answer.permit is set, a concurrency limit applies. Once the request has finished:
 --   client:release(answer.permit)
 --
--- The optional third argument is the cost: a number for the `requests` meter, or a table of units by meter, such as
--- { tokens = 120 }. Meters that the policy does not define are ignored.
+-- In nginx, call these three functions instead. They check, report and release once per request, whatever internal
+-- redirects the request takes (see examples/gateways/nginx-lua):
+--
+--   tollkeeper.nginx.check(client, "media", attributes)   in the access phase
+--   tollkeeper.nginx.set_headers()                        in the header filter phase
+--   tollkeeper.nginx.finish()                             in the log phase
+--
+-- The optional third argument of `client:check` and `client:report` is the cost: a number for the `requests` meter, or
+-- a table of units by meter, such as { tokens = 120 }. Meters that the policy does not define are ignored.
 --
 -- Errors: `check` always returns an answer. If no node is reachable, the client fails open or closed according to the
 -- policy's `when_unavailable`, and `answer.failed` holds the reason. A request that lacks an attribute required by a
 -- limit is denied, and `answer.failed` names the attribute. The client learns `when_unavailable` from the API's handle,
 -- and uses the `fail_open` option until then. Call `client:warm(api)` when a worker or thread starts, to fetch the
 -- handle early; the result says whether that succeeded.
+--
+-- Setup errors: an unknown API, a rejected token, a missing permission or a server certificate that fails verification
+-- is treated as an outage by default. With `fail_on_setup_error`, the request is denied with status 500 instead.
 --
 -- `report` and `release` return whether they succeeded, and an error message on failure.
 --
@@ -62,6 +72,7 @@
 --   token        none   a token from `tollkeeper principal add`, if the server requires one
 --   token_file   none   a file that contains the token, reloaded like `directory`
 --   fail_open    true   whether to allow requests during an outage, until the API's handle has been fetched
+--   fail_on_setup_error false  whether to respond with 500 if no node decides and a node rejects the client's setup
 --   prefer_leader true  whether to switch to the leader
 --
 -- The 64-bit `layout` and `call id` fields are kept as byte strings and never used in arithmetic, so the client works
@@ -85,6 +96,8 @@ local TOO_LARGE, UNKNOWN_OUTCOME = 0x0105, 0x0110
 local TRY_ANOTHER = { [0x010F] = true, [0x0204] = true, [0x0205] = true, [0x0206] = true }
 -- OVERLOADED, NO_QUORUM and UNKNOWN_OUTCOME: the node cannot get a decision from the Raft log.
 local CANNOT_DECIDE = { [0x0204] = true, [0x0206] = true, [UNKNOWN_OUTCOME] = true }
+-- UNSUPPORTED_VERSION, UNKNOWN_API, UNKNOWN_CLASS, UNAUTHENTICATED and FORBIDDEN: waiting cannot fix these errors.
+local SETUP_ERRORS = { [0x0102] = true, [0x0108] = true, [0x0109] = true, [0x0201] = true, [0x0202] = true }
 local UNMATCHED, FAILED_OPEN, PERMIT = 0x0100, 0x0200, 0x0800
 local MEMORY_POSITION, LOCAL_POSITION = 4294967295, 4294967294
 local ANSWER_BYTES_MAX = 262144
@@ -166,6 +179,14 @@ local function bit_of(bytes, n)
 end
 
 local function has(flags, flag) return floor(flags / flag) % 2 == 1 end
+
+-- Returns the message of an ERROR frame, and whether the error is a setup error.
+---@param body string
+---@return string message, boolean is_setup_error
+local function read_error(body)
+  if #body < 18 then return "an error without a message", false end
+  return body:sub(19, 18 + u16_at(body, 17)), SETUP_ERRORS[u16_at(body, 1)] == true
+end
 
 local function read_handle(r)
   local handle = { number = r:number(4), denies = r:number(1) == 2 }
@@ -283,6 +304,7 @@ function tollkeeper.new(options)
     token_file = options.token_file,
     seconds = options.seconds,
     fail_open = options.fail_open ~= false,
+    fail_on_setup_error = options.fail_on_setup_error,
     prefer_leader = options.prefer_leader ~= false and #(options.nodes or {}) > 1 and (ngx or core) ~= nil,
     log_answers = 0,
     ask_at = 0,
@@ -328,7 +350,7 @@ end
 ---@param socket table
 ---@param node { host: string, port: integer?, tls: false?, pool: table? }
 ---@param client table
----@return any connected, string? why
+---@return any connected, string? why, boolean? is_setup_error
 local function open(socket, node, client)
   local host, port, tls = node.host, node.port, node.tls ~= false and client.tls
   if is_unix(host) then
@@ -339,9 +361,9 @@ local function open(socket, node, client)
   end
   if not tls then return dial(socket.connect, socket, host, port, node.pool) end
   if not socket.sslhandshake then
-    if not socket.connect_ssl then return nil, "this host's sockets have no TLS" end
+    if not socket.connect_ssl then return nil, "this host's sockets have no TLS", true end
     if tls.verify ~= false or tls.certificate then
-      return nil, "this host's sockets can neither verify nor show a certificate"
+      return nil, "this host's sockets can neither verify nor show a certificate", true
     end
     return dial(socket.connect_ssl, socket, host, port)
   end
@@ -349,11 +371,14 @@ local function open(socket, node, client)
   if not done or not is_new(socket) then return done, why end
   if tls.directory then client:renew() end
   if tls.certificate then
-    if not socket.setclientcert then return nil, "this host's sockets cannot show a certificate" end
+    if not socket.setclientcert then return nil, "this host's sockets cannot show a certificate", true end
     done, why = socket:setclientcert(tls.certificate, tls.key)
-    if not done then return nil, why end
+    if not done then return nil, why, true end
   end
-  return socket:sslhandshake(false, tls.name or host, tls.verify ~= false)
+  done, why = socket:sslhandshake(false, tls.name or host, tls.verify ~= false)
+  if done then return done end
+  -- nginx starts the message of a failed verification with OpenSSL's error number.
+  return nil, why, why == "certificate host mismatch" or tostring(why):find("^%d+: ") ~= nil
 end
 
 ---@param client table
@@ -361,24 +386,26 @@ end
 ---@param ms number
 local function set_timeout(client, socket, ms) socket:settimeout(client.seconds and ms / 1000 or ms) end
 
--- Returns a connected socket, or nil and an error message. For a new connection, the third result is the Raft node id.
+-- Returns a connected socket, and for a new connection the Raft node id as the third result. On failure, returns nil,
+-- an error message and whether the cause is a setup error.
 function Client:connect(node)
   node = node or self.nodes and self.nodes[self.current] or self
   local socket = self.socket()
   set_timeout(self, socket, self.timeout)
-  local connected, why = open(socket, node, self)
+  local connected, why, is_setup_error = open(socket, node, self)
   if not connected then
     socket:close()
-    return nil, why or "cannot connect"
+    return nil, why or "cannot connect", is_setup_error
   end
   if is_new(socket) then
     if self.token_file then self:renew() end
     local hello = "TOLL" .. u16(1) .. u16(1) .. name("tollkeeper-lua/1")
       .. u8(self.token == "" and 0 or 1) .. u16(#self.token) .. self.token
-    local op, body = self:call(socket, HELLO, RETRIES, hello)
+    local op, body, is_refused = self:call(socket, HELLO, RETRIES, hello)
     if op ~= HELLO + ANSWER then
       socket:close()
-      return nil, body or "the server refused HELLO"
+      if op then return nil, read_error(body) end
+      return nil, body, is_refused
     end
     local instance = body:sub(17, 32)
     if instance ~= self.instance then self.instance, self.sessions = instance, {} end
@@ -387,7 +414,8 @@ function Client:connect(node)
   return socket
 end
 
--- Sends a frame and reads the response. Returns op, body and flags, or nil and an error message.
+-- Sends a frame and reads the response. Returns op, body and flags. On failure, returns nil, an error message and
+-- whether the cause is a setup error.
 function Client:call(socket, op, flags, body)
   self.calls = self.calls + 1
   local id = u64(self.calls)
@@ -405,14 +433,19 @@ function Client:call(socket, op, flags, body)
     end
     -- Skip unrelated frames: GOAWAY, or a late response to an earlier request.
     if head:sub(9) == id then return op, body, flags end
-    if op == ERROR then return nil, "the server closes: " .. body:sub(17, 272) end
+    if op == ERROR then
+      local message, is_setup_error = read_error(body)
+      return nil, "the server closes: " .. message, is_setup_error
+    end
   end
 end
 
--- Fetches and caches the API's handle. Returns the handle, or nil and an error message.
+-- Fetches and caches the API's handle. Returns the handle, or nil, an error message and whether the cause is a setup
+-- error.
 function Client:prepare(socket, api)
   local op, body = self:call(socket, PREPARE, 0, name(api) .. name(""))
-  if op ~= PREPARE + ANSWER then return nil, op and body:sub(19) or body end
+  if not op then return nil, body end
+  if op ~= PREPARE + ANSWER then return nil, read_error(body) end
   local handle = read_handle(reader(body))
   self.handles[api] = handle
   return handle
@@ -678,9 +711,10 @@ function Client:ask(socket, request, api, values, cost, is_early, call)
   call = call or {}
   -- Three attempts, because both the handle and the session may be stale.
   for _ = 1, 3 do
-    local handle, why = self.handles[api]
+    local handle, why, is_setup_error = self.handles[api]
     if not handle then
-      handle, why = self:prepare(socket, api)
+      handle, why, is_setup_error = self:prepare(socket, api)
+      if is_setup_error then call.has_setup_error = true end
       if not handle then return nil, why, false, true end
     end
     if is_early and not call.id then
@@ -728,6 +762,7 @@ function Client:ask(socket, request, api, values, cost, is_early, call)
       local answer = { allowed = false, status = 400, headers = handle.static, failed = message }
       return answer, nil, not closes
     else
+      if SETUP_ERRORS[code] then call.has_setup_error = true end
       return nil, message, not closes, TRY_ANOTHER[code], CANNOT_DECIDE[code]
     end
     if closes then return nil, message, false, true end
@@ -775,10 +810,14 @@ end
 -- Makes one attempt on a node. Returns the same values as `ask`, except for whether the connection can be reused.
 ---@param node table
 ---@return any answer, string? why, boolean? again, boolean? cannot_decide
-function Client:try(node, ...)
-  local socket, why = self:connect(node)
-  if not socket then return nil, why, true end
-  local fine, answer, why, good, again, cannot_decide = pcall(self.ask, self, socket, ...)
+function Client:try(node, request, api, values, cost, is_early, call)
+  local socket, why, is_setup_error = self:connect(node)
+  if not socket then
+    if is_setup_error and call then call.has_setup_error = true end
+    return nil, why, true
+  end
+  local fine, answer, why, good, again, cannot_decide =
+    pcall(self.ask, self, socket, request, api, values, cost, is_early, call)
   if fine and good and socket.setkeepalive then
     socket:setkeepalive(self.idle, self.connections)
   else
@@ -835,25 +874,35 @@ function Client:make_tries(call)
   return answer, why
 end
 
--- Sends a check or report, with failover. Returns the answer, or nil and an error message.
+-- Sends a check or report, with failover. Returns the answer, or nil, an error message and whether a node rejected the
+-- client's setup.
 function Client:send(request, api, values, cost)
   local call = { client = self, request = request, api = api, values = values, cost = cost }
   local answer, why = self:make_tries(call)
   if call.session then call.session.unfinished[call.slot] = false end
-  return answer, why
+  return answer, why, call.has_setup_error
 end
 
 -- Decides whether a request is allowed and charges it. `values` maps attribute names to values, and `cost` is optional.
 -- Always returns an answer; the top of this file lists the fields.
 function Client:check(api, values, cost)
-  local answer, why = self:send(CHECK, api, values, cost)
-  return answer or self:unavailable(api, why)
+  local answer, why, has_setup_error = self:send(CHECK, api, values, cost)
+  if answer then return answer end
+  if not (has_setup_error and self.fail_on_setup_error) then return self:unavailable(api, why) end
+  -- The body reveals nothing about the setup.
+  return {
+    allowed = false, status = 500, headers = {}, failed = why, is_setup_error = true,
+    body = "Internal Server Error\n", content_type = "text/plain; charset=utf-8",
+  }
 end
 
 -- Charges the limits that depend on the response. Pass the check's `values` plus `status`. Returns true, or nil and an
--- error message. If an attribute is missing or invalid, returns a table with the error message in `failed` instead.
+-- error message.
 function Client:report(api, values, cost)
-  return self:send(REPORT, api, values, cost)
+  local answer, why = self:send(REPORT, api, values, cost)
+  -- A report with a missing or invalid attribute gets the same denial as a check, and has charged nothing.
+  if type(answer) == "table" then return nil, answer.failed end
+  return answer, why
 end
 
 -- Releases the permit from `answer.permit`. Returns true, or nil and an error message.
@@ -871,6 +920,151 @@ function Client:release(permit)
     end
     return op == RELEASE + ANSWER or nil, op and body:sub(19, 274) or body, true
   end)
+end
+
+-- gRPC. A response has HTTP status 200 even if the call failed, and clients treat an HTTP 429 as UNAVAILABLE.
+
+-- The HTTP status of each gRPC status code, as `google.rpc.Code` defines it.
+local HTTP_STATUSES = { [0] = 200, 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401 }
+local GRPC_CANCELLED = 1
+local GRPC_EXHAUSTED = { "8", "rate limit exceeded" }
+local GRPC_DENIALS = {
+  [400] = { "3", "invalid request" }, [401] = { "16", "unauthenticated" }, [403] = { "7", "permission denied" },
+}
+
+---@param content_type string?
+---@return boolean
+local function is_grpc(content_type)
+  return content_type ~= nil and (content_type .. ";"):find("^application/grpc[+;]") ~= nil
+end
+
+-- Returns the status to report for a response. `grpc_status` is the value of that header or trailer, if there is one.
+---@param status integer
+---@param grpc_status string|integer|nil
+---@return integer
+function tollkeeper.reported_status(status, grpc_status)
+  if status ~= 200 or not grpc_status or grpc_status == "" then return status end
+  return HTTP_STATUSES[tonumber(grpc_status) or -1] or 500
+end
+
+-- Returns the status, headers and body with which to deny a request that has this Content-Type.
+---@param answer table
+---@param content_type string?
+---@return integer status, string[][] headers, string body
+function tollkeeper.denial(answer, content_type)
+  local headers = {}
+  for index, header in ipairs(answer.headers) do headers[index] = header end
+  if not is_grpc(content_type) then
+    if answer.body then headers[#headers + 1] = { "Content-Type", answer.content_type } end
+    return answer.status, headers, answer.body or ""
+  end
+  local grpc = answer.is_setup_error and { "13", "internal error" } or GRPC_DENIALS[answer.status] or GRPC_EXHAUSTED
+  headers[#headers + 1] = { "Content-Type", "application/grpc" }
+  headers[#headers + 1] = { "grpc-status", grpc[1] }
+  headers[#headers + 1] = { "grpc-message", grpc[2] }
+  return 200, headers, ""
+end
+
+-- The phase handlers for nginx. An internal redirect runs the access phase again and replaces `ngx.ctx`, so the state
+-- of a request is kept here instead.
+
+tollkeeper.nginx = {}
+
+-- The checked requests of this worker. The values are weak: a request's first `ngx.ctx` keeps its state alive, and
+-- nginx drops that table when the request ends, even if `finish` never runs.
+local checked_requests = setmetatable({}, { __mode = "v" })
+
+-- Identifies a request, or a stream in HTTP/2 and HTTP/3. A client cannot influence these variables.
+---@return string
+local function request_key() return ngx.var.connection .. " " .. ngx.var.connection_requests end
+
+---@return table? state
+local function request_state()
+  if ngx.is_subrequest then return nil end
+  return ngx.ctx.tollkeeper or ngx.req.is_internal() and checked_requests[request_key()] or nil
+end
+
+-- Reads an attribute when the policy first needs it.
+local ATTRIBUTES_KEY = {}
+local ON_DEMAND = {
+  __index = function(values, attribute)
+    local value = values[ATTRIBUTES_KEY][attribute]
+    if type(value) == "function" then value = value() end
+    values[attribute] = value
+    return value
+  end,
+}
+
+---@param answer table
+local function send_denial(answer)
+  local status, headers, body = tollkeeper.denial(answer, ngx.var.content_type)
+  ngx.status = status
+  for _, header in ipairs(headers) do ngx.header[header[1]] = header[2] end
+  -- With a length of 0, the headers end an HTTP/2 stream, as gRPC requires of a response without messages.
+  ngx.header["Content-Length"] = #body
+  ngx.print(body)
+  return ngx.exit(status)
+end
+
+-- Checks the request unless it has been checked, and sends the response if it is denied. Ends the access handler.
+-- `attributes` maps each name to a value, or to a function that returns the value.
+---@param client table
+---@param api string
+---@param attributes table<string, string|fun(): string?>
+function tollkeeper.nginx.check(client, api, attributes)
+  -- A plain return would count as a login under `satisfy any`, and let the request skip authentication.
+  if request_state() then return ngx.exit(ngx.DECLINED) end
+
+  local values = setmetatable({ [ATTRIBUTES_KEY] = attributes }, ON_DEMAND)
+  local answer = client:check(api, values)
+  if answer.failed then ngx.log(ngx.ERR, "tollkeeper: ", answer.failed) end
+  if not answer.allowed then return send_denial(answer) end
+
+  local state = { client = client, api = api, headers = answer.headers, permit = answer.permit }
+  if answer.report then
+    -- Read all attributes now, because a redirect can change the method, and a timer cannot read the request.
+    state.report = {}
+    for attribute in pairs(attributes) do state.report[attribute] = values[attribute] end
+  end
+  ngx.ctx.tollkeeper, checked_requests[request_key()] = state, state
+  return ngx.exit(ngx.DECLINED)
+end
+
+-- Adds the policy's headers to the response. They replace the upstream server's headers of the same names.
+function tollkeeper.nginx.set_headers()
+  local state = request_state()
+  if not state then return end
+  for _, header in ipairs(state.headers) do ngx.header[header[1]] = header[2] end
+end
+
+---@param state table
+local function report_and_release(_, state)
+  if state.report then
+    local done, why = state.client:report(state.api, state.report)
+    if not done then ngx.log(ngx.ERR, "tollkeeper: no report: ", why) end
+  end
+  if state.permit then
+    local done, why = state.client:release(state.permit)
+    if not done then ngx.log(ngx.ERR, "tollkeeper: no release: ", why) end
+  end
+end
+
+-- Reports the status and releases the permit, if the policy needs either. Further calls for a request do nothing.
+function tollkeeper.nginx.finish()
+  local state = request_state()
+  if not state then return end
+  ngx.ctx.tollkeeper, checked_requests[request_key()] = nil, nil
+  if not (state.report or state.permit) then return end
+  if state.report then
+    local var = ngx.var
+    -- A gRPC response that ends without a status has not succeeded.
+    local grpc_status = var.upstream_trailer_grpc_status or var.upstream_http_grpc_status
+      or is_grpc(var.upstream_http_content_type) and GRPC_CANCELLED or nil
+    state.report.status = tollkeeper.reported_status(tonumber(var.status), grpc_status)
+  end
+  -- The log phase cannot use sockets, so a timer calls Tollkeeper.
+  local started, why = ngx.timer.at(0, report_and_release, state)
+  if not started then ngx.log(ngx.ERR, "tollkeeper: no report or release: ", why) end
 end
 
 return tollkeeper

@@ -2,7 +2,7 @@
 //! through it.
 //!
 //! Each gateway has one test from [`one_node`] and one from [`three_nodes`]. The tests in
-//! [`outages`] cover all gateways together.
+//! [`outages`] cover all gateways together, and those in [`production`] check the manual's tables.
 //!
 //! A gateway that is not on the `PATH` is skipped with a `SKIPPED gateways::…` line. With
 //! `TOLLKEEPER_GATEWAYS=all`, a missing gateway fails the test instead.
@@ -24,7 +24,9 @@ mod nodes;
 mod odd;
 mod one_node;
 mod outages;
+mod production;
 mod replayed;
+mod setup_errors;
 mod three_nodes;
 mod unix;
 mod upstream;

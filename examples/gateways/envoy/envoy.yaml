@@ -33,6 +33,8 @@ static_resources:
           route_config:
             # The upstream server must see the same host as Tollkeeper.
             request_headers_to_remove: [x-forwarded-host]
+            # Envoy appends the policy's headers, so remove the upstream server's headers of the same names.
+            response_headers_to_remove: [x-ratelimit-limit, x-ratelimit-remaining, x-ratelimit-reset, ratelimit, ratelimit-policy]
             virtual_hosts:
             - name: generate
               domains: ["generate.example"]
@@ -97,7 +99,11 @@ static_resources:
                         typed_config:
                           "@type": type.googleapis.com/envoy.extensions.rate_limit_descriptors.expr.v3.Descriptor
                           descriptor_key: status
-                          text: response.code
+                          # The Lua filter below sets this metadata for a gRPC response. If the client
+                          # disconnects before there is a response, the status is 499.
+                          text: >-
+                            'tollkeeper.grpc' in metadata.filter_metadata ? metadata.filter_metadata['tollkeeper.grpc']['status']
+                            : has(response.code) && response.code > 0 ? response.code : 499
                     - request_headers: { header_name: ":method", descriptor_key: method }
                     - request_headers: { header_name: ":path", descriptor_key: path }
                     - request_headers: { header_name: ":authority", descriptor_key: "@host" }
@@ -129,6 +135,8 @@ static_resources:
               timeout: 0.25s
               # If the call fails: false fails open, and true fails closed with status 500.
               failure_mode_deny: false
+              # Otherwise a gRPC client gets UNAVAILABLE for a denial.
+              rate_limited_as_resource_exhausted: true
               # The client gets the headers that the policy defines. If it defines none, Envoy can generate
               # its own:
               # enable_x_ratelimit_headers: DRAFT_VERSION_03
@@ -156,6 +164,30 @@ static_resources:
                       typed_config:
                         "@type": type.googleapis.com/envoy.extensions.retry.priority.previous_priorities.v3.PreviousPrioritiesConfig
                         update_frequency: 3
+          # A gRPC response has HTTP status 200 even if the call failed, and descriptors cannot read trailers. This
+          # filter converts the gRPC status for the report. Remove the filter if you have no gRPC services.
+          - name: envoy.filters.http.lua
+            typed_config:
+              "@type": type.googleapis.com/envoy.extensions.filters.http.lua.v3.Lua
+              default_source_code:
+                inline_string: |
+                  local STATUSES = { [0] = 200, 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401 }
+                  local function record(response, code)
+                    local status = STATUSES[tonumber(code) or -1] or 500
+                    response:streamInfo():dynamicMetadata():set("tollkeeper.grpc", "status", tostring(status))
+                  end
+                  function envoy_on_response(response)
+                    local headers = response:headers()
+                    local is_grpc = ((headers:get("content-type") or "") .. ";"):find("^application/grpc[+;]")
+                    if headers:get(":status") ~= "200" then return end
+                    if headers:get("grpc-status") then return record(response, headers:get("grpc-status")) end
+                    if not is_grpc then return end
+                    -- A response that ends without a status counts as cancelled. This loop does not buffer the body.
+                    record(response, 1)
+                    for _ in response:bodyChunks() do end
+                    local trailers = response:trailers()
+                    if trailers and trailers:get("grpc-status") then record(response, trailers:get("grpc-status")) end
+                  end
           - name: envoy.filters.http.router
             typed_config:
               "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router

@@ -7,6 +7,8 @@ local client = tollkeeper.new {
   -- haproxy.cfg proxies these sockets to the nodes, and adds TLS.
   nodes = { { host = "unix@node-1.sock" }, { host = "unix@node-2.sock" }, { host = "unix@node-3.sock" } },
   timeout = 1000, seconds = true,
+  -- Respond with 500 to a wrong API name, token or permission, instead of failing open.
+  fail_on_setup_error = true,
   socket = function() return core.tcp() end,
 }
 
@@ -31,6 +33,10 @@ local function joined(lines)
   return lines and table.concat(lines, ",", 0, #lines)
 end
 
+-- The requests that await a report or a release, by the key in `txn.toll_request`. An action and a filter share no
+-- other state.
+local unfinished = {}
+
 core.register_action("toll_check", { "http-req" }, function(txn, api)
   local headers = txn.http:req_get_headers()
   local values = {
@@ -49,28 +55,70 @@ core.register_action("toll_check", { "http-req" }, function(txn, api)
   if answer.failed then core.Alert("tollkeeper: " .. answer.failed) end
   if answer.allowed then
     txn:set_var("txn.allowed", true)
-    txn:set_priv { api = api, headers = answer.headers, report = answer.report and values, permit = answer.permit }
+    txn:set_priv(answer.headers)
+    local key = txn:get_var("txn.toll_request")
+    if not key then return core.Alert("tollkeeper: add `filter lua.toll_finish` to the frontend") end
+    if answer.report or answer.permit then
+      unfinished[key] = { api = api, report = answer.report and values, permit = answer.permit }
+    end
     return
   end
-  local reply = txn:reply { status = answer.status, body = answer.body or "" }
-  for _, header in ipairs(answer.headers) do reply:add_header(header[1], header[2]) end
-  if answer.body then reply:add_header("Content-Type", answer.content_type) end
+  local status, denial_headers, body = tollkeeper.denial(answer, joined(headers["content-type"]))
+  local reply = txn:reply { status = status, body = body }
+  for _, header in ipairs(denial_headers) do
+    if header[2] ~= "" then reply:add_header(header[1], header[2]) end
+  end
   txn:done(reply)
 end, 1)
 
+-- The policy's headers replace those of the upstream server.
 core.register_action("toll_answered", { "http-res" }, function(txn)
-  local passed = txn:get_priv()
-  if not passed then return end
-  for _, header in ipairs(passed.headers) do txn.http:res_set_header(header[1], header[2]) end
-  -- Some policies count response statuses, such as failed logins, and some issue permits. The
-  -- client waits for neither. HAProxy does not tell Lua when the body has ended.
-  if not (passed.report or passed.permit) then return end
-  if passed.report then passed.report.status = txn.f:status() end
-  local function expect(done, why)
-    if not done then core.Alert("tollkeeper: " .. why) end
+  txn:set_var("txn.toll_answered", true)
+  for _, header in ipairs(txn:get_priv() or {}) do
+    if header[2] ~= "" then txn.http:res_set_header(header[1], header[2]) end
   end
-  core.register_task(function()
-    if passed.report then expect(client:report(passed.api, passed.report)) end
-    if passed.permit then expect(client:release(passed.permit)) end
-  end)
 end)
+
+-- Some policies count response statuses, such as failed logins, and some issue permits. Only a filter learns that a
+-- request has ended, also if the upstream server is down or the client disconnects.
+local Finish = { id = "tollkeeper", flags = filter.FLT_CFG_FL_HTX }
+Finish.__index = Finish
+
+function Finish:new() return setmetatable({}, Finish) end
+
+function Finish:start_analyze(txn, channel)
+  -- The address of this filter instance is unique until the request ends.
+  if not channel:is_resp() then txn:set_var("txn.toll_request", tostring(self)) end
+end
+
+-- A WebSocket would end at its handshake, unless a filter asks for the data that follows.
+function Finish:http_headers(_, message)
+  if unfinished[tostring(self)] and message:get_headers().upgrade then
+    filter.register_data_filter(self, message.channel)
+  end
+end
+
+function Finish:end_analyze(txn)
+  local request = unfinished[tostring(self)]
+  if not request then return end
+  unfinished[tostring(self)] = nil
+  if request.report then
+    -- If the client disconnects before the response, there is no status, or HAProxy's own 400.
+    local status = txn:get_var("txn.toll_status")
+    if not status or status == 400 and not txn:get_var("txn.toll_answered") then status = 499 end
+    request.report.status = tollkeeper.reported_status(status, txn:get_var("txn.toll_grpc_status"))
+  end
+  -- A filter cannot wait for Tollkeeper, so a task does.
+  core.register_task(function()
+    if request.report then
+      local done, why = client:report(request.api, request.report)
+      if not done then core.Alert("tollkeeper: no report: " .. why) end
+    end
+    if request.permit then
+      local done, why = client:release(request.permit)
+      if not done then core.Alert("tollkeeper: no release: " .. why) end
+    end
+  end)
+end
+
+core.register_filter("toll_finish", Finish, function(class) return class end)

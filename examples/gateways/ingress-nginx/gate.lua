@@ -13,13 +13,16 @@ local client = tollkeeper.new {
   },
   tls = { name = "tollkeeper", directory = "/etc/nginx/tollkeeper" },
   timeout = 1000,
+  -- Respond with 500 to a wrong API name, token or permission, instead of failing open.
+  fail_on_setup_error = true,
   socket = function() return ngx.socket.tcp() end,
 }
 
 ---@return table<string, string>
 local function attributes()
   return {
-    method = ngx.req.get_method(),
+    -- The request line keeps the client's method, which an error page changes to GET.
+    method = ngx.var.request:match("^%S+"),
     path = ngx.var.request_uri,
     -- Your authentication must identify the client. Here it sets a header.
     team = ngx.var.http_x_team,
@@ -33,36 +36,33 @@ local function attributes()
   }
 end
 
-local warned_apis = {}
-
--- A location has one handler for the end of a request, and the controller uses it.
----@param api string
-local function warn_of_missing_end(api)
-  if warned_apis[api] then return end
-  warned_apis[api] = true
-  ngx.log(ngx.WARN, "tollkeeper: the API ", api, " needs reports or releases, which ingress-nginx does not send")
+-- A location has one handler per phase, and the controller's handlers take the header filter and log phases. So the
+-- functions that those handlers call are wrapped.
+---@param module_name string
+---@param function_name string
+---@param hook fun()
+local function call_before(module_name, function_name, hook)
+  local module = require(module_name)
+  local original = assert(module[function_name], "this controller has no " .. module_name .. "." .. function_name)
+  module[function_name] = function(...)
+    hook()
+    return original(...)
+  end
 end
 
--- A plain return would count as a login under `satisfy: any`, and let the request skip authentication.
-local function pass()
-  return ngx.exit(ngx.DECLINED)
-end
+call_before("lua_ingress", "header", tollkeeper.nginx.set_headers)
+call_before("balancer", "log", tollkeeper.nginx.finish)
+-- If metrics are enabled, the location of a custom error page calls only this function.
+call_before("monitor", "call", tollkeeper.nginx.finish)
+
+-- For the locations in which the controller has no handlers. See values.yaml.
+gate.set_headers, gate.finish = tollkeeper.nginx.set_headers, tollkeeper.nginx.finish
 
 ---@param api string is empty if the Ingress is not limited
 function gate.check(api)
-  if api == "" then return pass() end
-
-  local answer = client:check(api, attributes())
-  if answer.failed then ngx.log(ngx.ERR, "tollkeeper: ", answer.failed) end
-  if answer.report or answer.permit then warn_of_missing_end(api) end
-
-  for _, header in ipairs(answer.headers) do ngx.header[header[1]] = header[2] end
-  if answer.allowed then return pass() end
-
-  if answer.body then ngx.header["Content-Type"] = answer.content_type end
-  ngx.status = answer.status
-  ngx.print(answer.body or "")
-  return ngx.exit(answer.status)
+  -- A plain return would count as a login under `satisfy: any`, and let the request skip authentication.
+  if api == "" then return ngx.exit(ngx.DECLINED) end
+  return tollkeeper.nginx.check(client, api, attributes())
 end
 
 return gate

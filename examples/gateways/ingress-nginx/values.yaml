@@ -2,11 +2,16 @@
 controller:
   # These are keys of the controller's ConfigMap, so `allow-snippet-annotations` can stay off.
   config:
+    # NAMESPACE/NAME can have 317 characters, and the default size fits only 46.
+    map-hash-bucket-size: "512"
     http-snippet: |
       # The Ingresses to limit, and the API of each.
       map "$namespace/$ingress_name" $toll_api {
         default/media media;
       }
+      # These handlers run where the controller has none, such as for custom error pages.
+      header_filter_by_lua_block { require("tollkeeper.gate").set_headers() }
+      log_by_lua_block { require("tollkeeper.gate").finish() }
       lua_ssl_trusted_certificate /etc/nginx/tollkeeper/ca.crt;
       lua_ssl_protocols TLSv1.2 TLSv1.3;
     location-snippet: |

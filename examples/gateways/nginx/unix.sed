@@ -6,7 +6,9 @@ user www-data;
 
 # There is no other node to prefer.
 /# nginx has no health checks/,/# has marked all three as down/d
-s|ready-nodes\$toll_route&if_ready|all-nodes$toll_route|
+/# Each call goes to the ready nodes/d
+/ready-nodes\$toll_route/d
+/ x  *@tollkeeper;/d
 s|server 127\.0\.0\.1:7443;|server unix:/run/tollkeeper/http.sock;|
 /server 127\.0\.0\..:7443/d
 

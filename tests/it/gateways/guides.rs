@@ -4,8 +4,7 @@ use super::front::Files;
 use super::{Gateway, NGINX, ROOT};
 
 /// The whole `nginx.conf` of the guide to forward-auth. It speaks no TLS.
-pub(super) const GUIDE_NGINX: Gateway =
-    Gateway { prepare: take_config_of_guide, reports: false, releases: false, ..NGINX };
+pub(super) const GUIDE_NGINX: Gateway = Gateway { prepare: take_config_of_guide, ..NGINX };
 
 /// The only block of code in a guide that has `text`.
 pub(super) fn block(guide: &str, text: &str) -> String {
@@ -27,5 +26,6 @@ fn take_config_of_guide(files: &mut Files) {
     let config: String = config.split_inclusive('\n').filter(is_kept).collect();
 
     let config = config.replace("7480", "8080").replace("7481", "9000").replace("shop", "media");
+    files.clear();
     files.insert("nginx.conf".to_owned(), config);
 }

@@ -5,19 +5,14 @@
 
 use tollkeeper_testkit::{Directory, lock_exclusive, until};
 
-use super::front::{Files, front, front_with, installed, send_request};
+use super::front::{Files, files, front, front_with, installed, send_request};
 use super::guides::block;
 use super::nodes::daemon;
 use super::upstream::upstream;
 use super::{Gateway, NGINX_LUA, ROOT, one_node};
 
-pub(super) const INGRESS: Gateway = Gateway {
-    directory: "ingress-nginx",
-    prepare: act_as_controller,
-    reports: false,
-    releases: false,
-    ..NGINX_LUA
-};
+pub(super) const INGRESS: Gateway =
+    Gateway { directory: "ingress-nginx", prepare: act_as_controller, ..NGINX_LUA };
 
 /// From the annotations `auth-url` and `auth-response-headers`.
 const AUTH: &str = "auth_request /_auth; auth_request_set $authHeader0 $upstream_http_x_team; \
@@ -47,13 +42,31 @@ fn act_as_controller(files: &mut Files) {
     });
     let config = template("nginx.conf")
         .replace("LOCATIONS", &locations.concat())
+        .replace("MAP_HASH_BUCKET_SIZE", map_hash_bucket_size(values))
         .replace("HTTP_SNIPPET", &snippet(values, "http-snippet"))
         .replace("LOCATION_SNIPPET", &snippet(values, "location-snippet"));
     files.insert("nginx.conf".to_owned(), config);
+    for module in ["balancer", "lua_ingress", "monitor"] {
+        files.insert(format!("{module}.lua"), template("controller.lua"));
+    }
 
     for text in files.values_mut() {
         *text = outside_kubernetes(text);
     }
+}
+
+fn map_hash_bucket_size(values: &str) -> &str {
+    let size = values.lines().find_map(|line| line.trim().strip_prefix("map-hash-bucket-size: "));
+    // This is the controller's default.
+    size.unwrap_or("64").trim_matches('"')
+}
+
+/// The variables and Lua handlers of a location that belongs to the Ingress `name`.
+pub(super) fn handlers(name: &str) -> String {
+    let location = template("location.conf").replace("INGRESS", name);
+    let is_kept = |line: &&str| line.contains("set $") || line.contains("_by_lua");
+    let own: String = location.split_inclusive('\n').filter(is_kept).collect();
+    own + &snippet(&files(&INGRESS)["values.yaml"], "location-snippet")
 }
 
 fn template(name: &str) -> String {
@@ -123,6 +136,25 @@ jobs  = { on = "/jobs", concurrent = 1, lease = "1hour" }
     assert_eq!([(); 2].map(|()| status("/errors", &[])), [200, 429]);
     assert_eq!([(); 2].map(|()| status("/unlisted", &[])), [200, 200]);
 
-    assert_eq!(status("/jobs", &[]), 200);
-    until("the log warns", || front.file("error.log").contains("needs reports or releases"));
+    (0..3).for_each(|_| until("the permit is free", || status("/jobs", &[]) == 200));
+}
+
+/// Regression: from 47 characters on, nginx refused the controller's whole configuration.
+#[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
+fn an_ingress_with_the_longest_name_is_limited() {
+    const POLICY: &str = "schema = 1\napi.media.limit.once = { on = '/once', bucket = '1/day' }";
+    let Some(binary) = installed(&INGRESS) else { return };
+    let directory = Directory::new("ingress-long-name");
+    let daemon = daemon(&directory.write("policy.toml", POLICY));
+    let namespace = "0".repeat(63);
+    let name = format!("{}a", "a-1.".repeat(63));
+    let changes = [
+        ("default/media media;", &*format!("{namespace}/{name} media;")),
+        ("set $namespace default;", &format!("set $namespace {namespace};")),
+        ("set $ingress_name media;", &format!("set $ingress_name {name};")),
+    ];
+    let front = front_with(&INGRESS, &binary, &daemon, upstream(), &changes);
+    let statuses = [(); 2].map(|()| send_request(front.address, "/once", &[]).unwrap().status);
+    assert_eq!(statuses, [200, 429]);
 }

@@ -118,8 +118,8 @@ fn a_request_that_passed_without_an_answer_is_reported() {
     let directory = Directory::new("lua-unanswered");
     let (node, nodes) = first_node(&directory, "bucket = '1/day', charge = 'reported'");
     let unanswered =
-        "(function(api) client:warm(api) return client:unavailable(api, 'a test') end)(";
-    in_host(&NGINX_LUA, &[("nodes = {", &nodes), ("client:check(", unanswered)], |front| {
+        "= (function(api) client:warm(api) return client:unavailable(api, 'a test') end)(";
+    in_host(&NGINX_LUA, &[("nodes = {", &nodes), ("= client:check(", unanswered)], |front| {
         assert_eq!(status(front, "/calls", "t"), 200);
         let peek = ["peek", "media", "POST /calls", "team=t"];
         let tls = ["--tls", &certificates("gateway")];
@@ -133,8 +133,11 @@ fn a_request_that_passed_without_an_answer_is_reported() {
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
 fn a_node_with_another_name_in_its_certificate_is_not_asked() {
-    let changes =
-        [("name = \"tollkeeper\"", "name = \"other\""), ("host tollkeeper", "host other")];
+    let changes = [
+        ("name = \"tollkeeper\"", "name = \"other\""),
+        ("host tollkeeper", "host other"),
+        ("fail_on_setup_error = true,", ""),
+    ];
     in_each_host(&changes, |front| {
         assert_eq!([(); 3].map(|()| status(front, "/calls", "t")), [200; 3]);
     });
