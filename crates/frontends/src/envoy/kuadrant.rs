@@ -23,7 +23,7 @@ use super::grpc::{CallError, Code, decode, frame, unframe};
 use super::parse;
 use super::proto::{
     CommitRequest, CommitResponse, RateLimitDescriptor, RateLimitRequest, RateLimitResponse,
-    ReserveRequest, ReserveResponse,
+    ReserveRequest, ReserveResponse, WindowFormat,
 };
 use super::reply::{self, OutcomeIndex};
 
@@ -182,5 +182,5 @@ fn response(
     outcome: OutcomeIndex,
 ) -> Result<RateLimitResponse, CallError> {
     let handle = parse::lookup_handle(request.domain, &batch.loaded().policy)?;
-    Ok(reply::build_response(batch, handle, &[outcome], &mut None)?.0)
+    Ok(reply::build_response(batch, handle, &[outcome], WindowFormat::Unit, &mut None)?.0)
 }

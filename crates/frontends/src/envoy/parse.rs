@@ -24,7 +24,7 @@ use std::num::IntErrorKind;
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::hex;
 use tollkeeper_engine::permit::PermitId;
-use tollkeeper_engine::quota::UNITS_MAX;
+use tollkeeper_engine::quota::{UNITS_MAX, WINDOW_MAX};
 use tollkeeper_engine::time::Now;
 use tollkeeper_policy::envoy_names::{
     DESCRIPTOR, PlainNames, api_name, attribute_name, is_legacy_attribute_name, plain_descriptor,
@@ -75,6 +75,8 @@ pub(super) enum DescriptorError {
     NotOnlyAttributes,
     #[error("`limit.unit` must be one of SECOND to YEAR, but is {found}")]
     Unit { found: i32 },
+    #[error("`limit.unit_multiplier` must be 1 to {max} for this unit, but is {found}")]
+    UnitMultiplier { found: u64, max: u64 },
     #[error("must have 1 to {ENTRIES_MAX} entries, but has {found}")]
     EntryCount { found: usize },
     #[error("entry `permit` must be 32 hexadecimal digits, but is `{found}`")]
@@ -236,7 +238,13 @@ fn parse_rate(limit: RateLimitOverride) -> Result<RequestRate, DescriptorError> 
     let Some((secs, _)) = UNITS.iter().find(|(_, unit)| *unit as i32 == limit.unit) else {
         return Err(DescriptorError::Unit { found: limit.unit });
     };
-    Ok(RequestRate { units: limit.requests_per_unit, window_secs: *secs as u32 })
+
+    let multiplier = limit.unit_multiplier.map_or(1, |multiplier| u64::from(multiplier.value));
+    let max = WINDOW_MAX.as_secs_ceil() / secs;
+    if !(1..=max).contains(&multiplier) {
+        return Err(DescriptorError::UnitMultiplier { found: multiplier, max });
+    }
+    Ok(RequestRate { units: limit.requests_per_unit, window_secs: (secs * multiplier) as u32 })
 }
 
 /// Returns `None` if the descriptor is unusable. Records a problem in `error`, even if the

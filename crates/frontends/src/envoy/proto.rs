@@ -2,6 +2,7 @@
 //! gRPC health service.
 //!
 //! The messages declare only the fields that this frontend uses. The decoder skips all others.
+//! `tests/schema.rs` compares the messages with the descriptors in an Envoy binary.
 //!
 //! Descriptor keys and values are bytes here, although Envoy defines them as strings. The proxy's
 //! clients control these values. With strings, one byte of invalid UTF-8 would fail the whole call,
@@ -20,6 +21,26 @@ pub(super) struct RateLimitRequest {
     /// The cost. 0 means 1.
     #[prost(uint32, tag = "3")]
     pub(super) hits_addend: u32,
+}
+
+impl RateLimitRequest {
+    /// Returns the window format that the caller is known to understand. A call does not state the
+    /// proxy's version, so the only evidence is a multiplier in the call itself.
+    pub(super) fn window_format(&self) -> WindowFormat {
+        let mut limits = self.descriptors.iter().filter_map(|descriptor| descriptor.limit);
+        if limits.any(|limit| limit.unit_multiplier.is_some()) {
+            WindowFormat::UnitAndMultiplier
+        } else {
+            WindowFormat::Unit
+        }
+    }
+}
+
+/// The fields of [`RateLimit`] with which a response may describe a window.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WindowFormat {
+    Unit,
+    UnitAndMultiplier,
 }
 
 /// `envoy.extensions.common.ratelimit.v3.RateLimitDescriptor`.
@@ -53,6 +74,16 @@ pub(super) struct RateLimitOverride {
     pub(super) requests_per_unit: u32,
     #[prost(enumeration = "Unit", tag = "2")]
     pub(super) unit: i32,
+    /// The number of units in the window, since Envoy 1.40. The default is 1.
+    #[prost(message, optional, tag = "3")]
+    pub(super) unit_multiplier: Option<UInt32Value>,
+}
+
+/// `google.protobuf.UInt32Value`.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct UInt32Value {
+    #[prost(uint32, tag = "1")]
+    pub(super) value: u32,
 }
 
 /// `google.protobuf.UInt64Value`.
@@ -109,6 +140,9 @@ pub(super) struct RateLimit {
     pub(super) unit: i32,
     #[prost(string, tag = "3")]
     pub(super) name: String,
+    /// As in [`RateLimitOverride`]. An older Envoy ignores this field, and shows a window of one unit.
+    #[prost(message, optional, tag = "4")]
+    pub(super) unit_multiplier: Option<UInt32Value>,
 }
 
 /// `RateLimitResponse.RateLimit.Unit`.

@@ -13,7 +13,7 @@ use tollkeeper_service::{CheckError, ItemOutcome, PartOutcome, RequestBatch};
 use super::grpc::{self, CallError};
 use super::proto::{
     DescriptorStatus, Duration, HeaderValue, RateLimit, RateLimitResponse, ResponseCode,
-    StringStruct, UNITS, Unit,
+    StringStruct, UInt32Value, UNITS, Unit, WindowFormat,
 };
 
 /// The location of a descriptor's outcome in the request batch.
@@ -35,6 +35,7 @@ pub(super) fn build_response(
     batch: &RequestBatch,
     handle: &Handle,
     outcomes: &[OutcomeIndex],
+    window_format: WindowFormat,
     warning: &mut Option<String>,
 ) -> Result<(RateLimitResponse, Option<PermitId>), CallError> {
     let mut response =
@@ -43,7 +44,9 @@ pub(super) fn build_response(
     response.statuses.reserve_exact(outcomes.len());
     for outcome in outcomes {
         response.statuses.push(match *outcome {
-            OutcomeIndex::Part { check, part } => part_status(batch, check, part, handle),
+            OutcomeIndex::Part { check, part } => {
+                part_status(batch, check, part, handle, window_format)
+            }
             OutcomeIndex::Request(index) => match batch.item(index).outcome() {
                 ItemOutcome::Amended(..) | ItemOutcome::Released(_) => ok(),
                 ItemOutcome::Failed(problem) if check.is_some() => {
@@ -248,6 +251,7 @@ fn part_status(
     index: usize,
     part: usize,
     handle: &Handle,
+    window_format: WindowFormat,
 ) -> DescriptorStatus {
     match batch.part(index, part) {
         PartOutcome::Decided { rule: Some(RuleEffect::Deny), .. } => over_limit(),
@@ -255,7 +259,8 @@ fn part_status(
             DescriptorStatus { limit_remaining: u32::MAX, ..ok() }
         }
         PartOutcome::Decided { readings, limits, rule: None } => {
-            status(handle, limits, readings, binding_among(readings, batch.item(index).outcome()))
+            let binding = binding_among(readings, batch.item(index).outcome());
+            status(handle, limits, readings, binding, window_format)
         }
         PartOutcome::Undecided => match batch.item(index).outcome() {
             ItemOutcome::FailedOpen(_) => ok(),
@@ -280,6 +285,7 @@ fn status(
     limits: &[u16],
     readings: &[Reading],
     known_binding: Option<usize>,
+    window_format: WindowFormat,
 ) -> DescriptorStatus {
     let passes = readings.iter().all(Reading::passes);
     let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
@@ -298,9 +304,11 @@ fn status(
 
     let limit = handle.limits().get(usize::from(*limit));
     status.limit_remaining = to_u32(reading.remaining());
+    let (unit, multiplier) = window(&reading.quota, window_format);
     status.current_limit = Some(RateLimit {
         requests_per_unit: to_u32(reading.limit()),
-        unit: unit(&reading.quota) as i32,
+        unit: unit as i32,
+        unit_multiplier: (multiplier > 1).then_some(UInt32Value { value: multiplier }),
         name: limit.map(|limit| limit.qualified_name()).unwrap_or_default(),
     });
 
@@ -324,13 +332,19 @@ fn to_u32(units: u64) -> u32 {
     u32::try_from(units).unwrap_or(u32::MAX)
 }
 
-/// Returns the unit that exactly equals the quota's full refill time, or [`Unit::Unknown`].
-fn unit(quota: &Quota) -> Unit {
-    let secs = window_secs(quota);
-    let unit = UNITS
-        .iter()
-        .find(|(unit_secs, _)| Some(*unit_secs) == secs && has_whole_second_period(quota));
-    unit.map_or(Unit::Unknown, |(_, unit)| *unit)
+/// Returns the largest unit and its multiplier that exactly equal the quota's full refill time. The
+/// unit is [`Unit::Unknown`] if `format` cannot express that time.
+fn window(quota: &Quota, format: WindowFormat) -> (Unit, u32) {
+    let multiplier_max = match format {
+        WindowFormat::Unit => 1,
+        WindowFormat::UnitAndMultiplier => u32::MAX,
+    };
+    let secs = window_secs(quota).filter(|_| has_whole_second_period(quota)).unwrap_or(0);
+    let dividing = UNITS.iter().rfind(|(unit_secs, _)| secs.is_multiple_of(*unit_secs));
+    dividing
+        .and_then(|(unit_secs, unit)| Some((*unit, u32::try_from(secs / unit_secs).ok()?)))
+        .filter(|(_, multiplier)| (1..=multiplier_max).contains(multiplier))
+        .unwrap_or((Unit::Unknown, 1))
 }
 
 /// Whether the quota's full refill time is a whole number of seconds.
@@ -377,7 +391,19 @@ mod tests {
             (Quota::concurrent(5, secs(60)).unwrap(), Unit::Unknown),
             (Quota::level(5).unwrap(), Unit::Unknown),
         ] {
-            assert_eq!(unit(&quota), expected, "{quota:?}");
+            assert_eq!(window(&quota, WindowFormat::Unit), (expected, 1), "{quota:?}");
+        }
+
+        for (quota, expected) in [
+            (fixed(secs(60)), (Unit::Minute, 1)),
+            (fixed(secs(90)), (Unit::Second, 90)),
+            (fixed(secs(300)), (Unit::Minute, 5)),
+            (fixed(secs(14 * 86_400)), (Unit::Week, 2)),
+            (bucket(60, 60, 120), (Unit::Minute, 2)),
+            (bucket(61, 60, 60), (Unit::Unknown, 1)),
+            (Quota::level(5).unwrap(), (Unit::Unknown, 1)),
+        ] {
+            assert_eq!(window(&quota, WindowFormat::UnitAndMultiplier), expected, "{quota:?}");
         }
     }
 

@@ -104,8 +104,9 @@ async fn should_rate_limit(
     let time_left = || deadline.map_or(Nanos::ZERO, |at| at.since(decider.cluster_time()));
     batch.decide_and_park(|| Some(max_delay(time_left()))).await;
 
+    let window_format = message.window_format();
     let (response, permit) =
-        reply::build_response(&batch, call.handle, &outcomes, &mut call.warning)?;
+        reply::build_response(&batch, call.handle, &outcomes, window_format, &mut call.warning)?;
     decider.with(|decider| {
         costs::record_checks(&decider.service, &batch, call.handle, &message, &outcomes)
     });

@@ -5,6 +5,8 @@ mod connections;
 
 mod descriptors;
 
+mod schema;
+
 mod tokens;
 
 use std::collections::BTreeMap;
@@ -64,7 +66,8 @@ impl TestClient {
             UtcTime::from_nanos(1_714_752_000_000_000_000 + self.nanos),
         );
         batch.decide_at(&mut DecisionClock::new(|| now));
-        reply::build_response(&batch, call.handle, &outcomes, &mut call.warning).unwrap().0
+        let format = message.window_format();
+        reply::build_response(&batch, call.handle, &outcomes, format, &mut call.warning).unwrap().0
     }
 
     /// Whether the whole call passed, and then each descriptor.
@@ -388,7 +391,8 @@ proptest! {
 fn full_call() -> Vec<u8> {
     let mut call = message(&[(Some(0), Some(1), Some(2)), (Some(2), None, None)]);
     call.hits_addend = 3;
-    call.descriptors[0].limit = Some(RateLimitOverride { requests_per_unit: 9, unit: 2 });
+    call.descriptors[0].limit =
+        Some(RateLimitOverride { requests_per_unit: 9, unit: 2, unit_multiplier: None });
     call.descriptors[1].is_negative_hits = true;
     call.encode_to_vec()
 }

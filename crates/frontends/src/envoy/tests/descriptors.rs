@@ -1,7 +1,7 @@
 //! Tests of unusual descriptors, descriptors with only a method or only a path, and an API's
 //! `envoy` setting.
 
-use super::super::proto::Unit;
+use super::super::proto::{UInt32Value, Unit};
 use super::super::{DESCRIPTORS_MAX, ENTRIES_MAX};
 use super::*;
 
@@ -33,9 +33,16 @@ impl TestClient {
 
 fn with_rate(requests_per_unit: u32, unit: i32, base: &RateLimitDescriptor) -> RateLimitDescriptor {
     RateLimitDescriptor {
-        limit: Some(RateLimitOverride { requests_per_unit, unit }),
+        limit: Some(RateLimitOverride { requests_per_unit, unit, unit_multiplier: None }),
         ..base.clone()
     }
+}
+
+/// Returns a descriptor with a quota of 3 for each `value` times `unit`.
+fn with_multiplier(value: u32, unit: Unit) -> RateLimitDescriptor {
+    let unit_multiplier = Some(UInt32Value { value });
+    let limit = RateLimitOverride { requests_per_unit: 3, unit: unit as i32, unit_multiplier };
+    RateLimitDescriptor { limit: Some(limit), ..descriptor(&[("user", "u")]) }
 }
 
 fn with_hits(value: u64, base: &RateLimitDescriptor) -> RateLimitDescriptor {
@@ -207,4 +214,56 @@ fn imported_rules_may_have_more_keys_than_an_api_has_attributes() {
             assert_eq!(client.passes("a", &[(route, route), ("user", user)], 60), units);
         }
     }
+}
+
+/// Regression: the multiplier was ignored, so "3 per 3,600 seconds" admitted 3 per second.
+#[test]
+fn a_multiplier_lengthens_the_window_of_a_quota_override() {
+    let mut client = api(USERS);
+    let mut passes_after = |seconds: u64, descriptor: RateLimitDescriptor| {
+        client.nanos += seconds * 1_000_000_000;
+        let call = RateLimitRequest {
+            domain: "a".to_owned(),
+            descriptors: vec![descriptor],
+            hits_addend: 0,
+        };
+        (0..5).filter(|_| client.call(&call).overall_code == OK).count()
+    };
+
+    assert_eq!(passes_after(0, with_multiplier(3600, Unit::Second)), 3);
+    assert_eq!(passes_after(2, with_multiplier(3600, Unit::Second)), 0);
+    // Other spellings of the same window share the counter.
+    assert_eq!(passes_after(3597, with_multiplier(60, Unit::Minute)), 0);
+    assert_eq!(passes_after(0, with_rate(3, Unit::Hour as i32, &descriptor(&[("user", "u")]))), 0);
+    assert_eq!(passes_after(1, with_multiplier(1, Unit::Hour)), 3);
+    assert_eq!(passes_after(0, with_multiplier(366, Unit::Day)), 3);
+}
+
+#[test]
+fn an_invalid_multiplier_is_reported_and_the_quota_of_the_policy_applies() {
+    for (multiplier, unit, max) in
+        [(0, Unit::Day, 366), (367, Unit::Day, 366), (u32::MAX, Unit::Year, 1)]
+    {
+        let client = api(USERS);
+        let descriptors = [with_multiplier(multiplier, unit)];
+        assert_eq!(client.thrice(&descriptors), [true, false, false]);
+        let error = &metadata(&client.send_with(Permissions::ALL, &descriptors))["error"];
+        let expected = format!("must be 1 to {max} for this unit, but is {multiplier}");
+        assert!(error.ends_with(&expected), "{error}");
+    }
+}
+
+/// An older Envoy would show 10 minutes with a multiplier as a window of one minute.
+#[test]
+fn a_response_has_a_multiplier_only_if_the_call_has_one() {
+    let client = api("limit.users = { per = ['user'], fixed = '5/10min' }");
+    let window = |descriptor| {
+        let response = client.send_with(Permissions::ALL, &[descriptor]);
+        let limit = response.statuses[0].current_limit.clone().unwrap();
+        (limit.unit(), limit.unit_multiplier.map(|multiplier| multiplier.value))
+    };
+
+    assert_eq!(window(descriptor(&[("user", "u")])), (Unit::Unknown, None));
+    assert_eq!(window(with_multiplier(10, Unit::Minute)), (Unit::Minute, Some(10)));
+    assert_eq!(window(with_multiplier(60, Unit::Minute)), (Unit::Hour, None));
 }

@@ -30,6 +30,7 @@ fn charge(value: u64, limit: Option<(u32, Unit)>) -> RateLimitRequest {
     descriptors[0].limit = limit.map(|(requests_per_unit, unit)| RateLimitOverride {
         requests_per_unit,
         unit: unit as i32,
+        unit_multiplier: None,
     });
     RateLimitRequest { domain: DOMAIN.to_owned(), descriptors, hits_addend: 0 }
 }
