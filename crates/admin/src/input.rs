@@ -2,7 +2,7 @@
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tollkeeper_frontends::http::check_request::attribute_text;
+use tollkeeper_frontends::http::check_request::{attribute_text, present_attributes};
 use tollkeeper_frontends::http::json::{Fields, invalid_field};
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::HttpError;
@@ -62,8 +62,9 @@ pub(super) fn parse_key(found: Option<Value>) -> Result<OverrideKey, HttpError> 
     let pair = |(name, value)| Some((name, attribute_text(value).ok()?));
     match found {
         Some(Value::String(text)) if text == ALL_KEYS => Ok(None),
-        Some(Value::Object(attributes)) if !attributes.is_empty() => {
-            attributes.into_iter().map(pair).collect::<Option<_>>().map(Some).ok_or_else(wrong_key)
+        Some(Value::Object(attributes)) => {
+            let key: OverrideKey = present_attributes(attributes).map(pair).collect();
+            key.filter(|key| !key.is_empty()).map(Some).ok_or_else(wrong_key)
         }
         _ => Err(wrong_key()),
     }

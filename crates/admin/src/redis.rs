@@ -107,6 +107,7 @@ impl KeyFilter {
         let mut hash = None;
         for (name, value) in attributes {
             match (&**name, value.as_str()) {
+                _ if value.is_null() => {}
                 ("project", Some(value)) => project = Some(parse_project(value)?),
                 ("key", Some(value)) => substring = Some(value.to_owned()),
                 (HASH, Some(value)) => {

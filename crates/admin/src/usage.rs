@@ -21,7 +21,8 @@ use super::{AdminPort, redis};
 pub(super) async fn usage(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let subject = Fields::parse(&request.body)?;
     let is_redis = subject.0.get("api").is_some_and(|api| api == redis::API);
-    Ok(respond_json(&match subject.0.get("attributes").unwrap_or(&Map::new().into()) {
+    let attributes = subject.0.get("attributes").filter(|found| !found.is_null());
+    Ok(respond_json(&match attributes.unwrap_or(&Map::new().into()) {
         Value::Object(attributes) if is_redis && redis::is_visible(port, &request) => {
             redis::usage(port, &request, attributes).await?
         }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 use tollkeeper_engine::billing::totals::GapDirection;
+use tollkeeper_frontends::http::check_request::present_attributes;
 use tollkeeper_service::observe::denial_spans::DenierKind;
 
 /// A request to list totals or denials, or to erase a customer.
@@ -13,6 +14,7 @@ use tollkeeper_service::observe::denial_spans::DenierKind;
 pub struct HistoryQuery {
     pub api: String,
     /// Selects one customer. Empty selects all.
+    #[serde(deserialize_with = "deserialize_attributes")]
     pub attributes: Map<String, Value>,
     /// Selects rows that extend to this time or later.
     pub from: Option<String>,
@@ -181,4 +183,11 @@ pub struct TotalList {
     /// The attributes that a row's `key` may contain.
     pub attributes: Vec<String>,
     pub next: Option<String>,
+}
+
+fn deserialize_attributes<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Map<String, Value>, D::Error> {
+    let attributes = Option::deserialize(deserializer)?.unwrap_or_default();
+    Ok(present_attributes(attributes).collect())
 }

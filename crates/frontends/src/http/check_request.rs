@@ -5,7 +5,7 @@ pub(super) mod fast_parse;
 
 use std::borrow::Cow;
 
-use serde_json::Value;
+use serde_json::{Map, Value};
 use tollkeeper_engine::quota::UNITS_MAX;
 use tollkeeper_policy::{HASH, Handle, Policy, REQUESTS, Request, SlotUse, parse_hash};
 
@@ -219,18 +219,23 @@ fn take_target(fields: &mut Fields) -> Result<Target<'static>, HttpError> {
 
 fn parse_attributes<'b>(found: Option<Value>) -> Result<Vec<(Text<'b>, Text<'b>)>, HttpError> {
     let fields = match found {
-        None => return Ok(Vec::new()),
+        None | Some(Value::Null) => return Ok(Vec::new()),
         Some(Value::Object(fields)) => fields,
         Some(other) => return Err(invalid_field("attributes", &other, "an object of strings")),
     };
-    fields.into_iter().map(|(name, value)| parse_attribute(name, value)).collect()
+    present_attributes(fields).map(|(name, value)| parse_attribute(name, value)).collect()
+}
+
+/// Returns the attributes that have a value. An attribute that is `null` counts as absent.
+pub fn present_attributes(all: Map<String, Value>) -> impl Iterator<Item = (String, Value)> {
+    all.into_iter().filter(|(_, value)| !value.is_null())
 }
 
 fn parse_attribute<'b>(name: String, value: Value) -> Result<(Text<'b>, Text<'b>), HttpError> {
     match attribute_text(value) {
         Ok(text) => Ok((name.into(), text.into())),
         Err(other) => {
-            let allowed = "a string, a boolean, or a number that can be represented exactly";
+            let allowed = "a string, a boolean, null, or a number that can be represented exactly";
             Err(invalid_field(&format!("attributes.{}", excerpt(&name)), &other, allowed))
         }
     }
@@ -344,7 +349,7 @@ mod tests {
             ),
             (
                 r#"{"api":"media","class":"read","attributes":{"team":[7]}}"#,
-                "BAD_REQUEST: field `attributes.team` must be a string, a boolean, or a number \
+                "BAD_REQUEST: field `attributes.team` must be a string, a boolean, null, or a number \
                  that can be represented exactly, but is [7]",
             ),
             (
