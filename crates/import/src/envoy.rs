@@ -167,9 +167,14 @@ impl Importer {
             }
         }
 
-        let is_null =
-            |node: &YamlNode| matches!(&node.value, YamlValue::Text(text) if text == "null");
-        let rate = fields.remove("rate_limit").filter(|node| !is_null(node));
+        let mut rate = fields.remove("rate_limit");
+        // Normalization has removed a real null. Earlier releases accepted the string, so it is not
+        // an error.
+        if let Some(node) = rate.take_if(|node| node.text() == Some("null")) {
+            let text = "`rate_limit` is the string \"null\", so this descriptor gets no limit; \
+                        write a table, or `null` without quotes";
+            self.warn(node.line, text);
+        }
         let nested = fields.remove("descriptors");
         for key in fields.remaining_keys() {
             self.warn_unknown_key(key);

@@ -114,6 +114,18 @@ fn every_spelling_gives_the_same_policy() {
     assert_eq!(tables("domain: app\ndescriptors:\n"), tables("domain: app\ndescriptors: []\n"));
 }
 
+/// Regression: a quoted `null` is a string, but was silently imported as no rate.
+#[test]
+fn only_an_unquoted_null_means_no_rate() {
+    let with =
+        |rate: &str| format!("domain: app\ndescriptors:\n- key: user\n  rate_limit: {rate}\n");
+    assert_eq!(tables(&with("null")), tables("domain: app\ndescriptors:\n- key: user\n"));
+    assert_eq!(warnings(&with("null")), [""; 0]);
+    for rate in ["'null'", "\"null\"", "!!str null"] {
+        assert!(warnings(&with(rate)).concat().contains("is the string \"null\""), "{rate}");
+    }
+}
+
 #[test]
 fn aliases_and_merge_keys_are_written_out() {
     let short = "domain: app\ndescriptors:\n\
