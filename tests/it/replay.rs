@@ -456,3 +456,18 @@ fn a_heroku_log_counts_each_request_once_from_the_source_with_the_attributes() {
         assert!(text.split_whitespace().collect::<Vec<_>>().join(" ").contains(hint), "{text}");
     }
 }
+
+/// Regression: after an invalid request, the previous request's report limits were still in the
+/// buffers, so the invalid request counted as incomplete for lack of their amounts.
+#[test]
+fn an_invalid_request_does_not_inherit_the_limits_of_the_previous_report() {
+    let api = "limit.a = { on = '/ai', meter = 'tokens', charge = 'reported', fixed = '9/day' }\n\
+               limit.b = { on = '/big', meter = 'size', cost = 9, fixed = '99/day' }";
+    let line = |second, path, more: &str| {
+        nginx(&[("::1", second, path)]).replace('\n', &format!(" {more}\n"))
+    };
+    let log = line(0, "/ai", "tokens=1 size=1") + &line(1, "/big", "size=9007199254740991");
+
+    let found = report(&directory_with("stale", api, &log), "");
+    assert_eq!([&found["denied"], &found["incomplete"]], [&json!(1), &json!({})], "{found}");
+}

@@ -223,6 +223,10 @@ impl<'p> PolicyRun<'p> {
         let handle = self.handle;
         let start = logged.entry.start;
         let has_reports = handle.counts_reports();
+        // The caller also reads these buffers after an error.
+        self.buffers.report_charges.clear();
+        self.buffers.report_limits.clear();
+
         let resolved = if has_reports {
             self.resolve_before_response(finished_request, start)?
         } else {
@@ -233,8 +237,6 @@ impl<'p> PolicyRun<'p> {
             &mut self.buffers;
         handle.limits().apply_delays(MaxDelay::MAX, charges, limits);
 
-        report_charges.clear();
-        report_limits.clear();
         if has_reports {
             let context = self.customers.context_at(start + logged.duration());
             // Errors are ignored: a server rejects a report that lacks an attribute, and also
