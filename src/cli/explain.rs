@@ -197,6 +197,9 @@ fn explain_text(report: &ExplainReport) -> String {
 /// Describes when a request that `limit` denies could pass.
 fn retry_text(limit: &LimitState) -> String {
     match (limit.retry.as_deref(), limit.retry_after_ns) {
+        (Some("after"), Some(nanos)) if limit.of == Some(0) => {
+            format!("blocked, retry in {}", duration(nanos))
+        }
         (Some("after"), Some(nanos)) => format!("retry in {}", duration(nanos)),
         _ if limit.kind == "prepaid" && limit.quota.is_none() => {
             "needs a grant of credits".to_owned()

@@ -80,6 +80,9 @@ fn push_numbers(limit: &LimitReport, denied: bool, line: &mut String) {
                 " · retry when units are released, or after a grant if the limit is prepaid"
             )
         }
+        (_, Some(nanos)) if limit.limit == Some(0) => {
+            write!(line, " · blocked · retry in {}", duration(nanos))
+        }
         (_, Some(nanos)) => write!(line, " · retry in {}", duration(nanos)),
         (_, None) if limit.limit == Some(0) => write!(line, " · blocked"),
         (_, None) => write!(line, " · never passes at this cost"),

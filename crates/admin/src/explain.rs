@@ -8,6 +8,7 @@ use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};
 use tollkeeper_engine::delay::MaxDelay;
 use tollkeeper_engine::table::DecisionClock;
 use tollkeeper_engine::time::{Nanos, Now};
+use tollkeeper_engine::timed_block;
 use tollkeeper_frontends::http::check_request::CheckRequest;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
@@ -96,7 +97,7 @@ fn explain_with_given_costs(
     let explained = explained.map_err(|error| {
         HttpError::bad_request("BAD_ATTRIBUTE", error.describe(handle).to_string())
     })?;
-    let charges = request_charges(handle, &explained)?;
+    let (charges, indexes) = request_charges(handle, &explained)?;
 
     let rule = explained.rule.and_then(|rule| handle.rules().get(usize::from(rule)));
     let undecided = explained
@@ -114,9 +115,13 @@ fn explain_with_given_costs(
     let mut readings = Vec::new();
     let mut peeked = peek_by_rank(port, &charges, now, &mut readings);
     if let Ok(decision) = &mut peeked {
-        let charged = explained.limits.iter().filter(|limit| limit_charge(limit).is_some());
-        let indexes: Vec<_> = charged.map(|limit| limit.limit).collect();
         handle.limits().mark_zero_cost_allowed(&indexes, decision, &mut readings);
+        timed_block::add_retry_times(decision, &charges, &mut readings, &mut |at, reading| {
+            handle.slots().with_attributes(&prepared.request(), |request| {
+                let scratch = &mut Scratch::default();
+                handle.block_end(indexes[at], reading.cost, request, &context, scratch)
+            })
+        });
     }
 
     let decision = match (rule.map(|rule| rule.effect), &peeked) {
@@ -154,8 +159,12 @@ fn explain_with_given_costs(
     })
 }
 
-/// Returns the charges of the request, for a caller that accepts any delay.
-fn request_charges(handle: &Handle, explained: &Explanation) -> Result<Vec<Charge>, HttpError> {
+/// Returns the charges of the request, for a caller that accepts any delay, and the index of each
+/// charge's limit.
+fn request_charges(
+    handle: &Handle,
+    explained: &Explanation,
+) -> Result<(Vec<Charge>, Vec<u16>), HttpError> {
     let charged =
         explained.limits.iter().filter_map(|limit| Some((limit_charge(limit)?, limit.limit)));
     let (mut charges, indexes): (Vec<Charge>, Vec<u16>) = charged.unzip();
@@ -165,7 +174,7 @@ fn request_charges(handle: &Handle, explained: &Explanation) -> Result<Vec<Charg
         let message = format!("at most {CHARGES_MAX} limits may apply to a request, not {found}");
         return Err(HttpError::bad_request("TOO_MANY_ITEMS", message));
     }
-    Ok(charges)
+    Ok((charges, indexes))
 }
 
 struct PeekResult {

@@ -168,6 +168,9 @@ impl Reading {
         if let Quota::Prepaid(_) = self.quota {
             return Retry::OnOthers(None);
         }
+        if let Fill::Blocked { ends_after } = self.fill {
+            return Retry::After(ends_after);
+        }
         if self.cost > self.quota.limit() {
             return Retry::Never;
         }

@@ -40,6 +40,8 @@ pub mod decision;
 
 pub mod chain;
 
+pub mod timed_block;
+
 pub mod table;
 
 #[cfg_attr(table_model, allow(dead_code, unused_imports))]

@@ -110,6 +110,11 @@ pub enum Fill {
     },
     /// The quota has no counter.
     Stateless,
+    /// A blocked quota whose block expires. The table never returns this variant; see
+    /// [`timed_block`](crate::timed_block).
+    Blocked {
+        ends_after: Nanos,
+    },
 }
 
 /// The storage that a quota's counter needs.
@@ -437,7 +442,7 @@ impl Fill {
                 used == 0
             }
             Self::Permits { used, .. } => used == 0,
-            Self::Stateless => true,
+            Self::Stateless | Self::Blocked { .. } => true,
         }
     }
 
@@ -448,7 +453,7 @@ impl Fill {
                 Some(used)
             }
             Self::Permits { used, .. } => Some(used),
-            Self::Bucket { .. } | Self::Stateless => None,
+            Self::Bucket { .. } | Self::Stateless | Self::Blocked { .. } => None,
         }
     }
 }

@@ -50,7 +50,7 @@ impl Quota {
                 };
             }
             (Self::Fixed(fixed), Fill::Window { used, .. }) => (fixed.units(), *used),
-            (_, Fill::Stateless) => (self.limit(), 0),
+            (_, Fill::Stateless | Fill::Blocked { .. }) => (self.limit(), 0),
             (
                 _,
                 Fill::Window { used, .. }

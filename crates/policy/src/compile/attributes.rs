@@ -53,6 +53,12 @@ impl<'a> Compiler<'a> {
         range_attributes.map(|(index, _)| index).collect()
     }
 
+    fn is_only_number(&self, name: &str) -> bool {
+        let keys = self.text.limits.iter().flat_map(|limit| &limit.per);
+        self.range_attributes.contains(name)
+            && keys.chain(&self.text.identities).all(|part| part.value != name)
+    }
+
     fn is_claim(&self, name: &str) -> bool {
         self.declaration(name).is_some_and(|known| matches!(known.origin, Some(Origin::Claim(_))))
     }
@@ -207,7 +213,10 @@ impl<'a> Compiler<'a> {
         &self,
         slots: &mut Vec<AttributeSlot>,
     ) -> Box<[Option<AttributeText>]> {
-        let declared = slots.iter().map(|slot| self.declaration(&slot.name).cloned());
+        let declared = slots.iter().map(|slot| {
+            let declared = self.declaration(&slot.name)?.clone();
+            Some(AttributeText { is_only_number: self.is_only_number(&slot.name), ..declared })
+        });
         let declared: Box<[_]> = declared.collect();
 
         let origins = declared.iter().flatten().filter_map(|attribute| attribute.origin.as_ref());

@@ -358,13 +358,15 @@ fn check_pair(first: &RouteText, second: &RouteText, errors: &mut Errors) {
 
     let a = &first.text.value;
     let b = &second.text.value;
+    let table_hint = table_hint(&first.route, &second.route).unwrap_or_default();
     let (hidden, by) = if first.route.covers(&second.route) {
         (second, a)
     } else if second.route.covers(&first.route) {
         (first, b)
     } else if let Some(request) = first.route.overlap(&second.route) {
         let message = format!("routes `{a}` and `{b}` overlap");
-        let help = format!("both match `{request}`; routes in one list must not overlap");
+        let help =
+            format!("both match `{request}`; routes in one list must not overlap{table_hint}");
         errors.push_with_help(ErrorCode::Overlap, second.text.span, message, help);
         return;
     } else {
@@ -372,8 +374,29 @@ fn check_pair(first: &RouteText, second: &RouteText, errors: &mut Errors) {
     };
 
     let message = format!("unreachable route `{}`", hidden.text.value);
-    let help = format!("`{by}` in the same list matches the same requests");
+    let help = format!("`{by}` in the same list matches the same requests{table_hint}");
     errors.push_with_help(ErrorCode::Unreachable, hidden.text.span, message, help);
+}
+
+/// Returns extra help for routes such as `/{id}` and `/{id}.{format}`, which give one parameter
+/// different values. Removing the narrower route would give `7.json` a counter apart from `7`.
+fn table_hint(first: &Route, second: &Route) -> Option<String> {
+    let is_ordered = first.covers_path(second) != second.covers_path(first);
+    let name = first.parameter_names().find(|name| {
+        second
+            .parameter(name)
+            .zip(first.parameter(name))
+            .is_some_and(|(one, other)| one.segment == other.segment && one.within != other.within)
+    });
+    let name = name.filter(|_| is_ordered)?;
+
+    Some(format!(
+        ", but each route reads `{name}` differently. If `per` has `:{name}`, select the requests \
+         with a table of routes instead of this list, as in `sliding.route = {{ \"{}\" = \"…\", \
+         \"{}\" = \"…\" }}`, so that both routes share a counter",
+        first.text(),
+        second.text()
+    ))
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ use crate::text::quota::QuotaText;
 use crate::text::scale::ScaleText;
 use crate::text::tree::Text;
 use crate::text::value_tree::{DEFAULT_KEY, Selector, ValueTable, ValueTree};
-use crate::text::{attribute_value, lookalikes, table_reader};
+use crate::text::{attribute_value, lookalikes, plain_networks, table_reader};
 
 use super::routes::RouteSetMention;
 use super::{Compiler, TIER};
@@ -325,15 +325,23 @@ impl<'a> Compiler<'a> {
             TextProblem::new(format!("`*` is only allowed at the end of the key `{text}`"))
                 .with_help(help)
         } else if IpNetwork::parse(text).is_some() {
-            let help = format!(
-                "use a separate limit for the network: `on = {{ {attribute} = \"{text}\" }}`"
-            );
+            let help = match plain_networks::network_help(attribute, text) {
+                Some(help) if self.text.envoy.keys == DescriptorKeys::Plain => {
+                    format!("use a separate limit for the network, and in its `on`, {help}")
+                }
+                _ => format!(
+                    "use a separate limit for the network: `on = {{ {attribute} = \"{text}\" }}`"
+                ),
+            };
             TextProblem::new(format!(
                 "the key `{text}` is a network, but keys are compared as strings"
             ))
             .with_help(help)
         } else {
             if self.text.envoy.keys == DescriptorKeys::Special {
+                attribute_value::report_if_invalid(attribute, key, self.errors);
+                lookalikes::check_key(attribute, key, self.errors);
+            } else if lookalikes::means_any_value(text) {
                 lookalikes::check_key(attribute, key, self.errors);
             }
             return;

@@ -725,7 +725,9 @@ fn every_example_in_the_reference_works() {
     );
     let samples = reference.split("```toml\n").skip(1);
     let samples: Vec<&str> = samples.filter_map(|rest| Some(rest.split_once("```")?.0)).collect();
-    let [first, tables, weights, test] = *samples else { panic!("{} samples", samples.len()) };
+    let [first, suffixes, tables, weights, test] = *samples else {
+        panic!("{} samples", samples.len())
+    };
     let run = |text: &str| {
         let policy = Policy::compile(&[Source { name: "sample", text }], &Seed::new([7; 16]));
         policy.unwrap_or_else(|errors| panic!("{errors}")).run_tests()
@@ -733,6 +735,7 @@ fn every_example_in_the_reference_works() {
     let report = run(&format!("{first}{test}"));
     assert_eq!((report.failed(), report.passed()), (0, 126), "{}", crate::render_report(&report));
     run(weights);
+    run(&format!("schema = 1\n{suffixes}"));
     // Each of these limits may have one kind only, but any cost.
     let examples_of = |kinds: &[&str]| -> String {
         let is = |line: &&str| kinds.iter().any(|kind| line.starts_with(kind));

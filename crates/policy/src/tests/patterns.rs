@@ -312,3 +312,143 @@ proptest! {
         prop_assert_eq!(charges(&scaled, "/", value.as_deref()).unwrap(), charges(&written, "/", None).unwrap());
     }
 }
+
+/// Regression: the help implied that the route with the suffix could simply be removed.
+#[test]
+fn a_list_with_and_without_a_suffix_is_refused_with_the_table_that_works() {
+    for (plain, suffixed) in [
+        ("GET /t/{id}", "GET /t/{id}.{format}"),
+        ("/t/:id", "/t/{id}.json"),
+        ("GET /t/{id}", "/t/{id}.json"),
+    ] {
+        for list in [format!("['{plain}', '{suffixed}']"), format!("['{suffixed}', '{plain}']")] {
+            for api in [limit_on(&list), format!("class.c = {list}")] {
+                let error = findings(&api).unwrap_err();
+                let table = error.split('`').find(|code| code.starts_with("sliding.route"));
+                let table = table.unwrap_or_else(|| panic!("{error}")).replace('…', "1/day");
+                let fixed = format!("limit.l = {{ per = [':id'], {table} }}");
+                assert_eq!(charges(&fixed, "/t/7.json", None), charges(&fixed, "/t/7", None));
+                assert_eq!(charges(&fixed, "/t/7", None).unwrap().len(), 1);
+            }
+        }
+    }
+    assert!(findings(&limit_on("'/t/:id(.:format)'")).unwrap_err().contains("table of routes"));
+    assert!(!findings(&limit_on("['/t/*', '/t/{id}.json']")).unwrap_err().contains("table"));
+}
+
+/// Regression: `page[size]=100` was rejected as an ambiguous value of `page`.
+#[test]
+fn a_member_in_brackets_is_another_parameter_than_a_number() {
+    let deep = "attribute.n.query = 'page'\nlimit.l = { on.n.min = 501, fixed = '9/day' }";
+    let count = |api: &str, query: &str| {
+        charges(api, &format!("/?{query}"), None).ok().map(|charges| charges.len())
+    };
+    for (query, expected) in [
+        ("page[size]=600&page[after]=abc", Some(0)),
+        ("page%5Bsize%5D=600", Some(0)),
+        ("page[cursor][id]=600&page=2", Some(0)),
+        ("page[size]=1&page=600", Some(1)),
+        // Servers read these as a list, whose only element can pass for the number.
+        ("page[]=600", None),
+        ("page[0]=600", None),
+        ("page=1&page[]=600", None),
+        ("page[size=600", None),
+    ] {
+        assert_eq!(count(deep, query), expected, "{query}");
+    }
+
+    // Some backends look up the first member of a map, so a key must not be ignored.
+    let keyed = deep.replace("fixed", "per = ['n'], fixed");
+    for api in [&keyed, &deep.replace("on.n.min = 501", "on.n = 'a'")] {
+        let error = charges(api, "/?page[a]=600", None).unwrap_err();
+        assert!(error.contains("no similar name such as `page[…]`"), "{error}");
+    }
+}
+
+#[test]
+fn a_network_among_plain_keys_gets_a_warning_unless_envoy_sends_it_as_text() {
+    let plain = |rest: &str| findings(&format!("envoy.keys = 'plain'\n{rest}"));
+    for api in [
+        "bypass = [{ when = { remote_address = '192.0.2.0/24' } }]",
+        "deny = [{ unless = { remote_address = ['192.0.3.1', '192.0.2.0/24'] } }]",
+        &limit_on("{ remote_address = '192.0.2.0/24' }"),
+    ] {
+        assert!(plain(api).unwrap().ends_with("`remote_address = \"192.0.2.*\"`"), "{api}");
+    }
+    let table = "limit.l.fixed.attr.n = { '192.0.2.0/24' = '1/s', '*' = '2/s' }";
+    assert!(plain(table).unwrap_err().contains("`n = \"192.0.2.*\"`"));
+
+    for on in [
+        "{ masked_remote_address = '192.0.2.0/24' }",
+        "{ descriptor = 'masked_remote_address', entry_1 = '192.0.2.0/24' }",
+        "{ remote_address = '192.0.2.*' }",
+    ] {
+        assert_eq!(plain(&limit_on(on)), Ok(String::new()), "{on}");
+    }
+}
+
+/// Regression: `"?*"` loaded without a warning, and matched only values that begin with `?`.
+#[test]
+fn a_table_key_in_another_pattern_syntax_gets_a_warning() {
+    let table = |name: &str, key: &str| {
+        format!("limit.l.fixed.attr.{name} = {{ '{key}' = '1/s', '*' = '2/s' }}")
+    };
+    for keys in ["special", "plain"] {
+        for key in ["?*", ".+", ".*", "%"] {
+            let found = findings(&format!("envoy.keys = '{keys}'\n{}", table("n", key))).unwrap();
+            assert!(found.ends_with("`on = { n = false }`"), "{key}: {found}");
+            let on = limit_on(&format!("{{ n = '{key}' }}"));
+            let found = findings(&format!("envoy.keys = '{keys}'\n{on}")).unwrap();
+            assert!(found.contains("`n = \"*\"`"), "{key}: {found}");
+        }
+    }
+    for key in ["?", "??", "??-*", "v?"] {
+        assert!(findings(&table("n", key)).unwrap().contains("matched literally"), "{key}");
+    }
+    assert!(findings(&table("ip", "2001:DB8:*")).unwrap().contains("canonical form"));
+    for key in ["+*", "?debug", "a-*"] {
+        assert_eq!(findings(&table("n", key)), Ok(String::new()), "{key}");
+    }
+}
+
+/// Regression: a success that the policy priced at 0 left the lockout in place.
+#[test]
+fn a_report_that_only_its_status_makes_free_clears_the_counter() {
+    let policy = compile_text(&text_of(
+        "limit.l = { sliding = '2/day', clear = { status = '2*' }, \
+         cost.route = { '/help' = 0, '*'.attr.status = { '2*' = 0, '*' = 1 } } }
+[[test]]
+api = 'a'
+steps = [
+  { send = 'POST /login', times = 2, expect = 'allow' },
+  { report = 'GET /help status=200' },
+  { send = 'POST /login', expect = 'deny l' },
+  { report = 'POST /login status=200' },
+  { send = 'POST /login', times = 2, expect = 'allow' },
+  { report = 'POST /login status=200', cost = 0 },
+  { send = 'POST /login', expect = 'allow', remaining = { l = 1 } },
+]",
+    ));
+    let report = policy.run_tests();
+    assert!(report.failed() == 0 && report.passed() > 0, "{}", render_report(&report));
+    assert!(policy.warnings().is_empty(), "{:?}", policy.warnings());
+}
+
+#[test]
+fn a_clear_for_free_requests_gets_a_warning() {
+    let success = "{ status = '2*' }";
+    for (clear, cost, warns) in [
+        (success, "cost = 0", true),
+        (success, "cost.attr.status = { '401' = 1, '*' = 0 }", true),
+        (success, "cost.route = { '/help' = 0 }", false),
+        (success, "cost.route = { '/login' = 1, '*' = 0 }", false),
+        ("'POST /reset'", "cost.route = { '/reset' = 0 }", true),
+        ("{ route = '/a/b', status = '2*' }", "cost.route = { '/a/*' = 0 }", true),
+        ("{ route = '/a/b', status = '2*' }", "cost.route = { '/a/*' = 0, '/a/b' = 1 }", false),
+        ("{ outcome = 'ok' }", "cost.attr.outcome = { ok = 0, '*' = 1 }", true),
+        ("{ outcome = 'ok' }", "cost.attr.outcome = { probe = 0, '*' = 1 }", false),
+    ] {
+        let api = format!("limit.l = {{ sliding = '2/day', clear = {clear}, {cost} }}");
+        assert_eq!(findings(&api).unwrap().contains("never reset the counter"), warns, "{api}");
+    }
+}

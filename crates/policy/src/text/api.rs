@@ -165,6 +165,7 @@ fn read_rules_and_limits(
     super::split::link_split_chains(&mut api.limits, errors);
     super::warnings::check_delays(&api.limits, errors);
     super::warnings::check_lockouts(&api.limits, errors);
+    api.limits.iter().for_each(|limit| super::free_clears::check_limit(limit, errors));
     super::warnings::check_totals_are_named(api, errors);
 }
 

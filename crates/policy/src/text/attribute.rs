@@ -66,6 +66,9 @@ pub(crate) struct AttributeText {
     pub(crate) ignores_case: bool,
     /// Whether the value is stored in the account's record.
     pub(crate) is_account_attribute: bool,
+    /// Whether the value is compared with ranges, and identifies no counter or account. The
+    /// compiler sets this field.
+    pub(crate) is_only_number: bool,
     /// The value for accounts that have none.
     pub(crate) default: Option<Text>,
     /// Whether the declaration has the key `bearer` or `account`, even if set to `false`.
@@ -173,6 +176,7 @@ fn read_attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeTex
 
     let is_language_6_key = |entry: &TomlEntry| matches!(&*entry.key.value, "bearer" | "account");
     Some(AttributeText {
+        is_only_number: false,
         name: name.clone(),
         origin: origins.pop(),
         is_verified,

@@ -29,8 +29,12 @@ const PARAMETER_WORDS: [&str; 6] = ["id", "version", "format", "name", "slug", "
 /// A hex string this long after `|` is treated as an id, not as an alternative.
 const ID_BYTES_MIN: usize = 8;
 
+/// Patterns that match any value, or any non-empty value, in other tools.
+const ANY_VALUE_PATTERNS: [&str; 8] = ["?*", "*?", "*?*", ".+", ".*", "(.+)", "(.*)", "%"];
+
 /// What the author of a literal string probably meant.
 enum IntendedPattern {
+    AnyValue,
     Range(NumberRange),
     List(Vec<String>),
     Glob(String),
@@ -51,6 +55,10 @@ pub(super) fn check_value(key: &str, value: &Text, siblings: &BTreeSet<&str>, er
 
     let help = match guess_intent(key, &value.value) {
         None => return,
+        Some(IntendedPattern::AnyValue) => format!(
+            "write `{key} = \"*\"` for any value, or `{key} = {{ regex = '.' }}` for any \
+             non-empty value"
+        ),
         Some(IntendedPattern::Range(range)) => format!("write `{key} = {range}`"),
         Some(IntendedPattern::List(values)) => format!("write a list: `{key} = {values:?}`"),
         Some(IntendedPattern::Glob(glob)) => format!(
@@ -69,6 +77,11 @@ pub(super) fn check_value(key: &str, value: &Text, siblings: &BTreeSet<&str>, er
 pub(crate) fn check_key(attribute: &str, key: &Text, errors: &mut Errors) {
     let help = match guess_intent(attribute, &key.value) {
         None => return,
+        Some(IntendedPattern::AnyValue) => format!(
+            "the entry `\"*\"` is for all other values, and for requests without the attribute; to \
+             tell those apart, write one limit with `on = {{ {attribute} = \"*\" }}`, and one with \
+             `on = {{ {attribute} = false }}`"
+        ),
         Some(IntendedPattern::Range(range)) => {
             format!("write `.range.{attribute} = {{ \"{}\" = …, \"*\" = … }}`", range.as_key())
         }
@@ -242,7 +255,14 @@ fn split_name(text: &str) -> (&str, &str) {
     text.split_at(end.unwrap_or(text.len()))
 }
 
+pub(crate) fn means_any_value(text: &str) -> bool {
+    ANY_VALUE_PATTERNS.contains(&text)
+}
+
 fn guess_intent(key: &str, text: &str) -> Option<IntendedPattern> {
+    if means_any_value(text) {
+        return Some(IntendedPattern::AnyValue);
+    }
     if text.starts_with("${") || text.starts_with("{{") {
         return Some(IntendedPattern::Variable);
     }
@@ -300,7 +320,9 @@ fn intended_regex(key: &str, text: &str) -> Option<String> {
         return Some(format!("^(?:{})$", text.trim_end_matches('$')));
     }
 
-    let has_wildcard = text.contains('?') && !text.contains('=') && !text.starts_with('?');
+    let is_query = text.contains('=')
+        || text.strip_prefix('?').is_some_and(|rest| rest.starts_with(char::is_alphanumeric));
+    let has_wildcard = text.contains('?') && !is_query;
     has_wildcard
         .then(|| format!("^{}$", text.replace('.', "\\.").replace('?', ".").replace('*', ".*")))
 }

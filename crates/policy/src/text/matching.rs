@@ -18,7 +18,7 @@ use super::table_reader::{
     check_name, list_help, read_text, report_expected_with_help, report_if_too_many, report_unknown,
 };
 use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
-use super::{attribute_value, lookalikes, warnings};
+use super::{attribute_value, lookalikes, plain_networks, warnings};
 
 /// Plurals of the built-in condition keys. They are rejected as attribute names, because such a
 /// condition would load but never match.
@@ -133,6 +133,10 @@ fn read_condition(
         }
         all.push((entry.key.clone(), read_alternatives(entry, envoy_keys, errors)));
     }
+
+    if envoy_keys == DescriptorKeys::Plain {
+        plain_networks::check_condition(&all, errors);
+    }
     MatchText::All(all)
 }
 
@@ -159,6 +163,11 @@ fn read_alternatives(
             }
         }
         warnings::check_condition(&entry.key, &values, errors);
+    } else {
+        let texts = values.iter().filter_map(Comparison::as_text);
+        for value in texts.filter(|value| lookalikes::means_any_value(&value.value)) {
+            lookalikes::check_value(name, value, &BTreeSet::new(), errors);
+        }
     }
     values
 }

@@ -149,6 +149,14 @@ impl Route {
         &self.text
     }
 
+    pub(crate) fn parameter_names(&self) -> impl Iterator<Item = &String> {
+        self.segments.iter().flat_map(|segment| match segment {
+            PathSegment::Literal(_) => &[],
+            PathSegment::Any(name) => core::slice::from_ref(name),
+            PathSegment::Template(_, names) => names.as_slice(),
+        })
+    }
+
     /// Returns the position of the parameter `name` in the path.
     pub(crate) fn parameter(&self, name: &str) -> Option<Parameter> {
         self.segments.iter().enumerate().find_map(|(position, segment)| {
@@ -340,8 +348,14 @@ fn has_only_parameter_brackets(pattern: &str) -> bool {
 /// Rejects alternatives, optional parts and regular expressions.
 fn check_no_foreign_syntax(pattern: &str) -> Result<(), TextProblem> {
     if let Some(forms) = expand_pattern(pattern) {
+        let hint = if forms.len() == 1 && pattern.contains("(.:") {
+            "; the parameter then includes the suffix, so if `per` has the parameter, write a \
+             table of routes with both `{id}` and `{id}.{format}`"
+        } else {
+            ""
+        };
         return Err(TextProblem::new(format!("`{pattern}` matches no request"))
-            .with_help(format!("list each form: {forms:?}")));
+            .with_help(format!("list each form: {forms:?}{hint}")));
     }
 
     // Other routers allow regular expressions inside parameters. `with_colons` handles that case.

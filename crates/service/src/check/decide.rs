@@ -164,6 +164,10 @@ impl Decider {
                     let item = requests.item(index);
                     complete_totals(&self.service, &mut self.scratch, item, outcome, view.loaded);
                 }
+                // This step comes last, because only the response may depend on it.
+                if view.loaded.has_overrides() {
+                    requests.add_block_retry_times(view.loaded, index, outcome, &mut self.scratch);
+                }
             }
             Err(error) => {
                 if self.handle_undecided(requests, index, view, error, clock.now()) {

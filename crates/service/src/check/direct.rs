@@ -13,6 +13,7 @@ use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict, binding_index};
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::permit::Permit;
+use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::table::{DecisionClock, Lookahead};
 use tollkeeper_engine::time::Now;
 use tollkeeper_policy::{Context, Handle, Request, SingleLimit};
@@ -130,11 +131,14 @@ impl Decider {
         }
         // A request has no charges if a rule decides it or no limit matches.
         checks.add(|charges, limits| {
-            let resolved = handle.resolve(request, context, &mut self.scratch, charges, limits);
-            resolved
-                .is_ok_and(|resolved| {
-                    resolved.unusable_attribute.is_none() && !resolved.is_unbilled
-                })
+            let resolved =
+                handle.resolve(request, context, &mut self.scratch, charges, limits).ok()?;
+            // Only the general path finds out when a block ends.
+            let is_blocked = context.overrides.is_some()
+                && charges[resolved.charges()]
+                    .iter()
+                    .any(|charge| matches!(charge.quota, Quota::Blocked(_)));
+            (resolved.unusable_attribute.is_none() && !resolved.is_unbilled && !is_blocked)
                 .then_some(())
         })
     }

@@ -40,8 +40,11 @@ impl AttributeText {
         let mut earlier_end = None;
         let mut is_seen_by_all = false;
         let result = self.find(raw, buffer, &mut |value, visibility| {
+            if visibility == Visibility::Member && self.is_only_number {
+                return Ok(());
+            }
             self.normalize(value, out)?;
-            is_seen_by_all |= visibility != Visibility::SomeServers;
+            is_seen_by_all |= matches!(visibility, Visibility::AllServers | Visibility::ListEntry);
 
             if is_list(&out[earlier_end.unwrap_or(start)..]) {
                 return Err(Indeterminate::Ambiguous);

@@ -28,6 +28,7 @@ use crate::runtime::limit::overrides::Override;
 use crate::runtime::limit::scratch::Scratch;
 use crate::runtime::matching::rules::RuleScope;
 use crate::runtime::resolving::partial_request::{PartialRequest, Truth, UnknownPart};
+use crate::text::attribute::Origin;
 use crate::text::keywords::{AnswerFrom, Mode, RuleEffect};
 
 /// How a handle resolves one request.
@@ -312,6 +313,14 @@ impl Handle {
                 format!("attribute `{name}` is missing, and none is recorded for {identities}")
             }
             ValueProblem::Missing => format!("attribute `{name}`{origin} is missing"),
+            ValueProblem::Ambiguous
+                if let Some(Origin::Query(parameter)) = self.slots.origin(slot.into()) =>
+            {
+                format!(
+                    "attribute `{name}`{origin} has several values, or is ambiguous; send \
+                     `{parameter}` once, and no similar name such as `{parameter}[…]`"
+                )
+            }
             ValueProblem::Ambiguous => {
                 format!("attribute `{name}`{origin} has several values, or is ambiguous")
             }

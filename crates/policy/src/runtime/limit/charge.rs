@@ -19,8 +19,9 @@ use tollkeeper_engine::kinds::{Boundaries, Calendar};
 use tollkeeper_engine::quota::{Quota, UNITS_MAX};
 use tollkeeper_engine::time::UtcTime;
 
+use crate::maxima::SLOTS_MAX;
 use crate::runtime::attributes::identities::Identities;
-use crate::runtime::attributes::request::{BadSlot, Facts, ValueProblem};
+use crate::runtime::attributes::request::{BadSlot, Facts, Request, ValueProblem};
 use crate::text::keywords::Mode;
 
 use super::calendar::{CalendarCache, WindowError};
@@ -265,17 +266,19 @@ impl Limit {
 
     /// Returns the charge of a report, which clears the counter or adds to it, or `None` if this
     /// limit ignores the report. `on` and `except` are not tested, because a caller may name the
-    /// limit.
+    /// limit. `status_slot` is the slot of the attribute `status`.
     pub(crate) fn charge_for_report(
         &self,
         facts: &Facts<'_>,
+        status_slot: Option<usize>,
         context: &Context<'_>,
         cache: &mut RequestCache<'_>,
     ) -> Result<Option<Charge>, ChargeError> {
         if self.charging.clears.as_ref().is_some_and(|clears| clears.matches(facts)) {
             // A free request passes even if the counter is exhausted, so it must not clear the
-            // counter.
-            let is_free = self.pricing.is_zero_cost_for(facts);
+            // counter. A request that only its status makes free was checked like any other.
+            let is_free = self.pricing.is_zero_cost_for(facts)
+                && status_slot.is_none_or(|slot| self.is_zero_cost_without(slot, facts));
             let charge = if is_free { None } else { self.charge(facts, context, cache)? };
             return Ok(charge.map(|charge| Charge { cost: 0, on: ChargeOn::Clear, ..charge }));
         }
@@ -291,6 +294,16 @@ impl Limit {
 
         let Some(charge) = self.charge(facts, context, cache)? else { return Ok(None) };
         Ok(Some(Charge { cost: self.cost(facts)?, ..charge }))
+    }
+
+    /// Returns whether the request would be free without the attribute in `slot`.
+    #[cold]
+    fn is_zero_cost_without(&self, slot: usize, facts: &Facts<'_>) -> bool {
+        let values: [_; SLOTS_MAX] = core::array::from_fn(|other| {
+            facts.request.value(other as u16).filter(|_| other != slot)
+        });
+        let request = Request { values: &values, costs: &[] };
+        self.pricing.is_zero_cost_for(&Facts { request, ..*facts })
     }
 
     /// Returns the override for the request. If the key is unknown, only an override for all keys

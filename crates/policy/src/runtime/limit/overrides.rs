@@ -142,20 +142,45 @@ impl Limit {
             .or_else(|| overrides.find_for_all(self.id, now))
     }
 
+    /// Returns the first time after `now` at which an override for the request's counter `key`
+    /// expires, including an override that another one hides.
+    pub(crate) fn next_override_expiry(
+        &self,
+        overrides: &Overrides,
+        key: Key,
+        facts: &Facts<'_>,
+        now: UtcTime,
+    ) -> Option<UtcTime> {
+        let for_key = overrides.keyed.get(entry_key(self.id, Some(key)));
+        let for_all = overrides.all.get(entry_key(self.id, None));
+        let targets = self.network_overrides(overrides, facts).chain(for_key).chain(for_all);
+        let expiries = targets.flatten().filter_map(|ranked| ranked.value.until);
+        expiries.filter(|until| *until > now).min()
+    }
+
     fn find_network_override(
         &self,
         overrides: &Overrides,
         facts: &Facts<'_>,
         now: UtcTime,
     ) -> Option<Override> {
+        self.network_overrides(overrides, facts)
+            .find_map(|ranked| effective_override(Some(ranked), now))
+    }
+
+    /// Returns the overrides of each network that contains the request's address, narrowest first.
+    fn network_overrides<'a>(
+        &'a self,
+        overrides: &'a Overrides,
+        facts: &'a Facts<'_>,
+    ) -> impl Iterator<Item = &'a [RankedOverride]> {
         let KeyScheme { space, parts, .. } = &self.keys;
         let onward = overrides.networks.range((self.id, NetworkPart::FIRST)..).map(|(key, _)| *key);
-        let mut limit_networks = onward.take_while(|(limit, _)| *limit == self.id);
+        let limit_networks = onward.take_while(|(limit, _)| *limit == self.id);
 
-        limit_networks.find_map(|(_, network)| {
+        limit_networks.filter_map(move |(_, network)| {
             let key = space.key(key::hash_parts_general(space, parts, facts, Some(network))?);
-            let entry = entry_key(self.id, Some(key)) | network_bits(Some(network));
-            effective_override(overrides.keyed.get(entry), now)
+            overrides.keyed.get(entry_key(self.id, Some(key)) | network_bits(Some(network)))
         })
     }
 }

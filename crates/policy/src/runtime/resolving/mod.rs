@@ -11,3 +11,5 @@ pub(crate) mod facts;
 pub(super) mod partial_request;
 
 mod zero_cost;
+
+mod block_end;

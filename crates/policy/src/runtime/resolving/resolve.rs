@@ -292,7 +292,7 @@ impl Handle {
 
     /// Derives the facts, and skips routing if the request has neither a method nor a path.
     #[inline(always)]
-    fn facts_with_optional_route<'a>(
+    pub(super) fn facts_with_optional_route<'a>(
         &'a self,
         request: &Request<'a>,
         context: &Context<'a>,
@@ -418,6 +418,7 @@ impl Handle {
 
         let mut cache = RequestCache::new(calendars);
         let mut rejection = None;
+        let status_slot = self.slot("status");
         let unnamed = 0..if is_named { 0 } else { self.limits.len() as u16 };
         for index in named.unwrap_or_default().iter().copied().chain(unnamed) {
             let Some(limit) = self.limits.get(usize::from(index)) else { continue };
@@ -438,7 +439,7 @@ impl Handle {
 
             let applies = is_named || limit.scope.includes(&facts);
             match if applies {
-                limit.charge_for_report(&facts, context, &mut cache)
+                limit.charge_for_report(&facts, status_slot, context, &mut cache)
             } else {
                 Ok(None)
             } {

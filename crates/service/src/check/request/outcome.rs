@@ -7,7 +7,8 @@ use tollkeeper_engine::local::LocalAdmission;
 use tollkeeper_engine::quota::QuotaError;
 use tollkeeper_engine::reservation::Receipt;
 use tollkeeper_engine::time::{Nanos, Now};
-use tollkeeper_policy::{RenderedReply, Requester, RuleEffect, WhenUnavailable};
+use tollkeeper_engine::timed_block;
+use tollkeeper_policy::{RenderedReply, Requester, RuleEffect, Scratch, WhenUnavailable};
 
 use crate::operator::change_queue::NotSaved;
 use crate::{CheckError, LoadedPolicy};
@@ -326,6 +327,39 @@ impl Requests {
                 readings,
             );
         }
+    }
+
+    /// Adds the retry time to a denial by a block that expires.
+    #[inline(never)]
+    pub(crate) fn add_block_retry_times(
+        &mut self,
+        loaded: &LoadedPolicy,
+        index: usize,
+        outcome: usize,
+        scratch: &mut Scratch,
+    ) {
+        let Some(handle) = self.item(index).handle(loaded) else { return };
+        let Self { items, inputs, charges, limits, outcomes, calendar_time, .. } = self;
+        let item = &items[index];
+        let Operation::Check { parts, resolved: Some(resolved), .. } = &item.operation else {
+            return;
+        };
+        let Some((decision, readings)) = outcomes.decision_mut(outcome) else { return };
+        if decision.verdict == Verdict::Allow {
+            return;
+        }
+
+        let context = loaded.context(calendar_time.unwrap_or(decision.now));
+        let mut block_end = |position: usize, reading: &Reading| {
+            let limit = *limits[resolved.limits()].get(position)?;
+            let mut parts = inputs.parts[parts.clone()].iter();
+            let part = parts.find(|part| part.has_charge(item.charges.start + position))?;
+            inputs.with_request(part, |request| {
+                handle.block_end(limit, reading.cost, request, &context, scratch)
+            })
+        };
+        let charges = &charges[item.charges.clone()];
+        timed_block::add_retry_times(decision, charges, readings, &mut block_end);
     }
 
     /// Fails every item that sets counters, because the change could not be written to disk.

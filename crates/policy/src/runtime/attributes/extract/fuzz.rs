@@ -12,7 +12,10 @@ type Parser = fn(&[u8], &[u8], &mut Vec<u8>, ValueSink<'_>) -> Result<(), Indete
 fn collect_values(parser: Parser, text: &[u8], name: &str) -> Result<Vec<Vec<u8>>, Indeterminate> {
     let mut values = Vec::new();
     parser(text, name.as_bytes(), &mut Vec::new(), &mut |value, visibility| {
-        values.extend((visibility != Visibility::SomeServers).then(|| value.to_vec()));
+        values.extend(
+            (visibility == Visibility::AllServers || visibility == Visibility::ListEntry)
+                .then(|| value.to_vec()),
+        );
         Ok(())
     })?;
     Ok(values)

@@ -99,6 +99,9 @@ pub(crate) enum Visibility {
     AllServers,
     /// Only some servers would read the value under this name.
     SomeServers,
+    /// The name is that of a member, such as `page[size]` for `page`. Some servers read a map under
+    /// this name. No server reads a number from such a map, but some use its first value as a key.
+    Member,
     /// All servers see the value, as an entry of the first list with this name.
     ListEntry,
 }

@@ -156,8 +156,12 @@ fn match_name(
     let begin = key.iter().position(|byte| !b" []".contains(byte))?;
     let (front, rest) = key[begin..].split_at_checked(name.len())?;
     let is_similar = front.iter().map(loose).eq(name.iter().map(loose));
-    let ends = matches!(rest.trim_ascii(), [] | [b'[' | b']' | 0, ..]);
-    (is_similar && ends).then_some(Visibility::SomeServers)
+    match rest.trim_ascii() {
+        _ if !is_similar => None,
+        [b'[', first, .., b']'] if first.is_ascii_alphabetic() => Some(Visibility::Member),
+        [] | [b'[' | b']' | 0, ..] => Some(Visibility::SomeServers),
+        _ => None,
+    }
 }
 
 /// Percent-decodes `text`. Invalid escapes are kept literally.

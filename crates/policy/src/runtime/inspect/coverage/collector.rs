@@ -18,7 +18,9 @@ use crate::text::document::REQUESTS;
 use crate::text::keywords::Mode;
 
 use super::dummy_value::{is_dummy_value, is_probe};
-use super::match_level::{AttributeReads, AttributeSet, MatchLevel, ObservedRequest, SampleKind};
+use super::match_level::{
+    AttributeReads, AttributeSet, MatchLevel, ObservedRequest, SampleKind, limited_when_absent,
+};
 use super::stats::{AddressRole, AttributeStats, ClientStats, CommonPrefix, Excerpt};
 
 /// The first two slots of an API are the method and the path.
@@ -149,7 +151,17 @@ impl PolicyCoverage {
         let rule = handle.rules.rule_for(facts).ok().flatten();
         let bits = self.attribute_bits(handle);
         let present = self.record_values(handle, facts, &bits);
-        let request = ObservedRequest { handle, facts, context, kind, bits, present, rule };
+        let limited_when_absent = limited_when_absent(handle, facts, &bits);
+        let request = ObservedRequest {
+            handle,
+            facts,
+            context,
+            kind,
+            bits,
+            present,
+            rule,
+            limited_when_absent,
+        };
 
         let read = self.record_matches(&request, part.limits);
         self.current.present |= present;

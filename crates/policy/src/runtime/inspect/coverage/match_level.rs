@@ -90,6 +90,8 @@ pub(super) struct ObservedRequest<'a> {
     pub(super) present: AttributeSet,
     /// The rule that decides the request, if any.
     pub(super) rule: Option<u16>,
+    /// The result of [`limited_when_absent`].
+    pub(super) limited_when_absent: AttributeSet,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -177,10 +179,25 @@ impl ObservedRequest<'_> {
             (MatchLevel::Applies, _) => self.match_selected_limit(limit, reads),
             (match_level, _) if limit.scope.skip_missing => match_level,
             (match_level, _) => {
-                reads.require(on.required);
+                reads.require(on.required & !self.optional_in_condition(limit));
                 match_level
             }
         }
+    }
+
+    /// Returns the attributes whose absence is normal although the `on` of `limit` tests them: query
+    /// parameters outside the limit's key, and attributes whose absence another limit counts.
+    fn optional_in_condition(&self, limit: &Limit) -> AttributeSet {
+        let key_slots = limit.keys.parts.iter().filter_map(KeyPart::slot);
+        let keys = key_slots.fold(0, |all, slot| all | self.bit(slot));
+        (self.with_origin(|origin| matches!(origin, Origin::Query(_))) & !keys)
+            | self.limited_when_absent
+    }
+
+    fn with_origin(&self, predicate: impl Fn(&Origin) -> bool) -> AttributeSet {
+        let slots = (0..self.handle.slots.len())
+            .filter(|slot| self.handle.slots.origin(*slot).is_some_and(&predicate));
+        slots.fold(0, |all, slot| all | self.bit(slot as u16))
     }
 
     /// Matches a limit that the request's route or the caller has already selected.
@@ -205,6 +222,9 @@ impl ObservedRequest<'_> {
         if let Some(scale) = &limit.capacity.scale {
             // A scale accepts any number, so its value always counts as having a table entry.
             reads.has_table_entry |= self.bit(scale.slot);
+            // An issuer may leave the claim out of every token that gets the default quota.
+            let claims = self.with_origin(|origin| matches!(origin, Origin::Claim(_)));
+            reads.needed &= !(self.bit(scale.slot) & claims);
         }
 
         self.record_lookups(&limit.pricing.costs, reads);
@@ -284,7 +304,9 @@ impl ObservedRequest<'_> {
             }
         }
 
-        reads.require(looked_up);
+        // Clients routinely omit a query parameter, and the table has an entry for that case.
+        reads.all |= looked_up;
+        reads.require(looked_up & !self.with_origin(|origin| matches!(origin, Origin::Query(_))));
         reads.looked_up |= looked_up & self.present;
         looked_up
     }
@@ -387,6 +409,28 @@ impl ObservedRequest<'_> {
     fn bit(&self, slot: u16) -> AttributeSet {
         self.bits.get(usize::from(slot)).copied().unwrap_or(0)
     }
+}
+
+/// Returns the attributes whose absence makes a limit apply to the request, as in
+/// `on = { user = false }`.
+pub(super) fn limited_when_absent(
+    handle: &Handle,
+    facts: &Facts<'_>,
+    bits: &[AttributeSet],
+) -> AttributeSet {
+    let conditions =
+        handle.limits.iter().flat_map(|limit| &limit.scope.on).flat_map(|on| &on.conditions);
+    let mut attributes = 0;
+    for Condition { clauses } in conditions {
+        for clause in clauses {
+            if let Clause::Absent(slot) = clause
+                && clauses.iter().all(|clause| clause.matches(facts))
+            {
+                attributes |= bits.get(usize::from(*slot)).copied().unwrap_or(0);
+            }
+        }
+    }
+    attributes
 }
 
 /// Returns the match level of a target for a request that `rule` has already decided.

@@ -97,6 +97,8 @@ fn only_real_evidence_is_more_than_an_info() {
     let optional = &*limit("per = ['k'], missing = 'skip'");
     let by_address = &*limit("per = ['ip']");
     let table = "limit.x.bucket.attr.k = { a = '1/s', '*' = '2/s' }";
+    let query = |keys| limit(keys) + "\nattribute.k.query = 'k'";
+    let signed_in = limit("on = { k = '*' }, per = ['k']");
     let cases: [(&str, &[&str], &[FindingKind]); _] = [
         (optional, &["/"], &[NoAttribute]),
         (optional, &["/ k="], &[NoAttribute]),
@@ -105,6 +107,12 @@ fn only_real_evidence_is_more_than_an_info() {
         (optional, &["/ k=same"], &[Info]),
         (optional, &["/ k=#", "/", "/ k="], &[]),
         (optional, &["/healthz"], &[]),
+        (&query("on = { k = 'csv' }"), &["/"], &[Info]),
+        (&query("cost.attr.k = { csv = 5, '*' = 1 }"), &["/"], &[Info]),
+        (&query("on = { k = '*' }, per = ['k']"), &["/"], &[NoAttribute]),
+        (&query("per = ['k'], missing = 'skip'"), &["/"], &[NoAttribute]),
+        (&signed_in, &["/"], &[NoAttribute]),
+        (&format!("{signed_in}\nlimit.y = {{ on.k = false, level = 9 }}"), &["/"], &[Info]),
         (table, &["/"], &[NoAttribute]),
         (table, &["/ k=A"], &[Info]),
         (table, &["/ k=a", "/ k=b"], &[]),
@@ -155,6 +163,25 @@ fn the_examples_raise_no_warning_or_alarm_under_the_requests_of_their_tests() {
         let mut alarms = policy_coverage.findings(api, 100, &|_| None);
         alarms.retain(|finding| finding.kind != FindingKind::Info);
         assert!(policy_coverage.checks() > 0 && alarms.is_empty(), "{name}: {alarms:?}");
+    }
+}
+
+/// Regression: traffic without `page` raised an alarm under the recipe for deep pages.
+#[test]
+fn no_request_of_a_recipe_raises_an_alarm_even_as_the_only_traffic() {
+    let page = include_str!("../../../../../../docs/guides/numbers.md");
+    for recipe in page.split("```toml\n").skip(1) {
+        let policy = compile_text(recipe.split_once("```").unwrap().0);
+        let test = &policy.tests()[0];
+        let api = policy.find_handle(test.api(), None).unwrap();
+        test.for_each_check(&mut |request, context| {
+            let mut policy_coverage = PolicyCoverage::new(api);
+            (0..50).for_each(|_| add(&mut policy_coverage, api, request, context));
+
+            let mut alarms = policy_coverage.findings(api, 100, &|_| None);
+            alarms.retain(|finding| finding.kind != FindingKind::Info);
+            assert!(policy_coverage.checks() == 50 && alarms.is_empty(), "{alarms:?}");
+        });
     }
 }
 
