@@ -3,7 +3,8 @@
 //! An entry costs an fsync and a round of messages, so one entry per request would be too slow. A
 //! fixed batching interval would add latency on an idle node. The leader instead proposes at once
 //! if no entry is in flight. Proposals that arrive meanwhile share the next entry, so entries grow
-//! with the load. `BatchDelay` decides when the next entry need not wait for the previous one.
+//! with the load. `BatchDelay` decides when the next entry need not wait for the previous one, and
+//! `in_flight` limits how many entries are in flight.
 //!
 //! Every node runs one batcher task, whose work depends on the node's role:
 //!
@@ -32,6 +33,8 @@ mod forwarding;
 mod inbox;
 
 mod capacity;
+
+mod in_flight;
 
 mod leader;
 
@@ -68,21 +71,16 @@ use crate::types::{EncodedEntry, LeaderId, Membership, NodeId, TypeConfig, since
 use crate::version_gate::{VersionGate, active_version};
 
 use forwarding::{ForwardFrame, Proposal};
-use leader::{EntryOutcome, LeaderState};
+use in_flight::EntryLoad;
+use leader::{EntryOutcome, EntrySource, LeaderState};
 
 #[cfg(any(test, fuzzing))]
 pub(crate) use forwarding::forwarded_batches;
 
 pub use inbox::Inbox;
 
-/// The maximum number of entries that are proposed but not yet applied.
-///
-/// Two are enough to keep the disk and the network busy. Allowing many more would make entries
-/// smaller, and each entry has a high fixed cost.
-const UNAPPLIED_MAX: usize = 3;
-
-/// The leader stops accepting proposals once its queue represents this many callers. The queue can
-/// exceed this by one full inbox.
+/// The leader stops accepting its own proposals once those in its queues represent this many callers.
+/// Forwarded proposals have the same limit, which they can exceed by one full inbox.
 const QUEUE_MAX: usize = 16_384;
 
 /// The maximum size of a frame of forwarded proposals.
@@ -294,7 +292,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let at_leader = self
             .leader_state
             .as_ref()
-            .and_then(|leading| leading.linger.until().or(leading.flush_linger_until))
+            .and_then(|leading| {
+                leading.paced_until.or(leading.linger.until()).or(leading.flush_linger_until)
+            })
             .filter(|until| *until > raw);
         let at_callers = self.proposals.batch_delay_until(raw);
         let early_replies = self.early_replies.as_ref().filter(|_| matches!(role, Role::Leader(_)));
@@ -329,6 +329,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 self.leader_state.as_ref().is_some_and(|leader_state| {
                     leader_state.leader == leader
                         && leader_state.queue.is_empty()
+                        && leader_state.changes.is_empty()
                         && leader_state.evaluation.is_idle()
                 }) && !self.is_reservation_due(Tick::SLOW)
             }
@@ -468,8 +469,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         };
 
         loop {
-            let mut frame =
-                ForwardFrame { term, prev_sequence: last_sequence, proposals: Vec::new() };
+            let mut frame = ForwardFrame::new(term, last_sequence);
             let mut bytes = 0;
             while let Some((id, payload)) = self
                 .proposals
@@ -505,16 +505,16 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
         // A full queue applies backpressure. Local proposals stay in `Proposals` until they expire.
         // Forwarded ones stay in the inbox, and a full inbox pauses the links.
-        let mut callers = leader_state.queued_callers();
-        while callers < QUEUE_MAX
+        let (mut local, forwarded) = leader_state.queued_callers_by_origin();
+        while local < QUEUE_MAX
             && let Some((id, payload)) = self.proposals.next_to_forward(term, |_| true)
         {
             // No deduplication is needed: `Proposals` hands out a proposal again only after it was
             // returned.
-            callers += leader_state.push_local(Proposal::new(id, payload));
+            local += leader_state.push_local(Proposal::new(id, payload));
         }
 
-        if callers >= QUEUE_MAX {
+        if forwarded >= QUEUE_MAX {
             return;
         }
 
@@ -546,29 +546,45 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         });
         leader_state.queue = forwarded;
 
+        let (local_changes, forwarded_changes) = core::mem::take(&mut leader_state.changes)
+            .into_iter()
+            .partition::<VecDeque<Proposal>, _>(|change| change.id().node == node);
+        leader_state.changes = forwarded_changes;
+
+        returned.extend(local_changes);
         returned.extend(leader_state.evaluation.remove_from_node(node));
         self.proposals.return_unproposed(returned.iter().map(|proposal| proposal.id().sequence));
     }
 
-    /// Returns false if the next entry has to wait for earlier entries or for more proposals.
-    fn may_propose(&mut self) -> bool {
-        let unapplied_max = if self.has_backlog() { 1 } else { UNAPPLIED_MAX };
-        let Some(leader_state) = &mut self.leader_state else { return false };
-        let unapplied = leader_state.unapplied.len();
-        debug_assert!(unapplied <= UNAPPLIED_MAX, "too many entries are in flight");
-        let is_clock_changing = leader_state.awaits_clock && unapplied > 0;
-        if unapplied >= unapplied_max || is_clock_changing {
-            return false;
+    /// Returns where the next entry comes from, or `None` if the entry has to wait for earlier
+    /// entries or for more proposals. If both sources are ready, they take turns.
+    fn next_source(&mut self) -> Option<EntrySource> {
+        let has_backlog = self.has_backlog();
+        let leader_state = self.leader_state.as_mut()?;
+        if (has_backlog || leader_state.awaits_clock) && !leader_state.unapplied.is_empty() {
+            return None;
         }
 
+        let has_change = leader_state.has_ready_change();
         let batch_delay = *self.stats.latency.batch_delay();
         let raw = self.clocks.raw();
-        !leader_state.should_wait(batch_delay, unapplied, raw)
-            && !leader_state.should_wait_for_flushes(self.host.state(), batch_delay, raw)
+        let is_queue_ready = !leader_state.should_wait(batch_delay, raw)
+            && !leader_state.should_wait_for_flushes(self.host.state(), batch_delay, raw);
+        let is_queue_next =
+            is_queue_ready && leader_state.was_last_a_change && !leader_state.queue.is_empty();
+        if has_change && !is_queue_next {
+            return Some(EntrySource::Changes);
+        }
+        is_queue_ready.then_some(EntrySource::Queue)
     }
 
     /// Returns the next entry's action and timestamp, or `None` if there is nothing to propose.
-    fn next_entry(&mut self, log: &dyn LogCapacity, raw: u64) -> Option<(Action, Now)> {
+    fn next_entry(
+        &mut self,
+        source: EntrySource,
+        log: &dyn LogCapacity,
+        raw: u64,
+    ) -> Option<(Action, Now)> {
         let has_backlog = self.has_backlog();
         let leader_state = self.leader_state.as_mut()?;
         if core::mem::take(&mut leader_state.awaits_clock) {
@@ -600,6 +616,10 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             return Some((records, leader_state.stamper.next_timestamp_capped(raw, latest)));
         }
 
+        if source == EntrySource::Changes {
+            return Some((leader_state.next_change()?, leader_state.stamper.next_timestamp(raw)));
+        }
+
         let action = match leader_state.next_action(&self.stats.due) {
             Some(action) => action,
             None if leader_state.queue.is_empty() => return None,
@@ -619,11 +639,11 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     /// Proposes entries until the queue is empty or the next entry has to wait.
     async fn propose(&mut self, log: &dyn LogCapacity) -> Result<(), RaftStopped> {
         loop {
-            if !self.may_propose() {
-                return Ok(());
-            }
+            let Some(source) = self.next_source() else { return Ok(()) };
             let proposed_at = self.clocks.raw();
-            let Some((mut action, now)) = self.next_entry(log, proposed_at) else { return Ok(()) };
+            let Some((mut action, now)) = self.next_entry(source, log, proposed_at) else {
+                return Ok(());
+            };
             let Some(leader_state) = &mut self.leader_state else { return Ok(()) };
 
             let version_gate = VersionGate::new(&self.raft, &*self.links, &*self.host);
@@ -641,15 +661,19 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 return Err(RaftStopped);
             }
 
+            let load = EntryLoad::for_action(&data.action);
+            leader_state.in_flight.add(load, proposed_at);
+            leader_state.was_last_a_change = matches!(load, EntryLoad::Change { .. });
             leader_state.unapplied.push(Box::pin(async move {
-                match response_rx.await {
+                let outcome = match response_rx.await {
                     Ok(Ok(_)) => EntryOutcome::Applied { proposed_at },
                     Ok(Err(ClientWriteError::ForwardToLeader(_))) => {
                         sleep(RETRY_AFTER).await;
                         EntryOutcome::Rejected(data.into_proposals())
                     }
                     _ => EntryOutcome::Unknown,
-                }
+                };
+                (load, outcome)
             }));
         }
     }
@@ -658,8 +682,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     fn poll_in_flight(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let Some(leader_state) = &mut self.leader_state else { return Poll::Pending };
         let mut any = Poll::Pending;
-        while let Poll::Ready(Some(end)) = leader_state.unapplied.poll_next_unpin(context) {
+        while let Poll::Ready(Some((load, end))) = leader_state.unapplied.poll_next_unpin(context) {
             any = Poll::Ready(());
+            leader_state.in_flight.remove(load);
             match end {
                 EntryOutcome::Applied { proposed_at } => {
                     self.stats.record_commit(self.clocks.raw().saturating_sub(proposed_at));

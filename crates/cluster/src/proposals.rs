@@ -86,6 +86,10 @@ pub(crate) const PENDING_MAX: usize = 16_384;
 /// The maximum total size of a node's pending proposals.
 pub(crate) const PENDING_BYTES_MAX: usize = 64 << 20;
 
+/// Changes may exceed `PENDING_MAX` by this many, and the maximum size by that of one change. A flood
+/// of checks therefore cannot lock out the override that would block it.
+const CHANGE_RESERVE: usize = 1024;
+
 /// This node's pending proposals, and how far it has applied the log.
 ///
 /// Callers submit from any thread, the batcher forwards, and the state machine completes. The state
@@ -177,12 +181,12 @@ impl Proposals {
 
     /// Publishes the start of the longest current wait to the frontend threads.
     ///
-    /// Redis requests count only once they have failed. They may be queued behind a long script,
-    /// which says nothing about the health of the log.
+    /// Redis requests and changes count only once they have failed. They may be queued behind a long
+    /// script or a burst of changes, which says nothing about how long a check would wait.
     fn publish_wait(&self, state: &mut ProposalsState) {
-        let mut unseen = state.pending.range(state.only_redis_below..);
-        let oldest = unseen.find(|(_, pending)| !pending.payload.is_for_redis());
-        state.only_redis_below = oldest.map_or(state.next_sequence, |(sequence, _)| *sequence);
+        let mut unseen = state.pending.range(state.no_checks_below..);
+        let oldest = unseen.find(|(_, pending)| pending.payload.is_queued_with_checks());
+        state.no_checks_below = oldest.map_or(state.next_sequence, |(sequence, _)| *sequence);
 
         let oldest = oldest.map(|(_, pending)| pending.submitted_at).or(state.coalesced.opened_at);
         let waits = [oldest, state.failing_since, state.leaderless_since];
@@ -191,6 +195,11 @@ impl Proposals {
         // `SlowLog` until the wait ends.
         let had_leader_throughout = state.leaderless_at < since;
         self.progress.record_wait(since, had_leader_throughout);
+    }
+
+    /// Sets the network's round trip to the leader and a quorum, in nanoseconds.
+    pub(crate) fn set_round_trip(&self, nanos: u64) {
+        self.lock().batch_delay.set_round_trip(nanos);
     }
 
     /// Returns the number of callers that are waiting for an outcome.
@@ -239,7 +248,7 @@ impl Proposals {
 
         let bytes = batch.charges.len() * CHARGE_BYTES;
         let mut state = self.lock();
-        if let Some(reason) = self.rejection_reason(&state, bytes) {
+        if let Some(reason) = self.rejection_reason(&state, bytes, false) {
             return Callers(vec![caller]).complete(Err(reason));
         }
         if !state.coalesced.accepts(batch, kind, now) {
@@ -279,7 +288,8 @@ impl Proposals {
         let now = self.clocks.raw();
         let bytes = payload.bytes();
         let mut state = self.lock();
-        if let Some(reason) = self.rejection_reason(&state, bytes) {
+        let is_change = matches!(payload, ProposalPayload::Change(_));
+        if let Some(reason) = self.rejection_reason(&state, bytes, is_change) {
             return reply.fail(reason);
         }
         if bytes > bytes_max {
@@ -292,12 +302,20 @@ impl Proposals {
     }
 
     /// Returns why a submission of `bytes` must be rejected, or `None` if it can be queued.
-    fn rejection_reason(&self, state: &ProposalsState, bytes: usize) -> Option<SubmitError> {
+    fn rejection_reason(
+        &self,
+        state: &ProposalsState,
+        bytes: usize,
+        is_change: bool,
+    ) -> Option<SubmitError> {
         if state.is_stopping {
             return Some(SubmitError::Stopping);
         }
-        let is_full = state.waiting() >= PENDING_MAX
-            || state.pending_bytes + bytes > self.pending_bytes_max.load(Ordering::Relaxed);
+        let (extra_callers, extra_bytes) =
+            if is_change { (CHANGE_RESERVE, CHANGE_BYTES_MAX) } else { (0, 0) };
+        let bytes_max = self.pending_bytes_max.load(Ordering::Relaxed) + extra_bytes;
+        let is_full = state.waiting() >= PENDING_MAX + extra_callers
+            || state.pending_bytes + bytes > bytes_max;
         is_full.then_some(SubmitError::Overloaded)
     }
 
@@ -538,7 +556,10 @@ impl Proposals {
         let mut state = self.lock();
         let pending = state.remove(id.sequence)?;
         state.failing_since = None;
-        state.last_applied = id.sequence;
+        // A change may overtake batches, so it does not prove that they are lost.
+        if matches!(pending.payload, ProposalPayload::Batch { .. }) {
+            state.last_applied = id.sequence;
+        }
         self.publish_wait(&mut state);
 
         state.completed.count += pending.reply.caller_count();

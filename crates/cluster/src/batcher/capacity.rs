@@ -18,14 +18,14 @@ use tollkeeper_engine::table::Table;
 use tollkeeper_engine::time::Now;
 
 use crate::formats::command_batch::templates;
-use crate::formats::entry::{COMMANDS_PER_ENTRY, ProposedBatch, decode_batch};
+use crate::formats::entry::{ProposedBatch, decode_batch};
 use crate::formats::versions::BILLING_APPLY_VERSION;
 
-use super::UNAPPLIED_MAX;
+use super::in_flight;
 
 /// Capacity set aside for the counters that unapplied entries may add, which the table has not
 /// counted yet.
-const UNCOUNTED_KEYS_MAX: u64 = (UNAPPLIED_MAX * COMMANDS_PER_ENTRY) as u64;
+const UNCOUNTED_KEYS_MAX: u64 = in_flight::COMMANDS_MAX as u64;
 
 /// With `DEMAND_PER_COMMAND`, estimates a batch's memory demand in bytes without decoding the
 /// batch. A run of identical checks is encoded as one record, and counts as one command.

@@ -14,6 +14,10 @@ const FRAME_HEADER_BYTES: usize = 20;
 const KIND_BATCH: u8 = 1;
 const KIND_CHANGE: u8 = 2;
 
+/// The bit of `changes_may_overtake` in the flags, which are the last byte of a frame. Releases up
+/// to 0.5.0 omit that byte, and ignore it.
+const CHANGES_MAY_OVERTAKE: u8 = 1;
+
 /// A command batch or a change that has an id, but is not yet in a log entry.
 pub(super) enum Proposal {
     Batch(ProposedBatch),
@@ -66,12 +70,19 @@ pub(super) struct ForwardFrame {
     /// the first frame. Lets the leader detect lost frames.
     pub(super) prev_sequence: u64,
     pub(super) proposals: Vec<Proposal>,
+    /// Whether the leader may propose the sender's changes ahead of its earlier batches. An older
+    /// sender could conclude that those batches are lost, and charge their requests again.
+    pub(super) changes_may_overtake: bool,
 }
 
 impl ForwardFrame {
+    pub(super) fn new(term: u64, prev_sequence: u64) -> Self {
+        Self { term, prev_sequence, proposals: Vec::new(), changes_may_overtake: true }
+    }
+
     pub(super) fn encode(&self) -> Bytes {
         let bytes: usize = self.proposals.iter().map(|proposal| 1 + proposal.bytes()).sum();
-        let mut out = BytesMut::with_capacity(FRAME_HEADER_BYTES + bytes);
+        let mut out = BytesMut::with_capacity(FRAME_HEADER_BYTES + bytes + 1);
         out.put_u64_le(self.term);
         out.put_u64_le(self.prev_sequence);
         out.put_u32_le(self.proposals.len() as u32);
@@ -90,6 +101,7 @@ impl ForwardFrame {
                 }
             }
         }
+        out.put_u8(if self.changes_may_overtake { CHANGES_MAY_OVERTAKE } else { 0 });
         out.freeze()
     }
 
@@ -125,7 +137,8 @@ impl ForwardFrame {
                 }
             });
         }
-        Ok(Self { term, prev_sequence, proposals })
+        let changes_may_overtake = bytes.try_get_u8().unwrap_or(0) & CHANGES_MAY_OVERTAKE != 0;
+        Ok(Self { term, prev_sequence, proposals, changes_may_overtake })
     }
 }
 

@@ -1,15 +1,15 @@
 //! The batcher's state for one term as leader: the queue of proposals, and how it is cut into
 //! entries.
 //!
-//! The queue holds command batches, changes, share holders' flushes and Redis effects records.
-//! Delays are measured on the raw monotonic clock.
+//! The queue holds command batches, share holders' flushes and Redis effects records. Operators'
+//! changes have a queue of their own, so that neither kind waits behind a burst of the other. Delays
+//! are measured on the raw monotonic clock.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use ahash::AHashMap;
-use bytes::Buf;
 use futures_util::stream::FuturesUnordered;
 use tollkeeper_engine::batch::{ANY_POLICY, CommandBatch};
 use tollkeeper_engine::state::State;
@@ -34,10 +34,10 @@ use crate::timing::batch_delay::{AdaptiveLinger, BatchDelay, LINGER_NANOS_MAX};
 use crate::timing::tuning::Tuning;
 use crate::types::{LeaderId, NodeId};
 
-use super::UNAPPLIED_MAX;
 use super::capacity::{refuse_without_capacity, set_growth_budget};
 use super::evaluation::EvaluationQueue;
 use super::forwarding::{ForwardFrame, Proposal};
+use super::in_flight::{ENTRIES_MAX, EntryLoad, InFlightEntries};
 
 /// A policy version that never matches, so that apply reports the batch as stale and the origin
 /// resolves it again.
@@ -46,7 +46,10 @@ const NO_POLICY: u64 = u64::MAX;
 pub(super) struct LeaderState {
     pub(super) leader: LeaderId,
     pub(super) stamper: Timestamper,
+    /// Holds a change only if the change must not overtake the batches before it.
     pub(super) queue: VecDeque<Proposal>,
+    /// The changes that can be proposed next.
+    pub(super) changes: VecDeque<Proposal>,
     /// Redis requests, which move to `queue` once they are evaluated.
     pub(super) evaluation: EvaluationQueue,
     pub(super) quorum_ack: QuorumAckClock,
@@ -58,7 +61,13 @@ pub(super) struct LeaderState {
     received: AHashMap<NodeId, LastReceived>,
     /// The sequence number of the last local proposal.
     own_sequence: u64,
-    pub(super) unapplied: FuturesUnordered<BoxFuture<'static, EntryOutcome>>,
+    pub(super) unapplied: FuturesUnordered<BoxFuture<'static, (EntryLoad, EntryOutcome)>>,
+    /// The load of the `unapplied` entries.
+    pub(super) in_flight: InFlightEntries,
+    /// When the queue may have its next entry, if the queue waits for that time.
+    pub(super) paced_until: Option<u64>,
+    /// Whether the last entry was a change, in which case the queue goes next.
+    pub(super) was_last_a_change: bool,
     /// Proposals from entries that Raft did not append.
     pub(super) to_retry: Vec<Proposal>,
     /// A fence or clock change to propose before anything else. Each term starts with a fence.
@@ -75,9 +84,17 @@ pub(super) struct LeaderState {
     /// The number of callers in the last entry. Reset to 0 once `linger` has seen it.
     last_callers: usize,
     /// The memory that each of the latest entries may add when it is applied, newest first.
-    demands: [MemoryDemand; UNAPPLIED_MAX],
+    demands: [MemoryDemand; ENTRIES_MAX],
     /// Reused to validate forwarded batches without allocating.
     scratch_batch: CommandBatch,
+}
+
+/// Where the next entry comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum EntrySource {
+    Changes,
+    /// The queue, or an entry that the leader needs itself, such as a fence.
+    Queue,
 }
 
 pub(super) enum EntryOutcome {
@@ -106,12 +123,16 @@ impl LeaderState {
             leader,
             stamper,
             queue: VecDeque::new(),
+            changes: VecDeque::new(),
             evaluation: EvaluationQueue::new(leader.term, tuning.redis, early),
             quorum_ack: QuorumAckClock::default(),
             is_backdating: false,
             received: AHashMap::new(),
             own_sequence: 0,
             unapplied: FuturesUnordered::new(),
+            in_flight: InFlightEntries::default(),
+            paced_until: None,
+            was_last_a_change: false,
             to_retry: Vec::new(),
             clock_entry: Some(Action::Fence),
             awaits_clock: false,
@@ -136,22 +157,30 @@ impl LeaderState {
         apply_version
     }
 
-    pub(super) fn queued_callers(&self) -> usize {
-        self.queue.iter().map(Proposal::callers).sum()
+    /// Returns the number of callers that the queued proposals from this node represent, and the
+    /// number for all other nodes.
+    pub(super) fn queued_callers_by_origin(&self) -> (usize, usize) {
+        let mut local = 0;
+        let mut forwarded = 0;
+        for proposal in self.queue.iter().chain(&self.changes) {
+            let is_local = proposal.id().node == self.leader.node_id;
+            *if is_local { &mut local } else { &mut forwarded } += proposal.callers();
+        }
+        (local, forwarded)
     }
 
     /// Queues one of this node's proposals, and returns how many callers that added to `queue`.
     pub(super) fn push_local(&mut self, proposal: Proposal) -> usize {
         let queued = self.queue.len();
         let prev_sequence = core::mem::replace(&mut self.own_sequence, proposal.id().sequence);
-        self.push(proposal, prev_sequence);
+        self.push(proposal, prev_sequence, true);
         self.queue.get(queued).map_or(0, Proposal::callers)
     }
 
     /// Queues a new proposal. `prev_sequence` is the previous sequence number from the same node,
     /// or 0.
     #[inline]
-    fn push(&mut self, proposal: Proposal, prev_sequence: u64) {
+    fn push(&mut self, proposal: Proposal, prev_sequence: u64, may_overtake: bool) {
         match proposal {
             Proposal::Batch(batch) if batch.policy == ANY_POLICY => self.evaluation.push(batch),
             Proposal::Batch(mut batch) if prev_sequence > 0 => {
@@ -162,6 +191,7 @@ impl LeaderState {
                 batch.callers = numbers.clamp(1, COALESCED_PARTS_MAX as u64) as usize;
                 self.queue.push_back(Proposal::Batch(batch));
             }
+            Proposal::Change(..) if may_overtake => self.changes.push_back(proposal),
             proposal => self.queue.push_back(proposal),
         }
     }
@@ -178,7 +208,10 @@ impl LeaderState {
 
     pub(super) fn requeue_rejected(&mut self) {
         for proposal in self.to_retry.drain(..).rev() {
-            self.queue.push_front(proposal);
+            match proposal {
+                Proposal::Batch(_) => self.queue.push_front(proposal),
+                Proposal::Change(..) => self.changes.push_front(proposal),
+            }
         }
     }
 
@@ -209,7 +242,7 @@ impl LeaderState {
             let prev_sequence = core::mem::replace(&mut last.sequence, sequence);
 
             match validate(&proposal, host, &mut self.scratch_batch) {
-                Ok(()) => self.push(proposal, prev_sequence),
+                Ok(()) => self.push(proposal, prev_sequence, frame.changes_may_overtake),
                 Err(invalid) if stats.malformed_log_throttle.try_acquire() => {
                     logging::warn!(
                         peer = node,
@@ -223,24 +256,39 @@ impl LeaderState {
         }
     }
 
-    /// Returns whether to delay the next entry until the `unapplied` entries are applied, or until
-    /// the previous entry's callers have sent their next requests.
-    pub(super) fn should_wait(
-        &mut self,
-        batch_delay: BatchDelay,
-        unapplied: usize,
-        raw: u64,
-    ) -> bool {
+    /// Returns whether a change is waiting, and may be proposed now.
+    pub(super) fn has_ready_change(&mut self) -> bool {
+        let is_change = |proposal: &mut Proposal| matches!(proposal, Proposal::Change(..));
+        while let Some(change) = self.queue.pop_front_if(is_change) {
+            self.changes.push_back(change);
+        }
+        !self.changes.is_empty() && self.clock_entry.is_none() && self.in_flight.accepts_change()
+    }
+
+    pub(super) fn next_change(&mut self) -> Option<Action> {
+        let Proposal::Change(id, change) = self.changes.pop_front()? else { return None };
+        Some(Action::Change { id, change })
+    }
+
+    /// Returns whether to delay the queue's next entry: until entries in flight are applied, until
+    /// `paced_until`, or until the previous entry's callers have sent their next requests.
+    pub(super) fn should_wait(&mut self, batch_delay: BatchDelay, raw: u64) -> bool {
+        let next_entry_at = self.in_flight.next_entry_at(batch_delay.round_trip());
+        self.paced_until = next_entry_at.filter(|at| raw < *at && !self.queue.is_empty());
+        if next_entry_at.is_none_or(|at| raw < at) {
+            return true;
+        }
+
         let mut bytes = 0;
         let is_small = self.queue.iter().all(|proposal| {
             bytes += proposal.bytes();
             batch_delay.should_delay(bytes)
         });
-        if unapplied > 0 {
+        if self.in_flight.entries() > 0 {
             return is_small && batch_delay.should_delay(0);
         }
 
-        let waiting = self.queued_callers();
+        let waiting = self.queue.iter().map(Proposal::callers).sum();
         if self.last_callers > 0 && batch_delay.should_delay(0) {
             self.linger.begin(waiting, self.last_callers, raw);
         }
@@ -275,7 +323,7 @@ impl LeaderState {
         self.flush_linger_until.is_some_and(|until| raw < until)
     }
 
-    /// Returns the next action other than command batches, if one is due.
+    /// Returns the next action that the leader needs itself, if one is due.
     pub(super) fn next_action(&mut self, due: &DueEntries) -> Option<Action> {
         if let Some(action) = self.clock_entry.take() {
             self.awaits_clock = !matches!(action, Action::Fence);
@@ -286,10 +334,6 @@ impl LeaderState {
         }
         if due.take_checksum_request() {
             return Some(Action::Checksum);
-        }
-        if let Some(Proposal::Change(..)) = self.queue.front() {
-            let Some(Proposal::Change(id, change)) = self.queue.pop_front() else { return None };
-            return Some(Action::Change { id, change });
         }
         let is_idle = self.queue.is_empty() && self.unapplied.is_empty();
         (is_idle && due.expiry.swap(false, Ordering::Relaxed)).then_some(Action::Fence)
@@ -321,7 +365,7 @@ impl LeaderState {
     ) -> Option<Action> {
         let table = host.state().table();
         let mut headroom = host.state().headroom(&table);
-        for unapplied in self.demands.iter().take(self.unapplied.len()) {
+        for unapplied in self.demands.iter().take(self.in_flight.entries()) {
             headroom.add(*unapplied);
         }
 
@@ -331,11 +375,7 @@ impl LeaderState {
         let mut commands = 0;
         while let Some(Proposal::Batch(_)) = self.queue.front() {
             let Some(Proposal::Batch(mut batch)) = self.queue.pop_front() else { break };
-            // A body starts with its number of records. A run of identical checks is one record.
-            let count = batch
-                .body
-                .get(..size_of::<u32>())
-                .map_or(0, |mut count| count.get_u32_le() as usize);
+            let count = batch.record_count();
             let mut needs = MemoryDemand::default();
             let is_never_refused =
                 is_from_share_holder(&batch.body) || matches!(batch.policy, ANY_POLICY | TOO_NEW);

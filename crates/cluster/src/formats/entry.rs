@@ -264,6 +264,11 @@ impl ProposedBatch {
         BATCH_HEADER_BYTES + self.refused.len() * REFUSAL_BYTES + self.body.len()
     }
 
+    /// Returns the number of records in the body. A run of identical checks is one record.
+    pub(crate) fn record_count(&self) -> usize {
+        self.body.first_chunk().map_or(0, |count| u32::from_le_bytes(*count) as usize)
+    }
+
     /// Returns the apply version that a node needs in order to apply the batch, or to skip it.
     pub(crate) fn required_version(&self) -> u8 {
         let version_tag = match self.body.get(6) {

@@ -106,8 +106,9 @@ impl ClusterNode {
         self.stats.latency.missed_waits.add(within.get());
     }
 
-    /// Compares commit latency with the callers' timeouts. Call it once per monitor round, after
-    /// the status requests that measure the round trips.
+    /// Compares commit latency with the callers' timeouts, and adapts batching to the distance
+    /// between the nodes. Call it once per monitor round, after the status requests that measure the
+    /// round trips.
     pub(super) fn update_late_log(&self, voters: &[NodeId]) {
         let log_latency = self.proposals.applied_waits.take_average();
         let caller_timeout = self.stats.latency.missed_waits.take_average();
@@ -129,6 +130,10 @@ impl ClusterNode {
             caller_timeout,
             round_trip,
         });
+
+        let distance = self.stats.latency.late_log().distance().as_nanos() as u64;
+        self.stats.latency.batch_delay().set_round_trip(distance);
+        self.proposals.set_round_trip(distance);
     }
 
     /// Returns the current members that have lost data or have a duplicate process.

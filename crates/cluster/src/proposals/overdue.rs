@@ -17,7 +17,7 @@ struct OverdueBatch {
     callers: Callers,
     /// The term in which the batch was last forwarded.
     term: u64,
-    /// When this node first noticed that a later proposal of its own had been applied.
+    /// When this node first noticed that a later batch of its own had been applied.
     overtaken_at: Option<u64>,
 }
 
@@ -55,10 +55,10 @@ impl OverdueBatches {
         self.fail_if(SubmitError::NoQuorum, |overdue_batch| overdue_batch.term < term);
     }
 
-    /// Fails the batches that a later proposal overtook at least `wait` nanoseconds ago. `applied`
-    /// is the sequence number of the last applied proposal.
+    /// Fails the batches that a later batch overtook at least `wait` nanoseconds ago. `applied` is
+    /// the sequence number of the last applied batch.
     ///
-    /// A leader accepts a node's proposals in order, so an overtaken batch is lost. The wait allows
+    /// A leader proposes a node's batches in order, so an overtaken batch is lost. The wait allows
     /// for an entry that the leader has to propose twice.
     pub(super) fn fail_overtaken(&mut self, applied: u64, now: u64, wait: u64) {
         for (_, overdue_batch) in self.batches.range_mut(..applied) {

@@ -32,10 +32,15 @@ impl ProposalPayload {
         Self::Batch { policy, body: body.freeze() }
     }
 
-    /// Returns whether this is a batch of Redis requests. Such a batch is valid under any policy
-    /// version. So is a probe, but a probe has no commands.
-    pub(super) fn is_for_redis(&self) -> bool {
-        matches!(self, Self::Batch { policy: ANY_POLICY, body } if !body.starts_with(&NO_COMMANDS))
+    /// Returns whether the leader queues the proposal as it would a check. Changes and Redis
+    /// requests have queues of their own.
+    pub(super) fn is_queued_with_checks(&self) -> bool {
+        match self {
+            // Redis requests are valid under any policy version. So is a probe, but a probe has no
+            // commands.
+            Self::Batch { policy, body } => *policy != ANY_POLICY || body.starts_with(&NO_COMMANDS),
+            Self::Change(_) => false,
+        }
     }
 
     pub(super) fn bytes(&self) -> usize {

@@ -49,11 +49,11 @@ pub(super) struct ProposalsState {
     /// The checks that will form the next pending proposal.
     pub(super) coalesced: CoalescedChecks,
     pub(super) overdue: OverdueBatches,
-    /// The sequence number of the last proposal that was applied before it timed out.
+    /// The sequence number of the last batch that was applied before it timed out.
     pub(super) last_applied: u64,
-    /// All pending proposals below this sequence number are Redis requests, so `publish_wait` can
-    /// skip them.
-    pub(super) only_redis_below: u64,
+    /// All pending proposals below this sequence number are Redis requests or changes, so
+    /// `publish_wait` can skip them.
+    pub(super) no_checks_below: u64,
     /// The sequence numbers to forward, in order. Some may no longer be pending.
     pub(super) unsent: VecDeque<u64>,
     /// The bytes submitted since a proposal was last forwarded.
@@ -87,7 +87,7 @@ impl ProposalsState {
             coalesced: CoalescedChecks::default(),
             overdue: OverdueBatches::default(),
             last_applied: 0,
-            only_redis_below: 0,
+            no_checks_below: 0,
             unsent: VecDeque::new(),
             delayed_bytes: 0,
             batch_delay: BatchDelay::new(tuning),

@@ -237,7 +237,51 @@ fn proposals_beyond_the_maximum_are_refused() {
     let answers: Vec<_> = (0..PENDING_MAX).map(|_| proposals.submit(&batch(), 5, None)).collect();
     let mut over = proposals.submit(&batch(), 5, None);
     assert_eq!(over.try_recv().unwrap().unwrap_err(), SubmitError::Overloaded);
+
+    // A flood of checks leaves room for changes, which are bounded too.
+    let submit_change = || proposals.submit_change(Bytes::from_static(b"change"));
+    let mut changes: Vec<_> = (0..CHANGE_RESERVE).map(|_| submit_change()).collect();
+    assert!(changes.iter_mut().all(|change| change.try_recv().is_err()));
+    assert_eq!(submit_change().try_recv().unwrap().unwrap_err(), SubmitError::Overloaded);
     drop(answers);
+}
+
+/// Regression: while changes waited in a burst, checks skipped the log.
+#[test]
+fn a_waiting_change_does_not_make_the_log_look_late() {
+    let (proposals, clock) = new_proposals();
+    let _change = proposals.submit_change(Bytes::from_static(b"change"));
+    assert_eq!(forwarded(&proposals, 1), [1]);
+    clock.0.store(FORWARDED_NANOS_MAX / 2, Ordering::Relaxed);
+    proposals.expire(true);
+    assert_eq!(proposals.log_health(Some(Nanos::from_millis(1))), LogHealth::Healthy);
+}
+
+#[test]
+fn only_a_later_batch_proves_that_an_overdue_batch_is_lost() {
+    let (proposals, clock) = new_proposals();
+    let advance = |nanos| {
+        clock.0.fetch_add(nanos, Ordering::Relaxed);
+        proposals.expire(true);
+    };
+    let id = |sequence| ProposalId { node: 7, incarnation: 1, sequence };
+    let billed = CommandBatch { wants_late_outcomes: true, ..batch() };
+    let mut overdue = proposals.submit(&billed, 5, None);
+    let _change = proposals.submit_change(Bytes::from_static(b"change"));
+    assert_eq!(forwarded(&proposals, 1), [1, 2]);
+    advance(FORWARDED_NANOS_MAX);
+
+    proposals.complete_change(&id(2), Ok(ChangeResult::Batch(Vec::new())));
+    let _later = proposals.submit(&batch(), 5, None);
+    assert_eq!(forwarded(&proposals, 1), [3]);
+    advance(0);
+    advance(LEADERLESS_NANOS_MAX);
+    assert!(overdue.try_recv().is_err());
+
+    proposals.complete_batch(&id(3), Err(SubmitError::StalePolicy));
+    advance(0);
+    advance(LEADERLESS_NANOS_MAX);
+    assert_eq!(overdue.try_recv().unwrap().unwrap_err(), SubmitError::Overloaded);
 }
 
 /// When a majority came back, an idle node told some callers that too many requests were waiting.

@@ -160,7 +160,8 @@ impl LateLog {
         self.round_trips.truncate(if is_steady { STEADY_SECONDS } else { DISTANCE_SECONDS_MAX });
     }
 
-    fn distance(&self) -> Duration {
+    /// Returns the round trip to the leader and a quorum, without the delays of a busy machine.
+    pub(crate) fn distance(&self) -> Duration {
         self.round_trips.iter().copied().min().unwrap_or_default()
     }
 

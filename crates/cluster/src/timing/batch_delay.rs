@@ -35,6 +35,8 @@ pub(crate) struct BatchDelay {
     /// slow and be given even more entries.
     shortest: u64,
     longest: Option<u64>,
+    /// The network's round trip to the leader and a quorum. No commit is faster.
+    round_trip: u64,
 }
 
 impl Default for BatchDelay {
@@ -45,7 +47,7 @@ impl Default for BatchDelay {
 
 impl BatchDelay {
     pub(crate) fn new(tuning: &Tuning) -> Self {
-        Self { fast_nanos_max: tuning.fast_nanos_max, shortest: 0, longest: None }
+        Self { fast_nanos_max: tuning.fast_nanos_max, shortest: 0, longest: None, round_trip: 0 }
     }
 
     /// Records the commit latency of an entry. An earlier minimum decays within a few hundred
@@ -55,6 +57,14 @@ impl BatchDelay {
         self.longest = self.longest.max(Some(nanos));
     }
 
+    pub(crate) fn set_round_trip(&mut self, nanos: u64) {
+        self.round_trip = nanos;
+    }
+
+    pub(crate) fn round_trip(self) -> u64 {
+        self.round_trip
+    }
+
     /// Returns the longest latency since the last call, or `None` if there was no entry.
     pub(crate) fn take_longest(&mut self) -> Option<u64> {
         self.longest.take()
@@ -62,7 +72,7 @@ impl BatchDelay {
 
     /// Returns whether proposals with a total size of `bytes` should wait for the entry in flight.
     pub(crate) fn should_delay(self, bytes: usize) -> bool {
-        self.shortest < self.fast_nanos_max && bytes < FULL_ENTRY_BYTES
+        self.shortest.max(self.round_trip) < self.fast_nanos_max && bytes < FULL_ENTRY_BYTES
     }
 }
 
@@ -207,6 +217,16 @@ mod tests {
             }
             assert!(delayed < 100, "{delayed} of 20,000 entries");
         }
+    }
+
+    /// Regression: between regions, the first 256 entries each waited for the previous one.
+    #[test]
+    fn distant_nodes_count_as_slow_from_the_first_entry() {
+        let mut batch_delay = BatchDelay::default();
+        batch_delay.set_round_trip(QUICK_NANOS_MAX - 1);
+        assert!(batch_delay.should_delay(0));
+        batch_delay.set_round_trip(QUICK_NANOS_MAX);
+        assert!(!batch_delay.should_delay(0));
     }
 
     #[test]
