@@ -1,7 +1,10 @@
 //! Reclaims counters that equal fresh ones, in small steps.
 //!
 //! On a standalone node, the sweeper also expires reservations and records steps of wall time. To
-//! save CPU, it slows down when the table is small or idle, unless capacity is short.
+//! save CPU, it slows down when the table is small or idle, unless capacity is short. It speeds up
+//! when expired counters take the capacity that new keys need.
+
+mod pace;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +14,8 @@ use tollkeeper_engine::table::SweepCursor;
 use tollkeeper_engine::time::Now;
 use tollkeeper_platform::clock::ticks;
 use tollkeeper_service::Service;
+
+use pace::SweepPace;
 
 const STEP_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -61,6 +66,22 @@ impl Activity {
     }
 }
 
+/// Takes the steps of one tick, and returns their number.
+async fn sweep(service: &Service, cursor: &mut SweepCursor, pace: &mut SweepPace) -> u32 {
+    let state = service.state();
+    let mut steps = 0;
+    loop {
+        let time = || service.clock().sweep_time(LAG_NANOS);
+        state.sweep_with(cursor, time, |limit, is_freed| pace.record(limit, is_freed));
+        steps += 1;
+        if steps >= pace.update(&state.table()) {
+            return steps;
+        }
+        // This thread has other periodic tasks.
+        tokio::task::yield_now().await;
+    }
+}
+
 pub(super) async fn run(service: Arc<Service>) {
     let mut normal = ticks::aligned_interval(STEP_INTERVAL);
     let mut small = ticks::aligned_interval(SMALL_STEP_INTERVAL);
@@ -68,6 +89,7 @@ pub(super) async fn run(service: Arc<Service>) {
 
     let state = service.state();
     let mut cursor = SweepCursor::default();
+    let mut pace = SweepPace::default();
     let mut last_activity = None;
     let mut unchanged_steps = 0_u32;
     loop {
@@ -78,7 +100,7 @@ pub(super) async fn run(service: Arc<Service>) {
         }
         let has_more_to_expire =
             is_standalone && state.expire(&mut service.clock().decision_clock());
-        state.sweep(&mut cursor, || service.clock().sweep_time(LAG_NANOS));
+        let is_accelerated = sweep(&service, &mut cursor, &mut pace).await > 1;
         if state.free_cleared() || has_more_to_expire {
             sleep(CLEAR_INTERVAL).await;
             continue;
@@ -93,6 +115,7 @@ pub(super) async fn run(service: Arc<Service>) {
         let is_idle = unchanged_steps >= IDLE_AFTER_STEPS;
         let lacks_headroom = keys > 0 && !state.table().has_ample_capacity(HEADROOM_KEYS);
         let is_urgent = lacks_headroom
+            || is_accelerated
             || (state.table().is_tight() && !is_idle)
             || state.table().is_shrinking()
             || (is_standalone && state.reservations().retained_count() > 0);

@@ -46,7 +46,7 @@ impl FallbackCounter {
         Self { quota, cell, ring, queue: None, charged_at: time, serial, uses: 1 }
     }
 
-    /// Estimates the memory used in a B-tree whose nodes are half full.
+    /// Estimates the memory used, including the index and the spare capacity of the collection.
     pub(super) fn bytes(&self) -> u64 {
         let ring_bytes = if self.ring.is_some() { size_of::<u64>() * RING_WORDS } else { 0 };
         (2 * (size_of::<Self>() + 24) + ring_bytes) as u64

@@ -4,11 +4,13 @@
 //! sample are evicted (approximate LFU), and their keys can use those units again. A flood of new
 //! keys therefore does not displace a heavily used key.
 
-use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
+use core::hash::{BuildHasherDefault, Hash, Hasher};
+
+use hashbrown::HashMap;
 
 use crate::charge::Charge;
-use crate::key::Key;
+use crate::key::{Key, LastWordHasher};
 use crate::kinds::Fill;
 use crate::time::Now;
 
@@ -31,15 +33,19 @@ pub(super) struct CounterId {
 }
 
 impl CounterId {
-    const FIRST: Self = Self { key: Key::from_words([0, 0]), kind: 0 };
-
     pub(super) fn for_charge(charge: &Charge) -> Self {
         Self { key: charge.key, kind: charge.quota.kind() as u8 }
     }
 }
 
+impl Hash for CounterId {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        self.key.hash(hasher);
+    }
+}
+
 /// Sorts the least used first, and then the oldest.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct EvictionCandidate {
     uses: u32,
     serial: u64,
@@ -47,21 +53,30 @@ struct EvictionCandidate {
 }
 
 pub(super) struct FallbackCounters {
-    by_id: BTreeMap<CounterId, FallbackCounter>,
+    /// In no particular order. A sample is a range of this list, so reading one misses no cache.
+    list: Vec<(CounterId, FallbackCounter)>,
+    /// Each counter's index in `list`.
+    indexes: HashMap<CounterId, usize, BuildHasherDefault<LastWordHasher>>,
     bytes: u64,
     bytes_max: u64,
-    /// Where the next sweep or sample starts.
-    cursor: CounterId,
+    /// The index at which the next sweep or sample starts.
+    cursor: usize,
     evicted: u64,
 }
 
 impl FallbackCounters {
     pub(super) fn new(bytes_max: u64) -> Self {
-        Self { by_id: BTreeMap::new(), bytes: 0, bytes_max, cursor: CounterId::FIRST, evicted: 0 }
+        let indexes = HashMap::default();
+        Self { list: Vec::new(), indexes, bytes: 0, bytes_max, cursor: 0, evicted: 0 }
     }
 
     pub(super) fn count(&self) -> u64 {
-        self.by_id.len() as u64
+        self.list.len() as u64
+    }
+
+    fn get_mut(&mut self, charge: &Charge) -> Option<&mut FallbackCounter> {
+        let index = *self.indexes.get(&CounterId::for_charge(charge))?;
+        Some(&mut self.list[index].1)
     }
 
     pub(super) fn evicted(&self) -> u64 {
@@ -70,7 +85,7 @@ impl FallbackCounters {
 
     /// Returns the sum of the table's fill and the fallback counter's, and counts a use.
     pub(super) fn read(&mut self, local_charge: &LocalCharge, time: LocalTime) -> Fill {
-        let Some(counter) = self.by_id.get_mut(&CounterId::for_charge(&local_charge.charge)) else {
+        let Some(counter) = self.get_mut(&local_charge.charge) else {
             return local_charge.replicated.fill;
         };
         counter.uses = counter.uses.saturating_add(1);
@@ -87,12 +102,19 @@ impl FallbackCounters {
         time: LocalTime,
         serial: u64,
     ) -> Fill {
-        let counter =
-            self.by_id.entry(CounterId::for_charge(&local_charge.charge)).or_insert_with(|| {
-                let counter = FallbackCounter::new(local_charge.charge.quota, time, serial);
-                self.bytes += counter.bytes();
-                counter
-            });
+        let id = CounterId::for_charge(&local_charge.charge);
+        let index = *self.indexes.entry(id).or_insert_with(|| {
+            let counter = FallbackCounter::new(local_charge.charge.quota, time, serial);
+            self.bytes += counter.bytes();
+            if self.list.len() == self.list.capacity() {
+                // Doubling would exceed the memory estimate.
+                self.list.reserve_exact(self.list.len() / 4 + 1);
+            }
+            self.list.push((id, counter));
+            self.list.len() - 1
+        });
+
+        let (_, counter) = &mut self.list[index];
         counter.add(local_charge.charge.on, before, after, time);
         counter.read(local_charge, time.now)
     }
@@ -104,35 +126,38 @@ impl FallbackCounters {
         charge: &Charge,
         serial: u64,
     ) -> Option<&mut FallbackCounter> {
-        self.by_id
-            .get_mut(&CounterId::for_charge(charge))
-            .filter(|counter| counter.serial <= serial)
+        self.get_mut(charge).filter(|counter| counter.serial <= serial)
     }
 
     pub(super) fn remove(&mut self, id: CounterId) {
-        if let Some(counter) = self.by_id.remove(&id) {
-            self.bytes -= counter.bytes();
+        let Some(index) = self.indexes.remove(&id) else { return };
+        let (_, counter) = self.list.swap_remove(index);
+        self.bytes -= counter.bytes();
+        if let Some((moved, _)) = self.list.get(index) {
+            self.indexes.insert(*moved, index);
         }
-        debug_assert_eq!(
-            self.bytes == 0,
-            self.by_id.is_empty(),
-            "only stored counters take memory"
-        );
+        debug_assert_eq!(self.bytes == 0, self.list.is_empty(), "only stored counters take memory");
     }
 
     pub(super) fn sweep(&mut self, now: Now) {
         self.sweep_next(SWEEP_COUNTERS, now);
+        if self.list.len() < self.list.capacity() / 4 {
+            self.list.shrink_to_fit();
+            self.indexes.shrink_to_fit();
+        }
     }
 
+    #[inline]
     pub(super) fn evict_to_fit(&mut self, now: Now) {
         while self.bytes > self.bytes_max {
             let mut sample = self.sweep_next(SAMPLE_COUNTERS, now);
-            if self.bytes <= self.bytes_max {
+            if self.bytes <= self.bytes_max || sample.is_empty() {
                 break;
             }
 
-            sample.sort_unstable();
-            for candidate in &sample[..sample.len().div_ceil(SAMPLES_PER_EVICTION)] {
+            let count = sample.len().div_ceil(SAMPLES_PER_EVICTION);
+            sample.select_nth_unstable(count - 1);
+            for candidate in &sample[..count] {
                 self.remove(candidate.id);
                 self.evicted += 1;
             }
@@ -141,21 +166,19 @@ impl FallbackCounters {
 
     /// Visits the next `count` counters, removes the fresh ones and returns the others.
     fn sweep_next(&mut self, count: usize, now: Now) -> Vec<EvictionCandidate> {
-        let mut next = self.by_id.range(self.cursor..).chain(self.by_id.range(..self.cursor));
+        let count = count.min(self.list.len());
+        let (before, after) = self.list.split_at(self.cursor.min(self.list.len()));
         let mut fresh = Vec::new();
-        let mut candidates = Vec::new();
-        for (&id, counter) in next.by_ref().take(count) {
+        let mut candidates = Vec::with_capacity(count);
+        for (id, counter) in after.iter().chain(before).take(count) {
             if counter.is_fresh(now) {
-                fresh.push(id);
+                fresh.push(*id);
             } else {
-                candidates.push(EvictionCandidate {
-                    uses: counter.uses,
-                    serial: counter.serial,
-                    id,
-                });
+                let FallbackCounter { uses, serial, .. } = *counter;
+                candidates.push(EvictionCandidate { uses, serial, id: *id });
             }
         }
-        self.cursor = next.next().map_or(CounterId::FIRST, |(id, _)| *id);
+        self.cursor = (before.len() + count) % self.list.len().max(1);
 
         for id in fresh {
             self.remove(id);

@@ -47,7 +47,7 @@ use alloc::vec::Vec;
 
 use crate::billing::payment::mark_drained_chains;
 use crate::billing::totals::{Gap, Span, TotalsEvent};
-use crate::charge::{Amend, Charge, ChargeOn};
+use crate::charge::{Amend, Charge, ChargeOn, Effect};
 use crate::decision::{Decision, Reading, Verdict};
 use crate::kinds::{CounterStorage, Fill};
 use crate::numbering::{LimitIdEpoch, LimitNumbering};
@@ -259,6 +259,43 @@ impl LocalFallback {
             self.serial,
         );
         (Decision { delay, ..decision }, admission)
+    }
+
+    /// Decides a check of one enforced limit for a key that has no counter in the table, because the
+    /// table is full. Its units will never be charged through the log.
+    ///
+    /// This is a shortcut for [`Self::decide`], [`Self::record_decision`] and [`Self::reconcile`] with
+    /// [`UnchargedReason::NoCapacity`]. Returns `None` if no fallback counter can take the cost.
+    pub fn decide_new_key(&mut self, charge: &Charge, time: LocalTime) -> Option<Reading> {
+        debug_assert!(charge.on == ChargeOn::Allow && charge.effect == Effect::Enforce);
+        let Charge { quota, cost, effect, on, .. } = *charge;
+        if !Self::can_count(&quota) || cost == 0 {
+            return None;
+        }
+        let fresh = quota.fill_narrow(0, time.now);
+        if !quota.fits(fresh, cost) {
+            return None;
+        }
+
+        let max_delay = on.max_delay();
+        let replicated =
+            Reading { quota, fill: fresh, cost, fits: true, is_drained: false, effect, max_delay };
+        let local_charge =
+            LocalCharge { charge: *charge, replicated, fails_open: false, held: None };
+        let fill = self.counters.read(&local_charge, time);
+        self.serial += 1;
+        if !quota.fits(fill, cost) {
+            self.record_decision(Verdict::Deny);
+            return Some(Reading { fill, fits: false, ..replicated });
+        }
+
+        let before = to_numeric_fill(fill);
+        let after = quota.charged(before, cost);
+        let fill = self.counters.add(&local_charge, before, after, time, self.serial);
+        self.counters.evict_to_fit(time.now);
+        self.record_decision(Verdict::Allow);
+        self.pending_events.stats.count_uncharged(UnchargedReason::NoCapacity, &[*charge]);
+        Some(Reading { fill, ..replicated })
     }
 
     /// Charges the fallback counters, updates `readings`, and returns one charge per counter that

@@ -485,3 +485,36 @@ proptest! {
         }
     }
 }
+
+proptest! {
+    #[test]
+    fn the_shortcut_for_a_new_key_equals_the_general_path(
+        kind in 0..4_usize,
+        checks in proptest::collection::vec((0..40_u64, 1..=6_u64, 0..3 * SECOND), 1..200),
+    ) {
+        // The memory holds about half of the keys, so both paths must also evict alike.
+        let mut general = Node::new(16 << 10);
+        let mut short = LocalFallback::new(16 << 10);
+        let mut nanos = 0;
+        for (number, cost, step) in checks {
+            nanos += step;
+            let time = LocalTime { now: at_nanos(nanos), is_stale: false };
+            let quota = [
+                Quota::bucket(6, MINUTE, 6).unwrap(),
+                Quota::sliding(6, MINUTE).unwrap(),
+                Quota::fixed(6, MINUTE, Align::Clock).unwrap(),
+                daily(6, time.now),
+            ][kind];
+            let charge = charge(number, quota, cost);
+
+            let (decision, readings, admission) = general.decide(&[charge], CountMode::Check, time);
+            general.local.record_decision(decision.verdict);
+            let resolution = Resolution::Uncharged(UnchargedReason::NoCapacity);
+            general.local.reconcile(admission, resolution, time.now);
+
+            prop_assert_eq!(short.decide_new_key(&charge, time), Some(readings[0]));
+            prop_assert_eq!(decision.binding, Some(0));
+            prop_assert_eq!(short.stats(), general.local.stats());
+        }
+    }
+}

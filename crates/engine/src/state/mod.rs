@@ -474,6 +474,16 @@ impl State {
     /// Sweeping changes no decision, so each node may sweep whenever it likes. `time` must return a
     /// lower bound on the times of all future decisions.
     pub fn sweep(&self, cursor: &mut SweepCursor, time: impl FnOnce() -> Now) {
+        self.sweep_with(cursor, time, |_, _| {});
+    }
+
+    /// Like [`State::sweep`], with the `on_visit` of [`Table::sweep_with`].
+    pub fn sweep_with(
+        &self,
+        cursor: &mut SweepCursor,
+        time: impl FnOnce() -> Now,
+        mut on_visit: impl FnMut(LimitId, bool),
+    ) {
         // Acquire the table and the store before reading the time. Code that replaces them sets the
         // time first, so new contents are never swept at the old time, which may be later.
         let table = self.table();
@@ -489,7 +499,7 @@ impl State {
         let mut slots = 0;
         // A step does not cross a shard boundary, so small shards need several steps.
         for _ in 0..SWEEP_STEPS_MAX {
-            slots += table.sweep(cursor, now, SWEEP_SLOTS - slots);
+            slots += table.sweep_with(cursor, now, SWEEP_SLOTS - slots, &mut on_visit);
             if slots >= SWEEP_SLOTS {
                 break;
             }

@@ -184,7 +184,7 @@ impl KeyCounts {
 
     /// Returns 80% of the table's cap. Below this no reserve is at risk, because the reserves add
     /// up to at most 20%.
-    fn ample_cap(&self) -> u64 {
+    pub(super) fn ample_cap(&self) -> u64 {
         self.total.keys_max() / 5 * 4
     }
 

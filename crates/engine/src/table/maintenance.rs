@@ -58,7 +58,7 @@
 use core::array::from_fn;
 use core::ops::Add;
 
-use crate::charge::Charge;
+use crate::charge::{Charge, LimitId};
 use crate::decision::Refusal;
 use crate::kinds::{Bucket, Calendar, Cell, CounterStorage, DEBT_FACTOR, Fixed, NARROW_PAST};
 use crate::quota::Kind;
@@ -122,6 +122,18 @@ impl Table {
     /// `now` must not be later than the time of any check that is still being decided. It must
     /// therefore lag the clock by more than a batch of checks can take.
     pub fn sweep(&self, cursor: &mut SweepCursor, now: Now, slots_max: usize) -> usize {
+        self.sweep_with(cursor, now, slots_max, &mut |_, _| {})
+    }
+
+    /// Like [`Table::sweep`], and calls `on_visit` with the limit of each counter and whether the
+    /// counter was removed.
+    pub fn sweep_with(
+        &self,
+        cursor: &mut SweepCursor,
+        now: Now,
+        slots_max: usize,
+        on_visit: &mut dyn FnMut(LimitId, bool),
+    ) -> usize {
         self.extend_horizon_if_near(now);
         let pinned = self.pin();
         let guard = &pinned.guard;
@@ -143,7 +155,9 @@ impl Table {
                 }
             }
             for slot in step() {
-                self.sweep_slot(&pinned, shard, slot, now);
+                if let Some((limit, is_removed)) = self.sweep_slot(&pinned, shard, slot, now) {
+                    on_visit(limit, is_removed);
+                }
             }
             // Help with the move, which would never finish in a shard that gets no checks.
             if array.next(guard).is_some() {
@@ -189,16 +203,23 @@ impl Table {
     }
 
     /// Removes the slot's counter if it is fresh, and otherwise relocates its storage if necessary.
-    fn sweep_slot(&self, pinned: &Pinned<'_>, shard: &Shard, slot: &Slot, now: Now) {
+    /// Returns the counter's limit and whether it was removed, or `None` if the slot was skipped.
+    fn sweep_slot(
+        &self,
+        pinned: &Pinned<'_>,
+        shard: &Shard,
+        slot: &Slot,
+        now: Now,
+    ) -> Option<(LimitId, bool)> {
         let word = slot.word();
-        let WordState::Live(payload) = word.state() else { return };
+        let WordState::Live(payload) = word.state() else { return None };
         let meta = slot.meta();
         // A permit entry is removed when its counter is swept.
         let SlotKind::Counter(kind) = meta.slot_kind() else {
             if let Some(record_id) = payload.cell() {
                 pinned.relocate_permit_entry(slot, record_id);
             }
-            return;
+            return None;
         };
 
         // A counter that is fresh now may not have been fresh when the active snapshot began.
@@ -206,22 +227,22 @@ impl Table {
         // has read them.
         let needs_before_image = shard.needs_before_image(meta);
         if kind != Kind::Concurrent && needs_before_image {
-            return;
+            return None;
         }
 
         if !payload.is_wide() {
             // If another thread charges the counter in between, the CAS fails and the counter
             // stays.
-            if self.narrow_is_fresh(kind, meta, payload, now)
-                && slot.compare_and_swap(word, Word::DEAD)
-            {
+            let is_removed = self.narrow_is_fresh(kind, meta, payload, now)
+                && slot.compare_and_swap(word, Word::DEAD);
+            if is_removed {
                 self.uncount(shard, meta.limit());
             }
-            return;
+            return Some((meta.limit(), is_removed));
         }
 
         if !slot.compare_and_swap(word, Word::locked(payload)) {
-            return;
+            return None;
         }
         let mut locked = LockedCounter::new(slot, payload);
         // `sweep_wide` saves permits for this snapshot before removing them.
@@ -229,6 +250,7 @@ impl Table {
         pinned.sweep_wide(&mut locked, kind, now);
         pinned.relocate_wide(&mut locked, kind);
         pinned.unlock(&locked, slot.key());
+        Some((meta.limit(), locked.payload.is_fresh()))
     }
 
     fn narrow_is_fresh(&self, kind: Kind, meta: Meta, payload: Payload, now: Now) -> bool {

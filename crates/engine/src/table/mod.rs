@@ -320,6 +320,11 @@ impl Table {
         self.counts.has_ample_capacity_in(limits, more)
     }
 
+    /// Returns the number of counters up to which no limit's reserve restricts the other limits.
+    pub fn ample_keys_max(&self) -> u64 {
+        self.counts.ample_cap()
+    }
+
     /// Pins the current thread for a batch of checks.
     #[inline]
     pub fn pin(&self) -> Pinned<'_> {
