@@ -89,7 +89,7 @@ func (c *connection) open(server string, config *Config, secrets *credentials) (
 	}
 	_ = socket.SetDeadline(deadline) // If this fails, the write below also fails.
 	hello := helloFrame("tollkeeper-go", token)
-	hello.flags |= flagSubjects
+	hello.flags |= flagSubjects | flagMayReorder
 	if _, err := socket.Write(hello.appendTo(nil, 1)); err != nil {
 		return nil, err
 	}

@@ -47,6 +47,7 @@ const (
 	flagLastTry     = 0x8000
 	flagRetries     = 0x8000
 	flagSubjects    = 0x4000
+	flagMayReorder  = 0x2000
 	flagSubject     = 0x4000
 	flagUnmatched   = 0x0100
 	flagFailedOpen  = 0x0200

@@ -223,6 +223,9 @@ impl Flags {
     /// `HELLO` hint: the client wants a [`Subject`](crate::response::Subject) in each response that
     /// has per-limit numbers.
     pub const SUBJECTS: Self = Self(1 << 14);
+    /// `HELLO` hint: a later request may overtake an earlier one that has no response yet. A cluster
+    /// then replicates each request without waiting for the previous one.
+    pub const MAY_REORDER: Self = Self(1 << 13);
     /// Response: the request was allowed because no limit applies to it.
     pub const UNMATCHED: Self = Self(1 << 8);
     /// Response: the server had no exact decision, and `when_unavailable` allowed the request.

@@ -998,7 +998,7 @@ impl PartitionedNode {
         let shared = node.clone();
         tokio::spawn(async move {
             let mut peer = Peer::accept(&listener, 256, 1).await;
-            assert_eq!(peer.hello, Flags::RETRIES);
+            assert_eq!(peer.hello, Flags::RETRIES.union(Flags::MAY_REORDER));
             let mut body = Vec::new();
             prepared(1, &[], WhenUnavailable::Allow, &mut body);
             while let Some(received) = peer.next().await {

@@ -45,6 +45,7 @@ export const Flag = {
   lastTry: 0x8000,
   retries: 0x8000,
   subjects: 0x4000,
+  mayReorder: 0x2000,
   unmatched: 0x0100,
   failedOpen: 0x0200,
   permit: 0x0800,

@@ -653,7 +653,7 @@ class AsyncClient:
             self._log.warn("credentials", f"cannot read the certificates or the token, so the old ones stay: {problem}")
         tls, token = self._credentials.tls, self._credentials.token
         patience = self._try_timeout + (TOKEN_DELAY if token and self._down else 0)
-        opening = Connection.open(address, tls, token, requests.RETRIES | requests.SUBJECTS)
+        opening = Connection.open(address, tls, token, requests.RETRIES | requests.SUBJECTS | requests.MAY_REORDER)
         try:
             connection = await asyncio.wait_for(opening, patience)
         except (OSError, Error, asyncio.TimeoutError):

@@ -200,7 +200,10 @@ async fn handshake(
         credential_scheme: if token.is_some() { Hello::TOKEN } else { 0 },
         credential: token.unwrap_or_default().as_bytes(),
     });
-    let hints = Flags::RETRIES.union(Flags::SUBJECTS).only_if(load.is_like_client);
+    let hints = Flags::RETRIES
+        .union(Flags::SUBJECTS)
+        .union(Flags::MAY_REORDER)
+        .only_if(load.is_like_client);
     call(stream, &hello, hints, |_| Some(())).await?;
 
     let class = target.route().is_none().then_some(&*target.class);

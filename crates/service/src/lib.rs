@@ -73,6 +73,7 @@ pub use budget::connections::{ConnectionGuard, Connections};
 pub use check::InlineSpaces;
 pub use check::auth_throttle::{TokenValidity, client_key};
 pub use check::decide::Decider;
+pub use check::denial_shortcut::RecentDenials;
 pub use check::direct::{DirectCheck, DirectChecks, DirectOutcome, DirectRequest};
 pub use check::early_replies::UnconfirmedReplies;
 pub use check::error::CheckError;

@@ -140,7 +140,9 @@ impl Cluster {
         options: Options,
         files: SecretFiles,
     ) -> Result<Self, ClientError> {
-        let node = |addr| NodeState::new(addr, options.clone(), files.clone(), Flags::RETRIES);
+        // Retries at other nodes can reorder concurrent calls anyway.
+        let hello = Flags::RETRIES.union(Flags::MAY_REORDER);
+        let node = |addr| NodeState::new(addr, options.clone(), files.clone(), hello);
         let connecting: Vec<_> = addrs
             .into_iter()
             .map(|addr| tokio::spawn(Client::start_connecting(node(addr.into()))))

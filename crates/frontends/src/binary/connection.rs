@@ -11,9 +11,7 @@
 //! | cluster | `Session::parse_frames`, then `Session::write_replies` |
 //!
 //! In a cluster, only the Raft log changes counters, so a read that may change one waits between
-//! the two calls. Later reads normally wait too, which preserves the order of requests. Checks of
-//! limits with `answer = "memory"` may overtake each other, so that one customer near a limit does
-//! not delay the others.
+//! the two calls. [`PendingReads`] decides whether later reads wait too.
 //!
 //! On a standalone node, replies wait only if a frame set a counter, until the new value is on
 //! disk.
@@ -28,27 +26,28 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
-use tollkeeper_engine::time::{Nanos, Timestamp};
+use tollkeeper_engine::state::State;
+use tollkeeper_engine::table::DecisionClock;
+use tollkeeper_engine::time::{Nanos, Now, Timestamp};
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::tls::Stream;
-use tollkeeper_protocol::limits::IN_FLIGHT_MAX;
+use tollkeeper_protocol::limits::WRITE_BUFFER_BYTES_MAX;
 use tollkeeper_protocol::status::Code;
-use tollkeeper_service::{PendingSave, RequestPipeline, UnservedCause};
+use tollkeeper_service::{PendingSave, UnservedCause};
 
 use crate::Client;
-use crate::buffer_memory::{BufferMemoryGuard, NO_MEMORY, WAITING_BYTES_PER_BYTE};
+use crate::buffer_memory::{BufferMemoryGuard, NO_MEMORY};
 use crate::disconnect::report_if_disconnected;
 use crate::listener::Placement;
 
 use super::deadline::{Deadline, WaitState};
-use super::session::{ParseProgress, ReplyQueue};
+use super::pending_reads::{PendingRead, PendingReads, ReadOrdering};
+use super::session::{ParseProgress, ReplyQueue, Workspace};
 use super::session_guard::SessionGuard;
 use super::worker_state::WorkerState;
 
 /// A larger `unread` buffer is freed instead of reused, to keep idle connections small.
 const UNREAD_RETAINED_BYTES_MAX: usize = 4096;
-
-const PENDING_READS_MAX: usize = 32;
 
 /// After waiting this long for the log, a read is searched for checks that missed their deadlines.
 const LONG_WAIT: Nanos = Nanos::from_millis(5);
@@ -96,8 +95,7 @@ pub(super) struct Connection {
     unsent: Vec<u8>,
     /// How many bytes of `unsent` have been written.
     sent: usize,
-    /// Oldest first. The connection keeps reading only if the last one is `Concurrent`.
-    pending_reads: Vec<PendingRead>,
+    pending_reads: PendingReads,
     /// A save to disk that must succeed before `unsent` is written.
     pending_save: Option<PendingSave>,
     /// Delays the reply to HELLO, to slow down token guessing.
@@ -111,36 +109,6 @@ pub(super) struct Connection {
     buffer_memory: BufferMemoryGuard,
     /// Accounts for complete requests that are waiting. These never close the connection.
     request_memory: BufferMemoryGuard,
-}
-
-/// The requests of one socket read, waiting for the Raft log.
-struct PendingRead {
-    queue: ReplyQueue,
-    pipeline: RequestPipeline,
-    progress: ParseProgress,
-    ordering: ReadOrdering,
-    /// A reading of `SystemClock::raw`. Cluster time would hide the wait, because it moves back to
-    /// the log entry's timestamp.
-    started_at: u64,
-}
-
-impl PendingRead {
-    #[inline]
-    fn poll_decided(&mut self, context: &mut Context<'_>) -> bool {
-        self.ordering != ReadOrdering::Deferred
-            && self.pipeline.poll_log(&mut self.queue.requests, context).is_ready()
-    }
-}
-
-/// How a pending read is ordered relative to the other reads of its connection.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ReadOrdering {
-    /// The requests are order-independent, so later reads may overtake this one.
-    Concurrent,
-    /// Submitted. The connection reads nothing more until this read is decided.
-    Blocking,
-    /// Not submitted until all earlier reads are decided. It then becomes `Blocking`.
-    Deferred,
 }
 
 impl Connection {
@@ -172,7 +140,7 @@ impl Connection {
 
     /// Returns whether the client may have disconnected before receiving a decision.
     fn may_have_lost_decision(&self) -> bool {
-        self.pending_reads.iter().any(|read| read.pipeline.awaits_decision())
+        self.pending_reads.awaits_decision()
             || self.has_just_replied && self.state.borrow().workspace.queue.has_checks()
     }
 
@@ -196,7 +164,7 @@ impl Connection {
             is_busy: false,
             unsent: Vec::new(),
             sent: 0,
-            pending_reads: Vec::new(),
+            pending_reads: PendingReads::default(),
             pending_save: None,
             auth_delay: None,
             should_close: false,
@@ -219,9 +187,7 @@ impl Connection {
     fn account_memory(&mut self) -> io::Result<()> {
         let has_complete_frames = self.has_unread_frames || !self.pending_reads.is_empty();
         let complete_frame_bytes = if has_complete_frames { self.unread.capacity() } else { 0 };
-        let waiting_bytes: usize =
-            self.pending_reads.iter().map(|read| read.progress.consumed).sum();
-        self.request_memory.resize(complete_frame_bytes + waiting_bytes * WAITING_BYTES_PER_BYTE);
+        self.request_memory.resize(complete_frame_bytes + self.pending_reads.memory_bytes());
 
         let partial_frame_bytes = if has_complete_frames { 0 } else { self.unread.len() };
         if self.buffer_memory.try_resize_if_long(partial_frame_bytes + self.unsent.capacity()) {
@@ -383,28 +349,7 @@ impl Connection {
         workspace.arrived_at = Some(self.arrived_at);
 
         if workspace.decider.service.is_in_cluster() {
-            let (mut pipeline, progress) = self.session.parse_frames(workspace, &mut clock, input);
-            self.store_unread(&input[progress.consumed..]);
-            let service = &workspace.decider.service;
-            let requests = &mut workspace.queue.requests;
-            let ordering = self.ordering_for(requests.may_reorder(service.state()), &progress);
-            if ordering == ReadOrdering::Deferred || pipeline.submit(service, requests, &mut clock)
-            {
-                self.is_busy = false;
-                if ordering == ReadOrdering::Concurrent {
-                    self.session.write_share_replies(workspace, &mut pipeline, &mut clock, out);
-                    self.finish_read(&progress, has_filled_buffer, began_at);
-                }
-                self.pending_reads.reserve_exact(1);
-                let queue = workspace.take_queue();
-                let started_at = SystemClock::raw();
-                let read = PendingRead { queue, pipeline, progress, ordering, started_at };
-                self.pending_reads.push(read);
-                return Poll::Ready(self.send(out));
-            }
-
-            self.session.write_replies(workspace, &pipeline, &progress, &mut clock, out);
-            self.finish_read(&progress, has_filled_buffer, clock.now().time);
+            self.submit_read(workspace, &mut clock, input, has_filled_buffer, out);
             return Poll::Ready(self.send(out));
         }
 
@@ -433,13 +378,54 @@ impl Connection {
         self.send(&state.out)
     }
 
+    /// Parses one read in a cluster, and submits the requests that need the log. Appends the replies
+    /// that need not wait to `out`.
     #[inline(always)]
-    fn ordering_for(&self, may_reorder: bool, progress: &ParseProgress) -> ReadOrdering {
-        if may_reorder
-            && !progress.should_close
-            && !self.session.has_auth_delay()
-            && !self.deadline.is_lingering()
-        {
+    fn submit_read<F: FnMut() -> Now>(
+        &mut self,
+        workspace: &mut Workspace,
+        clock: &mut DecisionClock<F>,
+        input: &[u8],
+        has_filled_buffer: bool,
+        out: &mut Vec<u8>,
+    ) {
+        let (mut pipeline, progress) = self.session.parse_frames(workspace, clock, input);
+        self.store_unread(&input[progress.consumed..]);
+        let service = &workspace.decider.service;
+        let ordering = self.ordering_for(&workspace.queue, service.state(), &progress);
+        let requests = &mut workspace.queue.requests;
+        if !self.pending_reads.submit(service, &mut pipeline, requests, ordering, clock) {
+            self.session.write_replies(workspace, &pipeline, &progress, clock, out);
+            self.pending_reads.recent_denials.record(&workspace.queue.requests);
+            return self.finish_read(&progress, has_filled_buffer, clock.now().time);
+        }
+
+        self.is_busy = false;
+        if ordering.allows_later_reads() {
+            self.session.write_share_replies(workspace, &mut pipeline, clock, out);
+            self.finish_read(&progress, has_filled_buffer, pipeline.read_at);
+        }
+        let queue = workspace.take_queue();
+        let started_at = SystemClock::raw();
+        self.pending_reads.push(PendingRead { queue, pipeline, progress, ordering, started_at });
+    }
+
+    #[inline(always)]
+    fn ordering_for(
+        &self,
+        queue: &ReplyQueue,
+        state: &State,
+        progress: &ParseProgress,
+    ) -> ReadOrdering {
+        let must_pause =
+            progress.should_close || self.session.has_auth_delay() || self.deadline.is_lingering();
+        if !must_pause && self.session.may_reorder() {
+            if queue.depends_on_earlier_reads() {
+                ReadOrdering::Sequenced
+            } else {
+                ReadOrdering::Concurrent
+            }
+        } else if !must_pause && queue.requests.may_reorder(state) {
             ReadOrdering::Concurrent
         } else if self.pending_reads.is_empty() {
             ReadOrdering::Blocking
@@ -449,70 +435,63 @@ impl Connection {
     }
 
     fn can_read_more(&self) -> bool {
-        let frames = self.pending_reads.iter().map(|read| read.progress.frames.max(1));
-        self.pending_reads.last().is_some_and(|last| last.ordering == ReadOrdering::Concurrent)
-            && self.pending_reads.len() < PENDING_READS_MAX
-            && frames.sum::<usize>() < IN_FLIGHT_MAX
+        self.pending_reads.accepts_more()
+            // A connection can only migrate without pending reads.
+            && !self.should_migrate()
             // GOAWAY must follow the pending replies, because the connection closes soon after it.
             && !self.state.borrow().workspace.decider.service.is_draining()
     }
 
-    /// Writes the replies of one pending read that has been decided.
+    /// Writes the replies of the pending reads that have been decided.
     fn poll_pending_reads(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let state = Rc::clone(&self.state);
         let state = &mut *state.borrow_mut();
-        if let [only] = &mut self.pending_reads[..]
-            && only.ordering == ReadOrdering::Deferred
-        {
-            only.ordering = ReadOrdering::Blocking;
+        if self.pending_reads.has_due_deferred() {
             let service = &state.workspace.decider.service;
-            only.pipeline.submit(
-                service,
-                &mut only.queue.requests,
-                &mut state.clock.decision_clock(),
-            );
+            self.pending_reads.submit_deferred(service, &mut state.clock.decision_clock());
         }
 
-        let Some(decided) =
-            self.pending_reads.iter_mut().position(|read| read.poll_decided(context))
-        else {
-            return Poll::Pending;
-        };
-        let PendingRead { queue, pipeline, progress, ordering, started_at } =
-            self.pending_reads.remove(decided);
-        if self.pending_reads.is_empty() {
-            self.pending_reads = Vec::new();
-        }
-
+        let Some(first) = self.pending_reads.poll_decided(context) else { return Poll::Pending };
         state.out.clear();
-        state.workspace.restore_queue(queue);
-        let mut clock = state.clock.decision_clock();
-        self.session.write_replies(
-            &mut state.workspace,
-            &pipeline,
-            &progress,
-            &mut clock,
-            &mut state.out,
-        );
-        if ordering != ReadOrdering::Concurrent {
-            self.finish_read(&progress, false, clock.now().time);
+        let mut has_overdue = self.reply_to_read(first, state);
+        // One entry often decides many reads, whose replies share a write.
+        while state.out.len() < WRITE_BUFFER_BYTES_MAX
+            && !self.pending_reads.has_due_deferred()
+            && let Some(read) = self.pending_reads.poll_decided(context)
+        {
+            has_overdue |= self.reply_to_read(read, state);
         }
-        let sent = self.send(&state.out);
 
-        let waited = Nanos::new(SystemClock::raw().saturating_sub(started_at));
-        if waited >= LONG_WAIT {
-            self.report_overdue(&state.workspace.queue, pipeline.read_at.after(waited));
-        }
+        let sent = self.send(&state.out);
+        // Avoid a second report if the client has also disconnected.
+        self.has_just_replied &= !has_overdue;
         Poll::Ready(sent)
     }
 
-    fn report_overdue(&mut self, queue: &ReplyQueue, answered_at: Timestamp) {
-        for _ in 0..queue.overdue_checks(answered_at) {
+    /// Appends a decided read's replies to the worker's output. Reports the checks that missed their
+    /// deadlines, and returns whether there were any.
+    #[inline(always)]
+    fn reply_to_read(&mut self, read: PendingRead, state: &mut WorkerState) -> bool {
+        let PendingRead { queue, pipeline, progress, ordering, started_at } = read;
+        let WorkerState { workspace, clock, out, .. } = state;
+        workspace.restore_queue(queue);
+        let mut clock = clock.decision_clock();
+        self.session.write_replies(workspace, &pipeline, &progress, &mut clock, out);
+        self.pending_reads.recent_denials.record(&workspace.queue.requests);
+        if !ordering.allows_later_reads() {
+            self.finish_read(&progress, false, clock.now().time);
+        }
+
+        let waited = Nanos::new(SystemClock::raw().saturating_sub(started_at));
+        if waited < LONG_WAIT {
+            return false;
+        }
+        let overdue = workspace.queue.overdue_checks(pipeline.read_at.after(waited));
+        for _ in 0..overdue {
             let detail = "the cluster decided a check after its deadline";
             self.session.reporter().report(UnservedCause::CallerGone, &detail);
-            // Avoid a second report if the client has also disconnected.
-            self.has_just_replied = false;
         }
+        overdue > 0
     }
 
     fn store_unread(&mut self, rest: &[u8]) {
@@ -577,66 +556,4 @@ impl Connection {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::{TcpListener, TcpStream};
-    use tollkeeper_policy::Permissions;
-    use tollkeeper_protocol::Envelope;
-    use tollkeeper_protocol::request::{Hello, Request};
-    use tollkeeper_service::fuzz::{ServiceKind, service};
-
-    use super::*;
-
-    /// More than the buffers of two sockets.
-    const LONG: usize = 16 << 20;
-
-    /// Lets the server do what it can now.
-    async fn poll_once(connection: &mut Connection) {
-        let poll = |context: &mut Context<'_>| {
-            assert!(connection.poll(context).is_pending());
-            Poll::Ready(())
-        };
-        poll_fn(poll).await;
-        tokio::task::yield_now().await;
-    }
-
-    /// Regression: once a client had read a long reply, it could be idle for ten seconds only,
-    /// instead of ten minutes.
-    #[tokio::test]
-    async fn a_client_may_be_idle_after_a_long_reply() {
-        let state = WorkerState::new(service(ServiceKind::default(), 100), Duration::ZERO);
-        let state = Rc::new(RefCell::new(state));
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let stream = tollkeeper_platform::tls::Plain(listener.accept().await.unwrap().0);
-        let connection_state =
-            ConnectionState::new(Client::trusted(Permissions::ALL), &mut state.borrow_mut());
-        let mut connection = Connection::new(stream, Placement::default(), connection_state, state);
-        let deadline = Rc::clone(&connection.deadline);
-        let (version_min, version_max) = (1, 1);
-        let (credential_scheme, credential) = (0, &b""[..]);
-        let hello =
-            Hello { version_min, version_max, client: "a test", credential_scheme, credential };
-        let (mut request, mut buffer) = (Vec::new(), vec![0; 1 << 16]);
-        Request::Hello(hello).encode(Envelope::Call(1), &mut request).unwrap();
-        client.write_all(&request).await.unwrap();
-        while !connection.session.is_open() {
-            poll_once(&mut connection).await;
-        }
-        assert!(client.read(&mut buffer).await.unwrap() > 0);
-
-        // As if the next request had this reply.
-        connection.unsent = vec![0; LONG];
-        poll_once(&mut connection).await;
-        assert_eq!(deadline.wait_state.get(), WaitState::ClientToRead);
-        let mut read = 0;
-        while read < LONG {
-            poll_once(&mut connection).await;
-            read += client.try_read(&mut buffer).unwrap_or(0);
-        }
-        poll_once(&mut connection).await;
-        assert_eq!(deadline.wait_state.get(), WaitState::Frame);
-    }
-}
+mod tests;

@@ -5,6 +5,7 @@
 //! | `worker` | Serves the connections of one thread, and checks their deadlines. |
 //! | `worker_state` | The decider, buffers and clock that these connections share. |
 //! | `connection`, `deadline` | The I/O loop of one socket, and its timeouts. |
+//! | `pending_reads` | Orders a connection's reads while they wait for the Raft log. |
 //! | `session` | Turns frames into service requests, and outcomes into replies. No I/O. |
 //! | `convert` | Converts between engine types and wire types. |
 
@@ -13,6 +14,8 @@ mod session;
 mod convert;
 
 mod session_guard;
+
+mod pending_reads;
 
 mod connection;
 

@@ -84,6 +84,10 @@ pub struct Session {
     retry_timeout: Option<Nanos>,
     /// Whether responses with numbers also name the account and the tier.
     wants_subjects: bool,
+    /// Whether HELLO had the flag `MAY_REORDER`.
+    may_reorder: bool,
+    /// How many checks of earlier reads wait for the log, and ask for a tied permit.
+    tied_in_flight: usize,
 }
 
 /// A permit that is released when its connection closes.
@@ -214,6 +218,8 @@ impl Session {
             auth_delay: None,
             retry_timeout: None,
             wants_subjects: false,
+            may_reorder: false,
+            tied_in_flight: 0,
         }
     }
 
@@ -228,6 +234,11 @@ impl Session {
     /// Returns whether HELLO was accepted and the session has not closed.
     pub fn is_open(&self) -> bool {
         matches!(self.state, SessionState::Open | SessionState::Draining)
+    }
+
+    /// Returns whether the client accepts that a later request overtakes an earlier one.
+    pub(super) fn may_reorder(&self) -> bool {
+        self.may_reorder
     }
 
     pub fn frame_bytes_max(&self) -> usize {
@@ -299,6 +310,7 @@ impl Session {
         queue.clear();
         let progress = self.parse(queue, &mut context, input, IN_FLIGHT_MAX, BATCH_REQUESTS_MAX);
         context.record_metrics(progress.frames, progress.should_close);
+        self.tied_in_flight += queue.tied_count;
         (pipeline, progress)
     }
 
@@ -312,6 +324,7 @@ impl Session {
         out: &mut Vec<u8>,
     ) {
         let Workspace { decider, queue, rendered, numbers, .. } = workspace;
+        self.tied_in_flight -= queue.tied_count;
         pipeline.finish(decider, clock, progress.frames, |decider, view, clock| {
             let mut context = SessionContext::for_replies(decider, view, clock, rendered, numbers);
             self.reply(queue, &mut context, out);

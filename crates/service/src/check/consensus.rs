@@ -38,6 +38,7 @@ use crate::{BatchReply, Core, LoadedPolicy, Service};
 use super::billing::mode_gaps::encode_skipped_gaps;
 use super::billing::names::{attach_names, lacks_name};
 use super::decision_path::{DecisionPath, PathSelector};
+use super::denial_shortcut::EarlierReads;
 use super::error::CheckError;
 use super::reconciliation::InFlightFallbacks;
 use super::relay::RelayPoller;
@@ -79,6 +80,7 @@ impl PendingRequests {
         service: &Arc<Service>,
         loaded: &Arc<LoadedPolicy>,
         requests: &mut Requests,
+        earlier_reads: EarlierReads<'_>,
         clock: &mut DecisionClock<F>,
     ) -> Option<Box<Self>> {
         let log = service.log()?;
@@ -88,8 +90,9 @@ impl PendingRequests {
             .caller_deadline
             .map(|at| Nanos::new(at.since(clock.now().time).get() / 4 * 3));
         requests.submission.log_wait_max = within;
+        requests.submission.follows_other_commands = !earlier_reads.has_only_checks;
         let log_health = log.log_health(within);
-        let reply = submit(service, loaded, requests, clock, log_health)?;
+        let reply = submit(service, loaded, requests, earlier_reads, clock, log_health)?;
 
         let fallback_at = within.map(|within| {
             let wait = if log_health == LogHealth::Healthy { within.get() } else { 0 };
@@ -177,8 +180,10 @@ impl Future for PendingRequests {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
+        let Some(waker) = this.relay.begin_poll(context) else { return Poll::Pending };
+        let context = &mut Context::from_waker(&waker);
         loop {
-            let Poll::Ready(result) = this.relay.poll(&mut this.reply, context) else {
+            let Poll::Ready(result) = Pin::new(&mut this.reply).poll(context) else {
                 if !this.is_due(context) {
                     return Poll::Pending;
                 }
@@ -216,10 +221,12 @@ impl Future for PendingRequests {
             }
 
             let flush_wait = this.requests.submission.flush_wait;
+            let has_only_checks = !this.requests.submission.follows_other_commands;
             match submit(
                 &this.service,
                 &this.loaded,
                 &mut this.requests,
+                EarlierReads { has_only_checks, ..EarlierReads::NONE },
                 &mut clock,
                 LogHealth::Healthy,
             ) {
@@ -347,6 +354,7 @@ fn submit<F: FnMut() -> Now>(
     service: &Service,
     loaded: &LoadedPolicy,
     requests: &mut Requests,
+    earlier_reads: EarlierReads<'_>,
     clock: &mut DecisionClock<F>,
     log_health: LogHealth,
 ) -> Option<BatchReply> {
@@ -356,7 +364,8 @@ fn submit<F: FnMut() -> Now>(
     let version = loaded.policy.log_version();
     let table = service.state.table();
     let view = ServiceView { loaded, pinned: &table.pin() };
-    let mut selector = PathSelector::new(log, &service.state, view.pinned, version, log_health);
+    let mut selector =
+        PathSelector::new(log, &service.state, view.pinned, version, log_health, earlier_reads);
     selector.refuses_billable = service.check.leave_state.refuses_billable();
 
     let mut batch = core::mem::take(&mut requests.submission.batch);
@@ -403,6 +412,7 @@ fn submit<F: FnMut() -> Now>(
             Ok(Unavailable(cause)) => ItemStage::Rejected(CheckError::Undecided(cause)),
             Ok(Log(command)) => {
                 requests.record_before_state(index, view.pinned, clock);
+                requests.items[index].is_denied_by_table = selector.is_denied_by_table;
                 deadline = requests.items[index].deadline.into_iter().chain(deadline).min();
                 let item = requests.item(index);
                 if selector.needs_name {
@@ -424,6 +434,8 @@ fn submit<F: FnMut() -> Now>(
     }
     let left = deadline.map(|deadline| deadline.since(clock.refresh().time).get());
     let flush_wait = requests.submission.flush_wait.take();
+    requests.submission.has_other_commands =
+        selector.has_other_commands || requests.submission.has_more;
     requests.submission.batch = batch;
     requests.submission.readings = readings;
     let batch = &requests.submission.batch;

@@ -28,6 +28,7 @@ use super::billing::totals::complete_totals;
 use super::decision_path::uses_local_table;
 use super::local_fallback::Fallback;
 use super::memory_gate::MemoryGate;
+use super::new_keys::decide_new_key_item;
 use super::request::{Intent, ItemStage, Operation, Owner, RefusedItem, Requests, ServiceView};
 
 /// The buffers and metric cells with which one frontend thread resolves and decides requests.
@@ -305,6 +306,12 @@ impl Decider {
     ) -> bool {
         let service = &*self.service;
         let loaded = view.loaded;
+
+        if matches!(error, CheckError::Refused(Refusal::TableFull { .. }))
+            && decide_new_key_item(service, requests, index, view, error, now).is_some()
+        {
+            return true;
+        }
 
         // In a cluster, applying the entry has recorded the refusal, and `PendingRequests` has
         // already retried without the full limit.

@@ -8,7 +8,7 @@
 //! 2. `Share`: this node's quota shares cover the check. The check has no idempotency key to
 //!    remember and no customer name to supply, and all earlier requests for the log are checks.
 //! 3. `DenialShortcut`: this node is in contact with the leader, its table denies the request, and
-//!    no earlier request goes to the log.
+//!    no unapplied request of the connection [can change the denial](super::denial_shortcut).
 //! 4. `Unavailable`: the log is stalled or slower than the caller can wait, and the request can do
 //!    without it.
 //! 5. `Log`: all other requests.
@@ -27,6 +27,7 @@ use tollkeeper_engine::time::Now;
 
 use crate::Consensus;
 
+use super::denial_shortcut::{ChargedKeys, EarlierReads};
 use super::error::CheckError;
 use super::request::{Attempt, Intent, Item, Operation, Requests};
 
@@ -51,12 +52,20 @@ pub(super) struct PathSelector<'a> {
     pinned: &'a Pinned<'a>,
     /// The version of the policy that the requests were resolved under.
     policy_version: u64,
-    /// Whether an earlier request goes to the log. That request could free units, which rules out
-    /// the denial shortcut.
+    earlier_reads: EarlierReads<'a>,
+    /// Whether an earlier request of this batch goes to the log.
     has_logged: bool,
-    /// Whether all earlier requests for the log are checks. A share decision must not overtake any
-    /// other command.
+    /// Whether all of the connection's unapplied commands are checks. Any other command could free
+    /// units, so neither a share decision nor a shortcut denial may overtake it.
     has_only_checks: bool,
+    /// Whether this batch itself has a command other than a check.
+    pub(super) has_other_commands: bool,
+    /// Whether to keep looking for denials once a request goes to the log.
+    expects_denials: bool,
+    /// The keys of the connection's unapplied checks. `None` until the table denies a request.
+    charged_keys: Option<ChargedKeys>,
+    /// Whether the table denies the last request, which nevertheless goes to the log.
+    pub(super) is_denied_by_table: bool,
     /// The cached result of `is_in_contact`, which takes a lock. `None` until first needed.
     is_in_contact: Option<bool>,
     log_health: LogHealth,
@@ -75,14 +84,20 @@ impl<'a> PathSelector<'a> {
         pinned: &'a Pinned<'a>,
         policy_version: u64,
         log_health: LogHealth,
+        earlier_reads: EarlierReads<'a>,
     ) -> Self {
         Self {
             log,
             state,
             pinned,
             policy_version,
+            earlier_reads,
             has_logged: false,
-            has_only_checks: true,
+            has_only_checks: earlier_reads.has_only_checks,
+            has_other_commands: false,
+            expects_denials: earlier_reads.had_denials,
+            charged_keys: None,
+            is_denied_by_table: false,
             is_in_contact: None,
             log_health,
             lookahead: None,
@@ -137,23 +152,15 @@ impl<'a> PathSelector<'a> {
             return Ok(DecisionPath::Share(decision));
         }
 
-        if !self.has_logged
+        self.is_denied_by_table = false;
+        if (self.expects_denials || !self.has_logged)
+            && self.has_only_checks
             && (is_check_needing_no_id || matches!(command, Command::Reservation { id: None, .. }))
             && !charges.iter().any(Charge::counts_denials)
             && let Ok(decision) = self.state.peek(charges, self.pinned, clock, readings)
             && decision.verdict == Verdict::Deny
-            // A bucket with a new quota must go through the log once. Until then it refills at the
-            // old rate.
-            && !charges.iter().any(|charge| self.pinned.would_convert(charge, decision.now))
-            && *self.is_in_contact.get_or_insert_with(|| self.log.is_in_contact())
+            && self.accepts_denial(requests, index, readings, decision.now)
         {
-            let lookahead = self.lookahead.get_or_insert_default();
-            self.pinned.look_ahead(
-                &requests.charges,
-                item.charges.end + 1,
-                lookahead,
-                decision.now,
-            );
             return Ok(DecisionPath::DenialShortcut(decision));
         }
 
@@ -164,8 +171,49 @@ impl<'a> PathSelector<'a> {
         }
 
         self.has_logged = true;
-        self.has_only_checks &= matches!(command, Command::Check { .. });
+        if !matches!(command, Command::Check { .. }) {
+            self.has_only_checks = false;
+            self.has_other_commands = true;
+        }
+        if let Some(charged_keys) = &mut self.charged_keys
+            && !self.is_denied_by_table
+        {
+            charged_keys.insert(charges);
+        }
         Ok(DecisionPath::Log(command))
+    }
+
+    /// Returns whether the table's denial of the request at `index` may be sent without the log.
+    #[inline(never)]
+    fn accepts_denial(
+        &mut self,
+        requests: &Requests,
+        index: usize,
+        readings: &[Reading],
+        now: Now,
+    ) -> bool {
+        let range = requests.items[index].charges.clone();
+        let charges = &requests.charges[range.clone()];
+        // A bucket with a new quota must go through the log once. Until then it refills at the old
+        // rate.
+        if charges.iter().any(|charge| self.pinned.would_convert(charge, now))
+            || !*self.is_in_contact.get_or_insert_with(|| self.log.is_in_contact())
+        {
+            return false;
+        }
+
+        self.expects_denials = true;
+        let lookahead = self.lookahead.get_or_insert_default();
+        self.pinned.look_ahead(&requests.charges, range.end + 1, lookahead, now);
+        if !self.has_logged && self.earlier_reads.pending.is_none() {
+            return true;
+        }
+
+        let charged_keys = self
+            .charged_keys
+            .get_or_insert_with(|| ChargedKeys::collect(self.earlier_reads, requests));
+        self.is_denied_by_table = charged_keys.may_affect_denial(charges, readings);
+        !self.is_denied_by_table
     }
 }
 

@@ -10,17 +10,19 @@
 use core::slice::from_ref;
 
 use tollkeeper_engine::charge::Charge;
-use tollkeeper_engine::decision::{Decision, Reading, Retry, Verdict, binding_index};
+use tollkeeper_engine::decision::{Decision, Reading, Refusal, Retry, Verdict, binding_index};
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::permit::Permit;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::table::{DecisionClock, Lookahead};
 use tollkeeper_engine::time::Now;
+use tollkeeper_platform::metrics::cells::OutcomeLabel;
 use tollkeeper_policy::{Context, Handle, Request, SingleLimit};
 
 use super::billing::totals::add_direct_to_totals;
 use super::counting::verdict_label;
 use super::decide::Decider;
+use super::new_keys::decide_new_key;
 use super::request::{AppliedCharges, Requests, ServiceView, WithRequest};
 
 /// The direct checks of one socket read. They must be decided in the order in which they were
@@ -57,6 +59,8 @@ pub struct DirectOutcome {
     pub binding: Option<u16>,
     pub retry: Retry,
     pub permit: Option<Permit>,
+    /// Whether a local fallback counter decided, because the table has no capacity for the key.
+    pub is_local: bool,
     pub now: Now,
 }
 
@@ -155,7 +159,7 @@ impl Decider {
     }
 
     /// Decides and records a check, and passes the outcome to `f`. Returns `None`, and charges
-    /// nothing, if memory is tight or the table refuses the check.
+    /// nothing, if memory is tight, or if the table refuses the check and it needs the general fallback.
     #[inline(always)]
     pub fn decide_direct<F: FnMut() -> Now>(
         &mut self,
@@ -214,7 +218,15 @@ impl Decider {
             }
         }
 
-        let decision = view.pinned.check(charges, clock, readings).ok()?;
+        let decision = match view.pinned.check(charges, clock, readings) {
+            Ok(decision) => decision,
+            Err(Refusal::TableFull { .. }) => {
+                let applied_charges =
+                    AppliedCharges { handle, charges, readings: &[], with_request };
+                return self.decide_without_capacity(applied_charges, limits, view, now).map(f);
+            }
+            Err(_) => return None,
+        };
         let applied_charges = AppliedCharges { handle, charges, readings, with_request };
         if handle.limits().has_totals() {
             add_direct_to_totals(
@@ -230,6 +242,24 @@ impl Decider {
         Some(())
     }
 
+    /// Decides a check that the table has refused, if it has only one charge.
+    #[inline(never)]
+    fn decide_without_capacity(
+        &mut self,
+        refused: AppliedCharges<'_>,
+        limits: &[u16],
+        view: ServiceView<'_>,
+        now: Now,
+    ) -> Option<DirectOutcome> {
+        let [charge] = refused.charges else { return None };
+        let (decision, reading) =
+            decide_new_key(&self.service, refused.handle, charge, None, view.pinned, now)?;
+        let applied_charges = AppliedCharges { readings: &[reading], ..refused };
+        let label = if reading.fits { OutcomeLabel::Unavailable } else { OutcomeLabel::Deny };
+        let outcome = self.finish_with_label(applied_charges, limits, &decision, label, view);
+        Some(DirectOutcome { is_local: true, ..outcome })
+    }
+
     #[inline(always)]
     fn finish_direct(
         &mut self,
@@ -238,12 +268,25 @@ impl Decider {
         decision: &Decision,
         view: ServiceView<'_>,
     ) -> DirectOutcome {
+        let label = verdict_label(decision.verdict);
+        self.finish_with_label(applied_charges, limits, decision, label, view)
+    }
+
+    #[inline(always)]
+    fn finish_with_label(
+        &mut self,
+        applied_charges: AppliedCharges<'_>,
+        limits: &[u16],
+        decision: &Decision,
+        label: OutcomeLabel,
+        view: ServiceView<'_>,
+    ) -> DirectOutcome {
         let Decision { verdict, binding, permit, now, .. } = *decision;
-        if self.cells.record_check(applied_charges.handle.api_number(), verdict_label(verdict)) {
+        if self.cells.record_check(applied_charges.handle.api_number(), label) {
             self.sample_direct(
                 applied_charges.handle,
                 applied_charges.with_request,
-                verdict_label(verdict),
+                label,
                 view.loaded,
             );
         }
@@ -257,7 +300,7 @@ impl Decider {
                 (Verdict::Deny, None) => Retry::Never,
             };
         let binding = binding.and_then(|binding| limits.get(binding).copied());
-        DirectOutcome { verdict, binding, retry, permit, now }
+        DirectOutcome { verdict, binding, retry, permit, is_local: false, now }
     }
 }
 

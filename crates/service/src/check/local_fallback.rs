@@ -97,9 +97,7 @@ impl FallbackDecider<'_> {
     /// Discards the fallback units of counters that were set or cleared.
     pub fn reset_counters(self, charges: &[Charge]) {
         for &charge in charges {
-            if self.local.reset_sender.try_send(charge).is_err() {
-                self.local.lock().reset(&[charge]);
-            }
+            self.local.reset(charge);
         }
     }
 
@@ -391,13 +389,18 @@ impl FallbackDecider<'_> {
         let mut readings = Vec::new();
         let CounterView { charges: local_charges, time, .. } =
             self.read_counters(charges, view, now)?;
-        let (peeked, _) = local.decide(&local_charges, CountMode::Peek, time, &mut readings);
-        if peeked.verdict != Verdict::Allow && count_mode != CountMode::Report {
-            return None;
+        let is_check = count_mode != CountMode::Report;
+        // A denial would charge these limits, and the caller decides it again.
+        if is_check && charges.iter().any(Charge::counts_denials) {
+            let (peeked, _) = local.decide(&local_charges, CountMode::Peek, time, &mut readings);
+            if peeked.verdict == Verdict::Deny {
+                return None;
+            }
         }
 
         let (decision, admission) = local.decide(&local_charges, count_mode, time, &mut readings);
-        Some(FallbackDecision { decision, readings, admission })
+        let is_denied = is_check && decision.verdict == Verdict::Deny;
+        (!is_denied).then_some(FallbackDecision { decision, readings, admission })
     }
 
     /// Keeps the units from `admit_without_capacity` if the request passed, and withdraws them

@@ -2,7 +2,7 @@
 //! writes](super::DeferredWrites) share: the engine's [`LocalFallback`] behind a lock, and the
 //! signals that wake the tasks using it. None of this state is replicated.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
@@ -23,8 +23,10 @@ pub(super) struct LocalState {
     local: Mutex<LocalFallback>,
     /// Queues counter resets, so that the Raft thread does not wait for a lock whose holder may
     /// have been descheduled.
-    pub(super) reset_sender: SyncSender<Charge>,
+    reset_sender: SyncSender<Charge>,
     reset_receiver: Mutex<Receiver<Charge>>,
+    /// Whether resets may be queued.
+    has_resets: AtomicBool,
     /// The latest fallback time that a standalone node has used. Relaxed ordering is enough,
     /// because the lock orders its uses.
     pub(super) latest_nanos: AtomicU64,
@@ -48,6 +50,7 @@ impl LocalState {
             local,
             reset_sender,
             reset_receiver: Mutex::new(reset_receiver),
+            has_resets: AtomicBool::new(false),
             latest_nanos: AtomicU64::new(0),
             wake_flusher: Arc::default(),
             writes_deferred: Notify::new(),
@@ -78,11 +81,24 @@ impl LocalState {
         self.writes_deferred.notify_one();
     }
 
+    /// Resets the charge's fallback counter before the next decision.
+    pub(super) fn reset(&self, charge: Charge) {
+        let is_queued = self.reset_sender.try_send(charge).is_ok();
+        // Release pairs with the swap in `lock`, which then finds the reset in the queue.
+        self.has_resets.swap(true, Ordering::Release);
+        if !is_queued {
+            self.lock().reset(&[charge]);
+        }
+    }
+
     /// Locks the fallback state, and applies the queued resets.
     pub(super) fn lock(&self) -> MutexGuard<'_, LocalFallback> {
         let mut local = lock(&self.local);
-        for charge in lock(&self.reset_receiver).try_iter().take(RESETS_MAX) {
-            local.reset(&[charge]);
+        if self.has_resets.load(Ordering::Relaxed) && self.has_resets.swap(false, Ordering::Acquire)
+        {
+            for charge in lock(&self.reset_receiver).try_iter().take(RESETS_MAX) {
+                local.reset(&[charge]);
+            }
         }
         local
     }

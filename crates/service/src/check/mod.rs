@@ -30,9 +30,13 @@
 
 pub(super) mod request;
 
+pub(super) mod denial_shortcut;
+
 mod decision_path;
 
 pub(super) mod decide;
+
+mod new_keys;
 
 mod counting;
 

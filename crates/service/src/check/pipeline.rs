@@ -15,6 +15,7 @@ use crate::{Core, LoadedPolicy, Service};
 
 use super::consensus::PendingRequests;
 use super::decide::Decider;
+use super::denial_shortcut::{EarlierReads, RecentDenials};
 use super::request::{Requests, ServiceView};
 
 /// The progress of one set of [`Requests`] towards their outcomes.
@@ -36,17 +37,30 @@ impl RequestPipeline {
 
     /// Submits the requests that need the log, and returns whether there were any.
     ///
-    /// If so, `requests` is left empty until [`Self::poll_log`] is ready.
+    /// If so, `requests` is left empty until [`Self::poll_log`] is ready. `earlier` has the pipelines
+    /// of the connection's earlier reads that have no response yet.
     #[inline]
-    pub fn submit<F: FnMut() -> Now>(
+    pub fn submit<'e, F: FnMut() -> Now>(
         &mut self,
         service: &Arc<Service>,
         requests: &mut Requests,
+        earlier: impl Iterator<Item = &'e Self> + Clone,
+        recent_denials: RecentDenials,
         clock: &mut DecisionClock<F>,
     ) -> bool {
-        if service.is_in_cluster() {
-            self.pending = PendingRequests::submit(service, &self.loaded, requests, clock);
+        if !service.is_in_cluster() {
+            return false;
         }
+
+        let waiting = earlier.filter_map(|pipeline| Some(&pipeline.pending.as_ref()?.requests));
+        let for_each_read = |visit: &mut dyn FnMut(&Requests)| waiting.clone().for_each(visit);
+        let earlier_reads = EarlierReads {
+            pending: waiting.clone().next().map(|_| &for_each_read as _),
+            has_only_checks: waiting.clone().all(|read| !read.submission.has_other_commands),
+            had_denials: !recent_denials.is_empty(),
+        };
+        self.pending =
+            PendingRequests::submit(service, &self.loaded, requests, earlier_reads, clock);
         self.pending.is_some()
     }
 

@@ -6,6 +6,7 @@
 
 use std::cell::OnceCell;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 
@@ -18,7 +19,7 @@ thread_local!(static RELAY: OnceCell<Arc<WakeRelay>> = const { OnceCell::new() }
 /// One thread's queue of tasks to wake.
 #[derive(Default)]
 struct WakeRelay {
-    /// Has at most one entry for each of the thread's requests that waits for the log.
+    /// Has at most one entry for each poll of a read that waits for the log.
     due: Mutex<Vec<Arc<RelayWaker>>>,
     has_due: Notify,
 }
@@ -27,10 +28,17 @@ struct WakeRelay {
 struct RelayWaker {
     relay: Arc<WakeRelay>,
     task: Waker,
+    /// Whether the waker was used since the last poll.
+    is_woken: AtomicBool,
 }
 
 impl Wake for RelayWaker {
     fn wake(self: Arc<Self>) {
+        // Release pairs with the swap in `begin_poll`, so the next poll sees the cause of the wakeup.
+        if self.is_woken.swap(true, Ordering::Release) {
+            return;
+        }
+
         let mut due = lock(&self.relay.due);
         let is_first = due.is_empty();
         due.push(Arc::clone(&self));
@@ -67,23 +75,39 @@ impl RelayPoller {
     pub(super) fn poll<F: Future + Unpin>(
         &mut self,
         reply: &mut F,
-        context: &mut Context<'_>,
+        context: &Context<'_>,
     ) -> Poll<F::Output> {
-        let task = context.waker();
-        if !self.0.as_ref().is_some_and(|waker| waker.task.will_wake(task)) {
-            let relay = RELAY.with(|relay| relay.get().cloned());
-            self.0 = relay.map(|relay| Arc::new(RelayWaker { relay, task: task.clone() }));
-        }
+        let Some(waker) = self.begin_poll(context) else { return Poll::Pending };
+        Pin::new(reply).poll(&mut Context::from_waker(&waker))
+    }
 
-        let relayed = self.0.clone().map(Waker::from);
-        Pin::new(reply).poll(&mut Context::from_waker(relayed.as_ref().unwrap_or(task)))
+    /// Returns the waker to poll with, which goes through the relay if this thread has one.
+    ///
+    /// Returns `None` if the waker of the last poll has not been used yet. A connection with many
+    /// reads in flight then polls only those that can make progress.
+    pub(super) fn begin_poll(&mut self, context: &Context<'_>) -> Option<Waker> {
+        let task = context.waker();
+        match &self.0 {
+            Some(waker) if waker.task.will_wake(task) => {
+                // Acquire pairs with the swap in `wake`.
+                if !waker.is_woken.swap(false, Ordering::Acquire) {
+                    return None;
+                }
+            }
+            _ => {
+                self.0 = RELAY.with(|relay| relay.get().cloned()).map(|relay| {
+                    Arc::new(RelayWaker { relay, task: task.clone(), is_woken: false.into() })
+                });
+            }
+        }
+        Some(self.0.clone().map_or_else(|| task.clone(), Waker::from))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::atomic::AtomicUsize;
 
     use tokio::sync::oneshot;
 
@@ -102,7 +126,7 @@ mod tests {
         let [of_relay, of_tasks] = [(); 2].map(|()| Arc::new(Wakes::default()));
         let wakes = || [&of_relay, &of_tasks].map(|wakes| wakes.0.swap(0, Ordering::SeqCst));
         let wakers = [&of_relay, &of_tasks].map(|wakes| Waker::from(Arc::clone(wakes)));
-        let [mut in_relay, mut in_task] = wakers.each_ref().map(Context::from_waker);
+        let [mut in_relay, in_task] = wakers.each_ref().map(Context::from_waker);
         let mut relay = pin!(run_wake_relay());
         assert!(relay.as_mut().poll(&mut in_relay).is_pending());
 
@@ -110,19 +134,18 @@ mod tests {
             let mut replies = Vec::new();
             for answer in 0..answers {
                 let (sender, mut reply) = oneshot::channel();
-                assert!(RelayPoller::default().poll(&mut reply, &mut in_task).is_pending());
+                let mut poller = RelayPoller::default();
+                assert!(poller.poll(&mut reply, &in_task).is_pending());
+                assert!(poller.begin_poll(&in_task).is_none(), "nothing has happened yet");
                 sender.send(answer).unwrap();
-                replies.push(reply);
+                replies.push((poller, reply));
             }
             assert_eq!(wakes(), [1, 0]);
 
             assert!(relay.as_mut().poll(&mut in_relay).is_pending());
             assert_eq!(wakes(), [0, answers]);
-            for (answer, reply) in replies.iter_mut().enumerate() {
-                assert_eq!(
-                    RelayPoller::default().poll(reply, &mut in_task),
-                    Poll::Ready(Ok(answer))
-                );
+            for (answer, (poller, reply)) in replies.iter_mut().enumerate() {
+                assert_eq!(poller.poll(reply, &in_task), Poll::Ready(Ok(answer)));
             }
         }
     }

@@ -145,6 +145,11 @@ pub(super) struct Submission {
     has_deadlines: bool,
     /// Whether any item was decided from a quota share.
     pub(super) has_share_decisions: bool,
+    /// Whether the last command batch, or one that must follow it, may have commands other than
+    /// checks.
+    pub(super) has_other_commands: bool,
+    /// Whether the connection had such commands in the log when these requests were read.
+    pub(super) follows_other_commands: bool,
     /// The flush of quota shares that the next command batch waits for.
     pub(super) flush_wait: Option<FlushWait>,
     /// Scratch space for a check that is decided without the log.
@@ -212,6 +217,8 @@ pub(super) struct Item {
     /// Whether the item may be decided from a quota share although it has an idempotency key.
     pub(super) is_id_optional: bool,
     pub(super) is_from_share: bool,
+    /// Whether the item went to the log although this node's table denied it.
+    pub(super) is_denied_by_table: bool,
     pub(super) attempt: Attempt,
     /// Why the item was decided by local fallback, if it was.
     pub(super) fallback_cause: Option<CheckError>,
@@ -372,6 +379,17 @@ impl Requests {
             && (0..self.len()).all(|index| is_order_independent(self.item(index), state))
     }
 
+    /// Returns whether any item is a peek, which reads the table when its response is written.
+    pub fn has_peeks(&self) -> bool {
+        self.items.iter().any(|item| {
+            matches!(
+                item.operation,
+                Operation::Check { intent: Intent::Peek, .. }
+                    | Operation::CheckInline(Intent::Peek)
+            )
+        })
+    }
+
     /// Removes the item at `index`, which must be the last one.
     pub fn remove_last(&mut self, index: usize) {
         self.items.truncate(index);
@@ -493,6 +511,7 @@ impl Requests {
             is_tied_to_connection: false,
             is_id_optional: false,
             is_from_share: false,
+            is_denied_by_table: false,
             attempt: Attempt::Unmarked,
             fallback_cause: None,
             is_reconciled: false,

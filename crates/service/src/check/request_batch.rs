@@ -22,6 +22,7 @@ use crate::{
 };
 
 use super::decide::Decider;
+use super::denial_shortcut::RecentDenials;
 use super::pipeline::RequestPipeline;
 use super::request::{PartOutcome, Requests, ServiceView};
 
@@ -36,6 +37,8 @@ pub struct SharedDecider(Mutex<Inner>);
 struct Inner {
     decider: Decider,
     clock: LocalClock,
+    /// Covers all connections of the thread.
+    recent_denials: RecentDenials,
     #[expect(clippy::vec_box, reason = "batches take them, and move several times")]
     spare: Vec<Box<Requests>>,
 }
@@ -44,7 +47,12 @@ impl SharedDecider {
     pub fn new(protocol: Protocol, service: &Arc<Service>) -> Arc<Self> {
         let decider = Decider::new(protocol, Arc::clone(service));
         let clock = service.clock.local();
-        Arc::new(Self(Mutex::new(Inner { decider, clock, spare: Vec::new() })))
+        Arc::new(Self(Mutex::new(Inner {
+            decider,
+            clock,
+            recent_denials: RecentDenials::default(),
+            spare: Vec::new(),
+        })))
     }
 
     #[inline]
@@ -185,14 +193,15 @@ impl RequestBatch {
         let Self { decider: shared, pipeline, requests } = self;
         let requests = &mut **requests.get_or_insert_default();
         let waits = {
-            let Inner { decider, clock, .. } = &mut *shared.lock();
-            begin(decider, pipeline, requests, &mut clock.decision_clock())
+            let Inner { decider, clock, recent_denials, .. } = &mut *shared.lock();
+            begin(decider, pipeline, requests, recent_denials, &mut clock.decision_clock())
         };
 
         if waits {
             poll_fn(|context| pipeline.poll_log(requests, context)).await;
-            let Inner { decider, clock, .. } = &mut *shared.lock();
+            let Inner { decider, clock, recent_denials, .. } = &mut *shared.lock();
             finish(decider, pipeline, requests, &mut clock.decision_clock());
+            recent_denials.record(requests);
         }
 
         if let Some(save) = requests.take_pending_save()
@@ -206,7 +215,8 @@ impl RequestBatch {
     #[cfg(any(test, feature = "testing"))]
     pub fn decide_at<F: FnMut() -> Now>(&mut self, clock: &mut DecisionClock<F>) {
         let requests = self.requests.get_or_insert_default();
-        begin(&mut self.decider.lock().decider, &mut self.pipeline, requests, clock);
+        let Inner { decider, recent_denials, .. } = &mut *self.decider.lock();
+        begin(decider, &mut self.pipeline, requests, recent_denials, clock);
     }
 
     pub fn part(&self, index: usize, part: usize) -> PartOutcome<'_> {
@@ -228,6 +238,7 @@ fn begin<F: FnMut() -> Now>(
     decider: &mut Decider,
     pipeline: &mut RequestPipeline,
     requests: &mut Requests,
+    recent_denials: &mut RecentDenials,
     clock: &mut DecisionClock<F>,
 ) -> bool {
     pipeline.read_at = clock.now().time;
@@ -249,9 +260,12 @@ fn begin<F: FnMut() -> Now>(
         requests.respond_before(pipeline.read_at.after(Nanos::new(within.get() / 3 * 4)));
     }
 
-    let waits = pipeline.submit(&decider.service, requests, clock);
+    let waits = pipeline.submit(&decider.service, requests, [].iter(), *recent_denials, clock);
     if !waits {
         finish(decider, pipeline, requests, clock);
+        if decider.service.is_in_cluster() {
+            recent_denials.record(requests);
+        }
     }
     waits
 }

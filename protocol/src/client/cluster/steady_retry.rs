@@ -31,7 +31,7 @@ impl Cluster {
         options: &Options,
         files: &SecretFiles,
     ) -> Self {
-        let hello = Flags::RETRIES.union(Flags::SUBJECTS);
+        let hello = Flags::RETRIES.union(Flags::SUBJECTS).union(Flags::MAY_REORDER);
         let mut nodes = Vec::with_capacity(addrs.len());
         for addr in addrs {
             let state = NodeState::new(addr.clone(), options.clone(), files.clone(), hello);

@@ -85,6 +85,7 @@ impl Session {
                         self.retry_timeout =
                             message.flags.contains(Flags::RETRIES).then_some(DEFAULT_RETRY_TIMEOUT);
                         self.wants_subjects = message.flags.contains(Flags::SUBJECTS);
+                        self.may_reorder = message.flags.contains(Flags::MAY_REORDER);
                         // The names in this reply are short, so encoding cannot fail.
                         let _ = queue.push_encoded(|out| reply.encode(Envelope::Call(call), out));
                         return true;

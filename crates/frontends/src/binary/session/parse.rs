@@ -316,7 +316,7 @@ impl Session {
     /// Converts the request's timeout, `timeout`, to a deadline. For a client that retries, also
     /// sets the time by which the node must respond.
     ///
-    /// A read that waits for the log blocks later reads. A retrying client's requests therefore
+    /// A read that waits for the log may block later reads. A retrying client's requests therefore
     /// need a timely response even without a deadline, or they would delay a last attempt that is
     /// sent behind them.
     fn set_deadline<F: FnMut() -> Now>(
@@ -352,6 +352,7 @@ impl Session {
         queued: usize,
         context: &SessionContext<'_, F>,
     ) -> Result<(), RequestError> {
+        let queued = queued + self.tied_in_flight;
         if self.tied_permits.len() + queued >= TIED_PERMITS_MAX {
             let now = context.clock.now();
             self.tied_permits

@@ -11,12 +11,13 @@
 //! A [`DirectCheck`] does not copy its values. If they are needed later, for a log line or because
 //! the table is full, they are decoded again from the input.
 
+use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::time::Now;
 use tollkeeper_policy::{self as policy, Handle, Permissions, SingleLimit};
 use tollkeeper_protocol::codec::Sparse;
 use tollkeeper_protocol::limits::{FRAME_BYTES_MAX, METERS_MAX};
 use tollkeeper_protocol::request::{self, Check, Form};
-use tollkeeper_protocol::response::Terse;
+use tollkeeper_protocol::response::{Provenance, Terse};
 use tollkeeper_protocol::{Flags, Message, Op, Permit, next_frame};
 use tollkeeper_service::{
     DirectCheck, DirectChecks, DirectOutcome, DirectRequest, Intent, LogPosition, Requests,
@@ -240,12 +241,13 @@ impl<'w, F: FnMut() -> Now> SessionContext<'w, F> {
             self.view,
             self.clock,
             #[inline(always)]
-            |DirectOutcome { verdict, binding, retry, permit, now }| {
-                let here = LogPosition { index: 0, position: 0, now };
+            |DirectOutcome { verdict, binding, retry, permit, is_local, now }| {
+                let position = if is_local { Provenance::LOCAL_POSITION } else { 0 };
+                let here = LogPosition { index: 0, position, now };
                 let terse = Terse {
                     decision: convert::verdict(verdict),
                     unmatched: false,
-                    failed_open: false,
+                    failed_open: is_local && verdict == Verdict::Allow,
                     binding,
                     retry: convert::retry(retry),
                     provenance: convert::provenance(policy.version(), here),

@@ -83,6 +83,13 @@ impl ReplyQueue {
         })
     }
 
+    /// Returns whether the replies must be written after those of earlier reads. A peek must see the
+    /// earlier charges, and clients rely on a pong to follow their earlier requests.
+    #[inline]
+    pub fn depends_on_earlier_reads(&self) -> bool {
+        !self.encoded.is_empty() || !self.errors.is_empty() || self.requests.has_peeks()
+    }
+
     /// Counts the checks whose deadlines have passed.
     #[cold]
     pub fn overdue_checks(&self, now: Timestamp) -> usize {

@@ -40,7 +40,7 @@ use tollkeeper_protocol::response::Detail;
 use tollkeeper_protocol::status::Align;
 use tollkeeper_protocol::{Decision, Flags, PermitId, RequestId, Response, Retry};
 use tollkeeper_service::tests::{Log, moment, reload};
-use tollkeeper_service::{RequestPipeline, Service, TokenValidity};
+use tollkeeper_service::{RecentDenials, RequestPipeline, Service, TokenValidity};
 
 use crate::port_access::PortAccess;
 
@@ -168,7 +168,8 @@ impl TestClient {
         let clock = &mut DecisionClock::new(self.clock());
         let (session, workspace) = (&mut self.session, &mut self.workspace);
         let mut parsed = session.parse_frames(workspace, clock, &self.unread);
-        if parsed.0.submit(&workspace.decider.service, &mut workspace.queue.requests, clock) {
+        let (service, requests) = (&workspace.decider.service, &mut workspace.queue.requests);
+        if parsed.0.submit(service, requests, [].iter(), RecentDenials::default(), clock) {
             self.waiting = Some((workspace.take_queue(), parsed));
             return self.poll_wait(out);
         }

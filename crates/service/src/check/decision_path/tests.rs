@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tollkeeper_engine::batch::{CommandBatch, CommandDetails, Operands};
-use tollkeeper_engine::charge::{ChargeOn, LimitId};
+use tollkeeper_engine::charge::{ChainPosition, ChargeOn, CostSharing, LimitId};
 use tollkeeper_engine::key::{KeySpace, Seed};
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::session::RequestId;
@@ -11,6 +11,7 @@ use tollkeeper_engine::shares::{FlushWait, Lease, Share, ShareHolderId, ShareHol
 use tollkeeper_engine::time::Nanos;
 
 use super::*;
+use crate::check::request::ItemStage;
 use crate::tests::moment;
 use crate::{BatchReply, Peers};
 
@@ -97,20 +98,31 @@ impl Node {
 
     /// Returns the decision paths of the requests that `add` adds to one batch.
     fn paths<R>(&self, add: impl FnOnce(&mut Requests) -> R) -> Vec<&'static str> {
-        let (mut requests, table) = (Requests::default(), self.state.table());
+        let mut requests = Requests::default();
         add(&mut requests);
+        self.select_all(&mut requests, EarlierReads::NONE)
+    }
+
+    /// Selects the paths of `requests`, and marks those for the log as submitted.
+    fn select_all(&self, requests: &mut Requests, earlier: EarlierReads<'_>) -> Vec<&'static str> {
+        let table = self.state.table();
         let (pinned, clock) = (table.pin(), &mut DecisionClock::at(moment()));
-        let mut path_selector =
-            PathSelector::new(self, &self.state, &pinned, POLICY, self.log_health);
-        let path = |index| match path_selector.select(&requests, index, clock, &mut Vec::new()) {
+        let mut selector =
+            PathSelector::new(self, &self.state, &pinned, POLICY, self.log_health, earlier);
+        let count = requests.len();
+        let path = |index| match selector.select(requests, index, clock, &mut Vec::new()) {
             Ok(DecisionPath::LocalTable) => "own table",
             Ok(DecisionPath::Share(_)) => "memory",
             Ok(DecisionPath::DenialShortcut(_)) => "denial",
             Ok(DecisionPath::Unavailable(_)) => "without log",
-            Ok(DecisionPath::Log(_)) => "log",
+            Ok(DecisionPath::Log(_)) => {
+                requests.items[index].stage = ItemStage::Submitted(index);
+                requests.items[index].is_denied_by_table = selector.is_denied_by_table;
+                "log"
+            }
             Err(error) => error.code(),
         };
-        (0..requests.len()).map(path).collect()
+        (0..count).map(path).collect()
     }
 
     /// Returns the decision paths of plain checks, one for each charge.
@@ -170,13 +182,78 @@ fn memory_overtakes_checks_but_no_other_command() {
     assert_eq!(paths, ["log", "memory", "log", "log"]);
 }
 
+/// Regression: behind the first check for the log, all denials went through the log too.
 #[test]
-fn the_table_denies_until_a_request_goes_to_the_log() {
+fn the_table_denies_behind_checks_for_the_log() {
     let (node, spent) = (Node::new(), charge(EXACT, "spent"));
     let paths =
         node.checks(&[spent, charge(SHARED, "fresh"), spent, charge(EXACT, "fresh"), spent]);
-    assert_eq!(paths, ["denial", "memory", "denial", "log", "log"]);
+    assert_eq!(paths, ["denial", "memory", "denial", "log", "denial"]);
     assert_eq!(node.contact_queries.into_inner(), 1);
+}
+
+#[test]
+fn behind_the_log_only_a_connection_with_denials_reads_the_table() {
+    for (had_denials, path) in [(false, "log"), (true, "denial")] {
+        let mut requests = Requests::default();
+        check(&mut requests, charge(EXACT, "fresh"));
+        check(&mut requests, charge(EXACT, "spent"));
+        let earlier = EarlierReads { had_denials, ..EarlierReads::NONE };
+        assert_eq!(Node::new().select_all(&mut requests, earlier), ["log", path]);
+    }
+}
+
+#[test]
+fn a_denial_overtakes_no_other_command_and_no_charge_of_its_counter() {
+    let spent = charge(EXACT, "spent");
+    let fresh = charge(EXACT, "fresh");
+    let paths = Node::new().paths(|requests| {
+        check(requests, spent);
+        check(requests, fresh);
+        // The pending charge is on a counter that does not deny this check.
+        requests.inline(&[fresh, spent], Intent::Charge);
+        requests.amend_inline(charge(EXACT, "other"), Amend::Set(0), None);
+        check(requests, spent)
+    });
+    assert_eq!(paths, ["denial", "log", "denial", "log", "log"]);
+
+    let paths = Node::new().checks(&[spent, Charge { on: ChargeOn::Always, ..spent }, spent]);
+    assert_eq!(paths, ["denial", "log", "log"]);
+}
+
+#[test]
+fn a_denial_does_not_overtake_a_check_of_its_chain() {
+    let link = |rank, subject| {
+        let position = ChainPosition { chain: 0, rank, sharing: CostSharing::Whole };
+        Charge { on: ChargeOn::Chain(position), ..charge(EXACT, subject) }
+    };
+    let spent = charge(EXACT, "spent");
+    let paths = Node::new().paths(|requests| {
+        requests.inline(&[spent, link(0, "user"), link(1, "pool")], Intent::Charge);
+        requests.inline(&[link(0, "other user"), link(1, "pool")], Intent::Charge);
+        requests.inline(&[spent, link(0, "user"), link(1, "pool")], Intent::Charge)
+    });
+    assert_eq!(paths, ["denial", "log", "log"]);
+}
+
+#[test]
+fn a_denial_in_the_log_does_not_send_later_reads_there() {
+    let node = Node::new();
+    let spent = charge(EXACT, "spent");
+    let read_after = |earlier: &Requests, charge, has_only_checks| {
+        let mut requests = Requests::default();
+        check(&mut requests, charge);
+        let for_each_read = |visit: &mut dyn FnMut(&Requests)| visit(earlier);
+        let earlier =
+            EarlierReads { pending: Some(&for_each_read), has_only_checks, had_denials: true };
+        (node.select_all(&mut requests, earlier)[0], requests)
+    };
+
+    let (_, charging) = read_after(&Requests::default(), Charge { cost: 0, ..spent }, true);
+    let (path, denied) = read_after(&charging, spent, true);
+    assert_eq!(path, "log");
+    assert_eq!(read_after(&denied, spent, true).0, "denial");
+    assert_eq!(read_after(&denied, spent, false).0, "log");
 }
 
 #[test]
