@@ -79,18 +79,20 @@ class Case(NamedTuple):
     client: Client | None = None
     customer: Customer | None = None
     as_client: bool = False
+    keys: int | None = None
 
     @property
     def is_guarded(self) -> bool:
         """Whether checks come from a client library, or one node gets one at a time, as from a pool."""
         is_lone = self.nodes == 1 and (self.client is not None or self.in_flight == 1)
-        return self.as_client or is_lone
+        return (self.as_client or is_lone) and self.keys is None
 
 
 SCRIPT = "local count = redis.call('INCR', KEYS[1]); redis.call('EXPIRE', KEYS[1], 999); return count + 0"
 TOLL_CHECK = redis("TOLL.CHECK", "shop", "GET", "/", "team", "TEAM")
 KEPT = POLICY.replace('calendar = "', 'keep = "35day", calendar = "')
 TWO_KEPT = POLICY.replace('fixed = "100000/day"', 'calendar = "100000/day", keep = "35day"')
+FULL_LIMIT = POLICY.replace('bucket = "1/s burst 100000" }', 'bucket = "100/day", max_keys = 1000 }')
 FROM_MEMORY = POLICY.replace("[api.shop]", '[api.shop]\nanswer = "memory"').replace("1/s", "9999/s")
 
 CASES = [
@@ -103,6 +105,8 @@ CASES = [
     Case("cluster", nodes=3, has_data=True),
     Case("cluster client", "POST /", nodes=3, has_data=True, checks=100_000, as_client=True),
     Case("cluster kept", "POST /", nodes=3, has_data=True, policy=TWO_KEPT, checks=100_000, as_client=True),
+    Case("full limit", policy=FULL_LIMIT, keys=100_000_000),
+    Case("full limit client", "GET /", policy=FULL_LIMIT, keys=100_000_000, checks=100_000, as_client=True),
     Case("denied", "denied", has_data=True),
     Case("calendar", "calendar", has_data=True),
     Case("kept", "calendar", has_data=True, policy=KEPT),
@@ -150,7 +154,7 @@ def send(case: Case, client: str, folder: str, ports: list[int], checks: int) ->
         return
     servers = ",".join(f"127.0.0.1:{port}" for port in ports[: case.connections])
     bench = [client, "bench", f"--server={servers}", f"--requests={checks}", "--api=shop", f"--class={case.limits}"]
-    keys = 1 if case.customer else min(1000, case.checks // 50)
+    keys = 1 if case.customer else case.keys or min(1000, case.checks // 50)
     bench += [f"--keys={keys}", f"--connections={case.connections}"]
     bench += [f"--in-flight={case.in_flight}", *(["--tls=client"] if case.tls else [])]
     if case.as_client:

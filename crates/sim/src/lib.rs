@@ -26,7 +26,7 @@
 //! - `writers` are Redis connections that get early replies.
 //!
 //! `situations` scripts cases that random runs rarely reach. In `self_replacement`, a node loses
-//! its disk and rejoins.
+//! its disk and rejoins. In `connections`, clients have several reads in the log at once.
 //!
 //! # Running
 //!
@@ -58,6 +58,7 @@ mod fallback_clients;
 mod ledger_clients;
 
 mod clock;
+mod connections;
 mod consensus;
 mod early_leaders;
 mod faults;

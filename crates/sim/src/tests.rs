@@ -425,6 +425,15 @@ fn self_replacement_campaign() {
 }
 
 #[test]
+#[ignore = "takes long; .ci/long runs it"]
+fn connections_campaign() {
+    let from = env_number("TOLLKEEPER_SIM_FROM").unwrap_or(1);
+    super::connections::run_seeds(
+        from..from + env_number("TOLLKEEPER_SIM_SEEDS").unwrap_or(CAMPAIGN_SEEDS),
+    );
+}
+
+#[test]
 fn the_same_seed_gives_the_same_run() {
     let runs =
         [(1, Scenario::Log), (2, Scenario::Log), (3, Scenario::Shares), (4, Scenario::Outages)];
