@@ -8,6 +8,10 @@ imagePullSecrets: []
 # remove ids from the end to scale down.
 nodes: [1, 2, 3]
 
+# Which nodes should lead, by stable node id: {1: 10, 2: 5}. A leader transfers leadership to a healthy node
+# of higher priority. Priorities are from 0 to 255, and an unlisted node has 0. A change restarts the pods.
+leaderPriorities: {}
+
 # Whether the install creates the cluster. With Argo CD, set this to false after the first sync.
 createCluster: true
 

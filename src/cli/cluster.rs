@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::admin::bodies::{
     self, ClusterStatus, CompactResponse, ForgiveResponse, NewCluster, SetOutageOverride,
@@ -74,7 +74,15 @@ enum ClusterAction {
   tollkeeper cluster replace 3 4=10.0.0.4:7441")]
     Replace(ReplaceNodeArgs),
     /// Transfer leadership to another node. Run this against the current leader
+    ///
+    /// The transfer suspends leader priorities (`serve --leader-priorities`), so that they do not
+    /// move leadership back.
+    #[command(after_help = "Examples:
+  tollkeeper cluster transfer
+  tollkeeper cluster transfer 2 --for 8h")]
     Transfer(Transfer),
+    /// Let leader priorities apply again after `cluster transfer`. Run this against the leader
+    ResumePriorities(AdminClient),
     /// Take a snapshot on the node, and compact its log by deleting the entries that the snapshot
     /// covers
     Snapshot(AdminClient),
@@ -138,9 +146,13 @@ struct Init {
 
 #[derive(Args)]
 struct Transfer {
-    /// Node id of the new leader [default: any node that has caught up]
+    /// Node id of the new leader [default: a node that has caught up, chosen by priority and then
+    /// by distance]
     #[arg(value_name = "N")]
     node: Option<u64>,
+    /// How long to suspend leader priorities, such as 10min or 2days [default: 1h]
+    #[arg(long = "for", value_name = "DURATION")]
+    suspension: Option<String>,
     #[command(flatten)]
     ask: AdminClient,
 }
@@ -269,12 +281,17 @@ impl ClusterCommand {
             ClusterAction::Add(add) => add.run(),
             ClusterAction::Remove(remove) => remove.run(),
             ClusterAction::Replace(replace) => replace.run(),
-            ClusterAction::Transfer(Transfer { node, ask: client }) => {
-                let body = bodies::TransferRequest { node };
+            ClusterAction::Transfer(Transfer { node, suspension, ask: client }) => {
+                let body = bodies::TransferRequest { node, suspension };
                 let answer = client.post_with_timeout("/v1/cluster/transfer", &body, IDLE_TIMEOUT);
                 client.show(answer, |TransferResponse { leader }| {
                     format!("the leader is node {leader}")
                 })
+            }
+            ClusterAction::ResumePriorities(client) => {
+                let path = "/v1/cluster/resume-priorities";
+                let answer = client.post_with_timeout(path, &json!({}), IDLE_TIMEOUT);
+                client.show(answer, |_: Value| "leader priorities are active".to_owned())
             }
             ClusterAction::Recover(recover) => recover.run(),
             ClusterAction::Snapshot(client) => {
@@ -355,6 +372,7 @@ fn as_text(status: &ClusterStatus, admin: &str) -> String {
     );
 
     out += &nodes_table(status);
+    out += &priorities_line(status);
 
     let early = status.nodes.iter().filter(|member| member.replies_early == Some(true));
     let early: Vec<String> = early.map(|member| member.node.to_string()).collect();
@@ -371,6 +389,20 @@ fn as_text(status: &ClusterStatus, admin: &str) -> String {
     }
     out.extend(status.alarms.iter().map(|(name, text)| format!("alarm {name}: {text}\n")));
     out
+}
+
+/// Formats the leader priorities. Returns an empty string if no reachable member has one.
+fn priorities_line(status: &ClusterStatus) -> String {
+    let entries = status.nodes.iter().filter_map(|member| {
+        let priority = member.leader_priority.filter(|priority| *priority > 0)?;
+        Some(format!("{}={priority}", member.node))
+    });
+    let list = entries.collect::<Vec<_>>().join(", ");
+    match status.priorities_suspended_seconds {
+        _ if list.is_empty() => String::new(),
+        0 => format!("leader priorities {list}\n"),
+        seconds => format!("leader priorities {list} · suspended for another {seconds} s\n"),
+    }
 }
 
 /// Formats the members. The `shares` column is omitted unless there are quota shares or write-offs.

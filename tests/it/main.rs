@@ -50,6 +50,7 @@ mod hung_disks;
 mod java;
 mod join;
 mod large_policy;
+mod leader_priorities;
 mod ledger;
 mod lifecycle;
 mod links;

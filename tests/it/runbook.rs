@@ -120,14 +120,17 @@ fn every_command_of_the_runbook_works() {
     book.buy().assert_success();
 
     book.start(&[3], Some("cluster add 4"));
-    until("another node takes over", || {
-        book.fleet.await_ready();
-        let output = book.run(book.fleet.leader(), "cluster transfer");
-        // That takes an election, which a slow node can lose.
-        assert!(output.code == 0 || output.stderr.contains("has not taken over"), "{output:?}");
-        output.code == 0
-    });
+    for words in ["cluster transfer", "cluster transfer 3"] {
+        until("another node takes over", || {
+            book.fleet.await_ready();
+            let output = book.run(book.fleet.leader(), words);
+            // That takes an election, which a slow node can lose.
+            assert!(output.code == 0 || output.stderr.contains("has not taken over"), "{output:?}");
+            output.code == 0
+        });
+    }
     book.fleet.make_leader(0);
+    book.run(book.fleet.leader(), "resume-priorities").assert_success();
     book.run(book.fleet.leader(), "cluster remove 3").assert_success();
     book.run(book.fleet.leader(), "cluster replace 3 4").assert_success();
     assert!(book.run(0, "cluster snapshot").assert_success().stdout.contains("now has"));

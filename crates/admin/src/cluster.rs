@@ -22,6 +22,9 @@ use super::{AdminPort, legacy};
 /// How long the node may be continuously without a quorum before a membership change fails.
 const UNREADY_SECONDS_MAX: u32 = 15;
 
+/// How long an operator's transfer suspends leader priorities by default.
+const PRIORITY_SUSPENSION: Duration = Duration::from_secs(3600);
+
 pub(super) fn refusal_error(message: String) -> HttpError {
     HttpError::new(StatusCode::CONFLICT, "REFUSED", message)
 }
@@ -123,12 +126,25 @@ pub(super) async fn remove(port: &AdminPort, request: HttpRequest) -> HttpResult
 }
 
 pub(super) async fn transfer(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let TransferRequest { node } = deserialize(&request)?;
-    let leader = port.service.cluster_control()?.transfer(node).await?;
+    let TransferRequest { node, suspension } = deserialize(&request)?;
+    let suspension = match suspension {
+        Some(text) => Duration::from_nanos(parse_duration(&text).map_err(invalid_request)?.get()),
+        None => PRIORITY_SUSPENSION,
+    };
+    let leader = port.service.cluster_control()?.transfer(node, suspension).await?;
     let before = "another node".to_owned();
     let after = format!("node {leader}");
     request.audit(&port.service, "leader of the cluster".to_owned(), before, after);
     Ok(respond_json(&TransferResponse { leader }))
+}
+
+pub(super) async fn resume_priorities(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let cluster = port.service.cluster_control()?;
+    let was_suspended = cluster.status().await?.priorities_suspended_seconds > 0;
+    cluster.resume_priorities().await?;
+    let before = if was_suspended { "suspended" } else { "active" }.to_owned();
+    request.audit(&port.service, "leader priorities".to_owned(), before, "active".to_owned());
+    Ok(respond_json(&json!({})))
 }
 
 /// Takes a snapshot and compacts the Raft log.

@@ -214,6 +214,7 @@ impl Port for AdminPort {
         HttpRoute::change("/v1/cluster/promote", &cluster::promote),
         HttpRoute::change("/v1/cluster/remove", &cluster::remove),
         HttpRoute::change("/v1/cluster/transfer", &cluster::transfer),
+        HttpRoute::change("/v1/cluster/resume-priorities", &cluster::resume_priorities),
         HttpRoute::change("/v1/cluster/snapshot", &cluster::snapshot),
         HttpRoute::change("/v1/cluster/clock", &cluster::repair_clock),
         HttpRoute::change("/v1/cluster/hash", &cluster::request_hash),

@@ -7,6 +7,7 @@
 //! | `timing` | timeouts and timers |
 //! | `formats` | the [`entry`] and [`wire`] formats, and their [`versions`] |
 //! | `host` | the interface to the replicated application, the [`Host`] |
+//! | `placement` | leader priorities, and the back-off that keeps leadership from flapping |
 //! | `stats` | measurements and flags that a node's tasks share |
 //! | `version_gate` | the apply version (state machine semantics) that all members support |
 //! | `proposals` | this node's pending [`Proposals`] |
@@ -112,6 +113,8 @@ mod formats;
 
 mod host;
 
+mod placement;
+
 mod stats;
 
 mod version_gate;
@@ -163,6 +166,7 @@ pub use node::{
     NotReady, RaftStatus, TooLargeToHash, query_hosts,
 };
 pub use peer::Links;
+pub use placement::PrioritySuspension;
 pub use proposals::{AppliedState, Proposals};
 pub use share_holder::LocalShareHolder;
 pub use state_machine::StateMachine;

@@ -8,7 +8,7 @@
 //! | `compaction` | keeps the log within its budget |
 //! | `damage` | finds and repairs corrupt files |
 //! | `shares` | acquires and flushes quota shares, and writes off failed holders |
-//! | `monitor` | polls the members' status, compares `checksums` and raises `alarms` |
+//! | `monitor` | polls the members' status, compares `checksums`, raises `alarms` and applies `priorities` |
 
 mod start;
 
@@ -30,6 +30,10 @@ mod compaction;
 
 mod handover;
 
+mod successor;
+
+mod priorities;
+
 mod damage;
 
 mod shares;
@@ -43,6 +47,7 @@ mod alarms;
 mod status_logger;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -57,6 +62,7 @@ use crate::formats::versions::WALL_TIME_STEPS_APPLY_VERSION;
 use crate::host::{Clocks, Host};
 use crate::legacy;
 use crate::peer::{Links, Peers};
+use crate::placement::StatusTiming;
 use crate::proposals::Proposals;
 use crate::share_holder::LocalShareHolder;
 use crate::state_machine::StateMachine;
@@ -215,6 +221,14 @@ impl ClusterNode {
 
         let mut status = NodeStatus::decode(answer, raw)?;
         self.peers.record_status(node, status.incarnation, status.durable_index);
+        let timing = StatusTiming {
+            requested_at,
+            received_at: raw,
+            peer_raw: status.raw,
+            incarnation: status.incarnation,
+        };
+        self.stats.placement().record_status(node, timing);
+        self.stats.placement().merge_suspension(status.suspension, raw);
         if status.clock.is_none() && status.applied > 0 {
             let now = self.proposals.applied().now_at(raw);
             status.clock =
@@ -263,6 +277,12 @@ impl ClusterNode {
         let mut confirmed_by = self.peers.local().removal_confirmed_by.subscribe();
         // This cannot fail, because `self` owns the sender.
         confirmed_by.wait_for(Option::is_some).await.ok().and_then(|peer| *peer).unwrap_or_default()
+    }
+
+    /// Reports in this node's status that it is about to stop, so that leaders avoid transferring
+    /// to it.
+    pub fn announce_shutdown(&self) {
+        self.stats.report.is_stopping.store(true, Ordering::Relaxed);
     }
 
     /// Stops Raft and closes the log.

@@ -26,6 +26,7 @@ use tokio::sync::watch;
 use tollkeeper_engine::time::SECOND;
 use tollkeeper_platform::clock::{MajorityClock, SystemClock};
 
+use crate::placement::Placement;
 use crate::timing::tuning::Tuning;
 use crate::types::{MemberFault, NodeId};
 
@@ -47,6 +48,7 @@ pub struct NodeStats {
     pub(crate) files: FileEvents,
     /// The nodes' reports of their system clocks.
     majority_clock: Mutex<MajorityClock>,
+    placement: Mutex<Placement>,
     /// Set when a peer knows that this node must stop: that peer's id, and the reason.
     pub(crate) fault: watch::Sender<Option<(NodeId, MemberFault)>>,
     pub(crate) malformed_log_throttle: LogThrottle,
@@ -61,6 +63,10 @@ impl NodeStats {
     pub(crate) fn record_commit(&self, nanos: u64) {
         self.counts.commits.record(nanos);
         self.latency.batch_delay().record(nanos);
+    }
+
+    pub(crate) fn placement(&self) -> MutexGuard<'_, Placement> {
+        self.placement.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn majority_clock(&self) -> MutexGuard<'_, MajorityClock> {

@@ -91,6 +91,16 @@ where
     leader.last_quorum_acked().map(|acked| acked.elapsed())
 }
 
+/// Returns how long ago a leader sent the last message that `follower` has acknowledged.
+pub(crate) fn since_heartbeat_ack(
+    metrics: &openraft::RaftMetrics<TypeConfig>,
+    follower: NodeId,
+) -> Option<Duration> {
+    use openraft::Instant;
+    let acked = metrics.heartbeat.as_ref()?.get(&follower)?.as_ref()?;
+    Some(Instant::elapsed(&**acked))
+}
+
 /// A complete and verified local snapshot file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotFile {

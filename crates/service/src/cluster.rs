@@ -361,9 +361,12 @@ pub trait ClusterControl: Peers {
 
     fn remove(&self, node: u64) -> ClusterFuture<()>;
 
-    /// Transfers leadership to `to`, or else to any node that has caught up. Returns the new
-    /// leader.
-    fn transfer(&self, to: Option<u64>) -> ClusterFuture<u64>;
+    /// Transfers leadership to `to`, or else to the best node that has caught up, and suspends
+    /// leader priorities for `suspension`. Returns the new leader.
+    fn transfer(&self, to: Option<u64>, suspension: Duration) -> ClusterFuture<u64>;
+
+    /// Ends the suspension of leader priorities.
+    fn resume_priorities(&self) -> ClusterFuture<()>;
 
     /// Writes a snapshot on this node, and deletes the log entries that it covers.
     fn snapshot(&self) -> ClusterFuture<()>;

@@ -71,6 +71,8 @@ pub(super) struct Tally {
     pub(super) allowed: u64,
     pub(super) denied: u64,
     pub(super) delayed: u64,
+    /// Leadership transfers to a node of higher priority.
+    pub(super) priority_transfers: u64,
     /// Idempotent replays.
     pub(super) replayed: u64,
     pub(super) unknown: u64,

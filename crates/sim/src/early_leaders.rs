@@ -9,7 +9,7 @@ use tollkeeper_service::StoreRequest;
 use super::rogue_peer::TestCluster;
 
 /// Returns whether `node` replies to a Redis write on the first poll, and so before replicating it.
-fn replies_immediately(cluster: &TestCluster, node: usize) -> bool {
+pub(super) fn replies_immediately(cluster: &TestCluster, node: usize) -> bool {
     let mut commands = Vec::new();
     put_command(&mut commands, [&b"incr"[..], b"count"]);
     let mut request = StoreRequest::default();

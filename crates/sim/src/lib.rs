@@ -27,6 +27,7 @@
 //!
 //! `situations` scripts cases that random runs rarely reach. In `self_replacement`, a node loses
 //! its disk and rejoins. In `connections`, clients have several reads in the log at once.
+//! In `leader_placement`, the node with the highest priority has a fault.
 //!
 //! # Running
 //!
@@ -65,6 +66,7 @@ mod faults;
 mod history;
 mod host;
 mod invariants;
+mod leader_placement;
 mod limits;
 mod network;
 mod node;

@@ -78,6 +78,8 @@ impl Blocked {
 
 #[derive(Default)]
 struct Node {
+    /// Extra one-way delay of the data that the node sends or receives.
+    distance: u64,
     boot: u64,
     is_listening: bool,
     /// Connections that await `accept`, each with the node that dialed.
@@ -158,6 +160,10 @@ impl Network {
 
     pub(super) fn set_latency(&self, min_latency: u64, max_latency: u64) {
         self.lock().latency = (min_latency, max_latency);
+    }
+
+    pub(super) fn set_distance(&self, node: usize, ticks: u64) {
+        self.lock().nodes[node].distance = ticks;
     }
 
     pub(super) fn set_loss(&self, per_mille: u64) {
@@ -410,10 +416,11 @@ impl AsyncWrite for Endpoint {
     ) -> Poll<io::Result<usize>> {
         let mut state = self.network.lock();
         let (now, delay) = (state.now, state.random_delay());
-        let State { pipes, blocked, traffic, .. } = &mut *state;
+        let State { pipes, blocked, traffic, nodes, .. } = &mut *state;
         let Some(pipe) = pipes.get_mut(&self.write_pipe) else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
+        let delay = delay + nodes[pipe.from].distance + nodes[pipe.to].distance;
         if pipe.is_broken || pipe.open_ends < 2 {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }

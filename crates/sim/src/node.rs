@@ -12,7 +12,8 @@ use std::time::Duration;
 use tollkeeper_cluster::peer::LocalNode;
 use tollkeeper_cluster::types::Member;
 use tollkeeper_cluster::{
-    Clocks, ClusterNode, Host, LogBudget, NodeParts, ReplayInput, Timing, replay, stored_batches,
+    Clocks, ClusterNode, Host, LogBudget, NodeParts, ReplayInput, Timing, Tuning, replay,
+    stored_batches,
 };
 use tollkeeper_disk::faulty::FaultyDisk;
 use tollkeeper_disk::log::{self, ReadOnlyLog, Settings, Writer};
@@ -57,6 +58,8 @@ pub(super) struct Node {
     pub(super) protocol: Option<u16>,
     pub(super) timing: Timing,
     pub(super) replies_early: bool,
+    pub(super) leader_priority: u8,
+    pub(super) tuning: Tuning,
     /// `None` keeps the whole log, as `--keep-log` does.
     pub(super) log_bytes_max: Option<u64>,
     pub(super) process: Option<RunningNode>,
@@ -107,6 +110,8 @@ impl Node {
             protocol: None,
             timing: Timing::DEFAULT,
             replies_early: false,
+            leader_priority: 0,
+            tuning: SMALL,
             log_bytes_max: Some(16 * SEGMENT_BYTES),
             process: None,
             paused_until: None,
@@ -179,8 +184,9 @@ impl Node {
             net: network.interface(self.number),
             incarnation: self.random.next_u64(),
             timing: self.timing,
-            tuning: SMALL,
+            tuning: self.tuning,
             replies_early: self.replies_early,
+            leader_priority: self.leader_priority,
         };
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()

@@ -78,6 +78,7 @@ struct Campaign {
     breakdown: Breakdown,
     judged: u64,
     overdrawn: u64,
+    priority_transfers: u64,
 }
 
 impl Campaign {
@@ -133,6 +134,7 @@ impl Campaign {
         self.lost += report.tally.lost_writes;
         self.judged += report.tally.bills_checked;
         self.overdrawn += report.tally.overdrawn;
+        self.priority_transfers += report.tally.priority_transfers;
         self.breakdown = self.breakdown + report.tally.breakdown;
         for (fault, times) in &report.fired {
             *self.fired.entry(*fault).or_default() += times;
@@ -170,6 +172,7 @@ impl Campaign {
                 Scenario::Departures => "departures_seeds",
                 Scenario::Plans => "plans_seeds",
                 Scenario::EarlyReplies => "early_seeds",
+                Scenario::Priorities => "priorities_seeds",
                 _ => "seeds",
             };
             let seed = first.split(':').next().unwrap_or_default().trim_start_matches("seed ");
@@ -195,6 +198,11 @@ impl Campaign {
         let Self { fired, restores, replayed, unknown, stale, .. } = self;
         let Self { allowed, from_share, waited, written_off, local, charged_late, dropped, .. } =
             self;
+        if matches!(scenario, Scenario::Priorities) {
+            let Self { priority_transfers, early, passed, .. } = *self;
+            println!("{priority_transfers} transfers by priority, {early} early replies");
+            return assert!(4 * priority_transfers > passed && early > 0);
+        }
         if matches!(scenario, Scenario::EarlyReplies) {
             println!("{} early replies, {} lost writes", self.early, self.lost);
             return assert!(
@@ -311,6 +319,29 @@ fn early_seeds() {
 #[ignore = "a campaign: see .ci/long"]
 fn early_campaign() {
     run_campaign(Scenario::EarlyReplies);
+}
+
+/// The invariants also hold while priorities move leadership.
+#[test]
+fn priorities_seeds() {
+    run_seeds(Scenario::Priorities, tiered(1, 2, 300));
+}
+
+#[test]
+#[ignore = "a campaign: see .ci/long"]
+fn priorities_campaign() {
+    run_campaign(Scenario::Priorities);
+}
+
+/// Leadership does not flap if the preferred node has a bad clock, disk or link.
+#[test]
+#[ignore = "a campaign: see .ci/long"]
+fn faulty_preferred_node_campaign() {
+    let from = env_number("TOLLKEEPER_SIM_FROM").unwrap_or(1);
+    for seed in from..from + env_number("TOLLKEEPER_SIM_SEEDS").unwrap_or(CAMPAIGN_SEEDS) {
+        let run = std::thread::spawn(move || super::leader_placement::run_faulty_preferred(seed));
+        println!("seed {seed}: {}", run.join().unwrap_or_else(|_| panic!("seed {seed} failed")));
+    }
 }
 
 /// Local fallback stays within its bound, and the log charges each of its units at most once.

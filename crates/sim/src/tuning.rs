@@ -18,4 +18,6 @@ pub(super) const SMALL: Tuning = Tuning {
     // There are no other threads, so fake contention for about a third of the entries.
     simulate_contention: |applied| applied.time.as_nanos().count_ones().is_multiple_of(3),
     redis: Thresholds { watches_min: 8, expiring_millis: 3, exact_bytes_max: 4 << 10, slots: 200 },
+    // A run lasts only seconds, so transfer at the first opportunity.
+    leader_probation: Duration::ZERO,
 };

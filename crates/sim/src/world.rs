@@ -275,8 +275,25 @@ impl World {
         if self.oracle.lock().unwrap().has_ledger_clients {
             self.nodes[node].save_deferred_writes();
         }
+        self.count_priority_transfers(node);
         self.nodes[node].crash(&self.network);
         self.nodes[node].down_until = self.tick + down;
+    }
+
+    /// Moves the node's count of transfers to the tally, because a crash would lose it.
+    fn count_priority_transfers(&mut self, node: usize) {
+        if let Some(process) = &self.nodes[node].process {
+            let count = &process.cluster_node.stats.counts.priority_transfers;
+            self.tally.priority_transfers += count.swap(0, Ordering::Relaxed);
+        }
+    }
+
+    /// Gives the nodes random priorities, with some ties. The first node, which usually leads
+    /// first, has the lowest.
+    fn add_priorities(&mut self) {
+        for node in &mut self.nodes[1..] {
+            node.leader_priority = self.random.between(1, 3) as u8;
+        }
     }
 
     /// Returns an unpaused node that considers itself the leader.
@@ -603,6 +620,8 @@ pub(super) enum Scenario {
     PlansWithoutHolds,
     /// The basic scenario, plus early replies to Redis clients.
     EarlyReplies,
+    /// Nodes with leader priorities: `Log` for odd seeds, and `EarlyReplies` for even seeds.
+    Priorities,
 }
 
 /// Runs `scenario` from `seed` on the current thread.
@@ -612,6 +631,7 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
     let count = match scenario {
         Scenario::Shares | Scenario::EarlyReplies => 1,
         Scenario::Outages | Scenario::Totals | Scenario::Bills | Scenario::FullMemory => 0,
+        Scenario::Priorities if seed.is_multiple_of(2) => 1,
         Scenario::Departures => 0,
         Scenario::Plans | Scenario::PlansWithoutHolds => 0,
         _ => CLIENTS,
@@ -626,6 +646,12 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
         Scenario::FullMemory => world.add_ledger_clients_low_memory(seed),
         Scenario::Departures => world.add_departures(seed),
         Scenario::EarlyReplies => world.add_writers(seed),
+        Scenario::Priorities => {
+            world.add_priorities();
+            if seed.is_multiple_of(2) {
+                world.add_writers(seed);
+            }
+        }
         Scenario::Plans => world.add_subscribers(seed),
         Scenario::PlansWithoutHolds => {
             world.add_subscribers(seed);
@@ -635,6 +661,7 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
     let mut clients: Vec<Client> =
         (0..count).map(|number| Client::new(number, world.random.fork())).collect();
     let result = world.run(&mut clients);
+    (0..world.nodes.len()).for_each(|node| world.count_priority_transfers(node));
     let missing = world.unfired_faults();
     let verdict = match result {
         Err(reason) => Verdict::Violated(reason),

@@ -140,6 +140,26 @@ hasVolumes: {{ $hasVolumes }}
 owesPolicy: {{ $owesPolicy }}
 {{- end }}
 
+{{- /* The value of --leader-priorities. A node that is not in `nodes` may stay listed, such as after scaling down. */ -}}
+{{- define "tollkeeper.leaderPriorities" -}}
+{{- $given := .Values.leaderPriorities | default dict -}}
+{{- $allowed := "`leaderPriorities` must map node ids to priorities from 0 to 255, such as {1: 10, 2: 5}" -}}
+{{- if not (kindIs "map" $given) -}}
+{{- fail (printf "%s, but is %v" $allowed $given) -}}
+{{- end -}}
+{{- $entries := list -}}
+{{- range $node, $priority := $given -}}
+{{- if not (kindIs "invalid" $priority) -}}
+{{- $entry := printf "%s=%v" $node $priority -}}
+{{- if or (not (regexMatch "^[1-9][0-9]*=[0-9]{1,3}$" $entry)) (gt (atoi (toString $priority)) 255) -}}
+{{- fail (printf "%s, but has %s" $allowed $entry) -}}
+{{- end -}}
+{{- $entries = append $entries $entry -}}
+{{- end -}}
+{{- end -}}
+{{ join "," $entries }}
+{{- end }}
+
 {{- /* The data of the ConfigMap. `tollkeeper chart` reads it too. */ -}}
 {{- define "tollkeeper.config" -}}
 {{- $name := include "tollkeeper.name" . -}}

@@ -55,6 +55,9 @@ spec:
         # An environment variable, because images before 0.4.0 would reject the argument.
         - {name: TOLLKEEPER_INIT_BY, value: {{ quote $initBy }}}
         {{- end }}
+        {{- with and $isCluster (include "tollkeeper.leaderPriorities" .) }}
+        - {name: TOLLKEEPER_LEADER_PRIORITIES, value: {{ quote . }}}
+        {{- end }}
       args:
         - serve
         - --config=/etc/tollkeeper/$(POD).toml

@@ -20,6 +20,9 @@ use super::{ChartError, policy, retry_for};
 /// The ConfigMap entry with a hash of the pod template. If it changes, the pods restart.
 const TEMPLATE_HASH_KEY: &str = "template";
 
+/// How long leader priorities are suspended when the leader is about to be removed.
+const PRIORITY_SUSPENSION: &str = "2min";
+
 /// How long pods have to become ready, for example after an election.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -184,10 +187,12 @@ fn retire_node_id(old: &Revision, stable_id: u64, retired_ids: &[u64]) -> Result
     if must_leave(status.node) {
         let mut others = status.nodes.iter().filter(|member| !must_leave(member.node));
         let successor = others.find(|member| member.reachable && member.role == "voter");
-        leader.post(
-            "/v1/cluster/transfer",
-            &json!({ "node": successor.map(|member| member.node) }),
-        )?;
+        let mut body = json!({ "node": successor.map(|member| member.node) });
+        // Only a release that reports priorities accepts the field.
+        if status.nodes.iter().any(|member| member.leader_priority.is_some()) {
+            body["for"] = json!(PRIORITY_SUSPENSION);
+        }
+        leader.post("/v1/cluster/transfer", &body)?;
         return Err(ChartError::Retryable(format!("{} is transferring leadership", leader.name)));
     }
 

@@ -29,9 +29,12 @@ pub struct NodeRequest {
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TransferRequest {
-    /// The new leader. `None` means any node that has caught up.
+    /// The new leader. `None` means the best node that has caught up.
     #[serde(default)]
     pub node: Option<u64>,
+    /// How long to suspend leader priorities. Omitted by default, because older releases reject it.
+    #[serde(default, rename = "for", skip_serializing_if = "Option::is_none")]
+    pub suspension: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]

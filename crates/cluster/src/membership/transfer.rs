@@ -30,15 +30,11 @@ impl ClusterNode {
     ///
     /// Waits for the new leader and returns it. It may not be the node that was chosen.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
-        self.ensure_leader()?;
         let this_node = self.proposals.node();
-        let to = match to {
-            Some(to) if to == this_node => return Ok(this_node),
-            Some(to) if !self.is_voter(to) => {
-                return Err(TransferError::NotVoter(to));
-            }
-            to => to.or_else(|| self.successor()).ok_or(TransferError::NoSuccessor)?,
-        };
+        let to = self.transfer_target(to).await?;
+        if to == this_node {
+            return Ok(this_node);
+        }
 
         self.drain_early_replies().await;
         self.raft.trigger().transfer_leader(to).await.map_err(Box::new)?;
@@ -51,30 +47,42 @@ impl ClusterNode {
         leader.ok_or(TransferError::TimedOut { to, within: self.timing.transfer_timeout() })
     }
 
+    /// Transfers leadership for an operator, and first suspends priorities for `suspension` so that
+    /// they do not undo the transfer.
+    pub async fn transfer_and_suspend_priorities(
+        &self,
+        to: Option<NodeId>,
+        suspension: Duration,
+    ) -> Result<NodeId, TransferError> {
+        let to = self.transfer_target(to).await?;
+        self.suspend_priorities(suspension).await?;
+        self.transfer(Some(to)).await
+    }
+
+    /// Validates `to`, or chooses a successor. On success, this node is still the leader.
+    async fn transfer_target(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
+        self.ensure_leader()?;
+        match to {
+            Some(to) if to == self.proposals.node() || self.is_voter(to) => Ok(to),
+            Some(to) => Err(TransferError::NotVoter(to)),
+            None => {
+                let successor = self.choose_successor().await;
+                self.ensure_leader()?;
+                successor.ok_or(TransferError::NoSuccessor)
+            }
+        }
+    }
+
     /// Stops early replies for the rest of this term, and waits a bounded time for the outstanding
     /// ones to commit.
     ///
-    /// Early replies cannot resume after a failed transfer. The successor does not wait for this
-    /// leader's lease, and may take over even after the transfer has timed out.
+    /// Early replies cannot resume in the same term: the successor does not wait for this leader's
+    /// lease, and may take over even after the transfer has timed out. But Raft follows a failed
+    /// transfer with an election, and they resume in the new term, even under the same leader.
     pub(super) async fn drain_early_replies(&self) {
         if let Some(early_replies) = &self.early_replies {
             let term = self.raft.metrics().borrow_watched().current_term;
             early_replies.drain(term).await;
         }
-    }
-
-    /// Returns the voter with the longest log, preferring voters that report that they can lead.
-    fn successor(&self) -> Option<NodeId> {
-        let statuses = self.peer_statuses();
-        let metrics = self.raft.metrics().borrow_watched().clone();
-        let logs = metrics.replication.iter().flatten();
-        let others = logs.filter(|(node, _)| **node != metrics.id && self.is_voter(**node));
-        let best = others.max_by_key(|(node, matched)| {
-            // A node that did not respond has `None`, which ranks lowest.
-            let can_lead = statuses.get(node).map(|status| status.can_lead);
-            let last_index = matched.as_ref().map(|log_id| log_id.index);
-            (can_lead, last_index)
-        });
-        best.map(|(node, _)| *node)
     }
 }

@@ -67,6 +67,16 @@ impl ClusterNode {
         ]
     }
 
+    /// Returns whether the disk is low or full, has failed to store a snapshot, or has recently
+    /// damaged a file.
+    pub(super) fn has_disk_alarm(&self) -> bool {
+        let disk = self.disk_usage();
+        disk.is_low
+            || disk.is_stuck
+            || self.stats.files.snapshot_alarm().is_some()
+            || self.stats.files.damage_alarm(&*self.clocks).is_some()
+    }
+
     /// Explains why Redis clients get no early replies, although they are enabled on this node.
     fn early_reply_alarm(&self) -> Option<String> {
         let early_replies = self.early_replies.as_ref()?;

@@ -21,7 +21,7 @@ use crate::storage::log_budget::LogCapacity;
 use crate::types::{MemberFault, NodeId};
 use crate::version_gate::active_version;
 
-use super::status::{INVITATION, NodeStatus, STATUS_REQUEST};
+use super::status::{INVITATION, NodeStatus, STATUS_REQUEST, SUSPENSION, decode_suspension};
 
 /// The first byte of a request that is passed to [`Host::handle_request`].
 const HOST_REQUEST: u8 = 3;
@@ -123,6 +123,12 @@ impl peer::PeerHandler for MessageHandler {
             }
             // Only nodes of this cluster can send requests, so this is a repeated invitation.
             Some(&INVITATION) => Bytes::from_static(b"ok"),
+            Some(&SUSPENSION) => {
+                if let Some(suspension) = decode_suspension(request.slice(1..)) {
+                    self.stats.placement().merge_suspension(suspension, self.clocks.raw());
+                }
+                Bytes::new()
+            }
             Some(&HOST_REQUEST) => self.host.handle_request(&request[1..]).unwrap_or_default(),
             _ => Bytes::new(),
         }

@@ -9,6 +9,7 @@
 //! - keep the cluster's wall time in line with the clocks of a majority,
 //! - transfer leadership if a majority reports that the leader's clock runs fast,
 //! - transfer leadership if a majority cannot forward requests to the leader,
+//! - transfer leadership to a node of higher priority,
 //! - check that the tables are identical at the same log index.
 
 use std::collections::BTreeMap;
@@ -35,6 +36,7 @@ use super::ClusterNode;
 use super::checksums::{ROUNDS_PER_CHECKSUM, rounds_per_checksum};
 use super::handover::successor;
 use super::messages::queue_bytes_max;
+use super::priorities::PriorityTransfers;
 use super::status::NodeStatus;
 use super::status_logger::StatusLogger;
 
@@ -96,7 +98,11 @@ pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
 
         let readiness = running.readiness();
         is_stable = readiness.is_ok() && running.stats.majority_clock().has_caught_up();
-        monitor.logger.record_leader(running.proposals.node(), running.leader_and_term());
+        let leader = running.leader_and_term();
+        monitor.logger.record_leader(running.proposals.node(), leader);
+        if let Some((leader, term)) = leader {
+            running.stats.placement().record_leader(leader, term, running.clocks.raw());
+        }
         monitor.logger.record_readiness(running.clocks.raw(), readiness);
 
         let metrics = running.raft.metrics().borrow_watched().clone();
@@ -128,6 +134,7 @@ pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
             continue;
         }
         monitor.run_round(&running, &metrics, &voters, &others).await;
+        monitor.priority_transfers.on_round(&running, &voters);
     }
 }
 
@@ -141,6 +148,7 @@ struct Monitor {
     healthy_at: Option<LogId>,
     watchdog: DriftWatchdog,
     logger: StatusLogger,
+    priority_transfers: PriorityTransfers,
 }
 
 impl Monitor {
@@ -159,6 +167,7 @@ impl Monitor {
 
         let own_status = running.status();
         self.logger.retain_members(|node| others.contains(&node));
+        running.stats.placement().retain_members(|node| others.contains(&node));
         let statuses = fetch_statuses(running, others, voters).await;
         let raw = running.clocks.raw();
         for node in others {
@@ -274,7 +283,11 @@ async fn fetch_statuses(
 /// Updates the values that this node reports in its status.
 fn update_self_report(running: &ClusterNode, voters: &[NodeId]) {
     let is_linked = |node: &NodeId| *node == running.proposals.node() || running.links.is_up(*node);
-    let has_links = voters.iter().copied().filter(is_linked).count() > voters.len() / 2;
+    let linked_voters = voters.iter().copied().filter(is_linked).count();
+    let has_links = linked_voters > voters.len() / 2;
+    running.stats.report.linked_voters.store(linked_voters as u64, Ordering::Relaxed);
+    let has_fault = running.readiness().is_err() || running.has_disk_alarm();
+    running.stats.report.has_fault.store(has_fault, Ordering::Relaxed);
     running
         .stats
         .report

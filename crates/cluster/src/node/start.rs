@@ -57,6 +57,8 @@ pub struct NodeParts {
     pub tuning: Tuning,
     /// Whether the node sends early replies while it is the leader.
     pub replies_early: bool,
+    /// A leader transfers leadership to a healthy voter whose priority is higher than its own.
+    pub leader_priority: u8,
 }
 
 impl NodeParts {
@@ -112,6 +114,7 @@ impl ClusterNode {
             Arc::new(Proposals::new(node, incarnation, Arc::clone(&parts.clocks), timing, tuning));
         let early_replies = parts.early_replies(&proposals);
         stats.report.replies_early.store(early_replies.is_some(), Ordering::Relaxed);
+        stats.report.priority.store(parts.leader_priority, Ordering::Relaxed);
         let (machine, share_holder) =
             parts.state_machine(&proposals, &stats, early_replies.clone())?;
 

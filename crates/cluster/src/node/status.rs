@@ -6,6 +6,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tollkeeper_platform::clock::ClockReport;
 
 use crate::host::{Clocks, Host};
+use crate::placement::PrioritySuspension;
 use crate::proposals::Proposals;
 use crate::stats::NodeStats;
 use crate::stats::report::Checksum;
@@ -38,6 +39,15 @@ pub struct NodeStatus {
     pub incarnation: u64,
     /// The index of a committed entry that the node has on disk. 0 for older releases.
     pub durable_index: u64,
+    /// The node's leader priority. Releases up to 0.5.0 send neither this nor the following fields.
+    pub priority: u8,
+    /// Whether the node is not ready, is stopping, or has a disk alarm.
+    pub has_fault: bool,
+    /// How many voters the node is connected to, including itself.
+    pub linked_voters: u64,
+    /// A reading of the node's raw clock.
+    pub raw: u64,
+    pub suspension: PrioritySuspension,
 }
 
 /// The first byte of a status request.
@@ -50,10 +60,24 @@ pub(super) const FULL_STATUS_REQUEST: &[u8] = &[STATUS_REQUEST, 1];
 /// The first byte of an invitation to join a cluster. It is followed by the cluster's id and seed.
 pub(crate) const INVITATION: u8 = 2;
 
+/// The first byte of a request that announces a [`PrioritySuspension`].
+pub(super) const SUSPENSION: u8 = 6;
+
 // The bits of the flags word.
 const CAN_LEAD: u64 = 1;
 const CANNOT_FORWARD: u64 = 2;
 const REPLIES_EARLY: u64 = 4;
+const HAS_FAULT: u64 = 8;
+
+pub(super) fn encode_suspension(suspension: PrioritySuspension, out: &mut BytesMut) {
+    out.put_u64_le(suspension.version);
+    out.put_u64_le(suspension.remaining_nanos);
+}
+
+pub(super) fn decode_suspension(mut bytes: Bytes) -> Option<PrioritySuspension> {
+    let version = bytes.try_get_u64_le().ok()?;
+    Some(PrioritySuspension { version, remaining_nanos: bytes.try_get_u64_le().ok()? })
+}
 
 impl NodeStatus {
     pub(super) fn collect(
@@ -89,6 +113,12 @@ impl NodeStatus {
             replies_early: stats.report.replies_early.load(Ordering::Relaxed),
             incarnation: proposals.incarnation(),
             durable_index: stats.report.durable_index.load(Ordering::Relaxed),
+            priority: stats.report.priority.load(Ordering::Relaxed),
+            has_fault: stats.report.has_fault.load(Ordering::Relaxed)
+                || stats.report.is_stopping.load(Ordering::Relaxed),
+            linked_voters: stats.report.linked_voters.load(Ordering::Relaxed),
+            raw: reading.raw,
+            suspension: stats.placement().suspension(reading.raw),
         }
     }
 
@@ -106,9 +136,14 @@ impl NodeStatus {
             let can_lead = if self.can_lead { CAN_LEAD } else { 0 };
             let cannot_forward = if self.cannot_forward { CANNOT_FORWARD } else { 0 };
             let replies_early = if self.replies_early { REPLIES_EARLY } else { 0 };
-            out.put_u64_le(can_lead | cannot_forward | replies_early);
+            let has_fault = if self.has_fault { HAS_FAULT } else { 0 };
+            out.put_u64_le(can_lead | cannot_forward | replies_early | has_fault);
             out.put_u64_le(self.incarnation);
             out.put_u64_le(self.durable_index);
+            out.put_u64_le(self.priority.into());
+            out.put_u64_le(self.linked_voters);
+            out.put_u64_le(self.raw);
+            encode_suspension(self.suspension, &mut out);
         }
         out.freeze()
     }
@@ -139,6 +174,12 @@ impl NodeStatus {
         status.replies_early = flags & REPLIES_EARLY != 0;
         status.incarnation = next_word().unwrap_or_default();
         status.durable_index = next_word().unwrap_or_default();
+
+        status.has_fault = flags & HAS_FAULT != 0;
+        status.priority = next_word().unwrap_or_default().try_into().unwrap_or(u8::MAX);
+        status.linked_voters = next_word().unwrap_or_default();
+        status.raw = next_word().unwrap_or_default();
+        status.suspension = decode_suspension(bytes).unwrap_or_default();
         Some(status)
     }
 
@@ -151,5 +192,26 @@ impl NodeStatus {
             .zip(other.clock)
             .map(|(local_clock, other)| offset(local_clock) - offset(other));
         nanos.unwrap_or_default() as f64 / 1e9
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_status_of_release_0_5_0_has_no_priority() {
+        const BYTES_IN_0_5_0: usize = 88;
+        let old = NodeStatus {
+            clock: Some(ClockReport { system: 1, extrapolated: None, received_at_raw: 9 }),
+            can_lead: true,
+            durable_index: 2,
+            ..NodeStatus::default()
+        };
+        let suspension = PrioritySuspension { version: 6, remaining_nanos: 7 };
+        let new = NodeStatus { priority: 3, linked_voters: 4, raw: 5, suspension, ..old };
+        let bytes = new.encode(FULL_STATUS_REQUEST);
+        assert_eq!(NodeStatus::decode(bytes.slice(..BYTES_IN_0_5_0), 9), Some(old));
+        assert_eq!(NodeStatus::decode(bytes, 9), Some(new));
     }
 }

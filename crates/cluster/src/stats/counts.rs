@@ -33,6 +33,8 @@ pub struct NodeCounts {
     pub diverged: AtomicBool,
     /// Leadership transfers that this node made because a majority found its clock to run fast.
     pub clock_handovers: AtomicU64,
+    /// Leadership transfers that this node made to a node of higher priority.
+    pub priority_transfers: AtomicU64,
 }
 
 /// A histogram of durations, with a precision of 1%.

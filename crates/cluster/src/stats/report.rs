@@ -1,6 +1,6 @@
 //! The values that a node reports about itself to its peers, in its [status](crate::NodeStatus).
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 /// The state hash after the log entry at `index`.
@@ -24,6 +24,13 @@ pub(crate) struct SelfReport {
     pub(crate) cannot_forward: AtomicBool,
     /// The index of a committed entry that this node has on disk.
     pub(crate) durable_index: AtomicU64,
+    /// This node's leader priority.
+    pub(crate) priority: AtomicU8,
+    /// Whether this node is not ready, or has a disk alarm.
+    pub(crate) has_fault: AtomicBool,
+    pub(crate) is_stopping: AtomicBool,
+    /// How many voters this node is connected to, including itself.
+    pub(crate) linked_voters: AtomicU64,
 }
 
 impl SelfReport {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tollkeeper_engine::time::{Nanos, Now};
 use tollkeeper_redis::Thresholds;
 
-/// Thresholds for batching, yielding, log retention and quota shares.
+/// Thresholds for batching, yielding, log retention, quota shares and leader placement.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
     /// Commits count as fast if an entry can take less than this.
@@ -35,6 +35,8 @@ pub struct Tuning {
     pub simulate_contention: fn(Now) -> bool,
     /// The size thresholds for evaluating Redis commands on the leader.
     pub redis: Thresholds,
+    /// How long a node must at least be healthy before its leader priority takes effect.
+    pub leader_probation: Duration,
 }
 
 impl Tuning {
@@ -50,5 +52,6 @@ impl Tuning {
         write_offs_count_for: Nanos::from_secs(60),
         simulate_contention: |_| false,
         redis: Thresholds::DEFAULT,
+        leader_probation: Duration::from_secs(5),
     };
 }

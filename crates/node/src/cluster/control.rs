@@ -401,8 +401,16 @@ impl ClusterControl for ClusterBridge {
         })
     }
 
-    fn transfer(&self, to: Option<u64>) -> ClusterFuture<u64> {
-        self.on_cluster_thread(|cluster_node| async move { Ok(cluster_node.transfer(to).await?) })
+    fn transfer(&self, to: Option<u64>, suspension: Duration) -> ClusterFuture<u64> {
+        self.on_cluster_thread(|cluster_node| async move {
+            Ok(cluster_node.transfer_and_suspend_priorities(to, suspension).await?)
+        })
+    }
+
+    fn resume_priorities(&self) -> ClusterFuture<()> {
+        self.on_cluster_thread(
+            |cluster_node| async move { Ok(cluster_node.resume_priorities().await?) },
+        )
     }
 
     fn snapshot(&self) -> ClusterFuture<()> {

@@ -13,6 +13,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tollkeeper_cluster::{ClusterNode, ListedMember};
+use tollkeeper_engine::time::SECOND;
 use tollkeeper_platform::metrics::catalog;
 use tollkeeper_platform::metrics::export::MetricsPage;
 use tollkeeper_policy::{format_time, version_text};
@@ -30,6 +31,11 @@ pub(super) fn write_metrics(page: &mut MetricsPage, node: &ClusterNode, service:
     page.write_single(&catalog::CLUSTER_CONTACT, service.peers().unready_reason().is_none());
     page.write_single(&catalog::CLUSTER_DIVERGED, counts.diverged.load(Ordering::Relaxed));
     page.write_single(&catalog::CLUSTER_CLOCK_LEADER_TRANSFERS, load(&counts.clock_handovers));
+    page.write_single(&catalog::CLUSTER_PRIORITY_TRANSFERS, load(&counts.priority_transfers));
+    page.write_single(
+        &catalog::CLUSTER_PRIORITIES_SUSPENDED,
+        own.suspension.remaining_nanos.div_ceil(SECOND),
+    );
 
     let early_replies =
         node.early_replies.as_ref().map(|early_replies| early_replies.counts()).unwrap_or_default();
@@ -117,6 +123,7 @@ pub(super) fn status(
             keys: status.map(|status| status.keys),
             holds_shares: share_holders.contains(id),
             replies_early: status.map(|status| status.replies_early),
+            leader_priority: status.map(|status| status.priority),
         });
     }
 
@@ -150,6 +157,7 @@ pub(super) fn status(
         nodes,
         holders: share_holders,
         write_offs,
+        priorities_suspended_seconds: local_status.suspension.remaining_nanos.div_ceil(SECOND),
         counts: ClusterCounts {
             entries: load(&counts.entries),
             groups: load(&counts.batches),

@@ -126,6 +126,7 @@ impl ClusterThread {
     /// takes a snapshot, as far as time allows. The node remains a member.
     pub(crate) async fn prepare_shutdown(&self) {
         let node = Arc::clone(&self.node);
+        node.announce_shutdown();
         let leave = async {
             tokio::join!(self.stop_early_replies(), self.release_shares());
             self.transfer_leadership().await;

@@ -26,6 +26,8 @@ pub struct ClusterConfig {
     pub log_bytes_max: Option<u64>,
     /// The minimum election timeout, from which the other peer timeouts derive.
     pub election_timeout: Duration,
+    /// This node's entry in `--leader-priorities`.
+    pub leader_priority: u8,
     pub write_off: WriteOffMode,
     /// Whether the leader replies to Redis commands before they are committed.
     pub early_replies: bool,
@@ -152,6 +154,8 @@ impl ClusterConfig {
             .election_timeout
             .as_deref()
             .map_or(Ok(ELECTION_TIMEOUT), parse::election_timeout)?;
+        let priorities = settings.leader_priorities.as_deref().unwrap_or_default();
+        let leader_priority = parse::leader_priority(priorities, node_id)?;
         let write_off = WriteOffMode::parse(settings.write_off.as_deref())?;
 
         Ok(Some(Self {
@@ -163,6 +167,7 @@ impl ClusterConfig {
             retains_log,
             log_bytes_max,
             election_timeout,
+            leader_priority,
             write_off,
             early_replies,
             self_replace: settings.self_replace,

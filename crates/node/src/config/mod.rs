@@ -246,6 +246,15 @@ mod tests {
     }
 
     #[test]
+    fn a_node_takes_its_own_entry_of_the_leader_priorities() {
+        let priority = |text| parse::leader_priority(text, 2).ok();
+        assert_eq!(["", "1=9", "1=9, 2=255"].map(priority), [Some(0), Some(0), Some(255)]);
+        for wrong in ["5", "2=256", "2=-1", "0=1", "1=1,1=2", "a=1", ",", "10000000002=1"] {
+            assert_eq!(priority(wrong), None, "{wrong}");
+        }
+    }
+
+    #[test]
     fn an_interval_is_written_as_in_a_policy() {
         let interval = |text: &str| {
             let flags =

@@ -3,7 +3,8 @@
 //! Durations and most sizes have the same syntax as in a policy. [`parse_amount`] takes the name of
 //! a meter, so sizes pass a dummy meter of bytes, such as `log_bytes`.
 
-use std::num::NonZeroUsize;
+use std::collections::BTreeMap;
+use std::num::{NonZeroU32, NonZeroUsize};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -82,6 +83,26 @@ pub(super) fn fsync_interval(text: &str) -> Result<Duration, ConfigError> {
 
 pub(super) fn election_timeout(text: &str) -> Result<Duration, ConfigError> {
     duration("election-timeout", "a duration", text, ELECTION_TIMEOUT..=ELECTION_TIMEOUT_MAX)
+}
+
+/// Validates a list such as `1=10,2=5`, and returns the priority of `node_id`.
+pub(super) fn leader_priority(text: &str, node_id: u64) -> Result<u8, ConfigError> {
+    let allowed = "a list such as 1=10,2=5, with distinct node ids and priorities from 0 to 255";
+    let invalid = || ConfigError::invalid_value("leader-priorities", allowed, text);
+    let parse_entry = |entry: &str| {
+        let (node, priority) = entry.split_once('=')?;
+        let node = node.trim().parse::<NonZeroU32>().ok()?;
+        Some((u64::from(node.get()), priority.trim().parse::<u8>().ok()?))
+    };
+
+    let mut priorities = BTreeMap::new();
+    for entry in text.split_terminator(',') {
+        let (node, priority) = parse_entry(entry).ok_or_else(invalid)?;
+        if priorities.insert(node, priority).is_some() {
+            return Err(invalid());
+        }
+    }
+    Ok(priorities.get(&node_id).copied().unwrap_or_default())
 }
 
 pub(super) fn log_bytes_max(text: &str) -> Result<u64, ConfigError> {

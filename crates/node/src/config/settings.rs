@@ -283,6 +283,18 @@ settings! {
     )]
     pub(super) election_timeout: Option<String>,
 
+    /// Which nodes should lead, as a list of --node-id=PRIORITY, such as 1=10,2=5. A leader
+    /// transfers leadership to a healthy node of higher priority. Priorities are from 0 to 255, and
+    /// an unlisted node has 0. Each node reads only its own entry, so set the same list on all
+    /// nodes [default: none]
+    #[arg(
+        long,
+        value_name = "ID=N,...",
+        env = "TOLLKEEPER_LEADER_PRIORITIES",
+        help_heading = "Cluster"
+    )]
+    pub(super) leader_priorities: Option<String>,
+
     /// When to forfeit an unresponsive node's quota share (its preallocated quota for limits with
     /// `answer = "memory"`) and count the share as spent. `after-silence`: after 10s without
     /// contact, or longer with a higher --election-timeout. `on-restart`: only when that node

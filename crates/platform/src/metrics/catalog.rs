@@ -422,6 +422,18 @@ pub const CLUSTER_CLOCK_LEADER_TRANSFERS: Metric<0> = counter(
     "Number of times this node transferred leadership because a majority of nodes reported that \
      its clock runs fast. If this increases, check this node's hardware.",
 );
+pub const CLUSTER_PRIORITY_TRANSFERS: Metric<0> = counter(
+    "tollkeeper_cluster_priority_transfers_total",
+    [],
+    "Number of times this node transferred leadership to a node of higher priority. If this keeps \
+     increasing, find out why that node loses leadership.",
+);
+pub const CLUSTER_PRIORITIES_SUSPENDED: Metric<0> = gauge(
+    "tollkeeper_cluster_priorities_suspended_seconds",
+    [],
+    "Time until leader priorities apply again after `tollkeeper cluster transfer`, or 0 if they \
+     are not suspended.",
+);
 pub const CLUSTER_ENTRIES: Metric<0> = counter(
     "tollkeeper_cluster_entries_total",
     [],

@@ -49,6 +49,8 @@ pub struct ClusterStatus {
     /// How many share holders the cluster has ever written off. A write-off counts the share of an
     /// unresponsive, restarted or removed holder as spent.
     pub write_offs: u64,
+    /// The time until leader priorities apply again, or 0 if they are not suspended.
+    pub priorities_suspended_seconds: u64,
     pub nodes: Vec<MemberStatus>,
     pub counts: ClusterCounts,
 }
@@ -78,6 +80,7 @@ pub struct MemberStatus {
     pub holds_shares: bool,
     /// Whether the member runs with `--redis-reply early`.
     pub replies_early: Option<bool>,
+    pub leader_priority: Option<u8>,
 }
 
 /// One node's replication statistics since it started.

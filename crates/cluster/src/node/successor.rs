@@ -1,0 +1,113 @@
+//! Chooses the voter that should take over from this leader, and suspends priorities on an
+//! operator's request.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use bytes::{BufMut, BytesMut};
+use futures_util::future::join_all;
+use openraft::RaftMetrics;
+use openraft::async_runtime::watch::WatchReceiver;
+use tollkeeper_engine::cold_sort::ColdSort;
+
+use crate::peer::Links;
+use crate::types::{NodeId, NotLeader, TypeConfig, since_heartbeat_ack};
+
+use super::ClusterNode;
+use super::status::{SUSPENSION, encode_suspension};
+
+/// The longest wait for the best successor to catch up. A stopping node must exit on time, however
+/// long the election timeout is.
+const CATCH_UP_TIME_MAX: Duration = Duration::from_millis(500);
+
+impl ClusterNode {
+    /// Returns the first of the ranked voters that has caught up, or else the one with the longest
+    /// log. A voter that reports that it can lead always comes before the others.
+    pub(crate) async fn choose_successor(&self) -> Option<NodeId> {
+        let ranked = self.ranked_successors();
+        let last_index = self.raft.metrics().borrow_watched().last_log_index;
+        let within = self.timing.election.min(CATCH_UP_TIME_MAX);
+        self.await_caught_up(*ranked.first()?, within).await;
+
+        let statuses = self.peer_statuses();
+        ranked.into_iter().min_by_key(|voter| {
+            let can_lead = statuses.get(voter).map(|status| status.can_lead);
+            Reverse((can_lead, self.responds(*voter), self.stored_index(*voter).min(last_index)))
+        })
+    }
+
+    /// Returns the other voters: healthy ones first, then by priority, and then the nearest first.
+    pub(super) fn ranked_successors(&self) -> Vec<NodeId> {
+        let statuses = self.peer_statuses();
+        let others = self.raft.voter_ids().filter(|voter| *voter != self.proposals.node());
+        let mut others: Vec<NodeId> = others.collect();
+        others.cold_sort_by_key(|voter| {
+            let status = statuses.get(voter);
+            let can_lead = status.is_some_and(|status| status.can_lead) && self.responds(*voter);
+            let priority = self.effective_priority(*voter);
+            let placement = self.stats.placement();
+            let has_fault =
+                status.is_none_or(|status| status.has_fault) || placement.has_fast_clock(*voter);
+            (!can_lead, has_fault, Reverse(priority), placement.round_trip_nanos(*voter))
+        });
+        others
+    }
+
+    /// Returns the priority of `voter`, or 0 during its probation or a suspension.
+    pub(super) fn effective_priority(&self, voter: NodeId) -> u8 {
+        let priority = self.peer_statuses().get(&voter).map_or(0, |status| status.priority);
+        let shortest = self.proposals.tuning().leader_probation;
+        let is_eligible = self.stats.placement().is_eligible(voter, shortest, self.clocks.raw());
+        if is_eligible { priority } else { 0 }
+    }
+
+    /// Returns the index of the last entry that this leader knows to be in the log of `voter`.
+    pub(super) fn stored_index(&self, voter: NodeId) -> Option<u64> {
+        stored_index(&self.raft.metrics().borrow_watched(), voter)
+    }
+
+    /// Waits until `voter` has all entries that this leader has now. Returns false on timeout.
+    pub(super) async fn await_caught_up(&self, voter: NodeId, within: Duration) -> bool {
+        let last_index = self.raft.metrics().borrow_watched().last_log_index;
+        let has_all =
+            |metrics: &RaftMetrics<TypeConfig>| stored_index(metrics, voter) >= last_index;
+        self.raft.wait(Some(within)).metrics(has_all, "the successor has caught up").await.is_ok()
+    }
+
+    /// Returns whether `voter` has recently answered a heartbeat. Its status may be a second old.
+    fn responds(&self, voter: NodeId) -> bool {
+        let age = since_heartbeat_ack(&self.raft.metrics().borrow_watched(), voter);
+        self.links.is_up(voter) && age.is_some_and(|age| age < self.timing.contact_timeout())
+    }
+
+    /// Suspends priorities for `duration`, in place of any earlier suspension.
+    ///
+    /// The other members are told at once, because this node may be stopped next. A member that
+    /// misses the message learns of the suspension from the status of any other member.
+    pub async fn suspend_priorities(&self, duration: Duration) -> Result<(), NotLeader> {
+        self.ensure_leader()?;
+        let status = self.raft_status();
+        let suspension = self.stats.placement().suspend(status.term, duration, self.clocks.raw());
+
+        let mut request = BytesMut::new();
+        request.put_u8(SUSPENSION);
+        encode_suspension(suspension, &mut request);
+        let request = request.freeze();
+        let others = status.members.iter().map(|member| member.node);
+        let others = others.filter(|node| self.links.is_up(*node));
+        join_all(others.map(|node| self.peers.request(node, request.clone()))).await;
+        Ok(())
+    }
+
+    /// Ends any suspension of priorities, and resets this leader's back-off.
+    pub async fn resume_priorities(&self) -> Result<(), NotLeader> {
+        self.suspend_priorities(Duration::ZERO).await?;
+        self.stats.placement().clear_failures();
+        Ok(())
+    }
+}
+
+fn stored_index(metrics: &RaftMetrics<TypeConfig>, voter: NodeId) -> Option<u64> {
+    let matched = metrics.replication.as_ref()?.get(&voter)?;
+    matched.as_ref().map(|log_id| log_id.index)
+}
