@@ -357,3 +357,62 @@ fn status_says_that_most_commands_come_through_followers() {
         assert!(fleet.await_alarm(node, "no_early_replies").contains("forwarded by followers"));
     }
 }
+
+/// Regression: clients stayed on the former leader, and never got an early reply again.
+#[test]
+#[ignore = "holds an election; .ci/run runs it"]
+fn a_former_leader_sends_each_client_away_once() {
+    let _exclusive = lock_exclusive();
+    let fleet = &plan("early-relocation").started(3);
+    let old = early_leader(fleet).0;
+    let [new, bystander] = others(old);
+    let connect = |node, library: &str| {
+        let mut connection = Connection::to(port(fleet, node));
+        assert_eq!(connection.send(&format!("CLIENT SETINFO LIB-NAME {library}")), "+OK");
+        assert!(connection.send(&format!("INCR {library}")).starts_with(':'));
+        connection
+    };
+    // Libraries discover the nodes on a separate connection, to any node.
+    assert_eq!(connect(bystander, "slots").send("CLUSTER SLOTS"), "*1");
+    let mut by_slots = connect(old, "slots");
+    let mut fixed = connect(old, "fixed");
+    let mut undisturbed = connect(bystander, "slots");
+    let mut only_policy = Connection::to(port(fleet, old));
+    fleet.make_leader(new);
+
+    let moved = fleet.wait_for("a redirection", |_| {
+        Some(by_slots.send("GET foo\r\nINCRBY {foo}bar 0"))
+            .filter(|first| first.starts_with('-') || by_slots.line() != ":0")
+    });
+    assert_eq!(moved, format!("-MOVED 12182 {}", port(fleet, new)));
+    assert_eq!(by_slots.line(), moved, "the whole pipeline is redirected");
+    fleet.wait_for("a close", |_| by_slots.send("PING").is_empty().then_some(()));
+
+    assert_eq!([fixed.send("INCR fixed"), fixed.send("INCR fixed")], [":2", ""]);
+    let mut fixed = connect(old, "fixed");
+    for count in 4..10 {
+        assert_eq!(fixed.send("INCR fixed"), format!(":{count}"));
+        assert_eq!(undisturbed.send("GET foo"), "$-1");
+        assert_eq!(only_policy.send("PING"), "+PONG");
+        sleep(Duration::from_millis(250));
+    }
+}
+
+/// Regression: during an election, each node named itself as the master.
+#[test]
+#[ignore = "waits for the loss of a leader; .ci/run runs it"]
+fn no_node_is_named_as_the_master_without_a_leader() {
+    let _exclusive = lock_exclusive();
+    let fleet = &mut plan("early-election").started(3);
+    let leader = early_leader(fleet).0;
+    let [survivor, other] = others(leader);
+    let mut connection = Connection::to(port(fleet, survivor));
+    fleet.kill(other);
+    fleet.kill(leader);
+    fleet.wait_for("no leader", |fleet| fleet.status(survivor)?["leader"].is_null().then_some(()));
+    for query in ["CLUSTER SLOTS", "SENTINEL MASTERS"] {
+        let reply = connection.send(&format!("{query}\r\nPING"));
+        assert!(reply.starts_with("-CLUSTERDOWN this node knows no leader"), "{reply}");
+        assert_eq!(connection.line(), "+PONG");
+    }
+}

@@ -213,6 +213,7 @@ fn only_the_channels_of_an_application_cause_a_warning() {
     for command in ["SUBSCRIBE OWN", "subscribe shop:OWN", "UNSUBSCRIBE OWN", "PUBLISH OWN *"] {
         assert!(reply(&daemon, "", &command.replace("OWN", own)).starts_with("-ERR unknown"));
     }
+    assert!(reply(&daemon, "", "PSUBSCRIBE switch-master +slave").starts_with("-ERR unknown"));
     assert_eq!(unserved(&daemon), [""; 0]);
 
     for command in ["SUBSCRIBE jobs", "SUBSCRIBE OWN jobs", "SUBSCRIBE", "PUBLISH jobs OWN"] {

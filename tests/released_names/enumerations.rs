@@ -27,7 +27,7 @@ const REDIS_PREFIXES: &str = "Redis error prefix";
 ///
 /// Most of these names are written out in several places. A rename in one place leaves the old name
 /// in the others, and shows only as a new name. So new names must be declared here.
-const UNRELEASED: &[&str] = &[];
+const UNRELEASED: &[&str] = &["Redis error prefix: MOVED"];
 
 /// Upper-case words that start a string in a Redis module, but not a reply.
 const NOT_REDIS_PREFIXES: [&str; 2] = ["JSON", "_VERSION"];

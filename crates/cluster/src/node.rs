@@ -47,7 +47,7 @@ mod alarms;
 mod status_logger;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -110,6 +110,9 @@ pub struct ClusterNode {
     pub stats: Arc<NodeStats>,
     pub peers: Peers,
     pub timing: Timing,
+    /// Whether an earlier process of this node has taken part in the cluster.
+    pub has_restarted: bool,
+    last_led_term: AtomicU64,
     pub(crate) log: Arc<BudgetedLog>,
     host: Arc<dyn Host>,
     clocks: Arc<dyn Clocks>,
@@ -277,6 +280,12 @@ impl ClusterNode {
         let mut confirmed_by = self.peers.local().removal_confirmed_by.subscribe();
         // This cannot fail, because `self` owns the sender.
         confirmed_by.wait_for(Option::is_some).await.ok().and_then(|peer| *peer).unwrap_or_default()
+    }
+
+    /// Returns the last term in which this node was the leader, or 0. After a restart, this is the
+    /// term in which the node stopped, if it was the leader then.
+    pub fn last_led_term(&self) -> u64 {
+        self.last_led_term.load(Ordering::Relaxed)
     }
 
     /// Reports in this node's status that it is about to stop, so that leaders avoid transferring

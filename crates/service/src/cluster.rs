@@ -170,6 +170,21 @@ pub trait Peers: Send + Sync {
         0
     }
 
+    /// Returns the leader, if it is known. A standalone node is its own leader.
+    fn leader(&self) -> Option<u64> {
+        Some(self.other_leader().unwrap_or(self.node()))
+    }
+
+    /// Returns the last Raft term in which this node was the leader, or 0.
+    fn last_led_term(&self) -> u64 {
+        0
+    }
+
+    /// Returns whether an earlier process of this node has taken part in the cluster.
+    fn has_restarted(&self) -> bool {
+        false
+    }
+
     /// Returns the leader, if it is known and is not this node.
     fn other_leader(&self) -> Option<u64> {
         None

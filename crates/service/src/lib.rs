@@ -40,6 +40,8 @@ pub mod budget;
 
 mod headroom;
 
+mod redis_discovery;
+
 mod redis_state;
 
 mod outcome_counts;
@@ -123,7 +125,8 @@ pub use operator::snapshots::{
 pub use operator::submit::{AppliedRow, RowsError};
 pub use operator::write_offs::ForgiveError;
 pub use outcome_counts::OutcomeCounts;
-pub use redis_state::{RedisNode, RedisState};
+pub use redis_discovery::{DiscoveryClient, DiscoveryMode, LIBRARY_NAME_BYTES_MAX};
+pub use redis_state::{RedisNode, RedisState, RoleChange};
 pub use tollkeeper_redis::early::EarlyReplyStore;
 pub use tollkeeper_redis::limiters::RedisLimiter;
 

@@ -11,6 +11,7 @@ use tollkeeper_redis::evaluator::Evaluator;
 use tollkeeper_redis::limiters::RedisLimiter;
 
 use crate::OutcomeCounts;
+use crate::redis_discovery::DiscoveryClients;
 
 /// The address at which Redis clients can reach a node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -20,6 +21,14 @@ pub struct RedisNode {
     /// The host name or address. Empty means the host that the client connected to.
     pub host: String,
     pub port: u16,
+}
+
+/// A reason why this node, which is now a follower, may have clients that take it for the master.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RoleChange {
+    Demotion,
+    /// Some clients reconnect to a restarted master without discovering the nodes again.
+    Restart,
 }
 
 pub struct RedisState {
@@ -33,6 +42,13 @@ pub struct RedisState {
     pub local_node: OnceLock<RedisNode>,
     /// The other nodes that responded to the latest query.
     pub(super) others: Mutex<Vec<RedisNode>>,
+    /// The other nodes that responded that they have no address for Redis clients.
+    pub(super) others_without_address: Mutex<Vec<u64>>,
+    /// Empty unless early replies are enabled.
+    pub(super) discovery_clients: Mutex<DiscoveryClients>,
+    role_changes: AtomicU64,
+    /// The value of `role_changes` after the last demotion.
+    last_demotion: AtomicU64,
     /// Used only on a standalone node.
     pub(super) evaluator: Mutex<Evaluator>,
     /// A long-running command holds this for writing, so that other workers wait asynchronously
@@ -57,8 +73,34 @@ impl RedisState {
             scripts: OnceLock::new(),
             local_node: OnceLock::new(),
             others: Mutex::default(),
+            others_without_address: Mutex::default(),
+            discovery_clients: Mutex::default(),
+            role_changes: AtomicU64::new(0),
+            last_demotion: AtomicU64::new(0),
             requests: Default::default(),
         }
+    }
+
+    /// Makes the connections that are now open check whether their clients should move to the
+    /// leader. Only one task may call this.
+    pub fn record_role_change(&self, change: RoleChange) {
+        let count = self.role_changes() + 1;
+        if change == RoleChange::Demotion {
+            self.last_demotion.store(count, Ordering::Relaxed);
+        }
+        // `Release` pairs with the `Acquire` in `role_changes`.
+        self.role_changes.store(count, Ordering::Release);
+    }
+
+    /// Returns how many role changes have been recorded.
+    #[inline]
+    pub fn role_changes(&self) -> u64 {
+        self.role_changes.load(Ordering::Acquire)
+    }
+
+    /// Returns whether there was a demotion after the first `role_changes` changes.
+    pub fn was_demoted_after(&self, role_changes: u64) -> bool {
+        self.last_demotion.load(Ordering::Relaxed) > role_changes
     }
 
     #[inline]

@@ -4,6 +4,7 @@
 //! node wakes once for all of its periodic work.
 
 use std::sync::Weak;
+use std::sync::atomic::Ordering;
 
 use tokio::time::sleep_until;
 
@@ -22,9 +23,11 @@ pub(super) async fn run_heartbeats(node: Weak<ClusterNode>, tick: Tick) {
         let is_own = |vote: &Option<Vote>| {
             vote.is_some_and(|vote| vote.committed && vote.leader_id.node_id == this_node)
         };
-        let leads = is_own(&votes.get());
+        let vote = votes.get();
+        let leads = is_own(&vote);
 
-        if leads {
+        if let Some(vote) = vote.filter(|_| leads) {
+            node.last_led_term.store(vote.leader_id.term, Ordering::Relaxed);
             // This fails only if Raft has stopped, which `ClusterNode::wait_stopped` reports.
             let _ = node.raft.trigger().heartbeat().await;
         }

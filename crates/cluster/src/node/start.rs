@@ -122,6 +122,8 @@ impl ClusterNode {
             parts;
         local.incarnation = incarnation;
         let config = Arc::new(config(timing).map_err(io::Error::other)?);
+        let vote = log.vote();
+        let led = vote.filter(|vote| vote.is_committed && vote.node == node);
         let log = Arc::new(BudgetedLog::new(log, log_budget));
         let store = LogStore::new(Arc::clone(&log.log), Arc::clone(&proposals))
             .with_damage_reporter(DamageReporter::new(Arc::clone(&stats), Arc::clone(&clocks)))
@@ -159,6 +161,8 @@ impl ClusterNode {
             stats,
             peers,
             timing,
+            has_restarted: vote.is_some(),
+            last_led_term: led.map_or(0, |vote| vote.term).into(),
             host,
             clocks,
             log,

@@ -127,7 +127,7 @@ impl Session {
     /// Reports an unknown command to the operator, and returns the error for the client.
     pub(super) fn unknown_command(&self, arguments: Arguments<'_>) -> CommandError {
         let name = excerpt(arguments.get(0));
-        if !is_for_config_channel(arguments) {
+        if !is_for_config_channel(arguments) && !is_for_sentinel_events(arguments) {
             let detail = format_args!("the command `{}` is unknown", name.to_ascii_uppercase());
             self.client.reporter.report(UnservedCause::UnknownCommand, &detail);
         }
@@ -270,8 +270,11 @@ impl Session {
             (b"SETINFO", 4) => {
                 let name = arguments.get(2).to_ascii_lowercase();
                 match &name[..] {
-                    // Accepted and ignored: nothing depends on the client's library.
-                    b"lib-name" | b"lib-ver" => push_ok(queue),
+                    b"lib-name" => {
+                        self.relocation.set_library(arguments.get(3));
+                        push_ok(queue);
+                    }
+                    b"lib-ver" => push_ok(queue),
                     _ => queue.push_error(&format!("ERR Unrecognized option '{}'", excerpt(&name))),
                 }
             }
@@ -368,6 +371,12 @@ fn is_for_config_channel(arguments: Arguments<'_>) -> bool {
         _ => return false,
     };
     arguments.iter_from(1).take(channels).all(|channel| channel.ends_with(CONFIG_CHANNEL))
+}
+
+/// Returns whether this is node-redis's subscription to Sentinel events. The library follows the
+/// leader without them, so the command is not reported.
+fn is_for_sentinel_events(arguments: Arguments<'_>) -> bool {
+    arguments.get(0).eq_ignore_ascii_case(b"PSUBSCRIBE") && arguments.get(1) == b"switch-master"
 }
 
 fn is_number(text: &[u8]) -> bool {

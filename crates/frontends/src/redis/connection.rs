@@ -12,10 +12,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncWrite, AsyncWriteExt, ReadBuf, copy, sink};
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep, timeout};
 use tollkeeper_platform::tls::Stream;
+use tollkeeper_redis::early::CommitStatus;
 use tollkeeper_service::{RequestBatch, Service, SharedDecider, UnservedCause};
 
 use crate::buffer_memory::{BufferMemoryGuard, NO_MEMORY, WAITING_BYTES_PER_BYTE};
@@ -29,11 +30,12 @@ use super::lockstep::{Lockstep, yield_to_ready};
 use super::parse::RedisCommand;
 use super::queue::{RETAINED_BYTES_MAX, ReplyQueue};
 use super::read_ahead::{ReadAhead, TOO_LONG};
+use super::relocation::RelocationStep;
 use super::session::{NextAction, ParseProgress, Session, next_id};
 use super::wait::{Wait, WritesInDoubt};
 use super::{
     CHECK_INTERVAL, COMMAND_BYTES_MAX, COMMAND_TIME_MAX, IDLE_TIME_MAX, REPLY_BYTES_MAX,
-    STALL_TIME_MAX, reply,
+    STALL_TIME_MAX, reply, topology,
 };
 
 const READ_BYTES: usize = 64 * 1024;
@@ -52,6 +54,10 @@ const LOCKSTEP_BYTES_MAX: usize = 1024;
 /// The estimated memory per byte of store commands in flight. They stay encoded, so this is less
 /// than [`WAITING_BYTES_PER_BYTE`].
 const STORED_BYTES_PER_BYTE: usize = 3;
+
+/// How long input is discarded after sending a client to the leader. Closing a socket with unread
+/// input resets the connection, which can destroy the last reply.
+const LINGER_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Scratch space that a worker's connections share. Never borrowed across an await.
 struct ReadBuffers {
@@ -155,6 +161,7 @@ impl ConnectionHandler for Handler {
         let AcceptedConnection { stream, client, stopped, placement } = accepted;
         let mut session = Session::new(next_id(), client);
         session.local_ip = stream.local_ip().unwrap_or(session.local_ip);
+        session.relocation.settle(&self.service);
         let connection_state = ConnectionState {
             memory: BufferMemoryGuard::new(&session.client.reporter),
             read_ahead: ReadAhead::new(BufferMemoryGuard::new(&session.client.reporter)),
@@ -261,7 +268,13 @@ impl Connection {
             match event.await? {
                 Event::Read(0) => return Ok(ConnectionExit::Closed),
                 Event::Read(arrived) => {
-                    if self.process_input().await? == NextAction::Close {
+                    let action = if self.session.relocation.is_due(&self.service) {
+                        // Boxed, so that this rare path does not enlarge every connection's future.
+                        Box::pin(self.relocate(arrived)).await?
+                    } else {
+                        self.process_input().await?
+                    };
+                    if action == NextAction::Close {
                         return Ok(ConnectionExit::Closed);
                     }
                     // A command's timeout runs from its first byte, so further parts of the same
@@ -323,6 +336,10 @@ impl Connection {
                     progress.should_close |=
                         Box::pin(self.run_wait(wait)).await == NextAction::Close;
                 }
+                if let Some(query) = self.queue.master_query.take() {
+                    Box::pin(topology::await_master(&self.service)).await;
+                    topology::write_reply(&query, &self.service, &self.session, &mut self.out);
+                }
 
                 self.queue.clear();
                 if in_lockstep && self.out.len() <= RETAINED_BYTES_MAX {
@@ -349,6 +366,54 @@ impl Connection {
                 return Ok(NextAction::Continue);
             }
         }
+    }
+
+    /// Processes input like `process_input`, on a connection whose client may have to move to the
+    /// leader. The last `arrived` bytes of the input are new.
+    async fn relocate(&mut self, arrived: usize) -> io::Result<NextAction> {
+        let is_continued = self.unparsed.len() > arrived || self.session.is_in_transaction();
+        let address = self.session.client.address.ip();
+        let mut step = self.session.relocation.next_step(&self.service, address, is_continued);
+        // A client that moved without noticing could have `WAIT` confirm writes that were lost.
+        if step != RelocationStep::Serve {
+            let writes = self.queue.store.unconfirmed.confirm(&self.service, Duration::ZERO).await;
+            if writes != Some(CommitStatus::Committed) {
+                step = RelocationStep::CloseWithoutReply;
+            }
+        }
+
+        self.session.relocation.redirect_to = None;
+        let closes_after_reply = step == RelocationStep::CloseAfterReply;
+        match step {
+            RelocationStep::Serve => {}
+            RelocationStep::Redirect(leader) => self.session.relocation.redirect_to = Some(leader),
+            // The client then sees the end of the stream before it sends its next command.
+            RelocationStep::CloseAfterReply => self.stream.set_cork(true)?,
+            RelocationStep::CloseWithoutReply => return self.close_lingering().await,
+        }
+
+        let action = self.process_input().await?;
+        if action == NextAction::Continue
+            && self.unparsed.is_empty()
+            && !self.session.is_in_transaction()
+        {
+            self.session.relocation.redirect_to = None;
+            if closes_after_reply {
+                return self.close_lingering().await;
+            }
+        }
+        if closes_after_reply {
+            self.stream.set_cork(false)?;
+        }
+        Ok(action)
+    }
+
+    async fn close_lingering(&mut self) -> io::Result<NextAction> {
+        self.has_just_decided = false;
+        timeout(STALL_TIME_MAX, self.stream.shutdown()).await??;
+        // The connection ends either way.
+        let _ = timeout(LINGER_TIME_MAX, copy(&mut self.stream, &mut sink())).await;
+        Ok(NextAction::Close)
     }
 
     async fn run_wait(&mut self, wait: Wait) -> NextAction {

@@ -21,6 +21,7 @@
 //! | `transaction` | a connection's queued commands and watched keys |
 //! | `store_replies` | processes the store's response |
 //! | `topology` | `CLUSTER` and `SENTINEL`, for node discovery |
+//! | `relocation` | moves the clients of a former leader to the new one |
 //! | `catalog` | `COMMAND` |
 //! | `builtin`, `info` | `PING`, `HELLO`, `INFO` and the like |
 //! | `queue` | keeps a batch's replies in order |
@@ -51,6 +52,8 @@ mod transaction;
 mod store_commands;
 
 mod topology;
+
+mod relocation;
 
 mod catalog;
 

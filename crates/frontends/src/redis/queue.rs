@@ -33,6 +33,8 @@ pub(super) struct ReplyQueue {
     pub(super) is_sealed: bool,
     /// A `WAIT` that ends the batch. Its reply follows all others.
     pub(super) wait: Option<Wait>,
+    /// A query that ends the batch, and waits for an election. Its reply follows all others.
+    pub(super) master_query: Option<Box<TopologyQuery>>,
     pub(super) commands: u64,
     errors: u64,
     checks: usize,
@@ -43,6 +45,14 @@ pub(super) struct ReplyQueue {
     rendered: RenderedReply,
     /// The result of an authentication attempt, which ends the batch and may delay the replies.
     pub(super) token: Option<TokenValidity>,
+}
+
+/// A `CLUSTER`, `SENTINEL` or `ROLE` command.
+pub(super) struct TopologyQuery {
+    /// In upper case, like `subcommand`.
+    pub(super) name: Vec<u8>,
+    pub(super) subcommand: Vec<u8>,
+    pub(super) master_name: String,
 }
 
 /// A reply that has not been written yet. Indexes refer to items of the batch.

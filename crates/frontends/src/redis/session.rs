@@ -17,6 +17,7 @@ use super::check;
 use super::error::CommandError;
 use super::parse::{Arguments, OversizedCommand, ProtocolError, RedisCommand};
 use super::queue::{QueuedReply, ReplyQueue};
+use super::relocation::Relocation;
 use super::reply::Version;
 use super::reservation;
 use super::throttle::{self, LastQuota, Throttle};
@@ -49,6 +50,7 @@ pub(super) struct Session {
     pub(super) next_database: Option<u8>,
     last_quota: LastQuota,
     pub(super) transaction: Transaction,
+    pub(super) relocation: Relocation,
     /// The number of keys of a long `DEL` that have not been parsed yet.
     del_keys_remaining: u64,
 }
@@ -83,6 +85,7 @@ impl Session {
             next_database: None,
             last_quota,
             transaction: Transaction::default(),
+            relocation: Relocation::default(),
             del_keys_remaining: 0,
         }
     }
@@ -91,6 +94,13 @@ impl Session {
     /// its authentication timeout would restart.
     pub(super) fn may_move(&self) -> bool {
         self.client.can_migrate() && self.client.cached_access().is_known()
+    }
+
+    /// Returns whether later commands depend on earlier ones: after `MULTI` or `WATCH`, or within a
+    /// long `DEL`.
+    pub(super) fn is_in_transaction(&self) -> bool {
+        let transaction = &self.transaction;
+        transaction.is_open || !transaction.watched.is_empty() || self.del_keys_remaining > 0
     }
 
     /// Implements `RESET`.
@@ -212,6 +222,15 @@ impl Session {
         if name.eq_ignore_ascii_case(b"POST") || name.eq_ignore_ascii_case(b"HOST:") {
             queue.push_error("ERR this is not an HTTP server");
             return NextAction::Close;
+        }
+
+        if self.relocation.redirect_to.is_some()
+            && is_known
+            && let Some(moved) = self.relocation.redirect(service, arguments)
+        {
+            self.transaction.has_failed |= self.transaction.is_open;
+            queue.push_error(&moved);
+            return NextAction::Continue;
         }
 
         let may_be_store_command =

@@ -203,6 +203,7 @@ impl Session {
         AtomicUnit { flags, database: self.database, watched, commands }
             .encode(&mut queue.store.units);
         queue.push(QueuedReply::StoreReply);
+        self.relocation.has_used_store = true;
         self.next_database = *selected;
         queue.is_sealed |= selected.is_some();
         Ok(())

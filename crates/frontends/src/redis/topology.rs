@@ -1,20 +1,33 @@
 //! `CLUSTER`, `SENTINEL`, `ROLE` and `INFO replication`, by which Redis clients discover nodes.
 //!
 //! The cluster appears as one shard that owns all hash slots. The leader is listed as the master,
-//! because it has the lowest latency. Every node accepts every command, though, so no node
-//! redirects a client, and each answers `ROLE` as a master.
+//! because it has the lowest latency. Every node accepts every command, though, so each answers
+//! `ROLE` as a master. See `relocation` for how clients learn of a new leader.
 
-use tollkeeper_service::{RedisNode, Service};
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+use tollkeeper_service::{DiscoveryMode, RedisNode, Service};
 
 use crate::endpoints::Peer;
 
 use super::error::CommandError;
 use super::parse::Arguments;
-use super::queue::ReplyQueue;
+use super::queue::{ReplyQueue, TopologyQuery};
+use super::relocation::SLOTS;
 use super::reply::{self, Version, excerpt};
 use super::session::Session;
 
-const LAST_SLOT: i64 = 16_383;
+const LAST_SLOT: i64 = SLOTS as i64 - 1;
+
+/// How long a query for the master waits for an election. ioredis gives up after a second.
+const ELECTION_WAIT_MAX: Duration = Duration::from_millis(900);
+
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+const PARTITIONED: &str = "CLUSTERDOWN this node is cut off: ask another one";
+
+const NO_MASTER: &str = "CLUSTERDOWN this node knows no leader: try again, or ask another node";
 
 /// The names that `SENTINEL MASTERS` lists. The other subcommands accept any name.
 const MASTER_NAMES: [&str; 2] = ["tollkeeper", "mymaster"];
@@ -22,6 +35,12 @@ const MASTER_NAMES: [&str; 2] = ["tollkeeper", "mymaster"];
 /// The topology commands can name only hosts and ports, not Unix sockets.
 const ONLY_SOCKET: &str = "ERR this node has no TCP address for Redis clients: connect as to a single \
                            server, or add an address to --resp";
+
+enum TopologyError {
+    NoMaster,
+    NoNodes(&'static str),
+    UnknownSubcommand,
+}
 
 enum ReplyValue {
     Text(String),
@@ -66,24 +85,90 @@ pub(super) fn run(
     session: &Session,
     queue: &mut ReplyQueue,
 ) {
-    let mut nodes = service.redis_overview().nodes();
+    let query = TopologyQuery {
+        name: name.to_vec(),
+        subcommand: arguments.get(1).to_ascii_uppercase(),
+        master_name: excerpt(arguments.get(2)),
+    };
+    if let Some(mode) = discovery_mode(&query) {
+        session.relocation.record_discovery(service, session.client.address.ip(), mode);
+    }
+
+    match answer(&query, service, session) {
+        Ok(reply_value) => queue.push_encoded(|out| reply_value.write(session.version, out)),
+        Err(TopologyError::NoMaster) => {
+            queue.master_query = Some(Box::new(query));
+            queue.is_sealed = true;
+        }
+        Err(TopologyError::NoNodes(message)) => queue.push_error(message),
+        Err(TopologyError::UnknownSubcommand) => {
+            queue.push_command_error(&CommandError::unknown_subcommand(arguments));
+        }
+    }
+}
+
+/// Waits a bounded time until there is a master to name.
+pub(super) async fn await_master(service: &Service) {
+    let elected = async {
+        while service.redis_overview().nodes_with_master().is_none() {
+            sleep(ELECTION_POLL_INTERVAL).await;
+        }
+    };
+    // After a timeout, the reply reports that there is no master.
+    let _ = timeout(ELECTION_WAIT_MAX, elected).await;
+}
+
+/// Writes the reply to a query that has waited for an election.
+pub(super) fn write_reply(
+    query: &TopologyQuery,
+    service: &Service,
+    session: &Session,
+    out: &mut Vec<u8>,
+) {
+    match answer(query, service, session) {
+        Ok(reply_value) => reply_value.write(session.version, out),
+        Err(TopologyError::NoNodes(message)) => reply::error(out, message),
+        Err(_) => reply::error(out, NO_MASTER),
+    }
+}
+
+/// Returns `None` unless the reply to `query` tells a client which node is the master.
+fn discovery_mode(query: &TopologyQuery) -> Option<DiscoveryMode> {
+    match (&query.name[..], &query.subcommand[..]) {
+        (b"CLUSTER", b"SLOTS" | b"SHARDS" | b"NODES") => Some(DiscoveryMode::Cluster),
+        (
+            b"SENTINEL",
+            b"GET-MASTER-ADDR-BY-NAME" | b"MASTER" | b"MASTERS" | b"REPLICAS" | b"SLAVES",
+        ) => Some(DiscoveryMode::Sentinel),
+        _ => None,
+    }
+}
+
+fn answer(
+    query: &TopologyQuery,
+    service: &Service,
+    session: &Session,
+) -> Result<ReplyValue, TopologyError> {
+    let mut nodes = match discovery_mode(query) {
+        Some(_) => service.redis_overview().nodes_with_master().ok_or(TopologyError::NoMaster)?,
+        None => service.redis_overview().nodes(),
+    };
     let local_node = service.peers().node();
     for node in nodes.iter_mut().filter(|node| node.host.is_empty()) {
         node.host = session.local_ip.to_string();
     }
 
     let others = nodes.iter().filter(|node| node.number != local_node);
-    let requested = excerpt(arguments.get(2));
     let has_only_socket =
         session.client.address == Peer::UnixSocket && service.redis().local_node.get().is_none();
-    let reply_value = match (name, &arguments.get(1).to_ascii_uppercase()[..], &nodes[..]) {
+    Ok(match (&query.name[..], &query.subcommand[..], &nodes[..]) {
         (b"ROLE", ..) => {
             let replicas =
                 others.map(|node| List(vec![text(&node.host), text(node.port), text(0)]));
             List(vec![text("master"), Number(0), List(replicas.collect())])
         }
-        (.., []) if has_only_socket => return queue.push_error(ONLY_SOCKET),
-        (.., []) => return queue.push_error("CLUSTERDOWN this node is cut off: ask another one"),
+        (.., []) if has_only_socket => return Err(TopologyError::NoNodes(ONLY_SOCKET)),
+        (.., []) => return Err(TopologyError::NoNodes(PARTITIONED)),
         (b"CLUSTER", b"SLOTS", _) => {
             let slots = [Number(0), Number(LAST_SLOT)].into_iter();
             List(vec![List(slots.chain(nodes.iter().map(slots_entry)).collect())])
@@ -108,7 +193,7 @@ pub(super) fn run(
             List(vec![text(&master.host), text(master.port)])
         }
         (b"SENTINEL", b"MASTER", [master, ..]) => {
-            sentinel_entry(master, &requested, "master", &nodes)
+            sentinel_entry(master, &query.master_name, "master", &nodes)
         }
         (b"SENTINEL", b"MASTERS", [master, ..]) => {
             List(MASTER_NAMES.map(|name| sentinel_entry(master, name, "master", &nodes)).into())
@@ -122,9 +207,8 @@ pub(super) fn run(
         (b"SENTINEL", b"SENTINELS", _) => List(
             others.map(|node| sentinel_entry(node, &id(node.number), "sentinel", &nodes)).collect(),
         ),
-        _ => return queue.push_command_error(&CommandError::unknown_subcommand(arguments)),
-    };
-    queue.push_encoded(|out| reply_value.write(session.version, out));
+        _ => return Err(TopologyError::UnknownSubcommand),
+    })
 }
 
 /// Returns the lines of `INFO` that list the other nodes as replicas.

@@ -228,6 +228,18 @@ impl Peers for ClusterBridge {
         self.node.proposals.node()
     }
 
+    fn leader(&self) -> Option<u64> {
+        self.node.leader()
+    }
+
+    fn last_led_term(&self) -> u64 {
+        self.node.last_led_term()
+    }
+
+    fn has_restarted(&self) -> bool {
+        self.node.has_restarted
+    }
+
     fn other_leader(&self) -> Option<u64> {
         self.node.leader().filter(|leader| *leader != self.node())
     }

@@ -90,6 +90,25 @@ impl Stream {
         Ok(())
     }
 
+    /// Holds back small writes until the stream is uncorked or shut down, for at most 200 ms. The
+    /// last bytes and the end of the stream then arrive together. Has an effect only on Linux.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an operating system error.
+    pub fn set_cork(&self, is_corked: bool) -> io::Result<()> {
+        let socket = match self {
+            Plain(stream) => stream,
+            Encrypted(stream) => stream.get_ref().0,
+            Unix(_) => return Ok(()),
+        };
+        #[cfg(target_os = "linux")]
+        socket2::SockRef::from(socket).set_tcp_cork(is_corked)?;
+        #[cfg(not(target_os = "linux"))]
+        let _ = (socket, is_corked);
+        Ok(())
+    }
+
     pub fn local_ip(&self) -> Option<IpAddr> {
         let socket = match self {
             Plain(stream) => stream,

@@ -1,11 +1,13 @@
-//! Reports on the Redis frontend: the nodes that serve it, and its most used keys.
+//! Reports on the Redis frontend: the nodes that serve it, the clients that discover them, and its
+//! most used keys.
 
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::store::{DATABASES, PAGES, Store, StoreEntry};
+use tollkeeper_engine::time::SECOND;
 use tollkeeper_redis::known;
 
-use crate::{Core, RedisNode, RedisState, lock};
+use crate::{Core, DiscoveryClient, RedisNode, RedisState, lock};
 
 use super::activity::{PeerRequest, PeerResponse};
 
@@ -21,26 +23,77 @@ impl RedisOverview<'_> {
     pub async fn discover_nodes(self) {
         let peer_responses =
             self.core.peers().query_peers(PeerRequest::RedisNode).await.unwrap_or_default();
-        let found =
-            peer_responses.into_iter().filter_map(|(number, peer_response)| match peer_response? {
-                PeerResponse::RedisNode(node) => Some(RedisNode { number, ..node? }),
-                _ => None,
-            });
-        *lock(&self.redis.others) = found.collect();
+        let mut found = Vec::new();
+        let mut without_address = Vec::new();
+        let leader = self.core.peers().other_leader();
+        for (number, peer_response) in peer_responses {
+            match peer_response {
+                Some(PeerResponse::RedisNode(Some(node))) => {
+                    found.push(RedisNode { number, ..node })
+                }
+                Some(_) => without_address.push(number),
+                // The leader is known to be running, so its address outlasts a late response.
+                None if Some(number) == leader => {
+                    let others = lock(&self.redis.others);
+                    found.extend(others.iter().find(|node| node.number == number).cloned());
+                }
+                None => {}
+            }
+        }
+        *lock(&self.redis.others) = found;
+        *lock(&self.redis.others_without_address) = without_address;
     }
 
     /// Returns the nodes that serve Redis clients: the leader first, then this node. A partitioned
     /// node returns none, so that its clients ask another node.
     pub fn nodes(self) -> Vec<RedisNode> {
+        self.nodes_led_by(self.core.peers().leader())
+    }
+
+    /// Returns the nodes like [`Self::nodes`], for a reply that names the first one as the master.
+    ///
+    /// With early replies, a client must not settle on a follower. So this returns `None` during an
+    /// election, and until the leader has said whether it has an address.
+    pub fn nodes_with_master(self) -> Option<Vec<RedisNode>> {
+        let leader = self.core.peers().leader();
+        let nodes = self.nodes_led_by(leader);
+        let is_known = |leader: u64| {
+            leader == self.core.peers().node()
+                || nodes.first().is_some_and(|first| first.number == leader)
+                || lock(&self.redis.others_without_address).contains(&leader)
+        };
+        (!self.core.replies_early() || leader.is_some_and(is_known)).then_some(nodes)
+    }
+
+    fn nodes_led_by(self, leader: Option<u64>) -> Vec<RedisNode> {
         let mut nodes = lock(&self.redis.others).clone();
         let peers = self.core.peers();
         if !nodes.is_empty() || peers.is_in_contact() {
             nodes.extend(self.redis.local_node.get().cloned());
         }
-
-        let leader = peers.other_leader();
         nodes.cold_sort_by_key(|node| (Some(node.number) != leader, node.number != peers.node()));
         nodes
+    }
+
+    /// Records that `client` has asked this node for the master.
+    pub fn record_discovery(self, client: DiscoveryClient) {
+        let hour = self.core.now().utc.as_nanos() / (3600 * SECOND);
+        lock(&self.redis.discovery_clients).merge(vec![(client, hour)]);
+    }
+
+    /// Returns whether `client` is known to have asked any node for the master.
+    pub fn has_discovered(self, client: &DiscoveryClient) -> bool {
+        lock(&self.redis.discovery_clients).contains(client)
+    }
+
+    /// Learns which clients have asked the other nodes for the master.
+    pub async fn fetch_discovery_clients(self) {
+        let request = PeerRequest::RedisClients(lock(&self.redis.discovery_clients).digest());
+        for (_, response) in self.core.peers().query_peers(request).await.unwrap_or_default() {
+            if let Some(PeerResponse::RedisClients(records)) = response {
+                lock(&self.redis.discovery_clients).merge(records);
+            }
+        }
     }
 
     /// Returns the `count` selected keys with the highest usage, highest first. Scans the whole

@@ -55,6 +55,7 @@ use tollkeeper_engine::key::Key;
 use tollkeeper_engine::time::{Nanos, SECOND, Timestamp};
 
 use crate::observe::denial_spans::{HistoryResponse, StoreQuery};
+use crate::redis_discovery::DiscoveryRecord;
 use crate::{RedisNode, lock};
 
 pub use api_alarms::ApiAlarm;
@@ -106,6 +107,8 @@ pub enum PeerRequest {
     History(Box<StoreQuery>),
     PolicyCoverage,
     Details,
+    /// The Redis clients that use discovery, unless the node's table has this digest.
+    RedisClients(u64),
 }
 
 /// The response to a [`PeerRequest`].
@@ -120,6 +123,7 @@ pub enum PeerResponse {
     History(HistoryResponse),
     PolicyCoverage(Vec<ApiCoverage>),
     Details(NodeDetails),
+    RedisClients(Vec<DiscoveryRecord>),
 }
 
 /// A supplement to [`NodeReport`], which nodes send since release 0.5.0.

@@ -68,6 +68,9 @@ impl Monitor<'_> {
             PeerRequest::RedisNode => {
                 PeerResponse::RedisNode(self.service.redis.local_node.get().cloned())
             }
+            PeerRequest::RedisClients(digest) => PeerResponse::RedisClients(
+                lock(&self.service.redis.discovery_clients).records_unless(digest),
+            ),
             PeerRequest::MemoryUse => {
                 PeerResponse::MemoryUse(lock(&self.activity.traffic).share_usage())
             }
