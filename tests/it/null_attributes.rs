@@ -1,4 +1,5 @@
-//! Tests that every JSON route treats an attribute that is `null` as absent.
+//! Tests that JSON routes treat an attribute that is `null` as absent, unless that widens a
+//! selector.
 //!
 //! Regression: such a request was rejected, although most serializers write `null` for no value.
 
@@ -14,6 +15,7 @@ log_attrs = ["user"]
 limit.users = { on = { user = "*" }, per = ["user"], calendar = "50/year", keep = "400day" }
 limit.guests = { on = { user = false }, level = 9 }
 limit.teams = { on = { team = "*" }, per = ["team"], level = 9 }
+limit.pairs = { on = { team = "*" }, per = ["user", "team"], level = 9 }
 "#;
 
 #[test]
@@ -36,7 +38,8 @@ fn an_attribute_that_is_null_is_absent() {
 
     let ann = json!({"user": "ann", "team": null});
     let plain = request(&ann, &json!({}));
-    let history = json!({"api": "shop", "attributes": ann});
+    let history = |attributes: Value| json!({"api": "shop", "attributes": attributes});
+    let nobody = json!({"user": null});
     let block =
         |key: &Value| json!({"api": "shop", "limit": "users", "key": key, "quota": "block"});
     for (address, route, body, status) in [
@@ -48,14 +51,41 @@ fn an_attribute_that_is_null_is_absent() {
         (admin, "/v1/explain", plain.clone(), 200),
         (admin, "/v1/usage", plain, 200),
         (admin, "/v1/reset", request(&ann, &json!({"limit": "users.year", "reason": "r"})), 200),
-        (admin, "/v1/history/totals", history.clone(), 200),
-        (admin, "/v1/history/erase", history, 200),
+        (admin, "/v1/history/totals", history(ann.clone()), 200),
+        (admin, "/v1/history/totals", history(json!({})), 200),
+        (admin, "/v1/history/erase", history(json!({"user": "ann"})), 200),
         (admin, "/v1/overrides", block(&ann), 200),
-        // A missing value must not select every customer for a change.
-        (admin, "/v1/overrides", block(&json!({"user": null})), 400),
-        (admin, "/v1/history/erase", json!({"api": "shop", "attributes": {"user": null}}), 400),
+        // A missing value must not select other customers.
+        (admin, "/v1/overrides", block(&nobody), 400),
+        (
+            admin,
+            "/v1/overrides",
+            json!({"api": "shop", "limit": "pairs", "key": ann, "quota": "block"}),
+            400,
+        ),
+        (admin, "/v1/reset", request(&nobody, &json!({"limit": "guests", "reason": "r"})), 400),
+        (admin, "/v1/history/totals", history(nobody.clone()), 400),
+        (admin, "/v1/history/denials", history(nobody.clone()), 400),
+        (admin, "/v1/history/totals", history(json!({"user": null, "tier": "pro"})), 400),
+        (admin, "/v1/history/erase", history(nobody.clone()), 400),
+        (admin, "/v1/history/erase", history(ann.clone()), 400),
     ] {
         let response = post(address, route, &body.to_string());
         assert_eq!(response.status, status, "{route} {body}: {response:?}");
+    }
+}
+
+#[test]
+fn a_null_does_not_select_all_redis_keys() {
+    let directory = Directory::new("null-redis-key");
+    let daemon = serve_policy(&directory.write("policy.toml", POLICY), &["--resp", "127.0.0.1:0"]);
+    for (attributes, status) in [
+        (json!({}), 200),
+        (json!({"key": "ann", "project": null}), 200),
+        (json!({"key": null}), 400),
+    ] {
+        let body = json!({"api": "redis", "attributes": attributes});
+        let response = post(daemon.admin, "/v1/usage", &body.to_string());
+        assert_eq!(response.status, status, "{body}: {response:?}");
     }
 }

@@ -1,9 +1,9 @@
 //! Parses request bodies, with errors that name the field and the allowed values.
 
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Map, Value};
 use tollkeeper_frontends::http::check_request::{attribute_text, present_attributes};
-use tollkeeper_frontends::http::json::{Fields, invalid_field};
+use tollkeeper_frontends::http::json::{Fields, excerpt, invalid_field};
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::HttpError;
 use tollkeeper_policy::maxima::LAYERS_MAX;
@@ -68,6 +68,15 @@ pub(super) fn parse_key(found: Option<Value>) -> Result<OverrideKey, HttpError> 
         }
         _ => Err(wrong_key()),
     }
+}
+
+/// Fails if an attribute is `null`. For selectors that would select more without that attribute.
+pub(super) fn reject_null_attributes(attributes: &Map<String, Value>) -> Result<(), HttpError> {
+    let Some((name, _)) = attributes.iter().find(|(_, value)| value.is_null()) else {
+        return Ok(());
+    };
+    let message = format!("the value of `{}` must be a string, but is null", excerpt(name));
+    Err(HttpError::bad_request("BAD_ATTRIBUTE", message))
 }
 
 pub(super) fn deserialize<T: DeserializeOwned>(request: &HttpRequest) -> Result<T, HttpError> {

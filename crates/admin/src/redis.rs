@@ -18,6 +18,7 @@ use tollkeeper_service::observe::activity::LimitTraffic;
 
 use super::AdminPort;
 use super::bodies::{LimitLoad, LimitState, OffenderRow, UsageReport};
+use super::input::reject_null_attributes;
 
 pub(super) const API: &str = "redis";
 
@@ -122,6 +123,9 @@ impl KeyFilter {
                     )));
                 }
             }
+        }
+        if substring.is_none() && hash.is_none() {
+            reject_null_attributes(attributes)?;
         }
         Ok(Self { project, substring, hash, is_admin })
     }

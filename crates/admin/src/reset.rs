@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use serde_json::Value;
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_frontends::http::checks;
 use tollkeeper_frontends::http::json::excerpt;
@@ -12,7 +13,7 @@ use tollkeeper_policy::maxima::REASON_BYTES_MAX;
 use tollkeeper_service::RequestBatch;
 
 use super::AdminPort;
-use super::input::{invalid_request, parse_fields};
+use super::input::{invalid_request, parse_fields, reject_null_attributes};
 use super::usage::{SubjectCounters, find_counters};
 
 /// Takes the body of `/v1/usage`, plus the `limit` and `place` of one entry in its response, and a
@@ -24,6 +25,12 @@ pub(super) async fn reset(port: &AdminPort, request: HttpRequest) -> HttpResult 
     let place = fields.take_text("place")?;
     let reason = fields.take_required_text("reason")?;
     let reason = &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)];
+    // Without any attribute, the counter would be one that customers share.
+    if let Some(Value::Object(attributes)) = fields.0.get("attributes")
+        && attributes.values().all(Value::is_null)
+    {
+        reject_null_attributes(attributes)?;
+    }
 
     let mut batch = RequestBatch::new(&port.decider);
     let loaded = Arc::clone(batch.loaded());

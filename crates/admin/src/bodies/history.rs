@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 use tollkeeper_engine::billing::totals::GapDirection;
-use tollkeeper_frontends::http::check_request::present_attributes;
 use tollkeeper_service::observe::denial_spans::DenierKind;
 
 /// A request to list totals or denials, or to erase a customer.
@@ -188,6 +187,5 @@ pub struct TotalList {
 fn deserialize_attributes<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Map<String, Value>, D::Error> {
-    let attributes = Option::deserialize(deserializer)?.unwrap_or_default();
-    Ok(present_attributes(attributes).collect())
+    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }

@@ -10,6 +10,7 @@ use tollkeeper_service::LoadedPolicy;
 use tollkeeper_service::observe::denial_spans::CustomerFilter;
 
 use crate::bodies::HistoryQuery;
+use crate::input::reject_null_attributes;
 
 /// Attributes that many customers share, and that therefore identify nobody.
 const SHARED_ATTRIBUTES: [&str; 4] = ["tier", "class", "route", "method"];
@@ -20,18 +21,25 @@ pub(super) enum CustomerSelector {
 }
 
 impl CustomerSelector {
-    /// Returns `None` if the query has no attributes.
+    /// Returns `None` if the query has no attributes. A `null` counts as absent only if another
+    /// attribute identifies a customer.
     pub(super) fn from_query(
         loaded: &LoadedPolicy,
         handle: Option<&Handle>,
         query: &HistoryQuery,
     ) -> Result<Option<Self>, HttpError> {
         let bad = |message: String| HttpError::bad_request("BAD_ATTRIBUTE", message);
+        let present: Vec<_> =
+            query.attributes.iter().filter(|(_, value)| !value.is_null()).collect();
+        if present.iter().all(|(name, _)| SHARED_ATTRIBUTES.contains(&name.as_str())) {
+            reject_null_attributes(&query.attributes)?;
+        }
+
         let mut attributes = Vec::new();
-        for (name, value) in &query.attributes {
+        for &(name, value) in &present {
             let value = attribute_text(value.clone())
                 .map_err(|_| bad(format!("the value of `{}` must be a string", excerpt(name))))?;
-            if name == HASH && query.attributes.len() == 1 {
+            if name == HASH && present.len() == 1 {
                 return parse_hash(value.as_bytes())
                     .map(|hash| Some(Self::Hash(hash)))
                     .map_err(|error| bad(error.to_string()));

@@ -9,7 +9,7 @@ use tollkeeper_service::observe::denial_spans::{HistoryResponse, StoreQuery};
 
 use crate::AdminPort;
 use crate::bodies::{EraseResponse, HistoryQuery, MissingNode};
-use crate::input::{deserialize, invalid_request};
+use crate::input::{deserialize, invalid_request, reject_null_attributes};
 
 use super::customer_selector::CustomerSelector;
 use super::{find_api, selects_totals};
@@ -26,6 +26,7 @@ pub(crate) async fn erase(port: &AdminPort, request: HttpRequest) -> HttpResult 
         ));
     }
 
+    reject_null_attributes(&query.attributes)?;
     let selector = CustomerSelector::from_query(&loaded, handle, &query)?
         .filter(|selector| !selector.is_shared_only());
     let selector =
