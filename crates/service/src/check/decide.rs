@@ -166,7 +166,7 @@ impl Decider {
                     complete_totals(&self.service, &mut self.scratch, item, outcome, view.loaded);
                 }
                 // This step comes last, because only the response may depend on it.
-                if view.loaded.has_overrides() {
+                if requests.is_denied(outcome) && view.loaded.has_overrides() {
                     requests.add_block_retry_times(view.loaded, index, outcome, &mut self.scratch);
                 }
             }

@@ -7,6 +7,7 @@
 //! Anything unusual, such as a matching rule, a missing value or tight memory, returns `None`
 //! without charging. The caller must then use the general path in `decide.rs`.
 
+use core::iter::zip;
 use core::slice::from_ref;
 
 use tollkeeper_engine::charge::Charge;
@@ -137,12 +138,18 @@ impl Decider {
         checks.add(|charges, limits| {
             let resolved =
                 handle.resolve(request, context, &mut self.scratch, charges, limits).ok()?;
-            // Only the general path finds out when a block ends.
-            let is_blocked = context.overrides.is_some()
-                && charges[resolved.charges()]
-                    .iter()
-                    .any(|charge| matches!(charge.quota, Quota::Blocked(_)));
-            (resolved.unusable_attribute.is_none() && !resolved.is_unbilled && !is_blocked)
+            // Only the general path adds the retry time of a block that ends. A cost of 0 fits any
+            // quota, so no such block is missed.
+            let has_timed_block = context.overrides.is_some()
+                && zip(&charges[resolved.charges()], &limits[resolved.limits()]).any(
+                    |(charge, limit)| {
+                        matches!(charge.quota, Quota::Blocked(_))
+                            && handle
+                                .block_end(*limit, 0, request, context, &mut self.scratch)
+                                .is_some()
+                    },
+                );
+            (resolved.unusable_attribute.is_none() && !resolved.is_unbilled && !has_timed_block)
                 .then_some(())
         })
     }

@@ -418,7 +418,6 @@ impl Handle {
 
         let mut cache = RequestCache::new(calendars);
         let mut rejection = None;
-        let status_slot = self.slot("status");
         let unnamed = 0..if is_named { 0 } else { self.limits.len() as u16 };
         for index in named.unwrap_or_default().iter().copied().chain(unnamed) {
             let Some(limit) = self.limits.get(usize::from(index)) else { continue };
@@ -439,7 +438,7 @@ impl Handle {
 
             let applies = is_named || limit.scope.includes(&facts);
             match if applies {
-                limit.charge_for_report(&facts, status_slot, context, &mut cache)
+                limit.charge_for_report(&facts, &self.slots, context, &mut cache)
             } else {
                 Ok(None)
             } {

@@ -329,6 +329,16 @@ impl Requests {
         }
     }
 
+    /// Returns whether the outcome at this index is a decision that does not allow its request.
+    #[inline(always)]
+    pub(crate) fn is_denied(&self, outcome: usize) -> bool {
+        matches!(
+            self.outcomes.list.get(outcome),
+            Some(batch::Outcome::Decided(decision) | batch::Outcome::Replayed(decision))
+                if decision.verdict != Verdict::Allow
+        )
+    }
+
     /// Adds the retry time to a denial by a block that expires.
     #[inline(never)]
     pub(crate) fn add_block_retry_times(
@@ -345,9 +355,6 @@ impl Requests {
             return;
         };
         let Some((decision, readings)) = outcomes.decision_mut(outcome) else { return };
-        if decision.verdict == Verdict::Allow {
-            return;
-        }
 
         let context = loaded.context(calendar_time.unwrap_or(decision.now));
         let mut block_end = |position: usize, reading: &Reading| {
