@@ -637,9 +637,19 @@ fn rows() -> Vec<(&'static str, Vec<&'static str>)> {
         .collect()
 }
 
+/// Returns the row and the policy text, including the test, of each promise.
+pub(crate) fn policies() -> impl Iterator<Item = (&'static str, String)> {
+    let rows = rows();
+    PROMISES.iter().map(move |promise| {
+        let (_, spans) = rows.iter().find(|(row, _)| *row == promise.row).unwrap();
+        let spans: Vec<String> = spans.iter().map(|span| (*span).to_owned()).collect();
+        (promise.row, promise.text(&spans))
+    })
+}
+
 impl Promise {
-    /// Runs the promise with this code. The error says why it was not kept.
-    fn kept(&self, spans: &[String]) -> Result<(), String> {
+    /// Returns the policy and its test, with this code.
+    fn text(&self, spans: &[String]) -> String {
         let mut text = format!("schema = 1\n{}\n", self.policy);
         for (place, span) in spans.iter().enumerate() {
             let marker = format!("{{{place}}}");
@@ -650,6 +660,12 @@ impl Promise {
             text = text.replace(&marker, span);
         }
         text.push_str(&format!("[[test]]\napi = 'a'\n{}\nsteps = [{}]\n", self.test, self.steps));
+        text
+    }
+
+    /// Runs the promise with this code. The error says why it was not kept.
+    fn kept(&self, spans: &[String]) -> Result<(), String> {
+        let text = self.text(spans);
         let policy = Policy::compile(&[Source { name: "row", text: &text }], &Seed::new([7; 16]));
         let report = policy.map_err(|errors| errors.to_string())?.run_tests();
         match (report.failed(), report.passed()) {

@@ -1,6 +1,6 @@
 //! Tests that exercise whole policies, including those in the manual.
 
-mod cookbook;
+pub(crate) mod cookbook;
 mod mistakes;
 mod patterns;
 mod plans;

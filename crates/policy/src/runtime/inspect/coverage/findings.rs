@@ -308,7 +308,16 @@ impl PolicyCoverage {
         } else {
             remedy(sent).unwrap_or_else(|| "configure the gateway to send its value".to_owned())
         };
-        let message = format!("{fact}, which {} {verb}: {remedy}", coverage_target.describe(api));
+        // Traffic from guests alone looks the same as a gateway that never sends the attribute.
+        let message = match self.find_target(|stats| stats.reads.limited_when_absent & bit != 0) {
+            Some(skipped) if needing.is_none() => format!(
+                "{fact}, so {} does not apply, and another limit counts them instead: if some \
+                 clients should have `{}`, {remedy}",
+                skipped.describe(api),
+                stats.name
+            ),
+            _ => format!("{fact}, which {} {verb}: {remedy}", coverage_target.describe(api)),
+        };
         Some(Finding { kind, message })
     }
 

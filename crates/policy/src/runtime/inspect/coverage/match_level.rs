@@ -70,6 +70,8 @@ pub(super) struct AttributeReads {
     pub(super) all: AttributeSet,
     /// Attributes that typical requests must have for the target to be effective.
     pub(super) needed: AttributeSet,
+    /// Attributes that `on` needs, in requests that another limit counts because they lack them.
+    pub(super) limited_when_absent: AttributeSet,
     /// Attributes that were part of a key.
     pub(super) keys: AttributeSet,
     /// Attributes whose values were looked up in a table.
@@ -127,6 +129,7 @@ impl AttributeReads {
     pub(super) fn merge(&mut self, other: Self) {
         self.all |= other.all;
         self.needed |= other.needed;
+        self.limited_when_absent |= other.limited_when_absent;
         self.keys |= other.keys;
         self.looked_up |= other.looked_up;
         self.has_table_entry |= other.has_table_entry;
@@ -180,6 +183,7 @@ impl ObservedRequest<'_> {
             (match_level, _) if limit.scope.skip_missing => match_level,
             (match_level, _) => {
                 reads.require(on.required & !self.optional_in_condition(limit));
+                reads.limited_when_absent |= on.required & self.limited_when_absent;
                 match_level
             }
         }

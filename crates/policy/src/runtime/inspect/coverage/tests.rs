@@ -10,6 +10,7 @@ use crate::runtime::handle::Handle;
 use crate::runtime::limit::charge::Context;
 use crate::runtime::limit::scratch::Scratch;
 use crate::testing::{EXAMPLES, compile, compile_text};
+use crate::tests::cookbook;
 
 fn role_of(address: IpAddr) -> AddressRole {
     match address {
@@ -183,6 +184,39 @@ fn no_request_of_a_recipe_raises_an_alarm_even_as_the_only_traffic() {
             assert!(policy_coverage.checks() == 50 && alarms.is_empty(), "{alarms:?}");
         });
     }
+}
+
+#[test]
+fn no_row_of_the_cookbook_raises_an_alarm_under_the_requests_of_its_test() {
+    let mut alarms = Vec::new();
+    for (row, text) in cookbook::policies() {
+        let policy = compile_text(&text);
+        let api = policy.find_handle("a", None).unwrap();
+        let mut policy_coverage = PolicyCoverage::new(api);
+        for test in policy.tests() {
+            test.for_each_check(&mut |request, context| {
+                (0..50).for_each(|_| add(&mut policy_coverage, api, request, context));
+            });
+        }
+
+        assert!(policy_coverage.checks() > 0, "{row}");
+        let findings = policy_coverage.findings(api, 100, &|_| None).into_iter();
+        let found = findings.filter(|finding| finding.kind != FindingKind::Info);
+        alarms.extend(found.map(|finding| (row, finding)));
+    }
+    assert_eq!(alarms, []);
+}
+
+#[test]
+fn the_note_for_traffic_from_guests_names_the_skipped_limit_and_what_to_check() {
+    let guests = "limit.guests = { on.k = false, level = 9 }";
+    let policy = format!("{guests}\n{}", limit("on = { k = '*' }, per = ['k']"));
+    let message = "requests to `a` lack `k`, so the limit `x` does not apply, and another limit \
+                   counts them instead: if some clients should have `k`, configure the gateway to \
+                   send its value";
+    let note = Finding { kind: FindingKind::Info, message: message.to_owned() };
+    assert_eq!(after(&policy, &["/"]).1, [note]);
+    assert_eq!(after(&policy, &["/", "/ k=#"]).1, []);
 }
 
 #[test]
