@@ -947,14 +947,15 @@ function tollkeeper.reported_status(status, grpc_status)
   return HTTP_STATUSES[tonumber(grpc_status) or -1] or 500
 end
 
--- Returns the status, headers and body with which to deny a request that has this Content-Type.
+-- Returns the status, headers and body with which to deny a request. Only a gRPC call, which is a POST over HTTP/2 or
+-- later, gets gRPC's status 200: a cache or an `auth_request` would take that status for success.
 ---@param answer table
----@param content_type string?
+---@param request { method: string, http_major: integer?, content_type: string? }
 ---@return integer status, string[][] headers, string body
-function tollkeeper.denial(answer, content_type)
+function tollkeeper.denial(answer, request)
   local headers = {}
   for index, header in ipairs(answer.headers) do headers[index] = header end
-  if not is_grpc(content_type) then
+  if not (request.method == "POST" and (request.http_major or 0) >= 2 and is_grpc(request.content_type)) then
     if answer.body then headers[#headers + 1] = { "Content-Type", answer.content_type } end
     return answer.status, headers, answer.body or ""
   end
@@ -997,7 +998,12 @@ local ON_DEMAND = {
 
 ---@param answer table
 local function send_denial(answer)
-  local status, headers, body = tollkeeper.denial(answer, ngx.var.content_type)
+  local status, headers, body = tollkeeper.denial(answer, {
+    -- The request line keeps the client's method, which an error page changes to GET.
+    method = ngx.var.request:match("^%S+"),
+    http_major = tonumber((ngx.var.server_protocol or ""):match("^HTTP/(%d)")),
+    content_type = ngx.var.content_type,
+  })
   ngx.status = status
   for _, header in ipairs(headers) do ngx.header[header[1]] = header[2] end
   -- With a length of 0, the headers end an HTTP/2 stream, as gRPC requires of a response without messages.
@@ -1060,7 +1066,10 @@ function tollkeeper.nginx.finish()
     -- A gRPC response that ends without a status has not succeeded.
     local grpc_status = var.upstream_trailer_grpc_status or var.upstream_http_grpc_status
       or is_grpc(var.upstream_http_content_type) and GRPC_CANCELLED or nil
-    state.report.status = tollkeeper.reported_status(tonumber(var.status), grpc_status)
+    -- An error page must not hide an upstream server's 4xx, such as a failed login. nginx puts a comma after an attempt
+    -- that it retried, and a colon before an internal redirect.
+    local client_error = ((var.upstream_status or "") .. " :"):match("(4%d%d) :")
+    state.report.status = tollkeeper.reported_status(tonumber(client_error or var.status), grpc_status)
   end
   -- The log phase cannot use sockets, so a timer calls Tollkeeper.
   local started, why = ngx.timer.at(0, report_and_release, state)

@@ -126,6 +126,44 @@ static_resources:
               - match: { prefix: / }
                 route: { cluster: upstream }
           http_filters:
+          # Keep this filter even without gRPC services, and before the rate limit filter. If a request has gRPC's
+          # content type, Envoy sends its own responses, such as denials, with status 200 and a gRPC status. The
+          # filter restores the HTTP status unless the request is a gRPC call, and converts gRPC statuses for reports.
+          - name: envoy.filters.http.lua
+            typed_config:
+              "@type": type.googleapis.com/envoy.extensions.filters.http.lua.v3.Lua
+              default_source_code:
+                inline_string: |
+                  local STATUSES = { [0] = 200, 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401 }
+                  local function http_status(code) return tostring(STATUSES[tonumber(code) or -1] or 500) end
+                  local function record(response, code)
+                    response:streamInfo():dynamicMetadata():set("tollkeeper.grpc", "status", http_status(code))
+                  end
+                  function envoy_on_request(request)
+                    local headers = request:headers()
+                    if not (headers:get("content-type") or ""):find("^application/grpc") then return end
+                    local is_call = headers:get(":method") == "POST" and request:streamInfo():protocol():find("^HTTP/[23]")
+                    if not is_call then request:streamInfo():dynamicMetadata():set("tollkeeper.request", "not_grpc", true) end
+                  end
+                  function envoy_on_response(response)
+                    local headers = response:headers()
+                    local is_grpc = ((headers:get("content-type") or "") .. ";"):find("^application/grpc[+;]")
+                    if headers:get(":status") ~= "200" then return end
+                    local code = headers:get("grpc-status")
+                    if code then
+                      local is_local = not headers:get("x-envoy-upstream-service-time")
+                      if is_local and response:streamInfo():dynamicMetadata():get("tollkeeper.request") then
+                        headers:replace(":status", http_status(code))
+                      end
+                      return record(response, code)
+                    end
+                    if not is_grpc then return end
+                    -- A response that ends without a status counts as cancelled. This loop does not buffer the body.
+                    record(response, 1)
+                    for _ in response:bodyChunks() do end
+                    local trailers = response:trailers()
+                    if trailers and trailers:get("grpc-status") then record(response, trailers:get("grpc-status")) end
+                  end
           - name: envoy.filters.http.ratelimit
             typed_config:
               "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimit
@@ -164,30 +202,6 @@ static_resources:
                       typed_config:
                         "@type": type.googleapis.com/envoy.extensions.retry.priority.previous_priorities.v3.PreviousPrioritiesConfig
                         update_frequency: 3
-          # A gRPC response has HTTP status 200 even if the call failed, and descriptors cannot read trailers. This
-          # filter converts the gRPC status for the report. Remove the filter if you have no gRPC services.
-          - name: envoy.filters.http.lua
-            typed_config:
-              "@type": type.googleapis.com/envoy.extensions.filters.http.lua.v3.Lua
-              default_source_code:
-                inline_string: |
-                  local STATUSES = { [0] = 200, 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401 }
-                  local function record(response, code)
-                    local status = STATUSES[tonumber(code) or -1] or 500
-                    response:streamInfo():dynamicMetadata():set("tollkeeper.grpc", "status", tostring(status))
-                  end
-                  function envoy_on_response(response)
-                    local headers = response:headers()
-                    local is_grpc = ((headers:get("content-type") or "") .. ";"):find("^application/grpc[+;]")
-                    if headers:get(":status") ~= "200" then return end
-                    if headers:get("grpc-status") then return record(response, headers:get("grpc-status")) end
-                    if not is_grpc then return end
-                    -- A response that ends without a status counts as cancelled. This loop does not buffer the body.
-                    record(response, 1)
-                    for _ in response:bodyChunks() do end
-                    local trailers = response:trailers()
-                    if trailers and trailers:get("grpc-status") then record(response, trailers:get("grpc-status")) end
-                  end
           - name: envoy.filters.http.router
             typed_config:
               "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router

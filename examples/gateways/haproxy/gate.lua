@@ -63,7 +63,9 @@ core.register_action("toll_check", { "http-req" }, function(txn, api)
     end
     return
   end
-  local status, denial_headers, body = tollkeeper.denial(answer, joined(headers["content-type"]))
+  local status, denial_headers, body = tollkeeper.denial(answer, {
+    method = values.method, http_major = txn.f:fc_http_major(), content_type = joined(headers["content-type"]),
+  })
   local reply = txn:reply { status = status, body = body }
   for _, header in ipairs(denial_headers) do
     if header[2] ~= "" then reply:add_header(header[1], header[2]) end

@@ -12,6 +12,9 @@ controller:
       # These handlers run where the controller has none, such as for custom error pages.
       header_filter_by_lua_block { require("tollkeeper.gate").set_headers() }
       log_by_lua_block { require("tollkeeper.gate").finish() }
+      # Each report or release runs in a timer. nginx drops timers beyond these limits, including the controller's.
+      lua_max_running_timers 4096;
+      lua_max_pending_timers 4096;
       lua_ssl_trusted_certificate /etc/nginx/tollkeeper/ca.crt;
       lua_ssl_protocols TLSv1.2 TLSv1.3;
     location-snippet: |

@@ -39,6 +39,25 @@ function escaped(target) {
 }
 
 /**
+ * The request line keeps the client's method, which an error page changes to GET.
+ * @param {NginxHTTPRequest} r
+ * @returns {string}
+ */
+function clientMethod(r) {
+    return r.variables.request.split(' ')[0];
+}
+
+/**
+ * The content type is not enough: a cache or an `auth_request` would take the 200 of a gRPC denial for success.
+ * @param {NginxHTTPRequest} r
+ * @returns {boolean}
+ */
+function isGrpcCall(r) {
+    const isHttp2OrLater = /^HTTP\/[23]/.test(r.variables.server_protocol || '');
+    return clientMethod(r) === 'POST' && isHttp2OrLater && GRPC_CONTENT_TYPE.test(r.variables.content_type || '');
+}
+
+/**
  * Sends the request to /v1/check or /v1/report. All attempts share an idempotency key.
  * @param {NginxHTTPRequest} r
  * @param {'check' | 'report'} route
@@ -61,9 +80,7 @@ async function send(r, route, status, permit) {
     });
     r.variables.toll_authorization = TOKEN && 'Bearer ' + TOKEN;
     const path = escaped(r.rawVariables.request_uri);
-    // The request line keeps the client's method, which an error page changes to GET.
-    const method = r.variables.request.split(' ')[0];
-    const request = { api: 'media', method: method, path: path, attributes: attributes };
+    const request = { api: 'media', method: clientMethod(r), path: path, attributes: attributes };
     // nginx generates this id. Never read it from a header, or a client could reuse it and be charged once.
     request.request_id = route + '-' + r.variables.request_id;
     const body = JSON.stringify(request);
@@ -140,7 +157,7 @@ function deny(r, answer) {
         r.headersOut[name] = answer.headers[name];
     }
     r.status = answer.status;
-    if (GRPC_CONTENT_TYPE.test(r.variables.content_type || '')) {
+    if (isGrpcCall(r)) {
         // gRPC clients treat an HTTP 429 as UNAVAILABLE.
         const grpc = answer.grpc || GRPC_DENIALS[answer.status] || ['8', 'rate limit exceeded'];
         r.status = 200;
@@ -159,12 +176,19 @@ function deny(r, answer) {
 }
 
 /**
- * Returns the status that the client received. A gRPC response has HTTP status 200 even if the call failed.
+ * Returns the status to report, given the status that the client received.
  * @param {NginxHTTPRequest} r
  * @param {number} status
  * @returns {number}
  */
 function reportedStatus(r, status) {
+    // An error page must not hide an upstream server's 4xx, such as a failed login. nginx puts a comma after an
+    // attempt that it retried, and a colon before an internal redirect.
+    const clientError = /(4\d\d)( :|$)/.exec(r.variables.upstream_status || '');
+    if (clientError) {
+        return Number(clientError[1]);
+    }
+    // A gRPC response has HTTP status 200 even if the call failed.
     const code = r.variables.upstream_trailer_grpc_status || r.variables.upstream_http_grpc_status;
     if (status !== 200) {
         return status;

@@ -63,6 +63,12 @@ fn only_the_nginx_route_denies_a_grpc_call_with_200_and_only_on_request() {
     assert_eq!(send("/nginx?then=@app", "/busy", grpc), (429, None, false));
     assert_eq!(send("?grpc", "/busy", grpc), (503, status("8"), false));
     assert_eq!(send("", "/busy", grpc), (503, None, false));
+
+    for (method, status) in [("x-forwarded-method: GET", 429), ("x-no-method: POST", 400)] {
+        let headers = [method, "x-forwarded-uri: /busy", "content-type: application/grpc"];
+        let response = daemon.request("GET", &format!("/v1/authorize/a{nginx}"), &headers, "");
+        assert_eq!((response.status, response.header("grpc-status")), (status, None), "{method}");
+    }
 }
 
 #[test]

@@ -91,6 +91,8 @@ fn serve(mut stream: &TcpStream, events: &Events) -> Option<()> {
             std::io::copy(&mut reader, &mut stream).ok().map(drop)
         }
         "/retry/busy" if is_first => send(&whole("503 Service Unavailable", "", "busy")),
+        "/missing/once" if is_first => send(&whole("404 Not Found", "", "missing")),
+        "/login/page" | "/login/custom" => send(&whole("401 Unauthorized", "", "wrong password")),
         "/intercept/" => send(&whole("404 Not Found", "", "missing")),
         "/v1/download" => send(&whole("200 OK", "X-Accel-Redirect: /protected/file.txt\r\n", "")),
         "/v1/handoff" => send(&whole("200 OK", "X-Accel-Redirect: /v1/ok\r\n", "")),

@@ -51,6 +51,13 @@ pub(super) const NGINX_ONLY: &[Case] = &[
     ("`rewrite`", |caller| one(caller, "POST", "/old/ok", 200, "hello")),
     ("`try_files` to a named location", |caller| one(caller, "POST", "/named/", 200, "hello")),
     ("`proxy_intercept_errors`", |caller| one(caller, "POST", "/intercept/", 404, "not here")),
+    ("`error_page` replaces a 401 with a 200", |caller| {
+        failed_login(caller, "/login/page", 200, "home")
+    }),
+    ("`error_page` replaces a 401 with another upstream's 404", |caller| {
+        failed_login(caller, "/login/custom", 404, "missing")
+    }),
+    ("Upstream is retried after a 404", |caller| one(caller, "GET", "/missing/once", 200, "hello")),
     ("`error_page` after a timeout", |caller| one(caller, "POST", "/slow/hang", 504, "sorry")),
     ("`error_page` to a backup upstream", |caller| one(caller, "POST", "/backup/", 200, "hello")),
     ("`X-Accel-Redirect` out of a limited location", |caller| {
@@ -73,6 +80,11 @@ fn seen(method: &'static str, allowed: u64, status: u16) -> Seen {
 fn one(caller: &Caller<'_>, method: &'static str, path: &str, status: u16, body: &str) -> Seen {
     caller.expect(method, path, status, body);
     seen(method, 1, status)
+}
+
+/// Regression: a failed login was reported with the error page's status, and cleared the lockout.
+fn failed_login(caller: &Caller<'_>, path: &str, status: u16, body: &str) -> Seen {
+    Seen { status: 401, ..one(caller, "POST", path, status, body) }
 }
 
 /// In nginx, `/old/` takes an internal redirect, after which a request must not be mistaken for an
@@ -108,8 +120,24 @@ fn http2(caller: &Caller<'_>) -> Seen {
 fn denial(caller: &Caller<'_>) -> Seen {
     let response = caller.send("GET", "/v1/closed", &[]);
     assert!(response.status == 429 && has_policy_headers(&response), "{response:?}");
-    // A gRPC content type changes only the format of the denial.
-    caller.send("GET", "/v1/closed", &["content-type: application/grpc"]);
+    // Regression: the content type alone turned a denial into a 200.
+    for method in ["GET", "POST"] {
+        let response = caller.send(method, "/v1/closed", &["content-type: application/grpc"]);
+        assert_eq!(response.status, 429, "{method}: {response:?}");
+    }
+    for (method, content_type) in [("GET", "application/grpc"), ("POST", "application/grpc-web")] {
+        let request = Request::builder()
+            .method(method)
+            .uri("http://x/v1/closed")
+            .header("content-type", content_type)
+            .header("x-team", &caller.team);
+        let status = grpc::block_on(async {
+            let mut client = grpc::connect(caller).await;
+            let (response, _) = client.send_request(request.body(()).unwrap(), true).unwrap();
+            response.await.unwrap().status()
+        });
+        assert_eq!(status, 429, "{method} {content_type}");
+    }
     assert!(!caller.application.has_received(&caller.team));
     seen("GET", 0, 200)
 }

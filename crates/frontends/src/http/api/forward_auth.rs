@@ -77,7 +77,7 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
         let message = "a header that describes the request is missing, repeated or not valid";
         let error = HttpError::bad_request(&error.report.code, message);
         let response = bad_request_response(port, handle, &check, &loaded.identities, error);
-        return Ok(denial_for_client(&request, nginx.as_ref(), response));
+        return Ok(denial_for_client(&request, &check, nginx.as_ref(), response));
     }
 
     let index = batch.check(handle, &check, Intent::Charge);
@@ -93,7 +93,7 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
             }
             let error = HttpError::bad_request(problem.code(), error.describe(handle).to_string());
             let response = bad_request_response(port, handle, &check, &loaded.identities, error);
-            return Ok(denial_for_client(&request, nginx.as_ref(), response));
+            return Ok(denial_for_client(&request, &check, nginx.as_ref(), response));
         }
         ItemOutcome::Failed(problem) | ItemOutcome::FailedOpen(problem) => (None, Some(problem)),
         _ => (None, None),
@@ -131,16 +131,19 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
         Some(_) => response.status = NginxConfig::denial_status(status, advise),
         None => advise_on_permits(port, handle, &batch.item(index).outcome()),
     }
-    Ok(denial_for_client(&request, nginx.as_ref(), response))
+    Ok(denial_for_client(&request, &check, nginx.as_ref(), response))
 }
 
 /// Converts the denial of a gRPC call to gRPC's format, and returns other denials unchanged.
 fn denial_for_client(
     request: &HttpRequest,
+    check: &Request<'_>,
     nginx: Option<&NginxConfig>,
     mut response: HttpResponse,
 ) -> HttpResponse {
-    if grpc::wants_grpc_denial(request) {
+    // The method is the first slot of an API's handle.
+    let method = check.values.first().copied().flatten();
+    if grpc::wants_grpc_denial(request, method) {
         grpc::convert_denial(&mut response);
         // nginx forwards a call only after a redirect, so nginx can relay the 200 that gRPC requires.
         if nginx.is_some() {

@@ -31,10 +31,16 @@ pub(super) fn reported_status<'r>(request: &HttpRequest, status: &'r str) -> &'r
 }
 
 /// Whether the client made a gRPC call, and the proxy has asked for denials in gRPC's format.
-pub(super) fn wants_grpc_denial(request: &HttpRequest) -> bool {
+///
+/// Such a denial reaches the client as a 200, which a cache or an `auth_request` takes for success.
+/// The content type is therefore not enough: the client's `method` must be POST. Only the proxy
+/// knows the client's HTTP version, and omits the parameter for HTTP/1.
+pub(super) fn wants_grpc_denial(request: &HttpRequest, method: Option<&[u8]>) -> bool {
     let content_type = request.head.headers.get("content-type");
     let suffix = content_type.and_then(|value| value.strip_prefix(CONTENT_TYPE.as_bytes()));
-    matches!(suffix, Some([] | [b'+' | b';', ..])) && request.parameter("grpc").is_some()
+    matches!(suffix, Some([] | [b'+' | b';', ..]))
+        && matches!(method, Some(b"POST"))
+        && request.parameter("grpc").is_some()
 }
 
 /// Replaces the body of a denial with a gRPC status. The HTTP status is unchanged, because most
