@@ -4,7 +4,11 @@
 use tollkeeper_engine::key::Seed;
 
 use crate::examples::tests::numbers;
-use crate::{Policy, Source};
+use crate::testing::compile_text;
+use crate::{
+    AddressRole, FindingKind, Policy, PolicyCoverage, RequestPart, Sample, SampleKind, Scratch,
+    Source,
+};
 
 /// Rows that cannot be run, and why.
 const NOTHING_TO_RUN: [(&str, &str); 1] = [(
@@ -637,16 +641,6 @@ fn rows() -> Vec<(&'static str, Vec<&'static str>)> {
         .collect()
 }
 
-/// Returns the row and the policy text, including the test, of each promise.
-pub(crate) fn policies() -> impl Iterator<Item = (&'static str, String)> {
-    let rows = rows();
-    PROMISES.iter().map(move |promise| {
-        let (_, spans) = rows.iter().find(|(row, _)| *row == promise.row).unwrap();
-        let spans: Vec<String> = spans.iter().map(|span| (*span).to_owned()).collect();
-        (promise.row, promise.text(&spans))
-    })
-}
-
 impl Promise {
     /// Returns the policy and its test, with this code.
     fn text(&self, spans: &[String]) -> String {
@@ -711,6 +705,34 @@ fn every_row_of_the_cookbook_keeps_its_promise_by_its_own_numbers() {
         }
     }
     assert!(numbers_changed >= 50, "{numbers_changed}");
+}
+
+#[test]
+fn no_row_of_the_cookbook_raises_an_alarm_under_the_requests_of_its_test() {
+    let rows = rows();
+    let kind = SampleKind::Check;
+    let sample = Sample { kind, weight: 1, now: 0, role_of: &|_| AddressRole::Client };
+    for promise in &PROMISES {
+        let (row, spans) = rows.iter().find(|(row, _)| *row == promise.row).unwrap();
+        let spans: Vec<String> = spans.iter().map(|span| (*span).to_owned()).collect();
+        let policy = compile_text(&promise.text(&spans));
+        let api = policy.find_handle("a", None).unwrap();
+
+        let mut coverage = PolicyCoverage::new(api);
+        policy.tests()[0].for_each_check(&mut |request, context| {
+            for _ in 0..50 {
+                api.slots().with_attributes(request, |request| {
+                    let part = RequestPart { request: *request, limits: None };
+                    coverage.observe(api, &part, kind, context, &mut Scratch::default());
+                });
+                coverage.finish_sample(&sample, &mut |_| {});
+            }
+        });
+
+        let mut alarms = coverage.findings(api, 100, &|_| None);
+        alarms.retain(|finding| finding.kind != FindingKind::Info);
+        assert!(coverage.checks() > 0 && alarms.is_empty(), "{row}: {alarms:?}");
+    }
 }
 
 /// Every row has a promise, or says why not, and all of its code is used.

@@ -1,6 +1,6 @@
 //! Tests that exercise whole policies, including those in the manual.
 
-pub(crate) mod cookbook;
+mod cookbook;
 mod mistakes;
 mod patterns;
 mod plans;

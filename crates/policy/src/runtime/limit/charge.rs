@@ -19,7 +19,6 @@ use tollkeeper_engine::kinds::{Boundaries, Calendar};
 use tollkeeper_engine::quota::{Quota, UNITS_MAX};
 use tollkeeper_engine::time::UtcTime;
 
-use crate::Slots;
 use crate::maxima::SLOTS_MAX;
 use crate::runtime::attributes::identities::Identities;
 use crate::runtime::attributes::request::{BadSlot, Facts, Request, ValueProblem};
@@ -267,11 +266,11 @@ impl Limit {
 
     /// Returns the charge of a report, which clears the counter or adds to it, or `None` if this
     /// limit ignores the report. `on` and `except` are not tested, because a caller may name the
-    /// limit.
+    /// limit. `find_status_slot` looks up the attribute `status`, which few reports need.
     pub(crate) fn charge_for_report(
         &self,
         facts: &Facts<'_>,
-        slots: &Slots,
+        find_status_slot: impl FnOnce() -> Option<usize>,
         context: &Context<'_>,
         cache: &mut RequestCache<'_>,
     ) -> Result<Option<Charge>, ChargeError> {
@@ -279,9 +278,7 @@ impl Limit {
             // A free request passes even if the counter is exhausted, so it must not clear the
             // counter. A request that only its status makes free was checked like any other.
             let is_free = self.pricing.is_zero_cost_for(facts)
-                && slots
-                    .index_of("status")
-                    .is_none_or(|slot| self.is_zero_cost_without(slot, facts));
+                && find_status_slot().is_none_or(|slot| self.is_zero_cost_without(slot, facts));
             let charge = if is_free { None } else { self.charge(facts, context, cache)? };
             return Ok(charge.map(|charge| Charge { cost: 0, on: ChargeOn::Clear, ..charge }));
         }

@@ -438,7 +438,7 @@ impl Handle {
 
             let applies = is_named || limit.scope.includes(&facts);
             match if applies {
-                limit.charge_for_report(&facts, &self.slots, context, &mut cache)
+                limit.charge_for_report(&facts, || self.slot("status"), context, &mut cache)
             } else {
                 Ok(None)
             } {

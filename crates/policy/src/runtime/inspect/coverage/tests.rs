@@ -10,7 +10,6 @@ use crate::runtime::handle::Handle;
 use crate::runtime::limit::charge::Context;
 use crate::runtime::limit::scratch::Scratch;
 use crate::testing::{EXAMPLES, compile, compile_text};
-use crate::tests::cookbook;
 
 fn role_of(address: IpAddr) -> AddressRole {
     match address {
@@ -184,27 +183,6 @@ fn no_request_of_a_recipe_raises_an_alarm_even_as_the_only_traffic() {
             assert!(policy_coverage.checks() == 50 && alarms.is_empty(), "{alarms:?}");
         });
     }
-}
-
-#[test]
-fn no_row_of_the_cookbook_raises_an_alarm_under_the_requests_of_its_test() {
-    let mut alarms = Vec::new();
-    for (row, text) in cookbook::policies() {
-        let policy = compile_text(&text);
-        let api = policy.find_handle("a", None).unwrap();
-        let mut policy_coverage = PolicyCoverage::new(api);
-        for test in policy.tests() {
-            test.for_each_check(&mut |request, context| {
-                (0..50).for_each(|_| add(&mut policy_coverage, api, request, context));
-            });
-        }
-
-        assert!(policy_coverage.checks() > 0, "{row}");
-        let findings = policy_coverage.findings(api, 100, &|_| None).into_iter();
-        let found = findings.filter(|finding| finding.kind != FindingKind::Info);
-        alarms.extend(found.map(|finding| (row, finding)));
-    }
-    assert_eq!(alarms, []);
 }
 
 #[test]
