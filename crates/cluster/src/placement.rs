@@ -229,7 +229,7 @@ mod tests {
     #[test]
     fn the_probation_grows_with_each_loss_until_the_node_has_led_for_ten_minutes() {
         let mut placement = Placement::default();
-        let mut lose = |term| {
+        let mut lose = |term: u64| {
             placement.record_leader(2, 2 * term, 0);
             placement.record_leader(1, 2 * term + 1, 0);
             placement.probation(2, SHORTEST).as_secs()
