@@ -78,7 +78,7 @@ fn an_attribute_that_is_null_is_absent() {
 #[test]
 fn a_null_does_not_select_all_redis_keys() {
     let directory = Directory::new("null-redis-key");
-    let daemon = serve_policy(&directory.write("policy.toml", POLICY), &["--resp", "127.0.0.1:0"]);
+    let daemon = serve_policy(&directory.write("policy.toml", POLICY), &[]);
     for (attributes, status) in [
         (json!({}), 200),
         (json!({"key": "ann", "project": null}), 200),
