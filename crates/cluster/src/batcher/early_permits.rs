@@ -74,7 +74,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     /// Queues the workers' buffered records if they are due, or if an entry is about to be proposed
     /// anyway.
     ///
-    /// The records go ahead of other proposals, so that a backup includes every write that was
+    /// The records go ahead of other batches, so that a backup includes every write that was
     /// acknowledged before the backup was requested.
     pub(super) fn enqueue_buffered(&mut self) {
         let Some(early_replies) = &self.early_replies else { return };

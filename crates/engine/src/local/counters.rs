@@ -53,7 +53,7 @@ struct EvictionCandidate {
 }
 
 pub(super) struct FallbackCounters {
-    /// In no particular order. A sample is a range of this list, so reading one misses no cache.
+    /// In random order, so that any range is a fair sample and is cheap to read.
     list: Vec<(CounterId, FallbackCounter)>,
     /// Each counter's index in `list`.
     indexes: HashMap<CounterId, usize, BuildHasherDefault<LastWordHasher>>,
@@ -103,20 +103,31 @@ impl FallbackCounters {
         serial: u64,
     ) -> Fill {
         let id = CounterId::for_charge(&local_charge.charge);
-        let index = *self.indexes.entry(id).or_insert_with(|| {
-            let counter = FallbackCounter::new(local_charge.charge.quota, time, serial);
-            self.bytes += counter.bytes();
-            if self.list.len() == self.list.capacity() {
-                // Doubling would exceed the memory estimate.
-                self.list.reserve_exact(self.list.len() / 4 + 1);
-            }
-            self.list.push((id, counter));
-            self.list.len() - 1
+        let index = self.indexes.get(&id).copied().unwrap_or_else(|| {
+            self.insert(id, FallbackCounter::new(local_charge.charge.quota, time, serial))
         });
 
         let (_, counter) = &mut self.list[index];
         counter.add(local_charge.charge.on, before, after, time);
         counter.read(local_charge, time.now)
+    }
+
+    /// Stores a new counter at a random index, and returns that index.
+    fn insert(&mut self, id: CounterId, counter: FallbackCounter) -> usize {
+        self.bytes += counter.bytes();
+        let last = self.list.len();
+        if last == self.list.capacity() {
+            // Doubling would exceed the memory estimate.
+            self.list.reserve_exact(last / 4 + 1);
+        }
+        self.list.push((id, counter));
+
+        // A key is a keyed hash, so it serves as the random number.
+        let index = (id.key.to_words()[0] % self.list.len() as u64) as usize;
+        self.list.swap(index, last);
+        self.indexes.insert(self.list[last].0, last);
+        self.indexes.insert(id, index);
+        index
     }
 
     /// Returns the counter that the decision `serial` charged, or `None` if it has since been

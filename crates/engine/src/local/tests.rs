@@ -318,6 +318,18 @@ fn a_flood_of_new_keys_leaves_a_heavy_key_limited() {
 }
 
 #[test]
+fn a_flood_does_not_evict_the_customers_who_came_before_it() {
+    let mut local = LocalFallback::new(2 << 20);
+    let quota = Quota::bucket(2, MINUTE, 2).unwrap();
+    let time = LocalTime { now: at(0), is_stale: false };
+    let mut passes = |number| local.decide_new_key(&charge(number, quota, 1), time).unwrap().fits;
+    assert!((0..600).all(|customer| passes(customer) && passes(customer)));
+    assert!((1000..7000).all(&mut passes));
+    assert!(!(0..600).any(passes));
+    assert!(local.stats().evicted > 3000);
+}
+
+#[test]
 fn deferred_units_beyond_their_memory_are_counted() {
     let mut node = Node::new(20_000);
     (0..1000).for_each(|number| {

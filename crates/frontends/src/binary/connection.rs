@@ -33,7 +33,7 @@ use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::tls::Stream;
 use tollkeeper_protocol::limits::WRITE_BUFFER_BYTES_MAX;
 use tollkeeper_protocol::status::Code;
-use tollkeeper_service::{PendingSave, UnservedCause};
+use tollkeeper_service::{PendingSave, RequestPipeline, UnservedCause};
 
 use crate::Client;
 use crate::buffer_memory::{BufferMemoryGuard, NO_MEMORY};
@@ -392,7 +392,7 @@ impl Connection {
         let (mut pipeline, progress) = self.session.parse_frames(workspace, clock, input);
         self.store_unread(&input[progress.consumed..]);
         let service = &workspace.decider.service;
-        let ordering = self.ordering_for(&workspace.queue, service.state(), &progress);
+        let ordering = self.ordering_for(&workspace.queue, service.state(), &pipeline, &progress);
         let requests = &mut workspace.queue.requests;
         if !self.pending_reads.submit(service, &mut pipeline, requests, ordering, clock) {
             self.session.write_replies(workspace, &pipeline, &progress, clock, out);
@@ -415,12 +415,17 @@ impl Connection {
         &self,
         queue: &ReplyQueue,
         state: &State,
+        pipeline: &RequestPipeline,
         progress: &ParseProgress,
     ) -> ReadOrdering {
-        let must_pause =
-            progress.should_close || self.session.has_auth_delay() || self.deadline.is_lingering();
+        let must_pause = progress.should_close
+            || self.session.has_auth_delay()
+            || self.deadline.is_lingering()
+            || self.pending_reads.has_other_policy_than(pipeline);
         if !must_pause && self.session.may_reorder() {
-            if queue.depends_on_earlier_reads() {
+            if queue.requests.may_wait_for_shares(state) {
+                ReadOrdering::Blocking
+            } else if queue.depends_on_earlier_reads() {
                 ReadOrdering::Sequenced
             } else {
                 ReadOrdering::Concurrent
@@ -436,6 +441,7 @@ impl Connection {
 
     fn can_read_more(&self) -> bool {
         self.pending_reads.accepts_more()
+            && !self.session.reporter().is_memory_low()
             // A connection can only migrate without pending reads.
             && !self.should_migrate()
             // GOAWAY must follow the pending replies, because the connection closes soon after it.

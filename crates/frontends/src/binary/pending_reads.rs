@@ -7,9 +7,10 @@
 //! | Read | [`ReadOrdering`] |
 //! | --- | --- |
 //! | only checks of limits with `answer = "memory"` | `Concurrent` |
+//! | the client set `MAY_REORDER`, and the read changes a counter that has quota shares | `Blocking` |
 //! | the client set `MAY_REORDER`, and no reply depends on when it is written | `Concurrent` |
 //! | the client set `MAY_REORDER`, and there is such a reply: a peek, a pong or an error | `Sequenced` |
-//! | any other, and the last read of a connection | `Blocking`, or `Deferred` behind another read |
+//! | any other, or the first under a new policy, or the last of a connection | `Blocking`, or `Deferred` behind another read |
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,6 +28,9 @@ use super::session::{ParseProgress, ReplyQueue};
 /// The estimated memory of a read's buffers, however few requests it has. A connection's allowance
 /// covers those of its first read.
 const READ_BYTES: usize = 4 << 10;
+
+/// A connection stops reading once this many bytes of requests are waiting.
+const WIRE_BYTES_MAX: usize = 64 << 10;
 
 /// How a pending read is ordered relative to the other reads of its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +83,15 @@ impl PendingReads {
     pub(super) fn accepts_more(&self) -> bool {
         self.reads.back().is_some_and(|last| last.ordering.allows_later_reads())
             && self.frames < IN_FLIGHT_MAX
+            && self.wire_bytes < WIRE_BYTES_MAX
+    }
+
+    /// Returns whether the last read was resolved under another policy than `pipeline`. That read will
+    /// probably be submitted again.
+    #[inline]
+    pub(super) fn has_other_policy_than(&self, pipeline: &RequestPipeline) -> bool {
+        let version = |pipeline: &RequestPipeline| pipeline.loaded.policy.log_version();
+        self.reads.back().is_some_and(|last| version(&last.pipeline) != version(pipeline))
     }
 
     /// Returns the estimated memory of the waiting requests.
@@ -140,8 +153,10 @@ impl PendingReads {
     #[inline]
     pub(super) fn poll_decided(&mut self, context: &mut Context<'_>) -> Option<PendingRead> {
         let decided = self.reads.iter_mut().enumerate().position(|(index, read)| {
-            read.pipeline.poll_log(&mut read.queue.requests, context).is_ready()
-                && (index == 0 || read.ordering == ReadOrdering::Concurrent)
+            // A read that must wait is not polled. Its pipeline thus keeps the requests, and releases
+            // their permits if the connection closes.
+            (index == 0 || read.ordering == ReadOrdering::Concurrent)
+                && read.pipeline.poll_log(&mut read.queue.requests, context).is_ready()
         })?;
 
         let read = self.reads.remove(decided)?;

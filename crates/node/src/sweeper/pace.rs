@@ -160,15 +160,15 @@ mod tests {
     /// Regression: the sweeper freed 150,000 counters per second, so a faster flood filled the table.
     #[test]
     fn expired_counters_do_not_crowd_out_a_fast_flood() {
-        assert_eq!(Flood::new(100_000).run(12_000, 16), 0);
+        assert_eq!(Flood::new(100_000).run(15_000, 11), 0);
     }
 
     #[test]
     fn a_small_limit_in_a_large_table_is_swept_in_time() {
-        let mut flood = Flood::new(1_000_000);
+        let mut flood = Flood::new(200_000);
         flood.state.table().set_limit_cap(FLOODED, 2000);
-        assert_eq!(flood.insert(LimitId(2), 100_000, HOUR), 0);
-        assert_eq!(flood.run(300, 30), 0);
+        assert_eq!(flood.insert(LimitId(2), 50_000, HOUR), 0);
+        assert_eq!(flood.run(400, 14), 0);
     }
 
     #[test]

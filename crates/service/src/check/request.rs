@@ -379,6 +379,17 @@ impl Requests {
             && (0..self.len()).all(|index| is_order_independent(self.item(index), state))
     }
 
+    /// Returns whether a report, adjustment or set may have to wait for share holders to flush. It is
+    /// then submitted again, so later requests must not be in the log yet.
+    #[inline]
+    pub fn may_wait_for_shares(&self, state: &State) -> bool {
+        state.has_outstanding_shares()
+            && self.items.iter().any(|item| {
+                matches!(item.operation, Operation::Amend { .. } | Operation::AmendInline(..))
+                    && state.has_outstanding_shares_for(&self.charges[item.charges.clone()])
+            })
+    }
+
     /// Returns whether any item is a peek, which reads the table when its response is written.
     pub fn has_peeks(&self) -> bool {
         self.items.iter().any(|item| {

@@ -203,6 +203,20 @@ async fn a_denial_overtakes_a_read_in_the_log_but_a_pong_and_a_peek_do_not() {
 }
 
 #[tokio::test]
+async fn large_reads_stop_a_connection_before_it_has_many() {
+    let service = service();
+    let log = Log::decides_for(&service);
+    let mut pair = Pair::open(service, Flags::MAY_REORDER).await;
+    log.pause();
+    for _ in 0..200 {
+        pair.check(Intent::Charge, LEVEL, &[b'k'; 500]).await;
+    }
+    assert!((110..130).contains(&log.batches()), "{}", log.batches());
+    log.resume();
+    assert_eq!(pair.receive(200).await.iter().filter(|reply| reply.1 == ALLOW).count(), 2);
+}
+
+#[tokio::test]
 async fn reads_in_the_log_count_towards_the_limits_of_their_connection() {
     let service = service();
     let log = Log::decides_for(&service);
