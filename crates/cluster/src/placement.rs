@@ -25,12 +25,16 @@ const PROBATION_MAX: Duration = Duration::from_secs(30 * 60);
 /// A node that has led for this long starts again with the shortest probation.
 const STABLE_LEADER_NANOS: u64 = 10 * 60 * SECOND;
 
-/// How many clock samples are kept for each peer. They are at least a second apart.
+/// How many clock samples are kept for each peer.
 const CLOCK_SAMPLES_MAX: usize = 64;
 
-/// A peer's clock is fast if it gains more than one part in this many. That is 2,000 ppm, slightly
-/// less than the drift at which followers make a leader step down.
-const FAST_CLOCK_DIVISOR: u64 = 500;
+/// The least time between clock samples. A round trip hides as much gain as it lasts, so the
+/// samples must span minutes: over their 252 s, a round trip of 300 ms hides 1,200 ppm.
+const CLOCK_SAMPLE_INTERVAL_NANOS: u64 = 4 * SECOND;
+
+/// A peer's clock is fast if it gains more than one part in this many. That is 1,000 ppm. Healthy
+/// clocks differ by at most 500 ppm, and followers make a leader step down at about 2,500 ppm.
+const FAST_CLOCK_DIVISOR: u64 = 1000;
 
 /// A longer round trip moves the estimate by one part in this many of the difference. A shorter one
 /// replaces the estimate, because load only adds delay.
@@ -105,7 +109,8 @@ impl Placement {
             let peer_elapsed = timing.peer_raw.saturating_sub(earlier.peer_raw);
             peer_elapsed > elapsed_max + elapsed_max / FAST_CLOCK_DIVISOR
         });
-        if samples.back().is_none_or(|last| timing.requested_at >= last.requested_at + SECOND) {
+        let due_at = samples.back().map(|last| last.requested_at + CLOCK_SAMPLE_INTERVAL_NANOS);
+        if due_at.is_none_or(|at| timing.requested_at >= at) {
             if samples.len() == CLOCK_SAMPLES_MAX {
                 samples.pop_front();
             }
@@ -246,7 +251,7 @@ mod tests {
     fn only_a_fast_clock_is_reported_whatever_the_delay() {
         let has_fast_clock = |ppm: u64, delay: fn(u64) -> u64| {
             let mut placement = Placement::default();
-            (1..100).any(|second| {
+            (1..600).any(|second| {
                 let requested_at = second * SECOND;
                 let answered_at = requested_at + delay(second) * MILLISECOND;
                 let timing = StatusTiming {
@@ -259,9 +264,11 @@ mod tests {
                 placement.has_fast_clock(2)
             })
         };
-        assert!(!has_fast_clock(1900, |second| second % 2 * 300));
-        assert!(has_fast_clock(2100, |_| 1));
-        assert!(has_fast_clock(4000, |_| 35));
+        assert!(!has_fast_clock(900, |second| second % 2 * 300));
+        assert!(has_fast_clock(1100, |_| 1));
+        // Followers depose a leader with this drift, so it must be found on slow links too.
+        assert!(has_fast_clock(2500, |_| 35));
+        assert!(has_fast_clock(2500, |_| 150));
     }
 
     #[test]

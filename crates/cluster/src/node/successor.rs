@@ -20,9 +20,22 @@ use super::status::{SUSPENSION, encode_suspension};
 /// long the election timeout is.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_millis(500);
 
+/// How suitable a voter is as the successor. Greater is better, and earlier fields count more.
+///
+/// Health counts more than the log, because replication continues during a transfer, whereas a
+/// voter that is stopping or has a fault would soon lose leadership again.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Fitness {
+    /// `None` if the voter has not reported its status.
+    can_lead: Option<bool>,
+    responds: bool,
+    is_healthy: bool,
+    stored_index: Option<u64>,
+}
+
 impl ClusterNode {
     /// Returns the first of the ranked voters that has caught up, or else the one with the longest
-    /// log. A voter that reports that it can lead always comes before the others.
+    /// log. A healthy voter that can lead always comes before the others.
     pub(crate) async fn choose_successor(&self) -> Option<NodeId> {
         let ranked = self.ranked_successors();
         let last_index = self.raft.metrics().borrow_watched().last_log_index;
@@ -31,8 +44,14 @@ impl ClusterNode {
 
         let statuses = self.peer_statuses();
         ranked.into_iter().min_by_key(|voter| {
-            let can_lead = statuses.get(voter).map(|status| status.can_lead);
-            Reverse((can_lead, self.responds(*voter), self.stored_index(*voter).min(last_index)))
+            let status = statuses.get(voter);
+            let has_fast_clock = self.stats.placement().has_fast_clock(*voter);
+            Reverse(Fitness {
+                can_lead: status.map(|status| status.can_lead),
+                responds: self.responds(*voter),
+                is_healthy: status.is_some_and(|status| !status.has_fault) && !has_fast_clock,
+                stored_index: self.stored_index(*voter).min(last_index),
+            })
         })
     }
 
@@ -110,4 +129,22 @@ impl ClusterNode {
 fn stored_index(metrics: &RaftMetrics<TypeConfig>, voter: NodeId) -> Option<u64> {
     let matched = metrics.replication.as_ref()?.get(&voter)?;
     matched.as_ref().map(|log_id| log_id.index)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_healthy_voter_that_is_behind_beats_a_faulty_one_unless_it_is_silent() {
+        let behind = Fitness {
+            can_lead: Some(true),
+            responds: true,
+            is_healthy: true,
+            stored_index: Some(8),
+        };
+        let faulty = Fitness { is_healthy: false, stored_index: Some(9), ..behind };
+        assert!(behind > faulty);
+        assert!(Fitness { responds: false, ..behind } < faulty);
+    }
 }
