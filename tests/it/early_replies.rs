@@ -6,12 +6,13 @@
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Builder;
-use tollkeeper_testkit::{Fleet, WAIT_TIMEOUT, lock_exclusive};
+use tollkeeper_testkit::{Directory, Fleet, WAIT_TIMEOUT, lock_exclusive};
 
 use crate::hung_disks;
 use crate::traffic::POLICY;
@@ -373,7 +374,11 @@ fn a_former_leader_sends_each_client_away_once() {
         connection
     };
     // Libraries discover the nodes on a separate connection, to any node.
-    assert_eq!(connect(bystander, "slots").send("CLUSTER SLOTS"), "*1");
+    for library in ["ioredis", "slots"] {
+        assert_eq!(connect(bystander, library).send("CLUSTER SLOTS"), "*1");
+    }
+    let [mut one_slot, mut two_slots] = [(); 2].map(|()| connect(old, "ioredis"));
+    let mut retries_each = connect(old, "slots");
     let mut by_slots = connect(old, "slots");
     let mut fixed = connect(old, "fixed");
     let mut undisturbed = connect(bystander, "slots");
@@ -386,7 +391,15 @@ fn a_former_leader_sends_each_client_away_once() {
     });
     assert_eq!(moved, format!("-MOVED 12182 {}", port(fleet, new)));
     assert_eq!(by_slots.line(), moved, "the whole pipeline is redirected");
+    // This must not overtake the redirected commands. A slow test finds the connection closed.
+    let later = by_slots.send("EXPIRE foo 60");
+    assert!(later == moved || later.is_empty(), "{later}");
     fleet.wait_for("a close", |_| by_slots.send("PING").is_empty().then_some(()));
+
+    assert_eq!(one_slot.send("INCR foo\r\nEXPIRE foo 60"), moved);
+    assert_eq!(two_slots.send("INCR foo\r\nINCR bar"), "", "ioredis fails on differing errors");
+    assert_eq!(retries_each.send("INCR foo\r\nINCR bar"), moved);
+    assert_eq!(retries_each.line(), format!("-MOVED 5061 {}", port(fleet, new)));
 
     assert_eq!([fixed.send("INCR fixed"), fixed.send("INCR fixed")], [":2", ""]);
     let mut fixed = connect(old, "fixed");
@@ -396,6 +409,59 @@ fn a_former_leader_sends_each_client_away_once() {
         assert_eq!(only_policy.send("PING"), "+PONG");
         sleep(Duration::from_millis(250));
     }
+}
+
+/// Regression: a client of a Unix socket was taken for a cluster client on the loopback address.
+#[test]
+#[ignore = "holds an election; .ci/run runs it"]
+fn a_client_of_a_unix_socket_is_not_sent_away() {
+    let _exclusive = lock_exclusive();
+    // The path of a socket must be short.
+    let sockets = Directory(format!("/tmp/tollkeeper-early-{}", std::process::id()).into());
+    std::fs::create_dir_all(&sockets.0).unwrap();
+    let path = |node: usize| format!("{}/{node}.sock", sockets.0.display());
+    let flags = ["--redis-reply=early", "--election-timeout=600ms"];
+    let mut fleet = Fleet::plan("early-unix", POLICY, 3).with_flags(&flags);
+    for (node, environment) in fleet.environment.iter_mut().enumerate() {
+        environment.push(("TOLLKEEPER_RESP".into(), format!("127.0.0.1:0,unix:{}", path(node))));
+    }
+    let fleet = &fleet.started(3);
+    let (old, mut by_tcp) = early_leader(fleet);
+
+    let mut socket = BufReader::new(UnixStream::connect(path(old)).unwrap());
+    let mut send = |command: &str| {
+        socket.get_mut().write_all(format!("{command}\r\n").as_bytes()).unwrap();
+        (&mut socket).lines().next().unwrap().unwrap()
+    };
+    assert_eq!(send("INCR unix"), ":1");
+    fleet.make_leader(others(old)[0]);
+    fleet.wait_for("a close", |_| by_tcp.send("PING").is_empty().then_some(()));
+    assert_eq!([send("INCR unix"), send("INCR unix")], [":2", ":3"]);
+}
+
+/// Regression: followers named a hung leader until the election, although any node would do.
+#[test]
+#[ignore = "waits for a query to time out; .ci/run runs it"]
+fn without_early_replies_a_hung_leader_is_not_named_as_the_master() {
+    let _exclusive = lock_exclusive();
+    let flags = ["--resp=127.0.0.1:0", "--election-timeout=8s"];
+    let fleet = &Fleet::plan("hung-master", POLICY, 3).with_flags(&flags).started(3);
+    let leader = fleet.leader();
+    let follower = others(leader)[0];
+    let await_master = |node| {
+        let expected = port(fleet, node).port().to_string();
+        fleet.wait_for("the master", |fleet| {
+            let mut connection = Connection::to(port(fleet, follower));
+            assert_eq!(connection.send("SENTINEL GET-MASTER-ADDR-BY-NAME tollkeeper"), "*2");
+            let [.., named_port] = [(); 4].map(|()| connection.line());
+            (named_port == expected).then_some(())
+        });
+    };
+    await_master(leader);
+    fleet.node(leader).pause();
+    await_master(follower);
+    assert_eq!(fleet.status(follower).unwrap()["leader"], leader + 1);
+    fleet.node(leader).signal("CONT");
 }
 
 /// Regression: during an election, each node named itself as the master.

@@ -1,4 +1,4 @@
-// Increments each key that it reads from a line of input. usage: follow.cjs LIBRARY MODE PORT... Prints each count or error.
+// Increments the keys on each line of input, and prints the first count or error. usage: follow.cjs LIBRARY MODE PORT...
 const [library, mode, ...ports] = process.argv.slice(2)
 const nodes = ports.map((port) => ({ host: '127.0.0.1', port: Number(port) }))
 
@@ -11,12 +11,25 @@ const create = {
   'node-redis fixed': (redis) => redis.createClient({ socket: nodes[0] }),
 }
 
+// The ways to send a line's keys. A line without the name of a way has one key.
+const send = {
+  pipeline: async (client, keys) => {
+    const results = await client.pipeline(keys.map((key) => ['incr', key])).exec()
+    for (const [error] of results) if (error) throw error
+    return results[0][1]
+  },
+  execAsPipeline: async (client, [key]) => (await client.multi().incr(key).execAsPipeline())[0],
+  concurrent: async (client, keys) => (await Promise.all(keys.map((key) => client.incr(key))))[0],
+}
+
 async function main() {
   const client = create[`${library} ${mode}`](require(library === 'ioredis' ? 'ioredis' : 'redis'))
   client.on('error', () => {})
   if (library === 'node-redis') await client.connect()
-  for await (const key of require('node:readline').createInterface(process.stdin)) {
-    console.log(String(await client.incr(key).catch((error) => `error: ${error.message}`)))
+  for await (const line of require('node:readline').createInterface(process.stdin)) {
+    const [first, ...keys] = line.split('\t')
+    const count = keys.length ? send[first](client, keys) : client.incr(first)
+    console.log(String(await count.catch((error) => `error: ${error.message}`)))
   }
   process.exit()
 }

@@ -57,6 +57,16 @@ class Client:
         return sum(int(node("INCRBY", f"{self.name}, {key}", 0)[1:]) for key in range(KEYS))
 
 
+class PipelineClient(Client):
+    """A Node.js client in cluster mode that sends several commands at once. `way` is from follow.cjs."""
+
+    def __init__(self, library: str, way: str, keys: int, ports: list[int]) -> None:
+        super().__init__(library, "cluster", ports)
+        self.name, self.keys = f"{library}, {way} of {keys}", keys
+        line = "\t".join([way, *(f"{self.name}, {key}" for key in range(keys))])
+        self.incr = lambda _: self.incr_in_node(line)
+
+
 def get(node, path):
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{node.admin}{path}", timeout=10) as response:
         return response.read().decode()
@@ -146,6 +156,20 @@ def check(mode):
     stop(nodes, clients)
 
 
+def check_pipelines() -> None:
+    nodes = early_cluster("--election-timeout", "400ms")
+    ways = [("ioredis", "pipeline", 1), ("ioredis", "pipeline", KEYS), ("node-redis", "concurrent", KEYS), ("node-redis", "execAsPipeline", 1)]
+    clients = [PipelineClient(*way, [node.port for node in nodes]) for way in ways]
+    follow("the start", nodes, clients, lambda _: None)
+    follow("a transfer", nodes, clients, transfer)
+    for client in clients:
+        # node-redis does not retry a pipeline after MOVED.
+        errors_max = 1 if "execAsPipeline" in client.name else 0
+        assert len(client.errors) <= errors_max, (client.name, client.errors)
+        assert client.stored(leader_of(nodes)) == client.calls * client.keys, client.name
+    stop(nodes, clients)
+
+
 def check_fixed_address():
     nodes = early_cluster("--election-timeout", "400ms")
     old = nodes[0]
@@ -171,4 +195,5 @@ def stop(nodes, clients):
 
 check("cluster")
 check("sentinel")
+check_pipelines()
 check_fixed_address()

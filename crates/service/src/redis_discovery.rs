@@ -16,6 +16,12 @@ use tollkeeper_engine::cold_sort::ColdSort;
 /// must fit into one response to a peer.
 const CLIENTS_MAX: usize = 2048;
 
+/// The most clients that one address can add within [`RECENT_HOURS`]. Otherwise one host could
+/// evict all other clients by inventing library names.
+const CLIENTS_PER_ADDRESS_MAX: usize = 16;
+
+const RECENT_HOURS: u64 = 24;
+
 /// Only this much of a library's name is kept.
 pub const LIBRARY_NAME_BYTES_MAX: usize = 32;
 
@@ -60,6 +66,19 @@ impl DiscoveryClients {
         if digest == self.digest { Vec::new() } else { Vec::from_iter(self.last_seen.clone()) }
     }
 
+    /// Records a discovery on this node, unless the client is new and its address has too many.
+    pub(crate) fn record(&mut self, client: DiscoveryClient, hour: u64) {
+        let address = client.address;
+        let first = DiscoveryClient { address, library: Vec::new(), mode: DiscoveryMode::Cluster };
+        let same_address =
+            self.last_seen.range(first..).take_while(|(other, _)| other.address == address);
+        let recent = same_address.filter(|(_, seen)| hour.saturating_sub(**seen) < RECENT_HOURS);
+        if self.contains(&client) || recent.count() < CLIENTS_PER_ADDRESS_MAX {
+            self.merge(vec![(client, hour)]);
+        }
+    }
+
+    /// Adds `records` without the limit per address, so that the nodes' tables converge.
     pub(crate) fn merge(&mut self, records: Vec<DiscoveryRecord>) {
         let mut has_changed = false;
         for (client, hour) in records.into_iter().take(CLIENTS_MAX) {
@@ -91,6 +110,21 @@ mod tests {
     fn client(number: u32) -> DiscoveryClient {
         let address = Ipv4Addr::from(number).into();
         DiscoveryClient { address, library: b"redis-py".to_vec(), mode: DiscoveryMode::Cluster }
+    }
+
+    #[test]
+    fn one_address_cannot_evict_other_clients() {
+        let named =
+            |name: u32| DiscoveryClient { library: name.to_be_bytes().to_vec(), ..client(2) };
+        let mut clients = DiscoveryClients::default();
+        clients.record(client(1), 1);
+        (0..3000).for_each(|name| clients.record(named(name), 2));
+        clients.record(client(3), 2);
+        assert!(clients.contains(&client(1)) && clients.contains(&client(3)));
+        assert_eq!(clients.last_seen.len(), CLIENTS_PER_ADDRESS_MAX + 2);
+
+        clients.record(client(2), 2 + RECENT_HOURS);
+        assert!(clients.contains(&client(2)));
     }
 
     #[test]

@@ -372,8 +372,9 @@ impl Connection {
     /// leader. The last `arrived` bytes of the input are new.
     async fn relocate(&mut self, arrived: usize) -> io::Result<NextAction> {
         let is_continued = self.unparsed.len() > arrived || self.session.is_in_transaction();
-        let address = self.session.client.address.ip();
-        let mut step = self.session.relocation.next_step(&self.service, address, is_continued);
+        let peer = self.session.client.address;
+        let mut step =
+            self.session.relocation.next_step(&self.service, peer, &self.unparsed, is_continued);
         // A client that moved without noticing could have `WAIT` confirm writes that were lost.
         if step != RelocationStep::Serve {
             let writes = self.queue.store.unconfirmed.confirm(&self.service, Duration::ZERO).await;
@@ -382,7 +383,6 @@ impl Connection {
             }
         }
 
-        self.session.relocation.redirect_to = None;
         let closes_after_reply = step == RelocationStep::CloseAfterReply;
         match step {
             RelocationStep::Serve => {}
@@ -393,16 +393,12 @@ impl Connection {
         }
 
         let action = self.process_input().await?;
-        if action == NextAction::Continue
-            && self.unparsed.is_empty()
-            && !self.session.is_in_transaction()
-        {
-            self.session.relocation.redirect_to = None;
-            if closes_after_reply {
+        self.session.relocation.redirect_to = None;
+        if closes_after_reply {
+            let is_complete = self.unparsed.is_empty() && !self.session.is_in_transaction();
+            if action == NextAction::Continue && is_complete {
                 return self.close_lingering().await;
             }
-        }
-        if closes_after_reply {
             self.stream.set_cork(false)?;
         }
         Ok(action)

@@ -6,6 +6,7 @@
 //! | client | signal |
 //! | --- | --- |
 //! | in cluster mode | `MOVED`. If the connection stays in use, a close in place of a reply, because redis-py moves only one hash slot per `MOVED` |
+//! | ioredis in cluster mode, with input for several slots | a close in place of a reply, because it retries a pipeline only if all errors are identical |
 //! | node-redis in Sentinel mode | a close in place of a reply, because it reconnects to the same address unless a command fails |
 //! | any other | a close right after a reply, which fails no command of a client that waits for its replies |
 //!
@@ -13,13 +14,15 @@
 //! the store are affected, when their next command arrives. A client with a fixed address therefore
 //! reconnects once. No command runs without getting its reply, so a retry never counts twice.
 
-use std::net::IpAddr;
+use std::collections::BTreeSet;
 
 use tollkeeper_engine::time::SECOND;
 use tollkeeper_redis::commands;
 use tollkeeper_service::{DiscoveryClient, DiscoveryMode, LIBRARY_NAME_BYTES_MAX, Service};
 
-use super::parse::Arguments;
+use crate::endpoints::Peer;
+
+use super::parse::{Arguments, RedisCommand};
 
 pub(super) const SLOTS: u16 = 16_384;
 
@@ -28,6 +31,9 @@ const REDIRECT_GRACE_NANOS: u64 = SECOND;
 
 /// The start of node-redis's library name.
 const NODE_REDIS: &[u8] = b"node-redis";
+
+/// The start of ioredis's library name.
+const IOREDIS: &[u8] = b"ioredis";
 
 /// What to do with the input that has just arrived.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,8 +55,13 @@ pub(super) struct Relocation {
     library: Vec<u8>,
     /// The leader's address, while input is being redirected.
     pub(super) redirect_to: Option<String>,
-    /// The node's uptime at the last `MOVED`.
+    /// The node's uptime at the first `MOVED`.
     redirected_at: Option<u64>,
+    /// The slots that have got `MOVED`, at most [`SLOTS`]. Their later commands must not run here,
+    /// or they would overtake the commands that the client repeats at the leader.
+    redirected_slots: BTreeSet<u16>,
+    /// Whether the current input is redirected for all slots, not only for `redirected_slots`.
+    redirects_all_slots: bool,
 }
 
 impl Relocation {
@@ -58,6 +69,7 @@ impl Relocation {
     pub(super) fn settle(&mut self, service: &Service) {
         self.role_changes = service.redis().role_changes();
         self.redirected_at = None;
+        self.redirected_slots.clear();
     }
 
     #[inline]
@@ -69,49 +81,67 @@ impl Relocation {
         self.library = name[..name.len().min(LIBRARY_NAME_BYTES_MAX)].to_vec();
     }
 
-    /// Records that this connection, from `address`, has asked for the master.
-    pub(super) fn record_discovery(&self, service: &Service, address: IpAddr, mode: DiscoveryMode) {
+    /// Records that this connection, from `peer`, has asked for the master.
+    pub(super) fn record_discovery(&self, service: &Service, peer: Peer, mode: DiscoveryMode) {
         let needs_signal = match mode {
             // Clients without a name cannot be told apart from tools on the same host.
             DiscoveryMode::Cluster => !self.library.is_empty(),
             DiscoveryMode::Sentinel => self.library.starts_with(NODE_REDIS),
         };
-        if needs_signal && service.replies_early() {
-            let library = self.library.clone();
+        if needs_signal && service.replies_early() && peer != Peer::UnixSocket {
+            let (address, library) = (peer.ip(), self.library.clone());
             service.redis_overview().record_discovery(DiscoveryClient { address, library, mode });
         }
     }
 
-    /// Decides how to treat new input from `address`. `is_continued` says that the input continues
-    /// a transaction or a command that has already begun.
+    /// Decides how to treat new `input` from `peer`. `is_continued` says that the input continues a
+    /// transaction or a command that has already begun.
     pub(super) fn next_step(
         &mut self,
         service: &Service,
-        address: IpAddr,
+        peer: Peer,
+        input: &[u8],
         is_continued: bool,
     ) -> RelocationStep {
-        let Some(leader) = service.peers().leader() else { return RelocationStep::Serve };
+        // A Unix socket is a fixed address, so its client has nowhere else to go.
+        if peer == Peer::UnixSocket {
+            self.settle(service);
+            return RelocationStep::Serve;
+        }
+
+        let close =
+            if is_continued { RelocationStep::Serve } else { RelocationStep::CloseWithoutReply };
         let overview = service.redis_overview();
-        let Some(nodes) = overview.nodes_with_master() else { return RelocationStep::Serve };
+        let Some((leader, nodes)) = service.peers().leader().zip(overview.nodes_with_master())
+        else {
+            return if self.redirected_at.is_some() { close } else { RelocationStep::Serve };
+        };
         let is_other_leader = |number| number == leader && number != service.peers().node();
         let Some(master) = nodes.first().filter(|first| is_other_leader(first.number)) else {
             self.settle(service);
             return RelocationStep::Serve;
         };
 
-        let library = &self.library;
+        let (address, library) = (peer.ip(), &self.library);
         let uses = |mode| {
             overview.has_discovered(&DiscoveryClient { address, library: library.clone(), mode })
         };
         let redirect = RelocationStep::Redirect(format!("{}:{}", master.host, master.port));
-        let close =
-            if is_continued { RelocationStep::Serve } else { RelocationStep::CloseWithoutReply };
+        // Other libraries retry each command after `MOVED`, and some retry none after a close.
+        let can_redirect = || !library.starts_with(IOREDIS) || is_for_one_slot(input);
+        let is_in_grace = |at: u64| service.uptime().get() < at + REDIRECT_GRACE_NANOS;
+        self.redirects_all_slots = self.redirected_at.is_none();
         match self.redirected_at {
-            // Running the rest of a redirected pipeline here would reorder its commands.
-            Some(_) if is_continued && self.redirect_to.is_some() => redirect,
-            Some(at) if service.uptime().get() < at + REDIRECT_GRACE_NANOS => RelocationStep::Serve,
+            Some(at) if is_continued || (is_in_grace(at) && can_redirect()) => redirect,
             Some(_) => close,
-            None if uses(DiscoveryMode::Cluster) => redirect,
+            // A pipeline that has partly run cannot be retried, so continued input is served.
+            None if uses(DiscoveryMode::Cluster) => {
+                if !is_continued && can_redirect() {
+                    redirect
+                } else {
+                    close
+                }
+            }
             None if uses(DiscoveryMode::Sentinel) => close,
             None if service.redis().was_demoted_after(self.role_changes) => {
                 RelocationStep::CloseAfterReply
@@ -123,8 +153,7 @@ impl Relocation {
         }
     }
 
-    /// Returns the `MOVED` error for a command, if input is being redirected and the command has a
-    /// key.
+    /// Returns the `MOVED` error for a command, if the slot of its key is being redirected.
     #[cold]
     pub(super) fn redirect(
         &mut self,
@@ -133,9 +162,29 @@ impl Relocation {
     ) -> Option<String> {
         let address = self.redirect_to.as_ref()?;
         let slot = hash_slot(first_key(arguments)?);
-        self.redirected_at = Some(service.uptime().get());
+        if self.redirects_all_slots {
+            self.redirected_slots.insert(slot);
+            self.redirected_at.get_or_insert_with(|| service.uptime().get());
+        } else if !self.redirected_slots.contains(&slot) {
+            return None;
+        }
         Some(format!("MOVED {slot} {address}"))
     }
+}
+
+/// Returns whether `input` has only complete commands, whose keys are all in one slot.
+fn is_for_one_slot(mut input: &[u8]) -> bool {
+    let mut command = RedisCommand::default();
+    let mut first_slot = None;
+    while let Ok(Some(length)) = command.parse(input) {
+        if let Some(slot) = first_key(command.arguments(input)).map(hash_slot)
+            && *first_slot.get_or_insert(slot) != slot
+        {
+            return false;
+        }
+        input = &input[length..];
+    }
+    input.is_empty()
 }
 
 fn first_key(arguments: Arguments<'_>) -> Option<&[u8]> {

@@ -91,7 +91,7 @@ pub(super) fn run(
         master_name: excerpt(arguments.get(2)),
     };
     if let Some(mode) = discovery_mode(&query) {
-        session.relocation.record_discovery(service, session.client.address.ip(), mode);
+        session.relocation.record_discovery(service, session.client.address, mode);
     }
 
     match answer(&query, service, session) {

@@ -25,14 +25,15 @@ impl RedisOverview<'_> {
             self.core.peers().query_peers(PeerRequest::RedisNode).await.unwrap_or_default();
         let mut found = Vec::new();
         let mut without_address = Vec::new();
-        let leader = self.core.peers().other_leader();
+        // With early replies, no other node is named as the master, so the leader's address must
+        // outlast a late response. Otherwise, clients are better off at a node that responds.
+        let leader = self.core.peers().other_leader().filter(|_| self.core.replies_early());
         for (number, peer_response) in peer_responses {
             match peer_response {
                 Some(PeerResponse::RedisNode(Some(node))) => {
                     found.push(RedisNode { number, ..node })
                 }
                 Some(_) => without_address.push(number),
-                // The leader is known to be running, so its address outlasts a late response.
                 None if Some(number) == leader => {
                     let others = lock(&self.redis.others);
                     found.extend(others.iter().find(|node| node.number == number).cloned());
@@ -78,7 +79,7 @@ impl RedisOverview<'_> {
     /// Records that `client` has asked this node for the master.
     pub fn record_discovery(self, client: DiscoveryClient) {
         let hour = self.core.now().utc.as_nanos() / (3600 * SECOND);
-        lock(&self.redis.discovery_clients).merge(vec![(client, hour)]);
+        lock(&self.redis.discovery_clients).record(client, hour);
     }
 
     /// Returns whether `client` is known to have asked any node for the master.
