@@ -75,6 +75,12 @@ export function onStatus(exchange: Exchange, listener: (status: number) => void)
   });
 }
 
+/** Returns the upgrade if Node.js handed `request` to an `upgrade` listener. */
+export function upgradeOf(request: IncomingMessage | undefined): Upgrade | undefined {
+  if (!request || !("upgrade" in request) || request.upgrade !== true) return undefined;
+  return { request, socket: request.socket };
+}
+
 /** Returns whether the caller of an upgrade has disconnected, or has closed its side. */
 export function hasLeft(socket: Duplex): boolean {
   return socket.destroyed || socket.readableEnded;

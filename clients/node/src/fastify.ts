@@ -4,7 +4,9 @@ import type { FastifyPluginCallback, FastifyReply, FastifyRequest } from "fastif
 
 import type { Decision } from "./decision";
 import { TollkeeperError } from "./errors";
+import { upgradeOf } from "./exchange";
 import { besideOwnBody, demandFunction, Gate, type MiddlewareOptions } from "./gate";
+import { followUpgrade } from "./handshake";
 import { authorizationOf } from "./parts";
 import { demand } from "./settings";
 
@@ -69,10 +71,16 @@ export const tollkeeper: FastifyPluginCallback<Options> = (app, options, registe
   // Use a callback-style hook, which continues only when `next` is called. After an async hook,
   // Fastify may run the handler while a refusal is still being sent.
   const check = (request: FastifyRequest, reply: FastifyReply, next: (e?: Error) => void): void => {
+    // `@fastify/websocket` writes its response to the socket, and leaves `reply.raw` unused.
+    const upgrade = upgradeOf(request.raw);
     gate
-      .admit(request, { request: request.raw, response: reply.raw })
+      .admit(request, upgrade ?? { request: request.raw, response: reply.raw })
       .then(async (outcome) => {
         if (outcome.allowed) {
+          if (upgrade) {
+            const headers = gate.validHeaders(outcome.headers);
+            followUpgrade(upgrade.socket, { ...outcome, headers });
+          }
           next();
           return;
         }

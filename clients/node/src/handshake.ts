@@ -5,7 +5,7 @@ import { STATUS_CODES } from "node:http";
 import type { Duplex } from "node:stream";
 
 import type { Header, Rendered } from "./answers";
-import { STATUS_WAIT_MS } from "./exchange";
+import { hasLeft, STATUS_WAIT_MS } from "./exchange";
 import type { Pass } from "./gate";
 
 /** The status to report if the application never sends one. nginx logs the same status. */
@@ -35,6 +35,15 @@ export function refuse(socket: Duplex, { status, headers, body }: Reply): void {
   const head = `HTTP/1.1 ${status} ${STATUS_CODES[status] ?? "Denied"}${lines(fields)}\r\n\r\n`;
   const bytes = Buffer.concat([Buffer.from(head, "latin1"), body ?? Buffer.alloc(0)]);
   socket.end(bytes, () => socket.destroy());
+}
+
+/** Follows an allowed upgrade that a framework routes like an ordinary request. */
+export function followUpgrade(socket: Duplex, pass: Pass): void {
+  const handshake = new Handshake(socket, pass, new Set());
+  if (hasLeft(socket)) {
+    handshake.finish();
+    socket.destroy();
+  }
 }
 
 /** An allowed upgrade. Reports the status once, and releases the permit once. */

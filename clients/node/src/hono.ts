@@ -4,9 +4,10 @@ import type { IncomingMessage, OutgoingHttpHeaders, ServerResponse } from "node:
 
 import type { Context, Env, MiddlewareHandler } from "hono";
 
-import type { Exchange } from "./exchange";
+import { type Exchange, upgradeOf } from "./exchange";
 import { bodyOf, type OnDenied, ownDenial } from "./fetch";
 import { demandFunction, Gate, type MiddlewareOptions } from "./gate";
+import { followUpgrade } from "./handshake";
 import { queryOf } from "./parts";
 
 /** Options for the Hono middleware. */
@@ -42,7 +43,8 @@ export function tollkeeper<E extends Env = Env>(given: Options<E>): MiddlewareHa
   });
   return async function tollkeeper(c, next) {
     const exchange = exchangeOf(c.env);
-    const outcome = await gate.admit(c, exchange);
+    const upgrade = exchange ? undefined : upgradeOf(bindingsOf(c.env).incoming);
+    const outcome = await gate.admit(c, exchange ?? upgrade);
     if (!outcome.allowed) {
       const own = await ownDenial(c, outcome, onDenied);
       if (own) return own;
@@ -51,7 +53,9 @@ export function tollkeeper<E extends Env = Env>(given: Options<E>): MiddlewareHa
       if (exchange && !hasType) omitContentType(exchange.response);
       return c.newResponse(bodyOf(outcome), status as 429, Object.fromEntries(headers));
     }
-    if (exchange) return next();
+    if (upgrade)
+      followUpgrade(upgrade.socket, { ...outcome, headers: gate.validHeaders(outcome.headers) });
+    if (exchange ?? upgrade) return next();
 
     // There is no Node.js response (as with `app.request()` in tests), so the request ends when its
     // handler returns.

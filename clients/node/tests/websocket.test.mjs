@@ -2,11 +2,15 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { createServer } from "node:http";
+import { createServer, ServerResponse } from "node:http";
 import { connect } from "node:net";
 import { test } from "node:test";
 
+import Fastify from "fastify";
+import { Hono } from "hono";
 import { decisionOf } from "tollkeeper";
+import { tollkeeper as fastifyPlugin } from "tollkeeper/fastify";
+import { tollkeeper as honoMiddleware } from "tollkeeper/hono";
 import { tollkeeper } from "tollkeeper/websocket";
 import { WebSocket, WebSocketServer } from "ws";
 
@@ -240,3 +244,50 @@ test("close releases every permit, including one that a check returns later", as
   assert.deepEqual([await app.totals(), app.client.lines], [[["101", "499"], 3], []]);
   assert.ok(app.upgrades.every((socket) => socket.destroyed));
 });
+
+/** Upgrade listeners that route a handshake through a framework, as its WebSocket plugin does. */
+const frameworks = {
+  async hono(client) {
+    const app = new Hono().use(honoMiddleware({ client })).get("/", (c) => c.body(null));
+    return async (incoming, socket, head) => {
+      await app.request(incoming.url, {}, { incoming });
+      echo()(incoming, socket, head);
+    };
+  },
+  async fastify(client) {
+    const app = Fastify().register(fastifyPlugin, { client });
+    app.get("/", ({ raw }, reply) => {
+      reply.hijack();
+      echo()(raw, raw.socket, Buffer.alloc(0));
+    });
+    await app.ready();
+    return (request, socket) => {
+      const response = new ServerResponse(request);
+      response.assignSocket(socket);
+      app.routing(request, response);
+    };
+  },
+};
+
+for (const [name, listenerOf] of Object.entries(frameworks)) {
+  test(`${name} reports 101 for a WebSocket, and holds its permit until it closes`, async (t) => {
+    const server = await mock(t, {
+      prepare: countingReports,
+      check: () => vector("answer_permit"),
+    });
+    const http = createServer().on("upgrade", await listenerOf(clientOf(t, server)));
+    await once(http.listen(0, "127.0.0.1"), "listening");
+    t.after(() => http.close());
+
+    const ws = new WebSocket(`ws://127.0.0.1:${http.address().port}/`);
+    t.after(() => ws.terminate());
+    await once(ws, "open");
+    await until(() => server.seen.report.length === 1);
+    assert.equal(server.seen.report[0].subarray(-3).toString(), "101");
+    ws.send("hello");
+    await once(ws, "message");
+    assert.equal(server.seen.release.length, 0);
+    ws.close();
+    await until(() => server.seen.release.length === 1);
+  });
+}

@@ -18,8 +18,9 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use tollkeeper_engine::cold_sort::ColdSort;
-use tollkeeper_policy::envoy_names::{PlainNames, entry_name};
+use tollkeeper_policy::envoy_names::{PlainNames, attribute_name, entry_name};
 use tollkeeper_policy::maxima::{HANDLE_LIMITS_MAX, RULES_MAX, SLOTS_MAX};
+use tollkeeper_policy::{MASKED_ADDRESS, network_help};
 
 use super::yaml::{YamlNode, YamlValue};
 use super::{Diagnostic, Imported};
@@ -100,6 +101,21 @@ impl Importer {
         self.warn(key.line, text);
     }
 
+    /// Warns about a value that is a network. `envoyproxy/ratelimit` also compares such a value as
+    /// a string, so the rule is imported unchanged.
+    fn warn_network(&mut self, line: usize, level: &Level) {
+        if let Matcher::Value(value) = level.matcher()
+            && !level.key.contains(MASKED_ADDRESS)
+            && let Some(help) = network_help(&attribute_name(&level.key, 0), value)
+        {
+            let text = format!(
+                "`{value}` is a network, but values are compared as strings, so no address \
+                 matches; wherever the policy has this value, {help}"
+            );
+            self.warn(line, text);
+        }
+    }
+
     /// Reads a list of sibling entries and their descendants. `ancestors` holds their ancestors.
     fn read_descriptors(&mut self, list: &YamlNode, ancestors: &[Level]) -> Result<(), Diagnostic> {
         let YamlValue::List(list) = &list.value else {
@@ -153,6 +169,7 @@ impl Importer {
         mut level: Level,
         mut fields: Fields<'_>,
     ) -> Result<(), Diagnostic> {
+        self.warn_network(line, &level);
         let shadow = read_flag(&mut fields, "shadow_mode")?;
         let quota_mode = read_flag(&mut fields, "quota_mode")?;
         level.shares_counter = read_flag(&mut fields, "share_threshold")?;

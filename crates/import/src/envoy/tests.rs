@@ -61,10 +61,22 @@ fn the_importer_reports_what_a_policy_cannot_say() {
     ] {
         assert!(found.contains(expected), "{expected}\n{found}");
     }
-    assert!(
-        !found.contains("`y`") && !found.contains("`limit`") && !found.contains("10.0"),
-        "{found}"
-    );
+    assert!(!found.contains("`y`") && !found.contains("`limit`"), "{found}");
+}
+
+/// Regression: a rule for a network was imported without a warning, and matched no address.
+#[test]
+fn a_network_gets_a_warning_unless_envoy_sends_it_as_text() {
+    let rule = |key: &str| {
+        diagnostics(&format!(
+            "domain: d\ndescriptors:\n- key: {key}\n  value: 192.0.2.0/24\n\
+             \x20 rate_limit: {{ unit: day, requests_per_unit: 0 }}\n"
+        ))
+    };
+    let found = rule("remote_address");
+    assert!(found.contains("3: `192.0.2.0/24` is a network"), "{found}");
+    assert!(found.contains("`remote_address = \"192.0.2.*\"`"), "{found}");
+    assert_eq!(rule("masked_remote_address"), "");
 }
 
 #[test]

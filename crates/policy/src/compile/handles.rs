@@ -648,6 +648,7 @@ fn with_slots(limit: &Limit, slot_of: impl Fn(u16) -> Option<u16> + Copy) -> Lim
     }
 
     moved.pricing.costs.remap_slots(slot_of);
+    moved.pricing.status_slot = limit.pricing.status_slot.and_then(slot_of);
     for summand in &mut moved.pricing.summands {
         summand.weights.remap_slots(slot_of);
     }

@@ -83,6 +83,7 @@ struct SharedWindowParts<'a> {
     /// Which entries of the quota table are `block`. `None` without `otherwise`.
     blocks: Option<Values<bool>>,
     costs: Values<u64>,
+    status_slot: Option<u16>,
     scale: Option<Scale>,
     tier_slot: u16,
     answer: AnswerFrom,
@@ -110,6 +111,7 @@ impl SharedWindowParts<'_> {
             summands: self.summands.as_slice().into(),
             counts_requests: self.text.meter.as_ref().is_none_or(|meter| meter.value == REQUESTS),
             costs: self.costs.clone(),
+            status_slot: self.status_slot,
         }
     }
 
@@ -183,6 +185,7 @@ impl Compiler<'_> {
             role,
             blocks: role.otherwise.map(|_| quotas.flatten(&mut |leaf| *leaf == QuotaText::Blocked)),
             costs: costs.flatten(&mut |cost| *cost),
+            status_slot: self.intern_status(text),
             scale,
             tier_slot,
             answer: text.answer.map(|(answer, _)| answer).or(self.text.answer).unwrap_or_default(),
@@ -197,6 +200,12 @@ impl Compiler<'_> {
         let has_table = text.quotas.branches().iter().any(|branch| branch.by == Selector::Tier)
             || text.costs.branches().iter().any(|branch| branch.by == Selector::Tier);
         if has_table { self.intern_attribute(TIER) } else { 0 }
+    }
+
+    /// Returns the index of `status`, if the limit charges a cost by status after the response.
+    fn intern_status(&mut self, text: &LimitText) -> Option<u16> {
+        let has_table = text.costs.branches().iter().any(|by| by.selector_key.value == "status");
+        (has_table && text.charges_after_response()).then(|| self.intern_attribute("status"))
     }
 
     fn add_windows(

@@ -390,10 +390,15 @@ fn table_hint(first: &Route, second: &Route) -> Option<String> {
     });
     let name = name.filter(|_| is_ordered)?;
 
+    let (plain, suffixed) =
+        if first.covers_path(second) { (first, second) } else { (second, first) };
+    let fix = if plain.covers(suffixed) { "delete" } else { "delete or narrow" };
     Some(format!(
-        ", but each route reads `{name}` differently. If `per` has `:{name}`, select the requests \
-         with a table of routes instead of this list, as in `sliding.route = {{ \"{}\" = \"…\", \
-         \"{}\" = \"…\" }}`, so that both routes share a counter",
+        ", but each route reads `{name}` differently. Unless a limit has `:{name}` in `per`, \
+         {fix} `{}`. For such a limit, replace this list with a table of routes under the \
+         limit's kind, as in `sliding.route = {{ \"{}\" = \"…\", \"{}\" = \"…\" }}`, so that \
+         both routes share a counter",
+        suffixed.text(),
         first.text(),
         second.text()
     ))

@@ -321,7 +321,13 @@ impl<'a> Compiler<'a> {
         let problem = if let Err(problem) = attribute_value::check(attribute, text) {
             problem
         } else if text.strip_suffix('*').unwrap_or(text).contains('*') {
-            let help = "`*` at the end of a key matches any suffix, as in `\"claude-*\"`";
+            let literals: Vec<String> = text.split('*').map(regex_syntax::escape).collect();
+            let help = format!(
+                "a key can match only a prefix, as in `\"claude-*\"`; for this pattern, use a \
+                 separate limit with `on = {{ {attribute} = {{ regex = '^{}$' }} }}`, and put the \
+                 same condition in this limit's `except`",
+                literals.join(".*")
+            );
             TextProblem::new(format!("`*` is only allowed at the end of the key `{text}`"))
                 .with_help(help)
         } else if IpNetwork::parse(text).is_some() {

@@ -324,6 +324,7 @@ fn a_list_with_and_without_a_suffix_is_refused_with_the_table_that_works() {
         for list in [format!("['{plain}', '{suffixed}']"), format!("['{suffixed}', '{plain}']")] {
             for api in [limit_on(&list), format!("class.c = {list}")] {
                 let error = findings(&api).unwrap_err();
+                assert!(error.contains(&format!(" `{suffixed}`. For such a limit")), "{error}");
                 let table = error.split('`').find(|code| code.starts_with("sliding.route"));
                 let table = table.unwrap_or_else(|| panic!("{error}")).replace('…', "1/day");
                 let fixed = format!("limit.l = {{ per = [':id'], {table} }}");
@@ -332,6 +333,8 @@ fn a_list_with_and_without_a_suffix_is_refused_with_the_table_that_works() {
             }
         }
     }
+    let rule = findings("deny = [{ when = ['/t/{id}', '/t/{id}.{format}'] }]").unwrap_err();
+    assert!(rule.contains("delete `/t/{id}.{format}`"), "{rule}");
     assert!(findings(&limit_on("'/t/:id(.:format)'")).unwrap_err().contains("table of routes"));
     assert!(!findings(&limit_on("['/t/*', '/t/{id}.json']")).unwrap_err().contains("table"));
 }
@@ -361,7 +364,7 @@ fn a_member_in_brackets_is_another_parameter_than_a_number() {
     let keyed = deep.replace("fixed", "per = ['n'], fixed");
     for api in [&keyed, &deep.replace("on.n.min = 501", "on.n = 'a'")] {
         let error = charges(api, "/?page[a]=600", None).unwrap_err();
-        assert!(error.contains("no similar name such as `page[…]`"), "{error}");
+        assert!(error.contains("no similar name such as `page[]` or `page[0]`"), "{error}");
     }
 }
 
@@ -440,6 +443,7 @@ fn a_clear_for_free_requests_gets_a_warning() {
     for (clear, cost, warns) in [
         (success, "cost = 0", true),
         (success, "cost.attr.status = { '401' = 1, '*' = 0 }", true),
+        (success, "charge = 'reported', cost.attr.status = { '401' = 1, '*' = 0 }", false),
         (success, "cost.route = { '/help' = 0 }", false),
         (success, "cost.route = { '/login' = 1, '*' = 0 }", false),
         ("'POST /reset'", "cost.route = { '/reset' = 0 }", true),
@@ -450,5 +454,67 @@ fn a_clear_for_free_requests_gets_a_warning() {
     ] {
         let api = format!("limit.l = {{ sliding = '2/day', clear = {clear}, {cost} }}");
         assert_eq!(findings(&api).unwrap().contains("never reset the counter"), warns, "{api}");
+    }
+}
+
+fn assert_steps_pass(api: &str, steps: &str) {
+    let text = text_of(&format!("{api}\n[[test]]\napi = 'a'\nsteps = [{steps}]"));
+    let report = compile_text(&text).run_tests();
+    assert!(report.failed() == 0 && report.passed() > 0, "{api}\n{}", render_report(&report));
+}
+
+/// Regression: a check has no status, so it took the cost of `"*"`, and a cost of 0 always passed.
+#[test]
+fn a_limit_that_charges_reports_by_status_denies_checks_and_is_cleared() {
+    for cost in [
+        "cost.attr.status = { '401' = 1, '*' = 0 }",
+        "cost.attr.status = { '4*' = 1, '*' = 0 }",
+        "cost.attr.status = { '2*' = 0, '*' = 1 }",
+        "cost.range.status = { '400..499' = 1, '*' = 0 }",
+        "cost.route = { '/l'.attr.status = { '401' = 1, '*' = 0 }, '*' = 0 }",
+        "cost.attr.status = { '401'.route = { '/l' = 1, '*' = 0 }, '*' = 0 }",
+    ] {
+        for window in ["calendar = '2/month'", "sliding = '2/day', block = '1day'"] {
+            assert_steps_pass(
+                &format!(
+                    "limit.l = {{ {window}, charge = 'reported', \
+                     clear.status = '200', {cost} }}"
+                ),
+                "{ report = 'GET /l status=401' }, { report = 'GET /l status=204' },
+                 { send = 'GET /l', expect = 'allow', remaining = { l = 1 } },
+                 { report = 'GET /l status=401' }, { send = 'GET /l', expect = 'deny l' },
+                 { report = 'GET /l status=200' },
+                 { send = 'GET /l', expect = 'allow', remaining = { l = 2 } }",
+            );
+        }
+    }
+}
+
+#[test]
+fn a_check_that_is_free_for_every_status_passes_and_does_not_clear() {
+    assert_steps_pass(
+        "limit.l = { sliding = '1/day', charge = 'reported', clear.status = '200', \
+         cost.attr.status = { '401'.route = { '/help' = 0 }, '*' = 0 } }",
+        "{ report = 'GET /l status=401' }, { send = 'GET /help', expect = 'allow' },
+         { report = 'GET /help status=200' }, { send = 'GET /l', expect = 'deny l' }",
+    );
+}
+
+#[test]
+fn a_limit_that_charges_debt_by_status_denies_checks() {
+    assert_steps_pass(
+        "limit.l = { fixed = '1/day', charge = 'debt', cost.attr.status = { '2*' = 1, '*' = 0 } }",
+        "{ send = 'GET /', times = 2, expect = 'allow' },
+         { send = 'GET / status=200', expect = 'allow' }, { send = 'GET /', expect = 'deny l' }",
+    );
+}
+
+#[test]
+fn the_help_for_a_suffix_in_a_table_key_has_a_condition_that_works() {
+    let error = findings("limit.l.fixed.attr.n = { '*.a-b' = '1/s', '*' = '2/s' }").unwrap_err();
+    let on = error.split('`').find_map(|code| code.strip_prefix("on = "));
+    let fixed = limit_on(on.unwrap_or_else(|| panic!("{error}")));
+    for (value, count) in [("x.a-b", 1), ("xa-b", 0), ("x.a-bc", 0)] {
+        assert_eq!(charges(&fixed, "/", Some(value)).unwrap().len(), count, "{value}");
     }
 }

@@ -174,6 +174,11 @@ pub(crate) struct LimitText {
 }
 
 impl LimitText {
+    /// Returns whether the cost is charged by a later call than the check that admits the request.
+    pub(crate) fn charges_after_response(&self) -> bool {
+        matches!(self.charge, ChargeOn::Report | ChargeOn::Retroactive)
+    }
+
     /// Returns the name that counter keys are derived from: `was` if set, or else the limit's name.
     pub(crate) fn key_name(&self) -> &str {
         &self.payment.was.as_ref().unwrap_or(&self.name).value

@@ -15,37 +15,42 @@ pub(super) fn check_limit(limit: &LimitText, errors: &mut Errors) {
     let has_zero_cost = || limit.costs.leaves().contains(&&0);
     let Some(clears) = limit.clears.as_ref().filter(|_| has_zero_cost()) else { return };
 
-    if clears.iter().any(|entry| is_free(&limit.costs, entry)) {
+    if clears.iter().any(|entry| is_free(limit, &limit.costs, entry)) {
         let message = format!(
             "`clear` of `{}` matches requests whose check costs 0; they always pass, so their \
              reports never reset the counter",
             limit.name.value
         );
-        let help = "give these requests a cost of at least 1; a report that matches `clear` is \
-                    never charged";
+        let help = "to reset the counter from these requests, give them a cost of at least 1, \
+                    which also denies them during a lockout; to end a lockout, keep the cost of \
+                    0, and have your application reset the counter, as `tollkeeper reset` does";
         errors.warn(ErrorCode::Cost, limit.name.span, message, help);
     }
 }
 
 /// Returns whether the check costs 0 for a request that `entry` names.
-fn is_free(costs: &ValueTree<u64>, entry: &MatchText) -> bool {
+fn is_free(limit: &LimitText, costs: &ValueTree<u64>, entry: &MatchText) -> bool {
     let table = match costs {
         ValueTree::Leaf(cost) => return *cost == 0,
         ValueTree::Table(table) => table,
     };
 
-    // A check has no status.
+    // A check has no status. If the charge comes later, every status must cost 0.
     if table.selector_key.value == "status" {
-        return select(table, "").is_some_and(|costs| is_free(costs, entry));
+        if limit.charges_after_response() {
+            return table.entries.iter().all(|(_, costs)| is_free(limit, costs, entry));
+        }
+        return select(table, "").is_some_and(|costs| is_free(limit, costs, entry));
     }
     match &*named_values(entry, &table.selector_key.value) {
         [] => {
-            select(table, "").is_some() && table.entries.iter().all(|(_, all)| is_free(all, entry))
+            select(table, "").is_some()
+                && table.entries.iter().all(|(_, all)| is_free(limit, all, entry))
         }
         values => values
             .iter()
             .filter_map(|value| select(table, value))
-            .any(|costs| is_free(costs, entry)),
+            .any(|costs| is_free(limit, costs, entry)),
     }
 }
 

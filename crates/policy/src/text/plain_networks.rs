@@ -10,7 +10,8 @@ use super::comparison::Comparison;
 use super::error::Errors;
 use super::tree::Text;
 
-const MASKED_ADDRESS: &str = "masked_remote_address";
+/// The descriptor key whose value Envoy sends as a network.
+pub const MASKED_ADDRESS: &str = "masked_remote_address";
 
 /// The help text abbreviates a longer list of patterns.
 const SHOWN_PATTERNS_MAX: u32 = 4;
@@ -38,7 +39,7 @@ pub(super) fn check_condition(all: &[(Text, Vec<Comparison>)], errors: &mut Erro
 }
 
 /// Returns how a condition can match the addresses of `network`, or `None` if it is not a network.
-pub(crate) fn network_help(key: &str, network: &str) -> Option<String> {
+pub fn network_help(key: &str, network: &str) -> Option<String> {
     let (address, bits) = network.split_once('/')?;
     let bits: u32 = bits.parse().ok()?;
     let patterns = match address.parse().ok()? {

@@ -200,7 +200,7 @@ impl Handle {
         match limit.charge_for_check(facts, context, cache) {
             Ok(Some(charge)) => Applicability::Charged(charge),
             Ok(None) if limit.mode_for(facts, context) == Mode::Off => Applicability::Off,
-            Ok(None) if limit.pricing.is_zero_cost_for(facts) => {
+            Ok(None) if limit.pricing.is_zero_cost_check(facts) => {
                 Applicability::Skipped("the request is free".to_owned())
             }
             Ok(None) => Applicability::NoValue,
@@ -318,7 +318,8 @@ impl Handle {
             {
                 format!(
                     "attribute `{name}`{origin} has several values, or is ambiguous; send \
-                     `{parameter}` once, and no similar name such as `{parameter}[…]`"
+                     `{parameter}` once, and no similar name such as `{parameter}[]` or \
+                     `{parameter}[0]`"
                 )
             }
             ValueProblem::Ambiguous => {

@@ -296,14 +296,14 @@ impl Limit {
         Ok(Some(Charge { cost: self.cost(facts)?, ..charge }))
     }
 
-    /// Returns whether the request would be free without the attribute in `slot`.
+    /// Returns whether a check would be free without the attribute in `slot`.
     #[cold]
     fn is_zero_cost_without(&self, slot: usize, facts: &Facts<'_>) -> bool {
         let values: [_; SLOTS_MAX] = core::array::from_fn(|other| {
             facts.request.value(other as u16).filter(|_| other != slot)
         });
         let request = Request { values: &values, costs: &[] };
-        self.pricing.is_zero_cost_for(&Facts { request, ..*facts })
+        self.pricing.is_zero_cost_check(&Facts { request, ..*facts })
     }
 
     /// Returns the override for the request. If the key is unknown, only an override for all keys

@@ -21,6 +21,8 @@ pub struct Pricing {
     pub(crate) counts_requests: bool,
     /// The cost per unit of the meter.
     pub(crate) costs: Values<u64>,
+    /// The slot of `status`, if the cost depends on the status and is charged after the response.
+    pub(crate) status_slot: Option<u16>,
 }
 
 impl Pricing {
@@ -52,6 +54,22 @@ impl Pricing {
     /// Returns whether the policy makes this request free with a `cost` of 0.
     pub(in crate::runtime) fn is_zero_cost_for(&self, facts: &Facts<'_>) -> bool {
         self.costs.find(facts) == Ok(Some(&0))
+    }
+
+    /// Returns whether the policy makes this check free. A check that precedes its status is free
+    /// only if every status would cost 0.
+    pub(in crate::runtime) fn is_zero_cost_check(&self, facts: &Facts<'_>) -> bool {
+        match self.status_slot {
+            Some(slot) if facts.value(slot).is_none_or(<[u8]>::is_empty) => {
+                self.costs.is_for_every_value(&0, slot, Some(facts))
+            }
+            _ => self.is_zero_cost_for(facts),
+        }
+    }
+
+    /// Returns whether every request has a status for which the cost is above 0.
+    pub(in crate::runtime) fn is_free_only_by_status(&self) -> bool {
+        self.status_slot.is_some_and(|slot| !self.costs.is_for_every_value(&0, slot, None))
     }
 
     /// Returns whether a resolved charge with this effect and cost is that of a free request.

@@ -124,6 +124,52 @@ impl<T> Values<T> {
         true
     }
 
+    /// Returns whether the request gets `expected` for every value of the attribute in `slot`.
+    /// Without `facts`, returns `false` only if that is true of no request.
+    pub(in crate::runtime) fn is_for_every_value(
+        &self,
+        expected: &T,
+        slot: u16,
+        facts: Option<&Facts<'_>>,
+    ) -> bool
+    where
+        T: PartialEq,
+    {
+        match self {
+            Self::Constant(value) => value == expected,
+            Self::Conditional { root, .. } => self.leads_to(*root, expected, slot, facts),
+        }
+    }
+
+    /// Evaluates [`Self::is_for_every_value`] for the subtree at `node`.
+    fn leads_to(&self, node: NextNode, expected: &T, slot: u16, facts: Option<&Facts<'_>>) -> bool
+    where
+        T: PartialEq,
+    {
+        let choice = match node {
+            NextNode::Value(index) => return self.all().get(usize::from(index)) == Some(expected),
+            NextNode::NoValue => None,
+            NextNode::Choice(index) => self.choices().get(usize::from(index)),
+        };
+        let Some(choice) = choice else { return false };
+
+        let leads = |next: &NextNode| self.leads_to(*next, expected, slot, facts);
+        match (choice, facts) {
+            (Choice::Attribute { slot: own, entries, prefixes, default, .. }, _)
+                if *own == slot || facts.is_none() =>
+            {
+                let keyed = entries.iter().chain(prefixes.iter()).map(|(_, next)| next);
+                let mut all = keyed.chain([default]);
+                if *own == slot { all.all(leads) } else { all.any(leads) }
+            }
+            (Choice::Tier { entries, default }, None) => entries.iter().chain(default).any(leads),
+            (Choice::Routes { entries, default }, None) => {
+                entries.iter().map(|(_, next)| next).chain([default]).any(leads)
+            }
+            _ => facts.is_some_and(|facts| choice.next(facts).is_ok_and(|next| leads(&next))),
+        }
+    }
+
     pub(crate) fn all(&self) -> &[T] {
         match self {
             Self::Constant(value) => core::slice::from_ref(value),

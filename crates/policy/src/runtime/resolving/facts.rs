@@ -537,7 +537,7 @@ impl PartialRequest<'_> {
 
     /// Returns whether the limit's cost is zero, whatever the unknown values are.
     fn is_certainly_free(&self, limit: &Limit) -> bool {
-        limit.pricing.is_zero_cost_for(self.facts)
+        limit.pricing.is_zero_cost_check(self.facts)
             && limit.pricing.costs.choices_for(self.facts).all(|choice| self.is_certain(choice))
     }
 

@@ -184,7 +184,7 @@ impl Handle {
                     // A limit that is off or free still counts as a match. Otherwise its tables
                     // exclude the request.
                     resolved.unmatched &=
-                        limit.mode != Mode::Off && !limit.pricing.is_zero_cost_for(&facts);
+                        limit.mode != Mode::Off && !limit.pricing.is_zero_cost_check(&facts);
                     resolved.is_unbilled |= limit.may_miss_totals(&facts, context);
                     continue;
                 }

@@ -25,7 +25,7 @@ impl Limit {
         cache: &mut RequestCache<'_>,
     ) -> Result<Option<Charge>, ChargeError> {
         match self.charge(facts, context, cache) {
-            Ok(Some(charge)) if charge.cost == 0 && self.pricing.is_zero_cost_for(facts) => {
+            Ok(Some(charge)) if charge.cost == 0 && self.pricing.is_zero_cost_check(facts) => {
                 let slots = self
                     .keys
                     .parts
@@ -41,7 +41,7 @@ impl Limit {
                     ..charge
                 }))
             }
-            Err(ChargeError::Value(_)) if self.pricing.is_zero_cost_for(facts) => Ok(None),
+            Err(ChargeError::Value(_)) if self.pricing.is_zero_cost_check(facts) => Ok(None),
             other => other,
         }
     }
@@ -86,6 +86,8 @@ impl Limits {
         for (index, reading) in limits.iter().zip(readings.iter_mut()) {
             if let Some(limit) = self.get(usize::from(*index))
                 && limit.pricing.is_zero_cost(reading.effect, reading.cost)
+                // In shadow mode, a check that precedes its status also has a shadow charge of 0.
+                && !(limit.effect() == Effect::Shadow && limit.pricing.is_free_only_by_status())
             {
                 reading.fits = true;
                 reading.effect = limit.effect();

@@ -235,7 +235,7 @@ impl ObservedRequest<'_> {
         for summand in &limit.pricing.summands {
             self.record_lookups(&summand.weights, reads);
         }
-        if limit.pricing.is_zero_cost_for(facts) {
+        if limit.pricing.is_zero_cost_check(facts) {
             return MatchLevel::NoAmount;
         }
 
