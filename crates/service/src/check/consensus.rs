@@ -368,15 +368,12 @@ fn submit<F: FnMut() -> Now>(
         PathSelector::new(log, &service.state, view.pinned, version, log_health, earlier_reads);
     selector.refuses_billable = service.check.leave_state.refuses_billable();
 
-    let mut batch = core::mem::take(&mut requests.submission.batch);
-    batch.clear();
-    let mut readings = core::mem::take(&mut requests.submission.readings);
     let mut denied = 0;
     let mut deadline = None;
     let mut names = Vec::new();
     let totals = service.state.totals();
     totals.prefetch_customers(&requests.charges);
-    requests.submission.begin_batch(clock);
+    let (mut batch, mut readings) = requests.submission.begin_batch(clock);
 
     for index in 0..requests.len() {
         if !matches!(requests.items[index].stage, ItemStage::New) {
@@ -432,12 +429,9 @@ fn submit<F: FnMut() -> Now>(
     if denied > 0 {
         log.count_shortcuts(denied);
     }
+    requests.submission.end_batch(batch, readings, selector.has_other_commands);
     let left = deadline.map(|deadline| deadline.since(clock.refresh().time).get());
     let flush_wait = requests.submission.flush_wait.take();
-    requests.submission.has_other_commands =
-        selector.has_other_commands || requests.submission.has_more;
-    requests.submission.batch = batch;
-    requests.submission.readings = readings;
     let batch = &requests.submission.batch;
     (!batch.commands.is_empty()).then(|| log.submit(batch, version, left, flush_wait))
 }

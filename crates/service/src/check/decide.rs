@@ -20,7 +20,7 @@ use tollkeeper_policy::{OperatorChange, Scratch, SetCounter, SetCounters};
 
 use crate::observe::activity::OffenderRecorder;
 use crate::observe::denial_spans::DenialRecorder;
-use crate::{CheckError, Service, TokenValidity};
+use crate::{CheckError, LoadedPolicy, Service, TokenValidity};
 
 use super::billing::mode_gaps::record_unbilled_gaps;
 use super::billing::names::{is_for_account, lacks_name, needs_account_priority};
@@ -359,7 +359,20 @@ impl Decider {
             self.log_change(requests.item(index), None, loaded);
         }
 
-        let Some(handle) = requests.item(index).handle(loaded) else { return false };
+        self.count_undecided(requests, index, error, now, loaded);
+        false
+    }
+
+    /// Counts a check or a report that failed, or failed open, with `error`.
+    fn count_undecided(
+        &mut self,
+        requests: &Requests,
+        index: usize,
+        error: CheckError,
+        now: Now,
+        loaded: &LoadedPolicy,
+    ) {
+        let Some(handle) = requests.item(index).handle(loaded) else { return };
         match requests.items[index].operation {
             Operation::Amend { amend: Amend::AddCost, .. } => {
                 self.count_unusable_attribute(requests.item(index), handle, &error, now, loaded);
@@ -385,6 +398,5 @@ impl Decider {
             }
             _ => {}
         }
-        false
     }
 }

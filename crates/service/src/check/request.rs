@@ -163,14 +163,33 @@ pub(super) struct Submission {
 }
 
 impl Submission {
-    /// Prepares to build a command batch. One reading of the clock serves the deadlines of all its
-    /// commands.
-    pub(super) fn begin_batch<F: FnMut() -> Now>(&mut self, clock: &mut DecisionClock<F>) {
+    /// Prepares to build a command batch, and lends out an empty batch and the scratch space for
+    /// readings. One reading of the clock serves the deadlines of all the batch's commands.
+    #[inline(always)]
+    pub(super) fn begin_batch<F: FnMut() -> Now>(
+        &mut self,
+        clock: &mut DecisionClock<F>,
+    ) -> (CommandBatch, Vec<Reading>) {
         self.has_more = false;
         if self.has_deadlines {
             // The process may have been paused since the requests arrived.
             clock.refresh();
         }
+        self.batch.clear();
+        (core::mem::take(&mut self.batch), core::mem::take(&mut self.readings))
+    }
+
+    /// Takes back what [`Self::begin_batch`] has lent out.
+    #[inline(always)]
+    pub(super) fn end_batch(
+        &mut self,
+        batch: CommandBatch,
+        readings: Vec<Reading>,
+        has_other_commands: bool,
+    ) {
+        self.batch = batch;
+        self.readings = readings;
+        self.has_other_commands = has_other_commands || self.has_more;
     }
 }
 
