@@ -4,8 +4,14 @@ local tollkeeper = require "tollkeeper"
 
 -- HAProxy closes a Lua socket when its request ends, so each check opens a new connection.
 local client = tollkeeper.new {
-  -- haproxy.cfg proxies these sockets to the nodes, and adds TLS.
-  nodes = { { host = "unix@node-1.sock" }, { host = "unix@node-2.sock" }, { host = "unix@node-3.sock" } },
+  -- Each `proxy` is a `listen` section of haproxy.cfg, which forwards to a node and adds TLS.
+  nodes = {
+    { proxy = "node-1", host = "127.0.74.1", port = 8079 },
+    { proxy = "node-2", host = "127.0.74.2", port = 8079 },
+    { proxy = "node-3", host = "127.0.74.3", port = 8079 },
+  },
+  -- HAProxy's health checks find the leader.
+  prefer_leader = false,
   timeout = 1000, seconds = true,
   -- Respond with 500 to a wrong API name, token or permission, instead of failing open.
   fail_on_setup_error = true,
@@ -22,11 +28,21 @@ core.register_task(function()
   while true do
     core.msleep(500)
     for index, node in ipairs(client.nodes or {}) do
-      local probe = core.backends.leader.servers[node.host:match("node%-%d+")]
+      local probe = core.backends.leader.servers[node.proxy]
       if probe and probe:get_stats().status == "UP" and not client.alone then client.current = index end
     end
   end
 end)
+
+-- Whether the client has ever reached one of HAProxy's own listeners. They accept connections even in an outage.
+---@return boolean
+local function has_reached_a_proxy()
+  for _, node in ipairs(client.nodes or {}) do
+    local proxy = core.proxies[node.proxy]
+    if not node.proxy or proxy and proxy:get_stats().stot > 0 then return true end
+  end
+  return not client.nodes
+end
 
 -- All values of a header. HAProxy indexes them from 0.
 local function joined(lines)
@@ -53,9 +69,16 @@ core.register_action("toll_check", { "http-req" }, function(txn, api)
   }
   local answer = client:check(api, values)
   if answer.failed then core.Alert("tollkeeper: " .. answer.failed) end
+  if answer.failed and client.fail_on_setup_error and not has_reached_a_proxy() then
+    core.Alert("tollkeeper: the `nodes` in gate.lua must match the `bind` lines of HAProxy's `listen` sections")
+    return txn:done(txn:reply { status = 500 })
+  end
   if answer.allowed then
     txn:set_var("txn.allowed", true)
     txn:set_priv(answer.headers)
+    for _, header in ipairs(answer.headers) do
+      if header[2] ~= "" then txn:set_var("txn.toll_header_" .. header[1]:lower():gsub("%W", "_"), header[2]) end
+    end
     local key = txn:get_var("txn.toll_request")
     if not key then return core.Alert("tollkeeper: add `filter lua.toll_finish` to the frontend") end
     if answer.report or answer.permit then

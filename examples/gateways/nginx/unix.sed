@@ -8,6 +8,8 @@ user www-data;
 /# nginx has no health checks/,/# has marked all three as down/d
 /# Each call goes to the ready nodes/d
 /ready-nodes\$toll_route/d
+/# If no node was ready for the check/,/^$/d
+/toll_skipped_attempts/d
 / x  *@tollkeeper;/d
 s|server 127\.0\.0\.1:7443;|server unix:/run/tollkeeper/http.sock;|
 /server 127\.0\.0\..:7443/d

@@ -21,13 +21,23 @@ use self::application::Application;
 use self::caller::Caller;
 use self::cases::{ALL_GATEWAYS, NGINX_ONLY, Seen};
 use self::counters::Counters;
-use super::front::{front_with, installed};
+use super::front::{Files, front_with, installed};
 use super::guides::GUIDE_NGINX;
 use super::ingress::INGRESS;
 use super::{CADDY, ENVOY, Gateway, HAPROXY, NGINX, NGINX_LUA, NGINX_NJS, ROOT, TRAEFIK};
 
 /// How long a test waits for a report or a release that must not arrive.
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
+
+/// The example for nginx without modules, which finds no ready node and falls back to any node.
+const NGINX_NOT_READY: Gateway = Gateway { prepare: mark_ready_nodes_down, ..NGINX };
+
+fn mark_ready_nodes_down(files: &mut Files) {
+    let config = files.get_mut("nginx.conf").unwrap();
+    let (start, down) = ("upstream ready-nodes {", "server 127.0.0.1:7443 down; }");
+    assert!(config.contains(start));
+    *config = config.replace(start, &format!("{start} {down} upstream unused {{"));
+}
 
 /// The cells of one gateway, by case.
 type Column = BTreeMap<String, String>;
@@ -133,6 +143,7 @@ tests! {
     "needs a gateway; .ci/run runs it":
     nginx_of_the_guide: "Guide", GUIDE_NGINX, "nginx.conf";
     nginx_plain: "`nginx`", NGINX, "nginx.conf";
+    nginx_not_ready: "`nginx` with no ready node", NGINX_NOT_READY, "nginx.conf";
     nginx_njs: "`nginx-njs`", NGINX_NJS, "nginx.conf";
     nginx_lua: "`nginx-lua`", NGINX_LUA, "nginx-lua.conf";
     nginx_ingress: "`ingress-nginx` (emulated)", INGRESS, "nginx-lua.conf";

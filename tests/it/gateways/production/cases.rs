@@ -48,6 +48,7 @@ pub(super) const ALL_GATEWAYS: &[Case] = &[
 
 pub(super) const NGINX_ONLY: &[Case] = &[
     ("`index`", |caller| one(caller, "GET", "/site/", 200, "home")),
+    ("Missing static file", missing_file),
     ("`rewrite`", |caller| one(caller, "POST", "/old/ok", 200, "hello")),
     ("`try_files` to a named location", |caller| one(caller, "POST", "/named/", 200, "hello")),
     ("`proxy_intercept_errors`", |caller| one(caller, "POST", "/intercept/", 404, "not here")),
@@ -80,6 +81,12 @@ fn seen(method: &'static str, allowed: u64, status: u16) -> Seen {
 fn one(caller: &Caller<'_>, method: &'static str, path: &str, status: u16, body: &str) -> Seen {
     caller.expect(method, path, status, body);
     seen(method, 1, status)
+}
+
+/// Regression: with no ready node, a response that nginx generated itself was not reported.
+fn missing_file(caller: &Caller<'_>) -> Seen {
+    assert_eq!(caller.send("GET", "/assets/missing.css", &[]).status, 404);
+    seen("GET", 1, 404)
 }
 
 /// Regression: a failed login was reported with the error page's status, and cleared the lockout.
@@ -173,7 +180,8 @@ fn upstream_fails(caller: &Caller<'_>) -> Seen {
     let response = caller.send("POST", "/v1/crash", &[]);
     assert!([502, 503].contains(&response.status), "{response:?}");
     assert_eq!(response.body.trim(), "sorry");
-    seen("POST", 1, response.status)
+    let remarks = if has_policy_headers(&response) { Vec::new() } else { vec!["no headers"] };
+    Seen { remarks, ..seen("POST", 1, response.status) }
 }
 
 fn streaming(caller: &Caller<'_>) -> Seen {
