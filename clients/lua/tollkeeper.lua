@@ -1067,8 +1067,8 @@ function tollkeeper.nginx.finish()
     local grpc_status = var.upstream_trailer_grpc_status or var.upstream_http_grpc_status
       or is_grpc(var.upstream_http_content_type) and GRPC_CANCELLED or nil
     -- An error page must not hide an upstream server's 4xx, such as a failed login. nginx puts a comma after an attempt
-    -- that it retried, and a colon before an internal redirect.
-    local client_error = ((var.upstream_status or "") .. " :"):match("(4%d%d) :")
+    -- that it retried, and a colon before an internal redirect. A 404 commonly selects a fallback, whose status counts.
+    local client_error = ((var.upstream_status or ""):gsub("404", "") .. " :"):match("(4%d%d) :")
     state.report.status = tollkeeper.reported_status(tonumber(client_error or var.status), grpc_status)
   end
   -- The log phase cannot use sockets, so a timer calls Tollkeeper.

@@ -183,8 +183,9 @@ function deny(r, answer) {
  */
 function reportedStatus(r, status) {
     // An error page must not hide an upstream server's 4xx, such as a failed login. nginx puts a comma after an
-    // attempt that it retried, and a colon before an internal redirect.
-    const clientError = /(4\d\d)( :|$)/.exec(r.variables.upstream_status || '');
+    // attempt that it retried, and a colon before an internal redirect. A 404 commonly selects a fallback, whose
+    // status counts.
+    const clientError = /(?!404)(4\d\d)( :|$)/.exec(r.variables.upstream_status || '');
     if (clientError) {
         return Number(clientError[1]);
     }

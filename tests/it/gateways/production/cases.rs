@@ -58,6 +58,7 @@ pub(super) const NGINX_ONLY: &[Case] = &[
     ("`error_page` replaces a 401 with another upstream's 404", |caller| {
         failed_login(caller, "/login/custom", 404, "missing")
     }),
+    ("`error_page` falls back after a 404", |caller| one(caller, "GET", "/fallback/", 200, "home")),
     ("Upstream is retried after a 404", |caller| one(caller, "GET", "/missing/once", 200, "hello")),
     ("`error_page` after a timeout", |caller| one(caller, "POST", "/slow/hang", 504, "sorry")),
     ("`error_page` to a backup upstream", |caller| one(caller, "POST", "/backup/", 200, "hello")),
