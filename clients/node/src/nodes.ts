@@ -257,7 +257,10 @@ export class Nodes {
     const answered = (body: Reader): void => {
       prepare((node.hello = answers.hello(body)));
     };
-    connection.send(Op.hello, Flag.retries | Flag.subjects | Flag.mayReorder, writeHello, { answered, failed });
+    connection.send(Op.hello, Flag.retries | Flag.subjects | Flag.mayReorder, writeHello, {
+      answered,
+      failed,
+    });
   }
 
   private openSession(
