@@ -93,12 +93,17 @@ impl Placement {
         self.peers.retain(|node, _| is_member(*node));
     }
 
-    /// Updates the round trip to `node`, and checks the rate of its clock.
+    /// Updates the round trip to `node`, detects a restart, and checks the rate of its clock.
     pub(crate) fn record_status(&mut self, node: NodeId, timing: StatusTiming) {
         let peer = self.peers.entry(node).or_default();
         let sample = timing.received_at.saturating_sub(timing.requested_at);
         let estimate = peer.round_trip_nanos.map_or(sample, |known| known.min(sample));
         peer.round_trip_nanos = Some(estimate + (sample - estimate) / ROUND_TRIP_SMOOTHING);
+
+        // A restart can fall between two rounds, so that no round finds the peer unhealthy.
+        if peer.clock_samples.back().is_some_and(|last| last.incarnation != timing.incarnation) {
+            peer.healthy_since = None;
+        }
 
         // The peer read its clock between each request and its response. So no network delay can
         // make a correct clock advance by more than the time from an earlier request until now.
@@ -229,6 +234,21 @@ mod tests {
             placement.is_eligible(2, SHORTEST, second * SECOND)
         };
         assert_eq!((0..20).find(is_eligible), Some(10));
+    }
+
+    #[test]
+    fn a_restart_between_two_rounds_restarts_the_probation() {
+        let mut placement = Placement::default();
+        let is_eligible = |second: &u64| {
+            let now = second * SECOND;
+            let incarnation = if *second < 4 { 1 } else { 2 };
+            let timing =
+                StatusTiming { requested_at: now, received_at: now, peer_raw: now, incarnation };
+            placement.record_status(2, timing);
+            placement.record_health(2, true, now);
+            placement.is_eligible(2, SHORTEST, now)
+        };
+        assert_eq!((0..20).find(is_eligible), Some(9));
     }
 
     #[test]
