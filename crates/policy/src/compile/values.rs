@@ -18,6 +18,7 @@ use tollkeeper_engine::quota::{Kind, UNITS_MAX};
 use crate::maxima::VALUES_MAX;
 use crate::range::{NumberRange, parse_unsigned};
 use crate::runtime::address::IpNetwork;
+use crate::runtime::regex::Regex;
 use crate::runtime::router::RouteSetId;
 use crate::runtime::scale::{Scale, scale_quota};
 use crate::runtime::values::{Choice, NextNode, TableEntry, Values};
@@ -321,7 +322,7 @@ impl<'a> Compiler<'a> {
         let problem = if let Err(problem) = attribute_value::check(attribute, text) {
             problem
         } else if text.strip_suffix('*').unwrap_or(text).contains('*') {
-            let literals: Vec<String> = text.split('*').map(regex_syntax::escape).collect();
+            let literals: Vec<String> = text.split('*').map(Regex::escape).collect();
             let help = format!(
                 "a key can match only a prefix, as in `\"claude-*\"`; for this pattern, use a \
                  separate limit with `on = {{ {attribute} = {{ regex = '^{}$' }} }}`, and put the \

@@ -75,6 +75,11 @@ impl Regex {
         Ok(Self { source: source.into(), automaton: automaton.map_err(|_| RegexError::TooLarge)? })
     }
 
+    /// Returns an expression that matches `text` literally.
+    pub(crate) fn escape(text: &str) -> String {
+        regex_syntax::escape(text)
+    }
+
     /// Returns the memory usage of the automaton.
     pub(crate) fn memory_usage(&self) -> usize {
         self.automaton.memory_usage()
