@@ -89,7 +89,8 @@ impl Relocation {
             DiscoveryMode::Sentinel => self.library.starts_with(NODE_REDIS),
         };
         if needs_signal && service.replies_early() && peer != Peer::UnixSocket {
-            let (address, library) = (peer.ip(), self.library.clone());
+            let address = peer.ip();
+            let library = self.library.clone();
             service.redis_overview().record_discovery(DiscoveryClient { address, library, mode });
         }
     }
@@ -122,7 +123,8 @@ impl Relocation {
             return RelocationStep::Serve;
         };
 
-        let (address, library) = (peer.ip(), &self.library);
+        let address = peer.ip();
+        let library = &self.library;
         let uses = |mode| {
             overview.has_discovered(&DiscoveryClient { address, library: library.clone(), mode })
         };
