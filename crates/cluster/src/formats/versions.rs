@@ -132,6 +132,7 @@ const VERSIONS: &[Version] = &[
         required_by_change: OperatorChange::has_format_7_credit_changes,
         ..FIRST
     },
+    Version { apply_version: CORRECTIONS_APPLY_VERSION, protocol: 11, language: 8, ..FIRST },
 ];
 
 const _: () = assert!(
@@ -177,6 +178,9 @@ pub const BILLING_APPLY_VERSION: u8 = 8;
 /// From this version on, reservations create holds. No command shows that, so all entries use this
 /// version once every member supports it.
 pub const HOLDS_APPLY_VERSION: u8 = 9;
+
+/// The apply version that release 0.6.0 adds.
+pub const CORRECTIONS_APPLY_VERSION: u8 = 10;
 
 /// Required by a batch of operator changes.
 pub const CHANGE_BATCH_APPLY_VERSION: u8 = 6;
