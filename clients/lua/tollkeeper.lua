@@ -376,9 +376,16 @@ local function open(socket, node, client)
     if not done then return nil, why, true end
   end
   done, why = socket:sslhandshake(false, tls.name or host, tls.verify ~= false)
-  if done then return done end
-  -- nginx starts the message of a failed verification with OpenSSL's error number.
-  return nil, why, why == "certificate host mismatch" or tostring(why):find("^%d+: ") ~= nil
+  if not done then
+    -- nginx starts the message of a failed verification with OpenSSL's error number.
+    return nil, why, why == "certificate host mismatch" or tostring(why):find("^%d+: ") ~= nil
+  end
+  -- If the handshake completes without waiting for the network, some versions of lua-nginx-module report success
+  -- even though verification has failed. They do close the socket.
+  if socket.getreusedtimes and not socket:getreusedtimes() then
+    return nil, "the server's certificate failed verification", true
+  end
+  return done
 end
 
 ---@param client table

@@ -101,6 +101,28 @@ fn a_certificate_with_another_name_gets_500() {
     assert_eq!(status, 500);
 }
 
+/// Regression: the client failed open if nginx lost the verification error, which happens when the
+/// server's part of the handshake arrives before nginx's first read. This socket always loses it.
+#[test]
+#[ignore = "needs a gateway; .ci/run runs it"]
+fn a_verification_error_that_nginx_loses_gets_500() {
+    let directory = Directory::new("setup-lost-verification");
+    let daemon = daemon(&directory.write("policy.toml", POLICY));
+    for (name, expected) in [("other", 500), ("tollkeeper", 200)] {
+        let options = format!(
+            "tls = {{ name = '{name}', directory = client.tls.directory }},
+            socket = function()
+                local socket = ngx.socket.tcp()
+                local handshake = socket.sslhandshake
+                socket.sslhandshake = function(...) handshake(...) return true end
+                return socket
+            end"
+        );
+        let Some(status) = status_with_options(&daemon, &options, &[]) else { return };
+        assert_eq!(status, expected, "{name}");
+    }
+}
+
 /// Regression: `report` returned a table for a bad attribute, which the examples took for success.
 #[test]
 #[ignore = "needs a gateway; .ci/run runs it"]
