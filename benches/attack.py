@@ -2,9 +2,10 @@
 """Usage: attack.py [--seconds S] [--rounds N] BINARY...
 
 Measures the legitimate checks on connections where nine of ten checks are an attack: either one exhausted key,
-or new keys on a limit that is full. The load is saturating: four connections each keep two writes of 128 checks
-in flight, at a standalone node or at the leader of three. A check's latency is that of its write. Halfway through,
-an operator sets an override, and the last column has the longest wait for that command.
+or new keys on a limit that is full. For comparison, "keys that fit" are new keys on a limit with capacity.
+The load is saturating: four connections each keep two writes of 128 checks in flight, at a standalone node or at
+the leader of three. A check's latency is that of its write. Halfway through, an operator sets an override, and the
+last column has the longest wait for that command.
 
 The binaries alternate, and each figure is the median of the rounds. The client shares the machine with the servers,
 so compare the rows with each other, not with other benchmarks.
@@ -26,15 +27,17 @@ POLICY = """schema = 1
 [api.shop]
 class.customer = ["GET *"]
 class.anonymous = ["POST *"]
+class.uncapped = ["PUT *"]
 limit.customer = { on = "customer", per = ["key"], bucket = "1000000/s" }
 limit.anonymous = { on = "anonymous", per = ["key"], bucket = "5/hour", max_keys = 10000 }
+limit.uncapped = { on = "uncapped", per = ["key"], bucket = "5/hour" }
 """
 
 CONNECTIONS = 4
 WRITES_IN_FLIGHT = 2
 CHECKS_PER_WRITE = 128
 LEGITIMATE = range(0, CHECKS_PER_WRITE, 10)
-ATTACKS = ("none", "exhausted key", "new keys")
+ATTACKS = ("none", "exhausted key", "new keys", "keys that fit")
 
 HEADER = struct.Struct("<IHHQ")
 HELLO, PREPARE, CHECK = 0x01, 0x04, 0x10
@@ -50,9 +53,10 @@ class Connection:
         self.socket = socket.create_connection((node.host, node.ports["listen"]))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.call(HELLO, MAY_REORDER, b"TOLL" + struct.pack("<HH", 1, 1) + b"\0\0\0\0")
-        customer, anonymous = (self.call(PREPARE, 0, b"\x04shop" + name) for name in (b"\x08customer", b"\x09anonymous"))
+        attacked = b"\x08uncapped" if attack == "keys that fit" else b"\x09anonymous"
+        customer, anonymous = (self.call(PREPARE, 0, b"\x04shop" + name) for name in (b"\x08customer", attacked))
 
-        self.is_flood = attack == "new keys"
+        self.is_flood = attack in ("new keys", "keys that fit")
         self.sent_at: deque[float] = deque()
         self.input = bytearray()
         self.frames = bytearray()
