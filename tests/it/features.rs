@@ -148,9 +148,18 @@ const OF_FORMAT_7: &[Use] = &[
     Command("credits revoke shop.credits --id order-2 --refunded 5"),
 ];
 
+/// Format 8 changes how entries are applied. No policy or command in this table needs it.
+const OF_FORMAT_8: &[Use] = &[];
+
 /// The features by the data format of the release that has brought them.
-const FEATURES: [(u8, &[Use]); 5] =
-    [(3, OF_FORMAT_3), (4, OF_FORMAT_4), (5, OF_FORMAT_5), (6, OF_FORMAT_6), (7, OF_FORMAT_7)];
+const FEATURES: [(u8, &[Use]); 6] = [
+    (3, OF_FORMAT_3),
+    (4, OF_FORMAT_4),
+    (5, OF_FORMAT_5),
+    (6, OF_FORMAT_6),
+    (7, OF_FORMAT_7),
+    (8, OF_FORMAT_8),
+];
 
 const _: () = assert!(FEATURES[FEATURES.len() - 1].0 == LATEST_FORMAT, "list the new features");
 
@@ -352,9 +361,6 @@ fn beside_format_7_a_cluster_takes_exactly_what_that_release_knows() {
 
     let later = FEATURES.iter().filter(|(needed, _)| *needed > 7);
     let later: Vec<Use> = later.flat_map(|(_, uses)| uses.iter().copied()).collect();
-    if later.is_empty() {
-        return;
-    }
     fleet.make_leader(0);
     assert_requires_upgrade(&fleet, &later);
     upgrade_third(&mut fleet);

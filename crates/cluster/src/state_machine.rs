@@ -43,7 +43,8 @@ use tollkeeper_policy::ChangeResult;
 use crate::early::EarlyReplies;
 use crate::formats::entry::{Action, EntryData, Malformed, ProposalId, has_batches};
 use crate::formats::versions::{
-    BILLING_APPLY_VERSION, HOLDS_APPLY_VERSION, UNITS_APPLY_VERSION, WALL_TIME_STEPS_APPLY_VERSION,
+    BILLING_APPLY_VERSION, CORRECTIONS_APPLY_VERSION, HOLDS_APPLY_VERSION, UNITS_APPLY_VERSION,
+    WALL_TIME_STEPS_APPLY_VERSION,
 };
 use crate::host::{ChangeRefusal, Clocks, Host};
 use crate::proposals::Proposals;
@@ -121,6 +122,7 @@ impl StateMachine {
         host.state().set_share_bound(None);
         host.state().totals().enable_legacy_rules();
         host.state().set_holds_enabled(false);
+        host.state().totals().set_format_8(false);
 
         Self {
             host,
@@ -253,7 +255,8 @@ impl StateMachine {
         // Every entry sets these flags from its apply version. Until the next entry, derive them
         // from the snapshot's format, so that a leader knows that the members were upgraded. Format
         // 4 implies `UNITS_APPLY_VERSION` (buckets keep their used units when a quota changes),
-        // format 6 `BILLING_APPLY_VERSION`, and format 7 `HOLDS_APPLY_VERSION`.
+        // format 6 `BILLING_APPLY_VERSION`, format 7 `HOLDS_APPLY_VERSION`, and format 8
+        // `CORRECTIONS_APPLY_VERSION`.
         let table = self.host.state().table();
         table.set_keeps_units(format >= Some(Format::Four.number()) || table.has_loaded_rates());
         if format >= Some(Format::Six.number()) {
@@ -261,6 +264,9 @@ impl StateMachine {
         }
         if format >= Some(Format::Seven.number()) {
             self.host.state().set_holds_enabled(true);
+        }
+        if format >= Some(Format::Eight.number()) {
+            self.host.state().totals().set_format_8(true);
         }
 
         self.applied = meta.last_log_id;
@@ -308,6 +314,9 @@ impl StateMachine {
         }
         if rules >= HOLDS_APPLY_VERSION {
             state.set_holds_enabled(true);
+        }
+        if rules >= CORRECTIONS_APPLY_VERSION {
+            state.totals().set_format_8(true);
         }
         if has_wall_time_steps {
             state.enable_wall_time_steps(self.now.time)
@@ -556,7 +565,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // The format records the active apply version, even if the contents would fit an older
         // format.
         let format = match active_version(&*self.host) {
-            HOLDS_APPLY_VERSION.. => Format::Seven,
+            CORRECTIONS_APPLY_VERSION.. => Format::Eight,
+            HOLDS_APPLY_VERSION => Format::Seven,
             BILLING_APPLY_VERSION => Format::Six,
             rules => Format::four_if(rules >= UNITS_APPLY_VERSION),
         };

@@ -19,8 +19,8 @@ use tollkeeper_engine::batch::ANY_POLICY;
 
 use crate::formats::entry::{ProposedBatch, TOO_NEW};
 use crate::formats::versions::{
-    BILLING_APPLY_VERSION, FIRST_APPLY_VERSION, HOLDS_APPLY_VERSION, OLDEST_RELEASED_APPLY_VERSION,
-    UNITS_APPLY_VERSION, WALL_TIME_STEPS_APPLY_VERSION,
+    BILLING_APPLY_VERSION, CORRECTIONS_APPLY_VERSION, FIRST_APPLY_VERSION, HOLDS_APPLY_VERSION,
+    OLDEST_RELEASED_APPLY_VERSION, UNITS_APPLY_VERSION, WALL_TIME_STEPS_APPLY_VERSION,
 };
 use crate::host::Host;
 use crate::peer::Links;
@@ -45,7 +45,9 @@ pub enum OutdatedMember {
 pub fn active_version(host: &dyn Host) -> u8 {
     let state = host.state();
     let has_wall_time_steps = !state.wall_time_steps().all().is_empty();
-    if state.are_holds_enabled() {
+    if state.totals().has_format_8() {
+        CORRECTIONS_APPLY_VERSION
+    } else if state.are_holds_enabled() {
         HOLDS_APPLY_VERSION
     } else if !state.totals().has_legacy_rules() {
         BILLING_APPLY_VERSION
@@ -92,6 +94,7 @@ impl<'a, SM: RaftStateMachine<TypeConfig>> VersionGate<'a, SM> {
     pub(crate) fn min_for_entry(&self) -> u8 {
         let are_known = |rules: &u8| self.require(*rules).is_ok();
         [
+            CORRECTIONS_APPLY_VERSION,
             HOLDS_APPLY_VERSION,
             BILLING_APPLY_VERSION,
             WALL_TIME_STEPS_APPLY_VERSION,

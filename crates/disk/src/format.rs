@@ -37,6 +37,9 @@ pub enum Format {
     /// Adds holds, unit origins, grant ages, the retroactive charges of sessions, and policy
     /// language 8.
     Seven,
+    /// Records that a cluster has activated apply version 10. A standalone node needs this format
+    /// only for data that release 0.5.0 cannot read.
+    Eight,
 }
 
 const _: () = assert!(
@@ -46,7 +49,7 @@ const _: () = assert!(
 const _: () = assert!(LANGUAGE_MAX <= 8, "`Format::for_language` lacks a language");
 
 impl Format {
-    pub const LATEST: Self = Self::Seven;
+    pub const LATEST: Self = Self::Eight;
 
     /// Returns the version number that is stored in the instance file.
     pub const fn number(self) -> u32 {
@@ -56,6 +59,7 @@ impl Format {
             Self::Five => 5,
             Self::Six => 6,
             Self::Seven => 7,
+            Self::Eight => 8,
         }
     }
 
@@ -72,6 +76,7 @@ impl Format {
             Self::Five => &[6, 0, 0, 0, 9, 0, 5, 0, 0, 0],
             Self::Six => &[6, 0, 0, 0, 9, 0, 6, 0, 0, 0],
             Self::Seven => &[6, 0, 0, 0, 9, 0, 7, 0, 0, 0],
+            Self::Eight => &[6, 0, 0, 0, 9, 0, 8, 0, 0, 0],
         }
     }
 

@@ -179,7 +179,9 @@ pub const BILLING_APPLY_VERSION: u8 = 8;
 /// version once every member supports it.
 pub const HOLDS_APPLY_VERSION: u8 = 9;
 
-/// The apply version that release 0.6.0 adds.
+/// From this version on, billing follows the rules of data format 8, under which a correction is
+/// either applied or leaves a gap. No command shows that, so all entries use this version once every
+/// member supports it.
 pub const CORRECTIONS_APPLY_VERSION: u8 = 10;
 
 /// Required by a batch of operator changes.

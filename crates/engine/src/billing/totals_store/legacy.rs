@@ -44,6 +44,18 @@ impl Totals {
         self.has_format_7.store(has_format_7, Ordering::Relaxed);
     }
 
+    /// Returns whether the rules of format 8 apply. A standalone node always follows them, and a
+    /// cluster once all members support them.
+    #[inline]
+    pub fn has_format_8(&self) -> bool {
+        self.has_format_7() && self.has_format_8.load(Ordering::Relaxed)
+    }
+
+    /// Sets [`Self::has_format_8`]. All nodes of a cluster must call this at the same log entry.
+    pub fn set_format_8(&self, has_format_8: bool) {
+        self.has_format_8.store(has_format_8, Ordering::Relaxed);
+    }
+
     pub(super) fn add_as_format_5(
         &self,
         name: TotalKey,

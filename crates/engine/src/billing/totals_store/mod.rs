@@ -61,9 +61,10 @@ pub struct Totals {
     /// Indexed by limit id. See [`Self::set_strict`].
     strict: Box<[AtomicBool]>,
     is_in_use: AtomicBool,
-    /// This flag and `has_format_7` are read only by the `legacy` module.
+    /// This flag and the next two are read only by the `legacy` module.
     has_legacy_rules: AtomicBool,
     has_format_7: AtomicBool,
+    has_format_8: AtomicBool,
     bytes: AtomicU64,
     /// Everything except the customers. Its own `pages` field is empty.
     head: Box<Mutex<SavedTotals>>,
@@ -86,6 +87,7 @@ impl Totals {
             is_in_use: AtomicBool::new(false),
             has_legacy_rules: AtomicBool::new(false),
             has_format_7: AtomicBool::new(true),
+            has_format_8: AtomicBool::new(true),
             bytes: AtomicU64::new(0),
             head: Box::default(),
             pages: Box::new([const { Mutex::new(None) }; PAGES]),
