@@ -179,6 +179,10 @@ fn metrics(page: &str) -> Names {
         let labels: Vec<&str> = labels.filter(|label| *label != "le").collect();
         let labels = format!("{{{}}}", labels.join(",")).replace("{}", "");
         let (name, kind) = metric.split_once(' ').unwrap();
+        // The sum and the count of a summary lack its label.
+        if kind == "summary" && labels.is_empty() {
+            continue;
+        }
         let help = between(page, &format!("# HELP {name} "), &['\n'])[0];
         let meaning = help.split_inclusive(". ").next().unwrap().trim_end();
         found.insert(format!("- `{name}{labels}` ({kind}): {}", escaped(meaning)));

@@ -41,30 +41,37 @@ use crate::releases::RELEASES;
 
 /// Names of a release that may be gone.
 struct Exception {
-    release: &'static str,
+    /// `None` for all releases.
+    release: Option<&'static str>,
     /// The start of the names.
     names: &'static str,
     /// The name that must stand under the same heading instead.
     instead: &'static str,
 }
 
-const EXCEPTIONS: [Exception; 6] = [
+const EXCEPTIONS: [Exception; 7] = [
+    // Prometheus reserves the label `quantile` for summaries. The series themselves are unchanged.
+    Exception {
+        release: None,
+        names: "tollkeeper_cluster_commit_seconds:gauge",
+        instead: "tollkeeper_cluster_commit_seconds:summary",
+    },
     // Only a hash of an identity's value is kept, because the value is often an API key.
     Exception {
-        release: "4ba7ea8",
+        release: Some("4ba7ea8"),
         names: "identities[].value:",
         instead: "identities[].hash:string",
     },
     // `counters` of `policy diff` has other words in 406ee3e. Where the two releases give one name
     // different meanings, 406ee3e holds.
-    Exception { release: "4ba7ea8", names: "counters=survive", instead: "survive:boolean" },
-    Exception { release: "4ba7ea8", names: "counters=restart", instead: "counters=new" },
-    Exception { release: "4ba7ea8", names: "counters=begin", instead: "change=added" },
-    Exception { release: "4ba7ea8", names: "counters=end", instead: "counters=gone" },
+    Exception { release: Some("4ba7ea8"), names: "counters=survive", instead: "survive:boolean" },
+    Exception { release: Some("4ba7ea8"), names: "counters=restart", instead: "counters=new" },
+    Exception { release: Some("4ba7ea8"), names: "counters=begin", instead: "change=added" },
+    Exception { release: Some("4ba7ea8"), names: "counters=end", instead: "counters=gone" },
     // This variable and `TOLLKEEPER_ADVERTISE_CLIENTS` never had an effect. The scenario's clusters
     // start with both.
     Exception {
-        release: "4ba7ea8",
+        release: Some("4ba7ea8"),
         names: "$TOLLKEEPER_ADVERTISE",
         instead: "$TOLLKEEPER_CLUSTER",
     },
@@ -150,8 +157,9 @@ fn list_of(release: &str) -> PathBuf {
 }
 
 fn is_excepted(release: &str, found: &Surface, heading: &str, name: &str) -> bool {
-    let fits =
-        |exception: &Exception| exception.release == release && name.starts_with(exception.names);
+    let fits = |exception: &Exception| {
+        exception.release.is_none_or(|only| only == release) && name.starts_with(exception.names)
+    };
     EXCEPTIONS.iter().any(|exception| fits(exception) && found.has(heading, exception.instead))
 }
 

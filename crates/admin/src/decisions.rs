@@ -7,7 +7,7 @@ use tollkeeper_service::observe::activity::{
 };
 
 use super::bodies::{DecisionPathRow, DecisionReport, NodeRow};
-use super::humanize::duration;
+use super::humanize::{duration, excluded_nodes};
 
 impl DecisionReport {
     pub(super) fn new(details: &BTreeMap<u64, NodeDetails>, nodes: &[NodeRow]) -> Self {
@@ -42,12 +42,7 @@ impl DecisionReport {
 
     /// Names the nodes whose checks are not included, if any.
     pub fn caveat(&self) -> Option<String> {
-        let nodes: Vec<String> = self.without.iter().map(u64::to_string).collect();
-        match &nodes[..] {
-            [] => None,
-            [node] => Some(format!("excluding node {node}")),
-            _ => Some(format!("excluding nodes {}", nodes.join(", "))),
-        }
+        excluded_nodes(&self.without)
     }
 }
 

@@ -70,6 +70,16 @@ pub fn bytes(bytes: u64) -> String {
     }
 }
 
+/// Names the nodes that a figure does not include, if any.
+pub(crate) fn excluded_nodes(nodes: &[u64]) -> Option<String> {
+    let nodes: Vec<String> = nodes.iter().map(u64::to_string).collect();
+    match &nodes[..] {
+        [] => None,
+        [node] => Some(format!("excluding node {node}")),
+        _ => Some(format!("excluding nodes {}", nodes.join(", "))),
+    }
+}
+
 /// Formats a number with thousands separators.
 pub fn thousands(number: u64) -> String {
     match number {

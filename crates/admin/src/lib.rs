@@ -55,6 +55,8 @@ mod top;
 
 mod decisions;
 
+mod stages;
+
 mod problems;
 
 mod redis;

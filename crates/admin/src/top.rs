@@ -1,7 +1,7 @@
 //! `POST /v1/top`, which merges the recent activity of all nodes into one report for the console
 //! and `tollkeeper top`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::cold_sort::ColdSort;
@@ -15,7 +15,9 @@ use tollkeeper_service::observe::activity::{
 };
 use tollkeeper_service::{Core, MemberStatus, RedisLimiter};
 
-use super::bodies::{DecisionReport, LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport};
+use super::bodies::{
+    DecisionReport, LimitLoad, NodeRow, OffenderRow, StageReport, TopQuery, TopReport,
+};
 use super::humanize::{bytes, rate, thousands};
 use super::input::{deserialize, invalid_request};
 use super::problems::current_problems;
@@ -51,12 +53,14 @@ impl TopReport {
 
         let offenders =
             |ranking| query_offenders(service.cluster_query(), query.span, ranking, &only);
-        let (mut details, memory, reports, denied, nearest) = tokio::join!(
+        let (mut details, memory, reports, denied, nearest, busiest, stages) = tokio::join!(
             service.cluster_query().details(),
             service.cluster_query().share_report(&loaded.policy),
             service.cluster_query().reports(),
             offenders(Ranking::Denied),
-            offenders(Ranking::Nearest)
+            offenders(Ranking::Nearest),
+            offenders(Ranking::Busiest),
+            service.cluster_query().stages()
         );
         // A node that reports without details is shown as an older release, so retry once in case
         // the details were only late.
@@ -72,6 +76,7 @@ impl TopReport {
         nearest.retain(|near| denied.value.iter().all(|offender| offender.key != near.key));
         let denied = top_selection.offender_rows(&denied.value, |offender| offender.score);
         let nearest = top_selection.offender_rows(&nearest, |offender| offender.percent().into());
+        let busiest = top_selection.busiest_rows(busiest.value);
 
         let ClusterTraffic { rates, history, loads: limit_traffics } = aggregate(&reports.value);
         let mut listed = top_selection.project_rows(&limit_traffics);
@@ -93,6 +98,8 @@ impl TopReport {
             limits_total,
             denied,
             nearest,
+            busiest,
+            stages: service.is_in_cluster().then(|| StageReport::new(&stages, &nodes)),
             answers: Some(DecisionReport::new(&details, &nodes)),
             alone: standalone.map(|local| local.profile.clone()),
             nodes,
@@ -134,6 +141,24 @@ impl<'a> TopSelection<'a> {
             .iter()
             .filter(|offender| offender.is_significant())
             .filter_map(|offender| self.offender_row(offender, score(offender)))
+            .take(OFFENDERS_MAX)
+            .collect()
+    }
+
+    /// Lists each key once per API, although several limits may count it.
+    fn busiest_rows(&self, mut offenders: Vec<Offender>) -> Vec<OffenderRow> {
+        let checks = |offender: &Offender| offender.score.saturating_sub(offender.error);
+        offenders.retain(Offender::is_significant);
+        offenders.cold_sort_by_key(|offender| {
+            (core::cmp::Reverse(checks(offender)), offender.subject.limit())
+        });
+
+        let mut listed = BTreeSet::new();
+        offenders
+            .iter()
+            .filter_map(|offender| self.offender_row(offender, checks(offender)))
+            .filter(|row| listed.insert((row.api.clone(), row.hash.clone())))
+            .map(|row| OffenderRow { error: 0, ..row })
             .take(OFFENDERS_MAX)
             .collect()
     }

@@ -261,6 +261,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         // With a full log, the leader accepts no proposals. They soon time out, and their callers
         // can be told that nothing was charged.
         let mut has_more = false;
+        let queued = self.leader_state.as_ref().map_or(0, |leader_state| leader_state.queue.len());
         if log.has_capacity_for(0) {
             self.fill_queue();
             self.enqueue_buffered();
@@ -270,6 +271,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             self.enqueue_buffered();
         }
 
+        if let Some(leader_state) = &mut self.leader_state {
+            leader_state.start_queue_timer(queued, raw);
+        }
         self.propose(log).await?;
         if has_more {
             self.proposals.wake.notify_one();
@@ -645,6 +649,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                 return Ok(());
             };
             let Some(leader_state) = &mut self.leader_state else { return Ok(()) };
+            if let Some(waited) = leader_state.stop_queue_timer(proposed_at) {
+                self.stats.latency.leader_queue.record(waited);
+            }
 
             let version_gate = VersionGate::new(&self.raft, &*self.links, &*self.host);
             let needed = required_apply_version(&mut action, &version_gate, &*self.host);

@@ -163,7 +163,7 @@ pub use membership::waiting::{
 pub use membership::{CAUGHT_UP_ENTRIES, CatchUpStatus, MembershipError};
 pub use node::{
     BootstrapError, ClockRepairError, ClusterNode, LocalSnapshotError, NodeParts, NodeStatus,
-    NotReady, RaftStatus, TooLargeToHash, query_hosts,
+    NotReady, RaftStatus, StageTimes, TooLargeToHash, query_hosts,
 };
 pub use peer::Links;
 pub use placement::PrioritySuspension;

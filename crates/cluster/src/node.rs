@@ -16,6 +16,8 @@ mod messages;
 
 mod readiness;
 
+mod stages;
+
 mod status;
 
 mod raft_status;
@@ -81,6 +83,7 @@ pub use messages::query_hosts;
 pub use raft_status::RaftStatus;
 pub use readiness::NotReady;
 pub use snapshots::LocalSnapshotError;
+pub use stages::StageTimes;
 pub use start::NodeParts;
 pub use status::NodeStatus;
 

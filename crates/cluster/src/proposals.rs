@@ -59,6 +59,7 @@ use tollkeeper_engine::batch::{
 };
 use tollkeeper_engine::charge::CHARGES_MAX;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
+use tollkeeper_platform::metrics::stage_histogram::StageHistogram;
 use tollkeeper_policy::ChangeResult;
 
 use crate::formats::command_batch::CHARGE_BYTES;
@@ -107,6 +108,8 @@ pub struct Proposals {
     progress: Progress,
     /// The average wait of the oldest local proposal in each applied entry.
     pub(crate) applied_waits: Average,
+    /// How long proposals waited until they were first forwarded.
+    pub(crate) queue_waits: StageHistogram,
     /// Wakes the batcher when there may be something to forward or propose.
     pub wake: Notify,
 }
@@ -135,6 +138,7 @@ impl Proposals {
             state: Mutex::new(state),
             progress: Progress::default(),
             applied_waits: Average::default(),
+            queue_waits: StageHistogram::default(),
             wake: Notify::new(),
         }
     }
@@ -401,6 +405,9 @@ impl Proposals {
                     || state.applied.leader().is_some_and(|leader| leader.term >= term),
                 "an earlier leader may still commit this proposal"
             );
+            if pending.forwarded.is_none() {
+                self.queue_waits.record(now.saturating_sub(pending.submitted_at));
+            }
             let first_at = pending.forwarded.map_or(now, |forwarded| forwarded.first_at);
             pending.forwarded = Some(Forwarded { term, first_at });
             let id = ProposalId { node: self.node, incarnation: self.incarnation, sequence };

@@ -28,7 +28,7 @@ use tollkeeper_platform::metrics::export::MetricsPage;
 use tollkeeper_policy::{ChangeResult, OperatorChange};
 use tollkeeper_redis::early::EarlyReplyStore;
 
-use super::observe::activity::{DiskReport, PeerRequest, PeerResponse};
+use super::observe::activity::{DiskReport, PeerRequest, PeerResponse, Stage, StageTotals};
 use super::{Author, ClusterStatus, Core};
 
 /// The cluster that this node has joined. Empty on a standalone node.
@@ -250,6 +250,11 @@ pub trait Peers: Send + Sync {
     /// has applied an entry of its own.
     fn commit_p50_nanos(&self) -> Option<u64> {
         None
+    }
+
+    /// Returns the time that this node has spent in each stage of replication.
+    fn stage_totals(&self) -> BTreeMap<Stage, StageTotals> {
+        BTreeMap::new()
     }
 
     /// Returns this node's alarms about the cluster. Each says what is wrong and what to do.

@@ -31,7 +31,8 @@ const ENTER_ALT_SCREEN: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
 const LEAVE_ALT_SCREEN: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 
 /// Monitor current problems, check rates, the most denied keys, the keys nearest to their quota,
-/// and the status of limits and nodes. In a cluster, the figures cover all nodes.
+/// the busiest keys, the status of limits and nodes, and the stages that cause latency. In a
+/// cluster, the figures cover all nodes.
 ///
 /// The bottom line lists the keyboard shortcuts. If the output is not a terminal, prints the
 /// figures once. Exits 0 on success, and 2 on an error.
@@ -210,8 +211,13 @@ fn handle_key(screen: &mut Screen, key: &Key) {
             *tab = Tab::Denied;
             *selected_row = 0;
         }
-        Key::Enter if *tab != Tab::Nodes => {
-            let list = if *tab == Tab::Denied { &report.denied } else { &report.nearest };
+        Key::Enter => {
+            let list = match tab {
+                Tab::Denied => &report.denied,
+                Tab::Nearest => &report.nearest,
+                Tab::Busiest => &report.busiest,
+                Tab::Limits | Tab::Nodes | Tab::Latency => return,
+            };
             query.subject = list
                 .get(*selected_row)
                 .map(|offender| Subject { api: offender.api.clone(), hash: offender.hash.clone() });

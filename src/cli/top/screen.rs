@@ -2,7 +2,7 @@
 
 use console::{Alignment, Color, measure_text_width, pad_str, style, truncate_str};
 
-use crate::admin::bodies::{LimitLoad, NodeRow, OffenderRow, Rates, TopReport};
+use crate::admin::bodies::{LimitLoad, NodeRow, OffenderRow, Rates, StageReport, TopReport};
 use crate::admin::humanize::{duration, rate, thousands};
 use crate::cli::cluster::share_holders_text;
 use crate::cli::text::{printable, table};
@@ -36,12 +36,15 @@ pub(super) enum Tab {
     #[default]
     Denied,
     Nearest,
+    Busiest,
     Limits,
     Nodes,
+    Latency,
 }
 
 impl Tab {
-    pub(super) const ALL: [Self; 4] = [Self::Denied, Self::Nearest, Self::Limits, Self::Nodes];
+    pub(super) const ALL: [Self; 6] =
+        [Self::Denied, Self::Nearest, Self::Busiest, Self::Limits, Self::Nodes, Self::Latency];
 
     pub(super) fn next(self) -> Self {
         Self::ALL[(self as usize + 1) % Self::ALL.len()]
@@ -55,8 +58,10 @@ impl Tab {
         match self {
             Self::Denied => "Denied most",
             Self::Nearest => "Nearest to quota",
+            Self::Busiest => "Busiest",
             Self::Limits => "Limits",
             Self::Nodes => "Nodes",
+            Self::Latency => "Latency",
         }
     }
 }
@@ -81,7 +86,8 @@ impl Screen {
             format!("{} {name}/s", rate(rate_of(&self.report.rates)))
         });
         let head = [self.title(), rates.join(" · ")].into_iter().chain(self.shares_line());
-        let head = head.chain(self.decision_lines()).chain(self.report.trouble.clone());
+        let head = head.chain(self.decision_lines()).chain(self.stage_lines());
+        let head = head.chain(self.report.trouble.clone());
         let tables =
             Tab::ALL.map(|tab| format!("\n{}\n{}", tab.title(), self.table(tab).trim_end()));
         head.chain(tables).collect::<Vec<_>>().join("\n")
@@ -115,6 +121,14 @@ impl Screen {
         vec![times.join(" · "), paths.collect::<Vec<_>>().join(" · ")]
     }
 
+    /// Names the dominant stage of replication in each period. Empty on a standalone node.
+    fn stage_lines(&self) -> Vec<String> {
+        let Some(stages) = &self.report.stages else { return Vec::new() };
+        let caveat = stages.caveat().map(|caveat| format!(" · {caveat}")).unwrap_or_default();
+        let texts = stages.dominant_texts().into_iter();
+        texts.map(|text| format!("dominant stage, {text}{caveat}")).collect()
+    }
+
     /// Renders one frame of `height` lines, each at most `width` columns wide.
     pub(super) fn lines(&mut self, width: usize, height: usize) -> Vec<String> {
         let title = format!("{}  {}", style("Tollkeeper").bold(), printable(&self.title()));
@@ -122,6 +136,7 @@ impl Screen {
             [vec![title], self.problem_lines(width), self.charts(width)].join(&String::new());
         lines.extend(self.shares_line());
         lines.extend(self.decision_lines().iter().flat_map(|line| wrap(line, width)));
+        lines.extend(self.stage_lines());
         lines.push(String::new());
 
         if self.query.subject.is_some() {
@@ -210,13 +225,14 @@ impl Screen {
     /// Formats a tab's table. Numbers come first, so that a narrow terminal truncates only long
     /// names.
     fn table(&self, tab: Tab) -> String {
-        let TopReport { denied, nearest, limits, nodes, .. } = &self.report;
+        let TopReport { denied, nearest, busiest, limits, nodes, .. } = &self.report;
         let offender = |score, offender: &OffenderRow| {
             [score, offender.limit_title(), offender.hash.clone(), offender.name.clone()]
         };
 
         match tab {
             Tab::Denied if denied.is_empty() => "no key stands out".to_owned(),
+            Tab::Busiest if busiest.is_empty() => "no key stands out".to_owned(),
             Tab::Nearest if nearest.is_empty() => {
                 "no other key has passed half of its quota".to_owned()
             }
@@ -237,6 +253,12 @@ impl Screen {
                 nearest.iter().map(|row| offender(format!("{}%", row.score), row)),
                 &[0],
             ),
+            Tab::Busiest => table_with_header(
+                ["  ~checks", "limit", "@hash", "subject"],
+                busiest.iter().map(|row| offender(thousands(row.score), row)),
+                &[0],
+            ),
+            Tab::Latency => stage_table(self.report.stages.as_ref()),
             Tab::Limits => table_with_header(
                 ["allowed/s", "denied/s", "headroom", "counters", "limit", "quota"],
                 limits.iter().map(limit_row),
@@ -277,6 +299,18 @@ fn table_with_header<const N: usize>(
     numbers: &[usize],
 ) -> String {
     table(&core::iter::once(head.map(str::to_lowercase)).chain(rows).collect::<Vec<_>>(), numbers)
+}
+
+fn stage_table(stages: Option<&StageReport>) -> String {
+    let Some(stages) = stages else {
+        return "only a cluster of release 0.6.0 or later reports stages".to_owned();
+    };
+    let [recent, average] = StageReport::PERIODS;
+    let rows = stages.rows.iter().map(|row| {
+        let [recent, average] = row.durations();
+        [recent, average, row.title()]
+    });
+    table_with_header([recent, average, "stage"], rows, &[0, 1])
 }
 
 fn limit_row(limit: &LimitLoad) -> [String; 6] {

@@ -63,7 +63,8 @@ pub use tollkeeper_service::observe::activity::{
 };
 pub use tollkeeper_service::{ClusterStatus, NewCluster, Promotion, SnapshotReport};
 pub use top::{
-    DecisionPathRow, DecisionReport, LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport,
+    DecisionPathRow, DecisionReport, LimitLoad, NodeRow, OffenderRow, StageKind, StageReport,
+    StageRow, TopQuery, TopReport,
 };
 
 /// The response to storing an identity or a principal.

@@ -35,6 +35,12 @@ pub struct TopReport {
     pub denied: Vec<OffenderRow>,
     /// The keys nearest to their quota, other than those in `denied`.
     pub nearest: Vec<OffenderRow>,
+    /// The keys with the most checks.
+    #[serde(default)]
+    pub busiest: Vec<OffenderRow>,
+    /// `None` on a standalone node, and from older servers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stages: Option<StageReport>,
     /// Empty on a standalone node.
     pub nodes: Vec<NodeRow>,
     /// Decisions from quota shares. `None` unless this is a cluster whose policy uses them.
@@ -68,6 +74,39 @@ pub struct DecisionPathRow {
     pub checks: f32,
 }
 
+/// The average durations of the stages of replication, on all nodes.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct StageReport {
+    /// Slowest first.
+    pub rows: Vec<StageRow>,
+    /// The stage that dominates the last ten seconds.
+    pub dominant_recent: Option<StageRow>,
+    /// The stage that dominates the last three minutes.
+    pub dominant: Option<StageRow>,
+    /// Nodes that are not included, because they do not respond or run an older release.
+    pub without: Vec<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StageRow {
+    pub stage: StageKind,
+    pub node: u64,
+    /// The other end of a round trip.
+    pub peer: Option<u64>,
+    /// The average over the last ten seconds. `None` if the stage was idle.
+    pub recent_ns: Option<u64>,
+    /// The average over the last three minutes.
+    pub average_ns: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StageKind {
+    Queue,
+    Fsync,
+    RoundTrip,
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LimitLoad {
     /// `API.LIMIT`, followed by the window if there is one.
@@ -79,7 +118,7 @@ pub struct LimitLoad {
     pub load: LimitTraffic,
 }
 
-/// A key that is often denied or is near its quota.
+/// A key that is often denied, is near its quota, or has many checks.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct OffenderRow {
     pub api: String,
@@ -88,7 +127,8 @@ pub struct OffenderRow {
     pub name: String,
     /// Stands for all attributes in `usage` and `override`, as `@hash=…`.
     pub hash: String,
-    /// The number of denials, or the percentage of the quota that is used.
+    /// The number of denials, the percentage of the quota that is used, or the estimated number of
+    /// checks.
     pub score: u64,
     /// The maximum by which `score` overestimates the denials. `score` never underestimates them.
     pub error: u64,
@@ -105,7 +145,7 @@ pub struct NodeRow {
     pub state: String,
     /// Checks per second.
     pub checks: Option<f32>,
-    /// How many log entries the node was behind, up to a second ago.
+    /// How many log entries the node was behind the leader, up to a second ago.
     pub lag: Option<u64>,
     /// How far the node's clock is ahead of the reporting node's.
     pub clock_offset_ms: Option<f64>,

@@ -6,8 +6,8 @@ use tollkeeper_service::observe::activity::NodeProfile;
 use crate::bodies::{NodeRow, TopReport};
 use crate::humanize::{bytes, thousands};
 
-use super::PageRequest;
 use super::components::{gauge, problem_list, render_message, share_stats, stat_tile, time};
+use super::{PageRequest, decisions};
 
 pub(super) fn page(request: &PageRequest<'_>, top: &TopReport) -> Markup {
     let service = &request.port.service;
@@ -36,10 +36,11 @@ pub(super) fn page(request: &PageRequest<'_>, top: &TopReport) -> Markup {
             div .thirds {
                 @for node in &top.nodes { (member_capacity_card(node)) }
             }
+            @if let Some(stages) = &top.stages { (decisions::stages_card(stages)) }
             p .muted {
                 "As seen by node " (service.peers().node()) " at " (time(service.now().utc))
                 " (cluster clock). "
-                "Under load, a node may appear to lag by up to one second of log entries."
+                "Under load, a follower may appear to lag by up to one second of log entries."
             }
         } @else {
             @if let Some(own) = &top.alone {

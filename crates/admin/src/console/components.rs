@@ -126,11 +126,12 @@ pub(super) fn offender(row: &OffenderRow, score: &str, bar: &Markup) -> Markup {
     }
 }
 
-/// Renders the two offender rankings, with at most `count` rows each.
+/// Renders the offender rankings, with at most `count` rows each.
 pub(super) fn offenders(request: &PageRequest<'_>, top: &TopReport, count: usize) -> Markup {
     let span = request.query.span;
     let max_score = top.denied.first().map_or(1, |row| row.score.max(1));
-    let has_hashes = top.denied.iter().chain(&top.nearest).any(|row| row.name.is_empty());
+    let mut rows = top.denied.iter().chain(&top.nearest).chain(&top.busiest);
+    let has_hashes = rows.any(|row| row.name.is_empty());
 
     html! {
         div .heading {
@@ -143,7 +144,7 @@ pub(super) fn offenders(request: &PageRequest<'_>, top: &TopReport, count: usize
                 }
             }
         }
-        div .halves {
+        div .thirds {
             section #denied .card {
                 h3 { "Most denied" }
                 ol .ranking {
@@ -168,10 +169,27 @@ pub(super) fn offenders(request: &PageRequest<'_>, top: &TopReport, count: usize
                     p .empty { "No other key has used more than half of its quota." }
                 }
             }
+            (busiest_card(&top.busiest, span, count))
         }
         p .muted hidden[!has_hashes] {
             (render_message("Some keys are shown as hashes. To see names, list their attributes \
                 in the policy's `log_attrs` and sign in with the `admin` permission."))
+        }
+    }
+}
+
+fn busiest_card(rows: &[OffenderRow], span: Lookback, count: usize) -> Markup {
+    let max_score = rows.first().map_or(1, |row| row.score.max(1));
+    html! {
+        section #busiest .card {
+            div .heading { h3 { "Busiest" } span .muted { "Estimated checks" } }
+            ol .ranking {
+                @for row in rows.iter().take(count) {
+                    @let percent = row.score.saturating_mul(100) / max_score;
+                    (offender(row, &thousands(row.score), &progress_bar(percent, "good")))
+                }
+            }
+            @if rows.is_empty() { p .empty { "No key stands out in the last " (span.name()) "." } }
         }
     }
 }

@@ -1,14 +1,14 @@
-//! The overview's cards for decision latency and decision paths.
+//! The cards for decision latency, decision paths and the stages of replication.
 
 use maud::{Markup, html};
 use tollkeeper_service::observe::activity::DecisionPathLabel;
 
-use crate::bodies::DecisionReport;
+use crate::bodies::{DecisionReport, StageReport};
 use crate::humanize::{duration, rate};
 
 use super::components::{progress_bar, stat_tile};
 
-pub(super) fn cards(answers: &DecisionReport) -> Markup {
+pub(super) fn cards(answers: &DecisionReport, stages: Option<&StageReport>) -> Markup {
     let [p50, p99] = answers.percentiles();
     let all: f32 = answers.ways.iter().map(|row| row.checks).sum();
     let scope = html! {
@@ -27,6 +27,10 @@ pub(super) fn cards(answers: &DecisionReport) -> Markup {
                     p .muted { "Commit latency: " (duration(nanos)) " (median since the leader \
                         started)." }
                 }
+                @if let Some(stages) = stages {
+                    (dominant_stages(stages))
+                    p { a href="#cluster" { "All stages" } }
+                }
             }
             section #ways .card {
                 div .heading { h3 { "Decision paths" } (scope) }
@@ -41,6 +45,34 @@ pub(super) fn cards(answers: &DecisionReport) -> Markup {
                     }
                 }
                 @if answers.ways.is_empty() { p .empty { "No checks recorded." } }
+            }
+        }
+    }
+}
+
+fn dominant_stages(stages: &StageReport) -> Markup {
+    html! { @for text in stages.dominant_texts() { p { "Dominant stage, " (text) } } }
+}
+
+/// Renders the duration of every stage of replication, for the cluster page.
+pub(super) fn stages_card(stages: &StageReport) -> Markup {
+    html! {
+        section #stages .card {
+            div .heading {
+                h3 { "Latency by stage" }
+                span .muted { "Averages" @if let Some(caveat) = stages.caveat() { ", " (caveat) } }
+            }
+            (dominant_stages(stages))
+            table {
+                thead {
+                    tr { th .wide { "Stage" } @for name in StageReport::PERIODS { th { (name) } } }
+                }
+                tbody { @for row in &stages.rows { tr {
+                    td .wide { (row.title()) }
+                    @for (name, text) in StageReport::PERIODS.iter().zip(row.durations()) {
+                        td data-label=(name) { (text) }
+                    }
+                } } }
             }
         }
     }

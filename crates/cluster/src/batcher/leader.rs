@@ -87,6 +87,8 @@ pub(super) struct LeaderState {
     demands: [MemoryDemand; ENTRIES_MAX],
     /// Reused to validate forwarded batches without allocating.
     scratch_batch: CommandBatch,
+    /// The proposal whose wait in `queue` is being measured, and when the wait began.
+    timed: Option<(ProposalId, u64)>,
 }
 
 /// Where the next entry comes from.
@@ -142,6 +144,7 @@ impl LeaderState {
             last_callers: 0,
             demands: Default::default(),
             scratch_batch: CommandBatch::default(),
+            timed: None,
         }
     }
 
@@ -167,6 +170,21 @@ impl LeaderState {
             *if is_local { &mut local } else { &mut forwarded } += proposal.callers();
         }
         (local, forwarded)
+    }
+
+    /// Starts to measure the wait of the proposal at `position`, which has just been queued. Only
+    /// one proposal is measured at a time, so proposals need no timestamps.
+    pub(super) fn start_queue_timer(&mut self, position: usize, raw: u64) {
+        if self.timed.is_none() || position == 0 {
+            self.timed = self.queue.get(position).map(|proposal| (*proposal.id(), raw));
+        }
+    }
+
+    /// Returns how long the measured proposal has waited, if it has left the queue.
+    pub(super) fn stop_queue_timer(&mut self, raw: u64) -> Option<u64> {
+        let has_left =
+            |(id, _): &mut (ProposalId, u64)| self.queue.iter().all(|proposal| proposal.id() != id);
+        self.timed.take_if(has_left).map(|(_, queued_at)| raw.saturating_sub(queued_at))
     }
 
     /// Queues one of this node's proposals, and returns how many callers that added to `queue`.

@@ -125,6 +125,7 @@ impl ClusterNode {
         let mut round_trips = core::mem::take(&mut *self.stats.latency.round_trips());
         // Requests to a failed node also time out. Unlike a distant node, it has no link.
         round_trips.retain(|node, _| self.links.is_up(*node));
+        self.record_round_trips(&round_trips);
         let this_node = self.proposals.node();
         round_trips.insert(this_node, Duration::ZERO);
         let to_majority = needed_round_trip(&round_trips, voters, this_node);

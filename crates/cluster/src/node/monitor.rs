@@ -168,6 +168,7 @@ impl Monitor {
         let own_status = running.status();
         self.logger.retain_members(|node| others.contains(&node));
         running.stats.placement().retain_members(|node| others.contains(&node));
+        running.stats.latency.round_trip_histograms().retain(|node, _| others.contains(node));
         let statuses = fetch_statuses(running, others, voters).await;
         let raw = running.clocks.raw();
         for node in others {

@@ -63,6 +63,7 @@ impl DurationHistogram {
             p99_nanos: histogram.value_at_quantile(0.99),
             p999_nanos: histogram.value_at_quantile(0.999),
             count: histogram.len(),
+            mean_nanos: histogram.mean(),
         }
     }
 }
@@ -74,6 +75,7 @@ pub struct DurationSummary {
     pub p99_nanos: u64,
     pub p999_nanos: u64,
     pub count: u64,
+    pub mean_nanos: f64,
 }
 
 impl NodeCounts {

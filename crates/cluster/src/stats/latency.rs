@@ -5,6 +5,8 @@ use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tollkeeper_platform::metrics::stage_histogram::StageHistogram;
+
 use crate::stats::late_log::{Average, LateLog};
 use crate::stats::quorum_rtt::QuorumRttAlarm;
 use crate::stats::slow_commits::{SlowCommits, slow_threshold};
@@ -24,6 +26,10 @@ pub(crate) struct Latency {
     pub(crate) missed_waits: Average,
     /// The round trip of the status request to each peer, in the current polling round.
     round_trips: Mutex<BTreeMap<NodeId, Duration>>,
+    /// The round trips to each member while it was connected.
+    round_trip_histograms: Mutex<BTreeMap<NodeId, StageHistogram>>,
+    /// How long sampled proposals waited in this node's queue while it was the leader.
+    pub(crate) leader_queue: StageHistogram,
 }
 
 impl Latency {
@@ -45,6 +51,10 @@ impl Latency {
 
     pub(crate) fn round_trips(&self) -> MutexGuard<'_, BTreeMap<NodeId, Duration>> {
         self.round_trips.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn round_trip_histograms(&self) -> MutexGuard<'_, BTreeMap<NodeId, StageHistogram>> {
+        self.round_trip_histograms.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn slow_commits(&self) -> MutexGuard<'_, SlowCommits> {

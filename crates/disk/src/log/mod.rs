@@ -27,8 +27,8 @@
 //! | `read_only` | reads a log that is not in use |
 //! | `settings` | settings and size limits |
 //! | `index` | the cache of recent entries, and the index of older entries |
+//! | `speed` | tracks the latency of writes and syncs |
 //! | `shared` | the queue and other state behind the log's lock |
-//! | `speed` | tracks write latency |
 //! | `read` | reads entries from an open log |
 //! | `writer` | writes batches to the active segment |
 //! | `recovery` | opens a log and repairs its tail |
@@ -93,6 +93,7 @@ pub use settings::{
     SEGMENT_BYTES, SEGMENT_BYTES_MIN, Settings,
 };
 pub use shared::WriteCallback;
+pub use speed::SyncTimes;
 pub use writer::Writer;
 
 /// A handle to an open log. Changes are queued for the [`Writer`], but are visible to readers
@@ -215,6 +216,10 @@ impl Log {
     /// Returns whether the disk has recently stalled more than once.
     pub fn is_stalling(&self) -> bool {
         self.shared.lock().is_stalling
+    }
+
+    pub fn sync_times(&self) -> &SyncTimes {
+        &self.shared.syncs
     }
 
     /// Writes the waiting batch on this thread, and returns a function that runs its callbacks. The

@@ -12,6 +12,7 @@ use super::files::Segments;
 use super::index::{RecentEntries, SparseIndex};
 use super::record::Record;
 use super::settings::{BATCH_BYTES_MAX, QUEUE_BYTES_MAX};
+use super::speed::SyncTimes;
 use super::state::LogState;
 
 /// Larger batches go to the writer thread, so that the caller can do other work meanwhile.
@@ -97,6 +98,7 @@ pub(super) struct SharedLog {
     state: Mutex<SharedState>,
     work_available: Condvar,
     capacity_available: Condvar,
+    pub(super) syncs: SyncTimes,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -197,6 +199,7 @@ impl SharedLog {
             state: Mutex::new(state),
             work_available: Condvar::new(),
             capacity_available: Condvar::new(),
+            syncs: SyncTimes::default(),
         })
     }
 

@@ -5,6 +5,9 @@
 //! the disk is not considered fast until 2 s after the first of them.
 
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use tollkeeper_platform::metrics::stage_histogram::{StageCounts, StageHistogram};
 
 /// A disk is fast if the average batch takes less than this, and the disk is not stalling.
 const FAST_NANOS_MAX: u64 = 1_000_000;
@@ -45,11 +48,53 @@ impl DiskSpeed {
     }
 }
 
+/// The durations of the log's syncs, for operators. Accesses are relaxed, because they publish no
+/// other data.
+#[derive(Default)]
+pub struct SyncTimes {
+    finished: StageHistogram,
+    /// When the current sync began, or 0 between syncs.
+    began_at: AtomicU64,
+}
+
+impl SyncTimes {
+    pub fn counts(&self) -> StageCounts {
+        self.finished.counts()
+    }
+
+    /// Returns how long the current sync has taken so far. The histogram cannot show a disk that
+    /// hangs.
+    pub fn unfinished_nanos(&self, now: u64) -> u64 {
+        match self.began_at.load(Ordering::Relaxed) {
+            0 => 0,
+            began_at => now.saturating_sub(began_at),
+        }
+    }
+
+    pub(super) fn begin(&self, now: u64) {
+        self.began_at.store(now, Ordering::Relaxed);
+    }
+
+    pub(super) fn finish(&self, now: u64) {
+        self.finished.record(self.unfinished_nanos(now));
+        self.began_at.store(0, Ordering::Relaxed);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const MS: u64 = 1_000_000;
+
+    #[test]
+    fn a_sync_is_visible_before_it_finishes() {
+        let syncs = SyncTimes::default();
+        syncs.begin(MS);
+        assert_eq!((syncs.unfinished_nanos(8 * MS), syncs.counts().count()), (7 * MS, 0));
+        syncs.finish(9 * MS);
+        assert_eq!((syncs.unfinished_nanos(10 * MS), syncs.counts().sum_nanos), (0, 8 * MS));
+    }
 
     /// Regression: a disk that stalled five times per second counted as fast, because of its
     /// average.

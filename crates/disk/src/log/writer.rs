@@ -331,7 +331,9 @@ impl Writer {
     fn sync_active(&mut self) -> io::Result<()> {
         if self.has_unsynced() {
             debug_assert!(self.buffer.is_empty(), "only written records can count as synced");
+            self.shared.syncs.begin(SystemClock::raw());
             self.active.file.sync()?;
+            self.shared.syncs.finish(SystemClock::raw());
             self.last_synced = self.next.record - 1;
         }
         Ok(())

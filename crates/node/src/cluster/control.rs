@@ -13,7 +13,8 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tollkeeper_cluster::change::Change;
 use tollkeeper_cluster::versions::{
-    BILLING_APPLY_VERSION, CHANGE_BATCH_APPLY_VERSION, HOLDS_APPLY_VERSION, OVERRIDE_APPLY_VERSION,
+    BILLING_APPLY_VERSION, CHANGE_BATCH_APPLY_VERSION, CORRECTIONS_APPLY_VERSION,
+    HOLDS_APPLY_VERSION, OVERRIDE_APPLY_VERSION,
 };
 use tollkeeper_cluster::{
     CAUGHT_UP_ENTRIES, CatchUpStatus, ClockRepairError, ClusterNode, LocalSnapshot,
@@ -31,7 +32,7 @@ use tollkeeper_platform::logging;
 use tollkeeper_platform::metrics::export::MetricsPage;
 use tollkeeper_policy::{ChangeResult, OperatorChange};
 use tollkeeper_service::observe::activity::{
-    DiskReport, HISTORY_TIMEOUT, PeerRequest, PeerResponse,
+    DiskReport, HISTORY_TIMEOUT, PeerRequest, PeerResponse, Stage, StageTotals,
 };
 use tollkeeper_service::{
     BatchReply, ChangeReply, ClusterControl, ClusterError, ClusterFuture, ClusterStatus, Consensus,
@@ -45,7 +46,7 @@ use crate::policy_sources::PolicySources;
 use super::ClusterThread;
 use super::invite::{self, InviteError, ensure_memory, invite_all};
 use super::policy_change::activate;
-use super::status::{alarms, status, write_metrics};
+use super::status::{alarms, stage_totals, status, write_metrics};
 
 /// Routes the commands, operator changes and snapshot requests of `service` to the cluster.
 pub(super) fn connect(
@@ -277,6 +278,10 @@ impl Peers for ClusterBridge {
         (commits.count > 0).then_some(commits.p50_nanos)
     }
 
+    fn stage_totals(&self) -> BTreeMap<Stage, StageTotals> {
+        stage_totals(&self.node)
+    }
+
     fn status(&self) -> ClusterFuture<ClusterStatus> {
         let service = Arc::clone(&self.service);
         let problem = self.unready_reason();
@@ -298,7 +303,14 @@ impl Peers for ClusterBridge {
             let others =
                 view.members.iter().map(|member| member.node).filter(|id| *id != view.node);
             let within = matches!(request, PeerRequest::History(_)).then_some(HISTORY_TIMEOUT);
-            Ok(query_hosts(&node.peers, others.collect(), &request, within).await)
+            let (capable, outdated): (Vec<_>, Vec<_>) = others.partition(|id| {
+                !request.needs_protocol_11()
+                    || node.peers.apply_version_of(*id) >= Some(CORRECTIONS_APPLY_VERSION)
+            });
+
+            let mut responses = query_hosts(&node.peers, capable, &request, within).await;
+            responses.extend(outdated.into_iter().map(|id| (id, None)));
+            Ok(responses)
         })
     }
 

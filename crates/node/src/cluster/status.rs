@@ -10,13 +10,16 @@
 //!   timeouts.
 //! - [`WindowOffset`](tollkeeper_engine::time::WindowOffset) for the window offset.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tollkeeper_cluster::{ClusterNode, ListedMember};
 use tollkeeper_engine::time::SECOND;
 use tollkeeper_platform::metrics::catalog;
 use tollkeeper_platform::metrics::export::MetricsPage;
+use tollkeeper_platform::metrics::stage_histogram::StageCounts;
 use tollkeeper_policy::{format_time, version_text};
+use tollkeeper_service::observe::activity::{Stage, StageTotals};
 use tollkeeper_service::{ClusterCounts, ClusterStatus, MemberStatus, Service};
 
 const NANOS_PER_MICRO: u64 = 1000;
@@ -56,14 +59,7 @@ pub(super) fn write_metrics(page: &mut MetricsPage, node: &ClusterNode, service:
     page.write_single(&catalog::CLUSTER_FLUSH_WAITS, load(&node.share_holder.flush_waits));
     page.write_single(&catalog::CLUSTER_WAITING, node.proposals.waiting() as u64);
 
-    let commits = counts.commit_times();
-    let quantiles = [
-        (["0.5"], seconds(commits.p50_nanos)),
-        (["0.99"], seconds(commits.p99_nanos)),
-        (["0.999"], seconds(commits.p999_nanos)),
-    ];
-    page.write_rows(&catalog::CLUSTER_COMMIT, quantiles);
-    page.write_single(&catalog::CLUSTER_COMMITS, commits.count);
+    write_latencies(page, node);
 
     let peers = node.peer_statuses();
     let peers = || peers.iter().map(|(id, status)| ([id.to_string()], status));
@@ -83,6 +79,45 @@ pub(super) fn write_metrics(page: &mut MetricsPage, node: &ClusterNode, service:
     page.write_single(&catalog::CLUSTER_CALLER_WAIT, late_log_report.caller_timeout.as_secs_f64());
     let alarms = alarms(node, service).map(|(name, text)| ([name], text.is_some()));
     page.write_rows(&catalog::CLUSTER_ALARM, alarms);
+}
+
+fn write_latencies(page: &mut MetricsPage, node: &ClusterNode) {
+    let commits = node.stats.counts.commit_times();
+    let quantiles = [
+        (["0.5"], seconds(commits.p50_nanos)),
+        (["0.99"], seconds(commits.p99_nanos)),
+        (["0.999"], seconds(commits.p999_nanos)),
+    ];
+    let sum_seconds = commits.mean_nanos * commits.count as f64 / 1e9;
+    page.write_summary(&catalog::CLUSTER_COMMIT, quantiles, sum_seconds, commits.count);
+    page.write_single(&catalog::CLUSTER_COMMITS, commits.count);
+
+    let stages = node.stage_times();
+    let queues = [(["local"], stages.local_queue), (["leader"], stages.leader_queue)];
+    page.write_stage_histogram(&catalog::CLUSTER_QUEUE, queues);
+    page.write_stage_histogram(&catalog::CLUSTER_FSYNC, [([""; 0], stages.fsync)]);
+    let round_trips = stages.round_trips.into_iter().map(|(id, times)| ([id.to_string()], times));
+    page.write_stage_histogram(&catalog::CLUSTER_ROUND_TRIP, round_trips);
+}
+
+pub(super) fn stage_totals(node: &ClusterNode) -> BTreeMap<Stage, StageTotals> {
+    let totals = |counts: StageCounts| StageTotals {
+        count: counts.count(),
+        sum_nanos: counts.sum_nanos,
+        unfinished_nanos: 0,
+    };
+
+    let stages = node.stage_times();
+    let unfinished_nanos = stages.unfinished_fsync_nanos;
+    let mut all = BTreeMap::from([
+        (Stage::LocalQueue, totals(stages.local_queue)),
+        (Stage::LeaderQueue, totals(stages.leader_queue)),
+        (Stage::Fsync, StageTotals { unfinished_nanos, ..totals(stages.fsync) }),
+    ]);
+    for (peer, counts) in stages.round_trips {
+        all.insert(Stage::RoundTrip(peer), totals(counts));
+    }
+    all
 }
 
 /// Returns the name of every alarm, with a description if the alarm is raised. The service raises
@@ -106,6 +141,11 @@ pub(super) fn status(
     let raft = node.raft_status();
     let (share_holders, write_offs) = service.monitor().share_holders_and_write_offs();
 
+    // The statuses of peers are older than this node's. Compared with a follower's current index,
+    // the leader would appear to lag.
+    let leader_status = raft.leader.and_then(|leader| others.get(&leader));
+    let leader_applied = leader_status.unwrap_or(&local_status).applied;
+
     let mut nodes = Vec::new();
     for ListedMember { node: id, peer, is_voter } in &raft.members {
         let status = if *id == raft.node { Some(local_status) } else { others.get(id).copied() };
@@ -116,7 +156,7 @@ pub(super) fn status(
             role: if *is_voter { "voter" } else { "learner" }.to_owned(),
             reachable: status.is_some(),
             applied: status.map(|status| status.applied),
-            lag: status.map(|status| local_status.applied.saturating_sub(status.applied)),
+            lag: status.map(|status| leader_applied.saturating_sub(status.applied)),
             state_hash: hashed.map(|status| format!("{:016x}", status.hash)),
             state_hash_at: hashed.map(|status| status.hashed_at),
             clock_offset_ms: status.map(|status| status.seconds_ahead_of(&local_status) * 1e3),

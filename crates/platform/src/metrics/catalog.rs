@@ -10,7 +10,7 @@
 //! Label values never contain keys, only names from the policy and the build, so cardinality is
 //! bounded.
 
-use super::export::{Metric, counter, gauge, histogram};
+use super::export::{Metric, counter, gauge, histogram, summary};
 
 /// The `api` and `limit` label of all inline limits. Clients define these limits in their requests,
 /// so they belong to no API in the policy.
@@ -519,9 +519,8 @@ pub const CLUSTER_WAITING: Metric<0> = gauge(
      persistently high value means that there is no leader, or that the disks or the network are \
      too slow.",
 );
-pub const CLUSTER_COMMIT: Metric<1> = gauge(
+pub const CLUSTER_COMMIT: Metric<1> = summary(
     "tollkeeper_cluster_commit_seconds",
-    ["quantile"],
     "Latency from proposing a Raft log entry to applying it on this node, in seconds, as quantiles \
      since startup. Dominated by disk syncs and network round trips.",
 );
@@ -529,6 +528,23 @@ pub const CLUSTER_COMMITS: Metric<0> = counter(
     "tollkeeper_cluster_commits_total",
     [],
     "Number of Raft log entries that this node proposed and then applied.",
+);
+pub const CLUSTER_QUEUE: Metric<1> = histogram(
+    "tollkeeper_cluster_queue_duration_seconds",
+    ["queue"],
+    "Time that requests wait before they are in a Raft log entry, in seconds, by queue. `local` is \
+     the wait on the node that received them. `leader` is the wait on the leader, and is sampled.",
+);
+pub const CLUSTER_FSYNC: Metric<0> = histogram(
+    "tollkeeper_cluster_fsync_duration_seconds",
+    [],
+    "Time taken to sync the Raft log to this node's disk, in seconds.",
+);
+pub const CLUSTER_ROUND_TRIP: Metric<1> = histogram(
+    "tollkeeper_cluster_peer_round_trip_seconds",
+    ["peer"],
+    "Round-trip time to a connected peer, in seconds. Measured every second or two with a request \
+     that needs no disk. A request that times out is recorded with the time that it waited.",
 );
 pub const CLUSTER_LAG: Metric<1> = gauge(
     "tollkeeper_cluster_peer_lag_entries",

@@ -17,6 +17,7 @@ use metrics_exporter_prometheus::formatting::{
 };
 
 use super::cells::DURATION_BOUNDS;
+use super::stage_histogram::{STAGE_BOUNDS, StageCounts};
 
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -44,7 +45,12 @@ pub(super) const fn gauge<const N: usize>(
     Metric { name, kind: "gauge", labels, help }
 }
 
-/// Declares a histogram of durations, with the buckets of [`DURATION_BOUNDS`].
+/// Declares a summary of durations.
+pub(super) const fn summary(name: &'static str, help: &'static str) -> Metric<1> {
+    Metric { name, kind: "summary", labels: ["quantile"], help }
+}
+
+/// Declares a histogram of durations.
 pub(super) const fn histogram<const N: usize>(
     name: &'static str,
     labels: [&'static str; N],
@@ -88,24 +94,61 @@ impl MetricsPage {
         self.write_header(metric);
         for (labels, (counts, sum_nanos)) in rows {
             let labels = label_set(metric, &labels);
-            let text = &mut self.text;
-
-            let mut cumulative = 0;
-            let bounds = DURATION_BOUNDS.iter().map(|&bound| seconds(bound).to_string());
-            let bounds = bounds.chain(core::iter::once("+Inf".to_owned()));
-            for (bound, count) in bounds.zip(counts) {
-                cumulative += count;
-                let le = Some(("le", bound));
-                write_metric_line(text, metric.name, Some("bucket"), &labels, le, cumulative, None);
-            }
-
-            self.write_sample(metric.name, Some("sum"), &labels, seconds(sum_nanos));
-            self.write_sample(metric.name, Some("count"), &labels, cumulative);
+            self.write_buckets(metric.name, &labels, &DURATION_BOUNDS, &counts, sum_nanos);
         }
+    }
+
+    /// Like [`Self::write_histogram`], with the buckets of [`STAGE_BOUNDS`].
+    pub fn write_stage_histogram<const N: usize>(
+        &mut self,
+        metric: &Metric<N>,
+        rows: impl IntoIterator<Item = ([impl AsRef<str>; N], StageCounts)>,
+    ) {
+        self.write_header(metric);
+        for (labels, StageCounts { buckets, sum_nanos }) in rows {
+            let labels = label_set(metric, &labels);
+            self.write_buckets(metric.name, &labels, &STAGE_BOUNDS, &buckets, sum_nanos);
+        }
+    }
+
+    /// Writes a summary, given each quantile with its value in seconds.
+    pub fn write_summary(
+        &mut self,
+        metric: &Metric<1>,
+        quantiles: [([&str; 1], f64); 3],
+        sum_seconds: f64,
+        count: u64,
+    ) {
+        self.write_rows(metric, quantiles);
+        let labels =
+            LabelSet::from_key_and_global(&Key::from_name(metric.name), &Default::default());
+        self.write_sample(metric.name, Some("sum"), &labels, sum_seconds);
+        self.write_sample(metric.name, Some("count"), &labels, count);
     }
 
     pub fn into_text(self) -> String {
         self.text
+    }
+
+    fn write_buckets(
+        &mut self,
+        name: &str,
+        labels: &LabelSet,
+        bounds: &[u64],
+        counts: &[u64],
+        sum_nanos: u64,
+    ) {
+        let mut cumulative = 0;
+        let bounds = bounds.iter().map(|&bound| seconds(bound).to_string());
+        let bounds = bounds.chain(core::iter::once("+Inf".to_owned()));
+        for (bound, count) in bounds.zip(counts) {
+            cumulative += count;
+            let le = Some(("le", bound));
+            write_metric_line(&mut self.text, name, Some("bucket"), labels, le, cumulative, None);
+        }
+
+        self.write_sample(name, Some("sum"), labels, seconds(sum_nanos));
+        self.write_sample(name, Some("count"), labels, cumulative);
     }
 
     fn write_header<const N: usize>(&mut self, metric: &Metric<N>) {
@@ -218,6 +261,29 @@ mod tests {
             "tollkeeper_cluster_write_offs_total 4",
             "tollkeeper_cluster_recalls_total 9",
         ] {
+            assert!(page.lines().any(|found| found == line), "{line} is not in\n{page}");
+        }
+    }
+
+    #[test]
+    fn a_stage_is_resolved_from_100_microseconds_to_2_seconds() {
+        let histogram = crate::metrics::stage_histogram::StageHistogram::default();
+        for nanos in [100_000, 100_001, 1_999_799_999, 3_000_000_000] {
+            histogram.record(nanos);
+        }
+        let mut page = MetricsPage::default();
+        page.write_stage_histogram(&catalog::CLUSTER_FSYNC, [([""; 0], histogram.counts())]);
+        let page = page.into_text();
+        for suffix in [
+            "bucket{le=\"0.0001\"} 1",
+            "bucket{le=\"0.00025\"} 2",
+            "bucket{le=\"1\"} 2",
+            "bucket{le=\"2\"} 3",
+            "bucket{le=\"+Inf\"} 4",
+            "sum 5",
+            "count 4",
+        ] {
+            let line = format!("tollkeeper_cluster_fsync_duration_seconds_{suffix}");
             assert!(page.lines().any(|found| found == line), "{line} is not in\n{page}");
         }
     }

@@ -3,6 +3,8 @@
 
 pub mod cells;
 
+pub mod stage_histogram;
+
 pub mod catalog;
 
 pub mod process;

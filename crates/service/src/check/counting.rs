@@ -8,6 +8,7 @@ use tollkeeper_engine::charge::{Amend, Charge, ChargeOn, Effect, LimitId};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::kinds::CounterStorage;
+use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::time::Now;
 use tollkeeper_platform::metrics::cells;
 use tollkeeper_policy::{
@@ -28,6 +29,16 @@ struct ChargeSource<'a> {
     with_request: WithRequest<'a>,
     /// The charge's position among the charges of its check.
     position: usize,
+}
+
+impl ChargeSource<'_> {
+    fn subject(self, handle: &Handle, charge: &Charge, loaded: &LoadedPolicy, now: Now) -> Subject {
+        let mut subject = Subject::default();
+        (self.with_request)(self.position, &mut |request| {
+            subject = handle.subject(charge, request, &loaded.context(now));
+        });
+        subject
+    }
 }
 
 /// A charge that caused a denial, or would have outside shadow mode.
@@ -235,17 +246,11 @@ impl Decider {
         handle: &Handle,
         charge: &Charge,
         reading: &Reading,
-        ChargeSource { with_request, position }: ChargeSource<'_>,
+        source: ChargeSource<'_>,
         loaded: &LoadedPolicy,
         now: Now,
     ) {
-        let subject = || {
-            let mut subject = Subject::default();
-            with_request(position, &mut |request| {
-                subject = handle.subject(charge, request, &loaded.context(now));
-            });
-            subject
-        };
+        let subject = || source.subject(handle, charge, loaded, now);
 
         if OffenderRecorder::is_notable(reading) && !reading.is_on_standby() {
             self.offenders.record(charge, reading, &subject);
@@ -262,6 +267,27 @@ impl Decider {
                 &subject,
             );
         }
+    }
+
+    /// Counts a sampled check for the busiest keys. A counter that all callers share is omitted,
+    /// because it would always be the busiest.
+    #[cold]
+    #[inline(never)]
+    fn sample_keys(
+        &self,
+        handle: &Handle,
+        charges: &[Charge],
+        with_request: WithRequest<'_>,
+        loaded: &LoadedPolicy,
+        now: Now,
+    ) {
+        let mut keyed = charges.iter().enumerate().filter(|(_, charge)| {
+            charge.quota.kind() != Kind::Cap
+                && handle.limit(charge.limit).is_some_and(|limit| !limit.keys.names().is_empty())
+        });
+        self.offenders.record_sample(&mut keyed, &|position, charge| {
+            ChargeSource { with_request, position }.subject(handle, charge, loaded, now)
+        });
     }
 
     /// Adds a counter change to the audit log. `outcome` is `None` if the outcome is unknown.
@@ -292,6 +318,10 @@ impl Decider {
     ) {
         let AppliedCharges { handle, charges, readings, with_request } = applied_charges;
         let Decision { verdict, binding, now, .. } = *decision;
+        if self.offenders.is_sample_due() {
+            self.sample_keys(handle, charges, with_request, loaded, now);
+        }
+
         for (position, (charge, reading)) in charges.iter().zip(readings).enumerate() {
             if OffenderRecorder::is_notable(reading) || handle.limits().has_notifications() {
                 // Copy here, so that only this branch needs the reading in memory.

@@ -12,7 +12,7 @@ use crate::{Core, RedisLimiter};
 use super::monitor::Monitor;
 use super::{
     ApiCoverage, Lookback, NodeDetails, NodeReport, Offender, PeerRequest, PeerResponse, Ranking,
-    ShareReport, ShareUsage, TopList,
+    ShareReport, ShareUsage, StageLatency, TopList,
 };
 
 /// How long to wait for a node's denial history store.
@@ -89,6 +89,17 @@ impl ClusterQuery<'_> {
                 _ => None,
             });
         details.collect()
+    }
+
+    /// Returns the stages of each node. Releases up to 0.5.0 do not respond.
+    pub async fn stages(self) -> BTreeMap<u64, Vec<StageLatency>> {
+        let peer_responses = self.query_all(PeerRequest::Stages).await.value;
+        let stages =
+            peer_responses.into_iter().filter_map(|(node, peer_response)| match peer_response {
+                PeerResponse::Stages(stages) => Some((node, stages)),
+                _ => None,
+            });
+        stages.collect()
     }
 
     /// Returns, for each API, the findings shared by all nodes that have had checks for it. Nodes

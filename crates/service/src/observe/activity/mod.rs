@@ -8,7 +8,9 @@
 //! | --- | --- |
 //! | `traffic` | rates of checks, overall and per limit |
 //! | `decisions` | latencies and decision paths |
+//! | `stages` | how long queueing, disk syncs and round trips take |
 //! | `offenders`, `summary` | the keys that are denied most or are closest to their quota |
+//! | `key_samples` | the keys with the most checks |
 //! | `forecast` | when a counter will run out |
 //! | `forward_auth` | proxy settings that do not fit the policy |
 //! | `policy_coverage` | limits and rules that never apply |
@@ -21,9 +23,13 @@ mod traffic;
 
 mod decisions;
 
+mod stages;
+
 mod offenders;
 
 mod summary;
+
+mod key_samples;
 
 mod forecast;
 
@@ -70,6 +76,7 @@ pub use offenders::Lookback;
 pub(crate) use offenders::OffenderRecorder;
 pub(crate) use policy_coverage::DueSample;
 pub use policy_coverage::{ApiCoverage, Sampler, UnmatchedTarget};
+pub use stages::{Stage, StageLatency, StageTotals};
 pub use summary::{Offender, Ranking, TopList};
 pub use traffic::{HISTORY_SECONDS, Rates, ShareUsage};
 
@@ -79,6 +86,7 @@ pub struct Activity {
     offenders: offenders::Offenders,
     traffic: Mutex<traffic::Traffic>,
     decisions: Mutex<decisions::DecisionSamples>,
+    stages: Mutex<stages::StageSamples>,
     forecasts: Mutex<forecast::Forecasts>,
     pub(super) coverage: policy_coverage::CoverageTracker,
     api_alarms: Mutex<api_alarms::ApiAlarms>,
@@ -109,6 +117,15 @@ pub enum PeerRequest {
     Details,
     /// The Redis clients that use discovery, unless the node's table has this digest.
     RedisClients(u64),
+    /// The recent durations of the stages of replication.
+    Stages,
+}
+
+impl PeerRequest {
+    /// Returns whether only nodes with peer protocol 11 or later can decode the request.
+    pub fn needs_protocol_11(&self) -> bool {
+        matches!(self, Self::Stages | Self::Offenders(_, Ranking::Busiest, _))
+    }
 }
 
 /// The response to a [`PeerRequest`].
@@ -124,6 +141,7 @@ pub enum PeerResponse {
     PolicyCoverage(Vec<ApiCoverage>),
     Details(NodeDetails),
     RedisClients(Vec<DiscoveryRecord>),
+    Stages(Vec<StageLatency>),
 }
 
 /// A supplement to [`NodeReport`], which nodes send since release 0.5.0.

@@ -41,6 +41,8 @@ impl Monitor<'_> {
         );
         let sample = DecisionSample::capture(self.service);
         lock(&self.activity.decisions).push(sample);
+        let stage_totals = self.service.peers().stage_totals();
+        lock(&self.activity.stages).push(stage_totals);
 
         self.activity.offenders.collect(uptime.get() / SECOND);
         self.service.sampler().refill_budgets();
@@ -77,6 +79,7 @@ impl Monitor<'_> {
             PeerRequest::Budget => PeerResponse::Budget(self.service.memory().local_budget()),
             PeerRequest::PolicyCoverage => PeerResponse::PolicyCoverage(self.truncated_coverage()),
             PeerRequest::Details => PeerResponse::Details(self.details()),
+            PeerRequest::Stages => PeerResponse::Stages(lock(&self.activity.stages).latencies()),
             PeerRequest::Report => PeerResponse::Report(self.report()),
             PeerRequest::Offenders(lookback, ranking, limit) => PeerResponse::Offenders(
                 offenders.summary(lookback, ranking).top(limit.map(LimitId)),

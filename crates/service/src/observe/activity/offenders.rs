@@ -1,4 +1,5 @@
-//! Tracks *offenders*: the keys that are denied most often, or are closest to their quota.
+//! Tracks *offenders*: the keys that are denied most often, are closest to their quota, or have the
+//! most checks.
 //!
 //! Each worker records into its own tally (see `observe/mailbox.rs`). Once per second the tallies
 //! are merged into the current *slice*, a sixth of the minute, hour or day, of each [`Lookback`]. A
@@ -16,6 +17,7 @@ use tollkeeper_policy::Subject;
 
 use crate::observe::mailbox::{Mailboxes, TallyHandle};
 
+use super::key_samples::{KeySampler, KeySamples};
 use super::lock;
 use super::summary::{LISTED_MAX, Offender, Ranking, Summary, TopList};
 
@@ -23,13 +25,13 @@ use super::summary::{LISTED_MAX, Offender, Ranking, Summary, TopList};
 /// covers 60 to 70 seconds.
 const SLICES: u64 = 6;
 
-const RANKINGS: [Ranking; 2] = [Ranking::Denied, Ranking::Nearest];
+const RANKINGS: [Ranking; 3] = [Ranking::Denied, Ranking::Nearest, Ranking::Busiest];
 
-/// One summary per ranking, in the order of `RANKINGS`.
+/// The summaries of the first two `RANKINGS`. The busiest keys come from `KeySamples`.
 type Tally = [Summary; 2];
 
 fn new_tally() -> Box<Tally> {
-    Box::new(RANKINGS.map(Summary::preallocated))
+    Box::new([Ranking::Denied, Ranking::Nearest].map(Summary::preallocated))
 }
 
 /// How far back a query for offenders looks.
@@ -56,7 +58,10 @@ impl Lookback {
 }
 
 /// One worker's handle for recording offenders.
-pub(crate) struct OffenderRecorder(TallyHandle<Tally>);
+pub(crate) struct OffenderRecorder {
+    tallies: TallyHandle<Tally>,
+    sampler: KeySampler,
+}
 
 impl OffenderRecorder {
     /// Whether `reading` is worth recording. For most checks, this test is the only overhead.
@@ -74,7 +79,7 @@ impl OffenderRecorder {
         reading: &Reading,
         subject: &dyn Fn() -> Subject,
     ) {
-        let Some([denied, nearest]) = self.0.tally() else { return };
+        let Some([denied, nearest]) = self.tallies.tally() else { return };
         // A cap has no keys.
         if charge.quota.kind() == Kind::Cap {
             return;
@@ -87,8 +92,35 @@ impl OffenderRecorder {
         }
     }
 
+    /// Counts a check, and returns whether to pass it to [`Self::record_sample`].
+    #[inline(always)]
+    pub(crate) fn is_sample_due(&mut self) -> bool {
+        self.sampler.is_due()
+    }
+
+    /// Counts a sampled check for the key of each charge. A charge comes with its position, which
+    /// is passed to `subject` if the key is not yet listed.
+    pub(crate) fn record_sample(
+        &self,
+        charges: &mut dyn Iterator<Item = (usize, &Charge)>,
+        subject: &dyn Fn(usize, &Charge) -> Subject,
+    ) {
+        self.sampler.sample(&mut |busiest, weight| {
+            for (position, charge) in &mut *charges {
+                let subject = || subject(position, charge);
+                busiest.add(charge.limit, charge.key.short(), weight, &subject);
+            }
+        });
+    }
+
     pub(crate) fn record_redis_key(&mut self, subject: &Subject, usage: QuotaUsage) {
-        let Some([denied, nearest]) = self.0.tally() else { return };
+        if self.sampler.is_due() {
+            self.sampler.sample(&mut |busiest, weight| {
+                busiest.add(subject.limit(), subject.hash(), weight, &|| *subject);
+            });
+        }
+
+        let Some([denied, nearest]) = self.tallies.tally() else { return };
         let percent = (usage.used.saturating_mul(100) / usage.quota.max(1)).min(100) as u8;
         if usage.is_denied {
             denied.count(subject.limit(), subject.hash(), &|| *subject);
@@ -100,13 +132,14 @@ impl OffenderRecorder {
     /// Returns the tally to its mailbox. Call it after each batch of requests.
     #[inline]
     pub(crate) fn end_batch(&mut self) {
-        self.0.end_batch();
+        self.tallies.end_batch();
     }
 }
 
 #[derive(Default)]
 pub(crate) struct Offenders {
     mailboxes: Mailboxes<Tally>,
+    samples: KeySamples,
     /// The slices of each lookback, oldest first.
     slices_by_lookback: [Mutex<VecDeque<Slice>>; 3],
 }
@@ -114,12 +147,15 @@ pub(crate) struct Offenders {
 struct Slice {
     /// Uptime divided by the slice's length.
     number: u64,
-    summaries: [Summary; 2],
+    summaries: [Summary; 3],
 }
 
 impl Offenders {
     pub(crate) fn recorder(&self) -> OffenderRecorder {
-        OffenderRecorder(self.mailboxes.open(Some(new_tally())))
+        OffenderRecorder {
+            tallies: self.mailboxes.open(Some(new_tally())),
+            sampler: self.samples.open(),
+        }
     }
 
     /// Merges the workers' tallies into the slices for `second` of uptime, and drops expired
@@ -128,6 +164,7 @@ impl Offenders {
         let mut new = RANKINGS.map(Summary::new);
         let is_unused = |tally: &Tally| tally.iter().all(Summary::is_empty);
         self.mailboxes.collect(is_unused, new_tally, |tally| add(&mut new, tally));
+        self.samples.collect(&mut new[Ranking::Busiest as usize]);
 
         for (lookback, slices) in Lookback::ALL.into_iter().zip(&self.slices_by_lookback) {
             let number = second / lookback.slice_seconds();
@@ -191,17 +228,18 @@ impl Offenders {
 
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
-        let bytes = |all: &[Summary; 2]| all.iter().map(Summary::bytes).sum::<usize>();
+        let bytes = |all: &[Summary]| all.iter().map(Summary::bytes).sum::<usize>();
         let lookback_bytes = |slices: &VecDeque<Slice>| -> usize {
             slices.iter().map(|slice| bytes(&slice.summaries)).sum()
         };
-        let tallies = 2 * self.mailboxes.count() * bytes(&new_tally());
+        let samples = Summary::preallocated(Ranking::Busiest).bytes();
+        let tallies = self.mailboxes.count() * (2 * bytes(&*new_tally()) + samples);
         self.slices_by_lookback.iter().map(|slices| lookback_bytes(&lock(slices))).sum::<usize>()
             + tallies
     }
 }
 
-fn add(summaries: &mut [Summary; 2], more: &[Summary; 2]) {
+fn add(summaries: &mut [Summary], more: &[Summary]) {
     for (summary, more) in summaries.iter_mut().zip(more).filter(|(_, more)| !more.is_empty()) {
         summary.merge(more);
         summary.shrink();

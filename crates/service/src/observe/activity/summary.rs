@@ -29,6 +29,8 @@ pub enum Ranking {
     Denied,
     /// By the highest percentage of the quota used.
     Nearest,
+    /// By the estimated number of checks. Releases up to 0.5.0 lack this ranking.
+    Busiest,
 }
 
 impl Ranking {
@@ -36,24 +38,25 @@ impl Ranking {
     const fn retained_max(self) -> usize {
         match self {
             Self::Denied => 512,
-            Self::Nearest => 256,
+            Self::Nearest | Self::Busiest => 256,
         }
     }
 
     fn combine(self, one: u64, other: u64) -> u64 {
         match self {
-            Self::Denied => one.saturating_add(other),
+            Self::Denied | Self::Busiest => one.saturating_add(other),
             Self::Nearest => one.max(other),
         }
     }
 }
 
-/// A key that is often denied, or is close to its quota.
+/// A key that is often denied, is close to its quota, or has many checks.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Offender {
     /// The short form of the counter's key.
     pub key: u64,
-    /// An upper bound on the number of denials, or the encoded usage for [`Ranking::Nearest`].
+    /// An upper bound on the number of denials or sampled checks, or the encoded usage for
+    /// [`Ranking::Nearest`].
     pub score: u64,
     /// The maximum amount by which a denial count is too high.
     pub error: u64,
@@ -82,7 +85,7 @@ impl Offender {
 
     /// Adds the denials that a summary with this `floor` may have evicted.
     fn with_error_bound(self, ranking: Ranking, floor: u64) -> Self {
-        let unseen = if ranking == Ranking::Denied { floor } else { 0 };
+        let unseen = if ranking == Ranking::Nearest { 0 } else { floor };
         Self {
             score: self.score.saturating_add(unseen),
             error: self.error.saturating_add(unseen),
@@ -133,6 +136,13 @@ impl Summary {
         }
     }
 
+    /// Empties the summary, and keeps its memory.
+    pub(super) fn clear(&mut self) {
+        self.offenders.clear();
+        self.indexes.clear();
+        self.floors.clear();
+    }
+
     pub(super) fn offenders(&self) -> &[Offender] {
         &self.offenders
     }
@@ -148,9 +158,21 @@ impl Summary {
     /// Counts one denial. `subject` is called only for a key that is not listed.
     #[inline]
     pub(super) fn count(&mut self, limit: LimitId, key: u64, subject: &dyn Fn() -> Subject) {
+        self.add(limit, key, 1, subject);
+    }
+
+    /// Like [`Self::count`], for a sample that represents `weight` events.
+    #[inline]
+    pub(super) fn add(
+        &mut self,
+        limit: LimitId,
+        key: u64,
+        weight: u64,
+        subject: &dyn Fn() -> Subject,
+    ) {
         match self.indexes.get(&key) {
-            Some(index) => self.offenders[*index].score += 1,
-            None => self.insert(limit, key, 1, subject),
+            Some(index) => self.offenders[*index].score += weight,
+            None => self.insert(limit, key, weight, subject),
         }
     }
 

@@ -63,6 +63,25 @@ impl Node {
         self.record(thread, charge(limit, key), Reading { fits: false, ..window(1000, 1) });
     }
 
+    /// Counts an allowed check, and returns whether it was sampled.
+    fn check(&mut self, key: u64) -> bool {
+        let is_due = self.threads[0].is_sample_due();
+        if is_due {
+            let subject = |_, charge: &Charge| {
+                self.policy.handles()[0].subject(charge, &Request::default(), &Context::default())
+            };
+            self.threads[0].record_sample(&mut [charge(1, key)].iter().enumerate(), &subject);
+        }
+        is_due
+    }
+
+    /// Returns each key that stands out, with its estimated checks.
+    fn busiest(&self) -> Vec<(u64, u64)> {
+        let top = self.offenders.summary(Lookback::Minute, Ranking::Busiest).top(None);
+        let listed = top.offenders.into_iter().filter(Offender::is_significant);
+        listed.map(|offender| (offender.key, offender.score - offender.error)).collect()
+    }
+
     fn collect(&mut self, second: u64) {
         self.threads.iter_mut().for_each(OffenderRecorder::end_batch);
         self.offenders.collect(second);
@@ -172,6 +191,42 @@ fn nobody_stands_out_if_all_are_denied_alike() {
         listed.filter(Offender::is_significant).map(|offender| offender.key).collect::<Vec<_>>(),
         [7]
     );
+}
+
+#[test]
+fn light_traffic_is_counted_exactly_even_after_a_flood() {
+    let mut node = Node::new();
+    (0..100_000).for_each(|_| _ = node.check(1));
+    (0..80).for_each(|second| node.collect(second));
+    for second in 80..90 {
+        (0..30).for_each(|number| _ = node.check(if number < 20 { 7 } else { 8 }));
+        node.collect(second);
+    }
+    assert_eq!(node.busiest(), [(7, 200), (8, 100)]);
+}
+
+/// The hot keys recur with periods that a fixed stride would always hit or always miss.
+#[test]
+fn a_small_sample_finds_the_busiest_keys_among_a_million_others() {
+    let mut node = Node::new();
+    let mut samples = 0;
+    for second in 0..20 {
+        for number in second * 64_000..(second + 1) * 64_000 {
+            let key = match (number % 8, number % 64) {
+                (1, _) => 1,
+                (_, 0) => 2,
+                _ => 100 + number,
+            };
+            samples += u64::from(node.check(key));
+        }
+        node.collect(second);
+    }
+
+    assert!(samples < 1_280_000 / 200, "{samples} samples");
+    assert!(node.offenders.bytes() < 2_000_000);
+    let busiest = node.busiest();
+    assert!(matches!(busiest[..], [(1, 144_000..176_000), (2, 15_000..25_000), ..]), "{busiest:?}");
+    assert!(busiest[2..].iter().all(|(_, checks)| *checks < 1000), "{busiest:?}");
 }
 
 #[test]
