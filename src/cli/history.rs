@@ -2,6 +2,8 @@
 //!
 //! Totals and denials are printed page by page, so an export of any length needs little memory.
 
+mod omissions;
+mod period;
 mod printer;
 mod totals;
 
@@ -14,7 +16,9 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
 use crate::admin::bodies::{DenialList, DenialRow, EraseResponse, HistoryQuery, MissingNode};
+use crate::clock::wall_now;
 use crate::engine::cold_sort::ColdSort;
+use crate::policy::{format_time, parse_time};
 
 use super::explain::attributes_to_json;
 use super::http::{AdminClient, AdminError};
@@ -22,6 +26,8 @@ use super::request::Attribute;
 use super::text::{pluralize, printable};
 use super::{EXIT_FAILED, fail, print_lines};
 
+use omissions::Omissions;
+use period::parse_short_time;
 use printer::{HistoryRow, Printer, print_note};
 use totals::TotalsArgs;
 
@@ -46,8 +52,9 @@ enum Action {
   tollkeeper history totals shop --ended-after 2026-11-15T00:00:00Z --json")]
     Totals(TotalsArgs),
     /// Show which customers were denied, by what, and when. Exits 1 if a node's denials are missing
-    #[command(after_help = "Example:
-  tollkeeper history denials shop account=acme --from 2026-11-30T13:00:00Z")]
+    #[command(after_help = "Examples:
+  tollkeeper history denials shop account=acme --from 10min
+  tollkeeper history denials shop account=acme --from 14:03 --to 14:10")]
     Denials(ListArgs),
     /// Show how many customers and requests limits in shadow mode would have denied, and list the
     /// customers
@@ -81,7 +88,8 @@ struct CustomerArgs {
 struct ListArgs {
     #[command(flatten)]
     customer: CustomerArgs,
-    /// List only rows that extend to this time or later: 2026-11-30T14:00:00Z, or a date in UTC
+    /// List only rows that extend to this time or later: 10min (ago), 14:03, '2026-11-30 14:03', a
+    /// date, or 2026-11-30T14:03:00+01:00. Times without an offset are in UTC
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
     /// List only rows that begin before this time
@@ -119,42 +127,30 @@ struct ShadowSum {
 
 impl ListArgs {
     /// Passes each page of denials to `on_page`, along with the names of the key attributes. Then
-    /// prints what is missing, and returns the exit code.
+    /// prints and returns what is missing.
     fn for_each_page(
         &self,
         mut query: HistoryQuery,
         mut on_page: impl FnMut(&[String], Vec<DenialRow>) -> io::Result<()>,
-    ) -> Result<u8, ListError> {
-        let mut missing: Vec<MissingNode> = Vec::new();
+    ) -> Result<Omissions, ListError> {
+        let mut omissions = Omissions::default();
         loop {
             let (mut page, _): (DenialList, _) = self.customer.node.post_with_timeout(
                 "/v1/history/denials",
                 &query,
                 PAGE_TIMEOUT,
             )?;
+            omissions.add(&query, &mut page);
             page.denials.cold_sort_by(|one, other| one.first.cmp(&other.first));
             on_page(&page.attributes, page.denials)?;
 
-            page.missing.retain(|node| !missing.contains(node));
-            missing.extend(page.missing);
             query.after = page.next;
-            if query.after.is_some() {
-                continue;
+            if query.after.is_none() {
+                for note in omissions.notes() {
+                    print_note(&note);
+                }
+                return Ok(omissions);
             }
-
-            if page.dropped > 0 {
-                let dropped = pluralize(page.dropped, "denial");
-                print_note(&format!(
-                    "dropped for lack of capacity: {dropped} of this API in these hours"
-                ));
-            }
-            if query.from.is_some_and(|from| from < page.since) {
-                print_note(&format!("denials are complete only since {}", page.since));
-            }
-            for MissingNode { node, why: reason } in &missing {
-                print_note(&format!("the denials of node {node} are missing, because {reason}"));
-            }
-            return Ok(if missing.is_empty() { 0 } else { EXIT_INCOMPLETE });
         }
     }
 
@@ -162,11 +158,11 @@ impl ListArgs {
         let mut printer =
             Printer::new(self, ["first", "last", "count", "by", "name", "policy_version"]);
 
-        let code = self.for_each_page(query, |attributes, rows| {
+        let omissions = self.for_each_page(query, |attributes, rows| {
             printer.print(attributes, rows.into_iter().map(denial_row).collect())
         })?;
-        printer.finish("no denials");
-        Ok(code)
+        printer.finish(&omissions.empty_message("no denials"));
+        Ok(exit_code(&omissions))
     }
 
     /// Prints the shadow denials summed by limit and customer, with the most denied customers
@@ -174,7 +170,7 @@ impl ListArgs {
     fn list_shadow_denials(&self, query: HistoryQuery) -> Result<u8, ListError> {
         let mut limits = BTreeMap::<String, BTreeMap<String, ShadowSum>>::new();
         let mut columns = Vec::new();
-        let code =
+        let omissions =
             self.for_each_page(HistoryQuery { shadow: true, ..query }, |attributes, rows| {
                 columns = attributes.to_vec();
                 for DenialRow { key, hash, name, first, last, count, .. } in rows {
@@ -212,14 +208,38 @@ impl ListArgs {
                 print_lines(&mut io::stdout().lock(), &summary)?
             }
         }
-        printer.finish("no limit in shadow mode would have denied a request");
-        Ok(code)
+        printer.finish(
+            &omissions.empty_message("no limit in shadow mode would have denied a request"),
+        );
+        Ok(exit_code(&omissions))
+    }
+
+    /// Adds `--from` and `--to` to `query`, and prints how short forms were understood. The server
+    /// rejects invalid times.
+    fn with_period(&self, query: HistoryQuery) -> HistoryQuery {
+        let now = wall_now();
+        let expand = |flag: &str, text: &String, start| {
+            if parse_time(text).is_some() {
+                return text.clone();
+            }
+            let Some(time) = parse_short_time(text, start, now).map(format_time) else {
+                print_note(&format!("{flag} also accepts 10min, 14:03 and '2026-11-30 14:03'"));
+                return text.clone();
+            };
+            print_note(&format!("{flag} {text} is {time}"));
+            time
+        };
+
+        let from = self.from.as_ref().map(|text| expand("--from", text, None));
+        let start = from.as_deref().and_then(parse_time);
+        let to = self.to.as_ref().map(|text| expand("--to", text, start));
+        HistoryQuery { from, to, ..query }
     }
 
     /// Builds the query, passes it to `list` and reports any error.
     fn run(&self, list: impl FnOnce(&Self, HistoryQuery) -> Result<u8, ListError>) -> ExitCode {
         let query = match self.customer.query() {
-            Ok(query) => HistoryQuery { from: self.from.clone(), to: self.to.clone(), ..query },
+            Ok(query) => self.with_period(query),
             Err(code) => return code,
         };
         match list(self, query) {
@@ -252,6 +272,10 @@ impl CustomerArgs {
             describe_erasure,
         )
     }
+}
+
+fn exit_code(omissions: &Omissions) -> u8 {
+    if omissions.has_missing_node() { EXIT_INCOMPLETE } else { 0 }
 }
 
 fn denial_row(denial: DenialRow) -> HistoryRow<6> {

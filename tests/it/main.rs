@@ -63,6 +63,7 @@ mod next_steps;
 mod null_attributes;
 mod numbers;
 mod old_names;
+mod on_call;
 mod openapi;
 mod operate;
 mod outages;

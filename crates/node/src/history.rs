@@ -113,6 +113,11 @@ impl HistoryThread {
 
 impl HistoryWorker {
     fn run(mut self, queries: &Receiver<PendingQuery>, stop_requested: &AtomicBool) {
+        if self.retention.days == 0 {
+            // Opening the store marks the interruption in it. `with_store` reports any failure.
+            let _ = self.with_store(|_| Ok(()));
+        }
+
         let mut write_at = 0;
         let mut may_sleep = false;
         // Pairs with the `Release` store in `HistoryThread::stop`.

@@ -83,6 +83,16 @@ pub struct MissingNode {
     pub why: String,
 }
 
+/// A limit, rule or attribute whose denials a search by customer cannot attribute to the customer.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub struct UnsearchedCause {
+    pub by: DenierKind,
+    pub name: String,
+    /// Its denials of all customers in the hours of the query. 0 if the number is unknown.
+    pub denials: u64,
+    pub why: String,
+}
+
 /// A page of denial spans. An empty page may still have a `next`.
 #[derive(Serialize, Deserialize)]
 pub struct DenialList {
@@ -95,6 +105,9 @@ pub struct DenialList {
     /// Before this time, at least one node has no history.
     pub since: String,
     pub missing: Vec<MissingNode>,
+    /// Only on the first page. `None` from releases up to 0.5.0.
+    #[serde(default)]
+    pub unsearched: Option<Vec<UnsearchedCause>>,
     pub next: Option<String>,
 }
 

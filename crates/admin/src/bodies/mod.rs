@@ -43,7 +43,7 @@ pub use credits::{
 pub use explain::{ExplainReport, LimitState, UsageReport};
 pub use history::{
     DenialList, DenialRow, EraseResponse, GapRow, HistoryQuery, LimitGap, MissingNode, TotalList,
-    TotalRow,
+    TotalRow, UnsearchedCause,
 };
 pub use identities::{
     ACCOUNT_ATTRIBUTES, AccountReport, IdentityList, IdentityReport, IdentityRequest,

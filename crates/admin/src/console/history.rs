@@ -13,7 +13,9 @@ use tollkeeper_policy::{Handle, parse_time};
 use tollkeeper_service::observe::denial_spans::{DenialSpan, DenierKind, HOUR};
 
 use crate::bodies::{HistoryQuery, MissingNode, TotalRow};
-use crate::history::{DenialKind, QueryScope, find_denial_spans, find_hourly_sums, find_totals};
+use crate::history::{
+    DenialKind, QueryScope, find_denial_spans, find_hourly_sums, find_totals, find_unsearched,
+};
 use crate::humanize::thousands;
 
 use super::charts::{Bar, bar_chart};
@@ -171,6 +173,9 @@ struct SpanResults {
     denial_spans: Vec<DenialSpan>,
     has_more: bool,
     missing: Vec<MissingNode>,
+    /// Before this time, at least one node has no history.
+    since: u32,
+    dropped: u64,
 }
 
 impl SpanResults {
@@ -186,6 +191,8 @@ impl SpanResults {
                 find_denial_spans(request.port.service.cluster_query(), scope, kind, start).await?;
             found.denial_spans.extend(page.denial_spans);
             found.missing = missing;
+            found.since = page.since;
+            found.dropped = page.dropped;
             found.has_more = page.next.is_some();
             start = page.next;
             if !found.has_more {
@@ -293,26 +300,52 @@ pub(super) async fn customer_history(
         .collect();
     keys.cold_sort_by_key(|rows| (&rows[0].limit, &rows[0].hash));
 
-    let first = first_hour(request, TWO_WEEKS);
-    let found = SpanResults::query(
-        request,
-        &QueryScope { from: first * HOUR, ..scope },
-        DenialKind::Enforced,
-    )
-    .await;
-    let SpanResults { mut denial_spans, has_more, missing: nodes } = found.unwrap_or_default();
-    denial_spans.cold_sort_by_key(|span| core::cmp::Reverse(span.last));
-    let denials = denial_spans.iter().map(|span| (span.id.hour, span.id.denier, span.count));
-
+    let denials = customer_denials(request, scope).await;
     let cards = html! {
         div #totals .halves hidden[keys.is_empty()] {
             @for rows in keys.iter().take(CHARTS_MAX) { (totals_chart(rows)) }
         }
-        section #episodes .card hidden[denial_spans.is_empty() && nodes.is_empty()] {
-            h3 { "Denials in the last two weeks" }
-            (missing_nodes_warning(&nodes))
-            (denials_chart(first, TWO_WEEKS, denials))
-            table {
+        (denials.cards)
+    };
+    Ok(CustomerHistory { cards, has_entries: !totals.is_empty() || denials.has_entries })
+}
+
+/// Renders a customer's recent denials, and what the search could not cover.
+async fn customer_denials(request: &PageRequest<'_>, scope: QueryScope) -> CustomerHistory {
+    let first = first_hour(request, TWO_WEEKS);
+    let scope = QueryScope { from: first * HOUR, ..scope };
+    let kind = DenialKind::Enforced;
+    // The query fails if no node keeps a history.
+    let Ok(found) = SpanResults::query(request, &scope, kind).await else {
+        return CustomerHistory::default();
+    };
+    let SpanResults { mut denial_spans, has_more, missing: mut nodes, since, dropped } = found;
+    let unsearched =
+        find_unsearched(&request.port.service, &scope, kind, &denial_spans, &mut nodes).await;
+    denial_spans.cold_sort_by_key(|span| core::cmp::Reverse(span.last));
+    let denials = denial_spans.iter().map(|span| (span.id.hour, span.id.denier, span.count));
+
+    let is_complete = nodes.is_empty() && unsearched.is_empty() && dropped == 0;
+    let cards = html! {
+        section #episodes .card hidden[denial_spans.is_empty() && is_complete] {
+            div .heading {
+                h3 { "Denials in the last two weeks" }
+                @if since > scope.from { span .muted { "Recorded since " (time_markup(since)) } }
+            }
+            div .stack {
+                (missing_nodes_warning(&nodes))
+                @for cause in unsearched.iter().take(ROWS_MAX) {
+                    p .notice.warn { (render_message(&cause.describe())) "." }
+                }
+                @if dropped > 0 {
+                    p .notice.warn {
+                        "Denials of this API that were dropped for lack of capacity: "
+                        (thousands(dropped)) "."
+                    }
+                }
+            }
+            @if !denial_spans.is_empty() { (denials_chart(first, TWO_WEEKS, denials)) }
+            table hidden[denial_spans.is_empty()] {
                 thead { tr { th .wide { "Denied by" } th { "From" } th { "To" } th { "Denials" } } }
                 tbody { @for DenialSpan { id, last, count, .. } in denial_spans.iter().take(ROWS_MAX) { tr {
                     td .wide { (cause(id.denier, &id.by)) }
@@ -321,12 +354,12 @@ pub(super) async fn customer_history(
                     td data-label="Denials" { (thousands(*count)) }
                 } } }
             }
-            p .muted hidden[!has_more && denial_spans.len() <= ROWS_MAX] {
+            p .muted hidden[!has_more && denial_spans.len().max(unsearched.len()) <= ROWS_MAX] {
                 code { "tollkeeper history denials" } " lists all denials."
             }
         }
     };
-    Ok(CustomerHistory { cards, has_entries: !totals.is_empty() || !denial_spans.is_empty() })
+    CustomerHistory { cards, has_entries: !denial_spans.is_empty() }
 }
 
 #[derive(Default)]

@@ -14,13 +14,8 @@ use crate::AdminPort;
 use crate::bodies::{DenialList, DenialRow, HistoryQuery, MissingNode};
 use crate::input::deserialize;
 
-use super::{QueryScope, bad_cursor, format_timestamp};
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DenialKind {
-    Enforced,
-    Shadow,
-}
+use super::unsearched::find_unsearched;
+use super::{DenialKind, QueryScope, bad_cursor, format_timestamp};
 
 impl MissingNode {
     /// Derives the reason from the node's response, which is `None` if the node did not respond.
@@ -70,8 +65,13 @@ pub(crate) async fn denials(port: &AdminPort, request: HttpRequest) -> HttpResul
     let start =
         query.after.as_deref().map(|after| parse_cursor(after).ok_or_else(|| bad_cursor(after)));
     let kind = if query.shadow { DenialKind::Shadow } else { DenialKind::Enforced };
-    let (page, missing) =
+    let (page, mut missing) =
         find_denial_spans(port.service.cluster_query(), &scope, kind, start.transpose()?).await?;
+    let mut unsearched = Vec::new();
+    if query.after.is_none() {
+        unsearched =
+            find_unsearched(&port.service, &scope, kind, &page.denial_spans, &mut missing).await;
+    }
 
     Ok(respond_json(&DenialList {
         denials: page.denial_spans.into_iter().map(|span| denial_row(&scope, span)).collect(),
@@ -79,6 +79,7 @@ pub(crate) async fn denials(port: &AdminPort, request: HttpRequest) -> HttpResul
         dropped: page.dropped,
         since: format_timestamp(page.since),
         missing,
+        unsearched: Some(unsearched),
         next: page.next.as_ref().map(format_cursor),
     }))
 }

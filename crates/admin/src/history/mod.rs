@@ -9,6 +9,7 @@ mod customer_selector;
 mod denials;
 mod erase;
 mod totals;
+mod unsearched;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,12 +34,19 @@ use super::input::invalid_request;
 use billing_close::WindowEndFilter;
 use customer_selector::{CustomerSelector, slot_values};
 
-pub(super) use denials::{DenialKind, denials, find_denial_spans, find_hourly_sums};
+pub(super) use denials::{denials, find_denial_spans, find_hourly_sums};
 pub(super) use erase::erase;
 pub(super) use totals::{find_totals, totals};
+pub(super) use unsearched::find_unsearched;
 
 /// The default and maximum page size.
 const ROWS_MAX: u32 = 10_000;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DenialKind {
+    Enforced,
+    Shadow,
+}
 
 /// A validated and authorized [`HistoryQuery`].
 #[derive(Clone)]

@@ -22,7 +22,7 @@ use rusqlite::types::Type;
 use rusqlite::{Connection, ErrorCode, OptionalExtension, Row, params};
 use tollkeeper_service::observe::denial_spans::{
     CustomerFilter, DenialSpan, DenialSpanId, DenialSpanPage, DenierKind, HOUR, HourSum,
-    HourTotals, NamedCause, PAUSE_MAX, PendingDenialSpan, SpanFilter,
+    HourTotals, NamedCause, PAUSE_MAX, PendingDenialSpan, SUMS_MAX, SpanFilter,
 };
 
 #[cfg(test)]
@@ -61,9 +61,6 @@ const DENIAL_SPAN_BYTES: usize = 64;
 const ROWS_SCANNED_MAX: usize = 100_000;
 /// A soft limit: a page ends with the span that exceeds it.
 const PAGE_BYTES_MAX: usize = 192 << 10;
-
-/// The maximum number of sums in a response. The largest sums are kept.
-const SUMS_MAX: u32 = 1000;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StoreError {
@@ -154,6 +151,15 @@ impl HistoryStore {
         database.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
         database.execute_batch(SCHEMA)?;
         database.execute("INSERT OR IGNORE INTO store VALUES (0, ?)", [now])?;
+
+        // SQLite's `user_version` is 1 while the node records nothing. The history is then complete
+        // only from the time when recording resumes.
+        let was_off: bool = database.pragma_query_value(None, "user_version", |row| row.get(0))?;
+        let is_off = retention.days == 0;
+        if was_off != is_off {
+            database.execute("UPDATE store SET since = ?", [now])?;
+            database.pragma_update(None, "user_version", is_off)?;
+        }
         Ok(Self { database, retention, last_pruned_hour: 0 })
     }
 

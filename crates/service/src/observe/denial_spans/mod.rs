@@ -39,7 +39,7 @@ use super::mailbox::{Mailboxes, TallyHandle};
 use notifier::Notifier;
 pub use query::{
     CustomerFilter, DenialSpan, DenialSpanId, DenialSpanPage, DenierKind, HOUR, HistoryResponse,
-    HourSum, PAUSE_MAX, SpanFilter, StoreQuery,
+    HourSum, PAUSE_MAX, SUMS_MAX, SpanFilter, StoreQuery,
 };
 pub(crate) use tally::DenialHit;
 use tally::{Sketch, Tally};

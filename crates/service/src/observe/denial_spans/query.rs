@@ -12,6 +12,9 @@ pub const PAUSE_MAX: u32 = 60;
 /// Seconds per hour. The store is ordered by hour, and a span ends with its hour.
 pub const HOUR: u32 = 3600;
 
+/// The maximum number of sums in a response. The largest sums are kept.
+pub const SUMS_MAX: u32 = 1000;
+
 /// A filter that matches a customer by any of its hashes or attribute sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CustomerFilter {

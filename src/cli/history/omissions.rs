@@ -1,0 +1,80 @@
+//! Describes what a list of denials may lack, so that an empty list is not mistaken for proof that
+//! nothing was denied. No I/O.
+
+use crate::admin::bodies::{DenialList, HistoryQuery, MissingNode, UnsearchedCause};
+use crate::cli::text::pluralize;
+use crate::policy::parse_time;
+
+#[derive(Default)]
+pub(super) struct Omissions {
+    missing: Vec<MissingNode>,
+    unsearched: Vec<UnsearchedCause>,
+    /// Whether the server is too old to say which limits a search by customer omits.
+    is_unsearched_unknown: bool,
+    dropped: u64,
+    /// Before this time, at least one node has no history.
+    since: String,
+    has_start: bool,
+    /// Whether the query's period starts or ends before `since`.
+    predates_history: bool,
+}
+
+impl Omissions {
+    /// Moves the omissions out of a page that `query` has returned.
+    pub(super) fn add(&mut self, query: &HistoryQuery, page: &mut DenialList) {
+        page.missing.retain(|node| !self.missing.contains(node));
+        self.missing.append(&mut page.missing);
+        self.is_unsearched_unknown = page.unsearched.is_none() && !query.attributes.is_empty();
+        self.unsearched.extend(page.unsearched.take().unwrap_or_default());
+        self.dropped = page.dropped;
+
+        let since = parse_time(&page.since);
+        let mut bounds = query.from.iter().chain(&query.to);
+        self.predates_history = bounds.any(|bound| parse_time(bound) < since);
+        self.has_start = query.from.is_some();
+        self.since.clone_from(&page.since);
+    }
+
+    pub(super) fn has_missing_node(&self) -> bool {
+        !self.missing.is_empty()
+    }
+
+    pub(super) fn notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        if self.dropped > 0 {
+            let dropped = pluralize(self.dropped, "denial");
+            notes.push(format!(
+                "dropped for lack of capacity: {dropped} of this API in these hours"
+            ));
+        }
+        if self.predates_history {
+            notes.push(format!("denials are complete only since {}", self.since));
+        }
+        for MissingNode { node, why: reason } in &self.missing {
+            notes.push(format!("the denials of node {node} are missing, because {reason}"));
+        }
+
+        notes.extend(self.unsearched.iter().map(UnsearchedCause::describe));
+        if self.is_unsearched_unknown {
+            notes.push("limits with other keys were not searched".to_owned());
+        }
+        if self.is_unsearched_unknown || !self.unsearched.is_empty() {
+            notes.push(
+                "to see those denials, search by the limit's own attributes, or name no customer"
+                    .to_owned(),
+            );
+        }
+        notes
+    }
+
+    /// Returns the message for an empty list. `if_complete` is used only if nothing is omitted.
+    pub(super) fn empty_message(&self, if_complete: &str) -> String {
+        if !self.notes().is_empty() {
+            "nothing found, but the search is incomplete".to_owned()
+        } else if self.has_start {
+            if_complete.to_owned()
+        } else {
+            format!("{if_complete} since {}, when the history begins", self.since)
+        }
+    }
+}
