@@ -1,0 +1,68 @@
+package tollkeeper;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.security.GeneralSecurityException;
+import java.util.function.Consumer;
+import javax.net.ssl.SSLContext;
+
+/**
+ * The token and the TLS context. Their files are read again for each new connection, so that they
+ * can be rotated without a restart. Thread-safe, and never used on the I/O thread.
+ */
+final class Credentials {
+  /** The values for one connection. The token may be empty, and the context may be null. */
+  record Snapshot(String token, SSLContext tls) {}
+
+  private final Path tokenFile;
+  private final Path certificateDirectory;
+  private String token;
+  private SSLContext tls;
+  private PemFiles loaded;
+
+  /** Reads the files, either of which may be null, and throws if a file is unusable. */
+  Credentials(String token, Path tokenFile, SSLContext tls, Path certificateDirectory) {
+    this.token = token;
+    this.tokenFile = tokenFile;
+    this.tls = tls;
+    this.certificateDirectory = certificateDirectory;
+    reload(
+        problem -> {
+          throw new IllegalArgumentException(problem);
+        });
+  }
+
+  static boolean isValidToken(String token) {
+    return !token.isEmpty() && token.getBytes(UTF_8).length <= Protocol.TOKEN_BYTES_MAX;
+  }
+
+  /** Reads the files again. For a file that is unusable, the last valid value stays in use. */
+  synchronized Snapshot reload(Consumer<String> onProblem) {
+    if (certificateDirectory != null) {
+      try {
+        PemFiles files = PemFiles.read(certificateDirectory);
+        if (!files.equals(loaded)) {
+          tls = files.toContext();
+          loaded = files;
+        }
+      } catch (IOException | GeneralSecurityException | IllegalArgumentException e) {
+        onProblem.accept("cannot use the certificates in " + certificateDirectory + ": " + e);
+      }
+    }
+    if (tokenFile != null) {
+      try {
+        String text = Files.readString(tokenFile).replaceFirst("^\\x{FEFF}", "").strip();
+        if (!isValidToken(text)) {
+          throw new IOException("a token must have 1 to " + Protocol.TOKEN_BYTES_MAX + " bytes");
+        }
+        token = text;
+      } catch (IOException e) {
+        onProblem.accept("cannot use the token in " + tokenFile + ": " + e);
+      }
+    }
+    return new Snapshot(token, tls);
+  }
+}

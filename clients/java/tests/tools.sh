@@ -1,0 +1,33 @@
+# shellcheck shell=bash
+# Runs Maven for `app` and `check`. Maven works on a copy of the sources, and has its own local
+# repository, so that everything it writes stays under $CLIENTS_WORK.
+
+sources=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+work=${CLIENTS_WORK:?set CLIENTS_WORK to a directory for tools and builds}/java
+mkdir -p "$work"
+work=$(cd "$work" && pwd)
+
+if ! command -v mvn >/dev/null || ! javac --release 17 --version &>/dev/null; then
+    echo "Maven, or a JDK of version 17 or later, is missing" >&2
+    exit 77
+fi
+
+# maven ARGUMENT...
+maven() {
+    MAVEN_OPTS="-XX:TieredStopAtLevel=1 -XX:+UseSerialGC ${MAVEN_OPTS:-}" \
+        mvn --batch-mode --no-transfer-progress -Dmaven.repo.local="$work/repository" \
+        -Daether.dependencyCollector.impl=bf -Dmaven.compiler.failOnWarning=true "$@"
+}
+
+fingerprint() {
+    (cd "$sources" && find . -name target -prune -o -type f ! -name '*.md' -print0 | sort -z | xargs -0 sha256sum)
+}
+
+# install_modules ARGUMENT...: builds a fresh copy of the sources, and installs the modules.
+install_modules() {
+    rm -rf "$work/sources" "$work/installed" "$work/repository/example"
+    mkdir "$work/sources"
+    tar -C "$sources" --exclude=target -c . | tar -C "$work/sources" -x
+    maven -f "$work/sources" -Dtollkeeper.vectors="$sources/../../protocol/vectors" "$@" install
+    fingerprint >"$work/installed"
+}
