@@ -19,6 +19,9 @@
 
   <modules>
     <module>client</module>
+    <module>servlet</module>
+    <module>spring-boot-starter</module>
+    <module>spring-cloud-gateway</module>
   </modules>
 
   <properties>

@@ -12,9 +12,9 @@ PATIENCE = 30
 FOREVER = 600_000
 
 
-def until(what, look, despite=()):
+def until(what, look, despite=(), patience=PATIENCE):
     """Waits until `look` returns something true, and returns that."""
-    deadline, pause, error = time.monotonic() + PATIENCE, 0.002, None
+    deadline, pause, error = time.monotonic() + patience, 0.002, None
     while time.monotonic() < deadline:
         try:
             if found := look():
@@ -23,7 +23,7 @@ def until(what, look, despite=()):
             error = caught
         time.sleep(pause)
         pause = min(pause * 1.5, 0.1)
-    raise AssertionError(f"waited {PATIENCE} s in vain until {what}") from error
+    raise AssertionError(f"waited {patience} s in vain until {what}") from error
 
 
 def equal(found, expected, context=""):

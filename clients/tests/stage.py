@@ -23,18 +23,23 @@ FRAMEWORKS = {
     "go": ["net-http"],
     "python": ["fastapi", "flask", "django"],
     "rust": ["axum"],
+    "java": ["spring-webflux", "spring-mvc", "spring-gateway"],
     "lua": ["nginx", "haproxy"],
 }
 # BEHAVIOUR.md holds for these. A scenario that also suits Lua says so.
-WITH_MIDDLEWARE = ("node", "go", "python", "rust")
+WITH_MIDDLEWARE = ("node", "go", "python", "rust", "java")
 WITH_LUA = tuple(FRAMEWORKS)
 LANGUAGE = {framework: language for language, own in FRAMEWORKS.items() for framework in own}
 WSGI = ("flask", "django")
+# These have a thread for each request, and learn that a caller has left only when they write.
+THREADED = (*WSGI, "spring-mvc")
 # Without its cache of bytecode, which is under $CLIENTS_WORK, a Python application takes seconds to start.
 NOT_INHERITED = ("TOLLKEEPER_", "APP_", "PYTHONDONTWRITEBYTECODE")
 CAPTURED = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
 ADMIN_TOKEN = "the-token-of-the-scenarios"
 LOG_LINES_SHOWN = 25
+# A JVM needs seconds of CPU time to start, and several start at once.
+START_SECONDS_MAX = 120
 SCENARIOS = []
 USERS = itertools.count(1)
 
@@ -51,18 +56,19 @@ class Scenario:
     shared: bool
     client_only: bool
     languages: tuple
+    without: tuple
 
 
-def scenario(shared=False, client_only=False, languages=WITH_MIDDLEWARE):
+def scenario(shared=False, client_only=False, languages=WITH_MIDDLEWARE, without=()):
     """Registers a function of a stage. What it returns is printed.
 
     The `shared` scenarios of a topic take turns on one stage. For those that are `client_only`, one
-    framework of each language is enough.
+    framework of each language is enough. The scenario does not apply to the frameworks in `without`.
     """
 
     def register(function):
         topic = function.__module__.rpartition(".")[2]
-        SCENARIOS.append(Scenario(topic, f"{topic}.{function.__name__}", function, shared, client_only, languages))
+        SCENARIOS.append(Scenario(topic, f"{topic}.{function.__name__}", function, shared, client_only, languages, without))
         return function
 
     return register
@@ -126,7 +132,7 @@ class Process:
         def found():
             return re.search(pattern, (self.directory / "out").read_text(errors="replace"))
 
-        until(f"{self.name} prints {pattern!r} or ends", lambda: found() or self.child.poll() is not None)
+        until(f"{self.name} prints {pattern!r} or ends", lambda: found() or self.child.poll() is not None, patience=START_SECONDS_MAX)
         return found()
 
     def log(self):

@@ -19,8 +19,9 @@ maven() {
         -Daether.dependencyCollector.impl=bf -Dmaven.compiler.failOnWarning=true "$@"
 }
 
+# Prints the hashes of the modules' sources.
 fingerprint() {
-    (cd "$sources" && find . -name target -prune -o -type f ! -name '*.md' -print0 | sort -z | xargs -0 sha256sum)
+    (cd "$sources" && find . \( -name target -o -name tests \) -prune -o -type f ! -name '*.md' -print0 | sort -z | xargs -0 sha256sum)
 }
 
 # install_modules ARGUMENT...: builds a fresh copy of the sources, and installs the modules.

@@ -59,7 +59,8 @@ def a_delay_does_not_count_against_the_timeout(stage):
     until("a request has waited for longer than the timeout", waits_with_a_decision)
 
 
-@scenario()
+# A servlet container does not tell a filter that the caller has left.
+@scenario(without=("spring-mvc",))
 def a_caller_who_leaves_while_it_waits_releases_and_is_not_served(stage):
     server = stage.server(POLICY)
     app, user = stage.app(server), new_user()

@@ -56,7 +56,7 @@ def the_application_gets_a_body_that_was_read_for_attributes(stage):
         equal((seen["decision"], seen["body"] == body), (["ann", "free", remaining], True))
 
 
-@scenario(shared=True, client_only=True, languages=("node", "go"))
+@scenario(shared=True, client_only=True, languages=("node", "go", "java"))
 def reset_empties_one_limit_or_all(stage):
     server, app = stage.usual()
     user = new_user()

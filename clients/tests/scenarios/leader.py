@@ -216,7 +216,7 @@ def ask_just_after_a_move(app: App, new: Proxy, held: HeldRequest, line: str) ->
 
 
 # In Python, the fifth response itself waits for the answer to its report.
-@scenario(client_only=True, languages=("node", "go", "rust"))
+@scenario(client_only=True, languages=("node", "go", "rust", "java"))
 def a_check_does_not_overtake_a_report(stage: Stage) -> None:
     nodes = led_by_the_last(stage)
     old, new = Proxy(nodes[0]), Proxy(nodes[2])

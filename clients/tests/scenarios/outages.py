@@ -21,7 +21,7 @@ from proxy import (
     error,
     ops,
 )
-from stage import POLICY, WSGI, Port, Server, Skipped, new_user, scenario
+from stage import POLICY, THREADED, Port, Server, Skipped, new_user, scenario
 
 TIMEOUT_MS = 1500
 WAITING_MAX = 10_000
@@ -122,7 +122,7 @@ def an_older_node_without_a_quorum_is_only_probed(stage):
 
 @scenario(client_only=True)
 def at_most_ten_thousand_calls_wait(stage):
-    if stage.framework in WSGI:
+    if stage.framework in THREADED:
         raise Skipped("the application has a thread for each request")
     _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
     if files < WAITING_MAX + 500:

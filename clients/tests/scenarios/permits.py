@@ -4,7 +4,7 @@ import time
 
 from caller import FOREVER, equal, together, until
 from proxy import CHECK, Proxy
-from stage import WSGI, FrozenServer, new_user, scenario
+from stage import THREADED, FrozenServer, new_user, scenario
 
 
 @scenario(shared=True)
@@ -64,8 +64,8 @@ def a_stream_holds_its_permit_until_the_caller_leaves(stage):
 def a_caller_who_leaves_before_the_response_releases(stage):
     server, app = stage.usual()
     user = new_user()
-    # A WSGI server learns that the caller has left only when it writes.
-    with app.begin("GET /job", user, hold_ms=500 if stage.framework in WSGI else FOREVER):
+    # A WSGI server or servlet container learns that the caller has left only when it writes.
+    with app.begin("GET /job", user, hold_ms=500 if stage.framework in THREADED else FOREVER):
         server.until_used(1, "many", user)
     server.until_used(0, "job", user)
 

@@ -51,8 +51,11 @@ def a_report_has_the_costs_and_a_denial_has_no_report(stage):
 def a_caller_who_leaves_is_reported(stage):
     server, app = stage.usual()
     user = new_user()
-    with app.begin("POST /login", user, status=401, hold_ms=500):
+    with app.begin("POST /login", user, status=401, hold_ms=500, announce=user["user"]):
         server.until_used(1, "seen", user)
+        if stage.framework in ("spring-webflux", "spring-gateway"):
+            # If the caller leaves before the decision arrives, these do not call the application at all.
+            app.printed(rf"serving {user['user']}\.")
     server.until_used(1, "login", user)
     with app.begin("POST /login", user, status=401, stream_ms=FOREVER) as caller:
         caller.head().passed(4, 401)

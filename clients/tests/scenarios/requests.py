@@ -65,7 +65,14 @@ def no_spelling_of_a_path_gets_around_its_limit(stage):
     plain = ["/items/1/edit", "/items/1/edit?a=/b", "/items/1/edit?" + "q" * 2000, "/items/1/%65dit", "/caf%C3%A9"]
     # If the middleware sent these decoded, the server would cut or split them.
     plain += [f"/items/{name}/edit" for name in ("a%3Fb", "a%23b", "%3Bb", "a%5Cb", "%252e%252e", "%C3%A9", "a%20b")]
-    plain += [f"/items/{name}/edit" for name in (";b", "..;b", "%2E;b", "...", ".a")]
+    plain += [f"/items/{name}/edit" for name in ("...", ".a")]
+    with_parameters = [f"/items/{name}/edit" for name in (";b", "..;b", "%2E;b")]
+    if LANGUAGE[stage.framework] == "java":
+        # Java's routers ignore a segment's parameters, so these are empty segments and dot segments.
+        for path in with_parameters:
+            app.ask(f"POST {path}", new_user()).refused(400)
+    else:
+        plain += with_parameters
     if stage.framework != "hono":
         # Hono reads the target as a browser does, and routes by the result.
         plain.append("/items/a\\b/edit")
@@ -81,6 +88,10 @@ def no_spelling_of_a_path_gets_around_its_limit(stage):
     odd = ["/items/1/edit/", "/items//1/edit", "//items/1/edit", "/ITEMS/1/Edit", "/items/./1/edit"]
     odd += ["/items/%FF/edit", "/items/%/edit", "/items/%00/edit", "/items/1/edit;a", "/caf%c3%a9"]
     odd.append(f"http://127.0.0.1:{app.port}/items/1/edit")
+    if LANGUAGE[stage.framework] == "java":
+        # Tomcat and Netty refuse a backslash.
+        with_backslash = ["/items/a\\b/edit", "/items/a%5Cb/edit"]
+        plain, odd = [path for path in plain if path not in with_backslash], odd + with_backslash
     for path in plain + odd:
         user = new_user()
         response = app.ask(f"POST {path}", user)

@@ -63,8 +63,8 @@ public final class TestServer implements AutoCloseable {
     for (int id = 1; id <= 3; id++) {
       String host = newHost();
       String flags =
-          "--cluster shop --data data --fsync os --log-max-bytes 128MiB --node-id %d --peer-listen %s"
-              .formatted(id, host + ":7442");
+          "--cluster shop --data data --fsync os --log-max-bytes 128MiB"
+              + " --node-id %d --peer-listen %s:7442".formatted(id, host);
       nodes.add(new TestServer(directory, host, policy, List.of(flags.split(" "))));
       init.append(" --member ").append(id).append('=').append(host).append(":7442");
     }

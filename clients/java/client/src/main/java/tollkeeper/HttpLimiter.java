@@ -1,0 +1,221 @@
+package tollkeeper;
+
+import java.time.Duration;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Locale;
+import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.function.IntConsumer;
+import java.util.regex.Pattern;
+
+/**
+ * The part of a rate-limiting filter that does not depend on a web framework. Applications use one
+ * of the filters instead. This class is thread-safe, and is public so that you can write a filter
+ * for another framework.
+ */
+public final class HttpLimiter {
+  private static final String CHECKS_ATTRIBUTE = "tollkeeper.checks";
+  private static final Pattern ADDRESS_SEPARATORS = Pattern.compile("[ \\t,;=\"\\[\\]]+");
+  private static final List<String> PROXY_HEADERS =
+      List.of("X-Forwarded-For", "Forwarded", "X-Real-IP");
+
+  /** A check of the current request. The earlier check may be null. */
+  private record Check(
+      List<Address> servers,
+      String api,
+      Map<String, String> attributes,
+      Map<String, Long> costs,
+      Check earlier) {}
+
+  private final TollkeeperClient client;
+  private final Cluster cluster;
+  private final Api api;
+  private final int delayedMax;
+
+  /** The requests that are delayed, or whose check offers to wait. */
+  private final AtomicInteger delayed = new AtomicInteger();
+
+  /**
+   * Creates a limiter for a client that has an API. While {@code delayedMax} requests are being
+   * checked or delayed, an empty bucket denies further requests instead of delaying them.
+   */
+  public HttpLimiter(TollkeeperClient client, int delayedMax) {
+    if (delayedMax < 0) {
+      throw new IllegalArgumentException("delayedMax must not be negative, but is " + delayedMax);
+    }
+    this.client = client;
+    this.delayedMax = delayedMax;
+    cluster = client.cluster;
+    api = client.api();
+  }
+
+  /**
+   * Checks a request. The attributes override {@code method}, {@code path} and {@code ip}. If no
+   * decision arrives, the admission fails open or closed, and the failure is logged.
+   */
+  public Admission admit(
+      IncomingRequest request, Map<String, String> attributes, Map<String, Long> costs) {
+    return cluster.await(start(request, attributes, costs), Admission::close);
+  }
+
+  /** Does the same as {@link #admit}, without blocking. */
+  public CompletableFuture<Admission> admitAsync(
+      IncomingRequest request, Map<String, String> attributes, Map<String, Long> costs) {
+    return cluster.publish(start(request, attributes, costs), Admission::close);
+  }
+
+  /** Reads everything from the request on the caller's thread, and starts the check. */
+  private CompletableFuture<Admission> start(
+      IncomingRequest request, Map<String, String> ownAttributes, Map<String, Long> ownCosts) {
+    Map<String, String> attributes = attributes(request, ownAttributes);
+    Map<String, Long> costs = Request.withoutNulls(ownCosts);
+    if (client.isOff() || isRepeated(request, attributes, costs)) {
+      return CompletableFuture.completedFuture(Admission.unchecked());
+    }
+    Values values = new Values(attributes, parts(request), false);
+    boolean isBehindProxy = ownAttributes.get("ip") == null && isBehindProxy(request, attributes);
+    String path = attributes.get("path");
+    String asText = DotSegments.asText(path);
+    if (asText.equals(path)) {
+      return check(values, costs, isBehindProxy);
+    }
+    Values resolved =
+        ownAttributes.get("path") == null ? values.with("path", request.resolvedPath()) : values;
+    return api.decide(Protocol.PEEK, values.with("path", asText), Map.of(), false)
+        .handle((peek, failure) -> peek == null || !peek.summary().has(Protocol.UNMATCHED))
+        .thenCompose(
+            mayHideLimit ->
+                check(
+                    new Values(resolved.attributes(), resolved.parts(), mayHideLimit),
+                    costs,
+                    isBehindProxy));
+  }
+
+  private CompletableFuture<Admission> check(
+      Values values, Map<String, Long> costs, boolean isBehindProxy) {
+    boolean canWait = delayed.incrementAndGet() <= delayedMax;
+    return api.decide(Protocol.CHECK, values, costs, canWait)
+        .handle(
+            (decision, failure) -> {
+              Handle handle = api.handle();
+              if (isBehindProxy && handle != null && handle.slots().contains("ip")) {
+                cluster.warnings.once(
+                    "all callers behind a proxy share one counter: configure the framework to"
+                        + " trust the proxy, or return ip from the attributes callback");
+              }
+              IntConsumer reporter =
+                  handle != null && handle.countsReports()
+                      ? status -> report(values, costs, status)
+                      : null;
+              if (decision != null) {
+                decision.permit().ifPresent(Permit::keepAlive);
+                return Admission.decided(decision, reporter, countDelay(decision.delay()));
+              }
+              delayed.decrementAndGet();
+              TollkeeperException cause = Futures.unwrap(failure);
+              return client.allowsAfter(cause)
+                  ? Admission.failedOpen(reporter)
+                  : Admission.rejected(cause.kind(), handle);
+            });
+  }
+
+  /** Keeps counting a request until its delay ends, or until the returned task runs. */
+  private Runnable countDelay(Duration delay) {
+    if (delay.isZero()) {
+      delayed.decrementAndGet();
+      return () -> {};
+    }
+    var ended = new CompletableFuture<Void>();
+    ended.completeOnTimeout(null, delay.toNanos(), TimeUnit.NANOSECONDS);
+    ended.thenRun(delayed::decrementAndGet);
+    return () -> ended.complete(null);
+  }
+
+  private void report(Values values, Map<String, Long> costs, int status) {
+    cluster.warnings.onFailure(
+        api.report(values.with("status", Integer.toString(status)), costs),
+        Warnings.Topic.NOT_REPORTED);
+  }
+
+  private static Map<String, String> attributes(IncomingRequest request, Map<String, String> own) {
+    Map<String, String> attributes = new HashMap<>();
+    attributes.put("method", request.method().toUpperCase(Locale.ROOT));
+    // The server would treat a backslash as a separator, and Java's routers do not.
+    String path = request.path().replace("\\", "%5C");
+    attributes.put("path", path.isEmpty() ? "/" : path);
+    String ip = request.remoteAddress();
+    if (ip != null && !ip.isEmpty()) {
+      attributes.put("ip", bareAddress(ip));
+    }
+    own.forEach(
+        (name, value) -> {
+          if (value != null) {
+            attributes.put(name, value);
+          }
+        });
+    return attributes;
+  }
+
+  /** Removes the brackets and the zone of an IPv6 address. */
+  private static String bareAddress(String ip) {
+    int zone = ip.indexOf('%');
+    return (zone < 0 ? ip : ip.substring(0, zone)).replace("[", "").replace("]", "");
+  }
+
+  private static Map<String, String> parts(IncomingRequest request) {
+    Map<String, String> parts = new HashMap<>();
+    parts.put("@query", request.query());
+    parts.put("@host", request.host());
+    parts.put("@cookie", String.join("; ", request.headers("Cookie")));
+    parts.put("@authorization", String.join(",", request.headers("Authorization")));
+    parts.values().removeIf(part -> part == null || part.isEmpty());
+    return parts;
+  }
+
+  /** Records this check, and returns whether the request has already passed an identical one. */
+  private boolean isRepeated(
+      IncomingRequest request, Map<String, String> attributes, Map<String, Long> costs) {
+    Check last = request.attribute(CHECKS_ATTRIBUTE) instanceof Check check ? check : null;
+    boolean sharesLimits = false;
+    for (Check other = last; other != null; other = other.earlier()) {
+      if (other.servers().equals(client.settings.servers())
+          && other.api().split("/")[0].equals(api.name.split("/")[0])) {
+        if (other.api().equals(api.name)
+            && other.attributes().equals(attributes)
+            && other.costs().equals(costs)) {
+          cluster.warnings.once("a request reaches the filter twice, and is counted once");
+          return true;
+        }
+        sharesLimits = true;
+      }
+    }
+    if (sharesLimits) {
+      cluster.warnings.once(
+          "a request reaches the filter twice, and is counted twice by each limit that applies"
+              + " both times");
+    }
+    request.setAttribute(
+        CHECKS_ATTRIBUTE, new Check(client.settings.servers(), api.name, attributes, costs, last));
+    return false;
+  }
+
+  /** Returns whether the request has forwarding headers that do not name the caller's address. */
+  private static boolean isBehindProxy(IncomingRequest request, Map<String, String> attributes) {
+    String ip = attributes.get("ip");
+    boolean isForwarded = false;
+    for (String header : PROXY_HEADERS) {
+      for (String value : request.headers(header)) {
+        isForwarded = true;
+        for (String word : ADDRESS_SEPARATORS.split(value)) {
+          if ((word.replace("::ffff:", "") + ":").startsWith(ip + ":")) {
+            return false;
+          }
+        }
+      }
+    }
+    return isForwarded && ip != null;
+  }
+}

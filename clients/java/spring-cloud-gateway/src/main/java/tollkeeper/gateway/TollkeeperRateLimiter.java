@@ -1,0 +1,184 @@
+package tollkeeper.gateway;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import java.security.MessageDigest;
+import java.security.NoSuchAlgorithmException;
+import java.time.Duration;
+import java.util.HashMap;
+import java.util.HexFormat;
+import java.util.Map;
+import java.util.Objects;
+import org.springframework.cloud.gateway.filter.ratelimit.AbstractRateLimiter;
+import org.springframework.cloud.gateway.route.RouteDefinitionRouteLocator;
+import org.springframework.cloud.gateway.support.ConfigurationService;
+import org.springframework.http.HttpStatusCode;
+import org.springframework.web.server.ResponseStatusException;
+import reactor.core.publisher.Mono;
+import tollkeeper.Bucket;
+import tollkeeper.Decision;
+import tollkeeper.LimitState;
+import tollkeeper.TollkeeperClient;
+import tollkeeper.TollkeeperException;
+
+/**
+ * A replacement for {@code RedisRateLimiter}, with the same {@code redis-rate-limiter.*} arguments
+ * and the same headers. Each route and key has a token bucket in Tollkeeper, which needs no policy.
+ */
+public final class TollkeeperRateLimiter extends AbstractRateLimiter<TollkeeperRateLimiter.Config> {
+  private static final String ARGUMENT_PREFIX = "redis-rate-limiter";
+
+  /** The number of remaining tokens in a response without a decision. */
+  private static final long UNKNOWN = -1;
+
+  private final TollkeeperClient client;
+  private final Config defaultConfig;
+  private boolean includeHeaders = true;
+  private String remainingHeader = "X-RateLimit-Remaining";
+  private String replenishRateHeader = "X-RateLimit-Replenish-Rate";
+  private String burstCapacityHeader = "X-RateLimit-Burst-Capacity";
+  private String requestedTokensHeader = "X-RateLimit-Requested-Tokens";
+
+  /** Creates a limiter that reads each route's rate from the route's filter arguments. */
+  public TollkeeperRateLimiter(TollkeeperClient client, ConfigurationService configurationService) {
+    this(client, configurationService, null);
+  }
+
+  /** Creates a limiter with a rate for the routes that have no filter arguments for one. */
+  public TollkeeperRateLimiter(
+      TollkeeperClient client, ConfigurationService configurationService, Config defaultConfig) {
+    super(Config.class, ARGUMENT_PREFIX, Objects.requireNonNull(configurationService));
+    this.client = client.withoutApi();
+    this.defaultConfig = defaultConfig;
+  }
+
+  /**
+   * Takes the route's tokens from the key's bucket. If Tollkeeper is unavailable, the client's
+   * setting decides whether the request is allowed. A rejected configuration is an error.
+   */
+  @Override
+  public Mono<Response> isAllowed(String routeId, String id) {
+    Config config = configFor(routeId);
+    if (client.isOff()) {
+      return Mono.just(response(true, config, UNKNOWN));
+    }
+    if (config.burstCapacity == 0) {
+      return Mono.just(response(false, config, 0));
+    }
+    Bucket bucket = new Bucket(config.replenishRate, Duration.ofSeconds(1), config.burstCapacity);
+    return Mono.fromFuture(
+            () -> client.checkInlineAsync(bucket, key(routeId, id), config.requestedTokens))
+        .map(decision -> response(decision.allowed(), config, remaining(decision)))
+        .onErrorResume(TollkeeperException.class, failure -> withoutDecision(config, failure));
+  }
+
+  /** Sets whether responses have the four headers, as they do by default. */
+  public void setIncludeHeaders(boolean includeHeaders) {
+    this.includeHeaders = includeHeaders;
+  }
+
+  /** Renames {@code X-RateLimit-Remaining}. */
+  public void setRemainingHeader(String name) {
+    remainingHeader = name;
+  }
+
+  /** Renames {@code X-RateLimit-Replenish-Rate}. */
+  public void setReplenishRateHeader(String name) {
+    replenishRateHeader = name;
+  }
+
+  /** Renames {@code X-RateLimit-Burst-Capacity}. */
+  public void setBurstCapacityHeader(String name) {
+    burstCapacityHeader = name;
+  }
+
+  /** Renames {@code X-RateLimit-Requested-Tokens}. */
+  public void setRequestedTokensHeader(String name) {
+    requestedTokensHeader = name;
+  }
+
+  /** Returns a key that no other route and id have. A key that would be too long is hashed. */
+  private static String key(String routeId, String id) {
+    String key = "spring-cloud-gateway:" + routeId.length() + ":" + routeId + ":" + id;
+    byte[] bytes = key.getBytes(UTF_8);
+    if (bytes.length <= Bucket.KEY_BYTES_MAX) {
+      return key;
+    }
+    try {
+      byte[] hash = MessageDigest.getInstance("SHA-256").digest(bytes);
+      return "spring-cloud-gateway:sha256:" + HexFormat.of().formatHex(hash);
+    } catch (NoSuchAlgorithmException e) {
+      throw new IllegalStateException("every Java platform has SHA-256", e);
+    }
+  }
+
+  private static long remaining(Decision decision) {
+    LimitState state = decision.limits().get(Bucket.LIMIT);
+    return state == null || decision.failedOpen() ? UNKNOWN : state.remaining();
+  }
+
+  private Config configFor(String routeId) {
+    Config config = getConfig().getOrDefault(routeId, defaultConfig);
+    if (config == null) {
+      config = getConfig().get(RouteDefinitionRouteLocator.DEFAULT_FILTERS);
+    }
+    if (config == null || config.replenishRate == 0) {
+      throw new IllegalArgumentException(
+          "the route " + routeId + " needs the argument " + ARGUMENT_PREFIX + ".replenishRate");
+    }
+    return config;
+  }
+
+  private Mono<Response> withoutDecision(Config config, TollkeeperException failure) {
+    boolean allowed = client.allowsAfter(failure);
+    return failure.kind() == TollkeeperException.Kind.UNAVAILABLE
+        ? Mono.just(response(allowed, config, UNKNOWN))
+        : Mono.error(new ResponseStatusException(HttpStatusCode.valueOf(500)));
+  }
+
+  private Response response(boolean allowed, Config config, long remaining) {
+    Map<String, String> headers = new HashMap<>();
+    if (includeHeaders) {
+      headers.put(remainingHeader, Long.toString(remaining));
+      headers.put(replenishRateHeader, Long.toString(config.replenishRate));
+      headers.put(burstCapacityHeader, Long.toString(config.burstCapacity));
+      headers.put(requestedTokensHeader, Long.toString(config.requestedTokens));
+    }
+    return new Response(allowed, headers);
+  }
+
+  /** The token bucket of one route. */
+  public static final class Config {
+    private static final long TOKENS_MAX = 1L << 53;
+
+    private long replenishRate;
+    private long burstCapacity = 1;
+    private long requestedTokens = 1;
+
+    /** Sets the tokens that are added per second. */
+    public Config setReplenishRate(long tokens) {
+      replenishRate = requireInRange("replenishRate", tokens, 1);
+      return this;
+    }
+
+    /** Sets the bucket's capacity. The default is 1, and 0 denies every request. */
+    public Config setBurstCapacity(long tokens) {
+      burstCapacity = requireInRange("burstCapacity", tokens, 0);
+      return this;
+    }
+
+    /** Sets the cost of a request. The default is 1. */
+    public Config setRequestedTokens(long tokens) {
+      requestedTokens = requireInRange("requestedTokens", tokens, 1);
+      return this;
+    }
+
+    private static long requireInRange(String name, long tokens, long min) {
+      if (tokens < min || tokens > TOKENS_MAX) {
+        throw new IllegalArgumentException(
+            name + " must be between " + min + " and 2^53, but is " + tokens);
+      }
+      return tokens;
+    }
+  }
+}

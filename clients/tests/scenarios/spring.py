@@ -1,0 +1,82 @@
+"""What only the Spring modules have: health, metrics, key resolvers and the replacement for RedisRateLimiter."""
+
+import json
+
+from caller import Response, equal, together, until
+from stage import App, Server, Stage, new_user, scenario
+
+JAVA = ("java",)
+NOT_GATEWAYS = ("spring-webflux", "spring-mvc")
+
+
+def health(app: App) -> tuple[str, str]:
+    component = json.loads(app.ask("GET /-/health").body)["components"]["tollkeeper"]
+    return component["status"], component["details"]["availability"]
+
+
+def limited(app: App, route: str, key: str = "ada") -> Response:
+    """Each request costs half of the bucket, and an hour of refills."""
+    return app.ask(f"GET /redis/{route}", headers={"X-User": key})
+
+
+@scenario(languages=JAVA)
+def health_follows_the_server(stage: Stage) -> None:
+    server = Server(stage)
+    app = stage.app(server, timeout_ms=1000, actuator=1)
+    equal(health(app), ("DOWN", "UNAVAILABLE"))
+    server.start()
+    until("the indicator is up", lambda: health(app) == ("UP", "AVAILABLE"))
+    server.kill()
+    equal(health(app), ("DOWN", "UNAVAILABLE"))
+
+
+@scenario(languages=JAVA)
+def a_timer_counts_each_outcome(stage: Stage) -> None:
+    app = stage.app(stage.server(), actuator=1)
+    user = new_user()
+    for attributes in [user] * 5 + [{}]:
+        app.ask("GET /three", attributes)
+    for outcome, count in (("allowed", 3), ("denied", 2), ("invalid_request", 1)):
+        timer = json.loads(app.ask(f"GET /-/metrics/tollkeeper.client.decisions?tag=api:shop&tag=outcome:{outcome}").body)
+        equal({each["statistic"]: each["value"] for each in timer["measurements"]}["COUNT"], count, outcome)
+
+
+@scenario(shared=True, languages=JAVA, without=NOT_GATEWAYS)
+def a_key_resolver_supplies_an_attribute(stage: Stage) -> None:
+    server, app = stage.usual()
+    app.ask("GET /resolved/three", headers={"X-User": "resolved"}).passed(2)
+    equal(server.used("three", {"user": "resolved"}), 1)
+    app.ask("GET /resolved/three").refused(400)
+
+
+@scenario(shared=True, languages=JAVA, without=NOT_GATEWAYS)
+def routes_for_redis_keep_their_rates_keys_and_headers(stage: Stage) -> None:
+    _, app = stage.usual()
+    constant = {"X-RateLimit-Replenish-Rate": "1", "X-RateLimit-Burst-Capacity": "7200", "X-Cost": "3600"}
+    long_key = "k" * 600
+    for route, key in (("a", "ada"), ("a", "bob"), ("b", "ada"), ("a", long_key + "1"), ("a", long_key + "2")):
+        limited(app, route, key).has(200, constant | {"X-App": "1", "X-RateLimit-Remaining": "3600"})
+        statuses = together(5, lambda _, route=route, key=key: limited(app, route, key).status)
+        equal(sorted(statuses), [200] + [429] * 4)
+    limited(app, "a").has(429, constant | {"X-App": None})
+    limited(app, "closed").has(429, {"X-RateLimit-Remaining": "0", "X-RateLimit-Burst-Capacity": "0"})
+    app.ask("GET /redis/a").has(403, {"X-App": None})
+
+
+@scenario(languages=JAVA, without=NOT_GATEWAYS)
+def routes_for_redis_fail_open_unless_the_setting_denies(stage: Stage) -> None:
+    server = Server(stage)
+    for setting, status in ((None, 200), ("deny", 429)):
+        app = stage.app(server, timeout_ms=500, when_unavailable=setting)
+        limited(app, "a").has(status, {"X-RateLimit-Remaining": "-1"})
+        app.until_warned("no decision")
+        app.kill()
+
+
+@scenario(languages=JAVA, without=NOT_GATEWAYS)
+def routes_for_redis_get_500_without_the_inline_permission(stage: Stage) -> None:
+    server = stage.server()
+    server.command("principal", "add", "operator", "--rights", "all")
+    app = stage.app(server, token=server.command("principal", "add", "gateway", "--rights", "check,peek"))
+    limited(app, "a").has(500, {"X-App": None})
+    app.until_warned("inline")
