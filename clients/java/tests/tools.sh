@@ -12,11 +12,17 @@ if ! command -v mvn >/dev/null || ! javac --release 17 --version &>/dev/null; th
     exit 77
 fi
 
-# maven ARGUMENT...
+# maven ARGUMENT...: runs Maven, and exits with 77 if a download fails.
 maven() {
     MAVEN_OPTS="-XX:TieredStopAtLevel=1 -XX:+UseSerialGC ${MAVEN_OPTS:-}" \
         mvn --batch-mode --no-transfer-progress -Dmaven.repo.local="$work/repository" \
-        -Daether.dependencyCollector.impl=bf -Dmaven.compiler.failOnWarning=true "$@"
+        -Daether.dependencyCollector.impl=bf -Dmaven.compiler.failOnWarning=true "$@" 2>&1 |
+        tee "$work/maven.log" && return
+    if grep -q 'Could not transfer artifact' "$work/maven.log"; then
+        echo "Maven cannot download a plugin or a dependency" >&2
+        exit 77
+    fi
+    return 1
 }
 
 # Prints the hashes of the modules' sources.
