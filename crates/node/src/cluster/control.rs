@@ -303,13 +303,10 @@ impl Peers for ClusterBridge {
             let others =
                 view.members.iter().map(|member| member.node).filter(|id| *id != view.node);
             let within = matches!(request, PeerRequest::History(_)).then_some(HISTORY_TIMEOUT);
-            let (capable, outdated): (Vec<_>, Vec<_>) = others.partition(|id| {
-                !request.needs_protocol_11()
-                    || node.peers.apply_version_of(*id) >= Some(CORRECTIONS_APPLY_VERSION)
-            });
-
-            let mut responses = query_hosts(&node.peers, capable, &request, within).await;
-            responses.extend(outdated.into_iter().map(|id| (id, None)));
+            let (recipients, older): (Vec<NodeId>, Vec<NodeId>) =
+                others.partition(|id| may_send(&request, node.peers.apply_version_of(*id)));
+            let mut responses = query_hosts(&node.peers, recipients, &request, within).await;
+            responses.extend(older.into_iter().map(|id| (id, None)));
             Ok(responses)
         })
     }
@@ -453,6 +450,12 @@ impl ClusterControl for ClusterBridge {
     }
 }
 
+/// Returns whether `request` may be sent to a peer that last announced `apply_version`. A request
+/// that is new in peer protocol 11 goes only to peers that are known to decode it.
+fn may_send(request: &PeerRequest, apply_version: Option<u8>) -> bool {
+    !request.needs_protocol_11() || apply_version >= Some(CORRECTIONS_APPLY_VERSION)
+}
+
 fn snapshot_requester(
     node: Arc<ClusterNode>,
     storage: SharedStorage,
@@ -497,4 +500,19 @@ async fn take_snapshot(
     let length = limit_counts.bytes;
     let report = SnapshotReport { file, counters, bytes: length, seconds };
     Ok(TakenSnapshot { report, bytes: Box::new(bytes) })
+}
+
+#[cfg(test)]
+mod tests {
+    use tollkeeper_cluster::versions::apply_version_for_protocol;
+
+    use super::*;
+
+    #[test]
+    fn only_peers_with_protocol_11_are_asked_for_their_redis_clients() {
+        let peers = [None, Some(10), Some(11)].map(|known| known.map(apply_version_for_protocol));
+        let recipients = |request| peers.map(|version| may_send(&request, version));
+        assert_eq!(recipients(PeerRequest::RedisClients(0)), [false, false, true]);
+        assert_eq!(recipients(PeerRequest::RedisNode), [true; 3]);
+    }
 }
