@@ -11,18 +11,19 @@ use serde_json::{Value, json};
 
 use crate::admin::bodies::{
     self, ClusterStatus, CompactResponse, ForgiveResponse, NewCluster, SetOutageOverride,
-    SetOutageOverrideResponse, TransferResponse,
+    SetOutageOverrideResponse,
 };
 use crate::node;
 use crate::policy::format_time;
 
 use super::backup::report;
+use super::cluster_priorities::{priorities_text, transfer_text};
 use super::http::AdminClient;
 use super::members::{
     AddNodeArgs, IDLE_TIMEOUT, POLL_INTERVAL, RemoveNodeArgs, ReplaceNodeArgs, parse_member,
 };
 use super::text::{dash_if_empty, or_dash, pluralize, table};
-use super::{fail, succeed, warn};
+use super::{check_for_flag, fail, succeed, warn};
 
 /// How long to wait for the first leader of a new cluster.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -157,6 +158,18 @@ struct Transfer {
     ask: AdminClient,
 }
 
+impl Transfer {
+    fn run(self) -> ExitCode {
+        let Self { node, suspension, ask: client } = self;
+        if let Err(code) = check_for_flag(suspension.as_deref()) {
+            return code;
+        }
+        let body = bodies::TransferRequest { node, suspension };
+        let answer = client.post_with_timeout("/v1/cluster/transfer", &body, IDLE_TIMEOUT);
+        client.show(answer, |response| transfer_text(&response))
+    }
+}
+
 #[derive(Args)]
 struct Clock {
     /// Set the cluster's time to that of the majority of machines. Windows that would then be in
@@ -181,6 +194,20 @@ struct OutageOverrideArgs {
     span: Option<String>,
     #[command(flatten)]
     ask: AdminClient,
+}
+
+impl OutageOverrideArgs {
+    fn run(self) -> ExitCode {
+        let Self { api, answer, span, ask: client } = self;
+        if let Err(code) = check_for_flag(span.as_deref().filter(|_| answer != "off")) {
+            return code;
+        }
+        let body = SetOutageOverride { api, answer, span };
+        let set = client.post_with_timeout("/v1/cluster/emergency", &body, IDLE_TIMEOUT);
+        client.show(set, |SetOutageOverrideResponse { api, answer }| {
+            format!("outage override for {api} on this node: {answer}")
+        })
+    }
 }
 
 #[derive(Args)]
@@ -270,24 +297,12 @@ impl ClusterCommand {
                 client.post_with_timeout("/v1/cluster/clock", &json!({}), IDLE_TIMEOUT),
                 clock_text,
             ),
-            ClusterAction::Emergency(OutageOverrideArgs { api, answer, span, ask: client }) => {
-                let body = SetOutageOverride { api, answer, span };
-                let set = client.post_with_timeout("/v1/cluster/emergency", &body, IDLE_TIMEOUT);
-                client.show(set, |SetOutageOverrideResponse { api, answer }| {
-                    format!("outage override for {api} on this node: {answer}")
-                })
-            }
+            ClusterAction::Emergency(outage_override) => outage_override.run(),
             ClusterAction::Forgive(forgive) => forgive.run(),
             ClusterAction::Add(add) => add.run(),
             ClusterAction::Remove(remove) => remove.run(),
             ClusterAction::Replace(replace) => replace.run(),
-            ClusterAction::Transfer(Transfer { node, suspension, ask: client }) => {
-                let body = bodies::TransferRequest { node, suspension };
-                let answer = client.post_with_timeout("/v1/cluster/transfer", &body, IDLE_TIMEOUT);
-                client.show(answer, |TransferResponse { leader }| {
-                    format!("the leader is node {leader}")
-                })
-            }
+            ClusterAction::Transfer(transfer) => transfer.run(),
             ClusterAction::ResumePriorities(client) => {
                 let path = "/v1/cluster/resume-priorities";
                 let answer = client.post_with_timeout(path, &json!({}), IDLE_TIMEOUT);
@@ -372,7 +387,7 @@ fn as_text(status: &ClusterStatus, admin: &str) -> String {
     );
 
     out += &nodes_table(status);
-    out += &priorities_line(status);
+    out += &priorities_text(status);
 
     let early = status.nodes.iter().filter(|member| member.replies_early == Some(true));
     let early: Vec<String> = early.map(|member| member.node.to_string()).collect();
@@ -388,21 +403,8 @@ fn as_text(status: &ClusterStatus, admin: &str) -> String {
         out.push_str(&format!("node {node} cannot make exact decisions: {problem}\n"));
     }
     out.extend(status.alarms.iter().map(|(name, text)| format!("alarm {name}: {text}\n")));
+    out.extend(status.warnings.iter().map(|text| format!("warning: {text}\n")));
     out
-}
-
-/// Formats the leader priorities. Returns an empty string if no reachable member has one.
-fn priorities_line(status: &ClusterStatus) -> String {
-    let entries = status.nodes.iter().filter_map(|member| {
-        let priority = member.leader_priority.filter(|priority| *priority > 0)?;
-        Some(format!("{}={priority}", member.node))
-    });
-    let list = entries.collect::<Vec<_>>().join(", ");
-    match status.priorities_suspended_seconds {
-        _ if list.is_empty() => String::new(),
-        0 => format!("leader priorities {list}\n"),
-        seconds => format!("leader priorities {list} · suspended for another {seconds} s\n"),
-    }
 }
 
 /// Formats the members. The `shares` column is omitted unless there are quota shares or write-offs.

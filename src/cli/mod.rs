@@ -47,6 +47,7 @@ mod overrides;
 mod cert;
 mod chart;
 mod cluster;
+mod cluster_priorities;
 mod members;
 mod principals;
 
@@ -240,6 +241,13 @@ fn fail_unreachable(server: &str, error: &std::io::Error) -> ExitCode {
         _ => format!("{server}: {error}"),
     };
     fail(&message)
+}
+
+/// Validates the value of `--for`, because the server's error would name the JSON field instead of
+/// the flag. On failure, prints the error and returns the exit code.
+fn check_for_flag(text: Option<&str>) -> Result<(), ExitCode> {
+    let parsed = text.map(crate::policy::parse_duration).transpose();
+    parsed.map(drop).map_err(|error| fail(&format!("--for: {error}")))
 }
 
 fn warn(message: &str) {

@@ -205,6 +205,10 @@ impl SetOverrideArgs {
             return Err(OverrideArgsError::NoQuota);
         };
 
+        if let Err(code) = super::check_for_flag(self.span.as_deref()) {
+            return Ok(code);
+        }
+
         let is_mode = MODES.contains(&setting.as_str());
         let body = SetOverride {
             api: Some(api.to_owned()),

@@ -59,6 +59,12 @@ impl Serve {
             Err(error) => return fail(&error.to_string()),
         };
 
+        if config.ignores_leader_priorities() {
+            tracing::warn!(
+                "--leader-priorities has no effect, because this node runs without --cluster"
+            );
+        }
+
         let restore = match self.flags.restore {
             None | Some(StartSnapshot::Latest) => RestoreFrom::Latest,
             Some(StartSnapshot::Previous) => RestoreFrom::Previous,

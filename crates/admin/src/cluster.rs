@@ -6,6 +6,7 @@ use hyper::StatusCode;
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::sleep;
+use tollkeeper_engine::time::{Nanos, SECOND};
 use tollkeeper_frontends::http::json::{Fields, excerpt};
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
@@ -23,7 +24,7 @@ use super::{AdminPort, legacy};
 const UNREADY_SECONDS_MAX: u32 = 15;
 
 /// How long an operator's transfer suspends leader priorities by default.
-const PRIORITY_SUSPENSION: Duration = Duration::from_secs(3600);
+const PRIORITY_SUSPENSION: Nanos = Nanos::from_secs(3600);
 
 pub(super) fn refusal_error(message: String) -> HttpError {
     HttpError::new(StatusCode::CONFLICT, "REFUSED", message)
@@ -127,15 +128,20 @@ pub(super) async fn remove(port: &AdminPort, request: HttpRequest) -> HttpResult
 
 pub(super) async fn transfer(port: &AdminPort, request: HttpRequest) -> HttpResult {
     let TransferRequest { node, suspension } = deserialize(&request)?;
-    let suspension = match suspension {
-        Some(text) => Duration::from_nanos(parse_duration(&text).map_err(invalid_request)?.get()),
-        None => PRIORITY_SUSPENSION,
-    };
-    let leader = port.service.cluster_control()?.transfer(node, suspension).await?;
-    let before = "another node".to_owned();
-    let after = format!("node {leader}");
+    let suspension = suspension.as_deref().map_or(Ok(PRIORITY_SUSPENSION), parse_for)?;
+    let cluster = port.service.cluster_control()?;
+    let leader = cluster.transfer(node, Duration::from_nanos(suspension.get())).await?;
+
+    // Only the leader accepts a transfer, so this node was the leader.
+    let before = format!("node {}", cluster.node());
+    let after = format!("node {leader}, priorities suspended for {}", format_duration(suspension));
     request.audit(&port.service, "leader of the cluster".to_owned(), before, after);
-    Ok(respond_json(&TransferResponse { leader }))
+    let priorities_suspended_seconds = suspension.get().div_ceil(SECOND);
+    Ok(respond_json(&TransferResponse { leader, priorities_suspended_seconds }))
+}
+
+fn parse_for(text: &str) -> Result<Nanos, HttpError> {
+    parse_duration(text).map_err(|error| invalid_request(format!("field `for`: {error}")))
 }
 
 pub(super) async fn resume_priorities(port: &AdminPort, request: HttpRequest) -> HttpResult {
@@ -173,9 +179,7 @@ pub(super) async fn set_outage_override(port: &AdminPort, request: HttpRequest) 
     let SetOutageOverride { api, answer, span } = deserialize(&request)?;
     let known = [WhenUnavailable::Allow, WhenUnavailable::Deny];
     let outage_override = match (known.into_iter().find(|known| known.name() == answer), span) {
-        (Some(answer), Some(span)) => {
-            Some((answer, parse_duration(&span).map_err(invalid_request)?))
-        }
+        (Some(answer), Some(span)) => Some((answer, parse_for(&span)?)),
         (Some(_), None) => {
             return Err(invalid_request(
                 "an outage override needs a duration, such as `--for 30min`",

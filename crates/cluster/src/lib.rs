@@ -113,6 +113,10 @@ mod formats;
 
 mod host;
 
+mod unfit;
+
+mod priority_list;
+
 mod placement;
 
 mod stats;
@@ -166,7 +170,8 @@ pub use node::{
     NotReady, RaftStatus, StageTimes, TooLargeToHash, query_hosts,
 };
 pub use peer::Links;
-pub use placement::PrioritySuspension;
+pub use placement::{PendingTransfer, PrioritySuspension};
+pub use priority_list::PriorityList;
 pub use proposals::{AppliedState, Proposals};
 pub use share_holder::LocalShareHolder;
 pub use state_machine::StateMachine;
@@ -187,4 +192,5 @@ pub use types::{
     ListedMember, Member, MemberFault, NodeId, NotLeader, SnapshotFile, SnapshotMeta,
     stable_node_id,
 };
+pub use unfit::Unfit;
 pub use version_gate::{OutdatedMember, active_version};

@@ -65,6 +65,7 @@ use crate::host::{Clocks, Host};
 use crate::legacy;
 use crate::peer::{Links, Peers};
 use crate::placement::StatusTiming;
+use crate::priority_list::PriorityList;
 use crate::proposals::Proposals;
 use crate::share_holder::LocalShareHolder;
 use crate::state_machine::StateMachine;
@@ -116,6 +117,7 @@ pub struct ClusterNode {
     /// Whether an earlier process of this node has taken part in the cluster.
     pub has_restarted: bool,
     last_led_term: AtomicU64,
+    priorities: PriorityList,
     pub(crate) log: Arc<BudgetedLog>,
     host: Arc<dyn Host>,
     clocks: Arc<dyn Clocks>,

@@ -16,6 +16,7 @@ use std::time::Duration;
 use tollkeeper_engine::time::SECOND;
 
 use crate::types::NodeId;
+use crate::unfit::Unfit;
 
 /// Each loss of leadership multiplies a node's probation by this factor.
 const BACKOFF_FACTOR: u32 = 3;
@@ -49,6 +50,19 @@ pub struct PrioritySuspension {
     pub version: u64,
     /// 0 if the suspension has expired, or the operator has ended it.
     pub remaining_nanos: u64,
+}
+
+/// A leader's explanation of why a voter of higher priority has not taken over yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PendingTransfer {
+    pub to: NodeId,
+    /// `None` if the voter is healthy.
+    pub unfit: Option<Unfit>,
+    /// How often the voter has lost leadership or failed to take over.
+    pub failures: u32,
+    pub probation_seconds: u64,
+    /// The part of the probation that the voter has yet to pass.
+    pub remaining_seconds: u64,
 }
 
 /// The timing of one status request.
@@ -164,9 +178,32 @@ impl Placement {
     /// Returns whether the priority of `node` is in effect: the node has passed its probation, and
     /// priorities are not suspended.
     pub(crate) fn is_eligible(&self, node: NodeId, shortest: Duration, now: u64) -> bool {
-        let healthy_since = self.peers.get(&node).and_then(|peer| peer.healthy_since);
-        let healthy_for = healthy_since.map(|at| Duration::from_nanos(now.saturating_sub(at)));
+        let healthy_for = self.healthy_for(node, now);
         !self.is_suspended(now) && healthy_for >= Some(self.probation(node, shortest))
+    }
+
+    fn healthy_for(&self, node: NodeId, now: u64) -> Option<Duration> {
+        let healthy_since = self.peers.get(&node)?.healthy_since?;
+        Some(Duration::from_nanos(now.saturating_sub(healthy_since)))
+    }
+
+    /// Describes how far `to` is from passing its probation.
+    pub(crate) fn pending_transfer(
+        &self,
+        to: NodeId,
+        unfit: Option<Unfit>,
+        shortest: Duration,
+        now: u64,
+    ) -> PendingTransfer {
+        let probation_seconds = self.probation(to, shortest).as_secs();
+        let healthy_seconds = self.healthy_for(to, now).unwrap_or_default().as_secs();
+        PendingTransfer {
+            to,
+            unfit,
+            failures: self.peers.get(&to).map_or(0, |peer| peer.failures),
+            probation_seconds,
+            remaining_seconds: probation_seconds.saturating_sub(healthy_seconds),
+        }
     }
 
     pub(crate) fn has_fast_clock(&self, node: NodeId) -> bool {
@@ -265,6 +302,22 @@ mod tests {
         placement.record_leader(2, 300, 0);
         placement.record_leader(2, 301, STABLE_LEADER_NANOS);
         assert_eq!(placement.probation(2, SHORTEST), SHORTEST);
+    }
+
+    #[test]
+    fn a_pending_transfer_counts_down_the_longer_probation() {
+        let mut placement = Placement::default();
+        placement.record_failure(2);
+        placement.record_failure(2);
+        placement.record_health(2, true, 10 * SECOND);
+        let expected = PendingTransfer {
+            to: 2,
+            unfit: None,
+            failures: 2,
+            probation_seconds: 45,
+            remaining_seconds: 25,
+        };
+        assert_eq!(placement.pending_transfer(2, None, SHORTEST, 30 * SECOND), expected);
     }
 
     #[test]

@@ -294,7 +294,7 @@ impl MemberStart {
             incarnation: random_number()?,
             timing: timing(&cluster),
             replies_early: cluster.early_replies,
-            leader_priority: cluster.leader_priority,
+            leader_priorities: cluster.leader_priorities.clone(),
             tuning: Tuning::DEFAULT,
         };
 

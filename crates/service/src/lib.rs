@@ -95,7 +95,7 @@ pub use cluster::{
 pub use headroom::{Capacity, FULL_FOR, LIMIT_KEYS_PERCENT, default_limit_keys_max};
 pub use loaded_policy::LoadedPolicy;
 pub use observe::audit::{AuditEntry, AuditLog, Author};
-pub use observe::cluster_status::{ClusterCounts, ClusterStatus, MemberStatus};
+pub use observe::cluster_status::{ClusterCounts, ClusterStatus, MemberStatus, PriorityTransfer};
 pub use observe::denial_log::{
     AdviceTopic, Cause, Denial, DenialLog, DeniedBy, DueDenial, LogEvent,
 };

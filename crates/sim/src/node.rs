@@ -12,8 +12,8 @@ use std::time::Duration;
 use tollkeeper_cluster::peer::LocalNode;
 use tollkeeper_cluster::types::Member;
 use tollkeeper_cluster::{
-    Clocks, ClusterNode, Host, LogBudget, NodeParts, ReplayInput, Timing, Tuning, replay,
-    stored_batches,
+    Clocks, ClusterNode, Host, LogBudget, NodeParts, PriorityList, ReplayInput, Timing, Tuning,
+    replay, stable_node_id, stored_batches,
 };
 use tollkeeper_disk::faulty::FaultyDisk;
 use tollkeeper_disk::log::{self, ReadOnlyLog, Settings, Writer};
@@ -186,7 +186,10 @@ impl Node {
             timing: self.timing,
             tuning: self.tuning,
             replies_early: self.replies_early,
-            leader_priority: self.leader_priority,
+            leader_priorities: PriorityList::new([(
+                stable_node_id(self.number),
+                self.leader_priority,
+            )]),
         };
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()

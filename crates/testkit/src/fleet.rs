@@ -329,7 +329,7 @@ impl Fleet {
         self.wait_for("the node takes over", |fleet| {
             let output = fleet.leader_command(&["cluster", "transfer", &node_id]);
             assert!(output.code == 0 || output.stderr.contains("has not taken over"), "{output:?}");
-            (output.stdout == format!("the leader is node {node_id}\n")).then_some(())
+            output.stdout.starts_with(&format!("the leader is node {node_id}\n")).then_some(())
         });
         self.await_ready();
     }

@@ -40,6 +40,9 @@ pub struct TransferRequest {
 #[derive(Serialize, Deserialize)]
 pub struct TransferResponse {
     pub leader: u64,
+    /// How long leader priorities are suspended. 0 from releases without priorities.
+    #[serde(default)]
+    pub priorities_suspended_seconds: u64,
 }
 
 /// The size of the Raft log before and after a snapshot.

@@ -61,7 +61,9 @@ pub use status::{
 pub use tollkeeper_service::observe::activity::{
     Forecast, Lookback, Rates, ShareReport, UnmatchedTarget,
 };
-pub use tollkeeper_service::{ClusterStatus, NewCluster, Promotion, SnapshotReport};
+pub use tollkeeper_service::{
+    ClusterStatus, NewCluster, PriorityTransfer, Promotion, SnapshotReport,
+};
 pub use top::{
     DecisionPathRow, DecisionReport, LimitLoad, NodeRow, OffenderRow, StageKind, StageReport,
     StageRow, TopQuery, TopReport,

@@ -18,8 +18,9 @@ use crate::peer::Links;
 use crate::stats::late_log::{LateLogReport, LatencySample, needed_round_trip};
 use crate::storage::log_budget::DiskUsage;
 use crate::types::{MemberFault, NodeId};
+use crate::unfit::Unfit;
 
-use super::ClusterNode;
+use super::{ClusterNode, NotReady};
 
 /// Appended to the advice to replace a node, in case there is no leader to do it.
 pub(crate) const NO_QUORUM_ADVICE: &str = "That needs a quorum of nodes with their data. If most \
@@ -67,14 +68,23 @@ impl ClusterNode {
         ]
     }
 
-    /// Returns whether the disk is low or full, has failed to store a snapshot, or has recently
-    /// damaged a file.
-    pub(super) fn has_disk_alarm(&self) -> bool {
+    /// Returns why this node should not take over as the leader: a disk alarm, or else the reason
+    /// that it is not ready.
+    pub(super) fn fault(&self) -> Option<Unfit> {
         let disk = self.disk_usage();
-        disk.is_low
-            || disk.is_stuck
-            || self.stats.files.snapshot_alarm().is_some()
-            || self.stats.files.damage_alarm(&*self.clocks).is_some()
+        let files = &self.stats.files;
+        Some(match self.readiness() {
+            Err(NotReady::LogFull) => Unfit::LogFull,
+            _ if disk.is_low => Unfit::DiskLow,
+            _ if files.snapshot_alarm().is_some() => Unfit::SnapshotFailed,
+            _ if files.damage_alarm(&*self.clocks).is_some() => Unfit::DamagedFile,
+            Err(NotReady::NoLeader) => Unfit::NoLeader,
+            Err(NotReady::NoLink(_)) => Unfit::CannotForward,
+            Err(NotReady::CatchingUp) => Unfit::CatchingUp,
+            Err(NotReady::SlowLog) => Unfit::SlowLog,
+            Err(NotReady::NotVoter) => Unfit::NotVoter,
+            Ok(()) => return None,
+        })
     }
 
     /// Explains why Redis clients get no early replies, although they are enabled on this node.

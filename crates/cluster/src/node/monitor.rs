@@ -187,6 +187,7 @@ impl Monitor {
         for (alarm, text) in alarms {
             self.logger.record_alarm(raw, alarm, text);
         }
+        self.logger.record_warnings(raw, running.priority_warnings());
 
         let better = running.ensure_leader().ok().and_then(|()| better_leader(voters, statuses));
         self.unavailable_rounds = if better.is_some() { self.unavailable_rounds + 1 } else { 0 };
@@ -287,8 +288,7 @@ fn update_self_report(running: &ClusterNode, voters: &[NodeId]) {
     let linked_voters = voters.iter().copied().filter(is_linked).count();
     let has_links = linked_voters > voters.len() / 2;
     running.stats.report.linked_voters.store(linked_voters as u64, Ordering::Relaxed);
-    let has_fault = running.readiness().is_err() || running.has_disk_alarm();
-    running.stats.report.has_fault.store(has_fault, Ordering::Relaxed);
+    running.stats.report.record_fault(running.fault());
     running
         .stats
         .report

@@ -1,5 +1,6 @@
 //! Transfers leadership to a healthy voter of higher priority. `placement` explains the back-off.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,20 +9,20 @@ use tokio::task::JoinHandle;
 use tollkeeper_platform::logging;
 
 use crate::types::NodeId;
+use crate::unfit::Unfit;
 
 use super::ClusterNode;
+use super::status::NodeStatus;
 
-/// The reason that a voter should not take over.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-enum Unfit {
-    #[error("it is not ready, is stopping, or has a disk alarm")]
-    Fault,
-    #[error("it is connected to fewer voters than the leader is")]
-    FewerLinks,
-    #[error("its clock runs fast")]
-    FastClock,
-    #[error("its log is behind")]
-    Lagging,
+impl ClusterNode {
+    /// Describes the mistakes in `--leader-priorities`.
+    pub fn priority_warnings(&self) -> Vec<String> {
+        let members: Vec<NodeId> = self.connectivity().into_keys().collect();
+        let statuses = self.peer_statuses().into_iter();
+        let digests: Vec<_> =
+            statuses.map(|(node, status)| (node, status.priorities_digest)).collect();
+        self.priorities.warnings(&members, &digests)
+    }
 }
 
 /// A node's attempts to move leadership by priority. At most one runs at a time.
@@ -41,35 +42,45 @@ impl PriorityTransfers {
         let own = node.status();
         let applied_before = core::mem::replace(&mut self.applied_before, own.applied);
         if node.ensure_leader().is_err() {
+            node.stats.report.record_pending_transfer(None);
             return self.logged.clear();
         }
         self.logged.retain(|voter, _| voters.contains(voter));
 
         let statuses = node.peer_statuses();
         let now = node.clocks.raw();
+        let shortest = node.proposals.tuning().leader_probation;
+        let mut candidates = Vec::new();
         for voter in voters.iter().copied().filter(|voter| *voter != node.proposals.node()) {
-            let Some(status) = statuses.get(&voter) else {
-                node.stats.placement().record_health(voter, false, now);
-                continue;
-            };
-            let unfit = if !status.can_lead || status.cannot_forward || status.has_fault {
-                Some(Unfit::Fault)
-            } else if status.linked_voters < own.linked_voters {
-                Some(Unfit::FewerLinks)
-            } else if node.stats.placement().has_fast_clock(voter) {
-                Some(Unfit::FastClock)
-            } else {
-                (node.stored_index(voter) < Some(applied_before)).then_some(Unfit::Lagging)
-            };
+            let status = statuses.get(&voter);
+            let has_fast_clock = node.stats.placement().has_fast_clock(voter);
+            let is_lagging = node.stored_index(voter) < Some(applied_before);
+            let unfit = status
+                .map_or(Some(Unfit::Unresponsive), |status| reported_unfit(status, &own))
+                .or(has_fast_clock.then_some(Unfit::FastClock))
+                .or(is_lagging.then_some(Unfit::Lagging));
             node.stats.placement().record_health(voter, unfit.is_none(), now);
 
-            if let Some(unfit) = unfit.filter(|_| status.priority > own.priority)
+            let priority = status.map_or(node.priorities.priority(voter), |status| status.priority);
+            if priority <= own.priority {
+                continue;
+            }
+            let pending = node.stats.placement().pending_transfer(voter, unfit, shortest, now);
+            candidates.push((priority, pending));
+
+            // The monitor logs unresponsive peers.
+            if let Some(unfit) = unfit.filter(|unfit| *unfit != Unfit::Unresponsive)
                 && self.logged.insert(voter, unfit) != Some(unfit)
             {
                 let why = unfit.to_string();
                 logging::warn!(node = voter, why, "a node of higher priority cannot take over");
             }
         }
+
+        let next = candidates.into_iter().min_by_key(|(priority, pending)| {
+            (pending.unfit.is_some(), pending.remaining_seconds, Reverse(*priority))
+        });
+        node.stats.report.record_pending_transfer(next.map(|(_, pending)| pending));
 
         let best = node.ranked_successors().first().copied();
         if let Some(to) = best.filter(|best| node.effective_priority(*best) > own.priority)
@@ -78,6 +89,16 @@ impl PriorityTransfers {
             self.attempt = Some(tokio::spawn(transfer(Arc::clone(node), to)));
         }
     }
+}
+
+/// Returns what a voter's own report says against it, compared with the report of the `leader`.
+fn reported_unfit(voter: &NodeStatus, leader: &NodeStatus) -> Option<Unfit> {
+    voter
+        .fault
+        .or(voter.cannot_forward.then_some(Unfit::CannotForward))
+        .or((voter.linked_voters < leader.linked_voters).then_some(Unfit::FewerLinks))
+        // The voter has enough links, so only its log can be the cause.
+        .or((!voter.can_lead).then_some(Unfit::LogFull))
 }
 
 /// Makes one attempt to transfer leadership to `to`.

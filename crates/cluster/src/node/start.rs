@@ -12,6 +12,7 @@ use crate::batcher::{Batcher, Inbox};
 use crate::early::EarlyReplies;
 use crate::host::{Clocks, Host};
 use crate::peer::{BoxFuture, Links, LocalNode, Net, Peers};
+use crate::priority_list::PriorityList;
 use crate::proposals::Proposals;
 use crate::share_holder::LocalShareHolder;
 use crate::state_machine::StateMachine;
@@ -58,7 +59,7 @@ pub struct NodeParts {
     /// Whether the node sends early replies while it is the leader.
     pub replies_early: bool,
     /// A leader transfers leadership to a healthy voter whose priority is higher than its own.
-    pub leader_priority: u8,
+    pub leader_priorities: PriorityList,
 }
 
 impl NodeParts {
@@ -114,7 +115,9 @@ impl ClusterNode {
             Arc::new(Proposals::new(node, incarnation, Arc::clone(&parts.clocks), timing, tuning));
         let early_replies = parts.early_replies(&proposals);
         stats.report.replies_early.store(early_replies.is_some(), Ordering::Relaxed);
-        stats.report.priority.store(parts.leader_priority, Ordering::Relaxed);
+        let priorities = parts.leader_priorities.clone();
+        stats.report.priority.store(priorities.priority(node), Ordering::Relaxed);
+        stats.report.priorities_digest.store(priorities.digest(), Ordering::Relaxed);
         let (machine, share_holder) =
             parts.state_machine(&proposals, &stats, early_replies.clone())?;
 
@@ -163,6 +166,7 @@ impl ClusterNode {
             timing,
             has_restarted: vote.is_some(),
             last_led_term: led.map_or(0, |vote| vote.term).into(),
+            priorities,
             host,
             clocks,
             log,

@@ -6,10 +6,11 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tollkeeper_platform::clock::ClockReport;
 
 use crate::host::{Clocks, Host};
-use crate::placement::PrioritySuspension;
+use crate::placement::{PendingTransfer, PrioritySuspension};
 use crate::proposals::Proposals;
 use crate::stats::NodeStats;
 use crate::stats::report::Checksum;
+use crate::unfit::Unfit;
 
 /// A node's report about itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,13 +42,17 @@ pub struct NodeStatus {
     pub durable_index: u64,
     /// The node's leader priority. Releases up to 0.5.0 send neither this nor the following fields.
     pub priority: u8,
-    /// Whether the node is not ready, is stopping, or has a disk alarm.
-    pub has_fault: bool,
     /// How many voters the node is connected to, including itself.
     pub linked_voters: u64,
     /// A reading of the node's raw clock.
     pub raw: u64,
     pub suspension: PrioritySuspension,
+    /// Set if the node is not ready, is stopping, or has a disk alarm.
+    pub fault: Option<Unfit>,
+    /// The digest of the node's list of leader priorities.
+    pub priorities_digest: u64,
+    /// Set if the node is the leader, and a voter has a higher priority.
+    pub pending_transfer: Option<PendingTransfer>,
 }
 
 /// The first byte of a status request.
@@ -67,16 +72,37 @@ pub(super) const SUSPENSION: u8 = 6;
 const CAN_LEAD: u64 = 1;
 const CANNOT_FORWARD: u64 = 2;
 const REPLIES_EARLY: u64 = 4;
-const HAS_FAULT: u64 = 8;
 
 pub(super) fn encode_suspension(suspension: PrioritySuspension, out: &mut BytesMut) {
     out.put_u64_le(suspension.version);
     out.put_u64_le(suspension.remaining_nanos);
 }
 
-pub(super) fn decode_suspension(mut bytes: Bytes) -> Option<PrioritySuspension> {
+pub(super) fn decode_suspension(mut bytes: impl Buf) -> Option<PrioritySuspension> {
     let version = bytes.try_get_u64_le().ok()?;
     Some(PrioritySuspension { version, remaining_nanos: bytes.try_get_u64_le().ok()? })
+}
+
+fn encode_pending_transfer(pending: Option<PendingTransfer>, out: &mut BytesMut) {
+    let words = pending.map(|pending| {
+        let PendingTransfer { to, unfit, failures, probation_seconds, remaining_seconds } = pending;
+        [to, Unfit::to_word(unfit), failures.into(), probation_seconds, remaining_seconds]
+    });
+    for word in words.unwrap_or_default() {
+        out.put_u64_le(word);
+    }
+}
+
+fn decode_pending_transfer(bytes: &mut Bytes) -> Option<PendingTransfer> {
+    let mut next_word = || bytes.try_get_u64_le().ok();
+    let pending = PendingTransfer {
+        to: next_word()?,
+        unfit: Unfit::from_word(next_word()?),
+        failures: next_word()?.try_into().unwrap_or(u32::MAX),
+        probation_seconds: next_word()?,
+        remaining_seconds: next_word()?,
+    };
+    (pending.to != 0).then_some(pending)
 }
 
 impl NodeStatus {
@@ -114,11 +140,12 @@ impl NodeStatus {
             incarnation: proposals.incarnation(),
             durable_index: stats.report.durable_index.load(Ordering::Relaxed),
             priority: stats.report.priority.load(Ordering::Relaxed),
-            has_fault: stats.report.has_fault.load(Ordering::Relaxed)
-                || stats.report.is_stopping.load(Ordering::Relaxed),
             linked_voters: stats.report.linked_voters.load(Ordering::Relaxed),
             raw: reading.raw,
             suspension: stats.placement().suspension(reading.raw),
+            fault: stats.report.fault(),
+            priorities_digest: stats.report.priorities_digest.load(Ordering::Relaxed),
+            pending_transfer: stats.report.pending_transfer(),
         }
     }
 
@@ -136,14 +163,16 @@ impl NodeStatus {
             let can_lead = if self.can_lead { CAN_LEAD } else { 0 };
             let cannot_forward = if self.cannot_forward { CANNOT_FORWARD } else { 0 };
             let replies_early = if self.replies_early { REPLIES_EARLY } else { 0 };
-            let has_fault = if self.has_fault { HAS_FAULT } else { 0 };
-            out.put_u64_le(can_lead | cannot_forward | replies_early | has_fault);
+            out.put_u64_le(can_lead | cannot_forward | replies_early);
             out.put_u64_le(self.incarnation);
             out.put_u64_le(self.durable_index);
             out.put_u64_le(self.priority.into());
             out.put_u64_le(self.linked_voters);
             out.put_u64_le(self.raw);
             encode_suspension(self.suspension, &mut out);
+            out.put_u64_le(Unfit::to_word(self.fault));
+            out.put_u64_le(self.priorities_digest);
+            encode_pending_transfer(self.pending_transfer, &mut out);
         }
         out.freeze()
     }
@@ -175,11 +204,13 @@ impl NodeStatus {
         status.incarnation = next_word().unwrap_or_default();
         status.durable_index = next_word().unwrap_or_default();
 
-        status.has_fault = flags & HAS_FAULT != 0;
         status.priority = next_word().unwrap_or_default().try_into().unwrap_or(u8::MAX);
         status.linked_voters = next_word().unwrap_or_default();
         status.raw = next_word().unwrap_or_default();
-        status.suspension = decode_suspension(bytes).unwrap_or_default();
+        status.suspension = decode_suspension(&mut bytes).unwrap_or_default();
+        status.fault = bytes.try_get_u64_le().ok().and_then(Unfit::from_word);
+        status.priorities_digest = bytes.try_get_u64_le().unwrap_or_default();
+        status.pending_transfer = decode_pending_transfer(&mut bytes);
         Some(status)
     }
 
@@ -209,7 +240,22 @@ mod tests {
             ..NodeStatus::default()
         };
         let suspension = PrioritySuspension { version: 6, remaining_nanos: 7 };
-        let new = NodeStatus { priority: 3, linked_voters: 4, raw: 5, suspension, ..old };
+        let new = NodeStatus {
+            priority: 3,
+            linked_voters: 4,
+            raw: 5,
+            suspension,
+            fault: Some(Unfit::DiskLow),
+            priorities_digest: 8,
+            pending_transfer: Some(PendingTransfer {
+                to: 2,
+                unfit: Some(Unfit::FastClock),
+                failures: 1,
+                probation_seconds: 15,
+                remaining_seconds: 12,
+            }),
+            ..old
+        };
         let bytes = new.encode(FULL_STATUS_REQUEST);
         assert_eq!(NodeStatus::decode(bytes.slice(..BYTES_IN_0_5_0), 9), Some(old));
         assert_eq!(NodeStatus::decode(bytes, 9), Some(new));

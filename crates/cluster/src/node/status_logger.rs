@@ -1,5 +1,5 @@
-//! Logs each change of leader, readiness, peer responsiveness or alarms once, and ignores brief
-//! interruptions.
+//! Logs each change of leader, readiness, peer responsiveness, alarms or warnings once, and ignores
+//! brief interruptions.
 //!
 //! All times are nanoseconds on this node's raw monotonic clock.
 
@@ -33,6 +33,8 @@ pub(super) struct StatusLogger {
     unresponsive: BTreeMap<NodeId, UnresponsivePeer>,
     /// When each active alarm was last seen raised.
     alarms: BTreeMap<&'static str, u64>,
+    /// When each recent warning was last seen.
+    warnings: BTreeMap<String, u64>,
 }
 
 /// A period during which this node is not ready.
@@ -113,6 +115,18 @@ impl StatusLogger {
             self.alarms.remove(alarm);
             logging::info!(alarm, "an alarm has cleared");
         }
+    }
+
+    /// Logs the new warnings. A warning may be absent for a while without being logged again,
+    /// because a peer can miss a status request.
+    pub(super) fn record_warnings(&mut self, now: u64, warnings: Vec<String>) {
+        for warning in warnings {
+            if !self.warnings.contains_key(&warning) {
+                logging::warn!("{warning}");
+            }
+            self.warnings.insert(warning, now);
+        }
+        self.warnings.retain(|_, seen_at| now.saturating_sub(*seen_at) < ALARM_CLEAR_NANOS);
     }
 
     pub(super) fn retain_members(&mut self, is_member: impl Fn(NodeId) -> bool) {

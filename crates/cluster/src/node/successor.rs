@@ -49,7 +49,7 @@ impl ClusterNode {
             Reverse(Fitness {
                 can_lead: status.map(|status| status.can_lead),
                 responds: self.responds(*voter),
-                is_healthy: status.is_some_and(|status| !status.has_fault) && !has_fast_clock,
+                is_healthy: status.is_some_and(|status| status.fault.is_none()) && !has_fast_clock,
                 stored_index: self.stored_index(*voter).min(last_index),
             })
         })
@@ -65,8 +65,8 @@ impl ClusterNode {
             let can_lead = status.is_some_and(|status| status.can_lead) && self.responds(*voter);
             let priority = self.effective_priority(*voter);
             let placement = self.stats.placement();
-            let has_fault =
-                status.is_none_or(|status| status.has_fault) || placement.has_fast_clock(*voter);
+            let has_fault = status.is_none_or(|status| status.fault.is_some())
+                || placement.has_fast_clock(*voter);
             (!can_lead, has_fault, Reverse(priority), placement.round_trip_nanos(*voter))
         });
         others

@@ -3,6 +3,9 @@
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
+use crate::placement::PendingTransfer;
+use crate::unfit::Unfit;
+
 /// The state hash after the log entry at `index`.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Checksum {
@@ -26,14 +29,37 @@ pub(crate) struct SelfReport {
     pub(crate) durable_index: AtomicU64,
     /// This node's leader priority.
     pub(crate) priority: AtomicU8,
-    /// Whether this node is not ready, or has a disk alarm.
-    pub(crate) has_fault: AtomicBool,
+    /// The digest of this node's list of leader priorities.
+    pub(crate) priorities_digest: AtomicU64,
+    /// Why this node is not ready, or its disk alarm, as [`Unfit::to_word`] encodes it.
+    fault: AtomicU64,
+    /// `None` unless this node is the leader.
+    pending_transfer: Mutex<Option<PendingTransfer>>,
     pub(crate) is_stopping: AtomicBool,
     /// How many voters this node is connected to, including itself.
     pub(crate) linked_voters: AtomicU64,
 }
 
 impl SelfReport {
+    pub(crate) fn record_fault(&self, fault: Option<Unfit>) {
+        self.fault.store(Unfit::to_word(fault), Ordering::Relaxed);
+    }
+
+    pub(crate) fn fault(&self) -> Option<Unfit> {
+        if self.is_stopping.load(Ordering::Relaxed) {
+            return Some(Unfit::Stopping);
+        }
+        Unfit::from_word(self.fault.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn record_pending_transfer(&self, pending: Option<PendingTransfer>) {
+        *self.pending_transfer.lock().unwrap_or_else(PoisonError::into_inner) = pending;
+    }
+
+    pub(crate) fn pending_transfer(&self) -> Option<PendingTransfer> {
+        *self.pending_transfer.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(crate) fn record_fast_clock(&self, term: Option<u64>) {
         self.fast_clock_term.store(term.unwrap_or_default(), Ordering::Relaxed);
     }

@@ -165,6 +165,8 @@ enum CommandError {
     Membership(#[from] MembershipError),
     #[error(transparent)]
     Transfer(#[from] TransferError),
+    #[error("{0}; leader priorities are suspended nevertheless")]
+    TransferTimedOut(TransferError),
     #[error(transparent)]
     Snapshot(#[from] LocalSnapshotError),
     #[error(transparent)]
@@ -424,7 +426,11 @@ impl ClusterControl for ClusterBridge {
 
     fn transfer(&self, to: Option<u64>, suspension: Duration) -> ClusterFuture<u64> {
         self.on_cluster_thread(|cluster_node| async move {
-            Ok(cluster_node.transfer_and_suspend_priorities(to, suspension).await?)
+            let leader = cluster_node.transfer_and_suspend_priorities(to, suspension).await;
+            leader.map_err(|error| match error {
+                TransferError::TimedOut { .. } => CommandError::TransferTimedOut(error),
+                _ => error.into(),
+            })
         })
     }
 

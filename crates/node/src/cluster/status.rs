@@ -13,14 +13,14 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tollkeeper_cluster::{ClusterNode, ListedMember};
+use tollkeeper_cluster::{ClusterNode, ListedMember, PendingTransfer};
 use tollkeeper_engine::time::SECOND;
 use tollkeeper_platform::metrics::catalog;
 use tollkeeper_platform::metrics::export::MetricsPage;
 use tollkeeper_platform::metrics::stage_histogram::StageCounts;
 use tollkeeper_policy::{format_time, version_text};
 use tollkeeper_service::observe::activity::{Stage, StageTotals};
-use tollkeeper_service::{ClusterCounts, ClusterStatus, MemberStatus, Service};
+use tollkeeper_service::{ClusterCounts, ClusterStatus, MemberStatus, PriorityTransfer, Service};
 
 const NANOS_PER_MICRO: u64 = 1000;
 
@@ -146,9 +146,11 @@ pub(super) fn status(
     let leader_status = raft.leader.and_then(|leader| others.get(&leader));
     let leader_applied = leader_status.unwrap_or(&local_status).applied;
 
+    let status_of =
+        |id| if id == raft.node { Some(local_status) } else { others.get(&id).copied() };
     let mut nodes = Vec::new();
     for ListedMember { node: id, peer, is_voter } in &raft.members {
-        let status = if *id == raft.node { Some(local_status) } else { others.get(id).copied() };
+        let status = status_of(*id);
         let hashed = status.filter(|status| status.hashed_at > 0);
         nodes.push(MemberStatus {
             node: *id,
@@ -167,9 +169,9 @@ pub(super) fn status(
         });
     }
 
-    let counts = &node.stats.counts;
-    let commits = counts.commit_times();
-
+    let leader_status = raft.leader.and_then(status_of);
+    let pending_transfer = leader_status.and_then(|status| status.pending_transfer);
+    let is_suspended = local_status.suspension.remaining_nanos > 0;
     let now = service.now();
     let disk = node.disk_usage();
 
@@ -181,6 +183,7 @@ pub(super) fn status(
         alarms: alarms(node, service)
             .filter_map(|(name, text)| Some((name.into(), text?)))
             .collect(),
+        warnings: node.priority_warnings(),
         term: raft.term,
         applied: local_status.applied,
         cluster_time_ns: now.time.as_nanos(),
@@ -193,25 +196,38 @@ pub(super) fn status(
         policy: version_text(service.loaded().policy.version()),
         snapshot_index: raft.snapshot,
         purged_index: raft.purged,
-        diverged: counts.diverged.load(Ordering::Relaxed),
+        diverged: node.stats.counts.diverged.load(Ordering::Relaxed),
         nodes,
         holders: share_holders,
         write_offs,
         priorities_suspended_seconds: local_status.suspension.remaining_nanos.div_ceil(SECOND),
-        counts: ClusterCounts {
-            entries: load(&counts.entries),
-            groups: load(&counts.batches),
-            commands: load(&counts.commands),
-            entry_bytes: load(&counts.bytes),
-            forwarded: load(&counts.forwarded),
-            resubmitted: load(&counts.resubmitted),
-            shortcut_denials: load(&counts.shortcut_denials),
-            commits: commits.count,
-            commit_p50_us: commits.p50_nanos / NANOS_PER_MICRO,
-            commit_p99_us: commits.p99_nanos / NANOS_PER_MICRO,
-            commit_p999_us: commits.p999_nanos / NANOS_PER_MICRO,
-            waiting: node.proposals.waiting(),
-        },
+        priority_transfer: pending_transfer.filter(|_| !is_suspended).map(priority_transfer),
+        counts: cluster_counts(node),
+    }
+}
+
+fn priority_transfer(pending: PendingTransfer) -> PriorityTransfer {
+    let PendingTransfer { to, unfit, failures, probation_seconds, remaining_seconds } = pending;
+    let problem = unfit.map(|unfit| unfit.to_string());
+    PriorityTransfer { node: to, problem, failures, probation_seconds, remaining_seconds }
+}
+
+fn cluster_counts(node: &ClusterNode) -> ClusterCounts {
+    let counts = &node.stats.counts;
+    let commits = counts.commit_times();
+    ClusterCounts {
+        entries: load(&counts.entries),
+        groups: load(&counts.batches),
+        commands: load(&counts.commands),
+        entry_bytes: load(&counts.bytes),
+        forwarded: load(&counts.forwarded),
+        resubmitted: load(&counts.resubmitted),
+        shortcut_denials: load(&counts.shortcut_denials),
+        commits: commits.count,
+        commit_p50_us: commits.p50_nanos / NANOS_PER_MICRO,
+        commit_p99_us: commits.p99_nanos / NANOS_PER_MICRO,
+        commit_p999_us: commits.p999_nanos / NANOS_PER_MICRO,
+        waiting: node.proposals.waiting(),
     }
 }
 

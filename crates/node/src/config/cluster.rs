@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use tollkeeper_cluster::PriorityList;
+
 use super::defaults::{CLUSTER_NAME_BYTES_MAX, ELECTION_TIMEOUT};
 use super::error::ConfigError;
 use super::parse;
@@ -26,8 +28,7 @@ pub struct ClusterConfig {
     pub log_bytes_max: Option<u64>,
     /// The minimum election timeout, from which the other peer timeouts derive.
     pub election_timeout: Duration,
-    /// This node's entry in `--leader-priorities`.
-    pub leader_priority: u8,
+    pub leader_priorities: PriorityList,
     pub write_off: WriteOffMode,
     /// Whether the leader replies to Redis commands before they are committed.
     pub early_replies: bool,
@@ -155,7 +156,7 @@ impl ClusterConfig {
             .as_deref()
             .map_or(Ok(ELECTION_TIMEOUT), parse::election_timeout)?;
         let priorities = settings.leader_priorities.as_deref().unwrap_or_default();
-        let leader_priority = parse::leader_priority(priorities, node_id)?;
+        let leader_priorities = parse::leader_priorities(priorities)?;
         let write_off = WriteOffMode::parse(settings.write_off.as_deref())?;
 
         Ok(Some(Self {
@@ -167,7 +168,7 @@ impl ClusterConfig {
             retains_log,
             log_bytes_max,
             election_timeout,
-            leader_priority,
+            leader_priorities,
             write_off,
             early_replies,
             self_replace: settings.self_replace,

@@ -125,6 +125,12 @@ impl Config {
         Ok(config)
     }
 
+    /// Returns whether `--leader-priorities` is set on a standalone node, where it has no effect.
+    pub fn ignores_leader_priorities(&self) -> bool {
+        let is_set = self.settings.leader_priorities.as_ref().is_some_and(|list| !list.is_empty());
+        is_set && self.cluster.is_none()
+    }
+
     /// Enables test mode.
     ///
     /// # Errors
@@ -247,7 +253,7 @@ mod tests {
 
     #[test]
     fn a_node_takes_its_own_entry_of_the_leader_priorities() {
-        let priority = |text| parse::leader_priority(text, 2).ok();
+        let priority = |text| parse::leader_priorities(text).ok().map(|list| list.priority(2));
         assert_eq!(["", "1=9", "1=9, 2=255"].map(priority), [Some(0), Some(0), Some(255)]);
         for wrong in ["5", "2=256", "2=-1", "0=1", "1=1,1=2", "a=1", ",", "10000000002=1"] {
             assert_eq!(priority(wrong), None, "{wrong}");

@@ -8,6 +8,7 @@ use std::num::{NonZeroU32, NonZeroUsize};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use tollkeeper_cluster::PriorityList;
 use tollkeeper_engine::session::IdempotencyTtls;
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_policy::{
@@ -85,8 +86,8 @@ pub(super) fn election_timeout(text: &str) -> Result<Duration, ConfigError> {
     duration("election-timeout", "a duration", text, ELECTION_TIMEOUT..=ELECTION_TIMEOUT_MAX)
 }
 
-/// Validates a list such as `1=10,2=5`, and returns the priority of `node_id`.
-pub(super) fn leader_priority(text: &str, node_id: u64) -> Result<u8, ConfigError> {
+/// Parses a list such as `1=10,2=5`.
+pub(super) fn leader_priorities(text: &str) -> Result<PriorityList, ConfigError> {
     let allowed = "a list such as 1=10,2=5, with distinct node ids and priorities from 0 to 255";
     let invalid = || ConfigError::invalid_value("leader-priorities", allowed, text);
     let parse_entry = |entry: &str| {
@@ -102,7 +103,7 @@ pub(super) fn leader_priority(text: &str, node_id: u64) -> Result<u8, ConfigErro
             return Err(invalid());
         }
     }
-    Ok(priorities.get(&node_id).copied().unwrap_or_default())
+    Ok(PriorityList::new(priorities))
 }
 
 pub(super) fn log_bytes_max(text: &str) -> Result<u64, ConfigError> {

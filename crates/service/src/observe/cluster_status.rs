@@ -18,6 +18,8 @@ pub struct ClusterStatus {
     pub problem: Option<String>,
     /// The message of each raised alarm, by name.
     pub alarms: BTreeMap<String, String>,
+    /// Mistakes in the settings that do not affect decisions.
+    pub warnings: Vec<String>,
     pub term: u64,
     /// The index of the last applied log entry.
     pub applied: u64,
@@ -51,8 +53,25 @@ pub struct ClusterStatus {
     pub write_offs: u64,
     /// The time until leader priorities apply again, or 0 if they are not suspended.
     pub priorities_suspended_seconds: u64,
+    /// `None` if no voter has a higher priority than the leader, or priorities are suspended.
+    pub priority_transfer: Option<PriorityTransfer>,
     pub nodes: Vec<MemberStatus>,
     pub counts: ClusterCounts,
+}
+
+/// The next transfer to a voter of higher priority, and what the leader is waiting for.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PriorityTransfer {
+    pub node: u64,
+    /// Why the node cannot take over, or `None` if it is healthy.
+    pub problem: Option<String>,
+    /// How often the node has lost leadership or failed to take over.
+    pub failures: u32,
+    /// How long the node must stay healthy, which grows with `failures`.
+    pub probation_seconds: u64,
+    /// The part of the probation that the node has yet to pass.
+    pub remaining_seconds: u64,
 }
 
 /// The status of one cluster member.

@@ -18,7 +18,7 @@ const DURATION_MAX: Nanos = Nanos::from_secs(86_400);
 pub enum OutageOverrideError {
     #[error("the policy has no API `{api}`: choose one of {}", known.join(", "))]
     UnknownApi { api: String, known: Vec<String> },
-    #[error("an outage override may last at most {}, but {} was requested",
+    #[error("an outage override may last at most {}, but `--for` is {}",
         format_duration(DURATION_MAX), format_duration(*span))]
     TooLong { span: Nanos },
 }
