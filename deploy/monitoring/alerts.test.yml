@@ -221,6 +221,15 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperCallersUnserved"}', value: 1}]
+  # A gateway names an unknown API, and asks again once a minute.
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_unserved_total{protocol="binary",cause="not_found"}', values: 0x10 1+1x19}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperCallersUnserved"}', value: 1}]
   # Clients probe for a command on connect. Then every call from a low-traffic limiter is an unknown command.
   - interval: 1m
     input_series:

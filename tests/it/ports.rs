@@ -130,9 +130,37 @@ fn calls_that_end_with_an_error_are_reported() {
     assert_eq!(http::get(daemon.address_for("http"), "/v1/authorize/shpo").status, 400);
     // An operator's typing error is no caller without a decision.
     assert_eq!(http::get(daemon.admin, "/metricks").status, 404);
-    assert_eq!(unserved(&daemon), ["http not_found 1", "envoy not_found 1", "envoy bad_request 1"]);
+    assert_eq!(unserved(&daemon), ["http not_found 1", "envoy not_found 2"]);
     assert_reported(&daemon, "ratelimit.v2.RateLimitService");
     assert_reported(&daemon, "`domain` is `shpo`");
+}
+
+#[test]
+fn an_unknown_api_or_class_is_counted_logged_and_raises_an_alarm_at_every_frontend() {
+    let daemon = StartingDaemon::new(&PORTS).wait_ready();
+    for [api, class] in [["binary_api", "/"], ["media", "binary_class"]] {
+        assert_eq!(daemon.client_command(&["check", api, class]).code, 2);
+    }
+    for body in [r#"{"api":"http_api","class":"a"}"#, r#"{"api":"media","class":"http_class"}"#] {
+        let json = ["content-type: application/json"];
+        let answer = http::send_request(port(&daemon, "http"), "POST", "/v1/check", &json, body);
+        assert_eq!(answer.unwrap().status, 400);
+    }
+    let commands = b"TOLL.CHECK resp_api GET /\r\nTOLL.RESERVE resp_api GET /\r\nQUIT\r\n";
+    assert!(send(port(&daemon, "resp"), commands).starts_with("-ERR API is 'resp_api'"));
+    let descriptors = vec![grpc::descriptor(&[("a", "b")])];
+    let call = Call { domain: "envoy_api".into(), descriptors, hits_addend: 0 };
+    grpc::Client::connect(&daemon).call(&call).unwrap_err();
+
+    let counts =
+        ["binary not_found 2", "resp not_found 2", "http not_found 2", "envoy not_found 1"];
+    assert_eq!(unserved(&daemon), counts);
+    let status = daemon.admin_command(&["status"]).stdout;
+    for name in ["binary_api", "binary_class", "http_api", "http_class", "resp_api", "envoy_api"] {
+        let is_alarm = |line: &str| line.starts_with("alarm ") && line.contains(name);
+        assert!(status.lines().any(is_alarm), "{name}: {status}");
+        until(name, || daemon.log().contains(name));
+    }
 }
 
 #[test]

@@ -63,6 +63,16 @@ impl UnservedReporter {
         }
     }
 
+    /// Reports a request for an API or class that the policy does not have, unless an operator sent
+    /// it to the admin port.
+    #[cold]
+    pub(super) fn report_unknown_name(&self, detail: &dyn Display) {
+        if let Some(account) = self.0.as_ref().filter(|account| account.protocol != Protocol::Admin)
+        {
+            account.connections.unserved.record_unknown_name(Some(account.address), detail);
+        }
+    }
+
     /// Reports a client whose `first` bytes belong to another protocol than the port's.
     #[cold]
     pub(super) fn check_protocol(&self, first: &[u8]) {

@@ -94,8 +94,11 @@ impl ConnectionState {
     }
 
     #[cold]
-    fn report_error(&self, path: &str, CallError { code, message }: &CallError) {
+    fn report_error(&self, path: &str, CallError { code, message, is_unknown_api }: &CallError) {
         let cause = match code {
+            _ if *is_unknown_api => {
+                return self.client.borrow().reporter.report_unknown_name(message);
+            }
             Code::Unimplemented => {
                 let detail = format_args!("`{}` is not supported: {message}", grpc::excerpt(path));
                 return self.report(UnservedCause::NotFound, &detail);

@@ -28,15 +28,21 @@ pub(super) enum Code {
 pub(super) struct CallError {
     pub(super) code: Code,
     pub(super) message: String,
+    /// Whether the call's domain names no API. Other invalid arguments have the same code.
+    pub(super) is_unknown_api: bool,
 }
 
 impl CallError {
     pub(super) fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
+        Self { code, message: message.into(), is_unknown_api: false }
     }
 
     pub(super) fn invalid(message: impl Into<String>) -> Self {
         Self::new(Code::InvalidArgument, message)
+    }
+
+    pub(super) fn unknown_api(message: String) -> Self {
+        Self { is_unknown_api: true, ..Self::invalid(message) }
     }
 
     pub(super) fn deadline_exceeded() -> Self {

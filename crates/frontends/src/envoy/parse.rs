@@ -208,7 +208,7 @@ pub(super) fn lookup_handle<'a>(domain: &str, policy: &'a Policy) -> Result<&'a 
         let known: Vec<&str> = policy.apis().collect();
         let found = excerpt(domain);
         let known = known.join(", ");
-        CallError::invalid(format!("`domain` is `{found}`, but must be one of {known}"))
+        CallError::unknown_api(format!("`domain` is `{found}`, but must be one of {known}"))
     })
 }
 

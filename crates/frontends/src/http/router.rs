@@ -151,7 +151,9 @@ fn report(client: &Client, error: &HttpError) {
     let cause = match error.status {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => UnservedCause::NotAllowed,
         StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => UnservedCause::NotFound,
-        _ if code == "UNKNOWN_API" => UnservedCause::NotFound,
+        _ if code == "UNKNOWN_API" || code == "UNKNOWN_CLASS" => {
+            return client.reporter.report_unknown_name(message);
+        }
         // The message may quote a customer's values, which must not be logged.
         status if status.is_client_error() => {
             let detail = format_args!("a request was answered with {status} and the code {code}");

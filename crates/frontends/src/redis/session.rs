@@ -14,7 +14,7 @@ use tollkeeper_service::{Intent, RequestBatch, Service, UnservedCause};
 use crate::Client;
 
 use super::check;
-use super::error::CommandError;
+use super::error::{ArgumentError, CommandError};
 use super::parse::{Arguments, OversizedCommand, ProtocolError, RedisCommand};
 use super::queue::{QueuedReply, ReplyQueue};
 use super::relocation::Relocation;
@@ -309,9 +309,19 @@ impl Session {
         };
         match added {
             Ok(reply) => queue.push(reply),
-            Err(error) => queue.push_command_error(&error),
+            Err(error) => self.reject(&error, queue),
         }
         NextAction::Continue
+    }
+
+    /// Queues an error, and reports it if the command names an unknown API.
+    #[cold]
+    fn reject(&self, error: &CommandError, queue: &mut ReplyQueue) {
+        if let CommandError::Argument(ArgumentError::UnknownApi { found, known }) = error {
+            let detail = format_args!("the policy has no API `{found}`: choose one of {known}");
+            self.client.reporter.report_unknown_name(&detail);
+        }
+        queue.push_command_error(error);
     }
 
     /// Adds a `CL.THROTTLE` to `batch`, and returns its index.

@@ -4,7 +4,8 @@
 //! cause, for the metrics, the server log and the console.
 //!
 //! A *detail* is the text that describes one error. Errors with the same cause share a log line,
-//! except that some causes have a line per detail, such as one for each unknown Redis command.
+//! except that some causes have a line per detail, such as one for each unknown Redis command. So
+//! do unknown APIs and classes, which requests for unknown paths must not hide.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -42,7 +43,7 @@ pub enum UnservedCause {
     OpenFiles,
     /// The server reset an HTTP/2 stream.
     ResetStream,
-    /// The method, path or API does not exist.
+    /// The method, path, API or class does not exist.
     NotFound,
     /// The client lacks a certificate, token or permission.
     NotAllowed,
@@ -169,7 +170,7 @@ pub struct Unserved([CauseStats; UnservedCause::ALL.len()]);
 struct CauseStats {
     count: AtomicU64,
     /// Whether the next log line already has an example. Further errors are then only counted, so a
-    /// flood takes no lock. Always false for a cause with a line per detail.
+    /// flood takes no lock. Errors with a line per detail ignore this flag.
     is_described: AtomicBool,
     groups: Mutex<ErrorGroups>,
 }
@@ -214,26 +215,23 @@ impl Unserved {
     pub fn record(&self, cause: UnservedCause, client: Option<IpAddr>, detail: &dyn Display) {
         let cause_stats = &self.0[cause as usize];
         // Relaxed is enough: the flag only saves work, and the lock orders everything else.
-        if cause_stats.is_described.load(Ordering::Relaxed) {
+        if cause.has_line_per_detail() {
+            cause_stats.record_by_detail(client, detail);
+        } else if cause_stats.is_described.load(Ordering::Relaxed) {
             cause_stats.count.fetch_add(1, Ordering::Relaxed);
-            return;
-        }
-
-        let visible = |char: char| if char.is_ascii_graphic() { char } else { ' ' };
-        let detail: String =
-            detail.to_string().chars().take(DETAIL_CHARS_MAX).map(visible).collect();
-
-        let mut error_groups = lock(&cause_stats.groups);
-        let error_group = if cause.has_line_per_detail() {
-            error_groups.count_by_detail(&detail)
         } else {
-            &mut error_groups.other
-        };
-        error_group.client = client;
-        error_group.detail = detail;
-        error_group.recent_seconds = RECENT_SECONDS;
-        cause_stats.is_described.store(!cause.has_line_per_detail(), Ordering::Relaxed);
-        cause_stats.count.fetch_add(1, Ordering::Relaxed);
+            let detail = sanitize(detail);
+            let mut error_groups = lock(&cause_stats.groups);
+            error_groups.other.describe(client, detail);
+            cause_stats.is_described.store(true, Ordering::Relaxed);
+            cause_stats.count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Counts a call for an API or class that the policy does not have. Each name gets its own line.
+    #[cold]
+    pub fn record_unknown_name(&self, client: Option<IpAddr>, detail: &dyn Display) {
+        self.0[UnservedCause::NotFound as usize].record_by_detail(client, detail);
     }
 
     pub fn count(&self, cause: UnservedCause) -> u64 {
@@ -274,6 +272,15 @@ impl Unserved {
     }
 }
 
+impl CauseStats {
+    fn record_by_detail(&self, client: Option<IpAddr>, detail: &dyn Display) {
+        let detail = sanitize(detail);
+        let mut error_groups = lock(&self.groups);
+        error_groups.count_by_detail(&detail).describe(client, detail);
+        self.count.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
 impl ErrorGroups {
     /// Counts an error in the group for `detail`, and returns that group. Returns `other` if there
     /// are too many groups.
@@ -302,6 +309,12 @@ impl ErrorGroups {
 }
 
 impl ErrorGroup {
+    fn describe(&mut self, client: Option<IpAddr>, detail: String) {
+        self.client = client;
+        self.detail = detail;
+        self.recent_seconds = RECENT_SECONDS;
+    }
+
     /// Advances by one second, and returns the number of new errors if a line is due.
     fn tick(&mut self, count: u64) -> Option<u64> {
         self.quiet_seconds = self.quiet_seconds.saturating_sub(1);
@@ -313,6 +326,11 @@ impl ErrorGroup {
         self.recent_seconds = RECENT_SECONDS;
         Some(count - std::mem::replace(&mut self.logged, count))
     }
+}
+
+fn sanitize(detail: &dyn Display) -> String {
+    let visible = |char: char| if char.is_ascii_graphic() { char } else { ' ' };
+    detail.to_string().chars().take(DETAIL_CHARS_MAX).map(visible).collect()
 }
 
 fn format_message(protocol: Protocol, cause: UnservedCause, detail: &str) -> String {
@@ -342,6 +360,20 @@ mod tests {
             assert_eq!(unserved.recent(Protocol::Envoy).len(), usize::from(second < 90));
         }
         assert_eq!(lines, [(0, 100), (10, 1000), (20, 1000), (30, 400)]);
+    }
+
+    #[test]
+    fn unknown_paths_hide_no_unknown_api_and_many_names_share_a_line() {
+        let unserved = Unserved::default();
+        (0..100).for_each(|_| unserved.record(UnservedCause::NotFound, None, &"/favicon.ico"));
+        unserved.record_unknown_name(None, &"shpo");
+        let lines = unserved.tick(Protocol::Http);
+        let lines = lines.iter().map(|line| (line.message.contains("shpo"), line.count));
+        assert_eq!(lines.collect::<Vec<_>>(), [(true, 1), (false, 100)]);
+
+        (0..1000).for_each(|name| unserved.record_unknown_name(None, &name));
+        assert_eq!(unserved.recent(Protocol::Http).len(), DETAILS_MAX + 1);
+        assert_eq!(unserved.count(UnservedCause::NotFound), 1101);
     }
 
     #[test]

@@ -21,6 +21,7 @@ use tollkeeper_service::{Attempt, BadChargeTime, Intent, LoadedPolicy, Requests,
 use crate::access::Access;
 use crate::binary::convert;
 use crate::caller_limits::caller_limits;
+use crate::reporter::UnservedReporter;
 
 use super::error::{RequestError, encode_error, truncate_message};
 use super::queue::{QueuedReply, ReplyQueue, ReplySource};
@@ -30,6 +31,8 @@ use super::{Session, SessionContext, SessionState, TOO_MANY_ERRORS};
 /// A lower bound on `retry_timeout`, which is learned from deadlines that may have been nearly
 /// over.
 const RETRY_TIMEOUT_MIN: Nanos = Nanos::from_millis(250);
+
+const NOT_ALLOWED: &str = "a client lacks permission for a request, or for its API";
 
 impl Session {
     /// Queues one frame. Returns whether the frame gets a reply.
@@ -151,8 +154,7 @@ impl Session {
     ) {
         let code = error.code();
         if code == Code::Forbidden {
-            let detail = "a client lacks permission for a request, or for its API";
-            self.client.reporter.report(UnservedCause::NotAllowed, &detail);
+            self.client.reporter.report(UnservedCause::NotAllowed, &NOT_ALLOWED);
         } else if code.is_protocol_error() {
             let detail = format_args!("a frame was answered with the error {code:?}");
             self.client.reporter.report(UnservedCause::BadRequest, &detail);
@@ -200,7 +202,9 @@ impl Session {
             }
             Request::Prepare(prepare) => {
                 let access = self.client.cached_access();
-                queue.push_encoded(|out| context.prepare(access, &prepare, envelope, out));
+                let reporter = &self.client.reporter;
+                queue
+                    .push_encoded(|out| context.prepare(access, reporter, &prepare, envelope, out));
             }
             Request::Batch(batch) => self.parse_batch(queue, context, call, message, batch),
             Request::Hello(_) => return Err(RequestError::DuplicateHello),
@@ -505,6 +509,7 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
     fn prepare(
         &self,
         access: &Access,
+        reporter: &UnservedReporter,
         prepare: &request::Prepare<'_>,
         envelope: Envelope,
         out: &mut Vec<u8>,
@@ -519,6 +524,10 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
                 let class = class.unwrap_or_default();
                 (Code::UnknownClass, format!("API `{api}` has no class `{class}`"))
             };
+            match access.is_known() {
+                true => reporter.report_unknown_name(&message),
+                false => reporter.report(UnservedCause::NotAllowed, &NOT_ALLOWED),
+            }
             return encode_error(
                 &ErrorAnswer::new(code, truncate_message(&message)),
                 envelope,
@@ -528,6 +537,7 @@ impl<F: FnMut() -> Now> SessionContext<'_, F> {
 
         if !access.is_known() || !access.allows_api(handle) {
             self.decider.cells.errors.add(1);
+            reporter.report(UnservedCause::NotAllowed, &NOT_ALLOWED);
             let message = match access.is_known() {
                 true => access.api_error(handle).to_string(),
                 false => access.permission_error(Permissions::NONE).to_string(),
