@@ -3,6 +3,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IsTerminal, Write};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::clock::wall_now;
+use crate::config::host_and_port;
 use crate::disk::{Format, VerifiedSnapshot, map_file};
 use crate::engine::cold_sort::ColdSort;
 use crate::node::{self, NewInstance, RestoreTarget};
@@ -20,6 +22,7 @@ use crate::policy::format_time;
 
 use super::http::AdminClient;
 use super::members::parse_member;
+use super::shell::quote;
 use super::{fail, print_lines, snapshot, succeed};
 
 /// How long the server may send nothing before the download fails.
@@ -246,18 +249,49 @@ impl RestoreArgs {
             return succeed(&report(&new).to_string());
         }
 
-        let mut flags = format!("--data {}", data.display());
-        if let RestoreTarget::Cluster { name, node, .. } = restore_target {
-            flags += &format!(" --cluster {name} --node-id {node}");
-        }
-        if let Some(policy) = &new.policy {
-            flags += &format!(" --policy {}", policy.display());
-        }
         succeed(&format!(
-            "restored {} counters as of {}; now run\n  tollkeeper serve {flags}",
+            "restored {} counters as of {}; now run\n  {}",
             new.counters,
-            format_time(new.state_at)
+            format_time(new.state_at),
+            serve_instructions(&data, &restore_target, new.policy.as_deref())
         ))
+    }
+}
+
+/// Returns the command that serves the restored directory, followed by what the operator must add.
+fn serve_instructions(data: &Path, target: &RestoreTarget, policy: Option<&Path>) -> String {
+    let quote_path = |path: &Path| quote(&path.to_string_lossy());
+    let mut line = format!("tollkeeper serve --data {}", quote_path(data));
+    if let Some(policy) = policy {
+        line += &format!(" --policy {}", quote_path(policy));
+    }
+
+    let mut certificate_note = String::new();
+    if let RestoreTarget::Cluster { name, node, peer } = target {
+        let (host, port) = host_and_port(peer).unwrap_or_default();
+        let listen = SocketAddr::new(listen_ip(&host), port);
+        let [name, address] = [name, &listen.to_string()].map(|word| quote(word));
+        line += &format!(" --cluster {name} --node-id {node} --peer-listen {address}");
+        if !listen.ip().is_loopback() {
+            line += &format!(" --tls node-{node}");
+            certificate_note = format!(
+                "\n--tls is the directory of this node's certificate, which `tollkeeper cert node \
+                 --cluster {name} {node}={host}` creates"
+            );
+        }
+    }
+    format!(
+        "{line}{certificate_note}\na backup has no server settings, so add your own, such as \
+         --listen, --admin, --http or --config"
+    )
+}
+
+/// Returns the address on which a node must listen so that its peers reach it at `host`.
+fn listen_ip(host: &str) -> IpAddr {
+    match host.parse() {
+        Ok(ip) => ip,
+        Err(_) if host == "localhost" => Ipv4Addr::LOCALHOST.into(),
+        Err(_) => Ipv6Addr::UNSPECIFIED.into(),
     }
 }
 
@@ -269,4 +303,26 @@ pub(super) fn report(new: &NewInstance) -> Value {
         "state_at": format_time(new.state_at),
         "policy": new.policy,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_serve_line_listens_where_the_peers_will_connect() {
+        for (peer, flags) in [
+            ("127.0.0.1:7541", "127.0.0.1:7541"),
+            ("localhost:7541", "127.0.0.1:7541"),
+            ("10.0.0.2:7441", "10.0.0.2:7441 --tls node-2"),
+            ("[fd00::2]:7441", "'[fd00::2]:7441' --tls node-2"),
+            ("b.example:7000", "'[::]:7000' --tls node-2"),
+        ] {
+            let target = RestoreTarget::Cluster { name: "shop".into(), node: 2, peer: peer.into() };
+            let text = serve_instructions(Path::new("my data"), &target, None);
+            let start =
+                "tollkeeper serve --data 'my data' --cluster shop --node-id 2 --peer-listen";
+            assert_eq!(text.lines().next(), Some(&*format!("{start} {flags}")));
+        }
+    }
 }

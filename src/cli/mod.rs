@@ -18,6 +18,7 @@ mod text;
 mod bench;
 mod demo;
 mod log_format;
+mod log_levels;
 mod next_steps;
 mod serve;
 mod status;
@@ -62,6 +63,7 @@ mod help;
 mod legacy;
 mod manual;
 mod tips;
+mod variables;
 mod wrong_address;
 
 use std::io::Write;
@@ -165,7 +167,13 @@ pub(crate) fn run() -> ExitCode {
         Err(error) => return fail(&error.to_string()),
     };
 
-    let matches = help::parser(&arguments).try_get_matches_from(&arguments);
+    let parser = help::parser(&arguments);
+    let mut warnings = variables::misspelling_warnings(&parser);
+    let matches = parser.try_get_matches_from(&arguments);
+    // The server writes the warnings to its log instead.
+    if !matches.as_ref().is_ok_and(|matches| matches.subcommand_name() == Some("serve")) {
+        warnings.drain(..).for_each(|warning| warn(&warning));
+    }
     let cli = match matches.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
         Ok(cli) => cli,
         Err(error) => return report_usage_error(&tips::add_tip(error, &arguments)),
@@ -173,7 +181,7 @@ pub(crate) fn run() -> ExitCode {
 
     match cli.command {
         CliCommand::Demo(demo) => demo.run(),
-        CliCommand::Serve(serve) => serve.run(legacy_args),
+        CliCommand::Serve(serve) => serve.run(legacy_args, &warnings),
         CliCommand::Init(init) => init.run(),
         CliCommand::Check(check) => check.run(),
         CliCommand::Peek(peek) => peek.run(),

@@ -12,7 +12,8 @@ use crate::node::{self, ReadyNode, RestoreFrom};
 
 use super::demo::orphans::exit_with_demo;
 use super::fail;
-use super::legacy::{LegacyArgs, warn_invalid_log_levels};
+use super::legacy::LegacyArgs;
+use super::log_levels::LogLevels;
 use super::next_steps::next_steps;
 
 #[derive(Debug, thiserror::Error)]
@@ -48,12 +49,15 @@ pub(super) struct Serve {
 }
 
 impl Serve {
-    pub(super) fn run(self, legacy_args: LegacyArgs) -> ExitCode {
+    pub(super) fn run(self, legacy_args: LegacyArgs, warnings: &[String]) -> ExitCode {
         if let Some(directory) = &self.flags.demo_directory {
             exit_with_demo(directory.clone());
         }
 
         log_to_stderr();
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
         let config = match self.config(legacy_args) {
             Ok(config) => config,
             Err(error) => return fail(&error.to_string()),
@@ -116,27 +120,17 @@ fn print_ready_line(node: &ReadyNode) {
 /// Installs the logger, which writes text to a terminal and JSON lines otherwise. `TOLLKEEPER_LOG`
 /// sets the levels.
 fn log_to_stderr() {
-    use tracing_subscriber::filter::{LevelFilter, Targets};
     use tracing_subscriber::prelude::*;
 
     use super::log_format::{JsonLines, TextFields};
 
-    let text = std::env::var("TOLLKEEPER_LOG").ok();
-    let configured = text.as_ref().and_then(|text| text.parse::<Targets>().ok());
-    let invalid = text.filter(|_| configured.is_none());
-    let levels = configured.unwrap_or_else(|| {
-        Targets::new().with_default(LevelFilter::INFO).with_target("openraft", LevelFilter::OFF)
-    });
-
-    let registry = tracing_subscriber::registry().with(levels);
+    let levels = LogLevels::from_environment();
+    let registry = tracing_subscriber::registry().with(levels.filter.clone());
     let lines = tracing_subscriber::fmt::layer();
     if std::io::stderr().is_terminal() {
         registry.with(lines.fmt_fields(TextFields).with_writer(std::io::stderr)).init();
     } else {
         registry.with(lines.json().with_writer(|| JsonLines(std::io::stderr()))).init();
     }
-
-    if let Some(text) = invalid {
-        warn_invalid_log_levels(&text);
-    }
+    levels.warn();
 }

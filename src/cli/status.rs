@@ -17,7 +17,8 @@ use super::text::{or_dash, pluralize, table};
 
 /// Show a server's policy, connections, and rates over the last ten seconds. For each limit, shows
 /// the current and maximum number of counters, the denials, and the requests matched or skipped.
-/// Also lists limits and rules that never applied, with the likely cause.
+/// Also lists the limits and rules that have not applied on this node under the current policy,
+/// with the likely cause.
 ///
 /// Exits 0 on success, and 2 on an error.
 #[derive(Args)]
@@ -125,7 +126,8 @@ fn never_applied(status: &Status) -> String {
     if status.never_applied.is_empty() {
         return String::new();
     }
-    let mut rows = vec![["api", "never applied at this node", "likely cause"].map(str::to_owned)];
+    let mut rows =
+        vec![["api", "not applied under this policy", "likely cause"].map(str::to_owned)];
     for UnmatchedTarget { api, kind, name, cause, .. } in status.never_applied.iter().cloned() {
         rows.push([api, format!("{kind} {name}"), cause]);
     }
@@ -308,8 +310,8 @@ media  read.day     bucket  enforce     1   800      120      121        0
 api    rule  effect  matched  skipped
 media  bots  deny          0      121
 
-api    never applied at this node  likely cause
-media  deny bots                   its requests lack `agent`";
+api    not applied under this policy  likely cause
+media  deny bots                      its requests lack `agent`";
         assert_eq!(as_text(&status), expected);
         assert!(as_text(&Status { starting: true, ..status }).contains(" 12 s · starting: "));
     }

@@ -1,7 +1,7 @@
 //! Tests that the help is concise, and that common command-line mistakes produce errors that show
 //! the correct usage.
 
-use tollkeeper_testkit::{Daemon, Directory, command, run};
+use tollkeeper_testkit::{Daemon, Directory, StartingDaemon, command, run};
 
 const BINARY_PORT: &str = "`--server 127.0.0.1:7440`";
 const ADMIN_PORT: &str = "`--admin 127.0.0.1:7442`";
@@ -73,6 +73,20 @@ fn wrong_arguments_get_the_right_form() {
     ] {
         refused(line, &[form]);
     }
+}
+
+#[test]
+fn mistakes_in_the_environment_get_warnings() {
+    let misspelled = "TOLLKEEPER_POLCY is unknown, and is ignored; did you mean TOLLKEEPER_POLICY?";
+    let variables = [("TOLLKEEPER_LOG", "warning"), ("TOLLKEEPER_POLCY", "secret")];
+    let mut serve = command(["serve", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
+    let daemon = StartingDaemon::spawn(serve.envs(variables)).wait_ready();
+    daemon.wait_for_log("TOLLKEEPER_LOG is ignored");
+    assert!(!daemon.wait_for_log(misspelled).contains("secret"));
+
+    let mut status = command(["status", "--admin", &daemon.admin.to_string()]);
+    let stderr = run(status.envs(variables)).assert_success().stderr;
+    assert_eq!(stderr, format!("tollkeeper: the variable {misspelled}\n"));
 }
 
 #[test]
