@@ -28,6 +28,8 @@ use super::{check_for_flag, fail, succeed, warn};
 /// How long to wait for the first leader of a new cluster.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
 
+const EXIT_DEGRADED: u8 = 1;
+
 /// Create, inspect and repair a cluster, and manage its members
 #[derive(Args)]
 pub(super) struct ClusterCommand {
@@ -48,7 +50,9 @@ enum ClusterAction {
       --member 1=127.0.0.1:7441 --member 2=127.0.0.1:7541 --member 3=127.0.0.1:7641")]
     Init(Init),
     /// Show each node's role, replication progress and clock offset
-    Status(AdminClient),
+    ///
+    /// Exits 0 on success, 1 if --check finds the cluster degraded, and 2 on an error.
+    Status(Status),
     /// Add a node as a learner, and promote it to a voter once it has caught up
     ///
     /// Run this command against the leader. The new node is not promoted while it is more than 64
@@ -146,6 +150,53 @@ struct Init {
 }
 
 #[derive(Args)]
+struct Status {
+    /// Exit 1 if the cluster is degraded: there is no leader, this node has an alarm, or a member
+    /// is unreachable, is not ready or has a disk alarm
+    #[arg(long)]
+    check: bool,
+    #[command(flatten)]
+    ask: AdminClient,
+}
+
+impl Status {
+    fn run(self) -> ExitCode {
+        let Self { check, ask: client } = self;
+        client.show_with_exit_code(client.get("/v1/cluster"), |status| {
+            let text = as_text(&status, &client.admin.to_string());
+            let problems = if check { degradations(&status) } else { Vec::new() };
+            if problems.is_empty() {
+                return (text, 0);
+            }
+            warn(&format!("the cluster is degraded: {}", problems.join("; ")));
+            (text, EXIT_DEGRADED)
+        })
+    }
+}
+
+/// Returns the reasons why `cluster status --check` fails.
+fn degradations(status: &ClusterStatus) -> Vec<String> {
+    if status.state == "waiting" {
+        return vec![format!("node {} has not joined a cluster", status.node)];
+    }
+
+    let mut problems = Vec::from_iter(status.problem.clone());
+    if status.leader.is_none() && problems.is_empty() {
+        problems.push("there is no leader".to_owned());
+    }
+    if status.nodes.iter().all(|member| member.node != status.node) {
+        problems.push(format!("node {} is not a member", status.node));
+    }
+    for member in status.nodes.iter().filter(|member| member.node != status.node) {
+        let problem =
+            if member.reachable { member.problem.as_deref() } else { Some("it does not respond") };
+        problems.extend(problem.map(|problem| format!("node {}: {problem}", member.node)));
+    }
+    problems.extend(status.alarms.keys().map(|name| format!("the alarm `{name}` is raised")));
+    problems
+}
+
+#[derive(Args)]
 struct Transfer {
     /// Node id of the new leader [default: a node that has caught up, chosen by priority and then
     /// by distance]
@@ -201,6 +252,12 @@ impl OutageOverrideArgs {
         let Self { api, answer, span, ask: client } = self;
         if let Err(code) = check_for_flag(span.as_deref().filter(|_| answer != "off")) {
             return code;
+        }
+        if client.admin.has_several() {
+            return fail(
+                "an outage override applies to one node, but --admin lists several: run the \
+                 command once for each node",
+            );
         }
         let body = SetOutageOverride { api, answer, span };
         let set = client.post_with_timeout("/v1/cluster/emergency", &body, IDLE_TIMEOUT);
@@ -287,9 +344,7 @@ impl ClusterCommand {
     pub(super) fn run(self) -> ExitCode {
         match self.action {
             ClusterAction::Init(init) => init.run(),
-            ClusterAction::Status(client) => {
-                client.show(client.get("/v1/cluster"), |status| as_text(&status, &client.admin))
-            }
+            ClusterAction::Status(status) => status.run(),
             ClusterAction::Clock(Clock { repair: false, ask: client }) => {
                 client.show(client.get("/v1/cluster"), clock_text)
             }
@@ -458,6 +513,26 @@ mod tests {
         let lines: Vec<&str> = text.lines().collect();
         let column = lines[1].find("applied").unwrap();
         assert!(lines[2..4].iter().all(|line| line.find("1234567") == Some(column)), "{text}");
+    }
+
+    #[test]
+    fn a_problem_of_any_member_degrades_the_cluster() {
+        let member = |node: u64| json!({ "node": node, "reachable": true });
+        let problems = |field: &str, value: Value| {
+            let mut status = json!({ "node": 1, "leader": 1, "nodes": [member(1), member(2)] });
+            status[field] = value;
+            degradations(&serde_json::from_value(status).unwrap()).join("; ")
+        };
+        let full = json!({ "node": 3, "reachable": true, "problem": "its log is full" });
+        assert_eq!(problems("warnings", json!(["the lists differ"])), "");
+        assert_eq!(problems("leader", Value::Null), "there is no leader");
+        assert_eq!(problems("state", json!("waiting")), "node 1 has not joined a cluster");
+        assert_eq!(problems("node", json!(4)), "node 4 is not a member");
+        assert_eq!(problems("alarms", json!({ "clock": "" })), "the alarm `clock` is raised");
+        assert_eq!(
+            problems("nodes", json!([member(1), { "node": 2 }, full])),
+            "node 2: it does not respond; node 3: its log is full"
+        );
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use clap::Args;
@@ -72,16 +72,24 @@ pub(super) struct TokenArgs {
         env = "TOLLKEEPER_TOKEN_FILE"
     )]
     file: Option<PathBuf>,
+    /// The token from a pipe, which can be read only once.
+    #[arg(skip)]
+    piped: OnceLock<String>,
 }
 
 impl TokenArgs {
     /// Reads the token, or returns `None` if no file is configured.
     pub(super) fn read(&self) -> Result<Option<String>, CredentialsError> {
+        if let Some(token) = self.piped.get() {
+            return Ok(Some(token.clone()));
+        }
         // The variable's former name is still accepted.
         let legacy_path = || std::env::var_os("TOLLKEEPER_ADMIN_TOKEN_FILE").map(PathBuf::from);
         let Some(file) = self.file.clone().or_else(legacy_path) else { return Ok(None) };
+        let is_pipe = !file.is_file();
         let token = text_file::read(&file).map_err(|error| CredentialsError::Token(file, error))?;
-        Ok(Some(token.trim().to_owned()))
+        let token = token.trim().to_owned();
+        Ok(Some(if is_pipe { self.piped.get_or_init(|| token).clone() } else { token }))
     }
 }
 

@@ -1,10 +1,11 @@
 //! The commands' blocking client for the admin API.
 
+pub(super) mod addresses;
+mod discovery;
 pub(super) mod retrying;
 
 use std::error::Error;
 use std::io;
-use std::net::SocketAddr;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -18,13 +19,14 @@ use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 
 use crate::config::ADMIN;
 use crate::frontends::http::report::ErrorResponse;
-use crate::tls::issue::is_valid_host;
 use crate::tls::{Credentials, KEY, explain, provider};
 
 use super::connection::{TlsArgs, TokenArgs};
 use super::text::duration;
 use super::wrong_address::admin_address_hint;
 use super::{fail, liveness, succeed};
+
+use addresses::{AdminAddress, AdminAddresses};
 
 /// How long a server may go without responding to either the request or a `liveness` probe.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,10 +46,11 @@ pub(super) type AdminResult<T> = Result<(T, String), AdminError>;
 /// Flags for connecting to a server's admin API, and for the output format.
 #[derive(Args)]
 pub(super) struct AdminClient {
-    /// Admin address of the server
+    /// Admin address of the server, as HOST:PORT or a URL. Given several nodes, separated by commas,
+    /// the command uses the first that is ready, or the leader if it needs the leader
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_ADMIN")]
-    #[arg(default_value_t = ADMIN.to_string(), value_parser = parse_address)]
-    pub(super) admin: String,
+    #[arg(default_value_t = AdminAddresses::single(ADMIN.to_string()))]
+    pub(super) admin: AdminAddresses,
     #[command(flatten)]
     pub(super) tls: TlsArgs,
     #[command(flatten)]
@@ -55,19 +58,6 @@ pub(super) struct AdminClient {
     /// Print one JSON object instead of text
     #[arg(long)]
     pub(super) json: bool,
-}
-
-#[derive(Debug, thiserror::Error)]
-#[error("write HOST:PORT, such as 127.0.0.1:7442, [::1]:7442 or limits.internal:7442")]
-struct InvalidAddress;
-
-fn parse_address(text: &str) -> Result<String, InvalidAddress> {
-    if let Ok(address) = text.parse::<SocketAddr>() {
-        return Ok(address.to_string());
-    }
-    let (host, port) = text.split_once(':').ok_or(InvalidAddress)?;
-    let port = port.parse::<u16>().ok().filter(|_| is_valid_host(host)).ok_or(InvalidAddress)?;
-    Ok(format!("{host}:{port}"))
 }
 
 pub(super) enum AdminError {
@@ -80,7 +70,7 @@ impl AdminError {
     /// Prints the error and returns the exit code.
     pub(super) fn print(&self, node: &AdminClient) -> ExitCode {
         match self {
-            Self::Unreachable(error) => super::fail_unreachable(&node.admin, error),
+            Self::Unreachable(error) => super::fail_unreachable(&node.admin.to_string(), error),
             Self::Refused(message) => fail(&format!("{}: {message}", node.admin)),
         }
     }
@@ -118,7 +108,7 @@ impl AdminClient {
     }
 
     pub(super) fn get_text(&self, path: &str) -> Result<String, AdminError> {
-        let request = self.agent(IDLE_TIMEOUT)?.get(self.url(path));
+        let request = self.connect(IDLE_TIMEOUT)?.get(self.url(path));
         read_body(self.authorize(request)?.call(), IDLE_TIMEOUT)
     }
 
@@ -131,7 +121,7 @@ impl AdminClient {
         sync: impl Fn(&mut W) -> io::Result<()>,
         timeout: Duration,
     ) -> Result<(), AdminError> {
-        let request = self.agent(timeout)?.get(self.url(path));
+        let request = self.connect(timeout)?.get(self.url(path));
         let answer = self.authorize(request)?.call();
         let mut answer = answer.map_err(|error| request_error(error, timeout))?;
         if !answer.status().is_success() {
@@ -151,16 +141,47 @@ impl AdminClient {
     }
 
     /// Posts `body` as JSON. `timeout` is an idle timeout, which each successful liveness probe
-    /// resets.
+    /// resets. If only the leader accepts the request, sends it again to the leader.
     pub(super) fn post_with_timeout<T: DeserializeOwned>(
         &self,
         path: &str,
         body: &impl Serialize,
         timeout: Duration,
     ) -> AdminResult<T> {
-        let request = self.agent(timeout)?.post(self.url(path));
-        let request = request.header("content-type", "application/json");
-        parse(read_body(self.authorize(request)?.send(json!(body).to_string()), timeout)?)
+        let body = json!(body).to_string();
+        let send = || {
+            let request = self.connect(timeout)?.post(self.url(path));
+            let request = request.header("content-type", "application/json");
+            read_body(self.authorize(request)?.send(&body), timeout)
+        };
+        parse(match send() {
+            Err(AdminError::Refused(refusal)) if discovery::is_from_follower(&refusal) => {
+                self.select_leader(refusal)?;
+                send()?
+            }
+            answer => answer?,
+        })
+    }
+
+    /// Selects a node if there are several, and returns an agent for it.
+    fn connect(&self, timeout: Duration) -> Result<ureq::Agent, AdminError> {
+        self.check_schemes()?;
+        self.select_node()?;
+        self.agent(timeout)
+    }
+
+    /// Fails if a URL contradicts `--tls`, so that no request is sent with less protection than
+    /// either asks for.
+    fn check_schemes(&self) -> Result<(), AdminError> {
+        let mut schemes = self.admin.all().iter().filter_map(|address| address.scheme);
+        let advice = match schemes.find(|scheme| *scheme != self.scheme()) {
+            None => return Ok(()),
+            Some("https") => "an https URL needs `--tls DIR`, with the server's CA in DIR/ca.crt",
+            Some(_) => {
+                "an http URL contradicts --tls or TOLLKEEPER_TLS: write https, or unset both"
+            }
+        };
+        Err(AdminError::Refused(advice.to_owned()))
     }
 
     fn authorize<B>(
@@ -173,9 +194,16 @@ impl AdminClient {
         })
     }
 
+    fn scheme(&self) -> &'static str {
+        if self.tls.directory.is_some() { "https" } else { "http" }
+    }
+
     fn url(&self, path: &str) -> String {
-        let scheme = if self.tls.directory.is_some() { "https" } else { "http" };
-        format!("{scheme}://{}{path}", self.admin)
+        self.url_at(self.admin.current(), path)
+    }
+
+    fn url_at(&self, address: &AdminAddress, path: &str) -> String {
+        format!("{}://{}{path}", self.scheme(), address.host_and_port)
     }
 
     /// Builds an HTTP agent. It ignores proxy variables, because requests must reach the server
@@ -290,19 +318,8 @@ mod tests {
 
     fn client_of(listener: &TcpListener) -> AdminClient {
         let (tls, token) = Default::default();
-        AdminClient { admin: listener.local_addr().unwrap().to_string(), tls, token, json: false }
-    }
-
-    #[test]
-    fn an_address_has_a_host_and_a_port_and_nothing_else() {
-        for right in ["127.0.0.1:1", "[::1]:7442", "localhost:7442", "a-0.b.svc:7442"] {
-            assert_eq!(parse_address(right).unwrap(), right);
-        }
-        for wrong in
-            ["a", "a:", ":1", "::1:7442", "a:65536", "http://a:1", "u@a:1", "a/b:1", "a b:1"]
-        {
-            assert!(parse_address(wrong).is_err(), "{wrong}");
-        }
+        let admin = AdminAddresses::single(listener.local_addr().unwrap().to_string());
+        AdminClient { admin, tls, token, json: false }
     }
 
     /// `snapshot now` failed after 20 s, although the server was at work. This server answers only

@@ -14,6 +14,7 @@ mod wires;
 
 mod accounts;
 mod admin;
+mod admin_addresses;
 mod attributes;
 mod backup;
 mod billing;

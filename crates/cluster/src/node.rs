@@ -49,6 +49,7 @@ mod alarms;
 mod status_logger;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -297,6 +298,11 @@ impl ClusterNode {
     /// to it.
     pub fn announce_shutdown(&self) {
         self.stats.report.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    /// Reports in this node's status where its admin port listens. Only the first call has an effect.
+    pub fn announce_admin_address(&self, address: SocketAddr) {
+        self.stats.report.admin.get_or_init(|| address);
     }
 
     /// Stops Raft and closes the log.

@@ -43,6 +43,7 @@ mod control;
 pub(super) mod retirement;
 
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
@@ -218,6 +219,7 @@ fn start_member(
     let member = MemberStart {
         data: data.to_owned(),
         cluster: cluster.clone(),
+        admin: config.settings.admin,
         node_file,
         data_directory,
         host,
@@ -239,6 +241,7 @@ fn start_member(
 struct MemberStart {
     data: PathBuf,
     cluster: ClusterConfig,
+    admin: SocketAddr,
     node_file: NodeFile,
     data_directory: DataDirectory,
     host: Arc<ServiceHost>,
@@ -256,6 +259,7 @@ impl MemberStart {
         let Self {
             data,
             cluster,
+            admin,
             node_file,
             data_directory,
             host,
@@ -299,6 +303,7 @@ impl MemberStart {
         };
 
         let thread = ClusterThread::start(parts, node_file.members)?;
+        thread.node.announce_admin_address(admin);
         control::connect(&service, &thread, &host, data_directory, cluster.self_replace);
         thread.runtime.spawn(warn_of_removal(Arc::clone(&thread.node), Arc::clone(&service)));
         if cluster.self_replace {

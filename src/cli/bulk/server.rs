@@ -105,7 +105,7 @@ impl<'n> BatchClient<'n> {
         let report = self.client.request(&format!("{}/batch", self.path), Some(&body));
         let report: BatchReport = report.map_err(|error| classify_error(self.node, error))?;
         if report.rows.len() != batch.rows.len() {
-            return Err(ServerError::RowCountMismatch { admin: self.node.admin.clone() });
+            return Err(ServerError::RowCountMismatch { admin: self.node.admin.to_string() });
         }
         Ok(report)
     }
@@ -139,7 +139,7 @@ impl<'n> BatchClient<'n> {
 }
 
 fn classify_error(node: &AdminClient, error: AdminError) -> ServerError {
-    let admin = node.admin.clone();
+    let admin = node.admin.to_string();
     match error {
         AdminError::Unreachable(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
             ServerError::NotRunning { admin }

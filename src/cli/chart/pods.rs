@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use crate::admin::bodies::{ClusterStatus, PolicyFiles};
 use crate::cli::connection::{TlsArgs, TokenArgs};
+use crate::cli::http::addresses::AdminAddresses;
 use crate::cli::http::{AdminClient, AdminError};
 use crate::cli::members::IDLE_TIMEOUT;
 use crate::config::{ADMIN, PEER_LISTEN, RawSettings};
@@ -80,7 +81,8 @@ impl HelmRelease {
             let admin = format!("{host}.{}:{}", self.cluster_domain, ADMIN.port());
             let tls = self.tls.clone();
             let token = self.token.clone();
-            let admin = AdminClient { admin, tls, token, json: false };
+            let admin =
+                AdminClient { admin: AdminAddresses::single(admin), tls, token, json: false };
             let peer = format!("{host}:{}", PEER_LISTEN.port());
             revision.pods.push(Pod { name, stable_node_id, peer, admin });
         }

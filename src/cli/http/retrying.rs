@@ -27,7 +27,7 @@ pub(in crate::cli) struct RetryingClient<'n> {
 impl<'n> RetryingClient<'n> {
     pub(in crate::cli) fn new(node: &'n AdminClient) -> Result<Self, AdminError> {
         let token = node.token.read().map_err(|error| AdminError::Refused(error.to_string()))?;
-        Ok(Self { node, agent: node.agent(IDLE_TIMEOUT)?, token, has_responded: false })
+        Ok(Self { node, agent: node.connect(IDLE_TIMEOUT)?, token, has_responded: false })
     }
 
     /// Posts `json`, or sends a GET request if it is `None`. Retries if the connection fails or the

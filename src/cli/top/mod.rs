@@ -87,7 +87,7 @@ impl Top {
             Err(error) => return error.print(&node),
         };
 
-        let screen = Screen { server: node.admin.clone(), query, report, ..Screen::default() };
+        let screen = Screen { server: node.admin.to_string(), query, report, ..Screen::default() };
         if !io::stdout().is_terminal() {
             return succeed(&screen.as_text());
         }

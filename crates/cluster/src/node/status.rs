@@ -1,5 +1,6 @@
 //! The status that nodes request from each other once a second, and its wire format.
 
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::Ordering;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -53,6 +54,8 @@ pub struct NodeStatus {
     pub priorities_digest: u64,
     /// Set if the node is the leader, and a voter has a higher priority.
     pub pending_transfer: Option<PendingTransfer>,
+    /// The listen address of the node's admin port.
+    pub admin: Option<SocketAddr>,
 }
 
 /// The first byte of a status request.
@@ -105,6 +108,21 @@ fn decode_pending_transfer(bytes: &mut Bytes) -> Option<PendingTransfer> {
     (pending.to != 0).then_some(pending)
 }
 
+fn encode_address(address: Option<SocketAddr>, out: &mut BytesMut) {
+    let ip = address.map_or(Ipv6Addr::UNSPECIFIED, |address| match address.ip() {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+        IpAddr::V6(ip) => ip,
+    });
+    out.put_u128(ip.to_bits());
+    out.put_u64_le(address.map_or(0, |address| address.port().into()));
+}
+
+fn decode_address(bytes: &mut Bytes) -> Option<SocketAddr> {
+    let ip = Ipv6Addr::from_bits(bytes.try_get_u128().ok()?).to_canonical();
+    let port = u16::try_from(bytes.try_get_u64_le().ok()?).ok()?;
+    (port != 0).then(|| SocketAddr::new(ip, port))
+}
+
 impl NodeStatus {
     pub(super) fn collect(
         proposals: &Proposals,
@@ -146,6 +164,7 @@ impl NodeStatus {
             fault: stats.report.fault(),
             priorities_digest: stats.report.priorities_digest.load(Ordering::Relaxed),
             pending_transfer: stats.report.pending_transfer(),
+            admin: stats.report.admin.get().copied(),
         }
     }
 
@@ -173,6 +192,7 @@ impl NodeStatus {
             out.put_u64_le(Unfit::to_word(self.fault));
             out.put_u64_le(self.priorities_digest);
             encode_pending_transfer(self.pending_transfer, &mut out);
+            encode_address(self.admin, &mut out);
         }
         out.freeze()
     }
@@ -211,6 +231,7 @@ impl NodeStatus {
         status.fault = bytes.try_get_u64_le().ok().and_then(Unfit::from_word);
         status.priorities_digest = bytes.try_get_u64_le().unwrap_or_default();
         status.pending_transfer = decode_pending_transfer(&mut bytes);
+        status.admin = decode_address(&mut bytes);
         Some(status)
     }
 
@@ -247,6 +268,7 @@ mod tests {
             suspension,
             fault: Some(Unfit::DiskLow),
             priorities_digest: 8,
+            admin: Some(([10, 0, 0, 1], 7442).into()),
             pending_transfer: Some(PendingTransfer {
                 to: 2,
                 unfit: Some(Unfit::FastClock),

@@ -1,7 +1,8 @@
 //! The values that a node reports about itself to its peers, in its [status](crate::NodeStatus).
 
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 use crate::placement::PendingTransfer;
 use crate::unfit::Unfit;
@@ -35,6 +36,7 @@ pub(crate) struct SelfReport {
     fault: AtomicU64,
     /// `None` unless this node is the leader.
     pending_transfer: Mutex<Option<PendingTransfer>>,
+    pub(crate) admin: OnceLock<SocketAddr>,
     pub(crate) is_stopping: AtomicBool,
     /// How many voters this node is connected to, including itself.
     pub(crate) linked_voters: AtomicU64,

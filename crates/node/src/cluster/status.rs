@@ -11,6 +11,7 @@
 //! - [`WindowOffset`](tollkeeper_engine::time::WindowOffset) for the window offset.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tollkeeper_cluster::{ClusterNode, ListedMember, PendingTransfer};
@@ -166,6 +167,8 @@ pub(super) fn status(
             holds_shares: share_holders.contains(id),
             replies_early: status.map(|status| status.replies_early),
             leader_priority: status.map(|status| status.priority),
+            admin: status.and_then(|status| admin_address(status.admin?, peer)),
+            problem: status.and_then(|status| status.fault).map(|fault| fault.to_string()),
         });
     }
 
@@ -206,6 +209,19 @@ pub(super) fn status(
     }
 }
 
+/// Returns the address of a member's admin port. If the port listens on all addresses, the host is
+/// that of the member's `peer` address.
+fn admin_address(listen: SocketAddr, peer: &str) -> Option<String> {
+    match listen.port() {
+        // The system has chosen the port.
+        0 => None,
+        port if listen.ip().is_unspecified() => {
+            Some(format!("{}:{port}", peer.rsplit_once(':')?.0))
+        }
+        _ => Some(listen.to_string()),
+    }
+}
+
 fn priority_transfer(pending: PendingTransfer) -> PriorityTransfer {
     let PendingTransfer { to, unfit, failures, probation_seconds, remaining_seconds } = pending;
     let problem = unfit.map(|unfit| unfit.to_string());
@@ -237,4 +253,17 @@ fn load(count: &AtomicU64) -> u64 {
 
 fn seconds(nanos: u64) -> f64 {
     nanos as f64 / 1e9
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_admin_port_on_all_addresses_is_reached_at_the_host_of_the_peer_address() {
+        let address = |listen: &str| admin_address(listen.parse().unwrap(), "b.example:7441");
+        assert_eq!(address("[::]:7442").as_deref(), Some("b.example:7442"));
+        assert_eq!(address("10.0.0.2:80").as_deref(), Some("10.0.0.2:80"));
+        assert_eq!(address("127.0.0.1:0"), None);
+    }
 }

@@ -100,6 +100,10 @@ pub struct MemberStatus {
     /// Whether the member runs with `--redis-reply early`.
     pub replies_early: Option<bool>,
     pub leader_priority: Option<u8>,
+    /// The address of the member's admin port. `None` for releases up to 0.5.0.
+    pub admin: Option<String>,
+    /// Set if the member reports that it is not ready, is stopping, or has a disk alarm.
+    pub problem: Option<String>,
 }
 
 /// One node's replication statistics since it started.
