@@ -46,8 +46,8 @@ pub(super) type AdminResult<T> = Result<(T, String), AdminError>;
 /// Flags for connecting to a server's admin API, and for the output format.
 #[derive(Args)]
 pub(super) struct AdminClient {
-    /// Admin address of the server, as HOST:PORT or a URL. Given several nodes, separated by commas,
-    /// the command uses the first that is ready, or the leader if it needs the leader
+    /// Admin address of the server, as HOST:PORT or a URL. Given several nodes, separated by
+    /// commas, the command uses the first that is ready, or the leader if it needs the leader
     #[arg(long, value_name = "ADDR", env = "TOLLKEEPER_ADMIN")]
     #[arg(default_value_t = AdminAddresses::single(ADMIN.to_string()))]
     pub(super) admin: AdminAddresses,

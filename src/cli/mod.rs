@@ -18,7 +18,6 @@ mod text;
 mod bench;
 mod demo;
 mod log_format;
-mod log_levels;
 mod next_steps;
 mod serve;
 mod status;

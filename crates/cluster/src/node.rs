@@ -300,7 +300,7 @@ impl ClusterNode {
         self.stats.report.is_stopping.store(true, Ordering::Relaxed);
     }
 
-    /// Reports in this node's status where its admin port listens. Only the first call has an effect.
+    /// Reports in this node's status where its admin port listens. Later calls have no effect.
     pub fn announce_admin_address(&self, address: SocketAddr) {
         self.stats.report.admin.get_or_init(|| address);
     }

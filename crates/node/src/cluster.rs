@@ -51,7 +51,8 @@ use tokio::signal::unix::SignalKind;
 use tokio::sync::oneshot;
 use tollkeeper_cluster::peer::{LocalNode, Tcp};
 use tollkeeper_cluster::{
-    ClusterNode, Host, LogBudget, NodeParts, SharedStorage, SystemClocks, Timing, Tuning,
+    ClusterNode, Host, LogBudget, NodeParts, PriorityList, SharedStorage, SystemClocks, Timing,
+    Tuning,
 };
 use tollkeeper_cluster::{run_self_replacement, stable_node_id};
 use tollkeeper_disk::{
@@ -298,7 +299,7 @@ impl MemberStart {
             incarnation: random_number()?,
             timing: timing(&cluster),
             replies_early: cluster.early_replies,
-            leader_priorities: cluster.leader_priorities.clone(),
+            leader_priorities: PriorityList::new(cluster.leader_priorities.clone()),
             tuning: Tuning::DEFAULT,
         };
 

@@ -15,8 +15,8 @@ use super::{AdminClient, AdminError, Response, parse, read_body};
 /// How long a node has to respond before the next one is tried.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How a follower's refusal starts, in this release and in releases up to 0.5.0. Other refusals have
-/// the same error code.
+/// How a follower's refusal starts, in this release and in releases up to 0.5.0. Other refusals
+/// have the same error code.
 const NOT_LEADER: [&str; 2] = ["this node is not the leader", "this node does not lead"];
 
 /// Returns whether a node has refused a request, without any effect, because another node leads.

@@ -1,9 +1,8 @@
 //! The settings that apply only to a cluster node.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
-
-use tollkeeper_cluster::PriorityList;
 
 use super::defaults::{CLUSTER_NAME_BYTES_MAX, ELECTION_TIMEOUT};
 use super::error::ConfigError;
@@ -28,7 +27,8 @@ pub struct ClusterConfig {
     pub log_bytes_max: Option<u64>,
     /// The minimum election timeout, from which the other peer timeouts derive.
     pub election_timeout: Duration,
-    pub leader_priorities: PriorityList,
+    /// The priorities by stable node id.
+    pub leader_priorities: BTreeMap<u64, u8>,
     pub write_off: WriteOffMode,
     /// Whether the leader replies to Redis commands before they are committed.
     pub early_replies: bool,

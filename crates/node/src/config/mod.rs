@@ -252,9 +252,10 @@ mod tests {
     }
 
     #[test]
-    fn a_node_takes_its_own_entry_of_the_leader_priorities() {
-        let priority = |text| parse::leader_priorities(text).ok().map(|list| list.priority(2));
-        assert_eq!(["", "1=9", "1=9, 2=255"].map(priority), [Some(0), Some(0), Some(255)]);
+    fn leader_priorities_are_a_list_of_distinct_nodes() {
+        let priority = |text| parse::leader_priorities(text).ok().map(Vec::from_iter);
+        assert_eq!(priority(""), Some(vec![]));
+        assert_eq!(priority("1=9, 2=255"), Some(vec![(1, 9), (2, 255)]));
         for wrong in ["5", "2=256", "2=-1", "0=1", "1=1,1=2", "a=1", ",", "10000000002=1"] {
             assert_eq!(priority(wrong), None, "{wrong}");
         }

@@ -8,7 +8,6 @@ use std::num::{NonZeroU32, NonZeroUsize};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use tollkeeper_cluster::PriorityList;
 use tollkeeper_engine::session::IdempotencyTtls;
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_policy::{
@@ -87,7 +86,7 @@ pub(super) fn election_timeout(text: &str) -> Result<Duration, ConfigError> {
 }
 
 /// Parses a list such as `1=10,2=5`.
-pub(super) fn leader_priorities(text: &str) -> Result<PriorityList, ConfigError> {
+pub(super) fn leader_priorities(text: &str) -> Result<BTreeMap<u64, u8>, ConfigError> {
     let allowed = "a list such as 1=10,2=5, with distinct node ids and priorities from 0 to 255";
     let invalid = || ConfigError::invalid_value("leader-priorities", allowed, text);
     let parse_entry = |entry: &str| {
@@ -103,7 +102,7 @@ pub(super) fn leader_priorities(text: &str) -> Result<PriorityList, ConfigError>
             return Err(invalid());
         }
     }
-    Ok(PriorityList::new(priorities))
+    Ok(priorities)
 }
 
 pub(super) fn log_bytes_max(text: &str) -> Result<u64, ConfigError> {

@@ -228,7 +228,7 @@ impl Unserved {
         }
     }
 
-    /// Counts a call for an API or class that the policy does not have. Each name gets its own line.
+    /// Counts a call for an API or class that the policy lacks. Each name gets its own line.
     #[cold]
     pub fn record_unknown_name(&self, client: Option<IpAddr>, detail: &dyn Display) {
         self.0[UnservedCause::NotFound as usize].record_by_detail(client, detail);
