@@ -186,10 +186,7 @@ impl Node {
             timing: self.timing,
             tuning: self.tuning,
             replies_early: self.replies_early,
-            leader_priorities: PriorityList::new([(
-                stable_node_id(self.number),
-                self.leader_priority,
-            )]),
+            leader_priorities: PriorityList::new([(stable_node_id(self.id), self.leader_priority)]),
         };
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
