@@ -124,7 +124,10 @@ pub enum PeerRequest {
 impl PeerRequest {
     /// Returns whether only nodes with peer protocol 11 or later can decode the request.
     pub fn needs_protocol_11(&self) -> bool {
-        matches!(self, Self::RedisClients(_) | Self::Stages | Self::Offenders(_, Ranking::Busiest, _))
+        matches!(
+            self,
+            Self::RedisClients(_) | Self::Stages | Self::Offenders(_, Ranking::Busiest, _)
+        )
     }
 }
 
