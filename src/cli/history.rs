@@ -2,6 +2,7 @@
 //!
 //! Totals and denials are printed page by page, so an export of any length needs little memory.
 
+mod gaps;
 mod omissions;
 mod period;
 mod printer;

@@ -283,6 +283,7 @@ mod tests {
                 cause: "its requests lack `agent`".into(),
             }],
             wrong_tokens: 3,
+            secret_fingerprint: String::new(),
             connections: Utilization { now: 1, max: 10_000 },
             certificates: [("tls.crt", 90_061.0), ("ca.crt", 3e8)]
                 .map(|(file, expires_seconds)| CertificateStatus {

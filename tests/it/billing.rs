@@ -400,9 +400,15 @@ fn a_crash_before_the_first_snapshot_leaves_a_gap_since_the_start() {
         .set_modified(started_at)
         .unwrap();
 
-    let listed =
-        operate(&serve(&directory, &["--data", &data]), "history totals shop").assert_success();
-    assert!(listed.stderr.contains("gap from 2023-11-14T22:13:20Z"), "{listed:?}");
+    let daemon = serve(&directory, &["--data", &data]);
+    for account in ["a", "b"] {
+        run_client(&daemon, &format!("check shop / account={account}")).assert_success();
+    }
+    let listed = operate(&daemon, "history totals shop").assert_success();
+    let gaps: Vec<&str> = listed.stderr.lines().filter(|line| line.contains("(crash)")).collect();
+    let [gap] = gaps[..] else { panic!("the gap must be listed once: {listed:?}") };
+    assert!(gap.starts_with("gap from 2023-11-14T22:13:20Z"), "{gap}");
+    assert!(gap.contains(" s · 2 rows · both"), "{gap}");
 }
 
 /// Regression: the series was lost with its totals, so the limit came back with complete rows.

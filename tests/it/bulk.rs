@@ -238,6 +238,18 @@ fn an_export_can_be_imported_though_an_override_no_longer_fits_the_policy() {
     assert!(shop.refused("override", file.replace("1/", "2/"), &[]).contains("no limit `plan`"));
 }
 
+/// Regression: an import of overrides ignored `--skip-incomplete`.
+#[test]
+fn skip_incomplete_skips_an_override_without_a_key() {
+    let shop = Shop::start("incomplete-override");
+    let rows = "limit,account,quota\nshop.plan,a,off\nshop.plan,,off\n";
+    assert!(shop.refused("override", rows, &[]).contains("f:3: the key is missing"));
+    assert_eq!(
+        shop.imported("override", rows, &["--skip-incomplete"]),
+        summary([1, 0, 0, 0]) + " · 1 skipped because they have nothing to record"
+    );
+}
+
 #[test]
 fn an_export_that_fails_leaves_the_old_file() {
     let Shop { daemon, directory } = &Shop::start("file");
@@ -388,7 +400,7 @@ fn tables_of_postgresql_are_read_as_copy_and_psql_write_them() {
                   shop.credits,a,g2,6,infinity,t\n";
     assert_eq!(shop.import("credits", grants, &[]).assert_success().stderr, "");
     let exported = shop.export("credits", "csv");
-    for row in [",g1,5,'0,2096-07-14T08:20:10Z,,", ",g2,6,'0,,yes,"] {
+    for row in [",g1,5,0,2096-07-14T08:20:10Z,,", ",g2,6,0,,yes,"] {
         assert!(exported.contains(row), "{exported}");
     }
 

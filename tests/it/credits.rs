@@ -133,6 +133,51 @@ fn an_export_keeps_debt_apart_from_a_revoked_part() {
     assert_eq!(operate(&daemon, "credits export -").assert_success().stdout, rows);
 }
 
+/// Regression: a debt that a join in SQL repeated in each row was added once per row.
+#[test]
+fn a_repeated_debt_counts_once_and_an_ambiguous_debt_is_refused() {
+    let directory = Directory::new("credits-repeated-debt");
+    let daemon = serve(&directory);
+    let import = |rows: &str| {
+        let lines: Vec<String> = rows.split(' ').map(|row| format!("shop.credits,{row}")).collect();
+        let text = format!("limit,key,id,amount,used,debt,revoked\n{}\n", lines.join("\n"));
+        format!("credits import {}", directory.write("f", &text.replace('@', "account=")))
+    };
+    let balance = |account: &str| answer(&daemon, &SHOW.replace("acme", account))["balance"].take();
+
+    let joined = "@a,a1,9,9,20 @b,b1,9,9,20 @a,a2,9,9,20 @a,a2,9,9,20 @b,b2,50,0,20,yes";
+    let warnings = operate(&daemon, &import(joined)).assert_success().stderr;
+    assert!(warnings.contains("f:4: `debt` is repeated"), "{warnings}");
+    assert_eq!([balance("a"), balance("b")], [-20, -20]);
+    operate(&daemon, &import(&format!("{joined} @a,a3,9,9,20"))).assert_success();
+    assert_eq!(balance("a"), -20);
+
+    operate(&daemon, "identity put api_key=k account=c").assert_success();
+    operate(&daemon, &import("@c,c1,9,9,5 api_key=k,c2,9,9,5 @d,d1,9,9,0 @d,d2,9,9,7"))
+        .assert_success();
+    assert_eq!([balance("c"), balance("d")], [-5, -7]);
+
+    for (rows, words) in [
+        ("@e,e1,9,9,5 @e,e2,9,9,6", "f:3: `debt` differs from line 2"),
+        ("@e,e1,9,9,5 @e,e2,9,9,5 @e,e3,9,9,0", "f:4: `debt` differs from line 2"),
+        ("@e,e1,9,9, @e,e2,9,9,5 @e,e3,9,9,5", "f:4: `debt` differs from line 2"),
+        ("@e,e1,9,14,5", "f:2: this customer has a `debt`, and also a `used`"),
+        ("@a,a4,9,9,20 @a,a1,9,9,20", "f:3: the server already has this grant"),
+    ] {
+        assert_refused(&daemon, &import(rows), words);
+    }
+}
+
+/// Regression: 0 and numbers of twelve digits had an apostrophe.
+#[test]
+fn a_csv_export_has_plain_numbers() {
+    let directory = Directory::new("credits-plain-numbers");
+    let daemon = serve(&directory);
+    operate(&daemon, "credits grant shop.credits account=a 500000000000 --id 007").assert_success();
+    let export = operate(&daemon, "credits export -").assert_success().stdout;
+    assert_eq!(export.lines().nth(1), Some("shop,credits,account=a,'007,500000000000,0,,,"));
+}
+
 #[test]
 fn ignore_others_reads_refunded_and_debt_only_from_an_export_or_on_request() {
     let directory = Directory::new("credits-ignore-others");

@@ -85,6 +85,7 @@ impl Status {
                 .chain(idle_apis_warning(service, &loaded))
                 .collect(),
             never_applied: coverage.into_iter().flat_map(|api| api.never_applied).collect(),
+            secret_fingerprint: crate::batches::seed_fingerprint(&loaded.policy),
             wrong_tokens: service.cells().sum(|worker| &worker.auth_failures),
             connections: Utilization { now: binary.open(), max: binary.max() },
             certificates: certificates(monitor, now.utc),

@@ -36,7 +36,8 @@ pub(super) struct MangledCell;
 
 /// Appends `text` to `line` as one cell, escaped and quoted as needed.
 pub(in crate::cli) fn write(text: &str, line: &mut String) {
-    let is_short_number = is_digits(text) && text.len() <= DIGITS_MAX && !text.starts_with('0');
+    let has_leading_zero = text.starts_with('0') && text != "0";
+    let is_short_number = is_digits(text) && text.len() <= DIGITS_MAX && !has_leading_zero;
     let has_invisible_chars =
         trim(text) != text || printable(text) != text || text.contains(REPLACEMENT_CHAR);
 
@@ -165,6 +166,8 @@ mod tests {
         for (text, cell) in [
             ("acme", "acme"),
             ("42", "42"),
+            ("0", "0"),
+            ("00", "'00"),
             ("007", "'007"),
             ("123456789012", "'123456789012"),
             ("1e5", "'1e5"),

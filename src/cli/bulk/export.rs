@@ -116,7 +116,14 @@ impl ExportArgs {
 fn csv_line(values: &[Value]) -> String {
     let mut line = String::new();
     for value in values {
-        cell::write(&key::format_key(value).unwrap_or_default(), &mut line);
+        let text = key::format_key(value).unwrap_or_default();
+        // A quantity is never escaped, so that databases can read it. If a spreadsheet rounds a
+        // long number, the import rejects the cell.
+        if value.is_number() {
+            line.push_str(&text);
+        } else {
+            cell::write(&text, &mut line);
+        }
         line.push(',');
     }
     line.pop();

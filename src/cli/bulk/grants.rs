@@ -9,6 +9,7 @@ use crate::cli::text::pluralize;
 use crate::cli::warn;
 use crate::policy::{HASH, parse_time};
 
+use super::debts::RowDebt;
 use super::key::ALL_KEYS;
 use super::overrides::{api_and_limit, row_key};
 use super::record_kind::{
@@ -91,7 +92,8 @@ impl RecordKind for Grants {
             grant.refunded,
             grant.debt,
         ));
-        Ok(vec![Record { json: json(&grant), content_digest, tier_digest: None, ambiguity }])
+        let debt = row_debt(&grant);
+        Ok(vec![Record { json: json(&grant), content_digest, tier_digest: None, debt, ambiguity }])
     }
 
     fn export(
@@ -157,6 +159,17 @@ fn is_exported(row: &Row<'_>) -> bool {
     let is_filled = |column| cell(column).is_some_and(|(_, text)| !text.is_empty());
     Grants::EXPORTED.iter().all(|column| cell(column).is_some())
         && (is_filled("key") || !is_filled("amount"))
+}
+
+/// Returns `None` for a row that only revokes an id.
+fn row_debt(grant: &CreditRow) -> Option<RowDebt> {
+    let amount = grant.amount?;
+    Some(RowDebt {
+        written_customer: digest((&grant.api, &grant.limit, json(&grant.key))),
+        units: grant.debt.unwrap_or(0),
+        is_overdrawn: grant.used.is_some_and(|used| used > amount),
+        is_revoked: grant.revoked.is_some(),
+    })
 }
 
 fn take_number(row: &mut Row<'_>, column: &'static str) -> Result<Option<u64>, RecordError> {

@@ -175,7 +175,8 @@ fn to_record(row: IdentityRow, scope: &Scope) -> Record {
 
     let content_digest = digest((&row.account, &row.key_tier, account_value));
     let ambiguity = matches!(account_value, Some("t" | "f")).then_some(Ambiguity::ShortBoolean);
-    Record { json: json(&row), content_digest, tier_digest: row.tier.map(digest), ambiguity }
+    let json = json(&row);
+    Record { json, content_digest, tier_digest: row.tier.map(digest), debt: None, ambiguity }
 }
 
 /// Returns the batch row that removes an identity or an account attribute.

@@ -83,7 +83,7 @@ pub(in crate::cli) struct ImportArgs {
     /// Map a column to its name in the file, such as account=customer_id,tier=plan
     #[arg(long, value_name = "COLUMN=NAME_IN_FILE", value_delimiter = ',')]
     column: Vec<ColumnMapping>,
-    /// Skip rows without an account or an identity, instead of rejecting the file
+    /// Skip rows without an account, an identity or a key, instead of rejecting the file
     #[arg(long)]
     skip_incomplete: bool,
     #[command(flatten)]
@@ -367,7 +367,7 @@ impl ImportProgress<'_> {
                     self.applied_to_line = last_complete_line;
                 }
                 if self.plan.to_send.get(index) == Some(&true) {
-                    batch.push(record.json);
+                    batch.push(self.plan.debts.rewrite(index, record.json));
                 }
                 index += 1;
             }

@@ -13,6 +13,7 @@
 //! | --- | --- |
 //! | `encoding`, `csv`, `cell`, `key`, `columns`, `rows` | Parse bytes into rows of named cells |
 //! | `values`, `identities`, `overrides`, `grants` | Convert between rows and records |
+//! | `debts` | Counts each customer's debt once |
 //! | `server` | Sends batches and fetches pages |
 //! | `plan`, `import`, `export` | Implement the commands |
 //! | `offline` | Reads the same files for `replay` |
@@ -42,6 +43,8 @@ mod identities;
 mod overrides;
 
 mod grants;
+
+mod debts;
 
 mod plan;
 

@@ -46,7 +46,10 @@ impl RecordKind for Overrides {
             word.make_ascii_lowercase();
         }
 
-        let mut key = row_key(key, row)?;
+        let mut key = match row_key(key, row) {
+            Err(RecordError::NoKey) if scope.skips_incomplete => return Ok(Vec::new()),
+            parsed => parsed?,
+        };
         // An export appends the seed's fingerprint to a hash, which is meaningless under another
         // seed.
         if let Some(Value::String(text)) = key.get_mut(HASH)
@@ -75,7 +78,13 @@ impl RecordKind for Overrides {
             layer,
             remove: false,
         };
-        Ok(vec![Record { json: json(&row), content_digest, tier_digest: None, ambiguity }])
+        Ok(vec![Record {
+            json: json(&row),
+            content_digest,
+            tier_digest: None,
+            debt: None,
+            ambiguity,
+        }])
     }
 
     fn export(

@@ -7,18 +7,21 @@ use std::collections::{BTreeSet, HashMap};
 use crate::admin::bodies::{BatchGrowth, Effect, RowOutcome};
 
 use super::columns::{ColumnMapping, Columns};
+use super::debts::{AmbiguousDebt, Debts};
 use super::problems::{Problems, redact_error};
 use super::record_kind::{Record, RecordKind, Scope, digest};
 use super::rows::Rows;
 use super::server::{Batch, BatchClient, ROW_BYTES_MAX, ServerError, progress_bar};
 
-/// A contradiction between a row and the earlier row on line `first`.
+/// A contradiction between a row and an earlier row.
 #[derive(Debug, thiserror::Error)]
 enum RowConflict {
     #[error("line {first} has the same {noun} with different values")]
     Record { first: u32, noun: &'static str },
     #[error("line {first} gives this account a different tier; an account has only one")]
     Tier { first: u32 },
+    #[error(transparent)]
+    Debt(#[from] AmbiguousDebt),
 }
 
 /// The result of validating a file.
@@ -40,6 +43,7 @@ pub(super) struct Plan<'c> {
     pub(super) to_send: Vec<bool>,
     /// The columns that occur in the rows.
     pub(super) columns: BTreeSet<&'c str>,
+    pub(super) debts: Debts,
     growth: BatchGrowth,
     records: SeenRecords,
     tiers: SeenRecords,
@@ -139,6 +143,10 @@ impl<'c> Plan<'c> {
 
         plan.check_batch::<K>(server, &batch, &mut waiting)?;
         plan.warn_of_absent_fields(columns);
+        if let Some(line) = plan.debts.first_repeated_line {
+            let warning = "`debt` is repeated in a customer's rows, and counts once per customer";
+            plan.warnings.add(line, warning);
+        }
         Ok(plan)
     }
 
@@ -220,6 +228,11 @@ impl<'c> Plan<'c> {
             .records
             .insert(id, line, record.content_digest)
             .map_err(|ConflictingLine(first)| RowConflict::Record { first, noun })?;
+
+        if let Some(debt) = record.debt.filter(|_| record_occurrence == Occurrence::First) {
+            // `to_send` already has this record's entry.
+            self.debts.insert(self.to_send.len() - 1, line, debt, outcome)?;
+        }
 
         let account = outcome.account_id.as_ref().unwrap_or(id);
         let tier_occurrence =

@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::admin::bodies::BatchReport;
 use crate::policy::did_you_mean;
 
+use super::debts::RowDebt;
 use super::rows::Row;
 use super::server::{Batch, BatchClient, ServerError};
 use super::values::Ambiguity;
@@ -107,6 +108,8 @@ pub(in crate::cli) struct Record {
     pub(super) content_digest: u64,
     /// A digest of the account's tier, if the row sets one.
     pub(super) tier_digest: Option<u64>,
+    /// Set if the row is a grant.
+    pub(super) debt: Option<RowDebt>,
     pub(super) ambiguity: Option<Ambiguity>,
 }
 
@@ -118,7 +121,7 @@ pub(in crate::cli) struct Scope {
     pub(super) attributes: BTreeMap<String, BTreeSet<String>>,
     /// The attributes that belong to accounts.
     pub(super) account_attributes: BTreeSet<String>,
-    /// Whether a row without an account or identity is skipped instead of rejected.
+    /// Whether a row without an account, identity or key is skipped instead of rejected.
     pub(super) skips_incomplete: bool,
     /// Identifies the cluster's hash seed.
     pub(super) seed_fingerprint: String,

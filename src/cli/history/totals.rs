@@ -13,6 +13,7 @@ use serde_json::json;
 use crate::admin::bodies::{GapRow, HistoryQuery, LimitGap, TotalList, TotalRow};
 use crate::cli::text::pluralize;
 
+use super::gaps::GapList;
 use super::printer::{HistoryRow, Printer, print_note};
 use super::{EXIT_INCOMPLETE, ListArgs, ListError, PAGE_TIMEOUT};
 
@@ -59,7 +60,8 @@ impl TotalsArgs {
 /// Prints all pages and then the notes, and returns the exit code.
 fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
     let mut printer = Printer::new(list, COLUMNS);
-    let mut gaps = Vec::new();
+    let mut gaps = GapList::default();
+    let mut gaps_without_row = Vec::new();
     let mut warnings = Vec::new();
     let mut estimated_rows = 0;
     let mut summary = GapSummary::default();
@@ -71,9 +73,10 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
             list.customer.node.post_with_timeout("/v1/history/totals", &query, PAGE_TIMEOUT)?;
         estimated_rows += page.totals.iter().filter(|total| total.estimated > 0).count();
         summary.add(&page.totals);
+        gaps.add_rows(&page.totals);
         printer.print(&page.attributes, page.totals.into_iter().map(row).collect())?;
 
-        gaps.extend(page.gaps);
+        gaps_without_row.extend(page.gaps);
         final_at = final_at.or(page.final_at);
         expired_before = page.expired_before.or(expired_before);
         query.after = page.next;
@@ -101,10 +104,10 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
         print_note(&text);
     }
 
-    for LimitGap { limit, gap: GapRow { from, to, cause, .. } } in gaps {
-        print_note(&format!(
-            "{limit} has a gap from {from} to {to} ({cause}): customers without a row may have been served"
-        ));
+    if is_polled {
+        print_gaps_for_poll(&gaps_without_row);
+    } else {
+        print_gaps(gaps, &gaps_without_row);
     }
     for (node, since) in away {
         print_note(&format!(
@@ -122,6 +125,25 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
     let Some(final_at) = final_at else { return Ok(0) };
     print_note(&format!("the month is not final yet, so do not bill it: come back at {final_at}"));
     Ok(EXIT_INCOMPLETE)
+}
+
+fn print_gaps(mut gaps: GapList, without_row: &[LimitGap]) {
+    for LimitGap { gap, .. } in without_row {
+        gaps.add_without_row(gap);
+    }
+    for line in gaps.into_lines() {
+        print_note(&line);
+    }
+}
+
+/// Prints only the gaps that the rows cannot show. The text has no row count, because scripts
+/// remember which notes they have seen.
+fn print_gaps_for_poll(without_row: &[LimitGap]) {
+    for LimitGap { limit, gap: GapRow { from, to, cause, .. } } in without_row {
+        print_note(&format!(
+            "{limit} has a gap from {from} to {to} ({cause}): customers without a row may have been served"
+        ));
+    }
 }
 
 /// Counts of the rows with gaps, by the direction in which their totals may be wrong.

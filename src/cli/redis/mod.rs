@@ -223,9 +223,15 @@ impl Import {
             return fail(&error.to_string());
         }
         let copied = pluralize(tally.copied, "key");
-        fail(&format!(
-            "{error}; {copied} copied so far, and rerunning the command copies all keys again"
-        ))
+        fail(&format!("{error}; {copied} copied so far, and {}", self.effect_of_rerun()))
+    }
+
+    fn effect_of_rerun(&self) -> &'static str {
+        if self.keep_existing {
+            "rerunning the command copies only the keys that the target lacks"
+        } else {
+            "rerunning the command copies all keys again"
+        }
     }
 
     fn print(&self, tally: &KeyTally) {
@@ -237,5 +243,26 @@ impl Import {
 fn warn(tally: &KeyTally) {
     for line in report::warnings(tally) {
         let _ = print_lines(&mut io::stderr().lock(), &line);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Arguments {
+        #[command(flatten)]
+        import: Import,
+    }
+
+    /// Regression: the advice promised to copy all keys again, even with `--keep-existing`.
+    #[test]
+    fn the_advice_after_an_abort_depends_on_keep_existing() {
+        let advice = |words: &str| Arguments::parse_from(words.split(' ')).import.effect_of_rerun();
+        assert!(advice("import source").ends_with("all keys again"));
+        assert!(advice("import source --keep-existing").ends_with("that the target lacks"));
     }
 }

@@ -78,7 +78,7 @@ pub struct RowOutcome {
     /// The record's `id` in lists.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// The `id` of the account, for an identity with a tier.
+    /// The `id` of the account, for an identity with a tier. For a grant, the customer's hash.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub account_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -52,6 +52,10 @@ pub struct Status {
     pub connections: Utilization,
     #[serde(default)]
     pub certificates: Vec<CertificateStatus>,
+    /// Identifies the secret from which hashes and row ids are derived. The value is the same on
+    /// all nodes of a cluster, and after a restore. Empty from older servers.
+    #[serde(default)]
+    pub secret_fingerprint: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -152,6 +152,7 @@ fn row_outcome(
     {
         let change_outcome = (*change_outcome)?;
         if let CreditChange::Grant(grant) = change {
+            outcome.account_id = Some(format!("{:016x}", grant.series.subject_hash(grant.key)));
             outcome.warning = grant_warning(grant, change_outcome, now).map(str::to_owned);
         }
     }

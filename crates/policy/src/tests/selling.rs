@@ -31,6 +31,30 @@ fn assert_passes(limits: &str, steps: &str) {
 }
 
 #[test]
+fn a_split_chain_warns_of_each_limit_without_keep_if_another_has_it() {
+    let warnings = |limits: &str| -> Vec<String> {
+        let text = policy_text(limits)
+            .replace("[api.shop.limit]", "[api.shop]\nlog_attrs = ['u']\n[api.shop.limit]");
+        let policy = compile_text(&text);
+        policy.warnings().iter().map(|warning| warning.message.clone()).collect()
+    };
+    let missing = |name: &str, other: &str| {
+        format!("limit `{name}` has no `keep`, although `{other}` in the same split chain does")
+    };
+
+    let chain = format!("{PLAN}\n{LATER_LINKS}");
+    let first = chain.replace("split", "keep = '9day', split");
+    assert_eq!(warnings(&first), [missing("more", "plan"), missing("overage", "plan")]);
+    let last = chain.replace("'10/month' }", "'10/month', keep = '9day' }");
+    assert_eq!(warnings(&last), [missing("plan", "overage"), missing("more", "overage")]);
+
+    let all = chain.replace(" }", ", keep = '9day' }");
+    for limits in [chain, all, first.replace("split = true, ", "")] {
+        assert!(warnings(&limits).is_empty(), "{limits}");
+    }
+}
+
+#[test]
 fn links_of_a_split_chain_must_be_alike() {
     for (settings, expected) in [
         ("level = 5", "neither `calendar` nor `prepaid`"),

@@ -66,12 +66,20 @@ impl ChainWindow {
 /// Validates each split chain, and copies its shared settings to its links.
 pub(super) fn link_split_chains(limits: &mut [LimitText], errors: &mut Errors) {
     let mut terms_by_link: BTreeMap<usize, Option<ChainTerms>> = BTreeMap::new();
+    let mut warned_links = BTreeSet::new();
     for chain in chains(limits) {
         let links: Vec<&LimitText> = chain.iter().map(|index| &limits[*index]).collect();
         check_split_key(&links, errors);
         let terms = check_chain_terms(&links, errors);
+        let retained = links.iter().copied().find(|link| terms.is_some() && link.keep.is_some());
 
         for (index, link) in chain.into_iter().zip(links) {
+            if let Some(retained) = retained
+                && link.keep.is_none()
+                && warned_links.insert(index)
+            {
+                warn_of_missing_keep(link, retained, errors);
+            }
             if *terms_by_link.entry(index).or_insert_with(|| terms.clone()) != terms {
                 let message =
                     format!("limit `{}` is in two chains with different settings", link.name.value);
@@ -106,6 +114,19 @@ fn chains(limits: &[LimitText]) -> Vec<Vec<usize>> {
         all.push(links.take(LINKS_MAX.into()).collect());
     }
     all
+}
+
+/// Warns that `link` records no usage totals, although `retained` in the same split chain does.
+fn warn_of_missing_keep(link: &LimitText, retained: &LimitText, errors: &mut Errors) {
+    let name = &link.name.value;
+    let message = format!(
+        "limit `{name}` has no `keep`, although `{}` in the same split chain does",
+        retained.name.value
+    );
+    let help = format!(
+        "the usage totals omit the units that `{name}` pays: give every limit of the chain a `keep`"
+    );
+    errors.warn(ErrorCode::Misplaced, link.name.span, message, help);
 }
 
 fn check_split_key(links: &[&LimitText], errors: &mut Errors) {
