@@ -7,6 +7,7 @@ carries the cumulative amount, so events may be duplicated and arrive in any ord
 
 import argparse
 import base64
+import difflib
 import hmac
 import json
 import re
@@ -25,7 +26,9 @@ SIGNATURE_AGE_SECONDS_MAX = 300
 TIMEOUT_SECONDS = 20
 NUMBER = re.compile(r"[0-9]{1,12}")
 ATTRIBUTES = ("account",)
-# A dispute with one of these statuses withholds no funds.
+# The similarity, from 0 to 1, at which a metadata key counts as a misspelling. `credtis` has 0.86 with `credits`.
+SIMILARITY_MIN = 0.8
+# A dispute with one of these statuses withholds no funds, unless a refund has resolved it.
 HARMLESS_DISPUTES = ("warning_needs_response", "warning_under_review", "warning_closed", "prevented", "won")
 
 
@@ -117,7 +120,10 @@ class StripeEvents:
 
         kind = text(event, "type")
         subject = event["data"]["object"]
-        if (subject.get("metadata") or {}).get("credits_limit", self.limit) != self.limit:
+        limit = (subject.get("metadata") or {}).get("credits_limit", self.limit)
+        if limit != self.limit:
+            if kind.startswith(("payment_intent.", "checkout.")) and self.is_misspelt_limit(limit):
+                return f"attention: `credits_limit` is {limit!r}, which may be a misspelling; nothing was granted"
             return "ignored: `credits_limit` names another limit"
 
         if kind == "payment_intent.succeeded":
@@ -134,16 +140,25 @@ class StripeEvents:
             return f"attention: a refund of {subject['payment_intent']} failed; repay it, or grant its credits again"
         return "ignored"
 
+    def is_misspelt_limit(self, name: str) -> bool:
+        """Returns whether `name` is probably meant for this receiver, rather than for another one."""
+        api, _, limit = self.limit.partition(".")
+        if not name.startswith(f"{api}."):
+            # The token may be restricted to one API, so the server cannot confirm the limits of other APIs.
+            return name.strip().lower() in (self.limit.lower(), limit.lower())
+        command = ["tollkeeper", "credits", "list", name, "--limit=1", f"--token-file={self.token_file}"]
+        return subprocess.run(command, stdout=subprocess.DEVNULL, timeout=TIMEOUT_SECONDS, check=False).returncode > 1
+
     def handle_payment(self, intent: Any) -> str:
         if not credits_of(intent):
-            return "ignored: the metadata has no `credits`"
+            return without_credits(intent)
         if count(intent, "amount_received") < count(intent, "amount"):
             raise ValueError(f"only a part of {intent['id']} was captured; grant its credits by hand")
         return self.grant(intent["id"], intent)
 
     def handle_checkout(self, session: Any) -> str:
         if not credits_of(session):
-            return "ignored: the metadata has no `credits`"
+            return without_credits(session)
         if session["mode"] != "payment":
             raise ValueError("a session with `credits` must have the mode `payment`, or refunds cannot find its grant")
         if session["payment_status"] not in ("paid", "no_payment_required"):
@@ -177,6 +192,14 @@ class StripeEvents:
             return text(self.revoke(dispute), "message")
         if dispute["status"] == "won":
             return f"attention: the dispute of {dispute['payment_intent']} is won; grant the revoked credits again"
+
+        # A `resolution` is a dispute that the card network has settled by refunding the payment.
+        case_type = ((dispute.get("payment_method_details") or {}).get("card") or {}).get("case_type")
+        is_withdrawn = sum(entry["amount"] for entry in dispute.get("balance_transactions") or ()) < 0
+        if case_type == "resolution" or (dispute["status"] == "prevented" and is_withdrawn):
+            return text(self.revoke(dispute), "message")
+        if dispute["status"] == "prevented" and case_type != "block":
+            return f"attention: the dispute of {dispute['payment_intent']} was prevented; revoke it if it was refunded"
         return "ignored: no money was taken"
 
     def grant(self, payment: str, subject: Any) -> str:
@@ -189,6 +212,9 @@ class StripeEvents:
         # A single revoked credit may be a placeholder for a refund whose size `handle_refund` could not compute.
         if receipt["grant"] and receipt["grant"]["revoked"] == 1:
             return f"attention: a refund may have come before {payment}; resend its last charge.refunded"
+        for field in ("expires", "credits_limit"):
+            if key := misspelling(subject["metadata"], field):
+                return f"attention: {payment} was granted without `{field}`, but its metadata has {key!r}"
         return text(receipt, "message")
 
     def revoke(self, subject: Any, *flags: str) -> Any:
@@ -207,6 +233,32 @@ def credits_of(subject: Any) -> int | None:
     if not re.fullmatch(r"[1-9][0-9]{0,18}", value):
         raise ValueError(f"`credits` must be a whole number above 0, but is {value!r}")
     return int(value)
+
+
+def without_credits(subject: Any) -> str:
+    """Returns the log message for a payment whose metadata has no `credits`."""
+    metadata = subject.get("metadata") or {}
+    # Keys such as `num_credits` and `creditAmount` are suspicious only if the value is a number.
+    counts = (key for key, value in metadata.items() if "credit" in key.lower() and NUMBER.fullmatch(value.strip()))
+    key = misspelling(metadata, "credits") or next(counts, None) or ("credits_limit" in metadata and "credits_limit")
+    if key:
+        return f"attention: the metadata has {key!r} but no `credits`, so nothing was granted"
+    return "ignored: the metadata has no `credits`"
+
+
+def misspelling(metadata: dict[str, str], field: str) -> str | None:
+    """Returns a key that resembles `field`, if `field` itself is missing."""
+    if field in metadata:
+        return None
+    for key in metadata:
+        # The stem finds `expiry` and `expiration`.
+        if resembles(key, field) or (field == "expires" and key.lower().startswith("expir")):
+            return key
+    return None
+
+
+def resembles(found: str, expected: str) -> bool:
+    return difflib.SequenceMatcher(None, found.strip().lower(), expected.lower()).ratio() >= SIMILARITY_MIN
 
 
 class Receiver(ThreadingHTTPServer):

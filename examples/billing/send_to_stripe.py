@@ -17,6 +17,8 @@ import sqlite3
 import subprocess
 import sys
 import time
+import uuid
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
@@ -36,9 +38,13 @@ OLDEST_SUBSCRIPTION = datetime(2011, 1, 1, tzinfo=UTC)  # Stripe launched in 201
 CUSTOMER = "stripe_customer_id"
 ANCHOR = "billing_cycle_anchor"
 PROBLEM = "problem"
+DUPLICATE = "duplicate: Stripe already has an event with this id, possibly from a copy of this cluster"
 SCHEMA = """
     CREATE TABLE IF NOT EXISTS setup (api, limit_name, event_name, start, is_test);
     CREATE TABLE IF NOT EXISTS remarks (text PRIMARY KEY);
+    CREATE TABLE IF NOT EXISTS cluster (secret_fingerprint);
+    CREATE TABLE IF NOT EXISTS accepted_gaps (name PRIMARY KEY);
+    CREATE TABLE IF NOT EXISTS duplicates (id PRIMARY KEY);  -- rows whose id Stripe has from another sender
     CREATE TABLE IF NOT EXISTS totals (
         id PRIMARY KEY,
         listed,    -- the row as Tollkeeper last listed it
@@ -56,6 +62,50 @@ class Stop(Exception):
 
 class Held(Exception):
     """A row is held back. The message begins with a reason code that the guide explains."""
+
+
+@dataclass
+class Gap:
+    """One incident. `start` and `end` are timestamps of fixed width, so they sort by time."""
+
+    cause: str
+    start: str
+    end: str
+    row_ids: set[str] = field(default_factory=set)
+    directions: set[str] = field(default_factory=set)
+
+    @classmethod
+    def parse(cls, name: str) -> "Gap":
+        match = re.fullmatch(r"(\w+)@([-:T0-9]{19}Z)/([-:T0-9]{19}Z)", name)
+        if not match:
+            raise Stop(f"expected a gap such as node_lost@2026-11-20T12:00:00Z/2026-11-20T12:00:04Z, but got {name}")
+        return cls(match[1], match[2], match[3])
+
+    @property
+    def name(self) -> str:
+        return f"{self.cause}@{self.start}/{self.end}"
+
+    def covers(self, gap: Any) -> bool:
+        """Returns whether a gap in a row's `gaps` is part of this incident."""
+        return bool(gap["cause"] == self.cause and self.start <= gap["from"] and gap["to"] <= self.end)
+
+    def __str__(self) -> str:
+        seconds = int((parse_time(self.end) - parse_time(self.start)).total_seconds())
+        rows = "1 row" if len(self.row_ids) == 1 else f"{len(self.row_ids)} rows"
+        direction = min(self.directions) if len(self.directions) == 1 else "both"
+        return f"gap {self.name} {seconds} s, {rows}, {direction}"
+
+
+def merge_gaps(row_gaps: list[tuple[str, Any]]) -> list[Gap]:
+    """Merges gaps with the same cause that overlap or touch, as `history totals` does. Each has its row's id."""
+    merged: list[Gap] = []
+    for row_id, gap in sorted(row_gaps, key=lambda pair: (pair[1]["cause"], pair[1]["from"])):
+        if not merged or merged[-1].cause != gap["cause"] or merged[-1].end < gap["from"]:
+            merged.append(Gap(gap["cause"], gap["from"], gap["to"]))
+        merged[-1].end = max(merged[-1].end, gap["to"])
+        merged[-1].row_ids.add(row_id)
+        merged[-1].directions.add(gap.get("direction", "both"))
+    return sorted(merged, key=lambda gap: gap.start)
 
 
 class Customers:
@@ -246,6 +296,15 @@ def list_totals(api: str, limit: str, start: str) -> tuple[list[Any], list[str]]
     return [json.loads(line) for line in done.stdout.splitlines()], remarks
 
 
+def secret_fingerprint() -> str | None:
+    """Returns what identifies the cluster, or None if the server is older than 0.6.0."""
+    done = subprocess.run(["tollkeeper", "status", "--json"], capture_output=True, check=False)
+    if done.returncode:
+        raise Stop(f"cannot identify the cluster: {done.stderr.decode().strip()}")
+    fingerprint: str | None = json.loads(done.stdout).get("secret_fingerprint")
+    return fingerprint
+
+
 def running_zone(api: str, limit: str) -> str | None:
     """Returns the limit's `tz` in the running policy, or None if the policy is unavailable or lacks the limit."""
     done = subprocess.run(["tollkeeper", "policy", "show", "--running"], capture_output=True, check=False)
@@ -305,15 +364,19 @@ class Sender:
         self.offset: timedelta | None = None
         self.starts: dict[tuple[str, str], str] = {}
         self.sent_before: set[str] = set()
+        self.accepted_gaps: list[Gap] = []
         self.record = open_record(args.record, may_create=bool(args.start))
 
     def note(self, row_id: str, **values: object) -> None:
         columns = ", ".join(f"{name} = ?" for name in values)
         self.record.execute(f"UPDATE totals SET {columns} WHERE id = ?", [*values.values(), row_id])
 
-    def post(self, event: dict[str, Any], tried_at: float | None) -> None:
-        """Returns once Stripe has the event. Sends no Idempotency-Key, with which a retry would get the same 500."""
-        row_id = event["identifier"]
+    def post(self, row_id: str, event: dict[str, Any], tried_at: float | None, *, was_tried: bool) -> None:
+        """Returns once Stripe has the event. Sends no Idempotency-Key, with which a retry would get the same 500.
+
+        `was_tried` is True if an earlier run may have delivered this event.
+        """
+        identifier = event["identifier"]
         headers = {"Authorization": f"Bearer {self.key}", "Content-Type": "application/x-www-form-urlencoded"}
         for pause in (0, 1, 2, 4, 8):
             time.sleep(pause)
@@ -331,8 +394,13 @@ class Sender:
                 why = repr(error)
                 continue
             why = f"{status} {answer.get('error', {}).get('message')}"
-            is_repeat = status == 400 and f"already exists with identifier {row_id}" in why
-            if is_repeat or (status == 200 and answer.get("identifier") == row_id):
+            is_repeat = status == 400 and f"already exists with identifier {identifier}" in why
+            # Once another sender is known to use this record's ids, a repeat no longer proves that a retry arrived.
+            if is_repeat and ((is_first and not was_tried) or (identifier == row_id and self.has_duplicates())):
+                self.record.execute("INSERT OR IGNORE INTO duplicates VALUES (?)", [row_id])
+                self.note(row_id, event=None, tried_at=None)
+                raise Held(DUPLICATE)
+            if is_repeat or (status == 200 and answer.get("identifier") == identifier):
                 self.failures = 0
                 return
             if is_first and status in (400, 401, 403, 404, 429) and "identifier" not in why:
@@ -345,14 +413,25 @@ class Sender:
         self.failures += 1
         raise Held(f"failed: {why}")
 
+    def has_duplicates(self) -> bool:
+        return bool(self.record.execute("SELECT 1 FROM duplicates").fetchone())
+
+    def is_duplicate(self, row_id: str) -> bool:
+        return bool(self.record.execute("SELECT 1 FROM duplicates WHERE id = ?", [row_id]).fetchone())
+
     def is_late(self, timestamp: int) -> bool:
         return bool(time.time() > timestamp + self.args.grace_hours * HOUR - MARGIN)
 
-    def is_low_and_accepted(self, row: Any) -> bool:
-        return bool(self.args.accept_too_low and row.get("direction") == "too_low")
-
-    def accepts_gaps(self, row: Any, saved: sqlite3.Row) -> bool:
-        return gaps(row) in ("", saved["accepted"]) or self.is_low_and_accepted(row)
+    def unaccepted_gaps(self, row: Any, saved: sqlite3.Row) -> list[Any]:
+        """Returns the row's gaps that the operator has yet to decide on."""
+        decided = f"{saved['accepted']} {saved['settled']}"
+        return [
+            gap
+            for gap in row["gaps"]
+            if gap_text(gap) not in decided
+            and not (self.args.accept_too_low and gap.get("direction") == "too_low")
+            and not any(accepted.covers(gap) for accepted in self.accepted_gaps)
+        ]
 
     def send(self, row: Any, saved: sqlite3.Row, event_name: str) -> str:
         """Sends a row that is not settled, and returns its outcome."""
@@ -364,15 +443,15 @@ class Sender:
             event = json.loads(saved["event"])
             is_late = self.is_late(max(event["timestamp"], period.end))
             is_stale = is_late or time.time() > saved["tried_at"] + RETRY_WITHIN
-            if is_stale or event["payload[value]"] != row["units"] or not self.accepts_gaps(row, saved):
+            if is_stale or event["payload[value]"] != row["units"] or self.unaccepted_gaps(row, saved):
                 raise Held(f"doubt: Stripe may have {saved['event']}")
-            self.post(event, saved["tried_at"])
+            self.post(row["id"], event, saved["tried_at"], was_tried=True)
             return self.outcome(row, period, event["timestamp"])
 
         customer = cells.get(CUSTOMER)
         if customer == "none":
             return "skipped"
-        if not self.accepts_gaps(row, saved):
+        if self.unaccepted_gaps(row, saved):
             raise Held(f"gap: {gaps(row)}")
         if row["units"] == 0:
             return "skipped"
@@ -383,6 +462,12 @@ class Sender:
         if PROBLEM in cells:
             print(f"warning: ignoring the anchor for row {row['id']}: {cells[PROBLEM]}", file=sys.stderr)
 
+        identifier = json.loads(saved["event"])["identifier"] if saved["event"] else row["id"]
+        if self.is_duplicate(row["id"]) and identifier == row["id"]:
+            if row["id"] not in self.args.resend:
+                raise Held(DUPLICATE)
+            identifier = f"{row['id']}-{uuid.uuid4().hex}"
+
         # An end is the first second of the next period. Any earlier date might precede a new subscription.
         timestamp = period.earliest_end - 1
         if self.is_late(period.end):
@@ -390,7 +475,8 @@ class Sender:
                 raise Held("late: its invoice may be closed")
             timestamp = int(time.time())
         payload = {"payload[stripe_customer_id]": customer, "payload[value]": row["units"]}
-        self.post({"event_name": event_name, "identifier": row["id"], "timestamp": timestamp, **payload}, None)
+        event = {"event_name": event_name, "identifier": identifier, "timestamp": timestamp, **payload}
+        self.post(row["id"], event, None, was_tried=bool(saved["event"]))
         return self.outcome(row, period, timestamp)
 
     def outcome(self, row: Any, period: Period, timestamp: int) -> str:
@@ -408,7 +494,8 @@ class Sender:
 
     def decide(self) -> None:
         """Records the operator's decisions. They apply to the rows as the previous run listed them."""
-        for row_id in self.args.accept_gaps + self.args.next_invoice + self.args.resend + self.args.done:
+        row_ids = [name for name in self.args.accept_gaps if "@" not in name]
+        for row_id in row_ids + self.args.next_invoice + self.args.resend + self.args.done:
             saved = self.record.execute("SELECT listed FROM totals WHERE id = ?", [row_id]).fetchone()
             if not saved:
                 raise Stop(f"the record has no row {row_id}")
@@ -416,6 +503,42 @@ class Sender:
                 self.note(row_id, accepted=gaps(json.loads(saved["listed"])))
             if row_id in self.args.done:
                 self.note(row_id, settled=summary(json.loads(saved["listed"])))
+
+    def accept_gaps(self) -> None:
+        """Records the gaps that the operator accepts for all rows, including rows that become final later."""
+        names = [name for name in self.args.accept_gaps if "@" in name]
+        rows = self.saved_rows() if names else []
+        for gap in map(Gap.parse, names):
+            if not any(gap.covers(found) for row in rows for found in row["gaps"]):
+                raise Stop(f"no row has a gap within {gap.name}")
+            if parse_time(gap.end).timestamp() > time.time() and gap.end > max(row["to"] for row in rows):
+                raise Stop(f"{gap.name} ends in the future, so it would also accept later incidents")
+            self.record.execute("INSERT OR IGNORE INTO accepted_gaps VALUES (?)", [gap.name])
+        self.accepted_gaps = [Gap.parse(name) for (name,) in self.record.execute("SELECT name FROM accepted_gaps")]
+
+    def saved_rows(self) -> list[Any]:
+        return [json.loads(listed) for (listed,) in self.record.execute("SELECT listed FROM totals")]
+
+    def check_cluster(self, rows: list[Any], fingerprint: str | None) -> None:
+        """Stops if the record belongs to another cluster, whose own record would send the same rows again."""
+        known = self.record.execute("SELECT secret_fingerprint FROM cluster").fetchone()
+        if known and fingerprint:
+            is_foreign = known[0] != fingerprint
+        else:
+            # Ids differ between clusters, so another cluster lists only unknown rows for the periods in the record.
+            saved = self.saved_rows()
+            last_end = max((row["to"] for row in saved), default="")
+            earlier = {row["id"] for row in rows if row["to"] <= last_end}
+            is_foreign = bool(earlier) and earlier.isdisjoint(row["id"] for row in saved)
+
+        if is_foreign and not self.args.new_cluster:
+            raise Stop(
+                f"{self.args.record} belongs to another cluster; check TOLLKEEPER_ADMIN, "
+                "or pass --new-cluster once if this cluster has replaced the other one"
+            )
+        if fingerprint and (is_foreign or not known):
+            self.record.execute("DELETE FROM cluster")
+            self.record.execute("INSERT INTO cluster VALUES (?)", [fingerprint])
 
     def run(self) -> int:
         record, is_test = self.record, "_test_" in self.key
@@ -431,8 +554,10 @@ class Sender:
         self.zone = running_zone(api, limit)
         self.offset = constant_offset(self.zone) if self.zone else None
         self.starts = {(row["hash"], row["to"]): row["from"] for row in rows}
+        fingerprint = secret_fingerprint()
 
         record.execute("BEGIN")
+        self.check_cluster(rows, fingerprint)
         if not setup:
             record.execute("INSERT INTO setup VALUES (?, ?, ?, ?, ?)", [*self.args.start, is_test])
         self.decide()
@@ -440,20 +565,28 @@ class Sender:
             "INSERT INTO totals (id, listed) VALUES (?, ?) ON CONFLICT (id) DO UPDATE SET listed = excluded.listed",
             [(row["id"], json.dumps(row)) for row in rows],
         )
+        self.accept_gaps()
         code = 0
         for remark in remarks:
             if record.execute("INSERT OR IGNORE INTO remarks VALUES (?)", [remark]).rowcount:
                 print("note", remark)
                 code = 1
         record.execute("END")
-        for saved in record.execute("SELECT * FROM totals ORDER BY rowid").fetchall():
+        return max(code, self.send_all(event_name))
+
+    def send_all(self, event_name: str) -> int:
+        """Sends the rows that are not settled, lists the gaps that hold rows back, and returns the exit code."""
+        code = 0
+        undecided: list[tuple[str, Any]] = []
+        for saved in self.record.execute("SELECT * FROM totals ORDER BY rowid").fetchall():
             row = json.loads(saved["listed"])
             if saved["settled"] and saved["event"]:
                 self.sent_before.add(row["hash"])
             if saved["settled"] == summary(row):
                 continue
-            if self.is_low_and_accepted(row) and (saved["settled"] or "").startswith(f"{row['units']} units "):
-                continue  # It was handled before it got this gap.
+            unaccepted = self.unaccepted_gaps(row, saved)
+            if row["gaps"] and not unaccepted and (saved["settled"] or "").startswith(f"{row['units']} units "):
+                continue  # The row was handled before it got a gap that is accepted.
             values = ", ".join(self.customers.name(row["key"]).values())
             name = json.dumps(values or f"@hash={row['hash']}", ensure_ascii=False)
             about = f"{row['id']} {name} {row['units']} until {row['to']}"
@@ -469,14 +602,22 @@ class Sender:
                     print(outcome, about)
             except Held as why:
                 print("held", about, why)
+                undecided += [(row["id"], gap) for gap in unaccepted]
                 code = 1
             if self.failures == FAILURES_MAX:
                 raise Stop("Stripe keeps failing; the next run resumes from here")
+
+        for gap in merge_gaps(undecided):
+            print(gap)
         return code
 
 
 def gaps(row: Any) -> str:
-    return ", ".join(f"{gap['cause']} {gap['from']}/{gap['to']}" for gap in row["gaps"])
+    return ", ".join(map(gap_text, row["gaps"]))
+
+
+def gap_text(gap: Any) -> str:
+    return f"{gap['cause']} {gap['from']}/{gap['to']}"
 
 
 def summary(row: Any) -> str:
@@ -494,10 +635,11 @@ def main() -> int:
         "--grace-hours", type=int, choices=range(1, 73), default=1, metavar="1..72", help="Stripe's grace period (1)"
     )
     parser.add_argument("--accept-too-low", action="store_true", help="bill rows whose gaps can only undercount")
+    parser.add_argument("--new-cluster", action="store_true", help="use this record with another cluster from now on")
     for flag, text in {
-        "--accept-gaps": "bill these rows despite their gaps",
+        "--accept-gaps": "bill despite these gaps (CAUSE@FROM/TO), or bill these rows despite all their gaps",
         "--next-invoice": "put these rows on the next invoice if they are late",
-        "--resend": "resend these in-doubt rows, after confirming that Stripe does not have them",
+        "--resend": "resend these in-doubt or duplicate rows, after confirming that Stripe lacks their units",
         "--done": "mark these rows as handled manually, and never send them",
     }.items():
         parser.add_argument(flag, nargs="+", action="extend", default=[], metavar="ID", help=text)

@@ -33,8 +33,11 @@ def refund(cents_in_all, **changes):
     return event("charge.refunded", object="charge", amount_refunded=cents_in_all, **fields | changes)
 
 
-def dispute(kind="created", status="needs_response"):
-    return event(f"charge.dispute.{kind}", object="dispute", payment_intent="pi_acme", status=status, metadata={})
+def dispute(kind="created", status="needs_response", case_type="chargeback", **changes):
+    details = {"type": "card", "card": {"case_type": case_type}}
+    fields = {"payment_intent": "pi_acme", "metadata": {}, "balance_transactions": []}
+    fields["payment_method_details"] = details
+    return event(f"charge.dispute.{kind}", object="dispute", status=status, **fields | changes)
 
 
 def sign(body, secret=SECRET, age=0):
@@ -125,6 +128,38 @@ class StripePayments(Shop):
         self.send(dispute("funds_withdrawn"), dispute("closed", "won"), event("refund.failed", payment_intent="pi_2"))
         self.assert_books(balance=0)
         self.assertRegex(self.log(), "(?s)attention: the dispute of pi_acme.*attention: a refund of pi_2")
+
+    def test_a_dispute_that_a_refund_resolves_revokes_the_grant(self):
+        self.open()
+        withdrawn = {"payment_method_details": None, "balance_transactions": [{"amount": -CENTS}]}
+        for account, resolved, balance in [
+            ("blocked", dispute(status="prevented", case_type="block"), 5000),
+            ("refunded", dispute(status="prevented", case_type="resolution"), 0),
+            ("withdrawn", dispute("closed", "prevented", **withdrawn), 0),
+        ]:
+            self.send(payment(), resolved, resolved, account=account)
+            self.assert_books(SHOW.replace("acme", account), balance=balance)
+        self.assertNotIn("attention:", self.log())
+        self.send(dispute(status="prevented", payment_method_details=None))
+        self.assertIn("attention: the dispute of pi_acme was prevented", self.log())
+
+    def test_metadata_that_looks_like_a_misspelt_order_is_flagged(self):
+        self.write("policy.toml", blocks(GUIDE, "toml")[0] + "[api.shop.limit.credits2]\nprepaid = true\n")
+        self.open()
+        order = {"account": "acme", "credits": "5"}
+        misspelt = [{"account": "acme", key: "5"} for key in ("credit", "Credits", "credtis", "credits ", "numCredits")]
+        misspelt += [order | {"credits_limit": limit} for limit in ("shop.credit", "credits", "Shop.credits")]
+        others = [{}, {"account": "acme", "plan": "pro"}, {"credit_card_brand": "visa", "created": "5"}]
+        others += [order | {"credits_limit": limit} for limit in ("shop.credits2", "other.credits")]
+        for metadata in misspelt + others:
+            before = self.log().count("attention:")
+            self.send(payment(metadata=metadata), checkout(metadata=metadata))
+            self.assertEqual(self.log().count("attention:") - before, 2 * (metadata in misspelt), metadata)
+        self.shell(SHOW, code=1)
+
+        self.send(payment(metadata=order | {"expiry": "2099-01-01"}))
+        self.assertIn("attention: pi_acme was granted without `expires`, but its metadata has 'expiry'", self.log())
+        self.assert_books(balance=5)
 
     def test_the_log_names_a_payment_that_gave_nothing(self):
         self.open()

@@ -3,11 +3,16 @@
 The fields and their bounds are those of Stripe's OpenAPI file, its guide to recording usage, and its changelog of
 2026-04-22. These do not give the answer to a repeated identifier, which is as github.com/langfuse/langfuse/pull/16292
 reports it. The other messages are made up.
+
+Run as `stripe_stand_in.py PORT`, it prints each event that it accepts. It then accepts any timestamp, so that it works
+with a server whose clock was advanced.
 """
 
 import json
 import re
+import sys
 import threading
+import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qsl
 
@@ -23,8 +28,10 @@ def error(status, message="as the test asks"):
 class Stripe(ThreadingHTTPServer):
     """Each of `faults` answers one request, or hangs up with `None`. It gets a function that does the usual work."""
 
-    def __init__(self, now):
-        super().__init__(("127.0.0.1", 0), Handler)
+    checks_timestamps = True
+
+    def __init__(self, now, port=0):
+        super().__init__(("127.0.0.1", port), Handler)
         self.now, self.events, self.faults = now, [], []
         self.requests = []
         self.url = f"http://127.0.0.1:{self.server_port}"
@@ -45,7 +52,7 @@ class Stripe(ThreadingHTTPServer):
         name, identifier, timestamp, now = form["event_name"], form["identifier"], int(form["timestamp"]), self.now()
         if max(len(name), len(identifier)) > 100 or not re.fullmatch(r"-?\d{1,15}", form["payload[value]"]):
             return error(400, "a field is too long, or no whole number")
-        if not now - 35 * DAY <= timestamp <= now + 300:
+        if self.checks_timestamps and not now - 35 * DAY <= timestamp <= now + 300:
             return error(400, "the timestamp is out of range")
         if any(event["identifier"] == identifier and event["created"] > now - DAY for event in self.events):
             return error(400, f"An event already exists with identifier {identifier}.")
@@ -85,3 +92,20 @@ class Handler(BaseHTTPRequestHandler):
 
     def log_message(self, *_):
         pass
+
+
+class PrintingStripe(Stripe):
+    checks_timestamps = False
+
+    def create(self, path, headers, form):
+        status, body = super().create(path, headers, form)
+        if status == 200:
+            print(body["event_name"], *body["payload"].values(), flush=True)
+        return status, body
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 2:
+        sys.exit(__doc__)
+    print("listening on", PrintingStripe(time.time, int(sys.argv[1])).url, flush=True)
+    threading.Event().wait()
