@@ -292,8 +292,6 @@ def prepare(data: Data, call_type: str, team: str | None) -> None:
     """Makes sure that the call has an id, and that its stream ends with the usage."""
     data["litellm_call_id"] = data.get("litellm_call_id") or str(uuid.uuid4())
     estimates.drop_empty_lengths(data)
-    if call_type == "anthropic_messages":
-        estimates.require_length(data, team)
 
     options = data.get("stream_options") or {}
     if not isinstance(options, dict):
@@ -313,11 +311,29 @@ def prepare(data: Data, call_type: str, team: str | None) -> None:
 
 
 async def reserve(bill: Bill, model: str, data: Data) -> None:
+    team = bill.attributes["team"]
+    if bill.has_default_max_tokens:
+        data.pop("max_tokens", None)
+
     # Counting the tokens of a long prompt would hold up other calls.
-    estimate = await asyncio.to_thread(estimates.estimate, model, data, bill.call_type, bill.attributes["team"])
-    has_tokens = fields.has_tokens(data, bill.call_type)
-    await bill.reserve(model, estimate, [] if has_tokens else [Obstacle("no_tokens", PARTS)])
+    candidates = await asyncio.to_thread(estimates.candidates, model, data, bill.call_type, team)
+    bill.reasoning_tokens = await largest_that_fits(bill, model, candidates)
+    estimate = candidates[bill.reasoning_tokens]
+    if bill.call_type == "anthropic_messages":
+        bill.has_default_max_tokens |= estimates.require_length(data, team, bill.reasoning_tokens)
+
+    bill.has_tokens = fields.has_tokens(data, bill.call_type)
+    await bill.reserve(model, estimate, [] if bill.has_tokens else [Obstacle("no_tokens", PARTS)])
     current.set(bill.call)
+
+
+async def largest_that_fits(bill: Bill, model: str, candidates: dict[int, Usage]) -> int:
+    """Chooses the default for reasoning, so that a quota below the largest default does not deny every call."""
+    *larger, smallest = candidates
+    for tokens in larger:
+        if await bill.meters.can_ever_fit(bill.attributes | {"model": model}, candidates[tokens]):
+            return tokens
+    return smallest
 
 
 async def fall_back(bill: Bill, model: str, data: Data) -> None:

@@ -3,6 +3,8 @@
 The first part of a path says how it behaves: well, down, flaky, filtered, slow, stuck, repeating, broken or cut.
 A broken stream loses its connection, and a cut one ends too early without an error.
 A mute one lacks its usage, and a garbled answer is no JSON.
+A thinking one reasons for THINKING tokens before it answers, and a caching one writes half of its input to its cache.
+A held one answers only after `may_break` is set.
 """
 
 import json
@@ -16,6 +18,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 # The answer has more tokens than its text, as with hidden reasoning. So counting the text gives a wrong sum.
 INPUT, CACHED, OUTPUT = 80, 20, 70
+THINKING, CACHE_WRITE = 6000, 40
 PIECE, PIECES = " word" * 10, 5
 TEXT = PIECE * PIECES
 # Microdollars for a token, a picture, a character, a second and a search.
@@ -25,12 +28,12 @@ PRICES = {"input": 2, "cached": 1, "output": 10, "pictures": 40_000, "characters
 FIELDS = {
     "chat/completions": (
         "model messages",
-        "max_tokens max_completion_tokens stream stream_options n tools top_k metadata user",
+        "max_tokens max_completion_tokens stream stream_options n tools top_k metadata user reasoning_effort",
     ),
     "completions": ("model prompt", "max_tokens stream stream_options"),
-    "responses": ("model input", "max_output_tokens stream background include store metadata"),
+    "responses": ("model input", "max_output_tokens stream background include store metadata reasoning"),
     "compact": ("model input", ""),
-    "messages": ("model messages max_tokens", "stream thinking"),
+    "messages": ("model messages max_tokens", "stream thinking output_config"),
     "enerateContent": ("contents", "model generationConfig tools toolConfig systemInstruction"),
     "embeddings": ("model input", "encoding_format"),
     "generations": ("model prompt", "n"),
@@ -117,6 +120,29 @@ WRITERS = {"chat/completions": chat, "completions": chat, "responses": responses
 WRITERS |= {"messages": messages, "enerateContent": gemini}
 
 
+def edited(value, changes):
+    """A copy of a response, in which `changes` has edited each object."""
+    if isinstance(value, (list, tuple)):
+        return [edited(item, changes) for item in value]
+    if not isinstance(value, dict):
+        return value
+    value = {name: edited(item, changes) for name, item in value.items()}
+    return value | changes(value)
+
+
+def truncation(fields):
+    reasons = {"finish_reason": "length", "stop_reason": "max_tokens", "finishReason": "MAX_TOKENS"}
+    if fields.get("object") == "response" and fields["status"] == "completed":
+        return {"status": "incomplete", "incomplete_details": {"reason": "max_output_tokens"}}
+    return {name: reason for name, reason in reasons.items() if fields.get(name)}
+
+
+def cache_write(fields):
+    if "cache_read_input_tokens" in fields:
+        return {"input_tokens": INPUT - CACHE_WRITE, "cache_creation_input_tokens": CACHE_WRITE}
+    return {"cache_write_tokens": CACHE_WRITE} if "cached_tokens" in fields else {}
+
+
 def other(api, body):
     """The answer of an API that writes no text, and what that has served."""
     if api == "embeddings":
@@ -155,7 +181,7 @@ def mcp(body):
 
 
 class Provider(ThreadingHTTPServer):
-    request_queue_size = 64
+    request_queue_size = 256
 
     def __init__(self):
         super().__init__(("127.0.0.1", 0), Handler)
@@ -210,6 +236,8 @@ class Handler(BaseHTTPRequestHandler):
 
         if mood == "garbled":
             return self.answer(b"<html>")
+        if mood == "held":
+            self.server.may_break.wait(300)
         if mood == "stuck":
             return self.rfile.read()
         if mood == "down" or (mood == "flaky" and len(self.server.bodies) == 1):
@@ -221,6 +249,11 @@ class Handler(BaseHTTPRequestHandler):
 
         whole, events = chat(body, "content_filter") if mood == "filtered" else WRITERS[api](body)
         served = {"input": INPUT, "cached": CACHED, "output": OUTPUT}
+        length = body.get("generationConfig", {}).get("max_output_tokens")
+        if mood == "thinking" and next((body[name] for name in LENGTHS & body.keys()), length or THINKING) < THINKING:
+            whole, events = edited((whole, events), truncation)
+        if mood == "caching":
+            whole, events = edited((whole, events), cache_write)
         if mood == "mute":
             events = events[:-1]
         if mood == "repeating":

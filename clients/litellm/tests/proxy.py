@@ -23,6 +23,7 @@ PORTS = iter(random.sample(range(10_000, 30_000), 100))
 # LiteLLM would download these.
 FILES = ("MODEL_COST_MAP", "ANTHROPIC_BETA_HEADERS", "BLOG_POSTS", "POLICY_TEMPLATES", "AUTOROUTER_PRESETS")
 OFFLINE = {f"LITELLM_LOCAL_{name}": "True" for name in FILES} | {"HF_HUB_OFFLINE": "1", "NO_PROXY": "127.0.0.1"}
+MOODS = ("down", "flaky", "filtered", "slow", "stuck", "broken", "cut", "garbled", "thinking", "caching", "held")
 
 KEYS = """from litellm.proxy._types import UserAPIKeyAuth
 async def find(request, api_key):
@@ -39,6 +40,9 @@ open = { per = ["team"], concurrent = 100, lease = "10min" }
     f'{meter} = {{ per = ["team", "model"], meter = "{meter}", calendar = "1000000/month", keep = "90day" }}\n'
     for meter in ("requests", "tokens", "microdollars", "input", "cached", "output", "price")
 )
+# A weighted plan refuses the models that report no tokens.
+TOKENLESS = ["draw", "speak", "voice", "priced-voice", "whisper", "rerank"]
+POLICY = POLICY.replace('meter = "price"', f'meter = "price", except.model = {json.dumps(TOKENLESS)}')
 POLICY += """[api.weighted]
 meter.price = { input = 2, cached = 1, output = 10 }
 limit.open = { per = ["team"], concurrent = 100, lease = "10min" }
@@ -70,8 +74,11 @@ def models(url):
     for name, real in writers.items():
         yield model(name, real)
         yield model(f"{name}-short", real, max_tokens=256)
-        for mood in ("down", "flaky", "filtered", "slow", "stuck", "broken", "cut", "garbled"):
+        for mood in MOODS:
             yield model(f"{name}-{mood}", real, mood)
+    yield model("reasoner", "openai/gpt-5", "thinking")
+    for mood in ("held", "stuck", "down"):
+        yield model(f"reasoner-{mood}", "openai/gpt-5", mood)
     yield model("falls-back", "openai/gpt-4o", "down")
     yield model("mute", "openai/gpt-4o", "mute")
     yield model("impatient", "openai/gpt-4o", "stuck", timeout=0.5)
@@ -149,7 +156,8 @@ class Proxy:
             process = subprocess.Popen(command, cwd=self.folder, env=os.environ | variables, stdout=log, stderr=log)
         self.last_process = self.stack.enter_context(process)
         self.stack.callback(process.kill)
-        client = httpx.Client(base_url=f"http://{address}", timeout=PATIENCE, trust_env=False)
+        limits = httpx.Limits(max_connections=None)
+        client = httpx.Client(base_url=f"http://{address}", timeout=PATIENCE, trust_env=False, limits=limits)
         client.headers["Connection"] = "close"
 
         def is_ready():

@@ -153,13 +153,14 @@ class Calls(unittest.TestCase):
     api = "litellm"
     unmetered = ""
     timeout = 60
+    variables = ()
 
     @classmethod
     def setUpClass(cls):
         stack = ExitStack()
         cls.addClassCleanup(stack.close)
         variables = {"TOLLKEEPER_UNMETERED": cls.unmetered, "TOLLKEEPER_TIMEOUT": str(cls.timeout)}
-        cls.proxy = Proxy(stack, TOLLKEEPER_API=cls.api, **variables)
+        cls.proxy = Proxy(stack, TOLLKEEPER_API=cls.api, **variables, **dict(cls.variables))
         cls.provider = cls.proxy.provider
         cls.client = stack.enter_context(import_module("tollkeeper").Client(cls.proxy.server, timeout=60))
         cls.kinds = 0
@@ -312,7 +313,9 @@ class ByDefault(Calls):
             for model in MODELS:
                 with self.kind(api, model):
                     self.proxy.http.request(**api(f"{model}-garbled"))
-                    self.assertEqual(self.charged().get("output"), length)
+                    # Gemini reasons, and 16,000 is the largest default that fits the budget.
+                    is_reasoning = model == "gemini" and api is not message
+                    self.assertEqual(self.charged().get("output"), 16000 if is_reasoning else length)
                     self.assert_warned("costs its estimate")
 
     def test_it_warns_of_a_lost_context_and_charges_the_estimate(self):

@@ -12,7 +12,7 @@ from tollkeeper import AsyncClient, Denied
 from tollkeeper.litellm import catalog
 from tollkeeper.litellm.meters import Meters, MisnamedSum, UnknownMeters
 from tollkeeper.litellm.probes import Obstacle
-from tollkeeper.litellm.usage import Usage
+from tollkeeper.litellm.usage import PARTS, Usage, of_counts
 from tollkeeper.testing import Server
 
 PROGRAM = os.environ.get("TOLLKEEPER", "")
@@ -133,6 +133,57 @@ class Limits(unittest.IsolatedAsyncioTestCase):
                 with self.assertRaisesRegex(catalog.Unmeterable, "`pass_through`"):
                     await self.call()
                 self.assertEqual(await self.remaining("calls.hour"), 2)
+
+    async def test_a_model_without_tokens_is_refused_if_a_sum_would_charge_it_nothing(self):
+        """Regression: any limit on dollars let such a model pass a weighted plan for free."""
+        money = 'limit.money = { per = ["key"], meter = "microdollars", calendar = "100/month" }\n'
+        plan = 'limit.plan = { per = ["key"], meter = "price", %s }\n'
+        finite = plan % 'sliding = "100/hour"'
+        refused = [
+            PRICE + finite,
+            PRICE + plan % 'calendar = "unlimited/month"',
+            PRICE + plan % 'sliding = "100/hour", charge = "debt"',
+            PRICE + chain("price", 100, 100, "true"),
+            PRICE + chain("price", 100, "unlimited", "true"),
+            PRICE + chain("price", 0, "unlimited", "false"),
+            "meter.price = { tokens = 2 }\n" + finite,
+        ]
+        passing = [
+            "",
+            tokens('sliding = "100/hour"'),
+            'limit.output = { meter = "output", sliding = "100/hour" }',
+            PRICE + plan % 'sliding = "100/hour", on = { model = "gpt" }',
+            PRICE + plan % 'sliding = "100/hour", mode = "shadow"' + tokens('sliding = "100/hour"'),
+            PRICE.replace("}", ", microdollars = 1 }") + finite,
+            PRICE.replace("}", ", microdollars = 1 }") + chain("price", 100, "unlimited", "true"),
+            FEE + 'limit.fees = { meter = "fee", sliding = "100/hour" }\n' + tokens('sliding = "100/hour"'),
+        ]
+        for budget in (money, money.replace("100/", "unlimited/")):
+            for policy in refused + passing:
+                with self.subTest(budget + policy):
+                    self.apply(budget + policy)
+                    call = self.call([Obstacle("no_tokens", PARTS)])
+                    if policy in passing:
+                        await call
+                    else:
+                        with self.assertRaisesRegex(catalog.Unmeterable, "`no_tokens`"):
+                            await call
+
+    async def test_cache_writes_are_input_unless_the_policy_has_their_meter(self):
+        counts = {"input_tokens": 5, "cache_creation_input_tokens": 40, "cache_read_input_tokens": 20}
+        for weights, units in (("", 45 + 2), (", cache_write = 1.25", 5 + 50 + 2)):
+            with self.subTest(weights):
+                price = f"meter.price = {{ input = 1, cached = 0.1{weights} }}\n"
+                self.apply(price + 'limit.plan = { meter = "price", sliding = "100/hour" }')
+                reservation = await self.meters.reserve(CALL, Usage(65), 1)
+                await reservation.settle(self.meters.amounts(of_counts(counts, 0), reservation.answer.granted))
+                self.assertEqual(await self.remaining("plan.hour"), 100 - units)
+
+    async def test_only_a_quota_below_the_estimate_can_never_fit(self):
+        self.apply(tokens('calendar = "100/month"'))
+        self.assertFalse(await self.meters.can_ever_fit(CALL, Usage(1, 100)))
+        await self.meters.reserve(CALL, Usage(1, 90), 1)
+        self.assertTrue(await self.meters.can_ever_fit(CALL, Usage(1, 90)))
 
     async def test_a_new_token_limit_applies_to_the_next_call(self):
         await self.call()

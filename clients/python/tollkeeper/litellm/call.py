@@ -70,7 +70,14 @@ class Bill:
     is_closed: bool = False
     # Rechecked for each fallback, because different limits may apply to the fallback model.
     obstacles: list[Obstacle] = field(default_factory=list)
+    # False if the model is priced by image, character, second or search.
+    has_tokens: bool = False
+    # The default output limit for a reasoning model, reduced if the caller's limits could never hold it.
+    reasoning_tokens: int = estimates.REASONING_MAX_TOKENS
+    # True if the call's `max_tokens` is the adapter's default, which each attempt replaces with its own default.
+    has_default_max_tokens: bool = False
 
+    _default_length: int = 0
     _used: Usage = field(default_factory=Usage)
     _is_booked: bool = False
     _requests: int = 1
@@ -120,7 +127,11 @@ class Bill:
 
         if str(getattr(call_type, "value", "")).lstrip("a") == self.call_type.lstrip("a"):
             self._deployment = estimates.Deployment.of(params, params.get("model_info"))
-            estimates.bound(params, self._deployment, self.call_type, self.estimate.prompt)
+            if self.has_default_max_tokens:
+                params.pop("max_tokens", None)
+            self._default_length = estimates.bound(
+                params, self._deployment, self.call_type, self.estimate.prompt, self.reasoning_tokens
+            )
         elif usage.member(call_type, "value") == "acompletion" and params.get("stream_options"):
             params["stream_options"] = params["stream_options"] | {"include_usage": True}
 
@@ -148,8 +159,8 @@ class Bill:
         if self.call_type == "aspeech" and per_character:
             used = replace(used, dollars=len(params["input"]) * float(per_character))
 
-        has_tokens = self.call_type in (*estimates.TEXT_CALLS, "aembedding")
-        if has_tokens and self.expects_usage and not used.prompt + used.answer:
+        self._warn_if_truncated(used)
+        if self.has_tokens and self.expects_usage and not used.prompt + used.answer:
             log.warning("call %r has an answer without usage, so it costs its estimate", self.id)
             used = replace(self.estimate, dollars=used.dollars or self.estimate.dollars)
         self._book(used)
@@ -182,13 +193,15 @@ class Bill:
 
         used = usage.of_counts(logged, logged["response_cost"] or 0)
         counts = usage.member(logged.get("metadata"), "usage_object")
-        cached = usage.cached_tokens(counts) or usage.of_response(response, 0).cached
+        in_response = usage.of_response(response, 0)
+        cached = usage.cached_tokens(counts) or in_response.cached
+        cache_write = usage.cache_write_tokens(counts) or in_response.cache_write
         if details.get("cache_hit"):
             self._logged = Usage()
         elif used != Usage():
             # A stream that ends early may have no prompt token count.
             uncounted = self._deployment.priced(0 if used.prompt else self.estimate.prompt, 0)
-            self._logged = replace(used, cached=cached) + uncounted
+            self._logged = replace(used, cached=cached, cache_write=cache_write) + uncounted
         self._has_log.set()
 
     async def close(self, transcript: Transcript, status: int | None) -> None:
@@ -199,6 +212,7 @@ class Bill:
 
         if self._is_pending:
             await self._await_log()
+            self._warn_if_truncated(self._logged or Usage())
             if self._logged and self._logged != Usage() and not self._reply.has_usage:
                 self._warn_of_count()
             if used := self._logged or await asyncio.to_thread(self._unlogged, transcript.text()):
@@ -214,6 +228,17 @@ class Bill:
     def _estimated(self, reason: str) -> Usage:
         log.warning("call %r %s, so it costs its estimate", self.id, reason)
         return self.estimate
+
+    def _warn_if_truncated(self, used: Usage) -> None:
+        # The token count covers providers whose responses `upstream` cannot observe.
+        if self._default_length and (self._reply.is_truncated or used.answer == self._default_length):
+            log.warning(
+                "call %r to `%s` was cut off at the default output limit of %d tokens, and is still charged; "
+                "set `max_tokens` in the call or the model's `litellm_params`, or set TOLLKEEPER_MAX_TOKENS",
+                self.id,
+                self.attributes["model"],
+                self._default_length,
+            )
 
     def _warn_of_count(self) -> None:
         log.warning("call %r has ended without the provider's usage, so its cost is counted, not reported", self.id)

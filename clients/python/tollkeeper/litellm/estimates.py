@@ -8,9 +8,12 @@ import litellm
 from litellm import constants
 from litellm.proxy import proxy_server
 
+from . import reasoning
 from .usage import Data, Usage, member
 
 DEFAULT_MAX_TOKENS = int(os.environ.get("TOLLKEEPER_MAX_TOKENS", "4096"))
+# The default for a model that reasons without a budget. An explicit setting applies to all models.
+REASONING_MAX_TOKENS = DEFAULT_MAX_TOKENS if "TOLLKEEPER_MAX_TOKENS" in os.environ else 32_000
 # The token estimate for an image, audio clip or file. The encoded size is a poor predictor of the token count.
 MEDIA_TOKENS = 1000
 # The factor by which a model's tokenizer may exceed the adapter's token count.
@@ -154,18 +157,38 @@ def _with_group_aliases(groups: set[str]) -> frozenset[str]:
 
 def estimate(model: str, data: Data, call_type: str, team: str | None = None) -> Usage:
     """Return the maximum expected usage of a call across all deployments of `model`."""
+    return next(iter(candidates(model, data, call_type, team).values()))
+
+
+def candidates(model: str, data: Data, call_type: str, team: str | None) -> dict[int, Usage]:
+    """Return the call's estimate for each usable default of reasoning models, starting with the largest default.
+
+    Each default is half the previous one. There is only one entry if the call does not depend on that default.
+    """
     prompt = prompt_tokens(model, data)
+    serving = deployments(model, team)
+    reasoning_tokens = REASONING_MAX_TOKENS
+    found = {reasoning_tokens: _estimate(serving, data, call_type, prompt, reasoning_tokens)}
+    while reasoning_tokens > DEFAULT_MAX_TOKENS:
+        reasoning_tokens = max(reasoning_tokens // 2, DEFAULT_MAX_TOKENS)
+        smaller = _estimate(serving, data, call_type, prompt, reasoning_tokens)
+        if smaller not in found.values():
+            found[reasoning_tokens] = smaller
+    return found
+
+
+def _estimate(serving: list[Deployment], data: Data, call_type: str, prompt: int, reasoning_tokens: int) -> Usage:
     each = []
-    for deployment in deployments(model, team):
+    for deployment in serving:
         params = deployment.params | data
         answer = 0
         if call_type in TEXT_CALLS:
-            answer = given_length(params, call_type) or default_length(params, deployment)
+            answer = given_length(params, call_type) or default_length(params, deployment, call_type, reasoning_tokens)
             answer *= _answers(params)
         each.append(deployment.priced(prompt, answer))
 
     pictures = max(1, count(data, "n")) if call_type in ("image_generation", "aimage_edit") else 0
-    per_picture = max(_picture_price(deployment) for deployment in deployments(model, team)) if pictures else 0
+    per_picture = max(map(_picture_price, serving)) if pictures else 0
     dollars = max(usage.dollars for usage in each) + pictures * per_picture
     return Usage(prompt, max(usage.answer for usage in each), 0, dollars)
 
@@ -177,44 +200,56 @@ def drop_empty_lengths(data: Data) -> None:
             del data[field]
 
 
-def require_length(data: Data, team: str | None) -> None:
-    """Set a default `max_tokens` on an Anthropic messages call.
+def require_length(data: Data, team: str | None, reasoning_tokens: int) -> bool:
+    """Set `max_tokens` on an Anthropic messages call that has none. Return whether the value is the adapter's default.
 
     LiteLLM rejects a call without this field before choosing a deployment.
     """
+    if "max_tokens" in data:
+        return False
+
     lengths = []
+    is_default = True
     for deployment in deployments(str(data.get("model")), team):
         params = deployment.params | data
-        bound(params, deployment, "anthropic_messages", 0)
+        is_default &= bound(params, deployment, "anthropic_messages", 0, reasoning_tokens) > 0
         lengths.append(given_length(params, "anthropic_messages"))
-    data.setdefault("max_tokens", min(lengths))
+    data["max_tokens"] = min(lengths)
+    return is_default
 
 
-def bound(params: Data, deployment: Deployment, call_type: str, prompt: int) -> None:
-    """Add a default cap on output length to an attempt's `params`, which include the deployment's parameters."""
+def bound(
+    params: Data, deployment: Deployment, call_type: str, prompt: int, reasoning_tokens: int = REASONING_MAX_TOKENS
+) -> int:
+    """Add a default cap on output length to an attempt's `params`, which include the deployment's parameters.
+
+    Returns the cap if the cap is the adapter's default, and otherwise 0.
+    """
     for name in LENGTH_FIELDS.values():
         if is_negative_length(name, params.get(name)):
             del params[name]
 
     field = LENGTH_FIELDS.get(call_type)
     if not field or given_length(params, call_type):
-        return
+        return 0
 
     # The operator may have set the length in a field that this API does not read.
-    others = [params.pop(name, None) for name in LENGTH_FIELDS.values()]
-    length = min([default_length(params, deployment), *(int(other) for other in others if other)])
+    others = [int(other) for name in LENGTH_FIELDS.values() if (other := params.pop(name, None))]
+    length = min([default_length(params, deployment, call_type, reasoning_tokens), *others])
 
     # Providers reject a length that exceeds the context window. In that case the context window bounds the output.
     context = deployment.info.get("max_input_tokens")
-    is_optional = call_type != "anthropic_messages" and not any(others)
+    is_optional = call_type != "anthropic_messages" and not others
     if is_optional and context and prompt * TOKENIZER_MARGIN + length > int(context):
-        return
+        return 0
 
     if call_type == "acompletion":
         supported = litellm.get_supported_openai_params(params["model"], params.get("custom_llm_provider")) or [field]
         field = next((name for name in (field, "max_tokens") if name in supported), None)
-    if field:
-        params[field] = max(length, RESPONSE_TOKENS_MIN) if call_type == "aresponses" else length
+    if not field:
+        return 0
+    params[field] = max(length, RESPONSE_TOKENS_MIN) if call_type == "aresponses" else length
+    return 0 if length in others else int(params[field])
 
 
 def is_negative_length(field: str, value: object) -> bool:
@@ -234,20 +269,26 @@ def given_length(params: Data, call_type: str) -> int:
     return max(count(place, name) for place in places for name in names)
 
 
-def default_length(params: Data, deployment: Deployment) -> int:
+def default_length(params: Data, deployment: Deployment, call_type: str, reasoning_tokens: int) -> int:
     """Return the default maximum output tokens.
 
-    Any thinking budget is added to the default, because Anthropic requires the maximum to exceed that budget.
+    Any thinking budget is added to the default, because Anthropic requires the maximum to exceed that budget. A
+    model that reasons without a budget gets at least `reasoning_tokens`, in calls that the adapter caps.
     """
     budget = member(params.get("thinking"), "budget_tokens")
-    effort = params.get("reasoning_effort") or params.get("reasoning")
+    effort = reasoning.requested_effort(params)
     model = str(deployment.params.get("model"))
     if not budget and effort and any(word in model for word in ("claude", "anthropic", "bedrock")):
-        level = str(member(effort, "effort") or effort).upper()
-        budget = getattr(constants, f"DEFAULT_REASONING_EFFORT_{level}_THINKING_BUDGET", 0)
+        budget = getattr(constants, f"DEFAULT_REASONING_EFFORT_{effort.upper()}_THINKING_BUDGET", 0)
         budget = max(budget, constants.DEFAULT_REASONING_EFFORT_LOW_THINKING_BUDGET)
 
     length = DEFAULT_MAX_TOKENS + (max(budget, 0) if isinstance(budget, int) else 0)
+    if call_type in LENGTH_FIELDS and reasoning.is_unbounded(params, model, deployment.info):
+        context = deployment.info.get("max_input_tokens")
+        if call_type == "anthropic_messages" and context:
+            # This API requires a cap even if the context window is small, so the cap must leave room for the prompt.
+            reasoning_tokens = min(reasoning_tokens, int(context) // 2)
+        length = max(length, reasoning_tokens)
     return min(length, int(deployment.info.get("max_output_tokens") or length))
 
 

@@ -5,7 +5,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
-from ..answers import Code, Error, Handle, Refused
+from ..answers import Code, Error, Handle, Refused, Retry
 from ..client import AsyncClient, AsyncReservation, _LayoutChanged
 from ..requests import prepare
 from . import catalog, probes
@@ -51,6 +51,24 @@ class Meters:
         # A handle without usage meters triggers no peek, so only a refresh can reveal that the handle is stale.
         await self._refresh_handle()
         await self._with_current_handle(lambda handle: self._check(handle, attributes, obstacles))
+
+    async def can_ever_fit(self, attributes: Attributes, usage: Usage) -> bool:
+        """Return False if a limit would deny `usage` however long the caller waits. Charge nothing.
+
+        Errors are left to the reservation, which reports them.
+        """
+        try:
+            if self.api not in self.client._handles:
+                await self._refresh_handle()
+            # The handle may be stale, so a peek that refreshes the handle is repeated.
+            for _ in range(ATTEMPTS_MAX):
+                meters = self.client._handles[self.api].meters
+                answer = await self.client.peek(self.api, attributes, {"requests": 0} | self.amounts(usage, meters))
+                if self.client._handles[self.api].meters == meters:
+                    break
+        except Error:
+            return True
+        return answer.retry != Retry.NEVER
 
     async def _with_current_handle(self, decide: Callable[[Handle], Awaitable[T]]) -> T:
         """Run `decide`, and retry if the handle was stale, because costs and rejections depend on the handle."""
@@ -122,10 +140,13 @@ class Meters:
             )
 
     async def _is_blocking(self, attributes: Attributes, obstacle: Obstacle) -> bool:
-        # A policy that meters cost in dollars can still limit a model that reports no tokens.
-        if obstacle.kind == "no_tokens" and "microdollars" in self.client._handles[self.api].meters:
-            return False
         try:
+            if obstacle.kind == "no_tokens":
+                if await probes.has_weighted_tokens(self.client, self.api, attributes):
+                    return True
+                # A policy that meters cost in dollars can still limit a model that reports no tokens.
+                if "microdollars" in self.client._handles[self.api].meters:
+                    return False
             return await probes.is_blocking(self.client, self.api, attributes, obstacle)
         except Refused as refused:
             self._handle_probe_error(refused)
@@ -168,10 +189,12 @@ class Meters:
                 )
             if meters & TOTALS and len(meters & ours) > 1 and not meters <= ours:
                 self.warn(f"the limit `{limit}` adds up {sorted(meters & ours)}, so it counts the same tokens twice")
+            if "cache_write" in in_policy and "input" in meters and len(meters) > 1 and "cache_write" not in meters:
+                self.warn(f"the sum of the limit `{limit}` has no weight for `cache_write`, so cache writes are free")
 
     async def _is_plain_total(self, attributes: Attributes, meters: set[str]) -> bool:
         """Return whether `meters` form an unweighted sum named `tokens`, so that charging only the total is correct."""
-        if meters - {"cached"} != {"tokens", "input", "output"}:
+        if meters - {"cached", "cache_write"} != {"tokens", "input", "output"}:
             return False
         sends_parts = self.amounts(Usage(), self.client._handles[self.api].meters).keys() & PARTS
         return not sends_parts and await has_unit_weights(self.client, self.api, attributes, meters & PARTS)
@@ -192,8 +215,8 @@ class Meters:
         # parts and the total would charge twice.
         if sent & PARTS and sent & TOTALS and not own and not self.always_sends_parts:
             self.warn(
-                "`input`, `output` and `cached` are not sent, because `tokens` or `microdollars` may be their sum; "
-                "give the sum another name, or set TOLLKEEPER_TOKEN_PARTS=1 if there is none"
+                "`input`, `output`, `cached` and `cache_write` are not sent, because `tokens` or `microdollars` may be "
+                "their sum; give the sum another name, or set TOLLKEEPER_TOKEN_PARTS=1 if there is none"
             )
             sent -= PARTS
         elif sent & PARTS and sent & TOTALS:
@@ -201,7 +224,7 @@ class Meters:
                 "both the parts and the totals of tokens are sent; that is right unless a weighted sum is named "
                 "`tokens` or `microdollars`, which would count twice"
             )
-        return {meter: amount for meter, amount in usage.amounts().items() if meter in sent}
+        return usage.amounts(sent)
 
     def warn(self, text: str) -> None:
         """Log `text` once per client."""

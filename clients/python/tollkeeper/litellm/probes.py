@@ -16,7 +16,7 @@ from ..answers import Answer, Code, Refused
 from ..client import AsyncClient
 from .catalog import Unmeterable
 from .sums import COST_MAX, peek_within_range
-from .usage import USAGE_METERS
+from .usage import PARTS, USAGE_METERS
 
 Attributes = dict[str, str | None]
 
@@ -83,6 +83,30 @@ async def is_blocking(client: AsyncClient, api: str, attributes: Attributes, obs
     return False
 
 
+async def has_weighted_tokens(client: AsyncClient, api: str, attributes: Attributes) -> bool:
+    """Return whether a limit counts a weighted sum that has tokens but no `microdollars`.
+
+    Such a limit would charge nothing for a model that reports no tokens. A limit counts a sum if the limit reacts to
+    the sum's own name. Raises `Unmeterable`, naming the limits, if a limit may count such a sum.
+    """
+    meters = set(client._handles[api].meters)
+    sums = meters - USAGE_METERS - {"requests"}
+    tokens = meters & (PARTS | {"tokens"})
+    if not sums or not tokens:
+        return False
+
+    probes = (probe(client, api, attributes, missing) for missing in (sums, tokens, {"microdollars"}))
+    with_sums, with_tokens, with_dollars = await asyncio.gather(*probes)
+    if with_sums.reads_missing & with_tokens.reads_missing - with_dollars.reads_missing:
+        return True
+
+    # Without the parts of tokens in the policy, a limit that ignores peeks most likely counts a sum of requests.
+    if meters & PARTS:
+        await resolve_silent_limits(client, api, attributes, sums, with_sums, meters - sums | {"requests"})
+        _require_known_meters("no_tokens", with_sums)
+    return False
+
+
 async def probe(client: AsyncClient, api: str, attributes: Attributes, missing: Collection[str]) -> Probe:
     """Classify the request's limits by peeking with no cost, with the `missing` meters and with the known meters."""
     no_cost = {"requests": 0}
@@ -111,16 +135,21 @@ async def probe(client: AsyncClient, api: str, attributes: Attributes, missing: 
 
 
 async def resolve_silent_limits(
-    client: AsyncClient, api: str, attributes: Attributes, missing: Collection[str], found: Probe
+    client: AsyncClient,
+    api: str,
+    attributes: Attributes,
+    missing: Collection[str],
+    found: Probe,
+    harmless_meters: Collection[str] = ("requests",),
 ) -> None:
     """Remove the limits that do not need the `missing` meters from `found.unlimited` and `found.unresponsive`.
 
     A limit that ignored one probe may reveal its meter for a request with a different quota or cost.
     """
     if found.unlimited or found.unresponsive:
-        counting_requests = await _request_limits(client, api, attributes)
-        found.unlimited -= counting_requests
-        found.unresponsive -= counting_requests
+        harmless = await _own_limits(client, api, attributes, harmless_meters)
+        found.unlimited -= harmless
+        found.unresponsive -= harmless
 
     for variation in (UNUSED_CALLER, GENERIC_CALL):
         if not found.unlimited and not found.unresponsive:
@@ -138,15 +167,15 @@ async def resolve_silent_limits(
         found.unresponsive -= other.reads_known | other.reads_missing
 
 
-async def _request_limits(client: AsyncClient, api: str, attributes: Attributes) -> set[str]:
-    """Return the caller's own enforced limits on `requests`, the only meter that cannot be a weighted sum."""
+async def _own_limits(client: AsyncClient, api: str, attributes: Attributes, meters: Collection[str]) -> set[str]:
+    """Return the caller's own enforced limits on one of `meters`."""
     try:
         usage = await client.usage(api, attributes)
     except Refused as refused:
         if refused.code not in (Code.UNSUPPORTED_OP, Code.BAD_ATTRIBUTE):
             raise
         return set()
-    return _names([limit["name"] for limit in usage["limits"] if limit["meter"] == "requests"])
+    return _names([limit["name"] for limit in usage["limits"] if limit["meter"] in meters])
 
 
 async def _needs_meters(client: AsyncClient, api: str, requests: list[Attributes], obstacle: Obstacle) -> bool:
@@ -166,20 +195,13 @@ async def _needs_meters(client: AsyncClient, api: str, requests: list[Attributes
             raise found
         harmless |= found.reads_known
         await resolve_silent_limits(client, api, request, missing, found)
-        if found.unlimited:
-            raise Unmeterable(
-                obstacle.kind,
-                f"cannot determine the meter of the unlimited quota in {_quoted(found.unlimited)}; "
-                "if it counts only requests, give it a large finite quota",
-            )
-        if found.unresponsive:
-            raise Unmeterable(obstacle.kind, f"cannot rule out that {_quoted(found.unresponsive)} needs their usage")
+        _require_known_meters(obstacle.kind, found)
 
     # A limit that no probe has matched may apply to a model that is not among the candidates.
     handle = client._handles[api]
     if obstacle.any_model and "model" in handle.deciding_attributes:
         unknown = handle.enforced_limits - harmless
-        if unknown and (unknown := unknown - await _request_limits(client, api, requests[0])):
+        if unknown and (unknown := unknown - await _own_limits(client, api, requests[0], ["requests"])):
             raise Unmeterable(obstacle.kind, f"this call may use any model, so {_quoted(unknown)} may need its usage")
     return False
 
@@ -200,6 +222,17 @@ async def _needs_model(client: AsyncClient, api: str, requests: list[Attributes]
         return True
     quotas = [{name: limit.limit for name, limit in answer.limits.items()} for answer in answers]
     return any(quota != quotas[0] for quota in quotas)
+
+
+def _require_known_meters(kind: str, found: Probe) -> None:
+    if found.unlimited:
+        raise Unmeterable(
+            kind,
+            f"cannot determine the meter of the unlimited quota in {_quoted(found.unlimited)}; "
+            "if it counts only requests, give it a large finite quota",
+        )
+    if found.unresponsive:
+        raise Unmeterable(kind, f"cannot rule out that {_quoted(found.unresponsive)} needs their usage")
 
 
 def _require_decisions(answers: list[Answer]) -> None:

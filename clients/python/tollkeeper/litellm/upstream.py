@@ -15,6 +15,10 @@ MARKS = re.compile(
     rb'"(message_start|message_delta)"'
     rb'|"(?:completion_tokens|output_tokens|outputTokens|candidatesTokenCount|thoughtsTokenCount|eval_count)":\s*[1-9]'
 )
+TRUNCATION = re.compile(
+    rb'"(?:finish_reason|finishReason|stop_reason|stopReason|done_reason|reason)":\s*'
+    rb'"(?:length|max_tokens|MAX_TOKENS|max_output_tokens)"'
+)
 MARK_BYTES_MAX = 64
 
 
@@ -25,14 +29,16 @@ class Reply:
     is_accepted: bool = False
     is_stream: bool = False
     has_usage: bool = False
+    is_truncated: bool = False  # True if the output limit ended the response.
 
     _is_preliminary: bool = False
     _tail: bytes = b""
 
     def feed(self, chunk: bytes) -> None:
-        """Scan the next chunk of the response body for a final output token count."""
+        """Scan the next chunk of the response body for a final output token count, and for the finish reason."""
         text = self._tail + chunk
         self._tail = text[-MARK_BYTES_MAX:]
+        self.is_truncated = self.is_truncated or bool(TRUNCATION.search(text))
 
         # Anthropic's first event also has a token count, but only `message_delta` has the final count.
         for mark in MARKS.finditer(text):

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 Data = dict[str, Any]
 
 TOTALS = frozenset(("tokens", "microdollars"))
-PARTS = frozenset(("input", "output", "cached"))
+PARTS = frozenset(("input", "output", "cached", "cache_write"))
 USAGE_METERS = TOTALS | PARTS
 
 
@@ -22,6 +22,7 @@ class Usage:
     answer: int = 0  # Includes reasoning tokens.
     cached: int = 0
     dollars: float = 0
+    cache_write: int = 0  # The prompt tokens that were written to the provider's cache.
 
     def __add__(self, other: Usage) -> Usage:
         return Usage(
@@ -29,6 +30,7 @@ class Usage:
             self.answer + other.answer,
             self.cached + other.cached,
             self.dollars + other.dollars,
+            self.cache_write + other.cache_write,
         )
 
     def parts(self) -> dict[str, int]:
@@ -36,9 +38,16 @@ class Usage:
         cached = min(self.cached, self.prompt)
         return {"input": self.prompt - cached, "output": self.answer, "cached": cached}
 
-    def amounts(self) -> dict[str, int]:
-        """Return the amount for every usage meter."""
-        return costs(self.prompt + self.answer, self.dollars) | self.parts()
+    def amounts(self, meters: Collection[str]) -> dict[str, int]:
+        """Return the amounts for the usage meters among `meters`.
+
+        Cache writes count as `input`, unless `meters` includes `cache_write`.
+        """
+        amounts = costs(self.prompt + self.answer, self.dollars) | self.parts()
+        if "cache_write" in meters:
+            amounts["cache_write"] = min(self.cache_write, amounts["input"])
+            amounts["input"] -= amounts["cache_write"]
+        return {meter: amount for meter, amount in amounts.items() if meter in meters}
 
 
 def of_response(response: object, dollars: float) -> Usage:
@@ -72,7 +81,7 @@ def of_counts(counts: object, dollars: float) -> Usage:
     # Some providers include reasoning tokens only in the total, and some embedding responses report only a total.
     total = max(_number(counts, "total_tokens"), prompt + answer)
     prompt = prompt or total - answer
-    return Usage(prompt, total - prompt, cached_tokens(counts) or read, dollars)
+    return Usage(prompt, total - prompt, cached_tokens(counts) or read, dollars, cache_write_tokens(counts))
 
 
 def costs(tokens: int, dollars: float) -> dict[str, int]:
@@ -85,6 +94,13 @@ def cached_tokens(usage: object) -> int:
     """Return the number of cached prompt tokens in an OpenAI usage object, or 0."""
     details = member(usage, "prompt_tokens_details") or member(usage, "input_tokens_details")
     return _number(details, "cached_tokens")
+
+
+def cache_write_tokens(usage: object) -> int:
+    """Return the number of prompt tokens written to the cache, from an OpenAI or Anthropic usage object."""
+    details = member(usage, "prompt_tokens_details") or member(usage, "input_tokens_details")
+    in_details = _number(details, "cache_write_tokens") or _number(details, "cache_creation_tokens")
+    return in_details or _number(usage, "cache_creation_input_tokens")
 
 
 def member(value: object, name: str) -> object:
