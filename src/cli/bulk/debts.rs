@@ -9,19 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use crate::admin::bodies::{CreditRow, Effect, RowOutcome};
 
-use super::record_kind::{digest, json};
-
-/// What a grant's row says about its customer's debt.
-#[derive(Clone, Copy)]
-pub(super) struct RowDebt {
-    /// A digest of the limit and key as written, for servers that do not report the customer.
-    pub(super) written_customer: u64,
-    /// The `debt` cell, or 0 if it is empty.
-    pub(super) units: u64,
-    /// Whether `used` exceeds `amount`, which also creates debt.
-    pub(super) is_overdrawn: bool,
-    pub(super) is_revoked: bool,
-}
+use super::record_kind::{RowDebt, digest, json};
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum AmbiguousDebt {

@@ -9,11 +9,10 @@ use crate::cli::text::pluralize;
 use crate::cli::warn;
 use crate::policy::{HASH, parse_time};
 
-use super::debts::RowDebt;
 use super::key::ALL_KEYS;
 use super::overrides::{api_and_limit, row_key};
 use super::record_kind::{
-    Record, RecordError, RecordKind, Scope, Surplus, SurplusError, digest, json,
+    Record, RecordError, RecordKind, RowDebt, Scope, Surplus, SurplusError, digest, json,
 };
 use super::rows::Row;
 use super::server::{BatchClient, ServerError, progress_bar};

@@ -9,7 +9,6 @@ use serde_json::Value;
 use crate::admin::bodies::BatchReport;
 use crate::policy::did_you_mean;
 
-use super::debts::RowDebt;
 use super::rows::Row;
 use super::server::{Batch, BatchClient, ServerError};
 use super::values::Ambiguity;
@@ -111,6 +110,18 @@ pub(in crate::cli) struct Record {
     /// Set if the row is a grant.
     pub(super) debt: Option<RowDebt>,
     pub(super) ambiguity: Option<Ambiguity>,
+}
+
+/// What a grant's row says about its customer's debt.
+#[derive(Clone, Copy)]
+pub(super) struct RowDebt {
+    /// A digest of the limit and key as written, for servers that do not report the customer.
+    pub(super) written_customer: u64,
+    /// The `debt` cell, or 0 if it is empty.
+    pub(super) units: u64,
+    /// Whether `used` exceeds `amount`, which also creates debt.
+    pub(super) is_overdrawn: bool,
+    pub(super) is_revoked: bool,
 }
 
 /// The context for interpreting rows, from the policy and the command line.
