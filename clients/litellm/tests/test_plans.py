@@ -82,7 +82,7 @@ class Defaults(Plan):
     def test_the_page_states_how_many_parallel_calls_fit(self):
         self.proxy.apply(FILES["policy.toml"])
         counts = [int(count) for count in re.findall(r"\| (\d+) \|$", PAGE, re.MULTILINE)]
-        requests = (chat("reasoner-held"), chat("gpt-held"), chat("gpt-held", max_tokens=1000))
+        requests = (chat("reasoner-held"), chat("gpt-held"), chat("gpt-held", max_tokens=2000))
         for request, count in zip(requests, counts, strict=True):
             with self.kind(request), ThreadPoolExecutor(count) as pool:
                 try:
