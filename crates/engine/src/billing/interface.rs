@@ -37,7 +37,7 @@ use super::credits::{Balance, CreditLedger, Credits, SavedCredits};
 use super::holds::{CustomerId, SavedHolds};
 use super::payment::{
     AllocationPurpose, CostAllocation, Payments, SplitChain, Statement, customer_of, has_payment,
-    refund_groups,
+    is_skipped_link, mark_as_correction, refund_groups,
 };
 use super::totals::{
     ApiMemory, Customer, Gap, GapCause, GapScope, SavedTotals, SeriesId, Span, TotalsEvent,
@@ -328,6 +328,11 @@ impl Billing {
         }
         let mut groups = refund_groups(&reached);
         groups.retain(|paid| payers.may_have_paid(&paid[0]) == Some(true));
+        if self.totals.records_inexact_corrections() {
+            for group in &mut groups {
+                mark_as_correction(group);
+            }
+        }
         groups
     }
 
@@ -338,14 +343,14 @@ impl Billing {
     /// charge. `amend_plain` amends the charges that are not payments, and runs with the customers
     /// locked.
     #[inline(never)]
-    pub(crate) fn amend_payments(
+    pub(crate) fn amend_payments<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
         amend: Amend,
-        now: Now,
+        clock: &mut DecisionClock<F>,
         context: &mut AmendContext<'_>,
-        wall_time_stepped: impl Fn() -> Nanos,
-        amend_plain: impl FnOnce(&[Charge], &mut AmendContext<'_>) -> Result<usize, Refusal>,
+        wall_time_stepped: impl Fn(Now) -> Nanos,
+        amend_plain: impl FnOnce(&[Charge], Now, &mut AmendContext<'_>) -> Result<usize, Refusal>,
     ) -> Result<usize, Refusal> {
         if charges.len() > CHARGES_MAX {
             return Err(Refusal::TooManyCharges { found: charges.len() });
@@ -354,6 +359,9 @@ impl Billing {
             charges.iter().partition(|charge| charge.is_payment());
         let mut payments = self.payments(context.pinned, context.growth_budget);
         payments.lock_payers(charges);
+        // Read the clock under the lock, or a check could move the counters to the next window
+        // first.
+        let now = clock.refresh();
 
         let chains = refund_groups(&payment_charges);
         let has_debtor =
@@ -368,11 +376,11 @@ impl Billing {
         }
 
         // Amend the other charges first, because only they can still be refused.
-        let mut changed = amend_plain(&others, context)?;
+        let mut changed = amend_plain(&others, now, context)?;
 
         for links in chains {
             let limit_adjustment =
-                self.amend_chain(links, amend, wall_time_stepped(), now, &mut payments);
+                self.amend_chain(links, amend, wall_time_stepped(now), now, &mut payments);
             changed += limit_adjustment.len();
             if amend.is_adjustment() {
                 context.adjusted.extend(limit_adjustment);
@@ -431,6 +439,10 @@ impl Billing {
         if let [_, middle, _] = changes[..] {
             self.totals.record_next_link_refund(&chain.links[0], middle.posting);
         }
+        if added.units < 0 {
+            payments.record_passed_refunds(&chain, &changes, now);
+            payments.record_inexact_correction(&chain, amend, &changes, now);
+        }
 
         let has_changed = changes.iter().any(|change| change.units != 0);
         let held = payments.held(now);
@@ -461,7 +473,7 @@ impl Billing {
     ///
     /// A later link of a chain pays only what still fits, so that an outage never raises a bill
     /// above its ceiling. The rest goes to the totals of the first link, which is passed in with a
-    /// cost of 0.
+    /// cost of 0. So is a middle link that paid nothing, which is only checked for refunds.
     #[inline(never)]
     pub(crate) fn charge_late(
         &self,
@@ -471,7 +483,10 @@ impl Billing {
         context: &mut AmendContext<'_>,
     ) -> Result<usize, Refusal> {
         let pinned = context.pinned;
+        let detects_all_refunds = self.totals.detects_all_early_refunds();
         let mut billed = charges.to_vec();
+        billed.retain(|charge| !(detects_all_refunds && is_skipped_link(charge)));
+        let payers = billed.clone();
         for charge in &mut billed {
             let Some(ChainPosition { chain, rank, .. }) = charge.on.chain_position() else {
                 continue;
@@ -484,7 +499,7 @@ impl Billing {
             };
 
             let mut excess = 0;
-            for payer in charges.iter().filter(is_later_link) {
+            for payer in payers.iter().filter(is_later_link) {
                 let left = self.remaining_for(payer, admitted, pinned, now)?;
                 let beyond = payer.cost.saturating_sub(left);
                 if charge.on.split_chain().is_none() {
@@ -524,6 +539,9 @@ impl Billing {
                 self.totals.post_amendment(charge, amend, Nanos::ZERO, now, &growth_budget);
             }
             self.totals.record_early_refund_gaps(&billed, second, now, &growth_budget);
+            if detects_all_refunds {
+                self.totals.record_split_chain_gaps(charges, &billed, second, now);
+            }
         }
         Ok(counters)
     }

@@ -20,6 +20,9 @@ pub struct LocalAdmission {
     /// The first limit of each chain in which a later limit paid, with a cost of 0. Units that no
     /// longer fit the payer go to this limit's total.
     pub(super) first_links: Vec<Charge>,
+    /// The middle limit of each split chain in which it was skipped and the last limit paid, with a
+    /// cost of 0. The log checks whether a refund has reached this limit first.
+    pub(super) skipped_links: Vec<Charge>,
     /// When the latest request was admitted.
     pub(super) at: Now,
     /// When the earliest request arrived, in Unix seconds.
@@ -33,15 +36,19 @@ fn chain_of(charge: &Charge) -> Option<u8> {
     charge.on.chain_position().map(|position| position.chain)
 }
 
+fn rank_of(charge: &Charge) -> Option<u8> {
+    charge.on.chain_position().map(|position| position.rank)
+}
+
 pub(super) fn is_first_link(charge: &Charge) -> bool {
-    charge.on.chain_position().is_some_and(|position| position.rank == 0)
+    rank_of(charge) == Some(0)
 }
 
 impl LocalAdmission {
     /// Creates the admission of a request that made the charges `paid` out of `requested`.
     pub(super) fn new(
         mut paid: Vec<Charge>,
-        requested: impl Iterator<Item = Charge>,
+        requested: impl Iterator<Item = Charge> + Clone,
         at: Now,
         serial: u64,
     ) -> Self {
@@ -51,9 +58,21 @@ impl LocalAdmission {
 
         let has_fallen_back =
             |first: &Charge| paid.iter().any(|payer| chain_of(payer) == chain_of(first));
-        let first_links = requested.filter(is_first_link).filter(has_fallen_back);
+        let first_links = requested.clone().filter(is_first_link).filter(has_fallen_back);
         let first_links = first_links.map(|first| Charge { cost: 0, ..first }).collect();
-        Self { charges: paid, first_links, at, since: to_epoch_secs(at.calendar()), serial }
+
+        let is_skipped = |middle: &Charge| {
+            let mut payers = paid.iter().filter(|payer| chain_of(payer) == chain_of(middle));
+            middle.on.split_chain().is_some()
+                && rank_of(middle) == Some(1)
+                && payers.clone().any(|payer| rank_of(payer) > Some(1))
+                && payers.all(|payer| payer.on != middle.on)
+        };
+        let skipped_links = requested.filter(is_skipped);
+        let skipped_links = skipped_links.map(|middle| Charge { cost: 0, ..middle }).collect();
+
+        let since = to_epoch_secs(at.calendar());
+        Self { charges: paid, first_links, skipped_links, at, since, serial }
     }
 
     /// Returns an admission whose units are in no fallback counter: a repeated request, or a
@@ -78,6 +97,7 @@ impl LocalAdmission {
     pub fn renumber(&mut self, numbering: &LimitNumbering, since: LimitIdEpoch) {
         numbering.renumber(&mut self.charges, since);
         numbering.renumber(&mut self.first_links, since);
+        numbering.renumber(&mut self.skipped_links, since);
     }
 
     pub fn is_empty(&self) -> bool {
@@ -107,10 +127,8 @@ impl LocalAdmission {
     /// Moves the matching charges to a new admission.
     pub fn split_off(&mut self, should_move: impl Fn(&Charge) -> bool) -> Self {
         let moved = self.charges.extract_if(.., |charge| should_move(charge)).collect();
-        Self {
-            since: self.since,
-            ..Self::new(moved, self.first_links.iter().copied(), self.at, self.serial)
-        }
+        let unpaid = self.first_links.iter().chain(&self.skipped_links).copied();
+        Self { since: self.since, ..Self::new(moved, unpaid, self.at, self.serial) }
     }
 
     /// Splits the admission into parts that the log can charge independently: single counters and

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use core::num::NonZeroU32;
 
 use crate::batch::{CommandBatch, Operands};
-use crate::billing::payment::refund_groups;
+use crate::billing::payment::{mark_as_correction, refund_groups};
 use crate::billing::totals::{Gap, GapCause, Span, Window};
 use crate::billing::totals_store::Totals;
 use crate::charge::{Amend, Charge};
@@ -33,7 +33,7 @@ pub enum Correction {
     Charge(LocalAdmission, Option<RequestId>),
     /// Refunds what the log charged for a request that the node denied.
     Refund {
-        /// One charge, or the links of a split chain.
+        /// One charge, or the links of a split chain. The first charge's cost is refunded.
         charges: Vec<Charge>,
         /// When the log charged the request, in cluster time.
         charged_at: Timestamp,
@@ -69,10 +69,9 @@ impl Correction {
         charged_at: Timestamp,
         span: Span,
     ) -> impl Iterator<Item = Self> + use<> {
-        refund_groups(charges).into_iter().map(move |group| Self::Refund {
-            charges: group,
-            charged_at,
-            span,
+        refund_groups(charges).into_iter().map(move |mut group| {
+            mark_as_correction(&mut group);
+            Self::Refund { charges: group, charged_at, span }
         })
     }
 
@@ -81,6 +80,9 @@ impl Correction {
         let charges: Vec<Charge> = match self {
             Self::Charge(admission, _) if !totals.follows_chains_in_late_charges() => {
                 admission.charges.iter().map(|charge| charge.without_chain()).collect()
+            }
+            Self::Charge(admission, _) if totals.detects_all_early_refunds() => {
+                [&admission.all_charges()[..], &admission.skipped_links].concat()
             }
             Self::Cancel { .. } => Vec::new(),
             _ => self.charges(),
@@ -192,7 +194,11 @@ impl Correction {
 
     /// Estimates the memory used in a B-tree whose nodes are half full.
     fn bytes(&self) -> u64 {
-        (2 * size_of::<Self>() + size_of_val(&*self.charges())) as u64
+        let skipped_links = match self {
+            Self::Charge(admission, _) => size_of_val(&*admission.skipped_links),
+            _ => 0,
+        };
+        (2 * size_of::<Self>() + size_of_val(&*self.charges()) + skipped_links) as u64
     }
 
     pub(super) fn deferred_units(&self) -> u128 {

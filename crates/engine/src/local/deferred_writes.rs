@@ -12,6 +12,7 @@ use alloc::vec::Vec;
 use core::num::NonZeroU32;
 
 use crate::batch::{CommandBatch, Operands, Outcomes, SubmitError};
+use crate::billing::payment::is_skipped_link;
 use crate::billing::totals::{Span, Window, to_epoch_secs};
 use crate::billing::totals_store::Totals;
 use crate::charge::{Amend, Charge, LimitId};
@@ -302,7 +303,8 @@ fn correction_from_command(
                 seconds: ((at.aligned - at.calendar).get() / SECOND) as u32,
                 calendar_paused_at: 0,
             };
-            let paid = charges.iter().filter(|charge| !is_first_link(charge)).copied().collect();
+            let has_paid = |charge: &&Charge| !is_first_link(charge) && !is_skipped_link(charge);
+            let paid = charges.iter().filter(has_paid).copied().collect();
             let admitted_at = Now { time: Timestamp::default(), utc: at.calendar, window_offset };
             let mut admission = LocalAdmission::uncounted(paid, charges, admitted_at);
             admission.record_requested_at(window.from);

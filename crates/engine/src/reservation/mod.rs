@@ -429,6 +429,10 @@ impl Reservations {
         let reservation = Arc::make_mut(&mut removed);
 
         reservation.lock_customers(payments);
+        if reservation.has_holds() {
+            // A check may have moved the counters to the next window before the lock was taken.
+            clock.refresh();
+        }
         let mut paid = Vec::new();
         match used {
             Some(used) => {
@@ -492,7 +496,7 @@ impl Reservations {
             if due.has_expired {
                 // No late settlement can arrive any more, so the reservation is not reinserted.
                 if payments.ledger.holds.is_enabled() {
-                    due.end_unsettled(payments, clock.now());
+                    due.end_unsettled(payments, clock.refresh());
                 }
                 continue;
             }

@@ -198,15 +198,14 @@ impl State {
             }
             Amend::Set(_) if targets_only_balances(charges) => Err(Refusal::BalanceCannotBeSet),
             _ if has_payment(charges) && !matches!(amend, Amend::Set(_)) => {
-                let now = clock.refresh();
-                let wall_step = || self.wall_step_since_charge(amend, now);
+                let wall_step = |now| self.wall_step_since_charge(amend, now);
                 self.billing.amend_payments(
                     charges,
                     amend,
-                    now,
+                    clock,
                     context,
                     wall_step,
-                    |plain, context| {
+                    |plain, now, context| {
                         self.amend_counters(plain, amend, &mut DecisionClock::at(now), context)
                     },
                 )

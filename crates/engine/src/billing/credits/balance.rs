@@ -40,7 +40,8 @@ pub struct Balance {
     pub(super) next_number: u32,
     /// Units that overruns have used beyond all grants. The next grant pays these first.
     pub(super) debt: u64,
-    /// The order in which the grants paid, oldest first. A grant's draws add up to its `used`.
+    /// The order in which the grants paid, oldest first. A late settlement goes before the draws of
+    /// later windows. A grant's draws add up to its `used`.
     pub(super) draws: Vec<Draw>,
     /// What the balance paid in its latest windows, oldest first. Unlike totals, these sums are
     /// never refused or erased.
@@ -197,6 +198,23 @@ impl Balance {
             }
         }
         self.debt = self.debt.saturating_add(units).min(USED_MAX);
+    }
+
+    /// Removes the draws of the newest `units`, and returns them oldest first. The caller must push
+    /// them back.
+    #[inline]
+    pub(super) fn split_off_draws(&mut self, mut units: u64) -> Vec<Draw> {
+        let mut newest = Vec::new();
+        while units > 0
+            && let Some(last) = self.draws.pop()
+        {
+            let part = units.min(last.units);
+            push_draw(&mut self.draws, Draw { units: last.units - part, ..last });
+            newest.push(Draw { units: part, ..last });
+            units -= part;
+        }
+        newest.reverse();
+        newest
     }
 
     /// Refunds up to `units`, first from the debt and then to the grants that paid last. Returns

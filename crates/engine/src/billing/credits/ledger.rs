@@ -13,6 +13,7 @@ use crate::key::Key;
 use crate::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::balance::{Balance, Draw, push_draw};
+use super::grant::Grant;
 use super::legacy;
 use super::low_balance::LowBalanceDetector;
 use super::saved::{BalancePage, SavedCredits};
@@ -35,6 +36,15 @@ pub(crate) struct Transfer<'d> {
     pub(crate) draws: Option<&'d mut Vec<Draw>>,
 }
 
+/// What a balance has paid in the windows after that of a refund.
+#[derive(Clone, Copy)]
+pub(crate) struct PaidLater {
+    pub(crate) units: u64,
+    /// Whether the debt counts as the newest of these units. Before format 8, any refund reduces the
+    /// debt first.
+    pub(crate) includes_debt: bool,
+}
+
 impl CreditLedger {
     pub(super) fn new() -> Self {
         let pages = Box::new([const { Mutex::new(None) }; PAGES]);
@@ -53,17 +63,22 @@ impl CreditLedger {
 
     /// Spends from the grants that were valid at `requested_at`, and books the rest as debt. Does
     /// nothing if there is no balance.
-    pub(crate) fn spend(&self, transfer: Transfer<'_>, requested_at: u32) {
+    ///
+    /// `paid_later` is what the balance has paid in the windows after that of `transfer`. Those
+    /// draws stay the newest, so that a refund can skip them.
+    pub(crate) fn spend(&self, transfer: Transfer<'_>, requested_at: u32, paid_later: u64) {
         let Transfer { key, units, window, now, mut draws } = transfer;
         self.update(key, |balance| {
+            let later_draws = balance.split_off_draws(paid_later.saturating_sub(balance.debt));
             balance.spend(units, requested_at, |grant, draw| {
-                if grant.unused() == 0 && self.retires_exhausted_grants() {
-                    grant.exhausted_at = Some(now);
-                }
+                self.record_exhaustion(grant, now);
                 if let Some(draws) = &mut draws {
                     push_draw(draws, draw);
                 }
             });
+            for draw in later_draws {
+                push_draw(&mut balance.draws, draw);
+            }
             if let Some(window) = window {
                 balance.record_paid(window, units.cast_signed());
             }
@@ -73,18 +88,35 @@ impl CreditLedger {
 
     /// Refunds at most what the balance has paid, and returns the number of units refunded. See
     /// [`Balance::refund`] for `paid_later`.
-    pub(crate) fn refund(&self, transfer: Transfer<'_>, paid_later: u64) -> u64 {
+    pub(crate) fn refund(&self, transfer: Transfer<'_>, paid_later: PaidLater) -> u64 {
         let Transfer { key, units, window, now, draws } = transfer;
         let returned = self.update(key, |balance| {
             let mut returned =
                 draws.map_or(0, |draws| legacy::refund_estimate(balance, units, draws, now));
-            returned += balance.refund(units - returned, paid_later, now);
+
+            // The debt of later windows is set aside. Otherwise units that should lapse with their
+            // grant would pay that debt.
+            let mut later_debt =
+                if paid_later.includes_debt { balance.reduce_debt(paid_later.units) } else { 0 };
+            returned += balance.refund(units - returned, paid_later.units - later_debt, now);
+            let forgiven = later_debt.min(units - returned);
+            later_debt -= forgiven;
+            returned += forgiven;
+            balance.spend(later_debt, now, |grant, _| self.record_exhaustion(grant, now));
+
             if let Some(window) = window {
                 balance.record_paid(window, -returned.cast_signed());
             }
             returned
         });
         returned.unwrap_or(0)
+    }
+
+    #[inline]
+    fn record_exhaustion(&self, grant: &mut Grant, now: u32) {
+        if grant.unused() == 0 && self.retires_exhausted_grants() {
+            grant.exhausted_at = Some(now);
+        }
     }
 
     #[inline]

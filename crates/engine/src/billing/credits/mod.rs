@@ -52,7 +52,7 @@ pub use change::{
     TEXT_BYTES_MAX,
 };
 pub use grant::{Breakdown, Grant, ID_RETENTION_SECS};
-pub(crate) use ledger::{CreditLedger, Transfer};
+pub(crate) use ledger::{CreditLedger, PaidLater, Transfer};
 pub use low_balance::{LowBalanceEvent, LowBalanceQueue};
 pub use saved::SavedCredits;
 

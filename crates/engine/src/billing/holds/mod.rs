@@ -110,6 +110,11 @@ impl Holds {
         self.lock_page(customer.page())
     }
 
+    #[cfg(test)]
+    pub(crate) fn is_locked(&self, customer: CustomerId) -> bool {
+        self.pages[customer.page()].try_lock().is_err()
+    }
+
     /// Locks all customers. Returns a snapshot of the holds, and the guard.
     pub(crate) fn lock_all(&self) -> (SavedHolds, impl Sized) {
         let locked: Vec<_> = (0..PAGES).map(|number| self.lock_page(number)).collect();

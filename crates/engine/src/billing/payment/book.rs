@@ -10,7 +10,7 @@
 
 use smallvec::SmallVec;
 
-use crate::billing::credits::Transfer;
+use crate::billing::credits::{PaidLater, Transfer};
 use crate::billing::holds::QuotaUpgrade;
 use crate::billing::totals::{Gap, GapCause, GapScope, Span, TotalsPosting, Window, to_epoch_secs};
 use crate::billing::totals_store::TotalsDelta;
@@ -34,6 +34,10 @@ pub(crate) struct LinkChange {
     pub(crate) units: i64,
     /// `None` if no total has changed.
     pub(crate) posting: Option<TotalsPosting>,
+    /// The units of a refund that went to this link although no link had paid them.
+    pub(super) excess: u64,
+    /// The units of a refund that went to this link, but that its balance could not take back.
+    pub(super) unreturned: u64,
 }
 
 impl Payments<'_> {
@@ -138,8 +142,11 @@ impl Payments<'_> {
     fn charge_link(&mut self, link: &Charge, chain: &SplitChain<'_>, part: u64, now: Now) {
         if link.is_prepaid() {
             let ledger = self.ledger;
-            return ledger
-                .spend(self.transfer(link, part, chain.window, now), chain.requested_at(now));
+            let is_late = !chain.is_current(now) && self.totals.orders_draws_by_window();
+            let ended_window = chain.window.filter(|_| is_late);
+            let paid_later = ended_window.map_or(0, |window| self.paid_after(link, window));
+            let transfer = self.transfer(link, part, chain.window, now);
+            return ledger.spend(transfer, chain.requested_at(now), paid_later);
         }
 
         self.customers.propagate_upgrade(self.quota_upgrade(link, chain, now));
@@ -186,13 +193,16 @@ impl Payments<'_> {
             rest -= *part;
         }
         let first_debtor = chain.links.iter().position(|link| self.can_have_debt(link));
-        parts[first_debtor.unwrap_or(0)] += rest;
+        let first_debtor = first_debtor.unwrap_or(0);
+        parts[first_debtor] += rest;
 
         let mut changes = ByLink::new();
         for (link, part) in chain.links.iter().zip(parts) {
             let returned = if part == 0 { 0 } else { self.refund_link(link, chain, part, now) };
-            changes.push(self.add_to_total(link, chain, -returned.cast_signed(), now));
+            let change = self.add_to_total(link, chain, -returned.cast_signed(), now);
+            changes.push(LinkChange { unreturned: part - returned, ..change });
         }
+        changes[first_debtor].excess = rest;
         changes
     }
 
@@ -205,7 +215,10 @@ impl Payments<'_> {
                 // The balance was deleted, but its total is still billed.
                 return part.min(self.paid(link, chain, now));
             }
-            let paid_later = chain.window.map_or(0, |window| self.paid_after(link, window));
+            let paid_later = PaidLater {
+                units: chain.window.map_or(0, |window| self.paid_after(link, window)),
+                includes_debt: self.totals.orders_draws_by_window(),
+            };
             return ledger.refund(self.transfer(link, part, chain.window, now), paid_later);
         }
 
@@ -237,7 +250,7 @@ impl Payments<'_> {
             TotalsDelta { window: chain.window, units, is_reserved: chain.reserved_at.is_some() };
         let posting = self.totals.add(link, added, now, &self.growth_budget);
         self.totals.copy_name(link.key, chain.links);
-        LinkChange { units, posting }
+        LinkChange { units, posting, ..LinkChange::default() }
     }
 
     /// Returns `false` for a blocked link, and for a prepaid link that has no balance.

@@ -10,6 +10,9 @@ use crate::time::Now;
 
 const _: () = assert!(CHARGES_MAX <= u64::BITS as usize);
 
+/// Chain numbers from this one on identify a node's correction. No request has that many chains.
+const FIRST_CORRECTION_CHAIN: u8 = CHARGES_MAX as u8;
+
 /// A set of indexes into a command's charges. Iterates in ascending order.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct PositionSet(u64);
@@ -85,6 +88,11 @@ impl<'c> SplitChain<'c> {
         self.window.is_some_and(|window| to_epoch_secs(now.calendar()) < window.ends_at)
     }
 
+    /// Returns whether the links were [marked](mark_as_correction) as a node's correction.
+    pub(super) fn is_correction(&self) -> bool {
+        self.links.iter().any(|link| link.on.split_chain() >= Some(FIRST_CORRECTION_CHAIN))
+    }
+
     /// Returns the time that determines which grants can pay. After a clock repair, `now` may be
     /// earlier than `reserved_at`.
     pub(super) fn requested_at(&self, now: Now) -> u32 {
@@ -118,6 +126,12 @@ pub(crate) fn split_chains(charges: &[Charge]) -> impl Iterator<Item = PositionS
     })
 }
 
+/// Returns whether a charge of a late charge is a fallback link of a split chain that paid nothing.
+pub(crate) fn is_skipped_link(charge: &Charge) -> bool {
+    let is_fallback = charge.on.chain_position().is_some_and(|position| position.rank > 0);
+    is_fallback && charge.on.split_chain().is_some() && charge.cost == 0
+}
+
 /// Turns each split chain that has a link in shadow mode into a chain that charges whole costs.
 ///
 /// This is needed until [holds are enabled](crate::state::State::are_holds_enabled), because a
@@ -142,26 +156,55 @@ pub fn refund_groups(charges: &[Charge]) -> Vec<Vec<Charge>> {
 
 /// Prepares the refunds of an allowed check, given the check's `charges` and `readings`.
 ///
-/// Replaces each split chain in `refunds` with the links that paid, each on its own and with its
-/// part as its cost. Otherwise a later link would receive the refund, for units that it paid for
-/// other requests.
+/// Replaces each split chain in `refunds` with one chain for each link that paid, which ends at that
+/// link. Otherwise a later link would receive the refund, for units that it paid for other requests.
+/// The first charge of each new chain has the link's part as its cost.
+///
+/// The earlier links stay in the chain, because another refund may empty the link first. For
+/// example, a call that was denied has paid 30 credits. The refund of an earlier call takes those 30
+/// instead of 30 from the plan, so the denied call's 30 must then come off the plan.
 pub fn refund_by_link(refunds: &mut Vec<Charge>, charges: &[Charge], readings: &[Reading]) {
-    for refund in refunds.iter_mut() {
-        let ChargeOn::Chain(chain_position @ ChainPosition { sharing: CostSharing::Split, .. }) =
-            refund.on
+    let requested = core::mem::take(refunds);
+    for (index, refund) in requested.iter().enumerate() {
+        let ChargeOn::Chain(payer @ ChainPosition { sharing: CostSharing::Split, .. }) = refund.on
         else {
+            refunds.push(*refund);
             continue;
         };
         let Some(position) = charges.iter().position(|charge| charge.on == refund.on) else {
+            refunds.push(*refund);
             continue;
         };
         let paying = readings.get(position).filter(|reading| reading.is_payer());
-        refund.cost = paying.map_or(0, |reading| refund.paid_units(reading));
-        // Give each link a chain number of its own, above any that the check uses.
-        refund.on = ChargeOn::Chain(ChainPosition {
-            chain: (CHARGES_MAX + position) as u8,
-            ..chain_position
-        });
+        let mut units = paying.map_or(0, |reading| refund.paid_units(reading));
+        if units == 0 {
+            continue;
+        }
+
+        // All refunds must fit into one command. A link on its own leaves a gap if it was emptied.
+        let length_max = refunds.len() + usize::from(payer.rank) + requested.len() - index;
+        let candidates = if length_max <= CHARGES_MAX { &charges[..position] } else { &[] };
+        let earlier = candidates.iter().filter(|link| link.on.split_chain() == Some(payer.chain));
+        let chain = FIRST_CORRECTION_CHAIN + position as u8;
+        for link in earlier.chain([refund]) {
+            refunds.push(Charge { cost: core::mem::take(&mut units), ..in_chain(link, chain) });
+        }
     }
-    refunds.retain(|refund| refund.cost > 0 || refund.on.split_chain().is_none());
+}
+
+/// Marks the payments in one of the [`refund_groups`] as a node's correction.
+///
+/// A caller learns from the response how much of its refund was applied. Nobody reads the response
+/// to a correction, so a correction that cannot be applied exactly must leave a gap.
+pub(crate) fn mark_as_correction(group: &mut [Charge]) {
+    for link in group.iter_mut().filter(|link| link.is_payment()) {
+        *link = in_chain(link, FIRST_CORRECTION_CHAIN);
+    }
+}
+
+/// Moves `link` to the split chain with the number `chain`.
+fn in_chain(link: &Charge, chain: u8) -> Charge {
+    let rank = link.on.chain_position().map_or(0, |position| position.rank);
+    let position = ChainPosition { chain, rank, sharing: CostSharing::Split };
+    Charge { on: ChargeOn::Chain(position), ..*link }
 }

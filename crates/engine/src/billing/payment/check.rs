@@ -145,7 +145,7 @@ impl Payments<'_> {
 
             let window = Window::at(charge, second);
             if charge.is_prepaid() {
-                ledger.spend(self.transfer(charge, reading.cost, window, now), second);
+                ledger.spend(self.transfer(charge, reading.cost, window, now), second, 0);
             } else if reading.cost > 0 {
                 let quota = reading.limit();
                 let upgrade = QuotaUpgrade { key: charge.key, window, used: link.booked, quota };

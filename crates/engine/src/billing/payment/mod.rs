@@ -12,6 +12,7 @@
 //! | a check passes | Each link pays what it has, in order. | `check.rs` |
 //! | a cost was already incurred | The same, and the rest is debt of the last link. | `book.rs` |
 //! | a refund | The last link that paid in that window is refunded first. | `book.rs` |
+//! | a refund races with a correction | The totals are right, or get a gap. | `refund_races.rs` |
 //!
 //! So [holds](crate::billing::holds) affect which requests pass, but never which links pay. That is
 //! why no estimate changes a bill.
@@ -24,6 +25,8 @@
 mod chains;
 
 mod book;
+
+mod refund_races;
 
 mod held;
 
@@ -54,7 +57,9 @@ use crate::table::Pinned;
 use crate::time::Now;
 
 pub(crate) use allocation::{AllocationPurpose, CostAllocation};
-pub(crate) use chains::{PositionSet, SplitChain, split_chains};
+pub(crate) use chains::{
+    PositionSet, SplitChain, is_skipped_link, mark_as_correction, split_chains,
+};
 pub use chains::{has_payment, refund_by_link, refund_groups, unsplit_shadowed};
 pub(crate) use drained::mark_drained_chains;
 pub use held::Statement;

@@ -5,6 +5,7 @@ mod legacy;
 mod legacy_model;
 mod model;
 mod properties;
+mod races;
 mod shop;
 
 use alloc::vec::Vec;
@@ -378,7 +379,7 @@ fn a_check_that_is_undone_returns_to_the_links_that_paid() {
     super::refund_by_link(&mut refunds, &shop.links(15), &shop.details.readings);
     for group in super::refund_groups(&refunds) {
         let amend = Amend::Subtract(group[0].cost);
-        shop.apply(Command::Amend { charges: 1, amend, id: None }, &group, None);
+        shop.apply(Command::Amend { charges: group.len() as u16, amend, id: None }, &group, None);
     }
     assert_eq!((shop.totals()[0], shop.breakdown().balance), ([60, 0, 30], 10));
 }

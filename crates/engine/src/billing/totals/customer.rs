@@ -52,7 +52,10 @@ pub struct UnitOrigins {
     pub traced: i64,
     /// Units refunded to this link of a chain. Recorded only in a cluster.
     pub refunded: i64,
-    /// Units that refunds on the whole chain took off the middle link. Recorded on the first link.
+    /// Units of refunds that passed over a later link, and that `refunded` on the first link does
+    /// not show: those that reached the middle link, were carried, or exceeded what a balance had
+    /// paid. Recorded only in a cluster. Before format 8, only the first link records these units,
+    /// and only those that the middle link took.
     pub refunded_next: i64,
 }
 

@@ -224,3 +224,26 @@ impl Totals {
         if self.has_format_7() { gap } else { Gap { cause: gap.cause.in_format_6(), ..gap } }
     }
 }
+
+/// Rules that changed in format 8, after release 0.5.0.
+impl Totals {
+    /// Returns whether a late charge detects a refund that has overtaken it on any earlier link.
+    /// Release 0.5.0 relies on the total of the first link.
+    #[inline]
+    pub(crate) fn detects_all_early_refunds(&self) -> bool {
+        self.has_format_8()
+    }
+
+    /// Returns whether a node's correction leaves a gap if it cannot be applied exactly.
+    #[inline]
+    pub(crate) fn records_inexact_corrections(&self) -> bool {
+        self.has_format_8()
+    }
+
+    /// Returns whether a balance keeps its draws and debt in the order of their windows. Release
+    /// 0.5.0 keeps them in the order of their bookings.
+    #[inline]
+    pub(crate) fn orders_draws_by_window(&self) -> bool {
+        self.has_format_8()
+    }
+}

@@ -1,5 +1,5 @@
 //! The live store of usage totals. See [`crate::billing::totals`] for the data model. `posting`
-//! adds units, and `gaps` records where totals may be wrong.
+//! adds units, and `gaps` and `early_refunds` record where totals may be wrong.
 //!
 //! Every billed check updates a total, so a single lock would serialize all threads. Customers are
 //! therefore sharded into copy-on-write [pages](crate::page), each with its own lock. Adding to a
@@ -23,6 +23,7 @@
 //! leader refuses the command (see `admit_total`). A command that is applied therefore always gets
 //! its total on a strict limit, even if memory has filled up since.
 
+mod early_refunds;
 mod gaps;
 mod legacy;
 mod posting;

@@ -19,23 +19,12 @@
 //!
 //! A [hold](crate::billing::holds) bills nothing until it is settled, but the capacity for its
 //! totals is checked when the hold is created.
-//!
-//! # Refunds that arrive before their charge
-//!
-//! A node in local fallback replicates its charges late, and meanwhile another node may refund one
-//! of those requests. The sum of a chain's totals is right in either order, but the link that pays
-//! may differ. In a cluster, a link's total therefore records its refunds, and a [late
-//! charge](Amend::Late) checks them.
-//!
-//! For example, a plan is exhausted, so a partitioned node bills a request as overage. Another node
-//! applies the refund first, and takes it off the plan because the overage has paid nothing yet.
-//! When the late charge arrives, both totals get a [`Gap`].
 
 use alloc::borrow::Cow;
 
 use crate::billing::holds::ChainLinks;
 use crate::billing::totals::{
-    Customer, Gap, GapCause, GapScope, SeriesId, Span, TotalsPosting, UnitOrigins, Window, page_of,
+    Customer, Gap, GapCause, GapScope, SeriesId, Span, TotalsPosting, Window, page_of,
     to_epoch_secs, units_of_check,
 };
 use crate::chain::are_linked;
@@ -210,10 +199,9 @@ impl Totals {
                 let window = resolved.or_else(|| self.stored_window_at(charge.key, second.get()));
                 (window, -saturating_signed(units))
             }
-            Amend::Refund { units, charged_at, charged_second: None } => (
-                self.window_of_charge(charge.key, charged_at, skipped, at),
-                -saturating_signed(units),
-            ),
+            Amend::Refund { units, charged_at, charged_second: None } => {
+                (self.window_of_charge(charge, charged_at, skipped, at), -saturating_signed(units))
+            }
             Amend::Set(_) => return None,
         };
         Some(TotalsDelta { window, units, is_reserved: false })
@@ -320,7 +308,7 @@ impl Totals {
         })?
     }
 
-    fn window_at(&self, charge: &Charge, second: u32) -> Option<Window> {
+    pub(super) fn window_at(&self, charge: &Charge, second: u32) -> Option<Window> {
         if !self.uses_time_of_correction() {
             return Window::at(charge, second);
         }
@@ -333,14 +321,27 @@ impl Totals {
 
     fn window_of_charge(
         &self,
-        key: Key,
+        charge: &Charge,
         charged_at: Timestamp,
         skipped: Nanos,
         now: Now,
     ) -> Option<Window> {
-        let ago = now.time.since(charged_at).get().saturating_add(skipped.get());
-        let earliest = now.calendar().as_nanos().saturating_sub(ago) / SECOND;
-        self.with_customer(key, |customer| customer.window_of_charge(charged_at, earliest as u32))?
+        let second_before = |elapsed: Nanos| {
+            let ago = elapsed.get().saturating_add(skipped.get());
+            (now.calendar().as_nanos().saturating_sub(ago) / SECOND) as u32
+        };
+        let age = now.time.since(charged_at);
+        let find = |customer: &Customer| customer.window_of_charge(charged_at, second_before(age));
+        let stored = self.with_customer(charge.key, find).flatten();
+        if !self.detects_all_early_refunds() || !self.is_replicated() {
+            return stored;
+        }
+
+        // A late charge that has yet to arrive may be the first of its window. The customer's last
+        // total then ended before the charge, and must not get the refund.
+        let earliest = second_before(age.max_wall_elapsed());
+        let resolved = Window::at(charge, earliest).filter(|window| window.contains(earliest));
+        stored.filter(|window| window.ends_at > earliest).or(resolved)
     }
 
     /// Posts `added`, and returns where its units went, or `None` if nothing was posted. The fast
@@ -500,87 +501,5 @@ impl Totals {
         let total = window.flatten().map(|window| (charge.key, window));
         let gap = Gap { cause: GapCause::Uncounted, span };
         self.record_gap(GapScope { limit: charge.limit, total }, gap, now, &GrowthBudget::NONE);
-    }
-}
-
-impl Totals {
-    /// Records `posting` in the origins of the link's total, if the posting is a refund.
-    pub(crate) fn record_refund(&self, link: &Charge, posting: Option<TotalsPosting>) {
-        self.add_refund_to(link, posting, |origins| &mut origins.refunded);
-    }
-
-    /// Records a refund to a middle link in the total of the `first` link. A late charge on the
-    /// last link carries only the first link with it, so it cannot check the middle one.
-    pub(crate) fn record_next_link_refund(&self, first: &Charge, posting: Option<TotalsPosting>) {
-        self.add_refund_to(first, posting, |origins| &mut origins.refunded_next);
-    }
-
-    /// Adds a refund to the field that `sum` selects. A posting of -5 units adds 5.
-    fn add_refund_to(
-        &self,
-        link: &Charge,
-        posting: Option<TotalsPosting>,
-        sum: fn(&mut UnitOrigins) -> &mut i64,
-    ) {
-        let Some(TotalsPosting { window: Some(window), units: units @ ..0, is_carried: false }) =
-            posting
-        else {
-            return;
-        };
-
-        // Sync states exist only in a cluster, and only from format 7 on.
-        let mut head = lock(&self.head);
-        if head.sync_states.is_empty() || link.on.chain_position().is_none() {
-            return;
-        }
-        self.update_customer(&mut head, link.key, |customer| {
-            if let Some(origins) = customer.as_mut().and_then(|known| known.origins_mut(window)) {
-                let sum = sum(origins);
-                *sum = sum.saturating_sub(units);
-            }
-        });
-    }
-
-    /// Returns the refunded units that a counter reading `used` never got back, because it was at 0
-    /// at the time. A late charge must discount them, or they would push later requests to the next
-    /// link.
-    ///
-    /// For example, a refund of 5 takes the total from 0 to -5, but the counter stays at 0.
-    pub(crate) fn unapplied_refunds(&self, charge: &Charge, second: u32, used: u64) -> u64 {
-        let Some((paid, origins)) = self.paid_at(charge, second) else { return 0 };
-        saturating_signed(used).saturating_sub(paid).min(origins.refunded).max(0).unsigned_abs()
-    }
-
-    /// Records a gap on each chain in which a late charge went to a later link although a refund
-    /// had freed units on an earlier link. That refund may have been for the same request.
-    pub(crate) fn record_early_refund_gaps(
-        &self,
-        billed: &[Charge],
-        second: u32,
-        now: Now,
-        growth_budget: &GrowthBudget,
-    ) {
-        let gap = Gap { cause: GapCause::InDoubt, span: Span::at(second) };
-        for first in
-            billed.iter().filter(|link| link.on.chain_position().is_some_and(|link| link.rank == 0))
-        {
-            let Some((paid, origins)) = self.paid_at(first, second) else { continue };
-            let has_capacity =
-                origins.refunded > 0 && paid < saturating_signed(first.quota.limit());
-            if !has_capacity && origins.refunded_next == 0 {
-                continue;
-            }
-
-            for link in billed.iter().filter(|link| are_linked(link, first)) {
-                self.record_gap(GapScope::for_charge(link, second), gap, now, growth_budget);
-            }
-        }
-    }
-
-    fn paid_at(&self, charge: &Charge, second: u32) -> Option<(i64, UnitOrigins)> {
-        let window = Window::charged_at(charge, second)?;
-        self.with_customer(charge.key, |known| {
-            Some((known.paid_in(window)?, known.origins(window)))
-        })?
     }
 }
