@@ -37,7 +37,7 @@ use super::credits::{Balance, CreditLedger, Credits, SavedCredits};
 use super::holds::{CustomerId, SavedHolds};
 use super::payment::{
     AllocationPurpose, CostAllocation, Payments, SplitChain, Statement, customer_of, has_payment,
-    is_skipped_link, mark_as_correction, refund_groups,
+    is_skipped_link, mark_as_correction, refund_groups, split_chains,
 };
 use super::totals::{
     ApiMemory, Customer, Gap, GapCause, GapScope, SavedTotals, SeriesId, Span, TotalsEvent,
@@ -539,8 +539,8 @@ impl Billing {
                 self.totals.post_amendment(charge, amend, Nanos::ZERO, now, &growth_budget);
             }
             self.totals.record_early_refund_gaps(&billed, second, now, &growth_budget);
-            if detects_all_refunds {
-                self.totals.record_split_chain_gaps(charges, &billed, second, now);
+            for links in split_chains(charges).filter(|_| detects_all_refunds) {
+                self.totals.record_split_chain_gaps(&links.select(charges), &billed, second, now);
             }
         }
         Ok(counters)

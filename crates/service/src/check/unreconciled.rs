@@ -34,6 +34,7 @@ use tollkeeper_engine::local::{
     UnchargedReason,
 };
 use tollkeeper_engine::numbering::{LimitIdEpoch, LimitNumbering};
+use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::reservation::ReservationId;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::{Now, Timestamp};
@@ -150,6 +151,23 @@ impl AppliedCharge<'_> {
             charges.iter().zip(self.readings).filter(|(_, reading)| reading.is_payer());
         charge.is_payment()
             && paying.any(|(other, _)| are_linked(other, charge) && rank(other) > rank(charge))
+    }
+
+    /// Returns whether the log charged a fallback limit of a split chain in a way that may hide a
+    /// refund of this very request, which the caller can send before the log applies the request.
+    ///
+    /// Such a refund frees units on an earlier limit, which then pays a part, unless that limit has
+    /// a quota of 0. Only a late charge checks for such a refund.
+    fn may_follow_its_refund(&self, charge: &Charge, charges: &[Charge]) -> bool {
+        let rank = |charge: &Charge| charge.on.chain_position().map(|position| position.rank);
+        let mut links =
+            charges.iter().zip(self.readings).filter(|(other, _)| are_linked(other, charge));
+        charge.on.split_chain().is_some()
+            && links.clone().any(|(other, reading)| other.on == charge.on && reading.is_payer())
+            && links.any(|(other, reading)| {
+                rank(other) < rank(charge)
+                    && (reading.is_payer() || matches!(other.quota, Quota::Blocked(_)))
+            })
     }
 
     /// Returns when the log charged the request, in seconds of calendar time.
@@ -427,6 +445,7 @@ impl UnreconciledRequest {
             if self.billable.iter().any(is_linked)
                 && (!is_paid(charge)
                     || charged.spills_over(charge, &self.charges)
+                    || charged.may_follow_its_refund(charge, &self.charges)
                     || self.is_charged_later(charge, charged))
             {
                 moved.extend(

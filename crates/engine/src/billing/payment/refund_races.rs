@@ -32,10 +32,9 @@ impl Payments<'_> {
         }
 
         for (link, change) in earlier.iter().zip(changes) {
-            let is_first = link.on.chain_position().is_some_and(|position| position.rank == 0);
             let is_carried = change.posting.is_some_and(|posting| posting.is_carried);
-            // The first link's total already records its ordinary refunds.
-            let returned = if is_first && !is_carried { 0 } else { change.units.min(0) };
+            // The link's total already records its ordinary refunds.
+            let returned = if is_carried { change.units } else { 0 };
             let units = returned.unsigned_abs() + change.unreturned;
 
             let posted_to = change.posting.and_then(|posting| posting.window);

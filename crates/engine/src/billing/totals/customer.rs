@@ -52,10 +52,9 @@ pub struct UnitOrigins {
     pub traced: i64,
     /// Units refunded to this link of a chain. Recorded only in a cluster.
     pub refunded: i64,
-    /// Units of refunds that passed over a later link, and that `refunded` on the first link does
-    /// not show: those that reached the middle link, were carried, or exceeded what a balance had
-    /// paid. Recorded only in a cluster. Before format 8, only the first link records these units,
-    /// and only those that the middle link took.
+    /// Units of refunds that passed over a later link, and that `refunded` does not show. The first
+    /// link records the units that the middle link took. From format 8 on, each link also records
+    /// its units that were carried, or that exceeded what its balance had paid.
     pub refunded_next: i64,
 }
 

@@ -14,7 +14,6 @@
 
 use alloc::vec::Vec;
 
-use crate::billing::payment::split_chains;
 use crate::billing::totals::{
     Customer, Gap, GapCause, GapScope, Span, TotalsPosting, UnitOrigins, Window, to_epoch_secs,
 };
@@ -33,7 +32,8 @@ impl Totals {
         !lock(&self.head).sync_states.is_empty()
     }
 
-    /// Records that `units` of a refund reached `link` because a later link had not paid them.
+    /// Records that `units` of a refund reached `link` because a later link had not paid them, and
+    /// that they were carried or not returned.
     ///
     /// Creates the total if necessary, because a balance that has paid nothing takes no refund.
     pub(crate) fn record_passed_refund(
@@ -59,38 +59,32 @@ impl Totals {
         });
     }
 
-    /// Records a gap on each split chain in which a late charge from `second` was billed to a link
-    /// that a refund had passed over.
-    ///
-    /// `charges` are those of the command, and `billed` has the units that each link was billed.
+    /// Records a gap on the split chain `links` if a late charge from `second` was billed to a link
+    /// that a refund had passed over. `billed` has the units that each link was billed.
     pub(crate) fn record_split_chain_gaps(
         &self,
-        charges: &[Charge],
+        links: &[Charge],
         billed: &[Charge],
         second: u32,
         now: Now,
     ) {
         let rank = |link: &Charge| link.on.chain_position().map(|position| position.rank);
-        for positions in split_chains(charges) {
-            let links = positions.select(charges);
-            let is_billed =
-                |link: &&Charge| billed.iter().any(|paid| paid.on == link.on && paid.cost > 0);
-            let Some(payer) = links.iter().filter(is_billed).max_by_key(|link| rank(link)) else {
-                continue;
-            };
+        let is_billed =
+            |link: &&Charge| billed.iter().any(|paid| paid.on == link.on && paid.cost > 0);
+        let Some(payer) = links.iter().filter(is_billed).max_by_key(|link| rank(link)) else {
+            return;
+        };
 
-            let window = self.window_at(payer, second);
-            let mut earlier = links.iter().filter(|link| rank(link) < rank(payer));
-            if earlier.any(|link| self.may_have_early_refund(link, window, second)) {
-                self.record_doubt(&links, window, second, now);
-            }
+        let window = self.window_at(payer, second);
+        let mut earlier = links.iter().filter(|link| rank(link) < rank(payer));
+        if earlier.any(|link| self.may_have_early_refund(link, window, second)) {
+            self.record_doubt(links, window, second, now);
         }
     }
 
     /// Returns whether `link` may have received the refund of a request that a later link paid for
     /// at `second`.
     fn may_have_early_refund(&self, link: &Charge, window: Option<Window>, second: u32) -> bool {
-        let is_first = link.on.chain_position().is_some_and(|position| position.rank == 0);
         let found = self.with_customer(link.key, |customer| {
             // A refund for an ended window may have been carried to a later total.
             let mut since = customer.metadata.iter().filter(|known| known.window.ends_at > second);
@@ -98,7 +92,7 @@ impl Totals {
                 return true;
             }
 
-            let Some(window) = window.filter(|_| is_first) else { return false };
+            let Some(window) = window else { return false };
             // If other requests have used the refunded units, either order gives the same totals.
             let is_full = matches!(link.quota, Quota::Calendar(_))
                 && customer.paid_in(window) >= Some(saturating_signed(link.quota.limit()));

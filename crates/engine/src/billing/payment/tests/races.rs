@@ -60,7 +60,12 @@ impl Shop {
 
     /// Applies a caller's refund to the links from `first_rank` on.
     fn refund(&mut self, first_rank: usize, units: u64, second: u32) {
-        let links = &self.links(0)[first_rank..];
+        let mut links = self.links(0).split_off(first_rank);
+        // A policy ranks the named link first.
+        for (link, ranked) in links.iter_mut().zip(self.links(0)) {
+            link.on = ranked.on;
+        }
+        let links = &links;
         let charged_second = NonZeroU32::new(second);
         let amend = Amend::Refund { units, charged_at: self.now.time, charged_second };
         self.apply(Command::Amend { charges: links.len() as u16, amend, id: None }, links, None);
@@ -190,14 +195,14 @@ fn a_refund_that_no_link_takes_leaves_a_gap_on_the_late_charge() {
 }
 
 #[test]
-fn a_refund_of_only_the_middle_link_leaves_no_gap_on_a_late_charge() {
-    let mut shop = clustered([10, 100], 9);
-    shop.check(19).unwrap();
+fn a_refund_whose_units_were_used_again_leaves_no_gap_on_a_late_charge() {
+    let mut shop = clustered([10, 100], 0);
+    shop.check(10).unwrap();
     let late = shop.admit_overage(4);
-    let only = Command::Amend { charges: 1, amend: Amend::Subtract(3), id: None };
-    shop.apply(only, &[shop.links(0)[1]], None);
+    shop.refund(0, 4, shop.second());
+    shop.check(4).unwrap();
     shop.correct(&late);
-    assert_eq!((shop.totals()[0], shop.gaps(TODAY)), ([10, 6, 4], [false; 3]));
+    assert_eq!((shop.totals()[0], shop.gaps(TODAY)), ([10, 0, 4], [false; 3]));
 }
 
 /// Regression: a carried refund was not recorded, so the carried overage had no gap.
