@@ -104,6 +104,10 @@ pub(super) struct Tally {
     pub(super) bills_checked: u64,
     /// Units that no link of a split chain had capacity for.
     pub(super) overdrawn: u64,
+    /// Refunds that overtook the correction of a denied call, and whose totals have no gap.
+    pub(super) overtaken_corrections: u64,
+    /// Refunds that overtook the late charge of their call.
+    pub(super) overtaken_late_charges: u64,
 }
 
 impl Client {

@@ -109,6 +109,7 @@ pub(super) struct Oracle {
     /// Only if this is set do nodes persist their deferred writes.
     pub(super) has_ledger_clients: bool,
     pub(super) has_subscribers: bool,
+    pub(super) has_refund_clients: bool,
     pub(super) log_times: LogTimes,
     pub(super) totals: TotalsModel,
     pub(super) chains: ChainModel,
@@ -146,6 +147,7 @@ impl Oracle {
             has_totals_clients: false,
             has_ledger_clients: false,
             has_subscribers: false,
+            has_refund_clients: false,
             log_times: LogTimes::default(),
             totals: TotalsModel::default(),
             chains: ChainModel::default(),

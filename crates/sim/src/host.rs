@@ -52,6 +52,7 @@ pub(super) struct SimHost {
     has_totals_clients: bool,
     has_ledger_clients: bool,
     has_subscribers: bool,
+    has_refund_clients: bool,
     inner: ServiceHost,
     records_hash: AtomicU64,
     /// The state after the last applied entry.
@@ -74,9 +75,11 @@ impl SimHost {
         let (records_hash, last_state) = Default::default();
         let has_ledger_clients = oracle.lock().unwrap().has_ledger_clients;
         let has_subscribers = oracle.lock().unwrap().has_subscribers;
+        let has_refund_clients = oracle.lock().unwrap().has_refund_clients;
         let host = Self {
             has_ledger_clients,
             has_subscribers,
+            has_refund_clients,
             node,
             is_legacy,
             has_real_policy,
@@ -96,7 +99,7 @@ impl SimHost {
 
     /// Activates policy `number` and adds an identity, so that snapshots have records to carry.
     fn activate_policy(&self, number: u64, now: Now) {
-        let text = format!(
+        let mut text = format!(
             "schema = 1\n[api.sim]\nsubject.account = ['key']\n\
              limit.of_{number} = {{ per = ['account'], level = 1 }}\n{}",
             match self.has_real_policy {
@@ -107,6 +110,9 @@ impl SimHost {
                 false => String::new(),
             }
         );
+        if self.has_refund_clients {
+            text += &super::refund_clients::policy(self.has_subscribers);
+        }
         let texts = vec![("sim.toml".to_owned(), text)];
         let policy = PolicySources { origin: number.to_string(), texts };
         self.inner.apply_change(&policy.to_change(PolicyStep::Activate, 1).unwrap(), now).unwrap();

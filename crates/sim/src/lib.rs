@@ -23,6 +23,8 @@
 //! - `totals_clients` and `ledger_clients` use limits with usage totals, and fallback chains.
 //! - `subscribers` use a split chain and buy credits. After each response, their bill is compared
 //!   with a model that never sees an estimate.
+//! - `refund_clients` join the ledger clients or the subscribers. Their refunds race with a node's
+//!   corrections on a split chain.
 //! - `writers` are Redis connections that get early replies.
 //!
 //! `situations` scripts cases that random runs rarely reach. In `self_replacement`, a node loses
@@ -73,6 +75,7 @@ mod node;
 mod pricing;
 mod random;
 mod redis;
+mod refund_clients;
 mod reservation_clients;
 mod rogue_peer;
 mod self_replacement;

@@ -241,8 +241,7 @@ impl Subscriber {
         let each = links[0].cost;
         let costing =
             |amount: u64| links.iter().map(move |link| Charge { cost: amount * each, ..*link });
-        let loaded = service.loaded();
-        let series = loaded.policy.prepaid_limits().next().unwrap().limit.series();
+        let series = service.state().totals().series_of(links[1].limit).unwrap();
 
         let mut batch = CommandBatch::default();
         match request {

@@ -78,6 +78,8 @@ struct Campaign {
     breakdown: Breakdown,
     judged: u64,
     overdrawn: u64,
+    overtaken_corrections: u64,
+    overtaken_late_charges: u64,
     priority_transfers: u64,
 }
 
@@ -134,6 +136,8 @@ impl Campaign {
         self.lost += report.tally.lost_writes;
         self.judged += report.tally.bills_checked;
         self.overdrawn += report.tally.overdrawn;
+        self.overtaken_corrections += report.tally.overtaken_corrections;
+        self.overtaken_late_charges += report.tally.overtaken_late_charges;
         self.priority_transfers += report.tally.priority_transfers;
         self.breakdown = self.breakdown + report.tally.breakdown;
         for (fault, times) in &report.fired {
@@ -160,6 +164,12 @@ impl Campaign {
         if has_shares {
             println!(
                 "{from_share} of {allowed} allowed from memory, {waited} waits for shareholders, {written_off} write-offs, {shortages} runs at their bound"
+            );
+        }
+        if matches!(scenario, Scenario::Bills | Scenario::Plans) {
+            let Self { overtaken_corrections, overtaken_late_charges, .. } = *self;
+            println!(
+                "refunds overtook {overtaken_corrections} corrections and {overtaken_late_charges} late charges"
             );
         }
         if let Some(first) = violations.first() {
@@ -190,6 +200,9 @@ impl Campaign {
             return assert!(*passed > 0, "all runs are void");
         }
         assert!(void * RUNS_PER_VOID <= count, "{void} of {count} runs are void");
+        if matches!(scenario, Scenario::Bills | Scenario::Plans) {
+            assert!(self.overtaken_corrections > 0 && self.overtaken_late_charges > 0);
+        }
         self.assert_coverage(scenario);
     }
 

@@ -16,6 +16,7 @@ mod early_replies;
 mod fault_injection;
 mod ledger;
 mod outages;
+mod refunds;
 mod subscriptions;
 
 use std::collections::BTreeMap;
@@ -42,6 +43,7 @@ use super::limits::{FIRST_POLICY, KEYS, Limit};
 use super::network::Network;
 use super::node::{Node, RunningNode, id, member};
 use super::random::Random;
+use super::refund_clients::RefundClients;
 use super::share_clients::ShareClients;
 use super::share_limits::{self, ShareLimit};
 use super::subscribers::Subscriber;
@@ -91,6 +93,7 @@ pub(super) struct World {
     ledger_clients: Option<LedgerClients>,
     departure: Option<Departure>,
     subscribers: Vec<Subscriber>,
+    refund_clients: Option<RefundClients>,
     writers: Vec<Writer>,
     pub(super) writes: Vec<Write>,
     /// The term of a leader that was paused until its lease expired, unless it has led again since.
@@ -171,6 +174,7 @@ impl World {
             ledger_clients: None,
             departure: None,
             subscribers: Vec::new(),
+            refund_clients: None,
             writers: Vec::new(),
             writes: Vec::new(),
             expired_lease_term: None,
@@ -333,6 +337,11 @@ impl World {
         totals_clients.iter_mut().for_each(|totals_client| totals_client.step(self, may_send));
         self.totals_clients = totals_clients;
         self.step_subscribers(may_send);
+        if let Some(mut refund_clients) = self.refund_clients.take() {
+            self.record_skew();
+            refund_clients.step(self, may_send);
+            self.refund_clients = Some(refund_clients);
+        }
         let mut writers = core::mem::take(&mut self.writers);
         writers.iter_mut().for_each(|writer| writer.step(self, may_send));
         self.writers = writers;
@@ -565,6 +574,9 @@ impl World {
         } else {
             self.check_all(clients)
         }?;
+        if self.refund_clients.is_some() {
+            self.check_refunds().map_err(|wrong| wrong.0)?;
+        }
         if !self.writers.is_empty() {
             self.check_writes()?;
         }
@@ -642,7 +654,10 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
         Scenario::Shares => world.add_shares(FaultLevel::from_seed(seed)),
         Scenario::Outages => world.add_fallback_clients(seed),
         Scenario::Totals => world.add_totals_clients(seed),
-        Scenario::Bills => world.add_ledger_clients(seed),
+        Scenario::Bills => {
+            world.add_ledger_clients(seed);
+            world.add_refund_clients();
+        }
         Scenario::FullMemory => world.add_ledger_clients_low_memory(seed),
         Scenario::Departures => world.add_departures(seed),
         Scenario::EarlyReplies => world.add_writers(seed),
@@ -652,7 +667,10 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
                 world.add_writers(seed);
             }
         }
-        Scenario::Plans => world.add_subscribers(seed),
+        Scenario::Plans => {
+            world.add_subscribers(seed);
+            world.add_refund_clients();
+        }
         Scenario::PlansWithoutHolds => {
             world.add_subscribers(seed);
             world.nodes[0].protocol = Some(PROTOCOL_BEFORE_HOLDS);

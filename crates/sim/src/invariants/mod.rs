@@ -17,6 +17,7 @@ pub(super) mod permits;
 pub(super) mod policy;
 pub(super) mod recovery;
 pub(super) mod redis_sum;
+pub(super) mod refunds;
 pub(super) mod request_ids;
 pub(super) mod reservations;
 pub(super) mod same_state;

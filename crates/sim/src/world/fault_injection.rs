@@ -208,7 +208,8 @@ impl World {
                 let up = self.running_node(target);
                 let (cluster_node, has_left) =
                     (Arc::clone(&up.cluster_node), Arc::clone(&up.has_left));
-                let service = self.ledger_clients.is_some().then(|| Arc::clone(up.host.service()));
+                let defers_writes = self.ledger_clients.is_some() || self.refund_clients.is_some();
+                let service = defers_writes.then(|| Arc::clone(up.host.service()));
                 // A real node transfers its leadership. Without a transfer, requests lose their
                 // outcomes as in a crash, which is not a mild fault.
                 let transfers_leadership = self.is_mild;

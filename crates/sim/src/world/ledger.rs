@@ -14,6 +14,7 @@ use crate::faults::{Fault, FaultLevel, PlannedFault, outage_plan};
 use crate::invariants::ledger::{LedgerEntry, TotalsRow};
 use crate::invariants::totals::TotalsViolation;
 use crate::ledger_clients::{LedgerClients, PATHS, USERS, resolve_charges};
+use crate::refund_clients::RefundClients;
 
 use super::{FAULTS_FROM, FAULTS_UNTIL, SHARE_FLUSH_TICKS, World};
 
@@ -120,16 +121,24 @@ impl World {
         })
     }
 
-    pub(super) fn check_ledger(&mut self) -> Result<(), TotalsViolation> {
+    /// Runs until the clients are done, and every node has applied all deferred writes.
+    pub(super) fn await_quiescence(&mut self) -> Result<(), TotalsViolation> {
         let until = self.tick + QUIESCE_TICKS;
-        while !(self.is_quiescent() && self.ledger_clients.as_ref().unwrap().is_done()) {
+        while !(self.is_quiescent()
+            && self.ledger_clients.as_ref().is_none_or(LedgerClients::is_done)
+            && self.refund_clients.as_ref().is_none_or(RefundClients::is_done))
+        {
             if self.tick > until {
                 return Err(TotalsViolation("a node still owes the log something".to_owned()));
             }
             (0..100).for_each(|_| self.step(&mut [], false));
         }
         (0..SHARE_FLUSH_TICKS).for_each(|_| self.step(&mut [], false));
+        Ok(())
+    }
 
+    pub(super) fn check_ledger(&mut self) -> Result<(), TotalsViolation> {
+        self.await_quiescence()?;
         let ledger = core::mem::take(&mut self.ledger_clients.as_mut().unwrap().ledger);
         for (path, user) in PATHS.into_iter().flat_map(|path| USERS.map(|user| (path, user))) {
             let entries: Vec<LedgerEntry> = ledger
