@@ -4,6 +4,7 @@ mod credits;
 mod holds;
 mod load;
 mod plans;
+mod refunds;
 mod sessions;
 
 use serde_json::Value;
