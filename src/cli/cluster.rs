@@ -66,6 +66,12 @@ enum ClusterAction {
   tollkeeper cluster add 4=10.0.0.4:7441 --timeout 3600 --json")]
     Add(AddNodeArgs),
     /// Remove a node. Run this against the leader, and never reuse the node's id
+    ///
+    /// Removing a node that has crashed or is unreachable leaves a gap in the usage totals, which
+    /// this command prints. The gap lasts until the removal, unless you pass --died-at.
+    #[command(after_help = "Examples:
+  tollkeeper cluster remove 3
+  tollkeeper cluster remove 3 --died-at 2026-11-30T14:02:10Z")]
     Remove(RemoveNodeArgs),
     /// Replace a node that has lost its data. Run this against the leader
     ///
@@ -73,9 +79,13 @@ enum ClusterAction {
     /// used. It may reuse the old node's address. This command adds the new node, waits until it is
     /// a voter, and removes the old node. If the command is interrupted, run it again.
     ///
+    /// Replacing a node that has crashed leaves a gap in the usage totals, which this command
+    /// prints. The gap lasts until the removal, unless you pass --died-at.
+    ///
     /// Exits 0 once the node is replaced, and 2 on an error or timeout.
     #[command(after_help = "Examples:
   tollkeeper cluster replace 3 4
+  tollkeeper cluster replace 3 4 --died-at 2026-11-30T14:02:10Z
   tollkeeper cluster replace 3 4=10.0.0.4:7441")]
     Replace(ReplaceNodeArgs),
     /// Transfer leadership to another node. Run this against the current leader

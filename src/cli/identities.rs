@@ -17,6 +17,7 @@ use crate::policy::ACCOUNT;
 
 use super::argument_error::ArgumentError;
 use super::bulk::{ExportArgs, Identities, ImportArgs};
+use super::confirmation::warn_if_unconfirmed;
 use super::fail;
 use super::http::{AdminClient, EXIT_NOT_FOUND};
 use super::pages::{Paging, more_hint};
@@ -212,6 +213,7 @@ impl IdentityArgs {
         }
 
         let answer = self.node.post("/v1/identities", &body);
+        warn_if_unconfirmed(&answer);
         Ok(self.node.show(answer, |PutResponse::<AccountReport> { api, before, note }| {
             let was = before.map(|before| match body.value {
                 Some(_) => format!("; the account was {}", printable(&before.account)),
@@ -237,6 +239,7 @@ impl IdentityArgs {
         }
 
         let answer = self.node.post("/v1/identities/batch", &json!({ "rows": rows }));
+        warn_if_unconfirmed(&answer);
         self.node.show(answer, |report: BatchReport| {
             with_notes("recorded", report.rows.into_iter().filter_map(|row| row.warning))
         })
@@ -245,6 +248,7 @@ impl IdentityArgs {
     fn remove(self) -> Result<ExitCode, IdentityArgsError> {
         let (body, _) = self.parse_body(ParseMode::Find)?;
         let answer = self.node.post("/v1/identities/remove", &body);
+        warn_if_unconfirmed(&answer);
         Ok(self.node.show_with_exit_code(
             answer,
             |response: RemoveResponse<Option<AccountReport>>| match response.removed {

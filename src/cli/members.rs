@@ -8,10 +8,14 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
-use crate::admin::bodies::{self, ClusterStatus, NodeRequest, Promotion, RemoveResponse};
+use crate::admin::bodies::{
+    self, ClusterStatus, GapRow, NodeRequest, Promotion, RemoveNodeRequest, RemoveNodeResponse,
+};
+use crate::policy::parse_time;
 
-use super::http::AdminClient;
-use super::{fail, succeed};
+use super::argument_error::ArgumentError;
+use super::http::{AdminClient, AdminError, AdminResult};
+use super::{fail, succeed, warn};
 
 /// The timeout for an unresponsive node. The membership change itself may take longer.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,6 +44,8 @@ pub(super) struct RemoveNodeArgs {
     #[arg(value_name = "N")]
     node: u64,
     #[command(flatten)]
+    death: DeathArgs,
+    #[command(flatten)]
     ask: AdminClient,
 }
 
@@ -55,7 +61,27 @@ pub(super) struct ReplaceNodeArgs {
     #[arg(long, value_name = "S", default_value_t = 600)]
     timeout: u64,
     #[command(flatten)]
+    death: DeathArgs,
+    #[command(flatten)]
     ask: AdminClient,
+}
+
+#[derive(Args)]
+struct DeathArgs {
+    /// Time at which the removed node's process died, such as 2026-11-30T14:00:00Z. The gap in the
+    /// usage totals then ends at this time, instead of at the removal. If unsure, give a later time
+    #[arg(long, value_name = "TIME", value_parser = parse_time_of_death)]
+    died_at: Option<String>,
+}
+
+fn parse_time_of_death(text: &str) -> Result<String, ArgumentError> {
+    parse_time(text).map(|_| text.to_owned()).ok_or(ArgumentError::Time)
+}
+
+impl DeathArgs {
+    fn request(&self, node: u64) -> RemoveNodeRequest {
+        RemoveNodeRequest { node, died_at: self.died_at.clone(), dry_run: false }
+    }
 }
 
 #[derive(Clone)]
@@ -99,13 +125,12 @@ impl AddNodeArgs {
 
 impl RemoveNodeArgs {
     pub(super) fn run(self) -> ExitCode {
-        let Self { node, ask: client } = self;
-        let answer =
-            client.post_with_timeout("/v1/cluster/remove", &NodeRequest { node }, IDLE_TIMEOUT);
-        client.show(answer, |_: RemoveResponse<u64>| {
+        let Self { node, death, ask: client } = self;
+        client.show(remove(&client, &death.request(node)), |RemoveNodeResponse { gap, .. }| {
             format!(
                 "removed node {node}; stop it, and never reuse its id. If the node is \
-                 partitioned, usage totals assume that it has stopped"
+                 partitioned, usage totals assume that it has stopped{}",
+                gap_line(gap.as_ref())
             )
         })
     }
@@ -116,18 +141,25 @@ impl ReplaceNodeArgs {
         let old = self.old;
         let new = self.new.node;
         match self.replace() {
-            Ok(()) if self.ask.json => {
-                succeed(&json!({ "removed": old, "added": new }).to_string())
+            Ok(gap) if self.ask.json => {
+                let mut report = json!(RemoveNodeResponse { removed: old, gap });
+                report["added"] = new.into();
+                succeed(&report.to_string())
             }
-            Ok(()) => succeed(&format!("node {new} has replaced node {old} and is now a voter")),
+            Ok(gap) => succeed(&format!(
+                "node {new} has replaced node {old} and is now a voter{}",
+                gap_line(gap.as_ref())
+            )),
             Err(code) => code,
         }
     }
 
     /// Adds the new node before removing the old one, so that a mistake about the new node leaves
-    /// the voters unchanged. Skips completed steps, so it is safe to repeat.
-    fn replace(&self) -> Result<(), ExitCode> {
-        let Self { old, new: ReplacementNode { node: new, peer }, timeout, ask: client } = self;
+    /// the voters unchanged. Skips completed steps, so it is safe to repeat. Returns the gap that
+    /// the removal has left.
+    fn replace(&self) -> Result<Option<GapRow>, ExitCode> {
+        let Self { old, new: ReplacementNode { node: new, peer }, timeout, death, ask: client } =
+            self;
         if old == new {
             return Err(fail(&format!(
                 "node {old} has lost its Raft voting state, so its id cannot be reused: start the \
@@ -142,19 +174,64 @@ impl ReplaceNodeArgs {
         let Some(leaving) = find(old) else {
             let reason =
                 format!("node {old} is not a member; `tollkeeper cluster add` adds a node");
-            return if is_voter { Ok(()) } else { Err(fail(&reason)) };
+            return if is_voter { Ok(None) } else { Err(fail(&reason)) };
         };
 
         if !is_voter {
+            self.announce_gap()?;
             add(client, *new, peer.as_ref().unwrap_or(&leaving.peer).clone(), *timeout)?;
         }
-        let removed = client.post_with_timeout::<Value>(
-            "/v1/cluster/remove",
-            &NodeRequest { node: *old },
-            IDLE_TIMEOUT,
-        );
-        removed.map(drop).map_err(|error| error.print(client))
+        let removed = remove(client, &death.request(*old));
+        removed.map(|(response, _)| response.gap).map_err(|error| error.print(client))
     }
+
+    /// Says which gap the removal will leave, and fails if the time of death is refused, before
+    /// anything has changed.
+    fn announce_gap(&self) -> Result<(), ExitCode> {
+        let request = RemoveNodeRequest { dry_run: true, ..self.death.request(self.old) };
+        let old = self.old;
+        match (remove(&self.ask, &request), &request.died_at) {
+            (Ok((RemoveNodeResponse { gap: Some(GapRow { from, to, .. }), .. }, _)), Some(_)) => {
+                warn(&format!(
+                    "removing node {old} will leave a gap in the usage totals from {from} to {to}"
+                ));
+            }
+            (Ok((RemoveNodeResponse { gap: Some(GapRow { from, .. }), .. }, _)), None) => {
+                warn(&format!(
+                    "removing node {old} will leave a gap in the usage totals from {from} until \
+                     the removal; --died-at would end the gap when the node's process died"
+                ));
+            }
+            (Err(error), Some(_)) => return Err(error.print(&self.ask)),
+            // Older servers have no dry run, and the only voter can be removed once the new node is
+            // a voter. The next steps report any other error.
+            (Ok(_) | Err(_), _) => {}
+        }
+        Ok(())
+    }
+}
+
+fn remove(client: &AdminClient, request: &RemoveNodeRequest) -> AdminResult<RemoveNodeResponse> {
+    let answer = client.post_with_timeout("/v1/cluster/remove", request, IDLE_TIMEOUT);
+    answer.map_err(|error| match error {
+        AdminError::Refused(message) if message.contains("unknown field `died_at`") => {
+            AdminError::Refused(
+                "--died-at requires version 0.6.0 or later, but this node runs an older version"
+                    .to_owned(),
+            )
+        }
+        error => error,
+    })
+}
+
+/// Describes a removal's gap on a new line. Returns an empty string if there is no gap.
+fn gap_line(gap: Option<&GapRow>) -> String {
+    gap.map_or_else(String::new, |GapRow { from, to, cause, .. }| {
+        format!(
+            "\nthe usage totals of all customers list a gap ({cause}) from {from} to {to}, in \
+             which they may be too low or too high"
+        )
+    })
 }
 
 /// Adds a learner, and waits up to `timeout` seconds for its promotion to voter. Returns its Raft

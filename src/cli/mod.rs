@@ -6,6 +6,7 @@
 
 // Shared by the commands.
 mod argument_error;
+mod confirmation;
 mod connection;
 mod http;
 mod liveness;

@@ -6,12 +6,13 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
 use crate::admin::bodies::{
-    OverrideList, OverrideReport, OverrideSelector, RemoveResponse, SetOverride,
+    Confirmation, OverrideList, OverrideReport, OverrideSelector, RemoveResponse, SetOverride,
     SetOverrideResponse,
 };
 
 use super::argument_error::ArgumentError;
 use super::bulk::{ExportArgs, ImportArgs, Overrides};
+use super::confirmation::warn_if_unconfirmed;
 use super::http::{AdminClient, AdminResult, EXIT_NOT_FOUND};
 use super::legacy::LegacyArgs;
 use super::pages::{Paging, more_hint};
@@ -224,6 +225,7 @@ impl SetOverrideArgs {
         };
 
         let answer: AdminResult<SetOverrideResponse> = self.node.post("/v1/overrides", &body);
+        warn_if_unconfirmed(&answer);
         if let Ok((SetOverrideResponse { replaced, warning, .. }, _)) = &answer {
             for text in warning.iter().cloned().chain(replaced.iter().map(undo_hint)) {
                 warn(&text);
@@ -286,8 +288,11 @@ impl RemoveOverrideArgs {
 
         let answer: AdminResult<RemoveResponse<bool>> =
             self.node.post("/v1/overrides/remove", &body);
-        let answer =
-            answer.map(|(answer, _)| (answer.removed, json!({ word: answer.removed }).to_string()));
+        let mut report = json!(Confirmation { unconfirmed: warn_if_unconfirmed(&answer) });
+        let answer = answer.map(|(answer, _)| {
+            report[word] = answer.removed.into();
+            (answer.removed, report.to_string())
+        });
         Ok(self.node.show_with_exit_code(answer, |removed| {
             if removed {
                 (word.to_owned(), 0)

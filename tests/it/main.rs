@@ -28,6 +28,7 @@ mod clients;
 mod clocks;
 mod cluster;
 mod confinement;
+mod confirmation;
 mod console;
 mod credits;
 mod delay;

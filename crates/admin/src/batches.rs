@@ -137,6 +137,7 @@ async fn run_batch<T: DeserializeOwned + 'static>(
         growth: report.growth.into(),
         no_room: capacity_error.map(|error| HttpError::from(error).report.message),
         origin: seed_fingerprint(&loaded.policy),
+        unconfirmed: report.unconfirmed,
         attributes: loaded.policy.apis().filter_map(api_attributes).collect(),
         account_attributes: loaded
             .policy

@@ -1,7 +1,9 @@
 //! Submits single operator changes, and converts their results to responses.
 //!
-//! A change is acknowledged only once it is on disk or the cluster has applied it.
+//! A change is acknowledged only once it is on disk or the cluster has applied it. The response
+//! to a change of an identity or override names the voters that did not confirm it.
 
+use serde::Serialize;
 use serde_json::Map;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpResponse, HttpResult, respond_json};
@@ -9,39 +11,57 @@ use tollkeeper_policy::{Account, ChangeResult, OperatorChange, Principal, versio
 use tollkeeper_service::{AppliedRow, Row};
 
 use super::bodies::{
-    AccountReport, OverrideReport, PolicyApplied, PrincipalReport, PutResponse, RemoveResponse,
-    SetOverrideResponse,
+    AccountReport, Confirmation, OverrideReport, PolicyApplied, PrincipalReport, PutResponse,
+    RemoveResponse, SetOverrideResponse,
 };
 use super::{AdminPort, legacy};
 
 /// Applies a change to an override, identity or account, and responds with the result and any
 /// warning.
 pub(super) async fn apply_row(port: &AdminPort, request: &HttpRequest, row: Row) -> HttpResult {
-    Ok(match port.service.submitter().apply_row(request.author(), row).await? {
-        AppliedRow { result: ChangeResult::IdentityPut { api, before }, note, warning, .. } => {
+    let AppliedRow { result, note, warning, replaced, unconfirmed } =
+        port.service.submitter().apply_row(request.author(), row).await?;
+    let confirmation = Confirmation { unconfirmed };
+    if let Some(old) = legacy::legacy_response(request.head.uri.path(), &result) {
+        return Ok(acknowledge(old, confirmation));
+    }
+
+    Ok(match result {
+        ChangeResult::IdentityPut { api, before } => {
             let before = before.map(account_report);
-            let note = note.or(warning);
-            respond_json(&PutResponse { api: Some(api), before, note })
+            acknowledge(
+                PutResponse { api: Some(api), before, note: note.or(warning) },
+                confirmation,
+            )
         }
-        AppliedRow {
-            result: ChangeResult::OverrideSet(counters),
-            warning,
-            replaced: replaced_overrides,
-            ..
-        } => {
+        ChangeResult::IdentityRemoved { api, removed } => {
+            let removed = removed.map(account_report);
+            acknowledge(RemoveResponse { api: Some(api), removed, note: warning }, confirmation)
+        }
+        ChangeResult::OverrideSet(counters) => {
             let loaded = port.service.loaded();
             let replaced =
-                replaced_overrides.into_iter().map(|stored| OverrideReport::new(&loaded, stored));
-            respond_json(&SetOverrideResponse { counters, replaced: replaced.collect(), warning })
+                replaced.into_iter().map(|stored| OverrideReport::new(&loaded, stored)).collect();
+            acknowledge(SetOverrideResponse { counters, replaced, warning }, confirmation)
         }
-        AppliedRow { result: ChangeResult::IdentityRemoved { api, removed }, warning, .. }
-            if warning.is_some() =>
-        {
-            let removed = removed.map(account_report);
-            respond_json(&RemoveResponse { api: Some(api), removed, note: warning })
+        ChangeResult::OverrideRemoved(removed) => {
+            acknowledge(RemoveResponse { api: None, removed, note: None }, confirmation)
         }
-        AppliedRow { result, .. } => respond(request, result),
+        // The row needed no change.
+        _ => respond_json(&confirmation),
     })
+}
+
+/// Responds with the fields of both `body` and `confirmation`.
+fn acknowledge(body: impl Serialize, confirmation: Confirmation) -> HttpResponse {
+    #[derive(Serialize)]
+    struct Acknowledgement<T> {
+        #[serde(flatten)]
+        body: T,
+        #[serde(flatten)]
+        confirmation: Confirmation,
+    }
+    respond_json(&Acknowledgement { body, confirmation })
 }
 
 pub(super) async fn apply_change(
@@ -49,16 +69,11 @@ pub(super) async fn apply_change(
     request: &HttpRequest,
     change: OperatorChange,
 ) -> HttpResult {
-    Ok(respond(request, port.service.submitter().apply_change(request.author(), change).await?))
+    Ok(change_response(port.service.submitter().apply_change(request.author(), change).await?))
 }
 
 fn account_report(Account { account, tier }: Account) -> AccountReport {
     AccountReport { account, tier }
-}
-
-fn respond(request: &HttpRequest, change: ChangeResult) -> HttpResponse {
-    let old = legacy::legacy_response(request.head.uri.path(), &change);
-    old.map_or_else(|| change_response(change), |answer| respond_json(&answer))
 }
 
 pub(super) fn change_response(change: ChangeResult) -> HttpResponse {

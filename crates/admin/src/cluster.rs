@@ -4,19 +4,25 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::time::sleep;
-use tollkeeper_engine::time::{Nanos, SECOND};
+use tollkeeper_engine::billing::totals::{Gap, GapCause};
+use tollkeeper_engine::time::{Nanos, SECOND, UtcTime};
 use tollkeeper_frontends::http::json::{Fields, excerpt};
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
-use tollkeeper_policy::{WhenUnavailable, format_duration, parse_duration};
+use tollkeeper_policy::{
+    WhenUnavailable, format_duration, format_time, parse_duration, parse_time,
+};
 use tollkeeper_service::{ClusterError, ForgiveError, Promotion, operator};
 
 use super::bodies::{
-    AddNodeRequest, CompactResponse, ForgiveRequest, ForgiveResponse, NodeRequest, RemoveResponse,
-    SetOutageOverride, SetOutageOverrideResponse, TransferRequest, TransferResponse,
+    AddNodeRequest, CompactResponse, ForgiveRequest, ForgiveResponse, NodeRequest,
+    RemoveNodeRequest, RemoveNodeResponse, SetOutageOverride, SetOutageOverrideResponse,
+    TransferRequest, TransferResponse,
 };
+use super::history::gap_row;
 use super::input::{deserialize, deserialize_error, invalid_request};
 use super::{AdminPort, legacy};
 
@@ -81,12 +87,19 @@ struct PromoteResponse {
     promotion: Promotion,
 }
 
-impl NodeRequest {
-    fn parse(request: &HttpRequest) -> Result<Self, HttpError> {
-        let mut fields = Fields::parse(&request.body)?;
-        legacy::remove_peer_field(&mut fields);
-        serde_json::from_value(fields.0.into()).map_err(|error| deserialize_error(&error))
-    }
+fn parse_member_request<T: DeserializeOwned>(request: &HttpRequest) -> Result<T, HttpError> {
+    let mut fields = Fields::parse(&request.body)?;
+    legacy::remove_peer_field(&mut fields);
+    serde_json::from_value(fields.0.into()).map_err(|error| deserialize_error(&error))
+}
+
+fn parse_time_of_death(text: &str) -> Result<UtcTime, HttpError> {
+    parse_time(text).ok_or_else(|| {
+        let text = excerpt(text);
+        invalid_request(format!(
+            "`died_at` must be a time such as 2026-11-30T14:00:00Z, but is `{text}`"
+        ))
+    })
 }
 
 fn audit_member_change(
@@ -109,7 +122,7 @@ pub(super) async fn add(port: &AdminPort, request: HttpRequest) -> HttpResult {
 }
 
 pub(super) async fn promote(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let NodeRequest { node } = NodeRequest::parse(&request)?;
+    let NodeRequest { node } = parse_member_request(&request)?;
     let cluster = port.service.cluster_control()?;
     let promotion = while_ready(|| cluster.unready_reason(), cluster.promote(node)).await?;
     if let Promotion::Votes = promotion {
@@ -119,11 +132,22 @@ pub(super) async fn promote(port: &AdminPort, request: HttpRequest) -> HttpResul
 }
 
 pub(super) async fn remove(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let NodeRequest { node } = NodeRequest::parse(&request)?;
+    let RemoveNodeRequest { node, died_at, dry_run } = parse_member_request(&request)?;
+    let died_at = died_at.as_deref().map(parse_time_of_death).transpose()?;
     let cluster = port.service.cluster_control()?;
-    while_ready(|| cluster.unready_reason(), cluster.remove(node)).await?;
-    audit_member_change(port, &request, node, "member", "none".to_owned());
-    Ok(respond_json(&RemoveResponse { api: None, removed: node, note: None }))
+    let mut span = cluster.check_removal(node, died_at).await?;
+
+    if !dry_run {
+        // The statement is audited first, because it stays in the log even if the removal fails.
+        if let Some(died_at) = died_at {
+            let target = format!("time of death of cluster member {node}");
+            request.audit(&port.service, target, "unknown".to_owned(), format_time(died_at));
+        }
+        span = while_ready(|| cluster.unready_reason(), cluster.remove(node, died_at)).await?;
+        audit_member_change(port, &request, node, "member", "none".to_owned());
+    }
+    let gap = span.map(|span| gap_row(Gap { cause: GapCause::NodeLost, span }));
+    Ok(respond_json(&RemoveNodeResponse { removed: node, gap }))
 }
 
 pub(super) async fn transfer(port: &AdminPort, request: HttpRequest) -> HttpResult {

@@ -99,8 +99,15 @@ impl ClusterNode {
         Ok(CatchUpStatus::Voter)
     }
 
-    /// Removes a voter or a learner, after giving it time to release its quota shares.
-    pub async fn remove(&self, node: NodeId) -> Result<(), MembershipError> {
+    /// Fails unless this node is the leader and `node` can be removed.
+    pub fn check_removal(&self, node: NodeId) -> Result<(), MembershipError> {
+        self.removal_change(node).map(drop)
+    }
+
+    fn removal_change(
+        &self,
+        node: NodeId,
+    ) -> Result<ChangeMembers<NodeId, Member>, MembershipError> {
         let voters: Vec<NodeId> = self.raft.voter_ids().collect();
         let change = if self.learner(node).is_some() {
             ChangeMembers::RemoveNodes([node].into())
@@ -111,8 +118,13 @@ impl ClusterNode {
         } else {
             ChangeMembers::RemoveVoters([node].into())
         };
-
         self.ensure_leader()?;
+        Ok(change)
+    }
+
+    /// Removes a voter or a learner, after giving it time to release its quota shares.
+    pub async fn remove(&self, node: NodeId) -> Result<(), MembershipError> {
+        let change = self.removal_change(node)?;
         if node == self.proposals.node() {
             self.drain_early_replies().await;
         }

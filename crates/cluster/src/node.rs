@@ -22,6 +22,8 @@ mod status;
 
 mod raft_status;
 
+mod confirmation;
+
 mod snapshots;
 
 mod clock;
@@ -58,6 +60,8 @@ use bytes::Bytes;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, InitializeError, RaftError};
+use tollkeeper_engine::billing::totals::{LastResponse, to_epoch_secs};
+use tollkeeper_engine::time::{Now, UtcTime};
 
 use crate::batcher::Inbox;
 use crate::early::EarlyReplies;
@@ -76,6 +80,7 @@ use crate::timing::Timing;
 use crate::types::{Member, MemberFault, NodeId, TypeConfig};
 use crate::version_gate::{OutdatedMember, VersionGate, active_version};
 
+use confirmation::PeerProgress;
 use messages::PeerLinks;
 use status::FULL_STATUS_REQUEST;
 
@@ -94,6 +99,10 @@ pub(crate) use status::{INVITATION, STATUS_REQUEST};
 
 /// The maximum number of entries in one `AppendEntries` request.
 pub(crate) const APPEND_ENTRIES_MAX: u64 = 64;
+
+/// How far a peer's last response is backdated. Cluster time can be slightly ahead of the system
+/// clock from which an operator reads the time of a crash.
+const CLOCK_SKEW_NANOS: u64 = 500_000_000;
 
 pub(crate) type NodeRaft = Raft<TypeConfig, StateMachine>;
 
@@ -124,6 +133,9 @@ pub struct ClusterNode {
     clocks: Arc<dyn Clocks>,
     /// The responses to the last round of status requests.
     peer_statuses: Mutex<BTreeMap<NodeId, NodeStatus>>,
+    /// The last status response of each member, however old.
+    last_responses: Mutex<BTreeMap<NodeId, LastResponse>>,
+    peer_progress: PeerProgress,
     inbox: Arc<Inbox>,
     links: Arc<PeerLinks>,
     /// Nodes whose connections stay open although they are not members yet.
@@ -199,6 +211,25 @@ impl ClusterNode {
         self.peer_statuses().get(&node).map(|status| status.incarnation)
     }
 
+    /// Returns the last status response that this process has received from `node`.
+    pub fn last_response(&self, node: NodeId) -> Option<LastResponse> {
+        self.last_responses.lock().unwrap_or_else(PoisonError::into_inner).get(&node).copied()
+    }
+
+    /// Records that `node` has responded to a status request that was sent at `requested`.
+    fn record_response(&self, node: NodeId, requested: Now, status: &NodeStatus) {
+        let utc = UtcTime::from_nanos(requested.utc.as_nanos().saturating_sub(CLOCK_SKEW_NANOS));
+        let at = to_epoch_secs(Now { utc, ..requested }.calendar());
+        let mut responses = self.last_responses.lock().unwrap_or_else(PoisonError::into_inner);
+        responses.retain(|node, _| !self.was_removed(*node));
+        responses.insert(node, LastResponse { at, flushed_until: status.flushed_until });
+    }
+
+    /// Reports in this node's status that it has no deferred writes for requests before `second`.
+    pub fn report_flushed_until(&self, second: u32) {
+        self.stats.report.flushed_until.store(second, Ordering::Relaxed);
+    }
+
     /// Returns whether this node has learned that it was removed from the cluster.
     pub fn is_removed(&self) -> bool {
         self.peers.local().removal_confirmed_by.borrow().is_some()
@@ -216,6 +247,7 @@ impl ClusterNode {
     /// Requests the status of `node`. Returns `None` without a timely, valid response.
     pub(crate) async fn fetch_status(&self, node: NodeId) -> Option<NodeStatus> {
         let requested_at = self.clocks.raw();
+        let requested = self.proposals.applied().now_at(requested_at);
         let answer = self.peers.request(node, Bytes::from_static(FULL_STATUS_REQUEST)).await;
         let raw = self.clocks.raw();
         self.stats.latency.record_round_trip(
@@ -230,6 +262,9 @@ impl ClusterNode {
 
         let mut status = NodeStatus::decode(answer, raw)?;
         self.peers.record_status(node, status.incarnation, status.durable_index);
+        if let Some(requested) = requested {
+            self.record_response(node, requested, &status);
+        }
         let timing = StatusTiming {
             requested_at,
             received_at: raw,

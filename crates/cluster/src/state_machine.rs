@@ -103,6 +103,8 @@ pub struct StateMachine {
 #[derive(Default)]
 struct Scratch {
     members: Vec<NodeId>,
+    /// The nodes that submitted the command batches of the current entry.
+    proposers: Vec<NodeId>,
     batch: CommandBatch,
     details: CommandDetails,
 }
@@ -292,7 +294,9 @@ impl StateMachine {
                 .members
                 .extend(self.membership.membership().nodes().map(|(node, _)| *node));
             totals.sync_members(&self.scratch.members, before, self.now);
+            totals.record_proposers(&self.scratch.proposers, self.now);
         }
+        self.scratch.proposers.clear();
     }
 
     fn publish_time(&self) {

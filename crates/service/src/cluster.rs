@@ -19,6 +19,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tollkeeper_engine::batch::{AppliedBatch, CommandBatch, LogHealth, SubmitError};
+use tollkeeper_engine::billing::totals::{LastResponse, Span};
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Decision, Reading};
 use tollkeeper_engine::shares::FlushWait;
@@ -218,6 +219,15 @@ pub trait Peers: Send + Sync {
         None
     }
 
+    /// Returns the last status response that this process has received from a member.
+    fn last_response(&self, _node: u64) -> Option<LastResponse> {
+        None
+    }
+
+    /// Reports to the other members that this node has no deferred writes for requests before this
+    /// Unix second.
+    fn report_flushed_until(&self, _second: u32) {}
+
     /// Returns whether this node knows that it has been removed from the cluster.
     fn is_removed(&self) -> bool {
         false
@@ -367,6 +377,10 @@ pub trait ClusterControl: Peers {
     /// Applies an operator's change on all nodes.
     fn apply_change(&self, change: &OperatorChange) -> ChangeReply;
 
+    /// Waits, for a bounded time, until every voter that is in contact has applied the changes that
+    /// this node has applied. Returns the voters that did not confirm.
+    fn confirm_changes(&self) -> ClusterFuture<Vec<u64>>;
+
     /// Activates a policy on all nodes. `origin` says where it came from, and `texts` has the name
     /// and content of each file.
     fn apply_policy(&self, origin: String, texts: Vec<(String, String)>) -> ChangeReply;
@@ -379,7 +393,13 @@ pub trait ClusterControl: Peers {
     /// Makes a learner a voter if it has caught up.
     fn promote(&self, node: u64) -> ClusterFuture<Promotion>;
 
-    fn remove(&self, node: u64) -> ClusterFuture<()>;
+    /// Checks that `node` can be removed, and that its process can have died at `died_at`. Returns
+    /// the gap that the removal would leave in the usage totals.
+    fn check_removal(&self, node: u64, died_at: Option<UtcTime>) -> ClusterFuture<Option<Span>>;
+
+    /// Removes a member. Returns the gap that this leaves in the usage totals, which ends at
+    /// `died_at` if that is given.
+    fn remove(&self, node: u64, died_at: Option<UtcTime>) -> ClusterFuture<Option<Span>>;
 
     /// Transfers leadership to `to`, or else to the best node that has caught up, and suspends
     /// leader priorities for `suspension`. Returns the new leader.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tollkeeper_cluster::{ClusterNode, EarlyReplies, Host};
 use tollkeeper_engine::batch::{ANY_POLICY, CommandBatch, LogHealth, SubmitError};
+use tollkeeper_engine::billing::totals::LastResponse;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Decision, Reading};
 use tollkeeper_engine::shares::FlushWait;
@@ -86,6 +87,14 @@ impl Peers for SimConsensus {
 
     fn incarnation_of(&self, node: u64) -> Option<u64> {
         self.cluster_node().incarnation_of(node)
+    }
+
+    fn last_response(&self, node: u64) -> Option<LastResponse> {
+        self.cluster_node().last_response(node)
+    }
+
+    fn report_flushed_until(&self, second: u32) {
+        self.cluster_node().report_flushed_until(second);
     }
 
     fn is_removed(&self) -> bool {

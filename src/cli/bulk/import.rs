@@ -10,6 +10,7 @@ use indicatif::ProgressBar;
 use serde_json::json;
 
 use crate::admin::bodies::BatchGrowth;
+use crate::cli::confirmation::warn_unconfirmed;
 use crate::cli::http::AdminClient;
 use crate::cli::text::pluralize;
 use crate::cli::{fail, print_lines, succeed, warn};
@@ -103,6 +104,8 @@ struct ImportProgress<'c> {
     in_doubt: usize,
     /// All rows up to and including this line have been applied.
     applied_to_line: Option<u64>,
+    /// The nodes that did not confirm the latest batch. The others have applied all batches.
+    unconfirmed: Vec<u64>,
 }
 
 /// Reads and decodes a file or standard input. `name` is used in warnings.
@@ -268,6 +271,8 @@ impl ImportArgs {
             ));
         }
 
+        warn_unconfirmed(&import.unconfirmed);
+
         if self.node.json {
             let mut report = json!({ "dry_run": self.dry_run });
             for Count { json_name, number, .. } in counts {
@@ -276,6 +281,9 @@ impl ImportArgs {
             report["applied"] = json!(applied);
             report["uncertain"] = json!(in_doubt);
             report["applied_to_line"] = json!(applied_to_line);
+            if !import.unconfirmed.is_empty() {
+                report["unconfirmed"] = json!(import.unconfirmed);
+            }
             report["error"] = json!(result.as_ref().err().map(ToString::to_string));
             report["errors"] = plan.problems.json();
             report["warnings"] = plan.warnings.json();
@@ -403,7 +411,7 @@ impl ImportProgress<'_> {
     ) -> Result<(), ImportError> {
         self.in_doubt = batch.rows().len();
         if self.in_doubt > 0 {
-            server.apply(&batch)?;
+            self.unconfirmed = server.apply(&batch)?.unconfirmed;
         }
         self.applied += std::mem::take(&mut self.in_doubt);
         bar.set_position(self.applied as u64);

@@ -5,11 +5,12 @@ use std::net::SocketAddr;
 use std::thread::sleep;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use serde_json::json;
-use tollkeeper_testkit::{Fleet, avoid_midnight, eventually, http, reserve, until};
+use tollkeeper_testkit::{Fleet, Output, avoid_midnight, eventually, http, reserve, until};
 
 use super::callers::{Callers, Clock, POLICY, Reply, Work};
-use super::model::{CallerOutcome, Ledger};
+use super::model::{CallerOutcome, Ledger, Span};
 use super::site::step_wall_time_to;
 use super::totals::Totals;
 use crate::wires::NODES;
@@ -23,6 +24,10 @@ const WORK: [Work; 6] = [
     Work::CheckWithId("local"),
     Work::Report,
 ];
+
+/// How far a gap may extend around a time of death, even on an overloaded machine.
+const GAP_BEFORE_MAX: Duration = Duration::from_secs(15);
+const GAP_AFTER_MAX: Duration = Duration::from_secs(5);
 
 struct Shop {
     fleet: Fleet,
@@ -94,18 +99,78 @@ impl Shop {
 
     /// Replaces a node that has ended.
     fn replace(&mut self, node: usize) {
+        self.replace_with(node, &[]);
+    }
+
+    fn replace_with(&mut self, node: usize, options: &[&str]) -> Output {
         std::fs::remove_dir_all(self.fleet.data_directory(node)).unwrap();
         let old = self.numbers[node].to_string();
         self.numbers[node] += 10;
         let new = self.numbers[node].to_string();
 
         let starting = self.fleet.start_as(node, self.numbers[node]);
-        eventually(|| {
-            let output = self.fleet.leader_command(&["cluster", "replace", &old, &new]);
-            if output.code == 0 { Ok(()) } else { Err(output) }
+        let command = [&["cluster", "replace", &old, &new], options].concat();
+        let output = eventually(|| {
+            let output = self.fleet.leader_command(&command);
+            if output.code == 0 { Ok(output) } else { Err(output) }
         });
         self.fleet.nodes[node] = Some(starting.wait_ready());
         self.fleet.await_ready();
+        output
+    }
+
+    /// Kills a node under load, and waits until the log has marked it as away. Returns its time of
+    /// death.
+    fn crash_under_load(&mut self, node: usize) -> Timestamp {
+        let mut died_at = Timestamp::MIN;
+        self.under_load(|shop| {
+            shop.await_answers_from_memory(node);
+            shop.fleet.kill(node);
+            died_at = shop.clock.now();
+            until("the node is away", || {
+                let admin = shop.fleet.node_addresses[shop.fleet.leader()].admin;
+                let totals = http::post(admin, "/v1/history/totals", r#"{"api":"bill"}"#).json();
+                !totals["away"][shop.numbers[node].to_string()].is_null()
+            });
+        });
+        died_at
+    }
+
+    /// Returns the error of removing a node with a time of death.
+    fn refusal(&self, node: usize, died_at: Timestamp) -> String {
+        let node = self.numbers[node].to_string();
+        let died_at = died_at.to_string();
+        let output =
+            self.fleet.leader_command(&["cluster", "remove", &node, "--died-at", &died_at]);
+        assert_eq!(output.code, 2, "{output:?}");
+        output.stderr
+    }
+
+    /// Replaces a dead node, and asserts that its gap is short and explains every difference.
+    fn replace_dead_node(&mut self, node: usize, died_at: Timestamp) {
+        let old = self.numbers[node];
+        let output = self.replace_with(node, &["--died-at", &died_at.to_string()]);
+        self.judge();
+
+        let totals = self.totals();
+        let lost = totals.gaps_of("plan").into_iter().filter(|gap| gap.cause == "node_lost");
+        let mut gaps: Vec<_> = lost.collect();
+        gaps.dedup();
+        let [gap] = gaps[..] else { panic!("{gaps:?}") };
+        let Span { from, to } = gap.span;
+        println!("the node died at {died_at}, and its gap is from {from} to {to}");
+        assert_eq!(gap.direction, "both");
+        assert!(died_at - GAP_BEFORE_MAX < from && from <= died_at, "{died_at} {gap:?}");
+        assert!(died_at < to && to < died_at + GAP_AFTER_MAX, "{died_at} {gap:?}");
+        assert!(output.stdout.contains(&format!("from {from} to {to}")), "{output:?}");
+
+        let audit = format!("time of death of cluster member {old}");
+        let time = format!("{died_at:.0}");
+        until("the audit line", || {
+            let mut logs = self.fleet.running().into_iter().map(|node| self.fleet.node(node).log());
+            logs.any(|log| log.lines().any(|line| line.contains(&audit) && line.contains(&time)))
+        });
+        self.fleet.assert_tables_are_equal();
     }
 
     fn totals(&self) -> Totals {
@@ -155,6 +220,51 @@ fn a_node_that_is_removed_settles_first_and_admits_nothing_more() {
     shop.fleet.stop(node);
     shop.ledger = callers.finish();
     shop.assert_no_gaps();
+}
+
+/// Regression: a crashed node's gap lasted until its replacement.
+#[test]
+#[ignore = "takes seconds; .ci/run runs it"]
+fn the_gap_of_a_dead_follower_ends_at_its_time_of_death() {
+    avoid_midnight();
+    let mut shop = Shop::start(Shop::plan("ledger-dead-follower"));
+    let node = shop.follower();
+    let leader = shop.fleet.leader();
+    let died_at = shop.crash_under_load(node);
+
+    let hour = Duration::from_secs(3600);
+    assert!(shop.refusal(node, died_at + hour).contains("is in the future"));
+    assert!(shop.refusal(leader, died_at - hour).contains("is running"));
+    shop.replace_dead_node(node, died_at);
+}
+
+#[test]
+#[ignore = "takes seconds; .ci/run runs it"]
+fn the_last_contact_of_a_dead_leader_outlasts_snapshots_and_restarts() {
+    avoid_midnight();
+    let mut shop = Shop::start(Shop::plan("ledger-dead-leader"));
+    let node = shop.fleet.leader();
+    let died_at = shop.crash_under_load(node);
+    let too_early = died_at - GAP_BEFORE_MAX;
+    let last_contact = |shop: &Shop| -> Timestamp {
+        let refusal = shop.refusal(node, too_early);
+        let (_, time) =
+            refusal.split_once("last contact with the cluster was at ").expect(&refusal);
+        time.trim().parse().unwrap()
+    };
+    let before = last_contact(&shop);
+    assert!(too_early < before && before <= died_at, "{before} {died_at}");
+
+    let survivors = shop.fleet.running();
+    shop.fleet.admin_command(survivors[0], &["cluster", "snapshot"]).assert_success();
+    shop.fleet.stop_all();
+    shop.fleet.restart(&survivors);
+    shop.fleet.await_ready();
+
+    // The restart can shift the cluster's wall time slightly.
+    let after = last_contact(&shop);
+    assert!(after.duration_since(before).as_secs().abs() <= 1, "{before} {after}");
+    shop.replace_dead_node(node, died_at);
 }
 
 /// Regression: each replacement gave all rows a gap.

@@ -69,6 +69,9 @@ pub struct BatchReport {
     pub account_attributes: BTreeSet<String>,
     /// The fingerprint of the server's hash seed.
     pub origin: String,
+    /// See [`crate::bodies::Confirmation`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unconfirmed: Vec<u64>,
 }
 
 #[derive(Serialize, Deserialize)]

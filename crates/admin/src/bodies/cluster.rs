@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::history::GapRow;
+
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InitRequest {
@@ -19,11 +21,32 @@ pub struct AddNodeRequest {
     pub peer: String,
 }
 
-/// A request to promote or remove a node.
+/// A request to promote a node.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeRequest {
     pub node: u64,
+}
+
+/// A request to remove a node. Unused fields are omitted, because older releases reject them.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RemoveNodeRequest {
+    pub node: u64,
+    /// When the node's process died.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub died_at: Option<String>,
+    /// Whether to only validate the request and report the gap.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct RemoveNodeResponse {
+    pub removed: u64,
+    /// The gap that the removal leaves in the usage totals.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gap: Option<GapRow>,
 }
 
 #[derive(Serialize, Deserialize)]

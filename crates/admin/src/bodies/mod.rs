@@ -34,7 +34,7 @@ pub use batches::{
 };
 pub use cluster::{
     AddNodeRequest, CompactResponse, ForgiveRequest, ForgiveResponse, InitRequest, NodeRequest,
-    TransferRequest, TransferResponse,
+    RemoveNodeRequest, RemoveNodeResponse, TransferRequest, TransferResponse,
 };
 pub use credits::{
     BalancesDeleted, CreditBreakdown, CreditList, CreditReceipt, CreditRow, CreditStatement,
@@ -69,6 +69,14 @@ pub use top::{
     StageRow, TopQuery, TopReport,
 };
 
+/// The part of a response that says where a change to identities or overrides may not be in force.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Confirmation {
+    /// The voters that did not confirm that they have applied the change.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unconfirmed: Vec<u64>,
+}
+
 /// The response to storing an identity or a principal.
 #[derive(Serialize, Deserialize)]
 pub struct PutResponse<T> {
@@ -83,13 +91,13 @@ pub struct PutResponse<T> {
     pub note: Option<String>,
 }
 
-/// The response to removing a record or a cluster member.
+/// The response to removing a record.
 #[derive(Serialize, Deserialize)]
 pub struct RemoveResponse<T> {
     /// The API, for an identity.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub api: Option<Box<str>>,
-    /// The account, principal or node. For an override, whether one existed.
+    /// The account or principal. For an override, whether one existed.
     pub removed: T,
     /// When the removal of a billing anchor or time zone takes effect.
     #[serde(skip_serializing_if = "Option::is_none")]

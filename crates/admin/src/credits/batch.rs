@@ -85,6 +85,7 @@ fn dry_run_rows(
         attributes: Default::default(),
         account_attributes: Default::default(),
         origin: seed_fingerprint(&loaded.policy),
+        unconfirmed: Vec::new(),
     };
     for (row, range) in rows.iter().zip(ranges) {
         let outcome =

@@ -36,7 +36,7 @@ use customer_selector::{CustomerSelector, slot_values};
 
 pub(super) use denials::{denials, find_denial_spans, find_hourly_sums};
 pub(super) use erase::erase;
-pub(super) use totals::{find_totals, totals};
+pub(super) use totals::{find_totals, gap_row, totals};
 pub(super) use unsearched::find_unsearched;
 
 /// The default and maximum page size.

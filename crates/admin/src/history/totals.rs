@@ -330,7 +330,7 @@ fn rows(
     })
 }
 
-fn gap_row(Gap { cause, span }: Gap) -> GapRow {
+pub(crate) fn gap_row(Gap { cause, span }: Gap) -> GapRow {
     GapRow {
         from: format_timestamp(span.from),
         to: format_timestamp(span.to.saturating_add(1)),

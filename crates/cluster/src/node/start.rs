@@ -171,6 +171,8 @@ impl ClusterNode {
             clocks,
             log,
             peer_statuses: Mutex::default(),
+            last_responses: Mutex::default(),
+            peer_progress: Mutex::default(),
             inbox,
             links,
             joining: Mutex::default(),

@@ -56,6 +56,8 @@ pub struct NodeStatus {
     pub pending_transfer: Option<PendingTransfer>,
     /// The listen address of the node's admin port.
     pub admin: Option<SocketAddr>,
+    /// The node has no deferred writes for requests before this Unix second. 0 if unknown.
+    pub flushed_until: u32,
 }
 
 /// The first byte of a status request.
@@ -165,6 +167,7 @@ impl NodeStatus {
             priorities_digest: stats.report.priorities_digest.load(Ordering::Relaxed),
             pending_transfer: stats.report.pending_transfer(),
             admin: stats.report.admin.get().copied(),
+            flushed_until: stats.report.flushed_until.load(Ordering::Relaxed),
         }
     }
 
@@ -193,6 +196,7 @@ impl NodeStatus {
             out.put_u64_le(self.priorities_digest);
             encode_pending_transfer(self.pending_transfer, &mut out);
             encode_address(self.admin, &mut out);
+            out.put_u64_le(self.flushed_until.into());
         }
         out.freeze()
     }
@@ -232,6 +236,8 @@ impl NodeStatus {
         status.priorities_digest = bytes.try_get_u64_le().unwrap_or_default();
         status.pending_transfer = decode_pending_transfer(&mut bytes);
         status.admin = decode_address(&mut bytes);
+        let flushed_until = bytes.try_get_u64_le().unwrap_or_default();
+        status.flushed_until = flushed_until.try_into().unwrap_or_default();
         Some(status)
     }
 
@@ -276,6 +282,7 @@ mod tests {
                 probation_seconds: 15,
                 remaining_seconds: 12,
             }),
+            flushed_until: 8,
             ..old
         };
         let bytes = new.encode(FULL_STATUS_REQUEST);

@@ -51,6 +51,9 @@ impl StateMachine {
                 continue;
             }
 
+            if !self.scratch.proposers.contains(&proposed.id.node) {
+                self.scratch.proposers.push(proposed.id.node);
+            }
             let is_forwarded = proposed.id.node != log_id.leader_id.node_id;
             self.forwarded_redis_requests +=
                 u64::from(is_forwarded && proposed.policy == ANY_POLICY);

@@ -1,7 +1,7 @@
 //! The values that a node reports about itself to its peers, in its [status](crate::NodeStatus).
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use crate::placement::PendingTransfer;
@@ -40,6 +40,8 @@ pub(crate) struct SelfReport {
     pub(crate) is_stopping: AtomicBool,
     /// How many voters this node is connected to, including itself.
     pub(crate) linked_voters: AtomicU64,
+    /// This node has no deferred writes for requests before this Unix second.
+    pub(crate) flushed_until: AtomicU32,
 }
 
 impl SelfReport {

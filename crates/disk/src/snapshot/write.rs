@@ -333,7 +333,9 @@ impl SectionWriter {
             totals.sync_states.iter(),
             pace,
             |out, (node, sync_state)| {
-                format = Format::Seven;
+                let needed =
+                    if sync_state.needs_format_8() { Format::Eight } else { Format::Seven };
+                format = format.max(needed);
                 sync_state.encode(*node, out);
             },
         )?;

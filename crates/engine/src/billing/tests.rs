@@ -25,6 +25,7 @@ use crate::table::DecisionClock;
 use crate::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
 
 mod directions;
+mod removals;
 mod write_offs;
 
 const DAY: u32 = 86_400;

@@ -145,7 +145,10 @@ impl PendingEvents {
                 Gap { cause: GapCause::Unknown, span },
             )),
             // These would be out of date by the time that they are replicated.
-            TotalsEvent::Disconnected(..) | TotalsEvent::SyncState(..) => {}
+            TotalsEvent::Disconnected(..)
+            | TotalsEvent::SyncState(..)
+            | TotalsEvent::LastResponse(..)
+            | TotalsEvent::Died(..) => {}
             TotalsEvent::Name { .. } | TotalsEvent::Erase(_) | TotalsEvent::Account => {}
         }
     }

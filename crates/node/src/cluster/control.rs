@@ -22,6 +22,7 @@ use tollkeeper_cluster::{
     SharedStorage, TooLargeToHash, TransferError, confirm, query_hosts, stable_node_id,
 };
 use tollkeeper_engine::batch::{CommandBatch, LogHealth, SubmitError};
+use tollkeeper_engine::billing::totals::{LastResponse, Span};
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Decision, Reading};
 use tollkeeper_engine::shares::FlushWait;
@@ -31,6 +32,7 @@ use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
 use tollkeeper_platform::metrics::export::MetricsPage;
 use tollkeeper_policy::{ChangeResult, OperatorChange};
+use tollkeeper_service::check::TimeOfDeathError;
 use tollkeeper_service::observe::activity::{
     DiskReport, HISTORY_TIMEOUT, PeerRequest, PeerResponse, Stage, StageTotals,
 };
@@ -173,6 +175,8 @@ enum CommandError {
     Clock(#[from] ClockRepairError),
     #[error(transparent)]
     Hash(#[from] TooLargeToHash),
+    #[error(transparent)]
+    TimeOfDeath(#[from] TimeOfDeathError),
     #[error("cannot replicate the gap that this removal leaves in the usage totals; try again")]
     RemovalGapNotRecorded,
     #[error("the node is stopping")]
@@ -217,6 +221,14 @@ impl Peers for ClusterBridge {
 
     fn incarnation_of(&self, node: u64) -> Option<u64> {
         self.node.incarnation_of(node)
+    }
+
+    fn last_response(&self, node: u64) -> Option<LastResponse> {
+        self.node.last_response(node)
+    }
+
+    fn report_flushed_until(&self, second: u32) {
+        self.node.report_flushed_until(second);
     }
 
     fn is_removed(&self) -> bool {
@@ -327,6 +339,10 @@ impl ClusterControl for ClusterBridge {
         self.submit_change(Change::encode_operator(change))
     }
 
+    fn confirm_changes(&self) -> ClusterFuture<Vec<u64>> {
+        self.on_cluster_thread(|node| async move { Ok(node.confirm_applied().await) })
+    }
+
     fn apply_policy(&self, origin: String, texts: Vec<(String, String)>) -> ChangeReply {
         let node = Arc::clone(&self.node);
         let host = Arc::clone(&self.host);
@@ -404,23 +420,37 @@ impl ClusterControl for ClusterBridge {
         })
     }
 
-    fn remove(&self, node: u64) -> ClusterFuture<()> {
+    fn check_removal(&self, node: u64, died_at: Option<UtcTime>) -> ClusterFuture<Option<Span>> {
         let service = Arc::clone(&self.service);
         self.on_cluster_thread(|cluster_node| async move {
-            let has_other_voter = cluster_node.raft.voter_ids().any(|voter| voter != node);
-            if has_other_voter && cluster_node.ensure_leader().is_ok() {
-                if !service.absence_detector().record_removal_gap(node).await {
-                    return Err(CommandError::RemovalGapNotRecorded);
-                }
-                if !service.member_sync().request_leave(node).await {
-                    logging::warn!(
-                        node,
-                        "the node has not flushed its deferred writes, so removing it leaves a gap \
-                         in the usage totals"
-                    );
-                }
+            cluster_node.check_removal(node)?;
+            Ok(service.removal(node).check(died_at)?)
+        })
+    }
+
+    fn remove(&self, node: u64, died_at: Option<UtcTime>) -> ClusterFuture<Option<Span>> {
+        let service = Arc::clone(&self.service);
+        self.on_cluster_thread(|cluster_node| async move {
+            cluster_node.check_removal(node)?;
+            let removal = service.removal(node);
+            if let Some(died_at) = died_at {
+                removal.record_death(died_at).await?;
             }
-            Ok(cluster_node.remove(node).await?)
+            if !service.absence_detector().record_removal_gap(node).await {
+                return Err(CommandError::RemovalGapNotRecorded);
+            }
+            if !service.member_sync().request_leave(node).await {
+                logging::warn!(
+                    node,
+                    "the node has not flushed its deferred writes, so removing it leaves a gap in \
+                     the usage totals"
+                );
+            }
+
+            let expected = removal.expected_gap();
+            cluster_node.remove(node).await?;
+            let Some(expected) = expected else { return Ok(None) };
+            Ok(Some(removal.recorded_gap(expected).await))
         })
     }
 

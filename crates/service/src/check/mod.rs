@@ -99,6 +99,7 @@ use parking_slots::ParkingSlots;
 
 pub use billing::absence_detector::AbsenceDetector;
 pub use billing::member_sync::MemberSync;
+pub use billing::removal::{Removal, TimeOfDeathError};
 pub use deferred_writes::{DeferredWrites, run_flusher};
 pub use idempotency::Idempotency;
 pub use local_fallback::FallbackDecider;
@@ -185,6 +186,11 @@ impl Service {
             member_sync: self.member_sync(),
             missing: &self.check.missing_members,
         }
+    }
+
+    /// Returns a handle for the removal of the member `node`.
+    pub fn removal(&self, node: u64) -> Removal<'_> {
+        Removal { core: &self.core, detector: self.absence_detector(), node }
     }
 }
 

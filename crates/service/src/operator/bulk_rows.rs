@@ -61,7 +61,7 @@ impl BulkRows<'_> {
 
         // Changes are saved in order, so waiting for the last one is enough.
         last_save.await.map_err(RowsError::NotSaved)?;
-        Ok(report)
+        Ok(RowsReport { unconfirmed: self.submitter.confirm_changes().await?, ..report })
     }
 
     /// Plans `rows` on a blocking thread.
@@ -99,7 +99,7 @@ fn plan_rows(core: &Core, loaded: &LoadedPolicy, rows: Vec<Row>) -> (RowsReport,
     plan.changes.sort_by(|(a, _), (b, _)| sort_key(a).cmp(&sort_key(b)));
     let mut changes = transitions.changes;
     changes.append(&mut plan.changes);
-    (RowsReport { rows: reports, growth: plan.growth }, changes)
+    (RowsReport { rows: reports, growth: plan.growth, unconfirmed: Vec::new() }, changes)
 }
 
 /// Orders account records first, so that no identity takes effect without its tier. Identities

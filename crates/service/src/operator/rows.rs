@@ -162,6 +162,8 @@ pub struct RowsReport {
     /// One result per row, in input order.
     pub rows: Vec<Result<RowReport, RowError>>,
     pub growth: Growth,
+    /// The voters that did not confirm that they have applied the rows.
+    pub unconfirmed: Vec<u64>,
 }
 
 impl RowsReport {

@@ -8,6 +8,9 @@
 //! | one row that format 3 nodes support | individual changes | one line per change |
 //! | any other single row | one batch | one line per change |
 //! | several rows | a sequence of small batches | one line per change, or a summary |
+//!
+//! Each node resolves checks by its own copy of the records. A request with rows therefore ends
+//! with one wait, until the other voters have applied its changes too.
 
 use std::collections::BTreeMap;
 
@@ -63,6 +66,8 @@ pub struct AppliedRow {
     pub warning: Option<String>,
     /// The overrides that the row replaced or removed, according to this node.
     pub replaced: Vec<StoredOverride>,
+    /// The voters that did not confirm that they have applied the row.
+    pub unconfirmed: Vec<u64>,
 }
 
 /// Changes, each with its weight for batching.
@@ -90,7 +95,7 @@ impl Submitter<'_> {
         Ok(())
     }
 
-    /// Applies one row, and waits until the result is durable.
+    /// Applies one row, and waits until the result is durable and in force.
     pub async fn apply_row(self, by: Author, row: Row) -> Result<AppliedRow, RowsError> {
         let row = self.adapt_to_members(row).await;
         if row.may_move_windows(&self.core.policy.load().policy) {
@@ -127,7 +132,17 @@ impl Submitter<'_> {
             note: transition_warning,
             warning,
             replaced,
+            unconfirmed: self.confirm_changes().await?,
         })
+    }
+
+    /// Waits until the voters that are in contact resolve checks by the records that this node has.
+    /// Returns the voters that did not confirm.
+    pub(super) async fn confirm_changes(self) -> Result<Vec<u64>, RowsError> {
+        let Ok(cluster) = self.core.cluster_control() else { return Ok(Vec::new()) };
+        // This fails only if the node is stopping.
+        let confirmed = cluster.confirm_changes().await;
+        confirmed.map_err(|_| RowsError::Undecided(SubmitError::UnknownOutcome))
     }
 
     /// Turns a stacked override into a base override if a member does not support stacking and

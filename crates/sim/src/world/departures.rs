@@ -1,7 +1,8 @@
 //! The `Departures` scenario, in which nodes are removed and replaced under load.
 //!
 //! A removed node takes its deferred writes with it, so the totals must report a gap unless the
-//! node flushed them first.
+//! node flushed them first. Most removals of a crashed node state the true time of death, and the
+//! shorter gap must still contain every wrong request.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tollkeeper_cluster::{CatchUpStatus, ClusterNode};
+use tollkeeper_engine::time::UtcTime;
 use tollkeeper_service::Service;
 
 use crate::node::member;
@@ -67,7 +69,12 @@ impl World {
         let replaced = if departure == Departure::Stopped { count } else { 1 };
         for node in (0..count).cycle().skip(first).take(replaced) {
             self.depart(node, departure);
-            self.remove(node);
+            let has_crashed = matches!(
+                departure,
+                Departure::DiskLostWhileIsolated | Departure::DiskFullAfterStop
+            );
+            let states_time = has_crashed && self.random.chance_per_mille(800);
+            self.remove(node, states_time.then(|| self.wall_time()));
             self.serve_for(1000);
             self.power_off(node);
             self.add_replacement(node);
@@ -174,11 +181,17 @@ impl World {
         });
     }
 
-    fn remove(&mut self, node: usize) {
+    fn remove(&mut self, node: usize, died_at: Option<UtcTime>) {
         let id = self.nodes[node].id;
         self.retry_at_leader("the removal", |running, service| async move {
             if running.proposals.node() == id {
                 let _ = running.transfer(None).await;
+                return false;
+            }
+            if let Some(died_at) = died_at
+                && running.is_voter(id)
+                && service.removal(id).record_death(died_at).await.is_err()
+            {
                 return false;
             }
             service.member_sync().request_leave(id).await;

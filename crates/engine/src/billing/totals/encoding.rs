@@ -22,7 +22,7 @@ use super::event::{GapScope, TotalsEvent};
 use super::gap::{Gap, GapCause, Gaps, Span};
 use super::legacy::MARKS_MAX;
 use super::series::{Series, SeriesExtensions, SeriesId};
-use super::sync_state::{MemberSyncState, ServingState};
+use super::sync_state::{LastResponse, MemberContact, MemberSyncState, ServingState};
 use super::unflushed::{SPANS_MAX, UnflushedSpans};
 use super::window::Window;
 use super::{NAME_BYTES_MAX, PAGES, SavedTotals, page_of};
@@ -34,6 +34,11 @@ const TAG_GAP: u8 = 4;
 const TAG_ACCOUNT: u8 = 5;
 const TAG_DISCONNECTED: u8 = 6;
 const TAG_SYNC_STATE: u8 = 7;
+const TAG_LAST_RESPONSE: u8 = 8;
+const TAG_DIED: u8 = 9;
+
+/// The bit in a serving state's byte that says that a [`MemberContact`] follows.
+const HAS_CONTACT: u8 = 0x80;
 
 impl<'a> TotalsEvent<'a> {
     pub fn encode(&self, out: &mut Vec<u8>) {
@@ -64,9 +69,19 @@ impl<'a> TotalsEvent<'a> {
                 }
             }
             Self::Account => out.push(TAG_ACCOUNT),
-            Self::SyncState(node, sync_state) => {
+            Self::SyncState(node, MemberSyncState { since, serving_state, .. }) => {
                 out.push(TAG_SYNC_STATE);
-                sync_state.encode(node, out);
+                MemberSyncState::new(since, serving_state).encode(node, out);
+            }
+            Self::LastResponse(node, LastResponse { at, flushed_until }) => {
+                out.push(TAG_LAST_RESPONSE);
+                out.extend(node.to_le_bytes());
+                put_u32s(&[at, flushed_until], out);
+            }
+            Self::Died(node, at) => {
+                out.push(TAG_DIED);
+                out.extend(node.to_le_bytes());
+                put_u32s(&[at], out);
             }
             Self::Disconnected(node, since) => {
                 out.push(TAG_DISCONNECTED);
@@ -100,6 +115,11 @@ impl<'a> TotalsEvent<'a> {
             [TAG_ACCOUNT] => Self::Account,
             [TAG_SYNC_STATE] => Self::SyncState(read_u64(bytes)?, MemberSyncState::decode(bytes)?),
             [TAG_DISCONNECTED] => Self::Disconnected(read_u64(bytes)?, read_optional_u32(bytes)?),
+            [TAG_LAST_RESPONSE] => Self::LastResponse(
+                read_u64(bytes)?,
+                LastResponse { at: read_u32(bytes)?, flushed_until: read_u32(bytes)? },
+            ),
+            [TAG_DIED] => Self::Died(read_u64(bytes)?, read_u32(bytes)?),
             _ => return None,
         })
     }
@@ -339,30 +359,49 @@ impl Customer {
 }
 
 impl MemberSyncState {
+    pub fn needs_format_8(&self) -> bool {
+        self.contact != MemberContact::default()
+    }
+
     pub fn encode(&self, node: u64, out: &mut Vec<u8>) {
         out.extend(node.to_le_bytes());
         put_u32s(&[self.since], out);
+        let flag = if self.needs_format_8() { HAS_CONTACT } else { 0 };
         match self.serving_state {
-            ServingState::Serving => out.push(0),
-            ServingState::Leaving => out.push(1),
-            ServingState::Left => out.push(2),
+            ServingState::Serving => out.push(flag),
+            ServingState::Leaving => out.push(flag | 1),
+            ServingState::Left => out.push(flag | 2),
             ServingState::Stopped(incarnation) => {
-                out.push(3);
+                out.push(flag | 3);
                 out.extend(incarnation.to_le_bytes());
             }
+        }
+        if self.needs_format_8() {
+            let MemberContact { responded_at, proposed_at, died_at } = self.contact;
+            put_u32s(&[responded_at, proposed_at, died_at.unwrap_or(NONE)], out);
         }
     }
 
     fn decode(bytes: &mut &[u8]) -> Option<Self> {
         let since = read_u32(bytes)?;
-        let serving_state = match read_array(bytes)? {
-            [0] => ServingState::Serving,
-            [1] => ServingState::Leaving,
-            [2] => ServingState::Left,
-            [3] => ServingState::Stopped(read_u64(bytes)?),
+        let [kind] = read_array(bytes)?;
+        let serving_state = match kind & !HAS_CONTACT {
+            0 => ServingState::Serving,
+            1 => ServingState::Leaving,
+            2 => ServingState::Left,
+            3 => ServingState::Stopped(read_u64(bytes)?),
             _ => return None,
         };
-        Some(Self { since, serving_state })
+        if kind & HAS_CONTACT == 0 {
+            return Some(Self::new(since, serving_state));
+        }
+
+        let contact = MemberContact {
+            responded_at: read_u32(bytes)?,
+            proposed_at: read_u32(bytes)?,
+            died_at: read_optional_u32(bytes)?,
+        };
+        Some(Self { since, serving_state, contact }).filter(Self::needs_format_8)
     }
 }
 

@@ -4,7 +4,7 @@ use crate::charge::{Charge, LimitId};
 use crate::key::Key;
 
 use super::gap::{Gap, Span};
-use super::sync_state::MemberSyncState;
+use super::sync_state::{LastResponse, MemberSyncState};
 use super::window::Window;
 
 /// The totals that a gap affects.
@@ -48,6 +48,12 @@ pub enum TotalsEvent<'a> {
     /// Records since when a node may have decided locally. `None` means that the node has no
     /// deferred writes left from that period.
     Disconnected(u64, Option<u32>),
-    /// Updates the sync state of the member with this Raft node id. Requires format 7.
+    /// Updates the sync state of the member with this Raft node id, except for its `contact`.
+    /// Requires format 7.
     SyncState(u64, MemberSyncState),
+    /// Records the last response of a member that has fallen silent. Requires format 8.
+    LastResponse(u64, LastResponse),
+    /// Records an operator's statement that a member's process died in this Unix second. Requires
+    /// format 8.
+    Died(u64, u32),
 }

@@ -48,7 +48,7 @@ pub use event::{GapScope, TotalsEvent};
 pub use gap::{Gap, GapCause, GapDirection, Gaps, Span};
 pub use headroom::{ApiMemory, ApiSums, has_capacity_everywhere};
 pub use series::{RetainedLimit, Series, SeriesExtensions, SeriesId};
-pub use sync_state::{MemberSyncState, ServingState};
+pub use sync_state::{LastResponse, MemberContact, MemberSyncState, ServingState};
 pub use unflushed::UnflushedSpans;
 pub use window::Window;
 

@@ -9,7 +9,8 @@
 //!
 //! Each member has a [`MemberSyncState`]. If a node is partitioned at 10:00 and removed at 10:30,
 //! whatever it admitted locally is never billed, so all customers get a gap for that period. The
-//! gap is recorded when the log is applied, so no method of removing a node can bypass it.
+//! gap is recorded when the log is applied, so no method of removing a node can bypass it. If an
+//! operator states that the node's process died at 10:01, the gap ends there instead.
 //!
 //! # Ended series
 //!
@@ -24,8 +25,8 @@
 use alloc::vec::Vec;
 
 use crate::billing::totals::{
-    Gap, GapCause, GapDirection, GapScope, MemberSyncState, SavedTotals, Series, SeriesId,
-    ServingState, Span, TotalsEvent, UnflushedSpans, to_epoch_secs,
+    Gap, GapCause, GapDirection, GapScope, LastResponse, MemberContact, MemberSyncState,
+    SavedTotals, Series, SeriesId, ServingState, Span, TotalsEvent, UnflushedSpans, to_epoch_secs,
 };
 use crate::charge::{Amend, Charge};
 use crate::growth_budget::GrowthBudget;
@@ -40,6 +41,9 @@ const DISCONNECTED_MAX: usize = 1024;
 
 /// A node that can reach the leader learns of its removal within this time.
 const REMOVAL_NOTIFIED_WITHIN_SECS: u32 = 5;
+
+/// How far a gap extends beyond a time of death, to allow for an imprecise time and for clock skew.
+const DEATH_MARGIN_SECS: u32 = 1;
 
 impl Totals {
     /// Applies a list of encoded events, up to the first one that fails to decode.
@@ -65,11 +69,21 @@ impl Totals {
             }
             TotalsEvent::Account => growth_budget.is_for_account = true,
             TotalsEvent::SyncState(node, sync_state) => self.set_sync_state(node, sync_state),
+            TotalsEvent::LastResponse(node, response) => self.set_last_response(node, response),
+            TotalsEvent::Died(node, at) => {
+                if let Some(known) = lock(&self.head).sync_states.get_mut(&node) {
+                    // The member may have responded since the statement was checked.
+                    known.contact.died_at = Some(at).filter(|at| *at >= known.last_contact());
+                }
+            }
             TotalsEvent::Disconnected(node, None) => {
                 _ = lock(&self.head).disconnected_since.remove(&node)
             }
             TotalsEvent::Disconnected(node, Some(since)) => {
                 let mut head = lock(&self.head);
+                // The member's last response may have reached the log first.
+                let known = head.sync_states.get(&node).filter(|_| self.has_format_8());
+                let since = known.map_or(since, |known| known.since.max(since));
                 if head.disconnected_since.len() < DISCONNECTED_MAX && !head.series.is_empty() {
                     let earliest = head.disconnected_since.entry(node).or_insert(since);
                     *earliest = since.min(*earliest);
@@ -259,17 +273,40 @@ impl Totals {
         }
 
         let now = to_epoch_secs(now.calendar());
-        let of_new_member = MemberSyncState {
-            since: if before == 0 { now } else { before },
-            serving_state: ServingState::Serving,
-        };
+        let since = if before == 0 { now } else { before };
+        let of_new_member = MemberSyncState::new(since, ServingState::Serving);
         for member in members {
             let sync_state = head.sync_states.entry(*member).or_insert(of_new_member);
             // A clock repair may have moved time backwards.
-            sync_state.since = sync_state.since.min(now);
+            sync_state.clamp_to(now);
         }
         while let Some(&node) = head.sync_states.keys().find(|node| !members.contains(node)) {
             record_removal(&mut head, node, now);
+        }
+    }
+
+    /// Records that the log entry at `now` has command batches from `nodes`.
+    pub fn record_proposers(&self, nodes: &[u64], now: Now) {
+        if !self.has_format_8() {
+            return;
+        }
+        let mut head = lock(&self.head);
+        for node in nodes {
+            if let Some(known) = head.sync_states.get_mut(node) {
+                known.contact.proposed_at = to_epoch_secs(now.calendar());
+            }
+        }
+    }
+
+    fn set_last_response(&self, node: u64, LastResponse { at, flushed_until }: LastResponse) {
+        let mut head = lock(&self.head);
+        let Some(known) = head.sync_states.get_mut(&node) else { return };
+        let flushed_until = flushed_until.min(at);
+        known.since = known.since.max(flushed_until);
+        known.contact.responded_at = known.contact.responded_at.max(at);
+        known.contact.died_at.take_if(|died_at| *died_at < at);
+        if let Some(since) = head.disconnected_since.get_mut(&node) {
+            *since = flushed_until.max(*since);
         }
     }
 
@@ -284,7 +321,11 @@ impl Totals {
             return;
         }
 
-        *known = sync_state;
+        // Every state but `Leaving` comes from the node itself, which is therefore alive.
+        let is_from_leader = sync_state.serving_state == ServingState::Leaving;
+        let died_at = known.contact.died_at.filter(|_| is_from_leader);
+        *known =
+            MemberSyncState { contact: MemberContact { died_at, ..known.contact }, ..sync_state };
         if sync_state.serving_state.has_stopped_serving() {
             head.disconnected_since.remove(&node);
         }
@@ -396,24 +437,34 @@ fn span_around_last_flush(share_holder: &QuotaShareHolder, now: Now) -> Span {
     }
 }
 
+impl SavedTotals {
+    /// Returns the span of the gap that removing `node` at `now` leaves, or `None` if the node has
+    /// no deferred writes. `died_at` takes the place of a recorded time of death.
+    pub fn removal_span(&self, node: u64, died_at: Option<u32>, now: u32) -> Option<Span> {
+        let known = self.sync_states.get(&node);
+        let serving_since = known
+            .filter(|known| !known.serving_state.has_stopped_serving())
+            .map(|known| known.since);
+        let disconnected_since = self.disconnected_since.get(&node).copied();
+        let from = serving_since.into_iter().chain(disconnected_since).min()?.min(now);
+
+        let contact = known.map(|known| known.contact).unwrap_or_default();
+        let to = match died_at.or(contact.died_at) {
+            Some(died_at) => died_at.max(contact.proposed_at).saturating_add(DEATH_MARGIN_SECS),
+            None => now.saturating_add(REMOVAL_NOTIFIED_WITHIN_SECS),
+        };
+        Some(Span { from, to: to.max(from) })
+    }
+}
+
 /// Forgets `node`. If it may have had deferred writes, records a gap in every series that was live
 /// during that time.
 fn record_removal(head: &mut SavedTotals, node: u64, now: u32) {
-    let may_have_deferred = head
-        .sync_states
-        .remove(&node)
-        .filter(|sync_state| !sync_state.serving_state.has_stopped_serving());
-    let disconnected_since = head.disconnected_since.remove(&node);
-    let Some(since) = may_have_deferred
-        .map(|sync_state| sync_state.since)
-        .into_iter()
-        .chain(disconnected_since)
-        .min()
-    else {
-        return;
-    };
+    let span = head.removal_span(node, None, now);
+    head.sync_states.remove(&node);
+    head.disconnected_since.remove(&node);
+    let Some(span) = span else { return };
 
-    let span = Span { from: since.min(now), to: now.saturating_add(REMOVAL_NOTIFIED_WITHIN_SECS) };
     for series in head.series.values_mut() {
         if series.ended_at.is_none_or(|ended_at| ended_at >= span.from) {
             series.record.gaps.insert(Gap { cause: GapCause::NodeLost, span });

@@ -4,13 +4,16 @@
 //! writes. The leader therefore marks the member as disconnected in the log, and exports of totals
 //! name it. The member clears the mark once it has reconnected and flushed. A member that shut down
 //! gracefully is not marked (see `member_sync.rs`).
+//!
+//! Every node also copies a silent member's last response into the log. That record outlasts leader
+//! changes and restarts, and bounds both the start of the member's gap and its time of death.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use tollkeeper_engine::batch::CommandBatch;
 use tollkeeper_engine::billing::totals::{
-    Gap, GapCause, GapScope, MemberSyncState, Span, TotalsEvent, to_epoch_secs,
+    Gap, GapCause, GapScope, LastResponse, MemberSyncState, Span, TotalsEvent, to_epoch_secs,
 };
 
 use crate::check::deferred_writes::{DeferredWrites, is_healthy};
@@ -19,7 +22,7 @@ use crate::{Consensus, Core, lock};
 use super::member_sync::{MemberSync, has_restarted, undecided_secs};
 
 /// How long a node without a sync state may have been partitioned before that is detected.
-const DETECTION_DELAY_SECS: u32 = 10;
+pub(super) const DETECTION_DELAY_SECS: u32 = 10;
 
 /// A connected member counts as missing if it has not renewed its sync state for this long.
 const SILENT_SECS_MAX: u32 = 60;
@@ -75,6 +78,13 @@ impl AbsenceDetector<'_> {
         {
             self.member_sync.send_events(log, &[TotalsEvent::Disconnected(log.node(), None)]);
         }
+        for (&node, known) in &sync_states {
+            if log.incarnation_of(node).is_none()
+                && let Some(response) = self.unrecorded_response(log, node, known)
+            {
+                self.member_sync.send_events(log, &[TotalsEvent::LastResponse(node, response)]);
+            }
+        }
         if log.other_leader().is_some() {
             return;
         }
@@ -98,6 +108,22 @@ impl AbsenceDetector<'_> {
                 self.record_lost_node(log, node, since);
             }
         }
+    }
+
+    /// Returns the last response that this node has received from `node`, unless the log has a
+    /// later one or does not support such records yet.
+    pub(super) fn unrecorded_response(
+        self,
+        log: &dyn Consensus,
+        node: u64,
+        known: &MemberSyncState,
+    ) -> Option<LastResponse> {
+        // After a clock repair, the response can be in the future.
+        let now = to_epoch_secs(self.core.now().calendar());
+        let response = log.last_response(node).filter(|response| response.at <= now)?;
+        let is_news = response.at > known.last_contact()
+            || response.flushed_until.min(response.at) > known.since;
+        (is_news && self.core.state.totals().has_format_8()).then_some(response)
     }
 
     /// Records a gap for a node that was removed without a sync state, as happens while a member

@@ -11,6 +11,10 @@
 //! | when the leader has asked it to leave, after flushing | `Left` |
 //!
 //! These events are never queued or saved, because they would be stale later.
+//!
+//! Renewals are rare, so that an idle cluster writes few entries. A member also reports the same
+//! time in its status, once per second. If the member falls silent, its peers copy the last report
+//! into the log (see `absence_detector.rs`), so its gap starts only seconds before the silence.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
@@ -38,6 +42,9 @@ const LEAVING_TICKS_MAX: u32 = 30;
 /// A request that has waited for less than this was submitted after the last tick.
 const RECENT_REQUEST_AGE: Nanos = Nanos::from_millis(500);
 
+/// [`RECENT_REQUEST_AGE`], rounded up.
+const RECENT_REQUEST_SECS: u32 = 1;
+
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// This node's progress in leaving the cluster. Relaxed ordering is enough, because each value is
@@ -49,6 +56,8 @@ pub(in crate::check) struct LeaveState {
     refuses_billable: AtomicBool,
     /// For how many ticks the log has shown this node as leaving.
     leaving_ticks: AtomicU32,
+    /// The Unix second that this node last reported as flushed, or 0.
+    flushed_until: AtomicU32,
 }
 
 impl LeaveState {
@@ -67,7 +76,7 @@ pub struct MemberSync<'a> {
 }
 
 impl MemberSync<'_> {
-    fn state_of(self, node: u64) -> Option<MemberSyncState> {
+    pub(in crate::check) fn state_of(self, node: u64) -> Option<MemberSyncState> {
         self.core.state.totals().lock_head().sync_states.get(&node).copied()
     }
 
@@ -114,7 +123,24 @@ impl MemberSync<'_> {
         } else {
             known.since
         };
-        MemberSyncState { since, serving_state: ServingState::Serving }
+        MemberSyncState { since, serving_state: ServingState::Serving, ..known }
+    }
+
+    /// Updates the time in this node's status up to which it has no deferred writes.
+    fn report_flushed(self, log: &dyn Consensus) {
+        let now = to_epoch_secs(self.core.now().calendar());
+        let reported = &self.leave_state.flushed_until;
+        // Check the log first, because a request moves from there to the deferred writes.
+        if log.is_in_contact()
+            && log.log_health(Some(RECENT_REQUEST_AGE)) == LogHealth::Healthy
+            && self.deferred_writes.totals_at_risk().is_empty()
+        {
+            reported.store(now.saturating_sub(RECENT_REQUEST_SECS), Ordering::Relaxed);
+        } else if reported.load(Ordering::Relaxed) > now {
+            // A clock repair has moved time backwards.
+            reported.store(0, Ordering::Relaxed);
+        }
+        log.report_flushed_until(reported.load(Ordering::Relaxed));
     }
 
     /// Renews this node's sync state when due, and advances a leave in progress. Called once per
@@ -127,6 +153,7 @@ impl MemberSync<'_> {
             return;
         };
 
+        self.report_flushed(log);
         let leave_state = self.leave_state;
         let is_leaving = matches!(known.serving_state, ServingState::Leaving | ServingState::Left);
         let leaving_ticks = if is_leaving {
@@ -148,7 +175,7 @@ impl MemberSync<'_> {
             leaving_ticks > 1 && log.log_health(Some(RECENT_REQUEST_AGE)) == LogHealth::Healthy;
         let next = match known.serving_state {
             ServingState::Stopped(_) => renewed,
-            ServingState::Serving if is_old => renewed,
+            ServingState::Serving if is_old || known.contact.died_at.is_some() => renewed,
             _ if leaving_ticks > LEAVING_TICKS_MAX => renewed,
             ServingState::Leaving if has_all_outcomes && self.is_flushed() => {
                 MemberSyncState { serving_state: ServingState::Left, ..renewed }
@@ -189,8 +216,7 @@ impl MemberSync<'_> {
 
         while self.state_of(log.node()).is_some() && !log.is_removed() && may_have_quorum(log) {
             let since = to_epoch_secs(self.core.now().calendar());
-            let stopped =
-                MemberSyncState { since, serving_state: ServingState::Stopped(incarnation) };
+            let stopped = MemberSyncState::new(since, ServingState::Stopped(incarnation));
             if is_healthy(log)
                 && self.is_flushed()
                 && self.commit_state(log, log.node(), stopped).await

@@ -12,6 +12,7 @@
 //! | [`mode_gaps`] | records a gap when a request passes a limit without a charge |
 //! | [`booked_thresholds`] | queues webhook events for split chains |
 //! | [`member_sync`], [`absence_detector`] | track which nodes may have unreplicated usage |
+//! | [`removal`] | determines the gap that removing a node leaves |
 
 pub(super) mod totals;
 
@@ -24,3 +25,5 @@ pub(super) mod booked_thresholds;
 pub(super) mod member_sync;
 
 pub(super) mod absence_detector;
+
+pub(super) mod removal;
