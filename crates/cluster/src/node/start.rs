@@ -63,6 +63,16 @@ pub struct NodeParts {
 }
 
 impl NodeParts {
+    /// Creates the statistics, with the settings that the node reports in its status.
+    fn stats(&self) -> Arc<NodeStats> {
+        let stats = NodeStats::new(&self.tuning);
+        let priorities = &self.leader_priorities;
+        stats.report.replies_early.store(self.replies_early, Ordering::Relaxed);
+        stats.report.priority.store(priorities.priority(self.local.node), Ordering::Relaxed);
+        stats.report.priorities_digest.store(priorities.digest(), Ordering::Relaxed);
+        Arc::new(stats)
+    }
+
     fn early_replies(&self, proposals: &Arc<Proposals>) -> Option<Arc<EarlyReplies>> {
         let host = Arc::clone(&self.host);
         let clocks = Arc::clone(&self.clocks);
@@ -110,14 +120,11 @@ impl ClusterNode {
     async fn start_raft(parts: NodeParts) -> io::Result<Arc<Self>> {
         let NodeParts { incarnation, timing, tuning, .. } = parts;
         let node = parts.local.node;
-        let stats = Arc::new(NodeStats::new(&tuning));
+        let stats = parts.stats();
         let proposals =
             Arc::new(Proposals::new(node, incarnation, Arc::clone(&parts.clocks), timing, tuning));
         let early_replies = parts.early_replies(&proposals);
-        stats.report.replies_early.store(early_replies.is_some(), Ordering::Relaxed);
         let priorities = parts.leader_priorities.clone();
-        stats.report.priority.store(priorities.priority(node), Ordering::Relaxed);
-        stats.report.priorities_digest.store(priorities.digest(), Ordering::Relaxed);
         let (machine, share_holder) =
             parts.state_machine(&proposals, &stats, early_replies.clone())?;
 
