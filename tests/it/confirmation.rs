@@ -56,6 +56,7 @@ impl Shop {
 
     /// Upgrades `customers` customers, each at one node and followed at once by a check at another.
     /// Asserts that no confirmed upgrade leads to overage.
+    #[allow(clippy::print_stdout, reason = "the full run reports this figure")]
     fn upgrade_and_check(&self, customers: usize, receivers: &[usize]) {
         let mut confirmed = Vec::new();
         for number in 0..customers {
@@ -151,6 +152,7 @@ fn members_of_release_0_5_0_confirm_changes_but_prevent_a_time_of_death() {
     shop.fleet.assert_tables_are_equal();
 
     shop.fleet.kill(2);
+    #[allow(clippy::disallowed_methods, reason = "servers in other processes follow this clock")]
     let died_at = jiff::Timestamp::now().to_string();
     let remove = ["cluster", "remove", "3", "--died-at", &died_at];
     for output in [shop.fleet.leader_command(&remove), shop.fleet.admin_command(1, &remove)] {

@@ -147,6 +147,7 @@ impl Shop {
     }
 
     /// Replaces a dead node, and asserts that its gap is short and explains every difference.
+    #[allow(clippy::print_stdout, reason = "the gap's length is worth reading")]
     fn replace_dead_node(&mut self, node: usize, died_at: Timestamp) {
         let old = self.numbers[node];
         let output = self.replace_with(node, &["--died-at", &died_at.to_string()]);
