@@ -1,37 +1,38 @@
-//! `tollkeeper policy`: checks, tests, shows, compares, imports and applies policies. Only `apply`
-//! and `show --running` need a server.
+//! `tollkeeper policy`: checks, tests, shows, compares, imports, applies and rolls back policies.
 
+mod apply;
 mod diff;
 mod loading;
+mod output;
+mod preview;
+mod stored;
 mod summary;
+mod watch;
 
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use crate::admin::bodies::{PolicyApplied, PolicyFile, PolicyFiles};
 use crate::policy::{
-    self, Policy, Source, TestFailure, TestOutcome, TestReport, printable, printable_lines,
-    printable_toml, version_text,
+    self, Policy, Source, TestFailure, TestOutcome, TestReport, printable_toml, version_text,
 };
 
-use super::http::{AdminClient, AdminResult};
+use super::EXIT_FAILED;
+use super::http::AdminClient;
 use super::import::ImportEnvoy;
-use super::{EXIT_FAILED, fail, warn};
 
+use apply::{Apply, Rollback};
 pub(super) use loading::{DUMMY_SEED, PolicyError, load_with_files};
 use loading::{compile, load};
-
-/// The timeout for an unresponsive node. Compiling the policy may take longer.
-const APPLY_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+use output::{print, print_warnings};
+use stored::{RUNNING, load_argument, load_stored};
 
 const EXIT_TESTS_FAILED: u8 = 1;
 
-/// Check, test, compare, import and apply policies
+/// Check, test, compare, import, apply and roll back policies
 #[derive(Args)]
 pub(super) struct PolicyCommand {
     #[command(subcommand)]
@@ -79,6 +80,7 @@ enum PolicyAction {
   tollkeeper policy show
   tollkeeper policy show policies/
   tollkeeper policy show --running
+  tollkeeper policy show 3 --source
   tollkeeper policy show --admin 10.0.0.1:7442 --source > policy.toml")]
     Show(Show),
     /// Compare two policies and show what changes for callers
@@ -87,20 +89,25 @@ enum PolicyAction {
     /// customers keep their usage or start with a full quota. Prints nothing if the policies differ
     /// only in order or notation.
     ///
+    /// Each policy is a file, a directory, `running`, or a number or version from the history.
+    /// A single argument is the new policy, and is compared with the running one.
+    ///
     /// Exits 0 on success, and 2 if a policy has errors.
     #[command(after_help = "Examples:
   tollkeeper policy diff old.toml new.toml
-  tollkeeper policy diff old/ new/ --json")]
+  tollkeeper policy diff old/ new/ --json
+  tollkeeper policy diff new.toml
+  tollkeeper policy diff 3 running")]
+    #[command(mut_arg("json", |json| json.help("Print JSON instead of text, one object per line")))]
     Diff {
-        /// File or directory of the current policy
+        /// The current policy
         #[arg(value_name = "OLD")]
         old: PathBuf,
-        /// File or directory of the new policy
+        /// The new policy
         #[arg(value_name = "NEW")]
-        new: PathBuf,
-        /// Print JSON instead of text, one object per line
-        #[arg(long)]
-        json: bool,
+        new: Option<PathBuf>,
+        #[command(flatten)]
+        node: AdminClient,
     },
     /// Convert another rate limiter's rules to a policy
     Import {
@@ -109,24 +116,35 @@ enum PolicyAction {
     },
     /// Apply a policy to a server, or to all nodes of a cluster at once
     ///
-    /// Validates the policy first, and warns if it has no limits or its tests fail. The policy is
-    /// rejected if it does not fit in the smallest node's memory. A standalone node keeps the
-    /// applied policy until its own policy files change or, without --data, until it stops.
+    /// Validates the policy first, and warns of likely mistakes. Prints what changes, and each
+    /// attribute that callers must start to send. The policy is rejected if it does not fit in the
+    /// smallest node's memory. A standalone node keeps the applied policy until its own policy
+    /// files change or, without --data, until it stops.
+    ///
+    /// Exits 0 once the policy is in effect, 1 if --watch rolled it back, and 2 on an error.
+    #[command(after_help = "Examples:
+  tollkeeper policy apply media.toml --admin 127.0.0.1:7442
+  tollkeeper policy apply policies/ --strict --watch 2min")]
+    Apply(Apply),
+    /// List the last 20 policies with their authors and times
+    ///
+    /// Any node of a cluster can respond. Requires the `admin` permission. Exits 0 on success, and
+    /// 2 on an error.
+    #[command(after_help = "Examples:
+  tollkeeper policy history
+  tollkeeper policy history --admin 10.0.0.1:7442 --json")]
+    History(AdminClient),
+    /// Apply the previous policy again, or an earlier one from the history
+    ///
+    /// Prints what changes, as `apply` does. Does not restore counters that a newer policy has
+    /// reset. Fails if somebody else changes the policy meanwhile. If the running policy is itself
+    /// a rollback, you must name the target.
     ///
     /// Exits 0 once the policy is in effect, and 2 on an error.
     #[command(after_help = "Examples:
-  tollkeeper policy apply media.toml --admin 127.0.0.1:7442
-  tollkeeper policy apply policies/ --strict")]
-    Apply {
-        /// Policy file or directory
-        #[arg(value_name = "FILE|DIR")]
-        path: PathBuf,
-        /// Reject a policy that has no limits or whose tests fail
-        #[arg(long)]
-        strict: bool,
-        #[command(flatten)]
-        node: AdminClient,
-    },
+  tollkeeper policy rollback
+  tollkeeper policy rollback 3")]
+    Rollback(Rollback),
 }
 
 #[derive(Subcommand)]
@@ -147,8 +165,9 @@ enum ImportFrom {
 
 #[derive(Args)]
 struct Show {
-    /// Policy file or directory [default: the built-in example]
-    #[arg(value_name = "FILE|DIR")]
+    /// Policy file or directory, `running`, or a number or version from `tollkeeper policy history`
+    /// [default: the built-in example]
+    #[arg(value_name = "POLICY")]
     path: Option<PathBuf>,
     /// Show the server's active policy. Implied by --admin. Requires the `admin` permission
     #[arg(long, conflicts_with = "path")]
@@ -178,9 +197,11 @@ impl PolicyCommand {
             PolicyAction::Check { sources, customers } => sources.check(customers),
             PolicyAction::Test(sources) => sources.test(),
             PolicyAction::Show(show) => show.run(),
-            PolicyAction::Diff { old, new, json } => diff::run(&old, &new, json),
+            PolicyAction::Diff { old, new, node } => diff::run(&old, new.as_deref(), &node),
             PolicyAction::Import { from: ImportFrom::Envoy(files) } => import_envoy(&files),
-            PolicyAction::Apply { path, strict, node } => apply(&path, strict, &node),
+            PolicyAction::Apply(apply) => apply.run().unwrap_or_else(|code| code),
+            PolicyAction::History(node) => stored::print_history(&node),
+            PolicyAction::Rollback(rollback) => rollback.run().unwrap_or_else(|code| code),
         }
     }
 }
@@ -267,16 +288,6 @@ impl Sources {
     }
 }
 
-fn print_warnings(policy: &Policy) {
-    let mut stderr = io::stderr().lock();
-    for warning in policy.warnings() {
-        let help = warning.help.as_deref().unwrap_or_default();
-        let warning = warning.to_string();
-        let help = printable(help);
-        let _ = writeln!(stderr, "warning: {}\n  help: {help}", printable(&warning));
-    }
-}
-
 impl Show {
     fn run(self) -> ExitCode {
         let policy = match self.load_policy() {
@@ -306,17 +317,11 @@ impl Show {
         let has_admin_flag =
             std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--admin"));
 
-        let policy = match &self.path {
-            Some(path) => load(path),
-            None if self.running || has_admin_flag => {
-                let answer = self.node.get::<PolicyFiles>("/v1/policy");
-                let files = answer.map_err(|error| error.print(&self.node))?.0.files;
-                let sources = files.iter().map(|PolicyFile { name, text }| Source { name, text });
-                compile(&sources.collect::<Vec<_>>())
-            }
-            None => compile(&[policy::BUILT_IN]),
-        };
-        policy.map_err(|error| error.print())
+        match &self.path {
+            Some(path) => load_argument(path, &self.node),
+            None if self.running || has_admin_flag => load_stored(RUNNING, &self.node),
+            None => compile(&[policy::BUILT_IN]).map_err(|error| error.print()),
+        }
     }
 }
 
@@ -331,48 +336,6 @@ fn import_envoy(files: &ImportEnvoy) -> ExitCode {
         Ok(_) => ExitCode::SUCCESS,
         Err(error) => error.print(),
     }
-}
-
-/// Returns a warning if the policy has no limits or fails its tests.
-fn apply_warning(policy: &Policy) -> Option<String> {
-    let failed = policy.run_tests().tests.iter().filter(|test| !test.failures.is_empty()).count();
-    if policy.limits().is_empty() {
-        return Some("the policy has no limits, so it would count no request".to_owned());
-    }
-    (failed > 0).then(|| {
-        format!("the policy fails {failed} of its tests; `tollkeeper policy test` shows which")
-    })
-}
-
-fn apply(path: &Path, is_strict: bool, node: &AdminClient) -> ExitCode {
-    let (policy, files) = match load_with_files(path, &DUMMY_SEED) {
-        Ok(loaded) => loaded,
-        Err(error) => return error.print(),
-    };
-
-    match apply_warning(&policy) {
-        Some(problem) if is_strict => return fail(&format!("nothing was applied: {problem}")),
-        Some(problem) => _ = writeln!(io::stderr().lock(), "warning: {problem}"),
-        None => {}
-    }
-    drop(policy);
-
-    let files = files.into_iter().map(|(name, text)| PolicyFile { name, text }).collect();
-    let body = PolicyFiles { origin: path.display().to_string(), files };
-    let answer: AdminResult<PolicyApplied> =
-        node.post_with_timeout("/v1/policy", &body, APPLY_IDLE_TIMEOUT);
-
-    if let Ok((PolicyApplied { warning, warnings, .. }, _)) = &answer {
-        if let Some(warning) = warning {
-            warn(warning);
-        }
-        for warning in warnings {
-            _ = writeln!(io::stderr().lock(), "warning: {}", printable(warning));
-        }
-    }
-    node.show(answer, |PolicyApplied { version, .. }| {
-        format!("policy {version} is in effect on all nodes that the leader can reach")
-    })
 }
 
 fn outcome_as_json(outcome: &TestOutcome) -> Value {
@@ -395,9 +358,4 @@ fn outcome_as_json(outcome: &TestOutcome) -> Value {
         })
         .collect();
     json!({ "name": name, "file": source, "line": line, "passed": passed, "failures": failures })
-}
-
-/// Writes to standard output with control characters escaped. A closed pipe is not an error.
-fn print(text: &str) {
-    let _ = write!(io::stdout().lock(), "{}", printable_lines(text));
 }

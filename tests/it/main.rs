@@ -75,6 +75,7 @@ mod permits;
 mod plans;
 mod policy;
 mod policy_coverage;
+mod policy_history;
 mod ports;
 mod power;
 mod principals;

@@ -259,7 +259,8 @@ fn the_page_describes_the_admin_port_of_a_single_node() {
         let found =
             send_and_validate(&page, daemon.admin, &method, path, &example(&page, operation));
         let needs_cluster = operation["tags"][0] == "cluster"
-            && !["/v1/cluster/clock", "/v1/cluster/forgive", "/v1/policy"].contains(&path);
+            && !["/v1/cluster/clock", "/v1/cluster/forgive"].contains(&path)
+            && !path.starts_with("/v1/policy");
         let expected = if needs_cluster || operation["tags"][0] == "tests" { 409 } else { 200 };
         assert_eq!(found.status, expected, "{method} {path}: {found:?}");
     }
@@ -321,7 +322,9 @@ fn the_page_describes_the_routes_of_a_cluster() {
         let body = example(&page, &page["paths"][path]["post"]);
         succeed(&fleet, "POST", path, &|| body.parse().unwrap());
     }
-    succeed(&fleet, "GET", "/v1/cluster", &|| json!({}));
+    for path in ["/v1/cluster", "/v1/policy/history", "/v1/policy/traffic"] {
+        succeed(&fleet, "GET", path, &|| json!({}));
+    }
     succeed(&fleet, "POST", "/v1/cluster/remove", &|| json!({ "node": 2 - fleet.leader() }));
 
     for (_, path, operation) in operations(&page, "--admin") {

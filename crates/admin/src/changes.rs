@@ -104,6 +104,7 @@ pub(super) fn change_response(change: ChangeResult) -> HttpResponse {
         ChangeResult::Batch(_) | ChangeResult::Credits(_) => respond_json(&Map::new()),
         ChangeResult::Policy(to) => respond_json(&PolicyApplied {
             version: version_text(to),
+            sequence: None,
             warning: None,
             warnings: Vec::new(),
         }),

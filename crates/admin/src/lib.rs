@@ -102,7 +102,7 @@ use tollkeeper_policy::{Permissions, Principals};
 use tollkeeper_service::{Connections, Service, SharedDecider, TakenSnapshot, TokenValidity};
 
 use blocking::BlockingQueue;
-use bodies::{BATCH_BYTES_MAX, Status};
+use bodies::{BATCH_BYTES_MAX, POLICY_BODY_BYTES_MAX, Status};
 
 pub use console::{Bar, STYLE, bar_chart, render_message, stat_tile};
 pub use joining::JoiningPort;
@@ -118,10 +118,6 @@ const CONNECTIONS_MAX: u64 = 256;
 const SLOTS: usize = 240;
 
 const _: () = assert!((SLOTS as u64) < CONNECTIONS_MAX);
-
-/// The maximum size of a body that contains a policy. A log entry holds less, and the difference
-/// allows for JSON escapes.
-const POLICY_BODY_BYTES_MAX: usize = 1 << 20;
 
 const LIMITS: PortLimits = PortLimits {
     head_bytes: 16 * 1024,
@@ -224,6 +220,8 @@ impl Port for AdminPort {
         HttpRoute::change("/v1/cluster/forgive", &cluster::forgive),
         HttpRoute::change("/v1/test/reset", &for_tests::reset),
         HttpRoute::change("/v1/test/advance", &for_tests::advance),
+        HttpRoute::get("/v1/policy/history", &policy::history).requires(Permissions::ADMIN),
+        HttpRoute::get("/v1/policy/traffic", &policy::traffic).requires(Permissions::ADMIN),
         HttpRoute::get("/v1/policy", &policy::policy).requires(Permissions::ADMIN),
         HttpRoute::change("/v1/policy", &policy::set_policy)
             .with_body_bytes_max(POLICY_BODY_BYTES_MAX),

@@ -1,30 +1,78 @@
-//! Handlers for `/v1/policy`, which read and replace the active policy.
+//! Handlers for `/v1/policy`, which read and replace the active policy, and list the earlier ones.
 
+use hyper::StatusCode;
 use tollkeeper_engine::batch::SubmitError;
+use tollkeeper_engine::time::UtcTime;
 use tollkeeper_frontends::http::request::HttpRequest;
-use tollkeeper_frontends::http::response::{HttpResult, respond_json};
-use tollkeeper_policy::{ChangeResult, version_text};
-use tollkeeper_service::in_doubt_text;
+use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
+use tollkeeper_policy::{ChangeResult, format_time, version_text};
+use tollkeeper_service::observe::activity::ClusterResult;
+use tollkeeper_service::{Author, PolicyMetadata, PolicySubmission, StoredPolicy, in_doubt_text};
 
 use super::AdminPort;
-use super::bodies::{PolicyApplied, PolicyFile, PolicyFiles};
+use super::bodies::{
+    ApplyPolicyRequest, PolicyApplied, PolicyFile, PolicyFiles, PolicyHistoryEntry,
+    PolicyHistoryReport, PolicyTrafficReport,
+};
 use super::changes::change_response;
 use super::cluster::refusal_error;
-use super::input::deserialize;
+use super::input::{deserialize, invalid_request};
 
-pub(super) async fn policy(port: &AdminPort, _: HttpRequest) -> HttpResult {
-    let loaded = port.service.loaded();
-    let files =
-        loaded.policy.sources().iter().cloned().map(|(name, text)| PolicyFile { name, text });
-    Ok(respond_json(&PolicyFiles { origin: loaded.origin.clone(), files: files.collect() }))
+/// A longer `who` is truncated.
+const WHO_BYTES_MAX: usize = 128;
+
+/// Responds with the active policy, or with the stored policy that `?sequence=` selects.
+pub(super) async fn policy(port: &AdminPort, request: HttpRequest) -> HttpResult {
+    let Some(sequence) = request.parameter("sequence") else {
+        let loaded = port.service.loaded();
+        return Ok(respond_json(&policy_files(&loaded.origin, loaded.policy.sources())));
+    };
+    let sequence = str::from_utf8(&sequence).ok().and_then(|text| text.parse::<u64>().ok());
+    let sequence = sequence.ok_or_else(|| invalid_request("`sequence` must be a whole number"))?;
+
+    let history = port.service.policies().history();
+    let Some(stored) = history.entries().find(|stored| stored.sequence == sequence) else {
+        let message = format!("the history has no policy number {sequence}");
+        return Err(HttpError::new(StatusCode::NOT_FOUND, "NOT_FOUND", message));
+    };
+    Ok(respond_json(&policy_files(&stored.origin, &stored.texts)))
+}
+
+fn policy_files(origin: &str, texts: &[(String, String)]) -> PolicyFiles {
+    let files = texts.iter().cloned().map(|(name, text)| PolicyFile { name, text });
+    PolicyFiles { origin: origin.to_owned(), files: files.collect() }
+}
+
+pub(super) async fn history(port: &AdminPort, _: HttpRequest) -> HttpResult {
+    let entry = |stored: &StoredPolicy| PolicyHistoryEntry {
+        sequence: stored.sequence,
+        version: version_text(stored.version),
+        author: Some(stored.author.clone()).filter(|author| !author.is_empty()),
+        applied_at: stored.applied_at_nanos.map(UtcTime::from_nanos).map(format_time),
+        origin: stored.origin.clone(),
+    };
+    // Check first, because a disabled history does not number its changes.
+    let disabled = port.service.policies().history_blocker();
+    let policies = port.service.policies().history().entries().rev().map(entry).collect();
+    Ok(respond_json(&PolicyHistoryReport { policies, disabled }))
+}
+
+pub(super) async fn traffic(port: &AdminPort, _: HttpRequest) -> HttpResult {
+    let ClusterResult { value, unresponsive } = port.service.cluster_query().policy_traffic().await;
+    let sequence = port.service.policies().history().sequence();
+    Ok(respond_json(&PolicyTrafficReport { sequence, nodes: value, unresponsive }))
 }
 
 pub(super) async fn set_policy(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let PolicyFiles { origin, files } = deserialize(&request)?;
+    let ApplyPolicyRequest { origin, files, who, replaces } = deserialize(&request)?;
     let texts = files.into_iter().map(|file| (file.name, file.text)).collect();
+    let author = author_text(&request.author(), who.as_deref().unwrap_or_default());
+    let metadata = PolicyMetadata { author, replaces };
+    let submission = PolicySubmission { origin: origin.clone(), texts, metadata };
+
     let before = version_text(port.service.loaded().policy.version());
     let log = |after| request.audit(&port.service, "policy".to_owned(), before, after);
-    let applied = port.service.policies().apply(origin.clone(), texts)?.await;
+    let applied = port.service.policies().apply(submission)?.await;
     match &applied {
         Ok(Ok(ChangeResult::Policy(after))) => {
             log(format!("{} from {origin}", version_text(*after)));
@@ -35,7 +83,22 @@ pub(super) async fn set_policy(port: &AdminPort, request: HttpRequest) -> HttpRe
 
     let applied = applied?.map_err(|error| refusal_error(error.to_string()))?;
     let ChangeResult::Policy(version) = applied else { return Ok(change_response(applied)) };
-    let warning = port.service.snapshots().storage_warning().map(str::to_owned);
-    let warnings = port.service.sampler().forward_auth_warnings();
-    Ok(respond_json(&PolicyApplied { version: version_text(version), warning, warnings }))
+    let history = port.service.policies().history();
+    let stored = history.entries().rfind(|stored| stored.version == version);
+    Ok(respond_json(&PolicyApplied {
+        version: version_text(version),
+        sequence: stored.filter(|_| history.has_recorded_changes()).map(|stored| stored.sequence),
+        warning: port.service.snapshots().storage_warning().map(str::to_owned),
+        warnings: port.service.sampler().forward_auth_warnings(),
+    }))
+}
+
+/// Formats an author as `ada (ops at 10.0.0.1)`. The server cannot verify `who`, so the text always
+/// has the principal and the address.
+fn author_text(author: &Author, who: &str) -> String {
+    let client = format!("{} at {}", author.principal, author.address);
+    match &who[..who.floor_char_boundary(WHO_BYTES_MAX)] {
+        "" => client,
+        who => format!("{who} ({client})"),
+    }
 }

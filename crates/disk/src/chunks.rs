@@ -61,6 +61,13 @@ impl LazyChunks {
         Self { format, ..Self::new(move |sink| sink(&first).and_then(|()| producer(sink))) }
     }
 
+    /// Prepends bytes that are computed only when the sequence is read.
+    #[must_use]
+    pub fn with_lazy_prefix(self, first: impl Fn() -> Vec<u8> + Send + Sync + 'static) -> Self {
+        let Self { producer, format } = self;
+        Self { format, ..Self::new(move |sink| sink(&first()).and_then(|()| producer(sink))) }
+    }
+
     /// Passes each chunk to `sink`, and stops at the first error.
     pub fn write_to(&self, sink: Sink<'_>) -> io::Result<()> {
         (self.producer)(sink)

@@ -21,10 +21,11 @@ pub const NODE_FILE: &str = "node";
 pub(super) const EMPTIED_MARKER: &str = "emptied";
 
 /// The top-level files, other than snapshots.
-const FILES: [&str; 9] = [
+const FILES: [&str; 10] = [
     INSTANCE,
     "changes",
     "applied-policy",
+    "policy-history",
     "addresses",
     "budgets",
     "notices.jsonl",
@@ -34,10 +35,11 @@ const FILES: [&str; 9] = [
     NODE_FILE,
 ];
 
-const TEMP_FILES: [&str; 8] = [
+const TEMP_FILES: [&str; 9] = [
     "instance.tmp",
     "changes.tmp",
     "applied-policy.tmp",
+    "policy-history.tmp",
     "addresses.tmp",
     "budgets.new",
     "notices.tmp",

@@ -7,7 +7,7 @@
 
 use std::fs;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use tollkeeper_disk::InstanceFile;
@@ -16,10 +16,14 @@ use tollkeeper_engine::key::Seed;
 use tollkeeper_platform::clock;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::{ChangeResult, IdAllocationError, LoadErrors, Policy};
-use tollkeeper_service::{NoCapacity, NodeError, ReplaceError, Service, check_balances, lock};
+use tollkeeper_service::{
+    NoCapacity, NodeError, PolicyConflict, PolicyMetadata, PolicySubmission, ReplaceError, Service,
+    check_balances, lock,
+};
 
 use super::StartError;
 use super::config::Config;
+use super::policy_history;
 use super::policy_sources::PolicySources;
 use super::snapshotter::{save_new_series, series_ids};
 
@@ -84,6 +88,8 @@ pub(super) enum ApplyError {
     IdAllocation(#[from] IdAllocationError),
     #[error("{0}")]
     Refused(#[from] ReplaceError),
+    #[error("{0}")]
+    Conflict(#[from] PolicyConflict),
     #[error("cannot change {FILE_NAME} in the data directory: {0}")]
     Disk(#[from] io::Error),
     #[error("{0}")]
@@ -153,11 +159,11 @@ impl AppliedPolicy {
     pub(super) fn register(self: &Arc<Self>, service: &Arc<Service>) {
         let applied = Arc::clone(self);
         let weak = Arc::downgrade(service);
-        service.policies().set_apply_fn(Box::new(move |origin, files| {
+        service.policies().set_apply_fn(Box::new(move |submission| {
             let applied = Arc::clone(&applied);
             let service = weak.upgrade();
             let work =
-                tokio::task::spawn_blocking(move || Some(applied.apply(&*service?, origin, files)));
+                tokio::task::spawn_blocking(move || Some(applied.apply(&*service?, submission)));
             Box::pin(async {
                 let result = work.await.ok().flatten().ok_or(SubmitError::Stopping)?;
                 Ok(result.map(ChangeResult::Policy).map_err(NodeError::new))
@@ -166,17 +172,14 @@ impl AppliedPolicy {
     }
 
     /// Compiles, saves and activates a policy, and returns its version. Blocks on disk I/O.
-    fn apply(
-        &self,
-        service: &Service,
-        origin: String,
-        files: Vec<(String, String)>,
-    ) -> Result<u64, ApplyError> {
+    fn apply(&self, service: &Service, submission: PolicySubmission) -> Result<u64, ApplyError> {
+        let PolicySubmission { origin, texts: files, metadata } = submission;
         if service.change_queue().is_disk_full() {
             return Err(ApplyError::NoCapacity(NoCapacity::DiskFull));
         }
 
         let mut local_files = lock(&self.local_files);
+        service.policies().history().check(&metadata)?;
         let policy = service.memory().compile_policy(&files).map_err(ApplyError::Invalid)?;
         let version = policy.version();
         let origin = format!("{origin}, by `policy apply`");
@@ -210,6 +213,7 @@ impl AppliedPolicy {
         }
 
         local_files.are_replaced = true;
+        policy_history::record_active(self.data(), service, metadata);
         save_new_series(service, &series);
         Ok(version)
     }
@@ -233,6 +237,7 @@ impl AppliedPolicy {
 
         let series = series_ids(service.state());
         service.policies().reload(policy, origin, clock::wall_now())?;
+        policy_history::record_active(self.data(), service, PolicyMetadata::default());
         let before =
             core::mem::replace(&mut *local_files, LocalFiles { version, are_replaced: false });
         if before.are_replaced {
@@ -241,6 +246,11 @@ impl AppliedPolicy {
         }
         save_new_series(service, &series);
         Ok(())
+    }
+
+    /// Returns the data directory, if the node has one.
+    fn data(&self) -> Option<&Path> {
+        self.file.as_deref()?.parent()
     }
 
     /// Durably replaces the file, or deletes it if `saved` is `None`.

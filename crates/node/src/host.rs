@@ -16,9 +16,10 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use tollkeeper_cluster::change::{Change, ChangeDecodeError, PolicyChange, PolicyStep};
-use tollkeeper_cluster::versions::apply_version_for_change;
+use tollkeeper_cluster::versions::{CORRECTIONS_APPLY_VERSION, apply_version_for_change};
 use tollkeeper_cluster::{
-    Audit, ChangeRefusal, Host, HostReason, LoadedRecords, RestoreError, SavedRecords, wire,
+    Audit, ChangeRefusal, Host, HostReason, LoadedRecords, RestoreError, SavedRecords,
+    active_version, wire,
 };
 use tollkeeper_disk::{Format, InstanceIdentity, LazyChunks, LimitName, encode_records};
 use tollkeeper_engine::billing::totals::to_epoch_secs;
@@ -32,13 +33,15 @@ use tollkeeper_engine::time::{Now, Timestamp};
 use tollkeeper_platform::clock::{self, Clock};
 use tollkeeper_policy::{ChangeResult, IdRegistry, OperatorChange, OperatorRecords};
 use tollkeeper_service::observe::activity::{HISTORY_TIMEOUT, PeerRequest, PeerResponse};
-use tollkeeper_service::{LoadedPolicy, PreparedPolicy, ReplaceError, Service, lock};
+use tollkeeper_service::{
+    LoadedPolicy, PolicyHistory, PolicyMetadata, PreparedPolicy, ReplaceError, Service, lock,
+};
 
-use crate::policy_sources::PolicySources;
+use crate::policy_sources::{PolicySources, read_metadata};
 use crate::{StartError, load_policy};
 
 use error::HostError;
-use saved_state::{NO_POLICY, SavedState, encode_saved_state};
+use saved_state::{NO_POLICY, SavedState, decode_history, encode_history, encode_saved_state};
 
 /// An adapter that applies the Raft log to a [`Service`].
 pub struct ServiceHost {
@@ -61,17 +64,18 @@ struct PrecompiledPolicy {
 /// A decoded change from the Raft log.
 pub(crate) enum LoggedChange {
     /// Activates a policy.
-    Policy(PolicySources),
+    Policy(PolicySources, PolicyMetadata),
     /// Announces a policy, so that nodes can compile it in advance.
     Announcement(PolicySources),
     Operator(OperatorChange),
 }
 
-/// The policy and operator records of a snapshot, ready to activate.
-struct SavedPolicy {
+/// A policy from a log entry or a snapshot, ready to activate.
+struct PolicyState {
     policy: PreparedPolicy,
     sources: PolicySources,
     ids: IdRegistry,
+    history: PolicyHistory,
 }
 
 impl ServiceHost {
@@ -165,15 +169,49 @@ impl ServiceHost {
         precompiled.unwrap_or_else(|| prepare_policy(sources, &self.service, self.ids()))
     }
 
+    /// Returns whether the log has established that all members record the policy history.
+    pub(crate) fn is_history_enabled(&self) -> bool {
+        active_version(self) >= CORRECTIONS_APPLY_VERSION
+    }
+
+    /// Applies the log entry that activates `sources`.
+    ///
+    /// Until the history is enabled, it has only the active policy, and preconditions are ignored
+    /// as in older releases. All nodes thus start from the same history, whenever each was
+    /// upgraded.
+    fn apply_policy(
+        &self,
+        sources: PolicySources,
+        metadata: PolicyMetadata,
+        now: Now,
+    ) -> Result<ChangeResult, ChangeRefusal> {
+        let mut history = PolicyHistory::default();
+        let is_enabled = self.is_history_enabled();
+        if is_enabled {
+            history = self.service.policies().history();
+            history.check(&metadata).map_err(invalid_change)?;
+        }
+        if self.sources().as_ref() == Some(&sources) {
+            return Ok(ChangeResult::Policy(sources.version()));
+        }
+
+        let policy = self.get_or_compile(&sources).map_err(invalid_change)?;
+        let metadata = if is_enabled { metadata } else { PolicyMetadata::default() };
+        let applied_at_nanos = is_enabled.then_some(now.utc.as_nanos());
+        history.record(sources.clone().into_submission(metadata), applied_at_nanos);
+        self.activate_policy(PolicyState { policy, sources, ids: self.ids(), history }, now)
+            .map_err(invalid_change)
+    }
+
     fn activate_policy(
         &self,
-        policy: PreparedPolicy,
-        sources: PolicySources,
+        policy_state: PolicyState,
         now: Now,
-        id_registry: IdRegistry,
     ) -> Result<ChangeResult, ReplaceError> {
+        let PolicyState { policy, sources, ids, history } = policy_state;
         let version = policy.version();
-        self.service.policies().replace(policy, sources.origin, now.utc, id_registry)?;
+        self.service.policies().replace(policy, sources.origin, now.utc, ids)?;
+        self.service.policies().set_history(history);
         // Pairs with the `Acquire` load in `has_policy`.
         self.has_policy.store(true, Ordering::Release);
         Ok(ChangeResult::Policy(version))
@@ -181,17 +219,24 @@ impl ServiceHost {
 
     /// Decodes and compiles the output of [`Host::save_records`]. Returns `None` if the log had not
     /// yet supplied a policy.
-    fn decode_saved(&self, bytes: &[u8]) -> Result<Option<SavedPolicy>, HostError> {
+    fn decode_saved(&self, bytes: &[u8]) -> Result<Option<PolicyState>, HostError> {
         let Some(SavedState { sources, ids, changes }) = SavedState::decode(bytes)? else {
             return Ok(None);
         };
         let policy = sources.compile(self.state().seed())?;
         let mut records = OperatorRecords::default();
+        let mut history = PolicyHistory::default();
         for change in changes {
-            records.replay(change?);
+            let change = change?;
+            match decode_history(&change) {
+                Some(saved) => history = saved?,
+                None => records.replay(change),
+            }
         }
+        // A snapshot may have no history, or a standalone node's from just before the last change.
+        history.record(sources.clone().into_submission(PolicyMetadata::default()), None);
         let policy = PreparedPolicy::from_snapshot(policy, ids.clone(), records)?;
-        Ok(Some(SavedPolicy { policy, sources, ids }))
+        Ok(Some(PolicyState { policy, sources, ids, history }))
     }
 }
 
@@ -223,7 +268,7 @@ pub(crate) fn decode_logged_change(bytes: &[u8]) -> Result<LoggedChange, HostErr
             let sources = PolicySources::decode(&mut files).ok_or(ChangeDecodeError::Incomplete)?;
             Ok(match step {
                 PolicyStep::Announce => LoggedChange::Announcement(sources),
-                PolicyStep::Activate => LoggedChange::Policy(sources),
+                PolicyStep::Activate => LoggedChange::Policy(sources, read_metadata(files)),
             })
         }
     }
@@ -292,13 +337,7 @@ impl Host for ServiceHost {
     fn apply_change(&self, change: &[u8], now: Now) -> Result<ChangeResult, ChangeRefusal> {
         match decode_logged_change(change).map_err(undecodable_change)? {
             LoggedChange::Announcement(sources) => Ok(self.announce(sources)),
-            LoggedChange::Policy(sources) if self.sources().as_ref() == Some(&sources) => {
-                Ok(ChangeResult::Policy(sources.version()))
-            }
-            LoggedChange::Policy(sources) => {
-                let policy = self.get_or_compile(&sources).map_err(invalid_change)?;
-                self.activate_policy(policy, sources, now, self.ids()).map_err(invalid_change)
-            }
+            LoggedChange::Policy(sources, metadata) => self.apply_policy(sources, metadata, now),
             LoggedChange::Operator(mut change) => {
                 if let OperatorChange::Credits(orders) = &mut change {
                     orders.at = to_epoch_secs(now.calendar());
@@ -317,6 +356,8 @@ impl Host for ServiceHost {
     }
 
     fn save_records(&self) -> SavedRecords {
+        // Read before the policy, so that the history is never the newer of the two.
+        let history = self.service.policies().history();
         let loaded = self.service.loaded_arc();
         let policy = loaded.policy.version();
         let sources = self.has_policy().then(|| PolicySources::from_loaded(&loaded));
@@ -330,7 +371,11 @@ impl Host for ServiceHost {
                     _ => Format::Seven,
                 };
                 let head = encode_saved_state(&sources, &id_registry, [].into_iter());
-                encode_records(records).with_prefix(head).with_min_format(format)
+                let mut bytes = encode_records(records);
+                if history.has_recorded_changes() {
+                    bytes = bytes.with_lazy_prefix(move || encode_history(&history));
+                }
+                bytes.with_prefix(head).with_min_format(format)
             }
             None => LazyChunks::default().with_prefix(vec![NO_POLICY]),
         };
@@ -346,8 +391,8 @@ impl Host for ServiceHost {
 
     fn restore_records(&self, records: LoadedRecords, now: Now) -> Result<(), RestoreError> {
         let saved = records.downcast().map_err(|_| RestoreError::OtherHost)?;
-        if let Some(SavedPolicy { policy, sources, ids }) = *saved {
-            self.activate_policy(policy, sources, now, ids)
+        if let Some(policy_state) = *saved {
+            self.activate_policy(policy_state, now)
                 .map_err(|error| RestoreError::Invalid(HostReason::new(error)))?;
         }
         Ok(())
@@ -425,7 +470,7 @@ mod tests {
             let [precompiled, change] =
                 changes.map(|change| decode_logged_change(&change).unwrap());
             assert!(matches!(precompiled, LoggedChange::Announcement(it) if it == sources));
-            assert!(matches!(change, LoggedChange::Policy(it) if it == sources));
+            assert!(matches!(change, LoggedChange::Policy(it, _) if it == sources));
         }
     }
 }

@@ -30,6 +30,7 @@ mod memory_limit;
 mod open_files;
 mod persistence;
 mod policy_files;
+mod policy_history;
 mod policy_sources;
 mod port_access;
 mod ports;
@@ -226,6 +227,7 @@ fn run_standalone(
         ShutdownSignals::listen()?
     };
     let directory = directory.map(|directory| (directory, restored));
+    policy_history::restore(config.settings.data.as_deref(), &service);
     applied.register(&service);
     runtime.block_on(serve(setup, service, directory, Some(applied), None, &mut shutdown, ready))
 }

@@ -6,7 +6,7 @@ use tollkeeper_cluster::change::{PolicyChange, PolicyStep};
 use tollkeeper_cluster::entry::CHANGE_BYTES_MAX;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_policy::{LoadErrors, Policy, Source};
-use tollkeeper_service::LoadedPolicy;
+use tollkeeper_service::{LoadedPolicy, PolicyMetadata, PolicySubmission};
 
 /// The source files of a policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,6 +29,10 @@ impl PolicySources {
         Self { origin: loaded.origin.clone(), texts: loaded.policy.sources().to_vec() }
     }
 
+    pub(crate) fn into_submission(self, metadata: PolicyMetadata) -> PolicySubmission {
+        PolicySubmission { origin: self.origin, texts: self.texts, metadata }
+    }
+
     /// Returns the version that the policy will have, without compiling it.
     pub(crate) fn version(&self) -> u64 {
         Policy::version_of(self.texts.iter().map(|(_, text)| text.as_str()))
@@ -47,8 +51,23 @@ impl PolicySources {
     ///
     /// Fails if the change does not fit in one log entry.
     pub fn to_change(&self, step: PolicyStep, language: u8) -> Result<Bytes, PolicyTooLong> {
+        self.to_change_with(step, language, &PolicyMetadata::default())
+    }
+
+    /// Encodes the policy like [`Self::to_change`], followed by `metadata`. Older releases ignore
+    /// the bytes after the sources.
+    pub(crate) fn to_change_with(
+        &self,
+        step: PolicyStep,
+        language: u8,
+        metadata: &PolicyMetadata,
+    ) -> Result<Bytes, PolicyTooLong> {
         let mut files = Vec::new();
         self.encode(&mut files);
+        if *metadata != PolicyMetadata::default() {
+            put_text(&mut files, &metadata.author);
+            files.extend(metadata.replaces.into_iter().flat_map(u64::to_le_bytes));
+        }
         let change = PolicyChange { step, language, files: &files }.encode();
         if change.len() > CHANGE_BYTES_MAX {
             return Err(PolicyTooLong { bytes: change.len() });
@@ -82,6 +101,12 @@ impl PolicySources {
         }
         Some(Self { origin, texts })
     }
+}
+
+/// Decodes the bytes that follow the sources in a log entry. Older releases write none.
+pub(crate) fn read_metadata(mut bytes: &[u8]) -> PolicyMetadata {
+    let Some(author) = read_text(&mut bytes) else { return PolicyMetadata::default() };
+    PolicyMetadata { author, replaces: bytes.try_get_u64_le().ok() }
 }
 
 /// Appends the length of `text` as a little-endian `u32`, then its bytes.

@@ -70,6 +70,9 @@ pub use compiled::{BUILT_IN, IdentityHashes, LimitInfo, Policy, Source, version_
 pub use compiled_test::Test;
 pub use datetime::month::Month;
 pub use datetime::{format_time, parse_time};
+pub use describe::attribute_changes::{
+    RenamedAttribute, RequiredAttribute, newly_required_attributes, renamed_attributes,
+};
 pub use describe::diff::{Change, ChangeKind, CounterEffect, diff, render_changes};
 pub use describe::example_requests::{ExampleCustomer, ExampleRequest};
 #[cfg(any(test, feature = "testing"))]

@@ -30,6 +30,7 @@ use tollkeeper_policy::{ChangeResult, OperatorChange};
 use tollkeeper_redis::early::EarlyReplyStore;
 
 use super::observe::activity::{DiskReport, PeerRequest, PeerResponse, Stage, StageTotals};
+use super::policy_history::PolicySubmission;
 use super::{Author, ClusterStatus, Core};
 
 /// The cluster that this node has joined. Empty on a standalone node.
@@ -162,6 +163,8 @@ pub enum GatedChange {
     Increx,
     /// The revocation of part of a grant.
     PartialRevocation,
+    /// A policy change that is recorded in the history, and may have a precondition.
+    PolicyHistory,
 }
 
 /// This node's view of its cluster. The default methods describe a standalone node.
@@ -381,9 +384,8 @@ pub trait ClusterControl: Peers {
     /// this node has applied. Returns the voters that did not confirm.
     fn confirm_changes(&self) -> ClusterFuture<Vec<u64>>;
 
-    /// Activates a policy on all nodes. `origin` says where it came from, and `texts` has the name
-    /// and content of each file.
-    fn apply_policy(&self, origin: String, texts: Vec<(String, String)>) -> ChangeReply;
+    /// Activates a policy on all nodes.
+    fn apply_policy(&self, submission: PolicySubmission) -> ChangeReply;
 
     /// Adds a learner with the peer address `peer`. Does nothing if the node already is a learner.
     ///

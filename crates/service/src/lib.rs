@@ -38,6 +38,8 @@ mod cluster;
 
 pub mod budget;
 
+mod policy_history;
+
 mod headroom;
 
 mod redis_discovery;
@@ -125,6 +127,9 @@ pub use operator::snapshots::{
 pub use operator::submit::{AppliedRow, RowsError};
 pub use operator::write_offs::ForgiveError;
 pub use outcome_counts::OutcomeCounts;
+pub use policy_history::{
+    PolicyConflict, PolicyHistory, PolicyMetadata, PolicySubmission, StoredPolicy,
+};
 pub use redis_discovery::{DiscoveryClient, DiscoveryMode, LIBRARY_NAME_BYTES_MAX};
 pub use redis_state::{RedisNode, RedisState, RoleChange};
 pub use tollkeeper_redis::early::EarlyReplyStore;

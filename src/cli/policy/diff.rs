@@ -3,53 +3,34 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use serde_json::{Value, json};
+use crate::cli::http::AdminClient;
+use crate::policy::{self, ErrorCode};
 
-use crate::cli::EXIT_FAILED;
-use crate::cli::legacy::with_diff_fields;
-use crate::policy::{self, ChangeKind, CounterEffect};
+use super::output::{print, print_load_warning};
+use super::preview::Preview;
+use super::stored::{RUNNING, load_argument, load_stored};
 
-use super::loading::load;
-use super::print;
-
-pub(super) fn run(old: &Path, new: &Path, json: bool) -> ExitCode {
-    let (old, new) = match (load(old), load(new)) {
-        (Ok(old), Ok(new)) => (old, new),
-        (old, new) => {
-            for error in [old.err(), new.err()].into_iter().flatten() {
-                error.print();
-            }
-            return ExitCode::from(EXIT_FAILED);
-        }
+/// Compares `first` with `second`, or else the running policy with `first`.
+pub(super) fn run(first: &Path, second: Option<&Path>, node: &AdminClient) -> ExitCode {
+    let loaded = match second {
+        Some(second) => [load_argument(first, node), load_argument(second, node)],
+        None => [load_stored(RUNNING, node), load_argument(first, node)],
+    };
+    let (old, new) = match loaded {
+        [Ok(old), Ok(new)] => (old, new),
+        [Err(code), _] | [_, Err(code)] => return code,
     };
 
-    let changes = policy::diff(&old, &new);
-    let as_json = |change| with_diff_fields(change_as_json(change), change, &old, &new);
-    print(&if json {
-        changes.iter().map(|change| format!("{}\n", as_json(change))).collect()
+    let preview = Preview::new(&old, &new);
+    let warnings = new.warnings().iter();
+    warnings
+        .filter(|warning| warning.code == ErrorCode::UnknownAttribute)
+        .for_each(print_load_warning);
+    preview.warn_of_renames();
+    print(&if node.json {
+        preview.changes_as_json().iter().map(|change| format!("{change}\n")).collect()
     } else {
-        policy::render_changes(&changes)
+        policy::render_changes(&preview.changes)
     });
     ExitCode::SUCCESS
-}
-
-fn change_as_json(change: &policy::Change) -> Value {
-    let policy::Change { api, section, name, kind, details, counters } = change;
-    let kind = match kind {
-        ChangeKind::Added => "added",
-        ChangeKind::Removed => "removed",
-        ChangeKind::Changed => "changed",
-    };
-    let (counters, windows) = match counters {
-        None => (None, &[][..]),
-        Some(CounterEffect::Kept) => (Some("kept"), &[][..]),
-        Some(CounterEffect::Reset(_)) => (Some("new"), &[][..]),
-        Some(CounterEffect::PartlyReset(windows)) => (Some("partly new"), windows.as_slice()),
-        Some(CounterEffect::Removed) => (Some("gone"), &[][..]),
-    };
-
-    json!({
-        "api": api, "what": section, "name": name, "change": kind, "details": details,
-        "counters": counters, "new_windows": windows,
-    })
 }

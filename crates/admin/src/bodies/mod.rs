@@ -52,17 +52,21 @@ pub use overrides::{
     OverrideList, OverrideReport, OverrideSelector, SetOutageOverride, SetOutageOverrideResponse,
     SetOverride, SetOverrideResponse,
 };
-pub use policy::{PolicyApplied, PolicyFile, PolicyFiles};
+pub use policy::{
+    ApplyPolicyRequest, POLICY_BODY_BYTES_MAX, PolicyApplied, PolicyFile, PolicyFiles,
+    PolicyHistoryEntry, PolicyHistoryReport, PolicyTrafficReport,
+};
 pub use principals::{PrincipalList, PrincipalReport, PutPrincipal, RemovePrincipal};
 pub use status::{
     CertificateStatus, CountAndRate, LimitStatus, MemoryStatus, MissingAttribute, PolicyStatus,
     ReloadFailure, RuleStatus, Status, Utilization,
 };
 pub use tollkeeper_service::observe::activity::{
-    Forecast, Lookback, Rates, ShareReport, UnmatchedTarget,
+    Forecast, Lookback, PolicyTraffic, Rates, RequestCounts, ShareReport, TrafficCounts,
+    UnmatchedTarget,
 };
 pub use tollkeeper_service::{
-    ClusterStatus, NewCluster, PriorityTransfer, Promotion, SnapshotReport,
+    ClusterStatus, NewCluster, PolicyConflict, PriorityTransfer, Promotion, SnapshotReport,
 };
 pub use top::{
     DecisionPathRow, DecisionReport, LimitLoad, NodeRow, OffenderRow, StageKind, StageReport,

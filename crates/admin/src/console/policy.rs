@@ -1,17 +1,19 @@
-//! The policy page, which shows the active policy, explains requests and compares policies.
+//! The policy page, which shows the active policy and its history, explains requests and compares
+//! policies.
 
 use std::sync::Arc;
 
 use maud::{Markup, html};
 use serde_json::{Map, Value};
 use tollkeeper_engine::key::Seed;
+use tollkeeper_engine::time::UtcTime;
 use tollkeeper_frontends::Access;
 use tollkeeper_frontends::http::check_request::CheckRequest;
 use tollkeeper_frontends::http::json::Fields;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::HttpResult;
 use tollkeeper_policy::{ChangeKind, Permissions, Policy, Source, diff, version_text};
-use tollkeeper_service::LoadedPolicy;
+use tollkeeper_service::{LoadedPolicy, PolicyHistory};
 
 use crate::AdminPort;
 use crate::explain::explain_check;
@@ -29,11 +31,13 @@ const DUMMY_SEED: Seed = Seed::new([0; 16]);
 pub(super) async fn page(request: &PageRequest<'_>) -> HttpResult {
     let loaded = request.port.service.loaded_arc();
     let access = Arc::clone(&request.http.access);
+    let policies = request.port.service.policies();
+    let history = history_card(&policies.history(), policies.history_blocker().as_deref());
     let worker = &request.port.report_queue;
-    worker.run(move || respond_html(content(&loaded, &access))).await
+    worker.run(move || respond_html(content(&loaded, &access, &history))).await
 }
 
-fn content(loaded: &LoadedPolicy, access: &Access) -> Markup {
+fn content(loaded: &LoadedPolicy, access: &Access, history: &Markup) -> Markup {
     // Skip the additional handles that an API has for its classes.
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
     let sources = loaded.policy.sources();
@@ -76,6 +80,7 @@ fn content(loaded: &LoadedPolicy, access: &Access) -> Markup {
                     pre tabindex="0" { (text.trim_start_matches('\u{feff}')) }
                 }
             }
+            (history)
             form #compare .card.stack data-post="v1/console/diff" {
                 h3 { "Compare with another policy" }
                 textarea name="text" rows="6" required spellcheck="false"
@@ -95,6 +100,52 @@ fn content(loaded: &LoadedPolicy, access: &Access) -> Markup {
             p .card.empty {
                 (render_message("Viewing the policy requires the `admin` permission, because it \
                     may contain customer names."))
+            }
+        }
+    }
+}
+
+/// Renders the stored policies, newest first. `blocker` says why a cluster records no changes.
+fn history_card(history: &PolicyHistory, blocker: Option<&str>) -> Markup {
+    html! {
+        section #versions .card.stack {
+            h3 { "History" }
+            table {
+                thead {
+                    tr { th .wide { "Policy" } th { "Applied" } th { "Author" } th { "Origin" } }
+                }
+                tbody {
+                    @for stored in history.entries().rev() {
+                        tr {
+                            td .wide {
+                                strong { (stored.sequence) } " "
+                                span .name { (version_text(stored.version)) }
+                                @if stored.sequence == history.sequence() {
+                                    " " span .tag.good { "active" }
+                                }
+                            }
+                            td data-label="Applied" {
+                                @match stored.applied_at_nanos {
+                                    Some(nanos) => (time(UtcTime::from_nanos(nanos))),
+                                    None => "–",
+                                }
+                            }
+                            td data-label="Author" {
+                                @if stored.author.is_empty() { "–" } @else { (stored.author) }
+                            }
+                            td data-label="Origin" { (render_message(&stored.origin)) }
+                        }
+                    }
+                }
+            }
+            p .muted {
+                @if let Some(blocker) = blocker {
+                    "Policy changes are not recorded yet: " (render_message(blocker)) "."
+                } @else {
+                    (render_message("To undo the last change, run `tollkeeper policy rollback`. \
+                        To see what has changed since an earlier policy, run \
+                        `tollkeeper policy diff NUMBER running`."))
+                }
             }
         }
     }

@@ -38,8 +38,8 @@ use tollkeeper_service::observe::activity::{
 };
 use tollkeeper_service::{
     BatchReply, ChangeReply, ClusterControl, ClusterError, ClusterFuture, ClusterStatus, Consensus,
-    EarlyReplyStore, GatedChange, NodeError, Peers, Promotion, ReadinessError, RequestSnapshot,
-    Service, SnapshotFailure, SnapshotReport, TakenSnapshot,
+    EarlyReplyStore, GatedChange, NodeError, Peers, PolicySubmission, Promotion, ReadinessError,
+    RequestSnapshot, Service, SnapshotFailure, SnapshotReport, TakenSnapshot,
 };
 
 use crate::host::ServiceHost;
@@ -271,6 +271,7 @@ impl Peers for ClusterBridge {
             GatedChange::Override => OVERRIDE_APPLY_VERSION,
             GatedChange::Credits | GatedChange::Increx => BILLING_APPLY_VERSION,
             GatedChange::PartialRevocation => HOLDS_APPLY_VERSION,
+            GatedChange::PolicyHistory => CORRECTIONS_APPLY_VERSION,
         };
         self.node.require_apply_version(apply_version).err().map(|older| older.to_string())
     }
@@ -343,11 +344,13 @@ impl ClusterControl for ClusterBridge {
         self.on_cluster_thread(|node| async move { Ok(node.confirm_applied().await) })
     }
 
-    fn apply_policy(&self, origin: String, texts: Vec<(String, String)>) -> ChangeReply {
+    fn apply_policy(&self, submission: PolicySubmission) -> ChangeReply {
+        let PolicySubmission { origin, texts, metadata } = submission;
         let node = Arc::clone(&self.node);
         let host = Arc::clone(&self.host);
         let policy = PolicySources { origin, texts };
-        let work = self.runtime.spawn(async move { activate(&node, &host, policy).await });
+        let work =
+            self.runtime.spawn(async move { activate(&node, &host, policy, metadata).await });
         Box::pin(async {
             let result = work.await.unwrap_or(Err(SubmitError::UnknownOutcome))?;
             Ok(result.map_err(NodeError::new))

@@ -18,7 +18,7 @@ use tollkeeper_engine::key::Seed;
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::{ChangeResult, LoadErrors};
-use tollkeeper_service::Service;
+use tollkeeper_service::{PolicyMetadata, Service};
 
 use crate::StartError;
 use crate::host::ServiceHost;
@@ -52,6 +52,8 @@ pub(super) enum PolicyRefusal {
     Invalid(LoadErrors),
     #[error(transparent)]
     OutdatedMember(OutdatedMember),
+    #[error("`replaces` needs the policy history, which starts once all nodes are upgraded")]
+    NoHistory,
     /// The change was committed, but refused during apply.
     #[error(transparent)]
     NotApplied(ChangeRefusal),
@@ -63,10 +65,12 @@ pub(super) async fn activate(
     node: &ClusterNode,
     host: &ServiceHost,
     policy: PolicySources,
+    metadata: PolicyMetadata,
 ) -> Result<Result<ChangeResult, PolicyRefusal>, SubmitError> {
     let stopped = |_| SubmitError::Stopping;
     let service = Arc::clone(&host.service);
-    let compiled = tokio::task::spawn_blocking(move || build_changes(&service, &policy));
+    let has_precondition = metadata.replaces.is_some();
+    let compiled = tokio::task::spawn_blocking(move || build_changes(&service, &policy, &metadata));
     let PolicyChanges { announcement, activation } = match compiled.await.map_err(stopped)? {
         Ok(changes) => changes,
         Err(refusal) => return Ok(Err(refusal)),
@@ -76,6 +80,10 @@ pub(super) async fn activate(
     }
     if let Err(refusal) = propose(node, announcement).await? {
         return Ok(Err(PolicyRefusal::NotApplied(refusal)));
+    }
+    // Check after the announcement, which may be the entry that enables the history.
+    if has_precondition && !host.is_history_enabled() {
+        return Ok(Err(PolicyRefusal::NoHistory));
     }
 
     if let Some(compile) = host.prepare(&activation) {
@@ -100,12 +108,15 @@ struct PolicyChanges {
 fn build_changes(
     service: &Service,
     policy: &PolicySources,
+    metadata: &PolicyMetadata,
 ) -> Result<PolicyChanges, PolicyRefusal> {
     policy.check_length().map_err(PolicyRefusal::TooLong)?;
     let compiled =
         service.memory().compile_policy(&policy.texts).map_err(PolicyRefusal::Invalid)?;
 
-    let encode = |step| policy.to_change(step, compiled.language()).map_err(PolicyRefusal::TooLong);
+    let encode = |step| {
+        policy.to_change_with(step, compiled.language(), metadata).map_err(PolicyRefusal::TooLong)
+    };
     Ok(PolicyChanges {
         announcement: encode(PolicyStep::Announce)?,
         activation: encode(PolicyStep::Activate)?,
@@ -150,7 +161,8 @@ pub(super) async fn propose_first_policy(
                     );
                 }
                 logged_reason = Some(why);
-            } else if let Ok(Err(refusal)) = activate(&node, &host, policy.clone()).await
+            } else if let Ok(Err(refusal)) =
+                activate(&node, &host, policy.clone(), PolicyMetadata::default()).await
                 && check_language_supported().is_ok()
             {
                 logging::error!(

@@ -16,9 +16,9 @@ use tollkeeper_cluster::{
     Host, ListedMember, LoadedSnapshot, ReplayInput, SnapshotPoint, capture, replay, stable_node_id,
 };
 use tollkeeper_disk::{
-    self as disk, ChangeMeta, ChangeRecord, DataDirectory, InstanceIdentity, STAGING_DIRECTORY,
-    SnapshotHeader, VerifiedSnapshot, format_id, has_instance, has_log, install_staged, lock,
-    lock_empty, map_file, move_node_files, remove_staging,
+    self as disk, ChangeMeta, ChangeRecord, DataDirectory, Format, InstanceIdentity,
+    STAGING_DIRECTORY, SnapshotHeader, VerifiedSnapshot, format_id, has_instance, has_log,
+    install_staged, lock, lock_empty, map_file, move_node_files, remove_staging,
 };
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::time::{Now, UtcTime, WindowOffset};
@@ -28,7 +28,7 @@ use tollkeeper_service::Service;
 
 use crate::host::ServiceHost;
 use crate::restore::unused_serial;
-use crate::{StartError, random_bytes};
+use crate::{StartError, policy_history, random_bytes};
 
 use super::inspect::{StoppedNode, empty_host};
 use super::legacy::format_2::{upgrade, upgrade_section};
@@ -334,6 +334,11 @@ fn prepare(
         point = point.for_new_cluster(*node, peer.clone()).map_err(system_error("members"))?;
     }
     let mut snapshot = capture(&**host, || (point, ())).map_err(system_error("snapshot"))?;
+    // Replicas must have the same policy history, so no member may run a release that drops it.
+    let has_history = host.service.policies().history().has_recorded_changes();
+    if has_history && *restore_target != RestoreTarget::Standalone {
+        snapshot.cluster = snapshot.cluster.with_min_format(Format::Eight);
+    }
     let saved = &mut snapshot.state.saved;
     saved.next_permit = unused_serial(saved.next_permit, wall_now);
     saved.sessions_opened = unused_serial(saved.sessions_opened, wall_now);
@@ -359,7 +364,8 @@ fn prepare(
     Ok(NewInstance { id: format_id(identity.id), counters, state_at: now.utc, policy })
 }
 
-/// Writes the operator changes and the policy, which a standalone node reads from separate files.
+/// Writes the operator changes, the policy and its history, which a standalone node reads from
+/// separate files.
 fn write_standalone_files(
     service: &Service,
     data_directory: &DataDirectory,
@@ -372,6 +378,8 @@ fn write_standalone_files(
     let changes = changes.map(|change| ChangeRecord { number, time, wall, change });
     let saved = data_directory.change_file().rewrite(stamp, changes);
     saved.map_err(system_error("operator changes"))?;
+    policy_history::write(directory, &service.policies().history())
+        .map_err(system_error("policy history"))?;
 
     write_policy(&directory.join(POLICY_DIRECTORY), service.loaded().policy.sources())
         .map_err(system_error("policy"))

@@ -15,6 +15,8 @@ pub(crate) enum HostError {
     IncompleteSavedPolicy,
     #[error("a change in the snapshot is incomplete")]
     IncompleteSavedChange,
+    #[error("the policy history in the snapshot is corrupt")]
+    CorruptPolicyHistory,
     #[error(
         "the data format is newer than this binary supports: use the version that wrote the data"
     )]

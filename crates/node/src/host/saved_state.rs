@@ -3,6 +3,10 @@
 //! The first byte is `NO_POLICY` or `HAS_POLICY`. The latter is followed by the policy sources, the
 //! id assignments, the length-prefixed operator changes and an optional format trailer. Integers
 //! are little-endian.
+//!
+//! The policy history must not prevent a downgrade, but older releases reject any unknown section
+//! or kind of change. The history is therefore stored as a change that has no effect in any
+//! release: the removal of a principal whose name is `HISTORY_PREFIX` followed by the history.
 
 use bytes::{Buf, BufMut};
 use tollkeeper_disk::{Format, decode_change, put_framed_change};
@@ -11,13 +15,18 @@ use tollkeeper_engine::numbering::LimitIdEpoch;
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_policy::maxima::LIMITS_MAX;
 use tollkeeper_policy::{IdAssignment, IdRegistry, LimitIdRecord, OperatorChange};
+use tollkeeper_service::PolicyHistory;
 
+use crate::policy_history;
 use crate::policy_sources::{PolicySources, put_text, read_text};
 
 use super::error::HostError;
 
 pub(crate) const NO_POLICY: u8 = 0;
 const HAS_POLICY: u8 = 1;
+
+/// No real principal has this prefix, because a name cannot contain spaces.
+const HISTORY_PREFIX: &str = "policy history ";
 
 // The tag byte of each `IdAssignment`.
 const LIMIT: u8 = 1;
@@ -81,6 +90,21 @@ pub(crate) fn encode_saved_state(
         put_framed_change(&mut out, &change);
     }
     out
+}
+
+/// Encodes `history` as one length-prefixed change.
+pub(crate) fn encode_history(history: &PolicyHistory) -> Vec<u8> {
+    let name = format!("{HISTORY_PREFIX}{}", policy_history::encode(history));
+    let mut out = Vec::new();
+    put_framed_change(&mut out, &OperatorChange::RemovePrincipal(name.into()));
+    out
+}
+
+/// Returns the history in `change`, or `None` for an ordinary change.
+pub(crate) fn decode_history(change: &OperatorChange) -> Option<Result<PolicyHistory, HostError>> {
+    let OperatorChange::RemovePrincipal(name) = change else { return None };
+    let json = name.strip_prefix(HISTORY_PREFIX)?;
+    Some(policy_history::decode(json.as_bytes()).ok_or(HostError::CorruptPolicyHistory))
 }
 
 fn put_ids(out: &mut Vec<u8>, id_registry: &IdRegistry) {

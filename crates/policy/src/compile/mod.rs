@@ -23,6 +23,7 @@ mod placeholders;
 mod reply;
 mod routes;
 mod template;
+mod typos;
 mod values;
 
 use std::collections::BTreeSet;
@@ -100,6 +101,9 @@ impl Policy {
                 policy.add_tests(&tests, sources, &mut errors);
             }
             policy.texts = apis;
+            if errors.len() == 0 {
+                typos::check_attribute_names(&policy, &mut errors);
+            }
         }
 
         policy.warnings = errors.finish(sources.iter().map(|source| (source.name, source.text)))?;

@@ -10,6 +10,7 @@ mod header_entry;
 mod limit_entry;
 mod page;
 
+pub(crate) mod attribute_changes;
 pub(crate) mod diff;
 pub(crate) mod example_requests;
 mod show;

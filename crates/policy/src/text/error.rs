@@ -314,6 +314,11 @@ pub(crate) fn suggest_or_list<'a>(
         .unwrap_or_else(|| format!("{intro} {}", all.join(", ")))
 }
 
+/// Returns whether two different names are at most one edit apart, ignoring case.
+pub(crate) fn is_one_edit_apart(one: &str, other: &str) -> bool {
+    one != other && one.len().abs_diff(other.len()) <= 1 && edit_distance(one, other) <= 1
+}
+
 /// Returns the case-insensitive edit distance, in which a transposition counts as one edit. Returns
 /// `usize::MAX` if the lengths alone rule out a suggestion.
 fn edit_distance(a: &str, b: &str) -> usize {

@@ -61,7 +61,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use tollkeeper_policy::{IdAllocationError, IdRegistry, RuleMetricIds};
 
 use super::{
-    ChangeQueue, ChangeReply, LoadedPolicy, OutageOverrides, Reloads, RequestSnapshot, Service,
+    ChangeQueue, ChangeReply, LoadedPolicy, OutageOverrides, PolicyHistory, PolicySubmission,
+    Reloads, RequestSnapshot, Service,
 };
 
 pub use billing::credits::CreditSubmitter;
@@ -83,6 +84,7 @@ pub(super) struct OperatorContext {
     state: Mutex<ChangeState>,
     change_queue: ChangeQueue,
     reloads: Reloads,
+    policy_history: Mutex<PolicyHistory>,
     outage_overrides: OutageOverrides,
     low_balances: billing::low_balances::LowBalanceSendQueue,
     /// Set if the node has a data directory.
@@ -91,9 +93,8 @@ pub(super) struct OperatorContext {
     apply_policy: OnceLock<ApplyPolicy>,
 }
 
-/// A callback that applies a policy on a standalone node, given the policy's origin and the name
-/// and text of each file.
-pub type ApplyPolicy = Box<dyn Fn(String, Vec<(String, String)>) -> ChangeReply + Send + Sync>;
+/// A callback that applies a policy on a standalone node.
+pub type ApplyPolicy = Box<dyn Fn(PolicySubmission) -> ChangeReply + Send + Sync>;
 
 /// The id assignments that carry over from one policy to the next.
 struct ChangeState {
@@ -116,6 +117,7 @@ impl OperatorContext {
         Ok(Self {
             state,
             reloads: Reloads::default(),
+            policy_history: Mutex::default(),
             change_queue: ChangeQueue::default(),
             outage_overrides: OutageOverrides::default(),
             low_balances: billing::low_balances::LowBalanceSendQueue::default(),

@@ -23,7 +23,8 @@ use tollkeeper_policy::{
 use crate::headroom::RefusedKeys;
 use crate::observe::activity::Activity;
 use crate::{
-    AuditLog, ChangeReply, ClusterError, Core, LoadedPolicy, cap_limits, configure_totals, lock,
+    AuditLog, ChangeReply, ClusterError, Core, GatedChange, LoadedPolicy, PolicyHistory,
+    PolicySubmission, cap_limits, configure_totals, lock,
 };
 
 use super::billing::orphans::{OrphanedBalances, check_balances};
@@ -235,6 +236,9 @@ impl Policies<'_> {
         }
         loaded.set_overrides(overrides);
 
+        if loaded.policy.version() != before.policy.version() {
+            lock(&self.activity.policy_traffic).reset(self.cells, &loaded.policy);
+        }
         self.core.policy.store(Arc::new(loaded));
         self.operator.reloads.record_success();
         drop_in_background(before);
@@ -252,15 +256,25 @@ impl Policies<'_> {
         let _ = self.operator.apply_policy.set(apply);
     }
 
-    /// Submits policy files, as names and texts, to the registered callback or else to the cluster.
-    pub fn apply(
-        self,
-        origin: String,
-        texts: Vec<(String, String)>,
-    ) -> Result<ChangeReply, ClusterError> {
+    /// Submits a policy to the registered callback, or else to the cluster.
+    pub fn apply(self, submission: PolicySubmission) -> Result<ChangeReply, ClusterError> {
         match self.operator.apply_policy.get() {
-            Some(apply) => Ok(apply(origin, texts)),
-            None => Ok(self.core.cluster_control()?.apply_policy(origin, texts)),
+            Some(apply) => Ok(apply(submission)),
+            None => Ok(self.core.cluster_control()?.apply_policy(submission)),
         }
+    }
+
+    pub fn history(self) -> PolicyHistory {
+        lock(&self.operator.policy_history).clone()
+    }
+
+    /// Publishes the history after a policy change, which the caller must serialize.
+    pub fn set_history(self, history: PolicyHistory) {
+        *lock(&self.operator.policy_history) = history;
+    }
+
+    /// Describes the member that keeps a cluster from recording a history, if there is one.
+    pub fn history_blocker(self) -> Option<String> {
+        self.core.peers().upgrade_blocker(GatedChange::PolicyHistory)
     }
 }

@@ -179,7 +179,9 @@ fn convert_action(action: &mut Action, seed: &Seed, check: Option<&mut PolicyRep
             (Ok(LoggedChange::Operator(old)), _) => {
                 *change = Change::encode_operator(&old.with_hashed_identity(seed));
             }
-            (Ok(LoggedChange::Policy(sources)), Some(check)) => check.record_policy(&sources, seed),
+            (Ok(LoggedChange::Policy(sources, _)), Some(check)) => {
+                check.record_policy(&sources, seed)
+            }
             _ => {}
         },
         _ => {}

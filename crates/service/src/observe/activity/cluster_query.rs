@@ -11,8 +11,8 @@ use crate::{Core, RedisLimiter};
 
 use super::monitor::Monitor;
 use super::{
-    ApiCoverage, Lookback, NodeDetails, NodeReport, Offender, PeerRequest, PeerResponse, Ranking,
-    ShareReport, ShareUsage, StageLatency, TopList,
+    ApiCoverage, Lookback, NodeDetails, NodeReport, Offender, PeerRequest, PeerResponse,
+    PolicyTraffic, Ranking, ShareReport, ShareUsage, StageLatency, TopList,
 };
 
 /// How long to wait for a node's denial history store.
@@ -118,6 +118,17 @@ impl ClusterQuery<'_> {
             }
         }
         ClusterResult { value: apis, unresponsive }
+    }
+
+    /// Returns each node's traffic under its policy. Nodes of older releases do not respond.
+    pub async fn policy_traffic(self) -> ClusterResult<BTreeMap<u64, PolicyTraffic>> {
+        let ClusterResult { value, unresponsive } =
+            self.query_all(PeerRequest::PolicyTraffic).await;
+        let reports = value.into_iter().filter_map(|(node, peer_response)| match peer_response {
+            PeerResponse::PolicyTraffic(traffic) => Some((node, traffic)),
+            _ => None,
+        });
+        ClusterResult { value: reports.collect(), unresponsive }
     }
 
     /// Returns the cluster's recent use of quota shares, omitting nodes of older releases. `None`

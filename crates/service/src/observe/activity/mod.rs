@@ -14,6 +14,7 @@
 //! | `forecast` | when a counter will run out |
 //! | `forward_auth` | proxy settings that do not fit the policy |
 //! | `policy_coverage` | limits and rules that never apply |
+//! | `policy_traffic` | failed requests under the active policy |
 //! | `api_alarms` | APIs whose limits deny nothing |
 //! | `dropped_costs` | limits that drop costs sent after the response |
 //! | `local_fallback` | whether the node decides by local fallback |
@@ -36,6 +37,8 @@ mod forecast;
 mod forward_auth;
 
 mod policy_coverage;
+
+mod policy_traffic;
 
 mod api_alarms;
 
@@ -76,6 +79,7 @@ pub use offenders::Lookback;
 pub(crate) use offenders::OffenderRecorder;
 pub(crate) use policy_coverage::DueSample;
 pub use policy_coverage::{ApiCoverage, Sampler, UnmatchedTarget};
+pub use policy_traffic::{PolicyTraffic, RequestCounts, TrafficCounts};
 pub use stages::{Stage, StageLatency, StageTotals};
 pub use summary::{Offender, Ranking, TopList};
 pub use traffic::{HISTORY_SECONDS, Rates, ShareUsage};
@@ -89,6 +93,7 @@ pub struct Activity {
     stages: Mutex<stages::StageSamples>,
     forecasts: Mutex<forecast::Forecasts>,
     pub(super) coverage: policy_coverage::CoverageTracker,
+    pub(crate) policy_traffic: Mutex<policy_traffic::TrafficSamples>,
     api_alarms: Mutex<api_alarms::ApiAlarms>,
     dropped_costs: dropped_costs::DroppedCosts,
     local_fallback: Mutex<local_fallback::FallbackMonitor>,
@@ -119,6 +124,7 @@ pub enum PeerRequest {
     RedisClients(u64),
     /// The recent durations of the stages of replication.
     Stages,
+    PolicyTraffic,
 }
 
 impl PeerRequest {
@@ -126,7 +132,10 @@ impl PeerRequest {
     pub fn needs_protocol_11(&self) -> bool {
         matches!(
             self,
-            Self::RedisClients(_) | Self::Stages | Self::Offenders(_, Ranking::Busiest, _)
+            Self::RedisClients(_)
+                | Self::Stages
+                | Self::PolicyTraffic
+                | Self::Offenders(_, Ranking::Busiest, _)
         )
     }
 }
@@ -145,6 +154,7 @@ pub enum PeerResponse {
     Details(NodeDetails),
     RedisClients(Vec<DiscoveryRecord>),
     Stages(Vec<StageLatency>),
+    PolicyTraffic(PolicyTraffic),
 }
 
 /// A supplement to [`NodeReport`], which nodes send since release 0.5.0.

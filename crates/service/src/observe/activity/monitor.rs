@@ -12,7 +12,7 @@ use crate::{OutcomeCounts, Service, lock};
 use super::decisions::DecisionSample;
 use super::{
     Activity, ApiCoverage, LimitTraffic, NodeDetails, NodeProfile, NodeReport, PeerRequest,
-    PeerResponse, Ranking, problems,
+    PeerResponse, PolicyTraffic, Ranking, problems,
 };
 
 // These maximums keep a response below 16 KiB, which is all that nodes of older releases accept.
@@ -39,6 +39,8 @@ impl Monitor<'_> {
             &self.service.policy.load().policy,
             uptime,
         );
+        lock(&self.activity.policy_traffic)
+            .observe(self.service.cells(), &self.service.loaded().policy);
         let sample = DecisionSample::capture(self.service);
         lock(&self.activity.decisions).push(sample);
         let stage_totals = self.service.peers().stage_totals();
@@ -78,6 +80,7 @@ impl Monitor<'_> {
             }
             PeerRequest::Budget => PeerResponse::Budget(self.service.memory().local_budget()),
             PeerRequest::PolicyCoverage => PeerResponse::PolicyCoverage(self.truncated_coverage()),
+            PeerRequest::PolicyTraffic => PeerResponse::PolicyTraffic(self.policy_traffic()),
             PeerRequest::Details => PeerResponse::Details(self.details()),
             PeerRequest::Stages => PeerResponse::Stages(lock(&self.activity.stages).latencies()),
             PeerRequest::Report => PeerResponse::Report(self.report()),
@@ -136,6 +139,12 @@ impl Monitor<'_> {
 
         let commit_p50_nanos = self.service.peers().commit_p50_nanos();
         NodeDetails { profile, answers: lock(&self.activity.decisions).recent(), commit_p50_nanos }
+    }
+
+    pub(super) fn policy_traffic(self) -> PolicyTraffic {
+        let policy = &self.service.loaded_arc().policy;
+        let report = lock(&self.activity.policy_traffic).report(self.service.cells(), policy);
+        PolicyTraffic { attributes: self.service.sampler().recent_attributes(), ..report }
     }
 
     fn truncated_coverage(self) -> Vec<ApiCoverage> {

@@ -39,6 +39,9 @@ const STRIDE_STEP: u64 = 128;
 /// How many checks must have had cost 1 before a missing cost header is reported.
 const CHECKS_MIN: u64 = 20;
 
+/// How long an attribute counts as recently seen.
+const RECENT_ATTRIBUTE_SECONDS: u64 = 600;
+
 const WARNINGS_MAX: usize = 20;
 
 /// An upper bound on an entry's encoded size, excluding its names and messages.
@@ -285,6 +288,16 @@ impl Sampler<'_> {
             all.push(ApiCoverage { api, never_applied, notes: infos });
         }
         all
+    }
+
+    /// Returns the attributes that recently sampled requests had, by API.
+    pub(super) fn recent_attributes(self) -> BTreeMap<String, Vec<String>> {
+        let since = (self.core.uptime().get() / SECOND).saturating_sub(RECENT_ATTRIBUTE_SECONDS);
+        let seen = |watched: &WatchedApi| {
+            watched.coverage.attributes_seen_since(since).map(str::to_owned).collect()
+        };
+        let apis = lock(&self.coverage.apis);
+        apis.iter().map(|(api, watched)| (api.to_string(), seen(watched))).collect()
     }
 
     /// Registers the forward-auth settings. Only the first call has an effect.

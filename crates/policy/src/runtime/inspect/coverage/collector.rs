@@ -131,6 +131,13 @@ impl PolicyCoverage {
         self.checks
     }
 
+    /// Returns the attributes that had a real value in a sample at or after the second `since`.
+    pub fn attributes_seen_since(&self, since: u64) -> impl Iterator<Item = &str> {
+        let seen =
+            self.attributes.iter().filter(move |stats| stats.absence.has_been_good_since(since));
+        seen.map(|stats| &*stats.name)
+    }
+
     /// Returns whether any request had an amount of `requests` other than 1.
     pub fn has_costs(&self) -> bool {
         self.has_costs

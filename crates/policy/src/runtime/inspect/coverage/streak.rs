@@ -59,6 +59,10 @@ impl Streak {
         self.bad.add(now);
     }
 
+    pub(super) fn has_been_good_since(&self, since: u64) -> bool {
+        self.has_been_good() && self.good.last_at >= since
+    }
+
     pub(super) fn has_been_good(&self) -> bool {
         self.good.requests > 0
     }

@@ -1,0 +1,114 @@
+//! Reads the policies that a server stores, and prints `tollkeeper policy history`.
+//!
+//! A *selector* names a stored policy: `running`, a sequence number, or the start of a version.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use crate::admin::bodies::{PolicyFile, PolicyFiles, PolicyHistoryEntry, PolicyHistoryReport};
+use crate::cli::http::{AdminClient, AdminError, AdminResult};
+use crate::cli::text::{or_dash, table};
+use crate::cli::{fail, warn};
+use crate::policy::{Policy, Source};
+
+use super::loading::{PolicyError, compile, load};
+
+pub(super) const RUNNING: &str = "running";
+
+/// How a server's error message starts if the server does not have a route.
+const UNKNOWN_PATH: &str = "there is no path";
+
+/// The shortest prefix that selects a version.
+const VERSION_DIGITS_MIN: usize = 6;
+
+pub(super) fn read_history(node: &AdminClient) -> AdminResult<PolicyHistoryReport> {
+    node.get("/v1/policy/history").map_err(|error| match error {
+        AdminError::Refused(message) if message.starts_with(UNKNOWN_PATH) => AdminError::Refused(
+            "the server runs an older release, which has no policy history; upgrade it first"
+                .to_owned(),
+        ),
+        other => other,
+    })
+}
+
+pub(super) fn print_history(node: &AdminClient) -> ExitCode {
+    node.show(read_history(node), |PolicyHistoryReport { policies, disabled }| {
+        if let Some(reason) = disabled {
+            warn(&format!("policy changes are not recorded yet: {reason}"));
+        }
+
+        let mut rows = vec![["NUMBER", "VERSION", "APPLIED", "AUTHOR", "ORIGIN"].map(String::from)];
+        for (position, entry) in policies.into_iter().enumerate() {
+            let PolicyHistoryEntry { sequence, version, author, applied_at, origin } = entry;
+            let number = format!("{sequence}{}", if position == 0 { " (running)" } else { "" });
+            rows.push([number, version, or_dash(applied_at), or_dash(author), origin]);
+        }
+        table(&rows, &[])
+    })
+}
+
+/// Describes an entry, as in `policy 3, applied by ada at 2027-01-02T14:03:00Z`.
+pub(super) fn entry_text(entry: &PolicyHistoryEntry) -> String {
+    let by = entry.author.as_ref().map_or(String::new(), |author| format!(" by {author}"));
+    let applied = entry.applied_at.as_ref().map(|time| format!(", applied{by} at {time}"));
+    format!("policy {}{}", entry.sequence, applied.unwrap_or_default())
+}
+
+/// Returns the newest entry that `selector` names, or prints an error.
+pub(super) fn select<'h>(
+    history: &'h PolicyHistoryReport,
+    selector: &str,
+) -> Result<&'h PolicyHistoryEntry, ExitCode> {
+    let mut entries = history.policies.iter();
+    let by_number = entries.clone().find(|entry| selector.parse() == Ok(entry.sequence));
+    let by_version = || {
+        let is_prefix = |entry: &&PolicyHistoryEntry| entry.version.starts_with(selector);
+        entries.find(is_prefix).filter(|_| selector.len() >= VERSION_DIGITS_MIN)
+    };
+    by_number.or_else(by_version).ok_or_else(|| {
+        fail(&format!(
+            "the history has no policy `{selector}`; `tollkeeper policy history` lists the numbers \
+             and versions"
+        ))
+    })
+}
+
+/// Returns the files of the stored policy `sequence`, or else of the running policy.
+pub(super) fn read_files(
+    node: &AdminClient,
+    sequence: Option<u64>,
+) -> Result<Vec<PolicyFile>, ExitCode> {
+    let query = sequence.map_or(String::new(), |sequence| format!("?sequence={sequence}"));
+    let answer = node.get::<PolicyFiles>(&format!("/v1/policy{query}"));
+    Ok(answer.map_err(|error| error.print(node))?.0.files)
+}
+
+pub(super) fn compile_files(files: &[PolicyFile]) -> Result<Policy, PolicyError> {
+    let sources = files.iter().map(|PolicyFile { name, text }| Source { name, text });
+    compile(&sources.collect::<Vec<_>>())
+}
+
+/// Compiles the stored policy that `selector` names. On failure, the error has been printed.
+pub(super) fn load_stored(selector: &str, node: &AdminClient) -> Result<Policy, ExitCode> {
+    let mut sequence = None;
+    if selector != RUNNING {
+        let history = read_history(node).map_err(|error| error.print(node))?.0;
+        sequence = Some(select(&history, selector)?.sequence);
+    }
+    compile_files(&read_files(node, sequence)?).map_err(|error| error.print())
+}
+
+/// Compiles the file or directory `argument`. If there is none and the argument is a selector,
+/// compiles that stored policy. On failure, the error has been printed.
+pub(super) fn load_argument(argument: &Path, node: &AdminClient) -> Result<Policy, ExitCode> {
+    match argument.to_str().filter(|text| is_selector(text) && !argument.exists()) {
+        Some(selector) => load_stored(selector, node),
+        None => load(argument).map_err(|error| error.print()),
+    }
+}
+
+fn is_selector(text: &str) -> bool {
+    let is_version =
+        text.len() >= VERSION_DIGITS_MIN && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    text == RUNNING || text.parse::<u64>().is_ok() || is_version
+}
