@@ -39,12 +39,14 @@ CUSTOMER = "stripe_customer_id"
 ANCHOR = "billing_cycle_anchor"
 PROBLEM = "problem"
 DUPLICATE = "duplicate: Stripe already has an event with this id, possibly from a copy of this cluster"
+UNCONFIRMED = "unconfirmed: Stripe has this id from an earlier attempt, or from a copy of this cluster"
 SCHEMA = """
     CREATE TABLE IF NOT EXISTS setup (api, limit_name, event_name, start, is_test);
     CREATE TABLE IF NOT EXISTS remarks (text PRIMARY KEY);
     CREATE TABLE IF NOT EXISTS cluster (secret_fingerprint);
     CREATE TABLE IF NOT EXISTS accepted_gaps (name PRIMARY KEY);
     CREATE TABLE IF NOT EXISTS duplicates (id PRIMARY KEY);  -- rows whose id Stripe has from another sender
+    CREATE TABLE IF NOT EXISTS unconfirmed (id PRIMARY KEY);  -- sent rows whose id may be from another sender
     CREATE TABLE IF NOT EXISTS totals (
         id PRIMARY KEY,
         listed,    -- the row as Tollkeeper last listed it
@@ -400,6 +402,10 @@ class Sender:
                 self.record.execute("INSERT OR IGNORE INTO duplicates VALUES (?)", [row_id])
                 self.note(row_id, event=None, tried_at=None)
                 raise Held(DUPLICATE)
+            if is_repeat and identifier == row_id:
+                # Stripe does not say whose event it has, and cannot look up an event by its identifier.
+                self.record.execute("INSERT OR IGNORE INTO unconfirmed VALUES (?)", [row_id])
+                print(f"warning: row {row_id} is {UNCONFIRMED}", file=sys.stderr)
             if is_repeat or (status == 200 and answer.get("identifier") == identifier):
                 self.failures = 0
                 return
@@ -609,7 +615,17 @@ class Sender:
 
         for gap in merge_gaps(undecided):
             print(gap)
-        return code
+        return max(code, self.report_unconfirmed())
+
+    def report_unconfirmed(self) -> int:
+        """Lists each unconfirmed row once, if another sender is known to use the same ids. Returns the exit code."""
+        if not self.has_duplicates():
+            return 0
+        saved = self.record.execute("SELECT id, event FROM totals JOIN unconfirmed USING (id)").fetchall()
+        for row_id, event in saved:
+            print(f"note row {row_id} is {UNCONFIRMED}; check that Stripe has {event}")
+        self.record.execute("DELETE FROM unconfirmed")
+        return int(bool(saved))
 
 
 def gaps(row: Any) -> str:
