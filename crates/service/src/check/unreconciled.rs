@@ -157,7 +157,8 @@ impl AppliedCharge<'_> {
     /// refund of this very request, which the caller can send before the log applies the request.
     ///
     /// Such a refund frees units on an earlier limit, which then pays a part, unless that limit has
-    /// a quota of 0. Only a late charge checks for such a refund.
+    /// a quota of 0, or is a balance whose grant has expired or was revoked. Only a late charge
+    /// checks for such a refund.
     fn may_follow_its_refund(&self, charge: &Charge, charges: &[Charge]) -> bool {
         let rank = |charge: &Charge| charge.on.chain_position().map(|position| position.rank);
         let mut links =
@@ -166,7 +167,9 @@ impl AppliedCharge<'_> {
             && links.clone().any(|(other, reading)| other.on == charge.on && reading.is_payer())
             && links.any(|(other, reading)| {
                 rank(other) < rank(charge)
-                    && (reading.is_payer() || matches!(other.quota, Quota::Blocked(_)))
+                    && (reading.is_payer()
+                        || other.is_prepaid()
+                        || matches!(other.quota, Quota::Blocked(_)))
             })
     }
 
@@ -627,3 +630,6 @@ fn has_units(charge: &Charge) -> bool {
 fn is_refundable(charge: &Charge) -> bool {
     has_units(charge) && !charge.counts_denials() && !charge.on.is_charged_after_serving()
 }
+
+#[cfg(test)]
+mod tests;
