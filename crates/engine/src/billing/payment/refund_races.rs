@@ -66,7 +66,11 @@ impl Payments<'_> {
                 && chain.is_current(now);
             change.excess > 0 || change.unreturned > 0 || misses_counter
         });
-        if is_inexact {
+        // Without the parts of the denied call, every link has the whole cost. A later link may then
+        // return units that it paid for other calls.
+        let mut later_links = chain.links.iter().zip(changes).skip(1);
+        let is_split_unknown = later_links.any(|(link, change)| link.cost > 0 && change.units != 0);
+        if is_inexact || is_split_unknown {
             let second = charged_second.map_or(to_epoch_secs(now.calendar()), u32::from);
             self.totals.record_doubt(chain.links, chain.window, second, now);
         }

@@ -145,6 +145,37 @@ fn a_correction_that_cannot_reach_the_counter_of_the_plan_leaves_a_gap() {
     assert_eq!((shop.totals()[0], shop.gaps(TODAY)), ([6, 0, 0], [true, false, true]));
 }
 
+/// Regression: the overage returned the units of another call, and no total had a gap.
+#[test]
+fn a_correction_without_the_parts_of_its_call_leaves_a_gap_if_it_reaches_a_later_link() {
+    // The callers were told [6, 0, 5] in the first two cases.
+    let cases = [
+        (true, 6, [10, 0, 1], [true, false, true]),
+        (false, 6, [10, 0, 1], [false; 3]),
+        (true, 0, [0, 0, 0], [false; 3]),
+    ];
+    for (has_format_8, before, totals, gaps) in cases {
+        for id in [None, Some(idempotency_key())] {
+            let mut shop = clustered([10, 100], 0);
+            shop.state.totals().set_format_8(has_format_8);
+            shop.check(before).unwrap();
+            let (charges, span) = (shop.links(6), Span::at(shop.second()));
+            shop.charge_denied(&charges, id);
+            if before > 0 {
+                assert_eq!(shop.check(5), Some([0, 0, 5]));
+            }
+
+            let corrections = match id {
+                Some(id) => vec![Correction::Revoke { charges, id, span, is_replay: false }],
+                None => Correction::refunds(&charges, shop.now.time, span).collect(),
+            };
+            shop.correct(&corrections);
+            assert_eq!(shop.totals()[0], totals, "{id:?}");
+            assert_eq!(shop.gaps(TODAY), gaps, "an unknown split leaves a gap: {id:?}");
+        }
+    }
+}
+
 #[test]
 fn the_refunds_of_the_largest_check_fit_into_one_command() {
     let mut shop = clustered([10, 100], 5);
