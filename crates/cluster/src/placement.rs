@@ -242,17 +242,16 @@ impl Placement {
         suspension
     }
 
-    /// Adopts `suspension` if it is newer than the known one.
+    /// Adopts `suspension` if it is newer than the known one. If it resumes priorities, every node
+    /// gets the shortest probation again.
     pub(crate) fn merge_suspension(&mut self, suspension: PrioritySuspension, now: u64) {
         if suspension.version > self.suspension_version {
             self.suspension_version = suspension.version;
             self.suspended_until = now.saturating_add(suspension.remaining_nanos);
+            if suspension.remaining_nanos == 0 {
+                self.peers.values_mut().for_each(|peer| peer.failures = 0);
+            }
         }
-    }
-
-    /// Gives every node the shortest probation again.
-    pub(crate) fn clear_failures(&mut self) {
-        self.peers.values_mut().for_each(|peer| peer.failures = 0);
     }
 }
 
@@ -356,5 +355,21 @@ mod tests {
         old_leader.merge_suspension(resumed, SECOND);
         old_leader.merge_suspension(suspension, SECOND);
         assert!(!old_leader.is_suspended(SECOND));
+    }
+
+    /// Regression: only the leader forgot the failures, so the next leader still counted them.
+    #[test]
+    fn resuming_resets_the_back_off_on_every_node_once() {
+        let [mut leader, mut follower] = [(); 2].map(|()| Placement::default());
+        leader.record_failure(3);
+        follower.record_failure(3);
+
+        let resumed = leader.suspend(4, Duration::ZERO, 0);
+        follower.merge_suspension(resumed, SECOND);
+        assert_eq!([&leader, &follower].map(|node| node.probation(3, SHORTEST)), [SHORTEST; 2]);
+
+        follower.record_failure(3);
+        follower.merge_suspension(resumed, 2 * SECOND);
+        assert_eq!(follower.probation(3, SHORTEST), 3 * SHORTEST);
     }
 }

@@ -118,11 +118,9 @@ impl ClusterNode {
         Ok(())
     }
 
-    /// Ends any suspension of priorities, and resets this leader's back-off.
+    /// Ends any suspension of priorities, and resets the back-off on all nodes.
     pub async fn resume_priorities(&self) -> Result<(), NotLeader> {
-        self.suspend_priorities(Duration::ZERO).await?;
-        self.stats.placement().clear_failures();
-        Ok(())
+        self.suspend_priorities(Duration::ZERO).await
     }
 }
 
