@@ -96,7 +96,9 @@ fn nodes_of_format_7_and_of_this_build_show_each_others_details() {
     for node in [0, 1] {
         eventually(|| {
             let text = fleet.admin_command(node, &["top"]).assert_success().stdout;
-            let versions = ["0.5.0", VERSION].map(|version| text.matches(version).count());
+            let nodes = text.split("\n\n").find(|table| table.starts_with("Nodes\n"));
+            let count = |version| nodes.map_or(0, |table| table.matches(version).count());
+            let versions = ["0.5.0", VERSION].map(count);
             (versions == [2, 1]).then_some(()).ok_or(text)
         });
     }

@@ -64,7 +64,7 @@ fn name_usages(policy: &Policy) -> BTreeMap<&str, NameUsage> {
             if usages.len() >= NAMES_MAX {
                 return usages;
             }
-            // An entry of `per` can have a suffix, as in `ip/24`.
+            // An entry of `per` can have a suffix, as in `ip/24/56`.
             let is_mention = |text: &&&Text| text.value.split('/').next() == Some(name);
             let mut found = all_mentions.iter().filter(is_mention).peekable();
             let span = found.peek().map_or(api.name.span, |text| text.span);
@@ -131,7 +131,7 @@ mod tests {
             (&["usre", "user", "user"], 2, "usre", "user"),
             (&["api_key", "apikey"], 3, "apikey", "api_key"),
             (&["team", "Team"], 3, "Team", "team"),
-            (&["ip/24", "pi"], 3, "pi", "ip"),
+            (&["ip/24/56", "pi"], 3, "pi", "ip"),
             (&["acount", "account"], 2, "acount", "account"),
             (&["acount"], 2, "acount", "account"),
         ] {
