@@ -206,9 +206,9 @@ fn the_manual_has_all_metrics_with_their_types_and_labels() {
     let standalone = serve_policy(&policy, &["--tls", &tls, "--data", &data]);
     standalone.admin_command(&["snapshot", "now"]).assert_success();
     let fleet = Fleet::plan("manual-metrics-cluster", POLICY, 2).started(2);
-    let of_cluster = fleet.wait_for("a node knows its peer", |fleet| {
+    let of_cluster = fleet.wait_for("a node has a response from its peer", |fleet| {
         Some(http::get(fleet.node_addresses[0].admin, "/metrics").body)
-            .filter(|body| body.contains("{peer="))
+            .filter(|body| body.contains("tollkeeper_cluster_peer_round_trip_seconds_count{peer="))
     });
     let real = &metrics(&http::get(standalone.admin, "/metrics").body) | &metrics(&of_cluster);
     let lines = Vec::from_iter(real);
