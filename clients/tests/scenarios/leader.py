@@ -8,7 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor, wait
 
 from caller import FOREVER, PATIENCE, Caller, Response, equal, until
-from proxy import ANSWER, CHECK, RELEASE, REPORT, HeldRequest, Proxy, op
+from proxy import ANSWER, CHECK, RELEASE, REPORT, HeldRequest, Proxy, Relay, op
 from stage import WITH_LUA, App, Stage, new_user, scenario
 
 from scenarios.cluster import CALLERS, leads, used
@@ -148,17 +148,33 @@ def a_permit_outlasts_the_move(stage):
     nodes[2].until_used(0, "job", user)
 
 
-@scenario(client_only=True, languages=WITH_LUA)
-def the_leader_is_found_with_tls_and_a_token(stage):
+def finds_the_leader_with_tls(stage, route=lambda node: node):
     for words in (["ca"], ["node", "127.0.0.1"], ["client", "gateway"]):
         stage.command("cert", *words)
     nodes = led_by_the_last(stage, [*STEADY, "--tls", stage.directory / "node", "--peer-tls", "off"])
     nodes[2].command("principal", "add", "operator", "--rights", "all")
     token = nodes[2].command("principal", "add", "shop", "--rights", "check")
     until("all nodes know both", lambda: all(len(node.status("/v1/principals")["principals"]) == 2 for node in nodes))
-    app = stage.app(*nodes, token=token, certs=stage.directory / "gateway")
+    app = stage.app(*map(route, nodes), token=token, certs=stage.directory / "gateway")
     until_at_the_leader(nodes, lambda: check(app, new_user()))
     equal(app.warnings(), [])
+
+
+@scenario(client_only=True, languages=WITH_LUA)
+def the_leader_is_found_with_tls_and_a_token(stage):
+    finds_the_leader_with_tls(stage)
+
+
+@scenario(client_only=True, languages=("java",))
+def the_leader_is_found_despite_slow_tls_handshakes(stage: Stage) -> None:
+    """In a new JVM on a busy machine, the handshakes took longer than the whole search was allowed to."""
+
+    class SlowStart(Relay):
+        def carry(self, source: socket.socket, sink: socket.socket) -> None:
+            time.sleep(2.1)
+            super().carry(source, sink)
+
+    finds_the_leader_with_tls(stage, lambda node: SlowStart(node.address))
 
 
 def repeats_after_a_move(stage, end):

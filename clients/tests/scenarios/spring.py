@@ -1,8 +1,10 @@
 """What only the Spring modules have: health, metrics, key resolvers and the replacement for RedisRateLimiter."""
 
 import json
+import time
 
-from caller import Response, equal, together, until
+from caller import FOREVER, Caller, Response, equal, together, until
+from proxy import Proxy
 from stage import App, Server, Stage, new_user, scenario
 
 JAVA = ("java",)
@@ -80,3 +82,55 @@ def routes_for_redis_get_500_without_the_inline_permission(stage: Stage) -> None
     app = stage.app(server, token=server.command("principal", "add", "gateway", "--rights", "check,peek"))
     limited(app, "a").has(500, {"X-App": None})
     app.until_warned("inline")
+
+
+@scenario(client_only=True, languages=JAVA)
+def a_wrong_token_gets_500_although_its_rejection_outlasts_the_timeout(stage: Stage) -> None:
+    server = stage.server()
+    server.command("principal", "add", "operator", "--rights", "all")
+    slow = Proxy(server)
+    # The rejection arrives between two probes of the circuit breaker.
+    slow.on_request = lambda _: time.sleep(0.28)
+    app = stage.app(slow, token="a-wrong-token-of-some-length", timeout_ms=10)
+    until("the client has been rejected twice", lambda: slow.connections >= 3)
+    app.ask("GET /three", new_user()).refused(500)
+
+
+@scenario(shared=True, languages=JAVA, without=("spring-webflux", "spring-gateway"))
+def an_exception_is_reported_with_the_status_that_an_earlier_filter_gives_it(stage: Stage) -> None:
+    _, app = stage.usual()
+    user = new_user()
+    for status, remaining in ((403, 5), (401, 4)):
+        equal(app.ask("POST /login", user, fail=1, translate=status).status, status)
+        app.ask("POST /login", user).passed(remaining)
+
+
+@scenario(languages=JAVA, without=("spring-mvc", "spring-gateway"))
+def an_assumed_status_is_logged(stage: Stage) -> None:
+    _, app = stage.usual()
+    for status, hold_ms in ((403, 3000), (499, FOREVER)):
+        with app.begin("POST /login", new_user(), fail=status, hold_ms=hold_ms, announce=status):
+            app.printed(rf"serving {status}\.")
+        app.until_warned(f"assumed status was reported: {status}")
+
+
+@scenario(shared=True, languages=JAVA, without=NOT_GATEWAYS)
+def a_retry_filter_does_not_bypass_a_denial(stage: Stage) -> None:
+    _, app = stage.usual()
+    user = new_user()
+    with Caller(app.port) as caller:
+        for remaining in (2, 1, 0):
+            caller.ask("GET /three", user, retry=1).passed(remaining)
+        caller.ask("GET /three", user, retry=1, announce="denied").denied()
+        app.ask("GET /three", new_user(), hold_ms=500).passed(2)
+    assert "serving denied." not in (app.directory / "out").read_text()
+
+
+@scenario(shared=True, languages=JAVA, without=NOT_GATEWAYS)
+def the_upstream_connection_of_a_caller_who_left_is_closed(stage: Stage) -> None:
+    server, app = stage.usual()
+    user = new_user()
+    with app.begin("POST /login", user, status=401, hold_ms=1000, stream_ms=FOREVER, announce="left"):
+        app.printed(r"serving left\.")
+    server.until_used(1, "login", user)
+    until("the upstream connection is closed", lambda: "closed left." in (app.directory / "out").read_text())

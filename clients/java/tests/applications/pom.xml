@@ -12,6 +12,7 @@
     <module>spring-webflux</module>
     <module>spring-mvc</module>
     <module>spring-gateway</module>
+    <module>benchmark</module>
   </modules>
 
   <properties>

@@ -92,7 +92,7 @@ final class Attempt {
   /** Returns whether another node would fail in the same way, because the request is at fault. */
   boolean isFinal(TollkeeperException failure) {
     return switch (failure.kind()) {
-      case CONFIGURATION -> failure != connection.failure();
+      case CONFIGURATION -> connection.greeting() != null && failure != connection.failure();
       case INVALID_REQUEST -> true;
       case UNAVAILABLE ->
           failure.code() == ErrorCodes.IN_DOUBT
@@ -132,7 +132,13 @@ final class Attempt {
     if (abandonWait != null) {
       abandonWait.run();
     }
-    end(TollkeeperException.unavailable(ErrorCodes.NO_RESPONSE, "no response in time"));
+    // A server delays each handshake after a wrong token. That delay must not look like an outage,
+    // because the client would fail open.
+    if (connection.greeting() == null && node.rejection != null) {
+      end(node.rejection);
+    } else {
+      end(TollkeeperException.unavailable(ErrorCodes.NO_RESPONSE, "no response in time"));
+    }
   }
 
   private void end(TollkeeperException failure) {

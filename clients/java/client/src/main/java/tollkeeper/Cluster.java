@@ -6,8 +6,6 @@ import java.util.List;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
-import java.util.concurrent.ExecutorService;
-import java.util.concurrent.Executors;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
 
@@ -37,9 +35,6 @@ final class Cluster {
   final Settlements settlements = new Settlements(this);
   final Set<Connection> connections = new HashSet<>();
   final Set<Call<?>> calls = new HashSet<>();
-
-  /** The threads for DNS and files. Each connection needs one while it opens. */
-  final ExecutorService blockingTasks = Executors.newCachedThreadPool(Cluster::newResolverThread);
 
   /** The node that gets new calls. */
   Node current;
@@ -140,13 +135,7 @@ final class Cluster {
     List.copyOf(connections).forEach(connection -> connection.close(TollkeeperException.closed()));
     List.copyOf(calls).forEach(call -> call.fail(TollkeeperException.closed()));
     warnings.flush();
-    blockingTasks.shutdown();
+    nodes.forEach(node -> node.connector.shutdown());
     loop.stop();
-  }
-
-  private static Thread newResolverThread(Runnable task) {
-    Thread thread = new Thread(task, "tollkeeper-resolver");
-    thread.setDaemon(true);
-    return thread;
   }
 }

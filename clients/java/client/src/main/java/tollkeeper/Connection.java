@@ -18,7 +18,9 @@ import java.util.List;
 import java.util.Map;
 import java.util.Queue;
 import java.util.Set;
+import java.util.concurrent.Executor;
 import java.util.function.BiConsumer;
+import javax.net.ssl.SSLEngine;
 import javax.net.ssl.SSLException;
 import tollkeeper.TollkeeperException.Kind;
 
@@ -46,11 +48,13 @@ final class Connection {
 
   private final Cluster cluster;
   private final Address address;
+  private final Executor connector;
   private final EventLoop.Timer handshakeTimer;
   private final Set<Exchange> queue = new LinkedHashSet<>();
   private final Map<Long, Exchange> inFlight = new HashMap<>();
   private final Queue<SocketAddress> candidates = new ArrayDeque<>();
-  private Credentials.Snapshot credentials;
+  private String token;
+  private SSLEngine tls;
   private SocketChannel socket;
   private SelectionKey key;
   private Transport transport;
@@ -58,6 +62,7 @@ final class Connection {
   private ByteBuffer outgoing = ByteBuffer.allocate(4096);
   private long lastCallId;
   private boolean isFlushScheduled;
+  private boolean isSuspended;
   private boolean isClosed;
   private Responses.Greeting greeting;
   private long heardAt = System.nanoTime();
@@ -65,16 +70,17 @@ final class Connection {
   private long failedAt;
 
   /** Starts to connect. */
-  Connection(Cluster cluster, Address address) {
+  Connection(Cluster cluster, Node node) {
     this.cluster = cluster;
-    this.address = address;
+    address = node.address;
+    connector = node.connector;
     cluster.connections.add(this);
     long within = Math.max(cluster.timeoutNanos, HANDSHAKE_NANOS_MIN);
     handshakeTimer =
         cluster.loop.schedule(
             within + (cluster.hasToken ? TOKEN_DELAY_NANOS_MAX : 0),
             () -> close(TollkeeperException.unavailable("the handshake timed out")));
-    cluster.blockingTasks.execute(this::resolve);
+    connector.execute(this::resolve);
   }
 
   /** Returns the response to HELLO, or null until it has arrived. */
@@ -158,9 +164,12 @@ final class Connection {
           cluster.credentials.reload(
               problem -> cluster.warnings.warn(Warnings.Topic.NOT_RELOADED, problem));
       List<SocketAddress> resolved = address.resolve();
+      boolean usesTls = current.tls() != null && !address.isUnix();
+      SSLEngine engine = usesTls ? TlsTransport.startHandshake(current.tls(), address) : null;
       cluster.loop.execute(
           () -> {
-            credentials = current;
+            token = current.token();
+            tls = engine;
             candidates.addAll(resolved);
             connectToNextCandidate();
           });
@@ -190,7 +199,7 @@ final class Connection {
   }
 
   private void onReady() {
-    if (isClosed) {
+    if (isClosed || isSuspended) {
       return;
     }
     try {
@@ -219,15 +228,37 @@ final class Connection {
     }
   }
 
-  private void sendHello() throws IOException {
+  private void sendHello() {
     transport = new Transport.Plain(socket);
-    if (credentials.tls() != null && !address.isUnix()) {
-      transport = new TlsTransport(transport, credentials.tls(), address);
+    if (tls != null) {
+      transport = new TlsTransport(transport, tls, this::offload);
     }
     incoming = ByteBuffer.allocate(Protocol.RESPONSE_BYTES_MAX + TlsTransport.RECORD_BYTES_MAX);
-    Frame hello = Requests.hello("tollkeeper-java", credentials.token());
+    Frame hello = Requests.hello("tollkeeper-java", token);
     append(hello.withFlags(Protocol.SUBJECTS | Protocol.MAY_REORDER));
     scheduleFlush();
+  }
+
+  /**
+   * Suspends the connection while another thread runs a task of the TLS handshake. In a new JVM,
+   * these tasks would stall the calls on all other connections for hundreds of milliseconds.
+   */
+  private boolean offload(Runnable task) {
+    if (greeting != null) {
+      return false;
+    }
+    isSuspended = true;
+    key.interestOps(0);
+    connector.execute(
+        () -> {
+          task.run();
+          cluster.loop.execute(
+              () -> {
+                isSuspended = false;
+                onReady();
+              });
+        });
+    return true;
   }
 
   private void dispatchFrames() {
@@ -270,7 +301,7 @@ final class Connection {
 
   private void flush() {
     isFlushScheduled = false;
-    if (isClosed) {
+    if (isClosed || isSuspended) {
       return;
     }
     Iterator<Exchange> queued = queue.iterator();

@@ -17,6 +17,8 @@ final class Credentials {
   /** The values for one connection. The token may be empty, and the context may be null. */
   record Snapshot(String token, SSLContext tls) {}
 
+  final boolean usesTls;
+
   private final Path tokenFile;
   private final Path certificateDirectory;
   private String token;
@@ -29,6 +31,7 @@ final class Credentials {
     this.tokenFile = tokenFile;
     this.tls = tls;
     this.certificateDirectory = certificateDirectory;
+    usesTls = tls != null || certificateDirectory != null;
     reload(
         problem -> {
           throw new IllegalArgumentException(problem);

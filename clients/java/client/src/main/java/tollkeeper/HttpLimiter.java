@@ -28,6 +28,7 @@ public final class HttpLimiter {
       String api,
       Map<String, String> attributes,
       Map<String, Long> costs,
+      CompletableFuture<Admission> admission,
       Check earlier) {}
 
   private final TollkeeperClient client;
@@ -67,14 +68,42 @@ public final class HttpLimiter {
     return cluster.publish(start(request, attributes, costs), Admission::close);
   }
 
+  /** Reports an assumed status and logs the reason, unless a status has been reported. */
+  public void reportAssumed(Admission admission, int status, String reason) {
+    if (admission.awaitsReport()) {
+      admission.report(status);
+      cluster.warnings.warn(Warnings.Topic.STATUS_ASSUMED, status + ", because " + reason);
+    }
+  }
+
   /** Reads everything from the request on the caller's thread, and starts the check. */
   private CompletableFuture<Admission> start(
       IncomingRequest request, Map<String, String> ownAttributes, Map<String, Long> ownCosts) {
     Map<String, String> attributes = attributes(request, ownAttributes);
     Map<String, Long> costs = Request.withoutNulls(ownCosts);
-    if (client.isOff() || isRepeated(request, attributes, costs)) {
+    if (client.isOff()) {
       return CompletableFuture.completedFuture(Admission.unchecked());
     }
+    Check last = request.attribute(CHECKS_ATTRIBUTE) instanceof Check check ? check : null;
+    Check identical = findIdentical(last, attributes, costs);
+    if (identical != null) {
+      // A retry filter can resubmit a request that was denied, or whose check is still in flight.
+      return identical
+          .admission()
+          .thenApply(first -> first.allowed() ? Admission.unchecked() : first);
+    }
+    CompletableFuture<Admission> admission = decide(request, ownAttributes, attributes, costs);
+    request.setAttribute(
+        CHECKS_ATTRIBUTE,
+        new Check(client.settings.servers(), api.name, attributes, costs, admission, last));
+    return admission;
+  }
+
+  private CompletableFuture<Admission> decide(
+      IncomingRequest request,
+      Map<String, String> ownAttributes,
+      Map<String, String> attributes,
+      Map<String, Long> costs) {
     Values values = new Values(attributes, parts(request), false);
     boolean isBehindProxy = ownAttributes.get("ip") == null && isBehindProxy(request, attributes);
     String path = attributes.get("path");
@@ -175,10 +204,8 @@ public final class HttpLimiter {
     return parts;
   }
 
-  /** Records this check, and returns whether the request has already passed an identical one. */
-  private boolean isRepeated(
-      IncomingRequest request, Map<String, String> attributes, Map<String, Long> costs) {
-    Check last = request.attribute(CHECKS_ATTRIBUTE) instanceof Check check ? check : null;
+  /** Returns the request's earlier check with the same API, attributes and costs, or null. */
+  private Check findIdentical(Check last, Map<String, String> attributes, Map<String, Long> costs) {
     boolean sharesLimits = false;
     for (Check other = last; other != null; other = other.earlier()) {
       if (other.servers().equals(client.settings.servers())
@@ -187,7 +214,7 @@ public final class HttpLimiter {
             && other.attributes().equals(attributes)
             && other.costs().equals(costs)) {
           cluster.warnings.once("a request reaches the filter twice, and is counted once");
-          return true;
+          return other;
         }
         sharesLimits = true;
       }
@@ -197,9 +224,7 @@ public final class HttpLimiter {
           "a request reaches the filter twice, and is counted twice by each limit that applies"
               + " both times");
     }
-    request.setAttribute(
-        CHECKS_ATTRIBUTE, new Check(client.settings.servers(), api.name, attributes, costs, last));
-    return false;
+    return null;
   }
 
   /** Returns whether the request has forwarding headers that do not name the caller's address. */

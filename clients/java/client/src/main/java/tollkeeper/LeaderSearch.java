@@ -20,6 +20,10 @@ final class LeaderSearch {
   private static final long PAUSE_NANOS_MIN = Duration.ofSeconds(1).toNanos();
   private static final long PAUSE_NANOS_MAX = Duration.ofSeconds(32).toNanos();
   private static final long SEARCH_NANOS_MAX = Duration.ofSeconds(2).toNanos();
+
+  /** A new JVM with little CPU time can need seconds for one TLS handshake with each node. */
+  private static final long TLS_SEARCH_NANOS_MAX = Duration.ofSeconds(10).toNanos();
+
   private static final int PINGS = 5;
 
   /** The leader's round-trip time may be twice the current node's, plus this margin. */
@@ -30,6 +34,7 @@ final class LeaderSearch {
 
   private final Cluster cluster;
   private final boolean isEnabled;
+  private final long searchNanos;
   private int logDecisions;
   private long pauseNanos = PAUSE_NANOS_MIN;
   private long nextProbeAt = System.nanoTime();
@@ -38,6 +43,7 @@ final class LeaderSearch {
   LeaderSearch(Cluster cluster, boolean isEnabled) {
     this.cluster = cluster;
     this.isEnabled = isEnabled;
+    searchNanos = cluster.credentials.usesTls ? TLS_SEARCH_NANOS_MAX : SEARCH_NANOS_MAX;
   }
 
   /** Returns the signal that checks must await just after a switch, or null. */
@@ -82,7 +88,8 @@ final class LeaderSearch {
           node,
           distance -> {
             distances.put(node, distance);
-            if (distances.size() == cluster.nodes.size()) {
+            // Only these two nodes matter, so an unreachable third node causes no delay.
+            if (node == from || distance != null && distance.nodeId() == leaderId) {
               choose(from, leaderId, distances);
             }
           });
@@ -91,8 +98,8 @@ final class LeaderSearch {
 
   /** Pings a node on a new connection, because a PING waits behind the requests of a busy one. */
   private void measure(Node node, Consumer<Distance> onResult) {
-    Connection connection = new Connection(cluster, node.address);
-    Attempt attempt = new Attempt(cluster, node, connection, SEARCH_NANOS_MAX);
+    Connection connection = new Connection(cluster, node);
+    Attempt attempt = new Attempt(cluster, node, connection, searchNanos);
     List<Long> roundTrips = new ArrayList<>();
     attempt.start(
         () -> ping(attempt, roundTrips),
@@ -136,7 +143,7 @@ final class LeaderSearch {
   }
 
   private void connect(Node from, Node leader, long leaderId) {
-    Attempt attempt = new Attempt(cluster, leader, SEARCH_NANOS_MAX);
+    Attempt attempt = new Attempt(cluster, leader, searchNanos);
     attempt.start(
         () -> attempt.call(Requests.ping(), response -> attempt.succeed()),
         failure -> {

@@ -5,29 +5,16 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicBoolean;
 
 /** Units of concurrency limits, which are held until they are released or their lease expires. */
-public final class Permit implements AutoCloseable {
+public final class Permit extends LeasedResource implements AutoCloseable {
   /** The minimum renewal interval, so that a very short lease cannot flood the server. */
   private static final long RENEW_AFTER_NANOS_MIN = Duration.ofMillis(5).toNanos();
 
-  private final Cluster cluster;
-  private final Responses.Lease lease;
   private final AtomicBoolean isKeptAlive = new AtomicBoolean();
   private final AtomicBoolean isReleased = new AtomicBoolean();
   private EventLoop.Timer renewal;
 
   Permit(Cluster cluster, Responses.Lease lease) {
-    this.cluster = cluster;
-    this.lease = lease;
-  }
-
-  /** Returns the permit's id, as 32 hex digits. */
-  public String id() {
-    return lease.id();
-  }
-
-  /** Returns how long the permit is valid, measured from the decision. */
-  public Duration lease() {
-    return lease.duration();
+    super(cluster, lease);
   }
 
   /** Renews the permit in the background after each third of its lease, until it is released. */

@@ -1,6 +1,5 @@
 package tollkeeper;
 
-import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
@@ -12,24 +11,11 @@ import java.util.concurrent.atomic.AtomicReference;
  * <p>Only the first settlement or cancellation takes effect, and later calls repeat it. If that
  * call gets no response, it fails, but the client keeps retrying in the background.
  */
-public final class Reservation implements AutoCloseable {
-  private final Cluster cluster;
-  private final Responses.Lease lease;
+public final class Reservation extends LeasedResource implements AutoCloseable {
   private final AtomicReference<Settlements.Settlement> ending = new AtomicReference<>();
 
   Reservation(Cluster cluster, Responses.Lease lease) {
-    this.cluster = cluster;
-    this.lease = lease;
-  }
-
-  /** Returns the reservation's id, as 32 hex digits. */
-  public String id() {
-    return lease.id();
-  }
-
-  /** Returns how long the reservation is valid, measured from the decision. */
-  public Duration lease() {
-    return lease.duration();
+    super(cluster, lease);
   }
 
   /** Returns the units per meter that the decision granted. */

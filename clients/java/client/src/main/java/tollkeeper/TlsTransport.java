@@ -3,6 +3,7 @@ package tollkeeper;
 import java.io.EOFException;
 import java.io.IOException;
 import java.nio.ByteBuffer;
+import java.util.function.Predicate;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.SSLEngine;
 import javax.net.ssl.SSLEngineResult.HandshakeStatus;
@@ -17,6 +18,7 @@ final class TlsTransport implements Transport {
 
   private final Transport socket;
   private final SSLEngine engine;
+  private final Predicate<Runnable> offload;
   private final ByteBuffer received = ByteBuffer.allocate(RECORD_BYTES_MAX);
 
   /** The encrypted bytes, whose size is bounded by the number of requests in flight. */
@@ -24,14 +26,25 @@ final class TlsTransport implements Transport {
 
   private boolean mayHaveRecord;
 
-  TlsTransport(Transport socket, SSLContext context, Address address) throws SSLException {
+  /**
+   * Creates a stream for an engine from {@link #startHandshake}. The predicate returns true if it
+   * has passed a handshake task to another thread. The stream must not be used until the task ends.
+   */
+  TlsTransport(Transport socket, SSLEngine engine, Predicate<Runnable> offload) {
     this.socket = socket;
-    engine = context.createSSLEngine(address.host(), address.port());
+    this.engine = engine;
+    this.offload = offload;
+  }
+
+  /** Creates an engine and generates its keys, which is too slow for the I/O thread. */
+  static SSLEngine startHandshake(SSLContext context, Address address) throws SSLException {
+    SSLEngine engine = context.createSSLEngine(address.host(), address.port());
     engine.setUseClientMode(true);
     SSLParameters parameters = engine.getSSLParameters();
     parameters.setEndpointIdentificationAlgorithm("HTTPS");
     engine.setSSLParameters(parameters);
     engine.beginHandshake();
+    return engine;
   }
 
   @Override
@@ -46,6 +59,11 @@ final class TlsTransport implements Transport {
     }
     if (status == Status.BUFFER_OVERFLOW) {
       throw new IOException("a TLS record is too large");
+    }
+    if (engine.getHandshakeStatus() == HandshakeStatus.NEED_TASK && offload.test(this::runTasks)) {
+      // The next read starts with the engine, so that a closed socket cannot hide a task's failure.
+      mayHaveRecord = true;
+      return false;
     }
     advanceHandshake();
     mayHaveRecord = status == Status.OK && received.position() > 0;
@@ -67,12 +85,19 @@ final class TlsTransport implements Transport {
   private void advanceHandshake() throws IOException {
     while (true) {
       switch (engine.getHandshakeStatus()) {
-        case NEED_TASK -> engine.getDelegatedTask().run();
+        case NEED_TASK -> runTasks();
         case NEED_WRAP -> wrap(ByteBuffer.allocate(0));
         default -> {
           return;
         }
       }
+    }
+  }
+
+  private void runTasks() {
+    Runnable task;
+    while ((task = engine.getDelegatedTask()) != null) {
+      task.run();
     }
   }
 

@@ -32,6 +32,7 @@ final class Warnings {
     NOT_RENEWED("a permit could not be renewed"),
     NOT_RELEASED("a permit could not be released, or a reservation could not be cancelled"),
     NOT_REPORTED("a report could not be sent"),
+    STATUS_ASSUMED("a request has no response, so an assumed status was reported"),
     NOT_SETTLED("a settlement got no response, so the client keeps trying"),
     LISTENER_FAILED("the decision listener failed");
 

@@ -4,14 +4,18 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertNotNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
 import static tollkeeper.CallsTest.POLICY;
 import static tollkeeper.CallsTest.remaining;
 import static tollkeeper.CallsTest.request;
 
 import java.io.IOException;
+import java.lang.reflect.InvocationHandler;
+import java.lang.reflect.Proxy;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.nio.file.StandardCopyOption;
+import java.security.cert.CertificateException;
 import java.time.Duration;
 import java.util.Arrays;
 import java.util.Base64;
@@ -20,6 +24,9 @@ import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Consumer;
 import java.util.stream.Stream;
+import javax.net.ssl.SSLContext;
+import javax.net.ssl.TrustManager;
+import javax.net.ssl.X509TrustManager;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
 import tollkeeper.TollkeeperException.Kind;
@@ -97,6 +104,38 @@ class ConnectingTest {
   }
 
   @Test
+  void serverWithoutTlsIsRejected() throws Exception {
+    try (TestServer server = TestServer.start(directory, POLICY)) {
+      assertRejected(server.client().sslContext(SSLContext.getDefault()));
+    }
+  }
+
+  @Test
+  void certificateIsNotVerifiedOnTheIoThread() throws Exception {
+    CompletableFuture<String> thread = new CompletableFuture<>();
+    InvocationHandler distrust =
+        (proxy, method, arguments) -> {
+          thread.complete(Thread.currentThread().getName());
+          throw new CertificateException("not trusted");
+        };
+    Class<?>[] types = {X509TrustManager.class};
+    var manager = (TrustManager) Proxy.newProxyInstance(null, types, distrust);
+    SSLContext context = SSLContext.getInstance("TLS");
+    context.init(null, new TrustManager[] {manager}, null);
+    try (TestServer server = startWithTls(TestServer.newHost())) {
+      assertRejected(server.client().sslContext(context));
+      assertEquals("tollkeeper-connector", thread.getNow(null));
+    }
+  }
+
+  private TestServer startWithTls(String host) throws IOException {
+    for (String line : List.of("ca", "node " + host)) {
+      TestServer.run(directory, "cert " + line);
+    }
+    return TestServer.start(directory, host, POLICY, "--tls", directory.resolve("node").toString());
+  }
+
+  @Test
   void keyInTheFormatOfSec1IsRead() throws Exception {
     TestServer.run(directory, "cert ca");
     TestServer.run(directory, "cert client shop");
@@ -120,6 +159,31 @@ class ConnectingTest {
       assertRejected(server.client().token(server.admin("principal add weak --rights peek")));
       assertRejected(server.client().token("a-wrong-token-of-some-length"));
     }
+  }
+
+  @Test
+  void hangingFileOccupiesOneThread() throws Exception {
+    Path file = Files.writeString(directory.resolve("token"), "a-token");
+    var builder = TollkeeperClient.builder().servers("unix:" + directory.resolve("none"));
+    try (TollkeeperClient client = builder.tokenFile(file).build()) {
+      Cluster cluster = client.cluster;
+      long before = connectorThreads();
+      // A thread that reads the file holds this lock.
+      synchronized (cluster.credentials) {
+        for (int i = 0; i < 50; i++) {
+          CompletableFuture.runAsync(
+                  () -> new Connection(cluster, cluster.current), cluster.loop::execute)
+              .get();
+        }
+        assertTrue(connectorThreads() <= before + 1);
+      }
+    }
+  }
+
+  private static long connectorThreads() {
+    return Thread.getAllStackTraces().keySet().stream()
+        .filter(thread -> thread.getName().equals("tollkeeper-connector"))
+        .count();
   }
 
   @Test

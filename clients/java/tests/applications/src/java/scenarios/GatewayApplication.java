@@ -53,6 +53,11 @@ public class GatewayApplication {
                 "filters[1].args.api=" + Common.api(),
                 "filters[1].args.key-resolver=#{@userResolver}",
                 "filters[1].args.key-attribute=user"),
+            List.of(
+                "predicates[0]=Header=X-Retry",
+                "filters[0].name=Retry",
+                "filters[0].args.statuses=TOO_MANY_REQUESTS",
+                "filters[1]=Tollkeeper=" + Common.api()),
             List.of("predicates[0]=Path=/**", limit, "filters[1]=" + again));
     for (int i = 0; i < routes.size(); i++) {
       String route = PREFIX + "routes[" + i + "].";
@@ -79,6 +84,11 @@ public class GatewayApplication {
 
   private static Mono<Void> respond(HttpServerRequest request, HttpServerResponse response) {
     UnaryOperator<String> headers = request.requestHeaders()::get;
+    String name = headers.apply("X-Announce");
+    if (name != null) {
+      request.withConnection(
+          connection -> connection.onDispose(() -> System.out.println("closed " + name + ".")));
+    }
     Supplier<Mono<Void>> write =
         () -> {
           if (headers.apply("X-Fail") != null) {

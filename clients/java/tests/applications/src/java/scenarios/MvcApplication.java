@@ -3,6 +3,7 @@ package scenarios;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import jakarta.servlet.Filter;
+import jakarta.servlet.ServletException;
 import jakarta.servlet.http.HttpServletRequest;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
@@ -91,6 +92,26 @@ public class MvcApplication {
             });
     registration.setOrder(-200);
     registration.setEnabled(Common.readsBody());
+    return registration;
+  }
+
+  /** Turns an exception into a status outside the limiter, as Spring Security can. */
+  @Bean
+  FilterRegistrationBean<Filter> exceptionTranslation() {
+    var registration =
+        new FilterRegistrationBean<Filter>(
+            (request, response, chain) -> {
+              try {
+                chain.doFilter(request, response);
+              } catch (ServletException e) {
+                String status = ((HttpServletRequest) request).getHeader("X-Translate");
+                if (status == null) {
+                  throw e;
+                }
+                ((HttpServletResponse) response).sendError(Common.status(status));
+              }
+            });
+    registration.setOrder(-200);
     return registration;
   }
 

@@ -8,11 +8,13 @@ import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.context.annotation.Import;
+import org.springframework.http.HttpStatus;
 import org.springframework.http.HttpStatusCode;
 import org.springframework.http.server.reactive.ServerHttpResponse;
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RequestMapping;
 import org.springframework.web.bind.annotation.RequestMethod;
+import org.springframework.web.bind.annotation.ResponseStatus;
 import org.springframework.web.bind.annotation.RestController;
 import org.springframework.web.server.ServerWebExchange;
 import org.springframework.web.server.WebFilter;
@@ -28,6 +30,10 @@ import tollkeeper.spring.TollkeeperWebFilter;
 @Import(ReactiveParts.class)
 @RestController
 public class WebFluxApplication {
+  @ResponseStatus(HttpStatus.FORBIDDEN)
+  @SuppressWarnings("serial")
+  private static final class Forbidden extends RuntimeException {}
+
   /** Starts the application. */
   public static void main(String[] arguments) {
     Common.start(WebFluxApplication.class, Map.of("tollkeeper.api", Common.api()));
@@ -63,6 +69,9 @@ public class WebFluxApplication {
 
   private static Mono<Void> write(ServerWebExchange exchange) {
     UnaryOperator<String> headers = name -> ReactiveParts.header(exchange, name);
+    if ("403".equals(headers.apply("X-Fail"))) {
+      throw new Forbidden();
+    }
     if (headers.apply("X-Fail") != null) {
       throw new IllegalStateException("the application fails");
     }

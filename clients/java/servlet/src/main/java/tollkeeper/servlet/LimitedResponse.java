@@ -1,51 +1,39 @@
 package tollkeeper.servlet;
 
-import jakarta.servlet.ServletOutputStream;
-import jakarta.servlet.WriteListener;
 import jakarta.servlet.http.HttpServletResponse;
-import jakarta.servlet.http.HttpServletResponseWrapper;
-import java.io.IOException;
-import java.io.PrintWriter;
-import java.io.Writer;
-import java.nio.charset.Charset;
+import java.util.List;
 import java.util.Set;
 import java.util.TreeSet;
 import tollkeeper.Admission;
 import tollkeeper.Reply;
 
 /**
- * The response that the application writes to.
- *
- * <p>The policy's headers are set in advance, and the application's own values replace them. The
- * status can change until the response is committed, but must be reported before the caller sees
- * it. This class therefore reports just before each operation that commits the response.
+ * The response that the application writes to. The policy's headers are set in advance, and the
+ * application's own values replace them.
  */
-final class LimitedResponse extends HttpServletResponseWrapper {
+final class LimitedResponse extends ReportingResponse {
   private final Admission admission;
 
   /** The names of the headers that still have the policy's values. */
   private final Set<String> policyHeaders = new TreeSet<>(String.CASE_INSENSITIVE_ORDER);
 
-  private long contentLength = Long.MAX_VALUE;
-  private long writtenBytes;
-  private ServletOutputStream stream;
-  private PrintWriter writer;
-
   LimitedResponse(HttpServletResponse response, Admission admission) {
-    super(response);
+    super(response, List.of(admission));
     this.admission = admission;
     addPolicyHeaders();
   }
 
   @Override
   public void setHeader(String name, String value) {
-    beforeHeader(name, value);
+    if (name != null) {
+      policyHeaders.remove(name);
+    }
     super.setHeader(name, value);
   }
 
   @Override
   public void addHeader(String name, String value) {
-    if (value != null && beforeHeader(name, value)) {
+    if (name != null && value != null && policyHeaders.remove(name)) {
       super.setHeader(name, value);
     } else {
       super.addHeader(name, value);
@@ -53,83 +41,10 @@ final class LimitedResponse extends HttpServletResponseWrapper {
   }
 
   @Override
-  public void setIntHeader(String name, int value) {
-    setHeader(name, Integer.toString(value));
-  }
-
-  @Override
-  public void addIntHeader(String name, int value) {
-    addHeader(name, Integer.toString(value));
-  }
-
-  @Override
-  public void setContentLength(int length) {
-    setContentLengthLong(length);
-  }
-
-  @Override
-  public void setContentLengthLong(long length) {
-    beforeContentLength(length);
-    super.setContentLengthLong(length);
-  }
-
-  @Override
-  public void sendError(int status) throws IOException {
-    admission.report(status);
-    super.sendError(status);
-  }
-
-  @Override
-  public void sendError(int status, String message) throws IOException {
-    admission.report(status);
-    super.sendError(status, message);
-  }
-
-  @Override
-  public void sendRedirect(String location) throws IOException {
-    admission.report(SC_FOUND);
-    super.sendRedirect(location);
-  }
-
-  @Override
-  public void flushBuffer() throws IOException {
-    beforeCommit();
-    super.flushBuffer();
-  }
-
-  @Override
-  public void resetBuffer() {
-    super.resetBuffer();
-    writtenBytes = 0;
-  }
-
-  @Override
   public void reset() {
     super.reset();
-    writtenBytes = 0;
-    contentLength = Long.MAX_VALUE;
-    stream = null;
-    writer = null;
     policyHeaders.clear();
     addPolicyHeaders();
-  }
-
-  @Override
-  public ServletOutputStream getOutputStream() throws IOException {
-    ServletOutputStream target = super.getOutputStream();
-    if (stream == null) {
-      stream = admission.awaitsReport() ? new ObservedStream(target) : target;
-    }
-    return stream;
-  }
-
-  @Override
-  public PrintWriter getWriter() throws IOException {
-    PrintWriter target = super.getWriter();
-    if (writer == null) {
-      writer = admission.awaitsReport() ? observe(target) : target;
-    }
-    return writer;
   }
 
   private void addPolicyHeaders() {
@@ -138,119 +53,6 @@ final class LimitedResponse extends HttpServletResponseWrapper {
         policyHeaders.add(header.name());
         super.addHeader(header.name(), header.value());
       }
-    }
-  }
-
-  /** Records a header of the application, and returns whether it replaces one of the policy. */
-  private boolean beforeHeader(String name, String value) {
-    if ("Content-Length".equalsIgnoreCase(name) && value != null && value.matches("\\d{1,18}")) {
-      beforeContentLength(Long.parseLong(value));
-    }
-    return name != null && policyHeaders.remove(name);
-  }
-
-  private void beforeContentLength(long length) {
-    contentLength = length < 0 ? Long.MAX_VALUE : length;
-    beforeWrite(0);
-  }
-
-  private void beforeWrite(long bytes) {
-    writtenBytes += bytes;
-    if (writtenBytes > 0 && writtenBytes >= Math.min(contentLength, getBufferSize())) {
-      beforeCommit();
-    }
-  }
-
-  private void beforeCommit() {
-    admission.report(getStatus());
-  }
-
-  private PrintWriter observe(PrintWriter target) {
-    return new PrintWriter(new ObservedWriter(target, Charset.forName(getCharacterEncoding()))) {
-      @Override
-      public boolean checkError() {
-        beforeCommit();
-        return target.checkError();
-      }
-    };
-  }
-
-  private final class ObservedStream extends ServletOutputStream {
-    private final ServletOutputStream target;
-
-    ObservedStream(ServletOutputStream target) {
-      this.target = target;
-    }
-
-    @Override
-    public void write(int value) throws IOException {
-      beforeWrite(1);
-      target.write(value);
-    }
-
-    @Override
-    public void write(byte[] bytes, int offset, int length) throws IOException {
-      beforeWrite(length);
-      target.write(bytes, offset, length);
-    }
-
-    /** Delegates, because containers encode the text with the response's charset. */
-    @Override
-    public void print(String text) throws IOException {
-      beforeWrite(String.valueOf(text).getBytes(getCharacterEncoding()).length);
-      target.print(text);
-    }
-
-    @Override
-    public void flush() throws IOException {
-      beforeCommit();
-      target.flush();
-    }
-
-    @Override
-    public void close() throws IOException {
-      beforeCommit();
-      target.close();
-    }
-
-    @Override
-    public boolean isReady() {
-      return target.isReady();
-    }
-
-    @Override
-    public void setWriteListener(WriteListener listener) {
-      target.setWriteListener(listener);
-    }
-  }
-
-  private final class ObservedWriter extends Writer {
-    private final PrintWriter target;
-    private final Charset charset;
-
-    ObservedWriter(PrintWriter target, Charset charset) {
-      this.target = target;
-      this.charset = charset;
-    }
-
-    @Override
-    public void write(char[] text, int offset, int length) {
-      if (admission.awaitsReport()) {
-        beforeWrite(new String(text, offset, length).getBytes(charset).length);
-      }
-      target.write(text, offset, length);
-    }
-
-    @Override
-    public void flush() {
-      beforeCommit();
-      target.flush();
-    }
-
-    @Override
-    public void close() {
-      beforeCommit();
-      target.close();
     }
   }
 }

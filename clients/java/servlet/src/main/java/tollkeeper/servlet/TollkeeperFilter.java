@@ -79,17 +79,24 @@ public final class TollkeeperFilter implements Filter {
     }
     sleep(admission);
     boolean isAsync = false;
-    int status = HttpServletResponse.SC_INTERNAL_SERVER_ERROR;
     try {
       chain.doFilter(request, new LimitedResponse(response, admission));
-      status = response.getStatus();
       if (request.isAsyncStarted()) {
         request.getAsyncContext().addListener(new CompletionListener(response, admission));
         isAsync = true;
+      } else {
+        admission.report(response.getStatus());
       }
+    } catch (Throwable e) {
+      if (!TollkeeperStatusFilter.deferReport(request, admission)) {
+        limiter.reportAssumed(
+            admission,
+            HttpServletResponse.SC_INTERNAL_SERVER_ERROR,
+            "the application threw an exception, and TollkeeperStatusFilter is not registered");
+      }
+      throw e;
     } finally {
       if (!isAsync) {
-        admission.report(status);
         admission.close();
       }
     }

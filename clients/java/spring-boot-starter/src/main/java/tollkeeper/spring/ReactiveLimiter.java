@@ -12,10 +12,12 @@ import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Consumer;
 import java.util.function.IntConsumer;
 import java.util.function.Supplier;
+import org.springframework.core.annotation.AnnotatedElementUtils;
 import org.springframework.http.HttpHeaders;
 import org.springframework.http.HttpStatusCode;
 import org.springframework.http.server.reactive.ServerHttpResponse;
 import org.springframework.web.ErrorResponse;
+import org.springframework.web.bind.annotation.ResponseStatus;
 import org.springframework.web.server.ServerWebExchange;
 import reactor.core.Disposable;
 import reactor.core.Disposables;
@@ -93,7 +95,7 @@ public final class ReactiveLimiter {
     return admission.delay().isZero() ? served : Mono.delay(admission.delay()).then(served);
   }
 
-  private static Mono<Void> serve(
+  private Mono<Void> serve(
       ServerHttpResponse response, Admission admission, Supplier<Mono<Void>> handler) {
     response.beforeCommit(
         () -> {
@@ -126,7 +128,7 @@ public final class ReactiveLimiter {
    * Delays the handler's cancellation until the status is known. Otherwise, a caller could avoid a
    * limit on failed logins by disconnecting before each response.
    */
-  private static Mono<Void> cancelOnlyAfterStatus(
+  private Mono<Void> cancelOnlyAfterStatus(
       Mono<Void> handler, Admission admission, CompletableFuture<Integer> status) {
     return Mono.create(
         sink -> {
@@ -141,7 +143,8 @@ public final class ReactiveLimiter {
           Consumer<Throwable> onError =
               error -> {
                 if (hasLeft.get()) {
-                  admission.report(statusOf(error));
+                  limiter.reportAssumed(
+                      admission, statusOf(error), "the caller left before " + error.getClass());
                 } else {
                   sink.error(error);
                 }
@@ -152,11 +155,10 @@ public final class ReactiveLimiter {
   }
 
   /** Reports the fallback status if no other status arrives in time. */
-  private static void reportLater(
-      Admission admission, CompletableFuture<Integer> status, int fallback) {
+  private void reportLater(Admission admission, CompletableFuture<Integer> status, int fallback) {
     status
         .completeOnTimeout(fallback, STATUS_WAIT_MAX.toMillis(), TimeUnit.MILLISECONDS)
-        .thenAccept(admission::report);
+        .thenAccept(code -> limiter.reportAssumed(admission, code, "no status was set in time"));
   }
 
   private static int statusOf(ServerHttpResponse response) {
@@ -164,7 +166,12 @@ public final class ReactiveLimiter {
   }
 
   private static int statusOf(Throwable error) {
-    return error instanceof ErrorResponse known ? known.getStatusCode().value() : 500;
+    if (error instanceof ErrorResponse known) {
+      return known.getStatusCode().value();
+    }
+    var declared =
+        AnnotatedElementUtils.findMergedAnnotation(error.getClass(), ResponseStatus.class);
+    return declared == null ? 500 : declared.code().value();
   }
 
   private static void addMissingHeaders(List<Reply.Header> headers, HttpHeaders to) {
@@ -175,6 +182,10 @@ public final class ReactiveLimiter {
   }
 
   private static Mono<Void> send(Reply reply, ServerHttpResponse response) {
+    if (response.isCommitted()) {
+      // A retry filter has resubmitted the request after its denial.
+      return Mono.empty();
+    }
     response.setStatusCode(HttpStatusCode.valueOf(reply.status()));
     Set<String> names = new TreeSet<>(String.CASE_INSENSITIVE_ORDER);
     for (Reply.Header header : reply.headers()) {

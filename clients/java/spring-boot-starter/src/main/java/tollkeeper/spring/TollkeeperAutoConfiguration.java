@@ -28,6 +28,7 @@ import reactor.core.scheduler.Schedulers;
 import tollkeeper.TollkeeperClient;
 import tollkeeper.servlet.ServletCallbacks;
 import tollkeeper.servlet.TollkeeperFilter;
+import tollkeeper.servlet.TollkeeperStatusFilter;
 
 /** Creates a {@link TollkeeperClient}, the web filter, a health indicator and metrics. */
 @AutoConfiguration
@@ -83,6 +84,14 @@ public class TollkeeperAutoConfiguration {
                   properties.filter().delayedMax(), TollkeeperFilter.DEFAULT_DELAYED_MAX));
       var registration = new FilterRegistrationBean<>(filter);
       registration.setOrder(properties.filter().order());
+      return registration;
+    }
+
+    @Bean
+    @Conditional(OnFilterEnabled.class)
+    FilterRegistrationBean<TollkeeperStatusFilter> tollkeeperStatusFilter() {
+      var registration = new FilterRegistrationBean<>(new TollkeeperStatusFilter());
+      registration.setOrder(Ordered.HIGHEST_PRECEDENCE);
       return registration;
     }
   }

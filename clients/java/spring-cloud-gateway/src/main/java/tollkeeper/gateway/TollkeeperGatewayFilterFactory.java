@@ -48,7 +48,10 @@ public final class TollkeeperGatewayFilterFactory
     return (exchange, chain) ->
         limiter.limit(
             exchange,
-            () -> chain.filter(exchange),
+            () ->
+                chain
+                    .filter(exchange)
+                    .doFinally(signal -> PermitReleaseFilter.closeUpstreamIfCancelled(exchange)),
             admission -> PermitReleaseFilter.closeAtEnd(exchange, admission));
   }
 
