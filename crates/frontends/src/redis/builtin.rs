@@ -127,7 +127,7 @@ impl Session {
     /// Reports an unknown command to the operator, and returns the error for the client.
     pub(super) fn unknown_command(&self, arguments: Arguments<'_>) -> CommandError {
         let name = excerpt(arguments.get(0));
-        if !is_for_config_channel(arguments) && !is_for_sentinel_events(arguments) {
+        if !is_optional(arguments) {
             let detail = format_args!("the command `{}` is unknown", name.to_ascii_uppercase());
             self.client.reporter.report(UnservedCause::UnknownCommand, &detail);
         }
@@ -361,9 +361,15 @@ pub(super) fn parse_database(arguments: Arguments<'_>) -> Result<u8, &'static st
         .ok_or("ERR DB index is out of range")
 }
 
+/// Returns whether a library sends this unsupported command automatically, and works without it.
+/// Such a command is not reported.
+fn is_optional(arguments: Arguments<'_>) -> bool {
+    is_for_config_channel(arguments)
+        || is_for_sentinel_events(arguments)
+        || is_pubsub_probe(arguments)
+}
+
 /// Returns whether this is a pub/sub command that names only `CONFIG_CHANNEL`.
-///
-/// The library sends these commands automatically and works without them, so they are not reported.
 fn is_for_config_channel(arguments: Arguments<'_>) -> bool {
     let channels = match (&arguments.get(0).to_ascii_uppercase()[..], arguments.len()) {
         (b"SUBSCRIBE" | b"UNSUBSCRIBE", count @ 2..) => count - 1,
@@ -373,13 +379,47 @@ fn is_for_config_channel(arguments: Arguments<'_>) -> bool {
     arguments.iter_from(1).take(channels).all(|channel| channel.ends_with(CONFIG_CHANNEL))
 }
 
-/// Returns whether this is node-redis's subscription to Sentinel events. The library follows the
-/// leader without them, so the command is not reported.
+/// Returns whether this is a subscription to Sentinel's failover events, as node-redis, Jedis and
+/// go-redis send. These libraries follow the leader without events.
 fn is_for_sentinel_events(arguments: Arguments<'_>) -> bool {
-    arguments.get(0).eq_ignore_ascii_case(b"PSUBSCRIBE") && arguments.get(1) == b"switch-master"
+    let name = arguments.get(0);
+    (name.eq_ignore_ascii_case(b"SUBSCRIBE") || name.eq_ignore_ascii_case(b"PSUBSCRIBE"))
+        && arguments.iter_from(1).any(|channel| channel.ends_with(b"switch-master"))
+}
+
+/// Returns whether this is a command by which Redisson detects pub/sub features in cluster mode.
+fn is_pubsub_probe(arguments: Arguments<'_>) -> bool {
+    arguments.get(0).eq_ignore_ascii_case(b"PUBSUB")
+        && matches!(&arguments.get(1).to_ascii_uppercase()[..], b"NUMPAT" | b"SHARDNUMSUB")
 }
 
 fn is_number(text: &[u8]) -> bool {
     let text = text.strip_prefix(b"-").unwrap_or(text);
     !text.is_empty() && text.len() < 10 && text.iter().all(u8::is_ascii_digit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::parse::RedisCommand;
+    use super::is_optional;
+
+    #[test]
+    fn only_commands_that_libraries_work_without_are_optional() {
+        for (line, expected) in [
+            ("SUBSCRIBE +switch-master\n", true),
+            ("subscribe +slave-reconf-done +switch-master\n", true),
+            ("PSUBSCRIBE switch-master +slave\n", true),
+            ("PUBSUB NUMPAT\n", true),
+            ("PUBSUB SHARDNUMSUB 0\n", true),
+            // Lettuce's `MasterReplica` cannot connect to a Sentinel without this subscription.
+            ("PSUBSCRIBE *\n", false),
+            ("SUBSCRIBE jobs\n", false),
+            ("PUBLISH +switch-master x\n", false),
+            ("PUBSUB CHANNELS\n", false),
+        ] {
+            let mut command = RedisCommand::default();
+            assert!(matches!(command.parse(line.as_bytes()), Ok(Some(_))));
+            assert_eq!(is_optional(command.arguments(line.as_bytes())), expected, "{line}");
+        }
+    }
 }
