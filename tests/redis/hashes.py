@@ -3,11 +3,12 @@
 
 usage: hashes.py DIR [FILE.lua...]
 
-It downloads one package for each script with npm and pip, runs none of their code, and saves the script
-as DIR/scripts/HASH.lua. Spring is in neither registry: give its files request_rate_limiter.lua.
+It downloads one package for each script with npm, pip or Maven, runs none of their code, and saves the script
+as DIR/scripts/HASH.lua. Any FILE.lua is saved in the same way.
 """
 import hashlib
 import re
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -37,6 +38,13 @@ def scripts_in(name, data):
             yield re.sub(rb"(?m)^\s+", b"", text).strip() if is_trimmed else text
 
 
+def spring_artifact(version: str) -> str:
+    """Returns the Maven coordinates of the jar with Spring Cloud Gateway's script."""
+    major = int(version.split(".")[0])
+    module = "core" if major < 3 else "server" if major < 5 else "server-webflux"
+    return f"org.springframework.cloud:spring-cloud-gateway-{module}:{version}{'.RELEASE' if major < 3 else ''}"
+
+
 def files_of(project: str, version: str) -> Iterator[tuple[str, bytes]]:
     with tempfile.TemporaryDirectory() as folder:
         if project in NPM:
@@ -49,6 +57,11 @@ def files_of(project: str, version: str) -> Iterator[tuple[str, bytes]]:
             subprocess.run([*command, f"{PYPI[project]}=={version}"], check=True, cwd=folder)
             with zipfile.ZipFile(next(Path(folder).iterdir())) as wheel:
                 yield from ((name, wheel.read(name)) for name in wheel.namelist())
+        elif project == "spring-cloud-gateway" and shutil.which("mvn"):
+            command = ["mvn", "--batch-mode", "--quiet", "org.apache.maven.plugins:maven-dependency-plugin:3.9.0:copy"]
+            subprocess.run([*command, f"-Dartifact={spring_artifact(version)}", f"-DoutputDirectory={folder}"], check=True, cwd=folder)
+            with zipfile.ZipFile(next(Path(folder).glob("*.jar"))) as jar:
+                yield from ((name, jar.read(name)) for name in jar.namelist())
 
 
 def main(home: str, *given: str) -> None:

@@ -1,6 +1,6 @@
 """Runs unmodified limiters on redis-server, on one node and on three, and compares their decisions.
 
-Each file in callers/ is a table of small programs, and runs as three processes. In the cluster, each process
+Each entry of callers/ is a table of small programs, and runs as three processes. In the cluster, each process
 calls another node. A setup is tried in four ways, none of which depends on the machine's speed:
 
 - in turns: 9 requests under a limit of 5. Decisions and remaining counts must be Redis'.
@@ -29,6 +29,7 @@ from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from typing import Any
 
+from compiled import compiled_callers
 from servers import (
     HERE,
     HOME,
@@ -51,6 +52,8 @@ def commands() -> Iterator[tuple[list[object], dict[str, str]]]:
     """The command and the environment of each caller."""
     yield [sys.executable, "-W", "ignore", HERE / "callers/pypi.py"], {}
     yield ["node", HERE / "callers/npm.cjs"], {}
+    for command in compiled_callers():
+        yield command, {}
     usr = HOME / "debian/usr"
     if not usr.exists():
         print("SKIPPED the limiters for PHP and Ruby: Debian's packages are not unpacked")
