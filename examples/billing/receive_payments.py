@@ -25,11 +25,22 @@ SECRET_BYTES_MIN = 24
 SIGNATURE_AGE_SECONDS_MAX = 300
 TIMEOUT_SECONDS = 20
 NUMBER = re.compile(r"[0-9]{1,12}")
+CREDITS = re.compile(r"[1-9][0-9]{0,18}")
+LIMIT_NAME = re.compile(r"\w[\w-]*\.\w[\w-]*", re.ASCII)
 ATTRIBUTES = ("account",)
 # The similarity, from 0 to 1, at which a metadata key counts as a misspelling. `credtis` has 0.86 with `credits`.
 SIMILARITY_MIN = 0.8
+# API names are short, so one wrong letter costs more similarity. `aip` has 0.67 with `api`.
+API_SIMILARITY_MIN = 0.65
+# Other names for the optional metadata keys. The patterns match the output of `words_of`, joined by spaces.
+SYNONYMS = {
+    "expires": r"expir|\b(exp|ttl|until|validity|valid (for|to|days))\b",
+    "credits_limit": r"^limit( credits?)?$",
+}
 # A dispute with one of these statuses withholds no funds, unless a refund has resolved it.
 HARMLESS_DISPUTES = ("warning_needs_response", "warning_under_review", "warning_closed", "prevented", "won")
+# The receiver is stateless, so it cannot tell what an earlier event has revoked.
+GRANT_AGAIN = "check `credits show`, and grant again only the credits that it revoked, if any"
 
 
 def is_recent(sent_at: str) -> bool:
@@ -106,6 +117,8 @@ def text(order: Any, field: str) -> str:
 class StripeEvents:
     """Handles Stripe events. Each `handle` method returns a log message."""
 
+    other_limits: Sequence[str] = ()
+
     def __init__(self, mode: str, limit: str, attributes: Sequence[str], token_file: Path) -> None:
         self.mode = mode
         self.limit = limit
@@ -120,16 +133,13 @@ class StripeEvents:
 
         kind = text(event, "type")
         subject = event["data"]["object"]
-        limit = (subject.get("metadata") or {}).get("credits_limit", self.limit)
-        if limit != self.limit:
-            if kind.startswith(("payment_intent.", "checkout.")) and self.is_misspelt_limit(limit):
-                return f"attention: `credits_limit` is {limit!r}, which may be a misspelling; nothing was granted"
-            return "ignored: `credits_limit` names another limit"
-
         if kind == "payment_intent.succeeded":
             return self.handle_payment(subject)
         if kind in ("checkout.session.completed", "checkout.session.async_payment_succeeded"):
             return self.handle_checkout(subject)
+
+        # Revocations ignore `credits_limit`, because an operator may have granted the payment by hand. Grant ids are
+        # scoped to a limit, so a revocation cannot affect another receiver's grant.
         if not subject.get("payment_intent"):
             return "ignored"
         if kind == "charge.refunded":
@@ -137,32 +147,61 @@ class StripeEvents:
         if kind.startswith("charge.dispute."):
             return self.handle_dispute(kind, subject)
         if kind == "refund.failed":
-            return f"attention: a refund of {subject['payment_intent']} failed; repay it, or grant its credits again"
+            return f"attention: a refund of {subject['payment_intent']} failed; repay it, or {GRANT_AGAIN}"
         return "ignored"
 
+    def reason_to_skip(self, subject: Any) -> str | None:
+        """Returns a log message if a payment does not order credits of this receiver's limit."""
+        metadata = subject.get("metadata") or {}
+        limit = metadata.get("credits_limit", self.limit)
+        if limit != self.limit:
+            if self.is_misspelt_limit(limit):
+                return f"attention: `credits_limit` is {limit!r}, which may be a misspelling; nothing was granted"
+            return f"ignored: `credits_limit` names another limit, {limit!r}"
+
+        if credits_of(subject):
+            return None
+        if key := order_key(metadata):
+            return f"attention: the metadata has {key!r} but no `credits`, so nothing was granted"
+        return "ignored: the metadata has no `credits`"
+
     def is_misspelt_limit(self, name: str) -> bool:
-        """Returns whether `name` is probably meant for this receiver, rather than for another one."""
-        api, _, limit = self.limit.partition(".")
-        if not name.startswith(f"{api}."):
+        """Returns whether `name` is probably a mistake, rather than the limit of another receiver."""
+        if name in self.other_limits:
+            return False
+        if not LIMIT_NAME.fullmatch(name):
+            return True
+
+        api, _, limit = name.partition(".")
+        own_api = self.limit.partition(".")[0]
+        if api != own_api:
             # The token may be restricted to one API, so the server cannot confirm the limits of other APIs.
-            return name.strip().lower() in (self.limit.lower(), limit.lower())
-        command = ["tollkeeper", "credits", "list", name, "--limit=1", f"--token-file={self.token_file}"]
-        return subprocess.run(command, stdout=subprocess.DEVNULL, timeout=TIMEOUT_SECONDS, check=False).returncode > 1
+            return resembles(api, own_api, API_SIMILARITY_MIN) or f"{limit}.{api}" == self.limit
+        if self.can_list(name):
+            return False
+        if not self.can_list(self.limit):
+            raise OSError(f"cannot check whether the limit {name} exists")
+        return True
+
+    def can_list(self, limit: str) -> bool:
+        command = ["tollkeeper", "credits", "list", limit, "--limit=1", f"--token-file={self.token_file}"]
+        result = subprocess.run(command, stdout=subprocess.DEVNULL, timeout=TIMEOUT_SECONDS, check=False)
+        return result.returncode in (0, 1)
 
     def handle_payment(self, intent: Any) -> str:
-        if not credits_of(intent):
-            return without_credits(intent)
+        if reason := self.reason_to_skip(intent):
+            return reason
         if count(intent, "amount_received") < count(intent, "amount"):
             raise ValueError(f"only a part of {intent['id']} was captured; grant its credits by hand")
         return self.grant(intent["id"], intent)
 
     def handle_checkout(self, session: Any) -> str:
-        if not credits_of(session):
-            return without_credits(session)
-        if session["mode"] != "payment":
-            raise ValueError("a session with `credits` must have the mode `payment`, or refunds cannot find its grant")
         if session["payment_status"] not in ("paid", "no_payment_required"):
             return "ignored: it is not paid yet"
+        if reason := self.reason_to_skip(session):
+            return reason
+        if session["mode"] != "payment":
+            raise ValueError("a session with `credits` must have the mode `payment`, or refunds cannot find its grant")
 
         # An order that a coupon pays in full has no payment intent.
         return self.grant(session["payment_intent"] or session["id"], session)
@@ -175,14 +214,17 @@ class StripeEvents:
         if refunded >= paid:
             return text(self.revoke(charge), "message")
 
-        bought = credits_of(charge)
-        if not bought:
-            # A session's metadata is not copied to its charge. Every refund revokes at least one credit, and the
-            # receipt for that revocation shows how many were bought.
-            grant = self.revoke(charge, "--refunded=1")["grant"]
-            if not grant:
-                return "ignored: the payment has bought no credits so far"
+        # A grant by hand can differ from the metadata, and a session's metadata is not copied to its charge. Every
+        # refund revokes at least one credit, and the receipt for that revocation shows how many were bought.
+        metadata = charge.get("metadata") or {}
+        if grant := self.revoke(charge, "--refunded=1")["grant"]:
             bought = count(grant, "granted")
+        elif CREDITS.fullmatch(metadata.get("credits", "")):
+            bought = int(metadata["credits"])
+        elif order_key(metadata):
+            return f"attention: {charge['payment_intent']} has no grant; if you grant it by hand, resend this event"
+        else:
+            return "ignored: the payment has bought no credits so far"
 
         share_rounded_up = (bought * refunded + paid - 1) // paid
         return text(self.revoke(charge, f"--refunded={share_rounded_up}"), "message")
@@ -190,11 +232,16 @@ class StripeEvents:
     def handle_dispute(self, kind: str, dispute: Any) -> str:
         if kind == "charge.dispute.funds_withdrawn" or dispute["status"] not in HARMLESS_DISPUTES:
             return text(self.revoke(dispute), "message")
-        if dispute["status"] == "won":
-            return f"attention: the dispute of {dispute['payment_intent']} is won; grant the revoked credits again"
 
         # A `resolution` is a dispute that the card network has settled by refunding the payment.
         case_type = ((dispute.get("payment_method_details") or {}).get("card") or {}).get("case_type")
+        if dispute["status"] == "won":
+            alert = f"attention: the dispute of {dispute['payment_intent']} is won"
+            if case_type != "resolution":
+                return f"{alert}; {GRANT_AGAIN}"
+            result = text(self.revoke(dispute), "message")
+            return f"{alert}, but counts as a refund ({result}); check that the customer was refunded"
+
         is_withdrawn = sum(entry["amount"] for entry in dispute.get("balance_transactions") or ()) < 0
         if case_type == "resolution" or (dispute["status"] == "prevented" and is_withdrawn):
             return text(self.revoke(dispute), "message")
@@ -230,35 +277,48 @@ def credits_of(subject: Any) -> int | None:
     value = (subject.get("metadata") or {}).get("credits")
     if value is None:
         return None
-    if not re.fullmatch(r"[1-9][0-9]{0,18}", value):
+    if not CREDITS.fullmatch(value):
         raise ValueError(f"`credits` must be a whole number above 0, but is {value!r}")
     return int(value)
 
 
-def without_credits(subject: Any) -> str:
-    """Returns the log message for a payment whose metadata has no `credits`."""
-    metadata = subject.get("metadata") or {}
-    # Keys such as `num_credits` and `creditAmount` are suspicious only if the value is a number.
-    counts = (key for key, value in metadata.items() if "credit" in key.lower() and NUMBER.fullmatch(value.strip()))
-    key = misspelling(metadata, "credits") or next(counts, None) or ("credits_limit" in metadata and "credits_limit")
-    if key:
-        return f"attention: the metadata has {key!r} but no `credits`, so nothing was granted"
-    return "ignored: the metadata has no `credits`"
-
-
-def misspelling(metadata: dict[str, str], field: str) -> str | None:
-    """Returns a key that resembles `field`, if `field` itself is missing."""
-    if field in metadata:
-        return None
-    for key in metadata:
-        # The stem finds `expiry` and `expiration`.
-        if resembles(key, field) or (field == "expires" and key.lower().startswith("expir")):
+def order_key(metadata: dict[str, str]) -> str | None:
+    """Returns a key which suggests that the payment is for credits."""
+    for key, value in metadata.items():
+        if resembles(key, "credits") or key == "credits_limit":
+            return key
+        # Keys such as `num_credits` and `creditAmount` are suspicious only with a number, such as 5,000 or 5k.
+        mentions_credits = any("credit" in word or resembles(word, "credits") for word in words_of(key))
+        if mentions_credits and not is_about_card(key) and re.search(r"\b\d", value):
             return key
     return None
 
 
-def resembles(found: str, expected: str) -> bool:
-    return difflib.SequenceMatcher(None, found.strip().lower(), expected.lower()).ratio() >= SIMILARITY_MIN
+def misspelling(metadata: dict[str, str], field: str) -> str | None:
+    """Returns a key that resembles the optional key `field`, if `field` itself is missing."""
+    if field in metadata:
+        return None
+    for key in metadata:
+        words = words_of(key)
+        # `express`, as in `express_checkout`, is as similar to `expires` as a typo is.
+        is_similar = any(resembles(part, field) for part in (key, *words) if part != "express")
+        if (is_similar or re.search(SYNONYMS[field], " ".join(words))) and not is_about_card(key):
+            return key
+    return None
+
+
+def is_about_card(key: str) -> bool:
+    """Returns whether a key describes the payment card, as `credit_card_last4` and `cardExpiry` do."""
+    return bool(re.match(r"(credit ?)?card\b", " ".join(words_of(key))))
+
+
+def words_of(key: str) -> list[str]:
+    """Splits a key at punctuation and camel case, into lowercase words."""
+    return [word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+", key)]
+
+
+def resembles(found: str, expected: str, similarity_min: float = SIMILARITY_MIN) -> bool:
+    return difflib.SequenceMatcher(None, found.strip().lower(), expected.lower()).ratio() >= similarity_min
 
 
 class Receiver(ThreadingHTTPServer):
@@ -339,6 +399,9 @@ def main() -> None:
     parser.add_argument("--token-file", type=Path, required=True, help="a token with the `credits` permission")
     parser.add_argument("--stripe", choices=("live", "test"), help="accept Stripe events from this mode")
     parser.add_argument("--per", action="append", metavar="ATTRIBUTE", help="repeatable `per` key (default: account)")
+    parser.add_argument(
+        "--other-limit", action="append", metavar="API.LIMIT", help="another Stripe receiver's limit (repeatable)"
+    )
     options = parser.parse_args()
 
     try:
@@ -356,6 +419,7 @@ def main() -> None:
         receiver.attributes = options.per or ATTRIBUTES
         if options.stripe:
             receiver.stripe = StripeEvents(options.stripe, options.limit, receiver.attributes, options.token_file)
+            receiver.stripe.other_limits = options.other_limit or ()
 
         print(f"listening on 127.0.0.1:{receiver.server_port}", flush=True)
         receiver.serve_forever()

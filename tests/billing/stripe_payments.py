@@ -148,18 +148,79 @@ class StripePayments(Shop):
         self.open()
         order = {"account": "acme", "credits": "5"}
         misspelt = [{"account": "acme", key: "5"} for key in ("credit", "Credits", "credtis", "credits ", "numCredits")]
-        misspelt += [order | {"credits_limit": limit} for limit in ("shop.credit", "credits", "Shop.credits")]
+        misspelt += [{"num_credits": value} for value in ("5,000", "5 000", "5000.0", "5k", "pack of 500")]
+        misspelt += [{"num_credtis": "5"}, {"gift_card_credits": "5"}]
+        limits = ["shop.credit", "credits", "Shop.credits", "shop_credits", "shop-credits", "shop:credits", "shop"]
+        limits += ["shpo.credits", "Shop.credit", "credits.shop", "shop.credits ", "shop.plan", "other_tokens", ""]
+        misspelt += [order | {"credits_limit": limit} for limit in limits]
         others = [{}, {"account": "acme", "plan": "pro"}, {"credit_card_brand": "visa", "created": "5"}]
-        others += [order | {"credits_limit": limit} for limit in ("shop.credits2", "other.credits")]
+        others += [order | {"credits_limit": limit} for limit in ("shop.credits2", "other.credits", "store.credits")]
+        others += [{"credit_card_last4": "4242", "credit_note": "cn_123"}]
         for metadata in misspelt + others:
             before = self.log().count("attention:")
             self.send(payment(metadata=metadata), checkout(metadata=metadata))
+            self.send(event("payment_intent.created", metadata=metadata), checkout(status="unpaid", metadata=metadata))
             self.assertEqual(self.log().count("attention:") - before, 2 * (metadata in misspelt), metadata)
         self.shell(SHOW, code=1)
 
         self.send(payment(metadata=order | {"expiry": "2099-01-01"}))
         self.assertIn("attention: pi_acme was granted without `expires`, but its metadata has 'expiry'", self.log())
         self.assert_books(balance=5)
+
+    def test_a_misspelt_optional_key_is_flagged(self):
+        self.open()
+        misspelt = ["credits_expire", "creditsExpireAt", "credits_exipres", "valid_until", "credit_limit", "limit"]
+        for key in [*misspelt, "card_expiry", "express_checkout", "experiment", "credits_pack", "seat_limit"]:
+            self.send(payment(metadata={"account": "acme", "credits": "5", key: "2099-01-01"}), account=key)
+            self.assertEqual(f"attention: pi_{key} was granted without" in self.log(), key in misspelt, key)
+
+    def test_the_orders_of_other_receivers_are_neither_flagged_nor_revoked(self):
+        limits = "".join(f'[api.{name}]\nper = ["account"]\nprepaid = true\n' for name in ("shop.limit.b", "shop2.limit.b"))
+        self.write("policy.toml", blocks(GUIDE, "toml")[0] + limits)
+        self.open(STRIPE_RECEIVER.strip() + " --other-limit shop2.b")
+        for limit in ("shop.b", "shop2.b"):
+            metadata = METADATA | {"credits_limit": limit}
+            self.send(payment(metadata=metadata), refund(800, metadata=metadata))
+            self.shell(f"tollkeeper credits grant {limit} account=acme 5000 --id pi_acme")
+            self.send(refund(CENTS, metadata=metadata), dispute(metadata=metadata))
+            self.assert_books(SHOW.replace("shop.credits", limit), balance=5000)
+        self.shell(SHOW, code=1)
+
+        self.crash()
+        self.send(payment(metadata=METADATA | {"credits_limit": "shop.b"}), status=503)
+        self.assertNotIn("attention:", self.log())
+
+    def test_refunds_and_disputes_revoke_a_grant_by_hand(self):
+        self.open()
+        mistakes = [METADATA | {"credits_limit": limit} for limit in ("shop.credit", "shop_credits", "other.credits")]
+        mistakes += [{"num_credits": "5,000"}, {"credits": "5,000"}, {"credits": "10000"}]
+        for number, metadata in enumerate(mistakes):
+            for name, last in [("refund", refund(CENTS, metadata=metadata)), ("dispute", dispute(metadata=metadata))]:
+                account = f"{name}{number}"
+                self.shell(f"tollkeeper credits grant shop.credits account={account} 5000 --id pi_{account}")
+                for each, balance in [(refund(800, metadata=metadata), 4000), (last, 0)]:
+                    self.send(each, account=account)
+                    self.assert_books(SHOW.replace("acme", account), balance=balance)
+
+    def test_a_partial_refund_before_a_grant_by_hand_is_flagged(self):
+        self.open()
+        early = refund(800, metadata={"num_credits": "5,000"})
+        self.send(early)
+        self.assertIn("attention: pi_acme has no grant", self.log())
+        self.shell("tollkeeper credits grant shop.credits account=acme 5000 --id pi_acme")
+        self.send(early)
+        self.assert_books(balance=4000)
+
+    def test_a_won_dispute_claims_no_revocation_that_did_not_happen(self):
+        self.open()
+        self.send(payment(), dispute("closed", "won", "resolution"), account="refunded")
+        self.assert_books(SHOW.replace("acme", "refunded"), balance=0)
+        self.assertRegex(self.log(), "attention: .*counts as a refund .*5000 of 5000 revoked")
+        self.assertNotIn("again", self.log())
+
+        self.send(payment(), dispute("closed", "won"))
+        self.assert_books(balance=5000)
+        self.assertRegex(self.log(), "attention: .*pi_acme is won; check `credits show`.*if any")
 
     def test_the_log_names_a_payment_that_gave_nothing(self):
         self.open()
