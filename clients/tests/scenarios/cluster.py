@@ -203,3 +203,16 @@ def answers_come_from_memory_and_are_counted(stage):
 
     until("twenty answers have come from memory", from_memory)
     until(f"{len(sent)} requests are counted", lambda: used(nodes[0], user, "quick") == len(sent))
+
+
+@scenario(client_only=True, languages=("java",))
+def a_request_without_limits_is_not_logged_as_a_recovery(stage):
+    nodes = stage.cluster()
+    app = stage.app(*nodes, timeout_ms=2000)
+    app.until_decided()
+    for node in nodes[1:]:
+        node.kill()
+    until("local fallback begins", lambda: app.ask("GET /many", new_user()) and app.warnings("local fallback"))
+    before = app.warnings("decisions are back")
+    app.ask("GET /unlimited", new_user()).has(200, {"X-App": "1"})
+    equal(app.warnings("decisions are back"), before)

@@ -68,6 +68,21 @@ def a_wrong_token_or_a_missing_right_gets_500(stage):
         app.kill()
 
 
+@scenario(client_only=True, languages=("java",))
+def a_token_is_replaced_while_its_connection_is_open(stage):
+    server, token, user = stage.server(), stage.directory / "token", new_user()
+    token.write_text(add_principal(server, "gateway"))
+    app = stage.app(server, token_file=token)
+    app.ask("GET /three", user).passed(2)
+    token.write_text(add_principal(server, "gateway"))
+    app.ask("GET /three", user).passed(1)
+    # This time, the file is updated only after a request has failed.
+    third = add_principal(server, "gateway")
+    app.ask("GET /three", user).refused(500)
+    token.write_text(third)
+    app.ask("GET /three", user).passed(0)
+
+
 def tls_server(stage, host, address=None):
     """A server at this address, with a certificate for 127.0.0.1."""
     for words in (["ca"], ["node", "127.0.0.1"], ["client", "gateway"]):

@@ -97,12 +97,13 @@ def a_wrong_token_gets_500_although_its_rejection_outlasts_the_timeout(stage: St
 
 
 @scenario(shared=True, languages=JAVA, without=("spring-webflux", "spring-gateway"))
-def an_exception_is_reported_with_the_status_that_an_earlier_filter_gives_it(stage: Stage) -> None:
+def an_exception_is_reported_with_the_status_that_an_earlier_filter_or_an_error_page_sets(stage: Stage) -> None:
     _, app = stage.usual()
-    user = new_user()
     for status, remaining in ((403, 5), (401, 4)):
-        equal(app.ask("POST /login", user, fail=1, translate=status).status, status)
-        app.ask("POST /login", user).passed(remaining)
+        for orders in ({"translate": status}, {"error_page": status}, {"translate": 404, "error_page": status}):
+            user = new_user()
+            equal(app.ask("POST /login", user, fail=1, **orders).status, status)
+            app.ask("POST /login", user).passed(remaining)
 
 
 @scenario(languages=JAVA, without=("spring-mvc", "spring-gateway"))

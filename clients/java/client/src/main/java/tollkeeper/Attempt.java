@@ -17,6 +17,7 @@ final class Attempt {
   private EventLoop.Timer timer;
   private Runnable abandonWait;
   private Runnable onEnd;
+  private TollkeeperException forbidden;
   private boolean hasEnded;
 
   Attempt(Cluster cluster, Node node, long withinNanos) {
@@ -121,7 +122,15 @@ final class Attempt {
     try {
       step.run();
     } catch (TollkeeperException e) {
-      end(e);
+      if (e.code() == ErrorCodes.FORBIDDEN) {
+        // When a token is replaced, its connections stay open but lose their permissions.
+        forbidden = e;
+        await(
+            connection.compareCredentials(),
+            () -> end(connection.hasStaleCredentials() ? connection.failure() : e));
+      } else {
+        end(e);
+      }
     } catch (RuntimeException bug) {
       Warnings.logBug(bug);
       end(Futures.unwrap(bug));
@@ -136,6 +145,8 @@ final class Attempt {
     // because the client would fail open.
     if (connection.greeting() == null && node.rejection != null) {
       end(node.rejection);
+    } else if (forbidden != null) {
+      end(forbidden);
     } else {
       end(TollkeeperException.unavailable(ErrorCodes.NO_RESPONSE, "no response in time"));
     }

@@ -18,7 +18,9 @@ import java.util.List;
 import java.util.Map;
 import java.util.Queue;
 import java.util.Set;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
+import java.util.concurrent.TimeUnit;
 import java.util.function.BiConsumer;
 import javax.net.ssl.SSLEngine;
 import javax.net.ssl.SSLException;
@@ -53,7 +55,9 @@ final class Connection {
   private final Set<Exchange> queue = new LinkedHashSet<>();
   private final Map<Long, Exchange> inFlight = new HashMap<>();
   private final Queue<SocketAddress> candidates = new ArrayDeque<>();
-  private String token;
+  private Credentials.Snapshot credentials;
+  private Signal credentialsCompared;
+  private boolean hasStaleCredentials;
   private SSLEngine tls;
   private SocketChannel socket;
   private SelectionKey key;
@@ -103,6 +107,31 @@ final class Connection {
 
   boolean isClosed() {
     return isClosed;
+  }
+
+  boolean hasStaleCredentials() {
+    return hasStaleCredentials;
+  }
+
+  /** Reads the credentials again, retires the connection if they differ, and fires the signal. */
+  Signal compareCredentials() {
+    if (credentialsCompared == null) {
+      credentialsCompared = new Signal();
+      CompletableFuture.supplyAsync(this::reloadCredentials, connector)
+          .completeOnTimeout(credentials, cluster.timeoutNanos, TimeUnit.NANOSECONDS)
+          .whenComplete((current, error) -> cluster.loop.execute(() -> onReload(current)));
+    }
+    return credentialsCompared;
+  }
+
+  private void onReload(Credentials.Snapshot current) {
+    if (current != null && !current.equals(credentials)) {
+      hasStaleCredentials = true;
+      retire(TollkeeperException.unavailable("the credentials have been rotated"));
+    }
+    Signal signal = credentialsCompared;
+    credentialsCompared = null;
+    signal.fire();
   }
 
   /** Queues a request after the handshake. The server receives requests in this order. */
@@ -157,18 +186,21 @@ final class Connection {
     failed.forEach(exchange -> exchange.callback.accept(null, reason));
   }
 
-  /** Reads files and queries DNS. Unlike all other methods, this one runs on a separate thread. */
+  private Credentials.Snapshot reloadCredentials() {
+    return cluster.credentials.reload(
+        problem -> cluster.warnings.warn(Warnings.Topic.NOT_RELOADED, problem));
+  }
+
+  /** Reads files and queries DNS, on the connector's thread. */
   private void resolve() {
     try {
-      Credentials.Snapshot current =
-          cluster.credentials.reload(
-              problem -> cluster.warnings.warn(Warnings.Topic.NOT_RELOADED, problem));
+      Credentials.Snapshot current = reloadCredentials();
       List<SocketAddress> resolved = address.resolve();
       boolean usesTls = current.tls() != null && !address.isUnix();
       SSLEngine engine = usesTls ? TlsTransport.startHandshake(current.tls(), address) : null;
       cluster.loop.execute(
           () -> {
-            token = current.token();
+            credentials = current;
             tls = engine;
             candidates.addAll(resolved);
             connectToNextCandidate();
@@ -234,7 +266,7 @@ final class Connection {
       transport = new TlsTransport(transport, tls, this::offload);
     }
     incoming = ByteBuffer.allocate(Protocol.RESPONSE_BYTES_MAX + TlsTransport.RECORD_BYTES_MAX);
-    Frame hello = Requests.hello("tollkeeper-java", token);
+    Frame hello = Requests.hello("tollkeeper-java", credentials.token());
     append(hello.withFlags(Protocol.SUBJECTS | Protocol.MAY_REORDER));
     scheduleFlush();
   }

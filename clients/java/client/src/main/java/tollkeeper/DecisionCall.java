@@ -50,7 +50,8 @@ final class DecisionCall extends CounterCall<Decision> {
       cluster.warnings.warn(
           decision.local() ? Warnings.Topic.LOCAL_FALLBACK : Warnings.Topic.SERVER_FAILED_OPEN,
           "no exact decision was possible for " + apiName());
-    } else if (!decision.local()) {
+    } else if (!decision.local() && cluster.outages.fallback() == null) {
+      // A request to which no limit applies is decided even without a quorum.
       cluster.warnings.recordDecision();
     }
     return decision;

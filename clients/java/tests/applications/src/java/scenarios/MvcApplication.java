@@ -115,6 +115,12 @@ public class MvcApplication {
     return registration;
   }
 
+  @RequestMapping(path = "/error", headers = "X-Error-Page")
+  String errorPage(HttpServletRequest request, HttpServletResponse response) {
+    response.setStatus(Common.status(request.getHeader("X-Error-Page")));
+    return "error";
+  }
+
   @PostMapping("/-/call")
   String call(@RequestBody String body) {
     return Common.call(client, body);

@@ -17,8 +17,8 @@ final class LimitedResponse extends ReportingResponse {
   /** The names of the headers that still have the policy's values. */
   private final Set<String> policyHeaders = new TreeSet<>(String.CASE_INSENSITIVE_ORDER);
 
-  LimitedResponse(HttpServletResponse response, Admission admission) {
-    super(response, List.of(admission));
+  LimitedResponse(HttpServletResponse response, Admission admission, boolean defersErrors) {
+    super(response, List.of(admission), defersErrors);
     this.admission = admission;
     addPolicyHeaders();
   }

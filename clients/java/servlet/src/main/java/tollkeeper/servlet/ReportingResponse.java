@@ -18,15 +18,22 @@ import tollkeeper.Admission;
  */
 class ReportingResponse extends HttpServletResponseWrapper {
   private final List<Admission> admissions;
+  private final boolean defersErrors;
+  private int deferredError;
   private long contentLength = Long.MAX_VALUE;
   private long writtenBytes;
   private ServletOutputStream stream;
   private PrintWriter writer;
 
-  /** Wraps a response. The list may still grow. */
-  ReportingResponse(HttpServletResponse response, List<Admission> admissions) {
+  /**
+   * Wraps a response. The list may still grow. With defersErrors, this response reports nothing
+   * after an error, because an error page may set another status.
+   */
+  ReportingResponse(
+      HttpServletResponse response, List<Admission> admissions, boolean defersErrors) {
     super(response);
     this.admissions = admissions;
+    this.defersErrors = defersErrors;
   }
 
   @Override
@@ -64,13 +71,13 @@ class ReportingResponse extends HttpServletResponseWrapper {
 
   @Override
   public void sendError(int status) throws IOException {
-    report(status);
+    recordError(status);
     super.sendError(status);
   }
 
   @Override
   public void sendError(int status, String message) throws IOException {
-    report(status);
+    recordError(status);
     super.sendError(status, message);
   }
 
@@ -120,7 +127,24 @@ class ReportingResponse extends HttpServletResponseWrapper {
   }
 
   void report(int status) {
-    admissions.forEach(admission -> admission.report(status));
+    if (deferredError == 0) {
+      admissions.forEach(admission -> admission.report(status));
+    }
+  }
+
+  void recordError(int status) {
+    if (defersErrors) {
+      deferredError = status;
+    } else {
+      report(status);
+    }
+  }
+
+  /** Reports the status of a deferred error, unless an error page has reported its own. */
+  void reportDeferredError() {
+    if (deferredError != 0) {
+      admissions.forEach(admission -> admission.report(deferredError));
+    }
   }
 
   private boolean awaitsReport() {

@@ -79,16 +79,18 @@ public final class TollkeeperFilter implements Filter {
     }
     sleep(admission);
     boolean isAsync = false;
+    boolean defersErrors = TollkeeperStatusFilter.watch(request, admission);
     try {
-      chain.doFilter(request, new LimitedResponse(response, admission));
+      var limited = new LimitedResponse(response, admission, defersErrors);
+      chain.doFilter(request, limited);
       if (request.isAsyncStarted()) {
         request.getAsyncContext().addListener(new CompletionListener(response, admission));
         isAsync = true;
       } else {
-        admission.report(response.getStatus());
+        limited.report(response.getStatus());
       }
     } catch (Throwable e) {
-      if (!TollkeeperStatusFilter.deferReport(request, admission)) {
+      if (!defersErrors) {
         limiter.reportAssumed(
             admission,
             HttpServletResponse.SC_INTERNAL_SERVER_ERROR,

@@ -5,6 +5,8 @@ import jakarta.servlet.Filter;
 import jakarta.servlet.FilterChain;
 import jakarta.servlet.ServletException;
 import jakarta.servlet.ServletRequest;
+import jakarta.servlet.ServletRequestEvent;
+import jakarta.servlet.ServletRequestListener;
 import jakarta.servlet.ServletResponse;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
@@ -13,42 +15,66 @@ import java.util.List;
 import tollkeeper.Admission;
 
 /**
- * A filter that reports the status of a request whose exception has passed through {@link
- * TollkeeperFilter}. An earlier filter, such as Spring Security, may turn that exception into any
- * status. Register this filter before all such filters, with async support.
+ * A filter that reports the final status of a failed request. After an error has passed through
+ * {@link TollkeeperFilter}, an earlier filter or an error page may still set any status.
+ *
+ * <p>Register this class as a listener, and as the first filter for the dispatcher types REQUEST
+ * and ERROR, with async support.
  */
-public final class TollkeeperStatusFilter implements Filter {
-  private static final String ATTRIBUTE = "tollkeeper.failedAdmissions";
+public final class TollkeeperStatusFilter implements Filter, ServletRequestListener {
+  private static final String ATTRIBUTE = "tollkeeper.reports";
 
-  private record Failed(List<Admission> admissions) {}
+  /** The admissions of one request, and the response of its first dispatch. */
+  private static final class Reports {
+    final List<Admission> admissions = new ArrayList<>();
+    ReportingResponse response;
+  }
 
   /** Creates the filter. */
   public TollkeeperStatusFilter() {}
 
-  /** Defers a report until the status is known. Returns false if this filter is not registered. */
-  static boolean deferReport(ServletRequest request, Admission admission) {
-    return request.getAttribute(ATTRIBUTE) instanceof Failed failed
-        && failed.admissions().add(admission);
+  /** Takes over the reporting of errors. Returns false unless this class is fully registered. */
+  static boolean watch(ServletRequest request, Admission admission) {
+    return request.getAttribute(ATTRIBUTE) instanceof Reports reports
+        && reports.response != null
+        && reports.admissions.add(admission);
+  }
+
+  @Override
+  public void requestInitialized(ServletRequestEvent event) {
+    event.getServletRequest().setAttribute(ATTRIBUTE, new Reports());
+  }
+
+  /** Reports an error that has no error page. */
+  @Override
+  public void requestDestroyed(ServletRequestEvent event) {
+    if (event.getServletRequest().getAttribute(ATTRIBUTE) instanceof Reports reports
+        && reports.response != null) {
+      reports.response.reportDeferredError();
+    }
   }
 
   @Override
   public void doFilter(ServletRequest request, ServletResponse response, FilterChain chain)
       throws IOException, ServletException {
-    if (request.getDispatcherType() != DispatcherType.REQUEST
+    if (!(request.getAttribute(ATTRIBUTE) instanceof Reports reports)
         || !(response instanceof HttpServletResponse httpResponse)) {
       chain.doFilter(request, response);
       return;
     }
-    Failed failed = new Failed(new ArrayList<>());
-    var reporting = new ReportingResponse(httpResponse, failed.admissions());
-    request.setAttribute(ATTRIBUTE, failed);
-    int status = HttpServletResponse.SC_INTERNAL_SERVER_ERROR;
+    boolean isFirstDispatch = request.getDispatcherType() == DispatcherType.REQUEST;
+    var reporting = new ReportingResponse(httpResponse, reports.admissions, isFirstDispatch);
+    if (isFirstDispatch) {
+      reports.response = reporting;
+    }
     try {
       chain.doFilter(request, reporting);
-      status = reporting.getStatus();
-    } finally {
-      request.removeAttribute(ATTRIBUTE);
-      reporting.report(status);
+    } catch (Throwable e) {
+      reporting.recordError(HttpServletResponse.SC_INTERNAL_SERVER_ERROR);
+      throw e;
+    }
+    if (!request.isAsyncStarted()) {
+      reporting.report(reporting.getStatus());
     }
   }
 }

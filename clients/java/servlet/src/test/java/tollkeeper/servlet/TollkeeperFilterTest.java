@@ -5,6 +5,7 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static tollkeeper.TestServer.until;
 
 import jakarta.servlet.AsyncContext;
+import jakarta.servlet.DispatcherType;
 import jakarta.servlet.Filter;
 import jakarta.servlet.http.HttpServlet;
 import jakarta.servlet.http.HttpServletRequest;
@@ -15,6 +16,7 @@ import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
 import java.nio.file.Path;
+import java.util.EnumSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
@@ -67,6 +69,11 @@ class TollkeeperFilterTest {
         new TollkeeperFilter(client, request -> Map.of("user", request.getHeader("X-User")));
     context.addServletContainerInitializer(
         (classes, servlets) -> {
+          servlets.addListener(new TollkeeperStatusFilter());
+          var status = servlets.addFilter("tollkeeperStatus", new TollkeeperStatusFilter());
+          status.setAsyncSupported(true);
+          status.addMappingForUrlPatterns(
+              EnumSet.of(DispatcherType.REQUEST, DispatcherType.ERROR), false, "/*");
           var registration = servlets.addFilter("tollkeeper", filter);
           registration.setAsyncSupported(true);
           registration.addMappingForUrlPatterns(null, false, "/*");

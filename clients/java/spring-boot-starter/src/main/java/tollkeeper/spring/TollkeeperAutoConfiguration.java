@@ -1,5 +1,6 @@
 package tollkeeper.spring;
 
+import jakarta.servlet.DispatcherType;
 import java.nio.file.Path;
 import java.util.Map;
 import java.util.Objects;
@@ -13,6 +14,7 @@ import org.springframework.boot.autoconfigure.condition.ConditionalOnWebApplicat
 import org.springframework.boot.autoconfigure.condition.ConditionalOnWebApplication.Type;
 import org.springframework.boot.context.properties.EnableConfigurationProperties;
 import org.springframework.boot.web.servlet.FilterRegistrationBean;
+import org.springframework.boot.web.servlet.ServletListenerRegistrationBean;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Condition;
 import org.springframework.context.annotation.ConditionContext;
@@ -92,7 +94,14 @@ public class TollkeeperAutoConfiguration {
     FilterRegistrationBean<TollkeeperStatusFilter> tollkeeperStatusFilter() {
       var registration = new FilterRegistrationBean<>(new TollkeeperStatusFilter());
       registration.setOrder(Ordered.HIGHEST_PRECEDENCE);
+      registration.setDispatcherTypes(DispatcherType.REQUEST, DispatcherType.ERROR);
       return registration;
+    }
+
+    @Bean
+    @Conditional(OnFilterEnabled.class)
+    ServletListenerRegistrationBean<TollkeeperStatusFilter> tollkeeperStatusListener() {
+      return new ServletListenerRegistrationBean<>(new TollkeeperStatusFilter());
     }
   }
 

@@ -1,18 +1,14 @@
 package tollkeeper.gateway;
 
-import java.util.List;
 import java.util.Objects;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
-import org.springframework.boot.context.properties.bind.Bindable;
-import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.cloud.gateway.filter.ratelimit.RateLimiter;
 import org.springframework.cloud.gateway.support.ConfigurationService;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Primary;
-import org.springframework.core.env.Environment;
 import tollkeeper.TollkeeperClient;
 import tollkeeper.spring.ReactiveCallbacks;
 import tollkeeper.spring.ReactiveLimiter;
@@ -30,12 +26,6 @@ import tollkeeper.spring.TollkeeperProperties;
     name = {"tollkeeper.enabled", "spring.cloud.gateway.server.webflux.enabled"},
     matchIfMissing = true)
 public class TollkeeperGatewayAutoConfiguration {
-  /** The prefixes of RedisRateLimiter's properties, in ascending order of precedence. */
-  private static final List<String> REDIS_PREFIXES =
-      List.of(
-          "spring.cloud.gateway.redis-rate-limiter",
-          "spring.cloud.gateway.server.webflux.redis-rate-limiter");
-
   @Bean
   TollkeeperGatewayFilterFactory tollkeeperGatewayFilterFactory(
       TollkeeperClient client,
@@ -59,11 +49,7 @@ public class TollkeeperGatewayAutoConfiguration {
   @ConditionalOnMissingBean(RateLimiter.class)
   @ConditionalOnProperty(name = "tollkeeper.gateway.rate-limiter.enabled", matchIfMissing = true)
   TollkeeperRateLimiter tollkeeperRateLimiter(
-      TollkeeperClient client, ConfigurationService configurationService, Environment environment) {
-    var limiter = new TollkeeperRateLimiter(client, configurationService);
-    for (String prefix : REDIS_PREFIXES) {
-      Binder.get(environment).bind(prefix, Bindable.ofInstance(limiter));
-    }
-    return limiter;
+      TollkeeperClient client, ConfigurationService configurationService) {
+    return new TollkeeperRateLimiter(client, configurationService);
   }
 }

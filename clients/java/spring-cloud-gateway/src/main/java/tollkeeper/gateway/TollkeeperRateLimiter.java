@@ -7,12 +7,23 @@ import java.security.NoSuchAlgorithmException;
 import java.time.Duration;
 import java.util.HashMap;
 import java.util.HexFormat;
+import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Optional;
+import java.util.function.Supplier;
+import org.springframework.beans.BeanWrapperImpl;
+import org.springframework.boot.context.properties.bind.Bindable;
+import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.cloud.gateway.filter.ratelimit.AbstractRateLimiter;
+import org.springframework.cloud.gateway.filter.ratelimit.RateLimiter;
+import org.springframework.cloud.gateway.filter.ratelimit.RedisRateLimiter;
 import org.springframework.cloud.gateway.route.RouteDefinitionRouteLocator;
 import org.springframework.cloud.gateway.support.ConfigurationService;
+import org.springframework.context.ApplicationContext;
+import org.springframework.context.ApplicationContextAware;
 import org.springframework.http.HttpStatusCode;
+import org.springframework.util.function.SingletonSupplier;
 import org.springframework.web.server.ResponseStatusException;
 import reactor.core.publisher.Mono;
 import tollkeeper.Bucket;
@@ -25,14 +36,22 @@ import tollkeeper.TollkeeperException;
  * A replacement for {@code RedisRateLimiter}, with the same {@code redis-rate-limiter.*} arguments
  * and the same headers. Each route and key has a token bucket in Tollkeeper, which needs no policy.
  */
-public final class TollkeeperRateLimiter extends AbstractRateLimiter<TollkeeperRateLimiter.Config> {
+public final class TollkeeperRateLimiter extends AbstractRateLimiter<TollkeeperRateLimiter.Config>
+    implements ApplicationContextAware {
   private static final String ARGUMENT_PREFIX = "redis-rate-limiter";
+
+  /** The prefixes of RedisRateLimiter's properties, in ascending order of precedence. */
+  private static final List<String> REDIS_PREFIXES =
+      List.of(
+          "spring.cloud.gateway.redis-rate-limiter",
+          "spring.cloud.gateway.server.webflux.redis-rate-limiter");
 
   /** The number of remaining tokens in a response without a decision. */
   private static final long UNKNOWN = -1;
 
   private final TollkeeperClient client;
   private final Config defaultConfig;
+  private Supplier<List<?>> limiterBeans = List::of;
   private boolean includeHeaders = true;
   private String remainingHeader = "X-RateLimit-Remaining";
   private String replenishRateHeader = "X-RateLimit-Replenish-Rate";
@@ -70,6 +89,16 @@ public final class TollkeeperRateLimiter extends AbstractRateLimiter<TollkeeperR
             () -> client.checkInlineAsync(bucket, key(routeId, id), config.requestedTokens))
         .map(decision -> response(decision.allowed(), config, remaining(decision)))
         .onErrorResume(TollkeeperException.class, failure -> withoutDecision(config, failure));
+  }
+
+  /** Applies the properties of {@code RedisRateLimiter}. Spring calls this method for a bean. */
+  @Override
+  public void setApplicationContext(ApplicationContext context) {
+    for (String prefix : REDIS_PREFIXES) {
+      Binder.get(context.getEnvironment()).bind(prefix, Bindable.ofInstance(this));
+    }
+    limiterBeans =
+        SingletonSupplier.of(() -> context.getBeanProvider(RateLimiter.class).stream().toList());
   }
 
   /** Sets whether responses have the four headers, as they do by default. */
@@ -117,8 +146,28 @@ public final class TollkeeperRateLimiter extends AbstractRateLimiter<TollkeeperR
     return state == null || decision.failedOpen() ? UNKNOWN : state.remaining();
   }
 
+  /** Returns the rate that a route in the Java DSL has stored in the RedisRateLimiter bean. */
+  private Optional<Config> redisConfigFor(String routeId) {
+    for (Object bean : limiterBeans.get()) {
+      if (bean instanceof AbstractRateLimiter<?> limiter
+          && limiter.getConfig().get(routeId) instanceof RedisRateLimiter.Config redis) {
+        // The type of this property differs between releases of the gateway.
+        var burst = (Number) new BeanWrapperImpl(redis).getPropertyValue("burstCapacity");
+        return Optional.of(
+            new Config()
+                .setReplenishRate(redis.getReplenishRate())
+                .setBurstCapacity(burst.longValue())
+                .setRequestedTokens(redis.getRequestedTokens()));
+      }
+    }
+    return Optional.empty();
+  }
+
   private Config configFor(String routeId) {
-    Config config = getConfig().getOrDefault(routeId, defaultConfig);
+    Config config = getConfig().get(routeId);
+    if (config == null) {
+      config = redisConfigFor(routeId).orElse(defaultConfig);
+    }
     if (config == null) {
       config = getConfig().get(RouteDefinitionRouteLocator.DEFAULT_FILTERS);
     }
