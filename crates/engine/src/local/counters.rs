@@ -26,6 +26,10 @@ const SAMPLE_COUNTERS: usize = 256;
 /// One in this many sampled counters is evicted.
 const SAMPLES_PER_EVICTION: usize = 8;
 
+/// One round evicts up to this many counters if each was used only once. Most counters are like that
+/// in a flood of new keys, where sampling would otherwise take half of the CPU time.
+const SINGLE_USE_EVICTIONS_MAX: usize = SAMPLE_COUNTERS / 2;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct CounterId {
     key: Key,
@@ -166,13 +170,20 @@ impl FallbackCounters {
                 break;
             }
 
-            let count = sample.len().div_ceil(SAMPLES_PER_EVICTION);
+            let count = self.eviction_count(&sample);
             sample.select_nth_unstable(count - 1);
             for candidate in &sample[..count] {
                 self.remove(candidate.id);
                 self.evicted += 1;
             }
         }
+    }
+
+    /// Returns how many counters of `sample` to evict. A small set never loses a larger part at once.
+    fn eviction_count(&self, sample: &[EvictionCandidate]) -> usize {
+        let single_use = sample.iter().filter(|candidate| candidate.uses == 1).count();
+        let single_use_max = SINGLE_USE_EVICTIONS_MAX.min(self.list.len() / SAMPLES_PER_EVICTION);
+        sample.len().div_ceil(SAMPLES_PER_EVICTION).max(single_use.min(single_use_max))
     }
 
     /// Visits the next `count` counters, removes the fresh ones and returns the others.
