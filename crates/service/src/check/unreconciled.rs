@@ -34,7 +34,6 @@ use tollkeeper_engine::local::{
     UnchargedReason,
 };
 use tollkeeper_engine::numbering::{LimitIdEpoch, LimitNumbering};
-use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::reservation::ReservationId;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::{Now, Timestamp};
@@ -153,24 +152,17 @@ impl AppliedCharge<'_> {
             && paying.any(|(other, _)| are_linked(other, charge) && rank(other) > rank(charge))
     }
 
-    /// Returns whether the log charged a fallback limit of a split chain in a way that may hide a
-    /// refund of this very request, which the caller can send before the log applies the request.
+    /// Returns whether the log charged `charge` as a fallback limit of a split chain.
     ///
-    /// Such a refund frees units on an earlier limit, which then pays a part, unless that limit has
-    /// a quota of 0, or is a balance whose grant has expired or was revoked. Only a late charge
-    /// checks for such a refund.
+    /// The caller can refund the request before the log applies it. That refund comes off an
+    /// earlier limit, and need not free any units there: a grant may have expired, or a plan may be
+    /// above its quota. Only a late charge checks for such a refund.
     fn may_follow_its_refund(&self, charge: &Charge, charges: &[Charge]) -> bool {
-        let rank = |charge: &Charge| charge.on.chain_position().map(|position| position.rank);
-        let mut links =
-            charges.iter().zip(self.readings).filter(|(other, _)| are_linked(other, charge));
-        charge.on.split_chain().is_some()
-            && links.clone().any(|(other, reading)| other.on == charge.on && reading.is_payer())
-            && links.any(|(other, reading)| {
-                rank(other) < rank(charge)
-                    && (reading.is_payer()
-                        || other.is_prepaid()
-                        || matches!(other.quota, Quota::Blocked(_)))
-            })
+        let is_fallback = charge.on.chain_position().is_some_and(|position| position.rank > 0);
+        let mut links = charges.iter().zip(self.readings);
+        is_fallback
+            && charge.on.split_chain().is_some()
+            && links.any(|(other, reading)| other.on == charge.on && reading.is_payer())
     }
 
     /// Returns when the log charged the request, in seconds of calendar time.

@@ -20,7 +20,6 @@ use crate::billing::totals::{
 use crate::chain::are_linked;
 use crate::charge::Charge;
 use crate::growth_budget::GrowthBudget;
-use crate::quota::Quota;
 use crate::time::Now;
 
 use super::{TotalKey, Totals, lock, saturating_signed};
@@ -92,11 +91,9 @@ impl Totals {
                 return true;
             }
 
-            let Some(window) = window else { return false };
-            // If other requests have used the refunded units, either order gives the same totals.
-            let is_full = matches!(link.quota, Quota::Calendar(_))
-                && customer.paid_in(window) >= Some(saturating_signed(link.quota.limit()));
-            customer.origins(window).refunded > 0 && !is_full
+            // A link that is full now proves nothing, because its quota may have changed. After a
+            // downgrade, for example, a refund can leave the plan at or above its quota.
+            window.is_some_and(|window| customer.origins(window).refunded > 0)
         });
         found == Some(true)
     }

@@ -8,7 +8,7 @@ use tollkeeper_engine::billing::totals::{
 use tollkeeper_engine::charge::{ChainPosition, CostSharing, LimitId};
 use tollkeeper_engine::key::{Key, Seed};
 use tollkeeper_engine::kinds::{Boundaries, Period};
-use tollkeeper_engine::quota::Kind;
+use tollkeeper_engine::quota::{Kind, Quota};
 use tollkeeper_engine::state::State;
 
 use super::*;
@@ -77,16 +77,19 @@ fn exhausted(plan: u64, expires_at: Option<u32>) -> State {
 
 /// Allows 4 units as overage, and lets the log apply a refund of `refunded` units before the check.
 /// Returns the overage's total after the node's corrections, and whether that total has a gap.
-fn overage_after_race(state: &State, plan: u64, refunded: u64) -> (Option<i64>, bool) {
-    let (charges, now) = (links(plan, 4), at(NOON + 10));
+fn overage_after_race(state: &State, charges: Vec<Charge>, refunded: u64) -> (Option<i64>, bool) {
+    let now = at(NOON + 10);
+    let count = charges.len() as u16;
+    let check = Command::Check { charges: count, id: None };
+    let overage = *charges.last().unwrap();
     let mut local = LocalFallback::new(1 << 20);
     let request = UnreconciledRequest {
-        command: CHECK,
+        command: check,
         limit_id_epoch: local.numbering().epoch,
         charges: charges.clone(),
         billable: charges.clone(),
         sent_verdict: Some(Verdict::Allow),
-        admission: Some(LocalAdmission::uncounted(vec![charges[2]], &charges, now)),
+        admission: Some(LocalAdmission::uncounted(vec![overage], &charges, now)),
         is_last_attempt: true,
         lacks_memory: false,
         span: Span::at(NOON + 10),
@@ -97,10 +100,10 @@ fn overage_after_race(state: &State, plan: u64, refunded: u64) -> (Option<i64>, 
     };
 
     if refunded > 0 {
-        let refund = Command::Amend { charges: 3, amend: Amend::Subtract(refunded), id: None };
+        let refund = Command::Amend { charges: count, amend: Amend::Subtract(refunded), id: None };
         apply(state, refund, &charges, now);
     }
-    let outcomes = apply(state, CHECK, &charges, now);
+    let outcomes = apply(state, check, &charges, now);
     request.reconcile(LogOutcome::from_outcomes(Ok(&outcomes), 0), &mut local, now);
     for batch in local.drain_deferred_writes(state.totals()) {
         state.apply_batch(&batch, now, &[], None, &mut CommandDetails::default());
@@ -122,7 +125,7 @@ fn a_refund_to_an_expired_or_revoked_grant_leaves_a_gap() {
                 let revoke = CreditChange::Revoke(SeriesId(2), "order".into());
                 state.credits().apply(&revoke, NOON).unwrap();
             }
-            let overage = overage_after_race(&state, plan, refunded);
+            let overage = overage_after_race(&state, links(plan, 4), refunded);
             assert_eq!(overage, (Some(4), refunded > 0), "the overage has a gap: {plan}");
         }
     }
@@ -131,5 +134,16 @@ fn a_refund_to_an_expired_or_revoked_grant_leaves_a_gap() {
 /// Regression: the log took the refunded credits and some overage, and the node accepted that.
 #[test]
 fn a_partial_refund_that_pays_for_its_own_check_leaves_a_gap() {
-    assert_eq!(overage_after_race(&exhausted(10, None), 10, 3), (Some(4), true));
+    assert_eq!(overage_after_race(&exhausted(10, None), links(10, 4), 3), (Some(4), true));
+}
+
+/// Regression: the refund freed no units, so the overage stayed billed without a gap.
+#[test]
+fn a_refund_to_a_plan_above_its_quota_leaves_a_gap() {
+    for (used, refunded) in [(14, 4), (30, 4), (30, 0)] {
+        let [plan, credits, overage] = links(10, 4).try_into().unwrap();
+        let without_credits = vec![plan, Charge { on: credits.on, ..overage }];
+        let overage = overage_after_race(&exhausted(used, None), without_credits, refunded);
+        assert_eq!(overage, (Some(4), refunded > 0), "{used} units were used");
+    }
 }

@@ -225,15 +225,26 @@ fn a_refund_that_no_link_takes_leaves_a_gap_on_the_late_charge() {
     assert_eq!((shop.totals()[0], shop.gaps(TODAY)), ([0, 0, 4], [false, true, true]));
 }
 
+/// Regression: the overage stayed billed without a gap, if the plan was still full after the refund.
 #[test]
-fn a_refund_whose_units_were_used_again_leaves_no_gap_on_a_late_charge() {
-    let mut shop = clustered([10, 100], 0);
-    shop.check(10).unwrap();
-    let late = shop.admit_overage(4);
-    shop.refund(0, 4, shop.second());
-    shop.check(4).unwrap();
-    shop.correct(&late);
-    assert_eq!((shop.totals()[0], shop.gaps(TODAY)), ([10, 0, 4], [false; 3]));
+fn a_refund_that_overtakes_a_late_charge_leaves_a_gap_whatever_the_quota() {
+    for used in [10, 12, 14, 30] {
+        for is_downgrade in [true, false] {
+            let mut shop = clustered([10, 100], 0);
+            shop.check(10).unwrap();
+            let late = shop.admit_overage(4);
+            shop.quotas[0] = 30;
+            shop.check(used - 10).unwrap();
+            if is_downgrade {
+                shop.quotas[0] = 10;
+            }
+
+            shop.refund(0, 4, shop.second());
+            shop.correct(&late);
+            assert_eq!(shop.totals()[0], [used - 4, 0, 4]);
+            assert_eq!(shop.gaps(TODAY), [true, false, true], "{used} units were used");
+        }
+    }
 }
 
 /// Regression: a carried refund was not recorded, so the carried overage had no gap.
