@@ -148,6 +148,7 @@ fn a_repeated_debt_counts_once_and_an_ambiguous_debt_is_refused() {
     let joined = "@a,a1,9,9,20 @b,b1,9,9,20 @a,a2,9,9,20 @a,a2,9,9,20 @b,b2,50,0,20,yes";
     let warnings = operate(&daemon, &import(joined)).assert_success().stderr;
     assert!(warnings.contains("f:4: `debt` is repeated"), "{warnings}");
+    assert!(!warnings.contains("is added"), "{warnings}");
     assert_eq!([balance("a"), balance("b")], [-20, -20]);
     operate(&daemon, &import(&format!("{joined} @a,a3,9,9,20"))).assert_success();
     assert_eq!(balance("a"), -20);
@@ -166,6 +167,30 @@ fn a_repeated_debt_counts_once_and_an_ambiguous_debt_is_refused() {
     ] {
         assert_refused(&daemon, &import(rows), words);
     }
+}
+
+/// Regression: a debt that was stated twice was doubled, and that of a known grant was dropped,
+/// without a warning.
+#[test]
+fn a_batch_warns_about_a_debt_that_it_ignores_or_adds_to_another() {
+    let directory = Directory::new("credits-added-debt");
+    let daemon = serve(&directory);
+    let warnings = |grants: &[(&str, &str)]| -> Vec<bool> {
+        let rows = grants.iter().map(|(account, id)| {
+            json!({
+                "api": "shop", "limit": "credits", "key": { "account": account }, "id": id,
+                "amount": 9, "used": 9, "debt": 20,
+            })
+        });
+        let body = json!({ "rows": Vec::from_iter(rows) }).to_string();
+        let report = http::post(daemon.admin, "/v1/credits/batch", &body).json();
+        let rows = report["rows"].as_array().unwrap().iter();
+        rows.map(|row| row["warning"].to_string().contains("this `debt` is")).collect()
+    };
+
+    assert_eq!(warnings(&[("acme", "a1"), ("b", "b1"), ("acme", "a2")]), [false, false, true]);
+    assert_eq!(warnings(&[("acme", "a2"), ("b", "b1"), ("b", "b2")]), [true, false, true]);
+    assert_eq!(answer(&daemon, SHOW)["balance"], -40);
 }
 
 /// Regression: 0 and numbers of twelve digits had an apostrophe.

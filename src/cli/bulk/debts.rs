@@ -25,7 +25,7 @@ pub(super) enum AmbiguousDebt {
     AlsoInUsed,
     #[error(
         "the server already has this grant, so it may also have the `debt` that the new grant on \
-         line {0} repeats. Give the debt only in the new grant's row, or omit it"
+         line {0} repeats. Omit the debt if `credits show` already lists it"
     )]
     MayBeImported(u64),
 }
@@ -110,6 +110,16 @@ impl Debts {
             self.rewrites.insert(index, Rewrite { drops_debt: is_repeat, revokes_first });
         }
         Ok(())
+    }
+
+    /// Returns the part of the server's `warning` that still applies once the record at `index` is
+    /// rewritten.
+    pub(super) fn remaining_warning<'w>(&self, index: usize, warning: &'w str) -> Option<&'w str> {
+        let drops_debt = self.rewrites.get(&index).is_some_and(|rewrite| rewrite.drops_debt);
+        match warning.split_once(CreditRow::DEBT_WARNING) {
+            Some((other, _)) if drops_debt => other.strip_suffix("; "),
+            _ => Some(warning),
+        }
     }
 
     /// Returns the JSON to send for the record at `index`.

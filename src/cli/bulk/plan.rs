@@ -199,13 +199,15 @@ impl<'c> Plan<'c> {
         for (((line, record), outcome), row) in waiting.drain(..).zip(report.rows).zip(batch.rows())
         {
             self.to_send.push(matches!(outcome.effect, Effect::Added | Effect::Changed));
-            if let Some(warning) = &outcome.warning {
-                self.warnings.add(line, warning);
-            }
             if let Some(error) = &outcome.error {
                 self.problems.add(line, redact_error(error, row));
             } else if let Err(row_error) = self.record_outcome(line, &record, &outcome, K::NOUN) {
                 self.problems.add(line, row_error);
+            }
+            if let Some(warning) = &outcome.warning
+                && let Some(warning) = self.debts.remaining_warning(self.to_send.len() - 1, warning)
+            {
+                self.warnings.add(line, warning);
             }
         }
         Ok(())

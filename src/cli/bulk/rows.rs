@@ -40,7 +40,8 @@ enum CellError {
     #[error(
         "a spreadsheet has corrupted `{0}`: the cell holds a reformatted number (such as \
          1.23E+15, 42.0 or 1,234), a formula error or a replacement character. Format the column \
-         as text and fill it again. If the cell is correct, begin it with an apostrophe"
+         as text and fill it again, with quantities as plain integers. If the cell is correct, \
+         begin it with an apostrophe"
     )]
     Mangled(String),
     #[error("`{0}` contains a line break or another control character")]

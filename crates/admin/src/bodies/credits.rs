@@ -33,6 +33,11 @@ pub struct CreditRow {
     pub refunded: Option<u64>,
 }
 
+impl CreditRow {
+    /// The start of a warning about `debt`, which follows any other warning of the row.
+    pub const DEBT_WARNING: &str = "this `debt` is";
+}
+
 /// The ledger of a grant or a customer, in which `granted = used + expired + revoked + balance`.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub struct CreditBreakdown {

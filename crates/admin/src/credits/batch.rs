@@ -1,9 +1,10 @@
 //! Bulk grants and revocations, for `credits import`.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use tollkeeper_engine::billing::credits::CreditChange;
+use tollkeeper_engine::billing::credits::{CreditChange, CreditChangeOutcome};
 use tollkeeper_frontends::Access;
 use tollkeeper_frontends::http::json::required;
 use tollkeeper_frontends::http::request::HttpRequest;
@@ -87,9 +88,16 @@ fn dry_run_rows(
         origin: seed_fingerprint(&loaded.policy),
         unconfirmed: Vec::new(),
     };
+    let debt_problems = find_debt_problems(service, &credit_changes, &simulation);
     for (row, range) in rows.iter().zip(ranges) {
-        let outcome =
-            range.and_then(|range| row_outcome(row, &credit_changes, &simulation, range, now));
+        let outcome = range.and_then(|range| {
+            let mut outcome = row_outcome(row, &credit_changes, &simulation, range.clone(), now)?;
+            if let Some((_, problem)) = debt_problems.range(range).next() {
+                let other = outcome.warning.map(|other| other + "; ").unwrap_or_default();
+                outcome.warning = Some(format!("{other}{} {problem}", CreditRow::DEBT_WARNING));
+            }
+            Ok(outcome)
+        });
         report.rows.push(outcome.unwrap_or_else(|error| RowOutcome {
             error: Some(truncate_message(error.report.message)),
             ..RowOutcome::from_effect(Effect::Wrong)
@@ -102,6 +110,32 @@ fn dry_run_rows(
         report.attributes.insert(prepaid.api.api().to_owned(), names);
     }
     (credit_changes, report)
+}
+
+/// Finds the grants whose `debt` will not be their customer's debt, and returns the reasons by index.
+fn find_debt_problems(
+    service: &Service,
+    credit_changes: &[CreditChange],
+    simulation: &CreditDryRun,
+) -> BTreeMap<usize, &'static str> {
+    let mut debtors = BTreeSet::new();
+    let mut problems = BTreeMap::new();
+    for (index, change) in credit_changes.iter().enumerate() {
+        let CreditChange::Grant(grant) = change else { continue };
+        if grant.debt == 0 {
+            continue;
+        }
+
+        let known = service.state().credits().balance(grant.key).map_or(0, |known| known.debt());
+        if matches!(simulation.outcomes[index], Ok(CreditChangeOutcome::Applied)) {
+            if !debtors.insert(grant.key) || known > 0 {
+                problems.insert(index, "added to a debt that the customer already has");
+            }
+        } else if known != grant.debt && !debtors.contains(&grant.key) {
+            problems.insert(index, "ignored, because the server already knows the grant's id");
+        }
+    }
+    problems
 }
 
 /// Appends the one to three changes of `row`. Appends nothing on error.
