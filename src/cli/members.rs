@@ -193,7 +193,8 @@ impl ReplaceNodeArgs {
         match (remove(&self.ask, &request), &request.died_at) {
             (Ok((RemoveNodeResponse { gap: Some(GapRow { from, to, .. }), .. }, _)), Some(_)) => {
                 warn(&format!(
-                    "removing node {old} will leave a gap in the usage totals from {from} to {to}"
+                    "removing node {old} will leave a gap in the usage totals from {from} to {to}, \
+                     which may be merged with a nearby gap"
                 ));
             }
             (Ok((RemoveNodeResponse { gap: Some(GapRow { from, .. }), .. }, _)), None) => {

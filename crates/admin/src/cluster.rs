@@ -94,7 +94,8 @@ fn parse_member_request<T: DeserializeOwned>(request: &HttpRequest) -> Result<T,
 }
 
 fn parse_time_of_death(text: &str) -> Result<UtcTime, HttpError> {
-    parse_time(text).ok_or_else(|| {
+    // A date alone would mean midnight, and could end the gap hours too early.
+    parse_time(text).filter(|_| text.contains(':')).ok_or_else(|| {
         let text = excerpt(text);
         invalid_request(format!(
             "`died_at` must be a time such as 2026-11-30T14:00:00Z, but is `{text}`"

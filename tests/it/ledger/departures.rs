@@ -137,7 +137,7 @@ impl Shop {
     }
 
     /// Returns the error of removing a node with a time of death.
-    fn refusal(&self, node: usize, died_at: Timestamp) -> String {
+    fn refusal(&self, node: usize, died_at: impl ToString) -> String {
         let node = self.numbers[node].to_string();
         let died_at = died_at.to_string();
         let output =
@@ -235,6 +235,7 @@ fn the_gap_of_a_dead_follower_ends_at_its_time_of_death() {
 
     let hour = Duration::from_secs(3600);
     assert!(shop.refusal(node, died_at + hour).contains("is in the future"));
+    assert!(shop.refusal(node, "2026-11-30").contains("must be a time"));
     assert!(shop.refusal(leader, died_at - hour).contains("is running"));
     shop.replace_dead_node(node, died_at);
 }
