@@ -81,7 +81,7 @@ fn a_reload_under_load_keeps_the_counters_that_policy_diff_names() {
         "~ class orders   + POST /carts · used by limit class · usage is kept\n",
         "+ limit renamed  bucket 10/day · per user · on /name · every key starts with a full \
          quota\n",
-        "- limit name     bucket 10/day · per user · on /name · its counters are deleted\n",
+        "- limit name     bucket 10/day · per user · on /name · its counters are no longer used\n",
     ] {
         assert!(diff.stdout.contains(line), "{line:?} is not in {}", diff.stdout);
     }

@@ -1,6 +1,6 @@
 //! Tests `policy history`, `policy rollback` and the safety checks of `policy apply`.
 
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -141,7 +141,7 @@ fn stored_policies_can_be_shown_compared_and_restored() {
     assert_eq!(diff(&["diff", &own]), diff(&["diff", &new, &own]));
 
     let rollback = policy_command(admin, &["rollback"]).assert_success();
-    assert!(rollback.stdout.contains("has reset are not restored"), "{rollback:?}");
+    assert!(rollback.stdout.contains("the usage since then is not restored"), "{rollback:?}");
     assert_eq!(running_text(admin), policy(1000, "user"));
     daemon.wait_for_log("from rollback to policy 1");
     assert_refused(&policy_command(admin, &["rollback"]), "already a rollback");
@@ -460,4 +460,47 @@ fn a_standalone_history_does_not_prevent_a_downgrade() {
 
     let daemon = serve(binary(), &data, &own);
     assert_eq!(quotas(daemon.admin), [(3, 30), (2, 20), (1, 1000)]);
+}
+
+/// Regression: the author counted towards the size, so a policy that 0.5.0 accepts was refused.
+#[test]
+fn the_largest_policy_is_applied_with_its_author() {
+    const BYTES_MAX: usize = 800 << 10;
+    let fleet = Fleet::plan("history-largest", &policy(1000, "user"), 3);
+    let fleet = fleet.with_long_election_timeout().started(3);
+    let follower = fleet.node_addresses[(fleet.leader() + 1) % 3].admin;
+    let directory = Directory::new("history-largest-file");
+    let apply_padded = |padding: usize| {
+        let text = format!("{}#{}\n", policy(2000, "user"), "x".repeat(padding));
+        policy_command(follower, &["apply", &directory.write("large.toml", &text)])
+    };
+
+    let refusal = apply_padded(BYTES_MAX).stderr;
+    let (_, size) = refusal.split_once("819200 bytes, but has ").expect(&refusal);
+    let excess = size[..6].parse::<usize>().unwrap() - BYTES_MAX;
+    assert_ne!(apply_padded(BYTES_MAX - excess + 1).code, 0);
+    apply_padded(BYTES_MAX - excess).assert_success();
+    assert!(history(follower)[0]["author"].as_str().unwrap().starts_with("ada "));
+}
+
+/// Regression: the command stayed with the dead node, so the bad policy stayed too.
+#[test]
+#[ignore = "starts a cluster; .ci/run runs it"]
+fn a_watch_continues_at_another_node() {
+    let fleet = Fleet::plan("history-failover", &policy(5000, "user"), 3);
+    let mut fleet = fleet.with_long_election_timeout().started(3);
+    fleet.make_leader(1);
+    let [first, second] = [0, 1].map(|node| fleet.node_addresses[node].admin);
+    let directory = Directory::new("history-failover-file");
+    let file = directory.write("low.toml", &policy(1, "user"));
+    let mut apply = command(["policy", "apply", &file, "--watch", "30s"]);
+    apply.args(["--admin", &format!("{first},{second}")]).stdout(Stdio::piped());
+
+    let mut apply = apply.spawn().unwrap();
+    let mut lines = BufReader::new(apply.stdout.take().unwrap()).lines();
+    assert!(lines.any(|line| line.unwrap().starts_with("watching for")));
+    fleet.kill(0);
+    fleet.node(1).client_command(&["check", "shop", "/", "user=ann", "--count", "50"]);
+    assert_eq!(apply.wait().unwrap().code(), Some(1));
+    assert_eq!(quotas(second), [(3, 5000), (2, 1), (1, 5000)]);
 }

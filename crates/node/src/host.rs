@@ -430,7 +430,7 @@ impl Host for ServiceHost {
 
 #[cfg(test)]
 mod tests {
-    use tollkeeper_cluster::entry::CHANGE_BYTES_MAX;
+    use tollkeeper_cluster::entry::POLICY_CHANGE_BYTES_MAX;
 
     use super::*;
 
@@ -442,8 +442,8 @@ mod tests {
             let texts = vec![("p.toml".to_owned(), "#".repeat(bytes))];
             PolicySources { origin: "a test".to_owned(), texts }.check_length()
         };
-        assert!(sources(CHANGE_BYTES_MAX - 100).is_ok());
-        let reason = sources(CHANGE_BYTES_MAX).unwrap_err().to_string();
+        assert!(sources(POLICY_CHANGE_BYTES_MAX - 100).is_ok());
+        let reason = sources(POLICY_CHANGE_BYTES_MAX).unwrap_err().to_string();
         assert!(reason.starts_with("a cluster's policy may have at most 819200 bytes"), "{reason}");
     }
 

@@ -3,7 +3,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use tollkeeper_cluster::change::{PolicyChange, PolicyStep};
-use tollkeeper_cluster::entry::CHANGE_BYTES_MAX;
+use tollkeeper_cluster::entry::POLICY_CHANGE_BYTES_MAX;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_policy::{LoadErrors, Policy, Source};
 use tollkeeper_service::{LoadedPolicy, PolicyMetadata, PolicySubmission};
@@ -19,7 +19,7 @@ pub struct PolicySources {
 
 /// A policy does not fit in one log entry.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("a cluster's policy may have at most {CHANGE_BYTES_MAX} bytes, but has {bytes}")]
+#[error("a cluster's policy may have at most {POLICY_CHANGE_BYTES_MAX} bytes, but has {bytes}")]
 pub struct PolicyTooLong {
     bytes: usize,
 }
@@ -55,7 +55,7 @@ impl PolicySources {
     }
 
     /// Encodes the policy like [`Self::to_change`], followed by `metadata`. Older releases ignore
-    /// the bytes after the sources.
+    /// the bytes after the sources. The metadata does not count towards the size of the policy.
     pub(crate) fn to_change_with(
         &self,
         step: PolicyStep,
@@ -64,13 +64,15 @@ impl PolicySources {
     ) -> Result<Bytes, PolicyTooLong> {
         let mut files = Vec::new();
         self.encode(&mut files);
+        let source_bytes = files.len();
         if *metadata != PolicyMetadata::default() {
             put_text(&mut files, &metadata.author);
             files.extend(metadata.replaces.into_iter().flat_map(u64::to_le_bytes));
         }
         let change = PolicyChange { step, language, files: &files }.encode();
-        if change.len() > CHANGE_BYTES_MAX {
-            return Err(PolicyTooLong { bytes: change.len() });
+        let bytes = change.len() - (files.len() - source_bytes);
+        if bytes > POLICY_CHANGE_BYTES_MAX {
+            return Err(PolicyTooLong { bytes });
         }
         Ok(change)
     }

@@ -58,6 +58,11 @@ impl AdminAddresses {
         self.selected.store(index, Ordering::Relaxed);
     }
 
+    /// Makes the next request choose a node again.
+    pub(in crate::cli) fn deselect(&self) {
+        self.select(UNSELECTED);
+    }
+
     /// Returns the selected node, or the first one until a node is chosen.
     pub(super) fn current(&self) -> &AdminAddress {
         self.all.get(self.selected.load(Ordering::Relaxed)).unwrap_or(&self.all[0])

@@ -41,7 +41,8 @@ const ROLLBACK_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The start of a rollback's origin, by which a later `rollback` recognizes one.
 const ROLLBACK_ORIGIN: &str = "rollback to policy";
 
-const COUNTERS_NOTICE: &str = "counters that a newer policy has reset are not restored";
+const COUNTERS_NOTICE: &str = "if a newer policy has reset a limit's counters, the usage since then is \
+    not restored, and only keys without an unexpired earlier counter start with a full quota";
 
 const EXIT_ROLLED_BACK: u8 = 1;
 
@@ -355,6 +356,7 @@ impl PolicyClient {
                 return Err(error);
             }
             attempts += 1;
+            self.node.admin.deselect();
             sleep(ROLLBACK_RETRY_DELAY);
         }
     }

@@ -119,7 +119,10 @@ impl Watch {
                     return WatchOutcome::Unobserved;
                 }
                 // The counts are cumulative, so the next report makes up for this one.
-                Err(_) => final_retries += usize::from(is_over),
+                Err(_) => {
+                    final_retries += usize::from(is_over);
+                    node.admin.deselect();
+                }
             }
             sleep(POLL_INTERVAL);
         }

@@ -39,9 +39,13 @@ pub const COMMANDS_PER_ENTRY: usize = 16_384;
 /// The maximum number of batches in one entry.
 pub const BATCHES_MAX: usize = 8192;
 
-/// The maximum size of a change. A change may hold a whole policy, and must fit in one forwarded
-/// frame.
-pub const CHANGE_BYTES_MAX: usize = 800 << 10;
+/// The maximum size of a policy change without its metadata. Releases up to 0.5.0 accept no larger
+/// change.
+pub const POLICY_CHANGE_BYTES_MAX: usize = 800 << 10;
+
+/// The maximum size of a change. A change may hold a whole policy with its metadata, and must fit in
+/// one forwarded frame.
+pub const CHANGE_BYTES_MAX: usize = POLICY_CHANGE_BYTES_MAX + 1024;
 
 /// The latest time that an entry may have. As wall time this is in the year 2262, where the system
 /// clock also ends.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tollkeeper_cluster::change::PolicyStep;
-use tollkeeper_cluster::versions::apply_version_for_language;
+use tollkeeper_cluster::versions::{CORRECTIONS_APPLY_VERSION, apply_version_for_language};
 use tollkeeper_cluster::{ChangeRefusal, ClusterNode, Host, OutdatedMember};
 use tollkeeper_engine::batch::SubmitError;
 use tollkeeper_engine::key::Seed;
@@ -70,6 +70,14 @@ pub(super) async fn activate(
     let stopped = |_| SubmitError::Stopping;
     let service = Arc::clone(&host.service);
     let has_precondition = metadata.replaces.is_some();
+    // An older leader would count the metadata towards the policy's size, and nobody records it yet.
+    let has_history =
+        host.is_history_enabled() || node.require_apply_version(CORRECTIONS_APPLY_VERSION).is_ok();
+    if has_precondition && !has_history {
+        return Ok(Err(PolicyRefusal::NoHistory));
+    }
+    let metadata = if has_history { metadata } else { PolicyMetadata::default() };
+
     let compiled = tokio::task::spawn_blocking(move || build_changes(&service, &policy, &metadata));
     let PolicyChanges { announcement, activation } = match compiled.await.map_err(stopped)? {
         Ok(changes) => changes,

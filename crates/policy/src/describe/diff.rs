@@ -69,7 +69,7 @@ impl fmt::Display for CounterEffect {
                 let windows = windows.join(", ");
                 write!(f, "usage is kept, but every key starts with a full quota for {windows}")
             }
-            Self::Removed => f.write_str("its counters are deleted"),
+            Self::Removed => f.write_str("its counters are no longer used"),
         }
     }
 }
@@ -461,7 +461,7 @@ mod tests {
             (
                 "fixed = '1/s'",
                 "mode = 'off', fixed = '1/s'",
-                "a: ~ limit l: mode enforce → off · its counters are deleted",
+                "a: ~ limit l: mode enforce → off · its counters are no longer used",
             ),
             ("cap = 7", "cap = 8", "a: ~ limit l: cap 7 → 8"),
         ] {
